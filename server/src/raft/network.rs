@@ -7,6 +7,7 @@
 //! - Every wait has a limit.
 //! - A reply is never taken for that of another request: replies come in order, and abandoned ones are counted and
 //!   skipped.
+//! - Raft is told of no reply that it would take for that of a later request too (`Session::is_overtaken`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -427,7 +428,11 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
                     if !self.inflight.is_empty() =>
                 {
                     let reply = reply.unwrap_or_else(|_| Err(broken("the follower does not answer")));
-                    return Some(self.take(reply));
+                    let is_overtaken = self.is_overtaken();
+                    match self.take(reply) {
+                        Ok(Ok(_)) if is_overtaken => {}
+                        result => return Some(result),
+                    }
                 }
                 request = self.input.next(), if may_send => {
                     let Some(request) = request else {
@@ -444,6 +449,14 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
             }
         }
         None
+    }
+
+    /// Whether the request behind the oldest one ends at the same entry: it only tells what is committed.
+    ///
+    /// The library knows a reply by that entry alone. It would take the first reply for both, and believe that the follower heard its leader
+    /// when the second was sent. Lease and read barrier rest on that time, so only the last of such replies is told.
+    fn is_overtaken(&self) -> bool {
+        self.inflight.get(1).is_some_and(|(previous, last)| previous == last)
     }
 
     async fn send(&mut self, request: &AppendEntriesRequest<Types>) -> Result<(), RpcError> {

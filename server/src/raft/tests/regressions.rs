@@ -301,3 +301,33 @@ async fn consul_scale_a_follower_that_fell_behind_catches_up_while_writes_go_on(
         () = write(20_000) => panic!("it never caught up"),
     }
 }
+
+/// `drain_acked`: the first late reply commits an entry, which the leader tells the other follower in vain. That one's reply to the
+/// entry, as late, passed for its reply to this too, and so for a word of this moment.
+#[tokio::test(start_paused = true)]
+async fn late_replies_confirm_no_leader_that_was_replaced_meanwhile() {
+    let (network, nodes) = three(settings()).await;
+    let (old, others) = nodes.split_first().unwrap();
+    let moment = || tokio::time::sleep(Duration::from_millis(5));
+    old.propose("first").await.unwrap();
+    moment().await;
+    network.delay_replies(&old.server.address, true);
+    let replaced = async {
+        moment().await;
+        network.lose_from_now_on(&old.server.address);
+        others[0].leader_not(Some(old.id)).await;
+        others[leader_of(others).await].propose("unknown to the old leader").await.unwrap();
+        let arrive = async {
+            for other in others {
+                moment().await;
+                network.delay_replies(&other.server.address, false);
+            }
+            moment().await;
+            old.consensus.lease_valid()
+        };
+        tokio::join!(old.consensus.read_barrier(), arrive)
+    };
+    let (written, (barrier, has_lease)) = tokio::join!(old.propose("answered late"), replaced);
+    assert!(written.is_ok(), "the replies were too late to count at all: {written:?}");
+    assert_eq!((barrier.is_ok(), has_lease), (false, false), "it would read without the last write");
+}

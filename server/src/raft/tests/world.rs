@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::task::AtomicWaker;
 use lictor_agent::config::RaftLog;
 use lictor_runtime::fs::{Crash, MemoryFs};
 use lictor_runtime::transport::{Accepted, Boxed, SharedTransport};
@@ -66,11 +67,18 @@ struct Damage {
     cut: AtomicBool,
     /// Nothing comes through, and nobody is told.
     silent: AtomicBool,
+    /// Nothing more comes through, but what is on its way arrives.
+    lossy: AtomicBool,
+    /// What is on its way to the end that dialled does not arrive yet.
+    delayed: AtomicBool,
+    /// Who waits for that.
+    dialler: AtomicWaker,
 }
 
 /// One end of a stream that can break.
 struct Link {
     inner: DuplexStream,
+    has_dialled: bool,
     damage: Arc<Damage>,
 }
 
@@ -82,6 +90,10 @@ impl AsyncRead for Link {
         if self.damage.silent.load(Ordering::Relaxed) {
             return Poll::Pending;
         }
+        if self.has_dialled && self.damage.delayed.load(Ordering::Relaxed) {
+            self.damage.dialler.register(context.waker());
+            return Poll::Pending;
+        }
         Pin::new(&mut self.inner).poll_read(context, into)
     }
 }
@@ -91,7 +103,7 @@ impl AsyncWrite for Link {
         if self.damage.cut.load(Ordering::Relaxed) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if self.damage.silent.load(Ordering::Relaxed) {
+        if self.damage.silent.load(Ordering::Relaxed) || self.damage.lossy.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.inner).poll_write(context, bytes)
@@ -137,6 +149,21 @@ impl Network {
         wires.damage(address, |damage| damage.silent.store(true, Ordering::Relaxed));
     }
 
+    /// As [`Self::silence`], but for what is on its way.
+    pub(super) fn lose_from_now_on(&self, address: &str) {
+        let mut wires = self.0.lock();
+        wires.silent.push(address.to_owned());
+        wires.damage(address, |damage| damage.lossy.store(true, Ordering::Relaxed));
+    }
+
+    /// Keeps the replies on this server's streams from arriving, or lets them.
+    pub(super) fn delay_replies(&self, address: &str, delayed: bool) {
+        self.0.lock().damage(address, |damage| {
+            damage.delayed.store(delayed, Ordering::Relaxed);
+            damage.dialler.wake();
+        });
+    }
+
     pub(super) fn transport(&self, own: &str) -> SharedTransport {
         Arc::new(Wire { network: self.clone(), own: own.to_owned() })
     }
@@ -156,8 +183,8 @@ impl Network {
         let damage = Arc::new(Damage::default());
         let (near, far) = tokio::io::duplex(256 << 10);
         wires.links.push((from.to_owned(), to.to_owned(), damage.clone()));
-        let far: Stream = Box::new(Link { inner: far, damage: damage.clone() });
-        Ok((listener, Box::new(Link { inner: near, damage }), far))
+        let far: Stream = Box::new(Link { inner: far, has_dialled: false, damage: damage.clone() });
+        Ok((listener, Box::new(Link { inner: near, has_dialled: true, damage }), far))
     }
 }
 
