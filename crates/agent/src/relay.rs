@@ -9,6 +9,8 @@
 //!   have it done again, when its id is forgotten.
 //! - Every queue and every wait has a limit.
 
+use std::time::Duration;
+
 use lictor_types::refusal::RefusalKind;
 use lictor_types::rpc::{RELAYED_MAX, RelayedWrite, RequestBody, Response};
 use lictor_types::{Outcome, Refusal, encoding};
@@ -19,7 +21,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::batches::{BatchLimits, send_in_batches};
 
 /// Calls on their way at once, and what one carries: well below the largest message of RPC.
-const LIMITS: BatchLimits = BatchLimits { in_flight: 4, pieces: RELAYED_MAX, bytes: 1 << 20 };
+const LIMITS: BatchLimits =
+    BatchLimits { in_flight: 4, beside_after: Duration::from_millis(2), pieces: RELAYED_MAX, bytes: 1 << 20 };
 /// Writes that may wait for a call.
 pub const PLACES: usize = 8_192;
 /// What is said to who waited for as long as there was.

@@ -15,6 +15,8 @@ use super::{Leader, ProposeError, batch};
 
 /// So many entries may be on their way at once: while they are, what comes waits and makes the next ones larger.
 const ENTRIES_IN_FLIGHT: usize = 3;
+/// For so long an entry is on its way alone: servers of one place with quick disks have agreed on it by then.
+const BESIDE_AFTER: Duration = Duration::from_millis(2);
 
 /// Between two attempts of a new leader whose quorum has not answered yet.
 const LEASE_PAUSE: Duration = Duration::from_millis(10);
@@ -34,7 +36,12 @@ pub(super) async fn run(
     entry_bytes: usize,
     deadline: Duration,
 ) {
-    let limits = BatchLimits { in_flight: ENTRIES_IN_FLIGHT, pieces: usize::MAX, bytes: entry_bytes };
+    let limits = BatchLimits {
+        in_flight: ENTRIES_IN_FLIGHT,
+        beside_after: BESIDE_AFTER,
+        pieces: usize::MAX,
+        bytes: entry_bytes,
+    };
     let size = |proposal: &Proposal| batch::OVERHEAD + proposal.envelope.len();
     send_in_batches(waiting, limits, size, |proposals| {
         let raft = raft.clone();
