@@ -14,6 +14,11 @@ use super::segment::{self, HEAD, Segment};
 use super::table::Location;
 use super::{Change, Completion, FULL_DISK_RETRY, LogError, SYNC, Shared, io_error};
 
+/// A segment is filled with zeros in so many parts: 256 KiB each, as a rule.
+const PARTS: u64 = 256;
+/// A batch is small if so many like it fit a part.
+const BATCHES_IN_A_PART: u64 = 8;
+
 /// What a step of the flusher did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::raft) enum Progress {
@@ -34,6 +39,28 @@ struct Current {
     len: u64,
     /// Something was written after the last sync.
     unsynced: bool,
+    /// Up to here [`Current::zero_ahead`] has written.
+    zeroed: u64,
+}
+
+impl Current {
+    /// Writes zeros over the next part of the segment if a small batch of so many bytes would reach beyond the last.
+    ///
+    /// Reserved room reads as zeros anyway. But the file system notes of each block that it was written for the first time, and a sync has
+    /// to make that note durable too. So one sync does it for many that follow. Large batches are not worth writing twice.
+    fn zero_ahead(&mut self, bytes: u64) -> std::io::Result<()> {
+        let (end, part) = (page_up(self.offset + bytes), self.len / PARTS / PAGE * PAGE);
+        if end <= self.zeroed || bytes > part / BATCHES_IN_A_PART {
+            return Ok(());
+        }
+        let until = self.len.min(end + part);
+        // Page by page: what is written at once the kernel keeps as one piece, and may write whole again when a page of it changes.
+        for page in (end..until).step_by(PAGE as usize) {
+            self.file.write_all_at(&[0; PAGE as usize], page)?;
+        }
+        self.zeroed = until;
+        Ok(())
+    }
 }
 
 /// Writes batches. Drive it with [`Flusher::drive_on_thread`], or step by step.
@@ -89,7 +116,7 @@ impl Flusher {
             let state = shared.state.lock();
             let current = current.and_then(|(number, offset, len)| {
                 let file = state.segments.get(&number)?.file.clone();
-                Some(Current { number, file, offset, len, unsynced: false })
+                Some(Current { number, file, offset, len, unsynced: false, zeroed: 0 })
             });
             let written =
                 Marks { vote: state.vote.clone(), committed: state.committed.clone(), purged: state.purged.clone() };
@@ -242,6 +269,7 @@ impl Flusher {
         if needs_sync {
             let end = page_up(current.offset + buffer.len() as u64);
             buffer.resize((end - current.offset) as usize, 0);
+            current.zero_ahead(buffer.len() as u64).map_err(|source| io_error("write", &path, source))?;
         }
         if Bug::AckBeforeFsync.is_planted() && current.unsynced {
             current.file.sync_data().map_err(|source| io_error(SYNC, &path, source))?;
@@ -314,7 +342,7 @@ impl Flusher {
             self.synced = self.sequence;
         }
         self.shared.state.lock().segments.insert(number, Segment { file: file.clone(), last_index: None });
-        self.current = Some(Current { number, file, offset, len, unsynced: false });
+        self.current = Some(Current { number, file, offset, len, unsynced: false, zeroed: 0 });
         Ok(())
     }
 

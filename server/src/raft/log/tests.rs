@@ -529,3 +529,24 @@ fn the_thread_writes_and_ends() {
     assert_eq!(held(&log), entries(1..50));
     std::fs::remove_dir_all(&directory).unwrap();
 }
+
+#[test]
+fn zeros_that_are_written_ahead_cover_no_entry_and_make_no_segment_longer() {
+    let (fs, rng) = (disk(), SeededRng::new(1));
+    let options = LogOptions { segment_bytes: 8 << 20, ..options() };
+    let mut all = Vec::new();
+    // Batches of one page and of many, over restarts and the end of a segment.
+    while segments(&fs).len() < 2 {
+        let (log, mut flusher) = Log::open(Arc::new(fs.clone()), Path::new(DIRECTORY), options).unwrap();
+        assert!(held(&log) == all, "after {} entries", all.len());
+        for _ in 0..100 {
+            let bytes = if rng.below(4) == 0 { rng.below(100_000) } else { 100 };
+            all.push((all.len() as u64 + 1, Bytes::from(vec![1; bytes as usize])));
+            log.append(all[all.len() - 1..].to_vec(), nothing()).unwrap();
+            flush(&mut flusher);
+        }
+        assert!(held(&log) == all, "after {} entries", all.len());
+        fs.crash(Crash::DropUnsynced);
+    }
+    assert_eq!(fs.open(&segments(&fs)[0], Open::Existing).unwrap().len().unwrap(), options.segment_bytes);
+}
