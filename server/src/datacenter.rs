@@ -280,7 +280,9 @@ impl ServerDatacenter {
                 let write = WriteRequest { request_id, command: command.clone() };
                 let written = if self.decided_elsewhere(&command).is_some() {
                     // It takes its time, and those that are relayed together are answered together.
-                    self.ask_leader(credential, RequestBody::Write(Box::new(write)), deadline).await.and_then(written)
+                    Box::pin(self.ask_leader(credential, RequestBody::Write(Box::new(write)), deadline))
+                        .await
+                        .and_then(written)
                 } else {
                     let places = places_for(&command, relay::PLACES);
                     self.relay.write(&RelayedWrite { credential: credential.clone(), write }, places, deadline).await

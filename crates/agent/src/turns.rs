@@ -71,9 +71,9 @@ impl Default for Source {
 
 impl Source {
     /// Works on a request of this source: what it takes of turns and memory is given back at its end.
-    pub async fn works<F: Future>(self, request: F) -> F::Output {
+    pub fn works<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
         let under_way = UnderWay { source: self, turn: RefCell::default(), held: RefCell::default() };
-        UNDER_WAY.scope(under_way, request).await
+        UNDER_WAY.scope(under_way, request)
     }
 
     /// A turn, and whether it had to be waited for.

@@ -68,12 +68,14 @@ impl ServerDatacenter {
         }
         let Some(block) = freshness.block.filter(|block| block.after.0 > 0) else {
             return match query {
-                Query::PreparedQueryExecute(asked) => self.execute(credential, asked).await,
+                // On the heap, for this is rare: every read would be as large.
+                Query::PreparedQueryExecute(asked) => Box::pin(self.execute(credential, asked)).await,
                 query => self.answer(credential, query),
             };
         };
         let begun = Instant::now();
         let deadline = begun + block.wait();
+        let rested = deadline.min(begun + WATCH_PAUSE);
         // Register, then read, then wait: a change between the two wakes us.
         let mut watch = self.published.watches().register(&query);
         loop {
@@ -84,21 +86,21 @@ impl ServerDatacenter {
             let is_of_another_life = freshness.consistency != Consistency::Stale
                 && read.index < block.after
                 && block.after > self.published.load().index();
-            if read.index > block.after || is_of_another_life || Instant::now() >= deadline {
-                let rested = deadline.min(begun + WATCH_PAUSE);
-                if Instant::now() >= rested {
-                    return Ok(read);
-                }
-                turns::give_back();
-                sleep_until(rested).await;
-                if grows_with_the_state(&query) {
-                    turns::take().await?;
-                }
-                return self.answer(credential, query);
+            let now = Instant::now();
+            let is_due = read.index > block.after || is_of_another_life || now >= deadline;
+            if is_due && now >= rested {
+                return Ok(read);
             }
+            // Who waits holds neither an answer, which may be large, nor a turn.
+            drop(read);
             turns::give_back();
-            let _place = self.admission.park()?;
-            let is_over = timeout_at(deadline, watch.changed()).await.is_err();
+            let is_over = if is_due {
+                sleep_until(rested).await;
+                true
+            } else {
+                let _place = self.admission.park()?;
+                timeout_at(deadline, watch.changed()).await.is_err()
+            };
             if grows_with_the_state(&query) {
                 turns::take().await?;
             }

@@ -4,6 +4,7 @@
 //! It is one function and no tower of services, which would be cloned for every request and cost more than the read itself.
 
 use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
@@ -54,40 +55,35 @@ impl Api {
         Self { door: Arc::new(Door::new(Arc::clone(&agent))), agent, routes: Routes::new(), default_policy }
     }
 
-    /// The answer, compressed for who takes that, unless it is small, an archive or a value as it is.
-    async fn answer(self: Arc<Self>, request: Request) -> Response {
-        if !request.headers().contains_key(header::ACCEPT_ENCODING) {
-            return self.plain(request).await;
-        }
-        let api = &*self;
-        let plain =
-            tower::service_fn(move |request: Request| async move { Ok::<_, Infallible>(api.plain(request).await) });
-        let worth_it = SizeAbove::new(COMPRESSED_FROM).and(NotForContentType::const_new("application/octet-stream"));
-        let Ok(response) = Compression::new(plain).compress_when(worth_it).oneshot(request).await;
-        response.map(Body::new)
-    }
-
-    async fn plain(&self, request: Request) -> Response {
+    /// The request goes to its endpoint at once: what waits for the answer, for minutes perhaps, has no copy of it.
+    fn answer(self: Arc<Self>, request: Request) -> impl Future<Output = Response> {
         let begin = Instant::now();
         let request = clean_path(request);
         let (is_get, is_head) = (request.method() == Method::GET, request.method() == Method::HEAD);
+        let encodings: Vec<HeaderValue> = request.headers().get_all(header::ACCEPT_ENCODING).iter().cloned().collect();
         let refused = guard::refused(&self.agent.config.load().http, &request);
-        let mut response = match refused {
-            Some(refused) => refused,
-            None => self.routes.answer(request, &self.door).await,
+        let answered = match refused {
+            Some(refused) => Box::pin(ready(refused)),
+            None => self.routes.answer(request, &self.door),
         };
-        // What came of a write is told whatever there is room for: a refusal would say that nothing was done.
-        if is_get {
-            response = counted(response).await.unwrap_or_else(IntoResponse::into_response);
+        async move {
+            let mut response = answered.await;
+            // What came of a write is told whatever there is room for: a refusal would say that nothing was done.
+            if is_get {
+                response = counted(response).await.unwrap_or_else(IntoResponse::into_response);
+            }
+            if is_head {
+                // HTTP/2 would send it.
+                let body = std::mem::take(response.body_mut());
+                response.headers_mut().insert(header::CONTENT_LENGTH, body.size_hint().lower().into());
+            }
+            self.complete(response.headers_mut());
+            self.agent.figures.http.took(begin.elapsed());
+            if encodings.is_empty() || !worth_compressing().should_compress(&response) {
+                return response;
+            }
+            Box::pin(compressed(response, encodings)).await
         }
-        if is_head {
-            // HTTP/2 would send it.
-            let body = std::mem::take(response.body_mut());
-            response.headers_mut().insert(header::CONTENT_LENGTH, body.size_hint().lower().into());
-        }
-        self.complete(response.headers_mut());
-        self.agent.figures.http.took(begin.elapsed());
-        response
     }
 
     /// Adds what every answer says.
@@ -103,6 +99,21 @@ impl Api {
             headers.insert(X_CONSUL_TRANSLATE, HeaderValue::from_static("true"));
         }
     }
+}
+
+/// All answers but small ones and archives.
+fn worth_compressing() -> impl Predicate {
+    SizeAbove::new(COMPRESSED_FROM).and(NotForContentType::const_new("application/octet-stream"))
+}
+
+/// `response` in one of the `encodings` that its client takes, if we have one.
+async fn compressed(response: Response, encodings: Vec<HeaderValue>) -> Response {
+    // The library compresses what a service answers. This one answers what it is sent.
+    let echo = tower::service_fn(|request: Request<Response>| ready(Ok::<_, Infallible>(request.into_body())));
+    let mut request = Request::new(response);
+    request.headers_mut().extend(encodings.into_iter().map(|encoding| (header::ACCEPT_ENCODING, encoding)));
+    let Ok(response) = Compression::new(echo).compress_when(worth_compressing()).oneshot(request).await;
+    response.map(Body::new)
 }
 
 /// The answer to a read, of which the bytes count until they are written; of a stream there is one piece at a time.

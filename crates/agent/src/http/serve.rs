@@ -208,7 +208,8 @@ pub(super) async fn through(
     // On the heap, all streams are of one kind: else the program speaks HTTP once for each.
     let stream: Stream = match tls {
         None => Box::new(stream),
-        Some(tls) => match timeout(handshake, TlsAcceptor::from(tls.load_full()).accept(stream)).await {
+        // So is the handshake: a connection that waits for long should be small.
+        Some(tls) => match timeout(handshake, Box::pin(TlsAcceptor::from(tls.load_full()).accept(stream))).await {
             Ok(Ok(stream)) => Box::new(stream),
             Ok(Err(error)) => return tracing::debug!(%error, %peer, "TLS handshake failed"),
             Err(_) => return tracing::debug!(%peer, "TLS handshake took too long"),
