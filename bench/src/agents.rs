@@ -66,6 +66,11 @@ impl Process {
         Ok(line.context("no count of written bytes")?.parse()?)
     }
 
+    /// Its number.
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Where its HTTP API is.
     pub(crate) fn http(&self) -> String {
         format!("{}:8500", self.address)

@@ -7,12 +7,14 @@ use anyhow::{Context, bail};
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use lictor_runtime::Tasks;
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
+
+use crate::http1::Http1;
 
 /// One request may take so long; then its connection is given up.
 pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
@@ -31,7 +33,7 @@ pub(crate) enum Door {
 
 /// An open connection.
 pub(crate) enum Connection {
-    Http(http1::SendRequest<Full<Bytes>>),
+    Http(Http1<TcpStream>),
     Grpc(http2::SendRequest<Body>),
 }
 
@@ -40,16 +42,11 @@ impl Connection {
     pub(crate) async fn open(door: Door, address: &str, tasks: &Tasks) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(address.parse::<SocketAddr>()?).await?;
         stream.set_nodelay(true)?;
-        let stream = TokioIo::new(stream);
-        // A connection's end is seen by who asks on it.
         Ok(match door {
-            Door::Http => {
-                let (sender, connection) = http1::handshake(stream).await?;
-                tasks.spawn(async move { drop(connection.await) });
-                Self::Http(sender)
-            }
+            Door::Http => Self::Http(Http1::new(stream)),
             Door::Grpc => {
-                let (sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+                let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+                // Its end is seen by who asks on it.
                 tasks.spawn(async move { drop(connection.await) });
                 Self::Grpc(sender)
             }
@@ -57,17 +54,15 @@ impl Connection {
     }
 
     /// Asks and takes the whole answer. For gRPC the body is the message, and a status other than 0 is an error.
-    pub(crate) async fn ask(&mut self, request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {
+    pub(crate) async fn ask(&mut self, request: Request<Bytes>) -> anyhow::Result<(StatusCode, Bytes)> {
         match self {
-            Self::Http(sender) => {
-                sender.ready().await?;
-                let response = sender.send_request(request).await?;
-                let status = response.status();
-                Ok((status, response.into_body().collect().await?.to_bytes()))
+            Self::Http(connection) => {
+                connection.send(&request).await?;
+                connection.answer().await
             }
             Self::Grpc(sender) => {
                 sender.ready().await?;
-                let response = sender.send_request(request.map(BodyExt::boxed_unsync)).await?;
+                let response = sender.send_request(request.map(|body| Full::new(body).boxed_unsync())).await?;
                 let (head, body) = response.into_parts();
                 let body = body.collect().await?;
                 grpc_status(body.trailers().unwrap_or(&head.headers))?;
@@ -116,7 +111,7 @@ pub(crate) fn runtime() -> anyhow::Result<Runtime> {
 /// One request on a connection of its own; the body of a successful answer.
 pub(crate) fn once(address: &str, method: &str, path: &str, body: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     let request = Request::builder().method(method).uri(path).header("Host", address);
-    let (status, body) = alone(Door::Http, address, request.body(Full::new(Bytes::from(body)))?)?;
+    let (status, body) = alone(Door::Http, address, request.body(body.into())?)?;
     if !status.is_success() {
         bail!("{method} {path}: {status}: {}", String::from_utf8_lossy(&body));
     }
@@ -124,7 +119,7 @@ pub(crate) fn once(address: &str, method: &str, path: &str, body: Vec<u8>) -> an
 }
 
 /// One request on a connection of its own.
-pub(crate) fn alone(door: Door, address: &str, request: Request<Full<Bytes>>) -> anyhow::Result<(StatusCode, Bytes)> {
+pub(crate) fn alone(door: Door, address: &str, request: Request<Bytes>) -> anyhow::Result<(StatusCode, Bytes)> {
     runtime()?.block_on(async {
         let tasks = Tasks::new();
         let asked = async { Connection::open(door, address, &tasks).await?.ask(request).await };

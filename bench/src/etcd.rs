@@ -2,7 +2,6 @@
 
 use anyhow::Context;
 use bytes::Bytes;
-use http_body_util::Full;
 use hyper::Request;
 use prost::Message;
 
@@ -68,20 +67,20 @@ struct Header {
 }
 
 /// A put of this value.
-pub(crate) fn put(address: &str, key: String, value: Bytes) -> anyhow::Result<Request<Full<Bytes>>> {
+pub(crate) fn put(address: &str, key: String, value: Bytes) -> anyhow::Result<Request<Bytes>> {
     let message = Put { key: key.into(), value };
-    grpc_request(address, "etcdserverpb.KV/Put", Full::new(grpc_frame(&message)))
+    grpc_request(address, "etcdserverpb.KV/Put", grpc_frame(&message))
 }
 
 /// A read of one key; one that is not serializable is linearizable.
-pub(crate) fn range(address: &str, key: String, serializable: bool) -> anyhow::Result<Request<Full<Bytes>>> {
+pub(crate) fn range(address: &str, key: String, serializable: bool) -> anyhow::Result<Request<Bytes>> {
     let message = Range { key: key.into(), serializable };
-    grpc_request(address, "etcdserverpb.KV/Range", Full::new(grpc_frame(&message)))
+    grpc_request(address, "etcdserverpb.KV/Range", grpc_frame(&message))
 }
 
 /// Whether this server says that it leads.
 pub(crate) fn leads(address: &str) -> anyhow::Result<bool> {
-    let body = Full::new(grpc_frame(&StatusRequest {}));
+    let body = grpc_frame(&StatusRequest {});
     let (_, answer) = alone(Door::Grpc, address, grpc_request(address, "etcdserverpb.Maintenance/Status", body)?)?;
     let status = Status::decode(answer)?;
     Ok(status.leader != 0 && status.leader == status.header.context("a status without a header")?.member_id)

@@ -44,17 +44,18 @@ pub(crate) fn run(common: &Common) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn start_client(lictor: &Path, cluster: &Cluster) -> anyhow::Result<Process> {
+/// A client agent that finds the servers by gossip.
+pub(crate) fn start_client(lictor: &Path, cluster: &Cluster) -> anyhow::Result<Process> {
     let (name, address) = ("client-1", address(4));
     let mut arguments = agent(name, &address, &cluster.directory);
-    arguments.extend_from_slice(&cluster.join);
+    arguments.extend(cluster.servers.iter().map(|server| format!("-retry-join={}", server.address)));
     let client = Process::start(lictor, &cluster.directory, name, &address, &arguments)?;
     eventually("the client agent answers", || get(&client.http(), "/v1/catalog/nodes"))?;
     Ok(client)
 }
 
 /// A sidecar that logs in as one does outside Kubernetes: with a join token.
-fn start_sidecar(lictor: &Path, cluster: &Cluster) -> anyhow::Result<Process> {
+pub(crate) fn start_sidecar(lictor: &Path, cluster: &Cluster) -> anyhow::Result<Process> {
     let server = cluster.servers[0].http();
     let made =
         connection::once(&server, "PUT", "/v1/operator/join-token", br#"{"Services":["web"],"TTL":"10m"}"#.to_vec())?;

@@ -2,7 +2,6 @@
 
 use anyhow::bail;
 use bytes::Bytes;
-use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use serde_json::json;
 
@@ -22,7 +21,6 @@ pub(crate) const AGENT_CHECKS: u64 = 20;
 const AGENT_REGISTER: &str = "/v1/agent/service/register";
 /// Nodes that carry the instances of a service.
 const NODES: u64 = 250;
-const VALUE: Bytes = Bytes::from_static(&[b'v'; VALUE_BYTES]);
 
 /// What is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +70,7 @@ impl Kind {
     }
 
     /// The request with this running number.
-    pub(crate) fn request(self, door: Door, address: &str, number: u64) -> anyhow::Result<Request<Full<Bytes>>> {
+    pub(crate) fn request(self, door: Door, address: &str, number: u64) -> anyhow::Result<Request<Bytes>> {
         match door {
             Door::Http => self.http(address, number),
             Door::Grpc => self.grpc(address, number),
@@ -86,9 +84,9 @@ impl Kind {
         }
     }
 
-    fn http(self, address: &str, number: u64) -> anyhow::Result<Request<Full<Bytes>>> {
+    fn http(self, address: &str, number: u64) -> anyhow::Result<Request<Bytes>> {
         let (method, path, body) = match self {
-            Self::Put | Self::PutNew => ("PUT", format!("/v1/kv/{}", self.key(number)), VALUE),
+            Self::Put | Self::PutNew => ("PUT", format!("/v1/kv/{}", self.key(number)), value(number)),
             Self::Get => ("GET", format!("/v1/kv/{}", self.key(number)), Bytes::new()),
             Self::GetConsistent => ("GET", format!("/v1/kv/{}?consistent", self.key(number)), Bytes::new()),
             Self::GetStale => ("GET", format!("/v1/kv/{}?stale", self.key(number)), Bytes::new()),
@@ -101,12 +99,12 @@ impl Kind {
             Self::AgentPass => ("PUT", format!("/v1/agent/check/pass/ttl-{}", number % AGENT_CHECKS), Bytes::new()),
             Self::Health { service, .. } => ("GET", format!("/v1/health/service/{service}?passing"), Bytes::new()),
         };
-        Ok(Request::builder().method(method).uri(path).header("Host", address).body(Full::new(body))?)
+        Ok(Request::builder().method(method).uri(path).header("Host", address).body(body)?)
     }
 
-    fn grpc(self, address: &str, number: u64) -> anyhow::Result<Request<Full<Bytes>>> {
+    fn grpc(self, address: &str, number: u64) -> anyhow::Result<Request<Bytes>> {
         match self {
-            Self::Put | Self::PutNew => etcd::put(address, self.key(number), VALUE),
+            Self::Put | Self::PutNew => etcd::put(address, self.key(number), value(number)),
             Self::GetConsistent => etcd::range(address, self.key(number), false),
             Self::GetStale => etcd::range(address, self.key(number), true),
             other => bail!("etcd has no {}", other.name()),
@@ -128,16 +126,19 @@ impl Kind {
     }
 }
 
+/// One that its key does not have yet: Consul and ours store nothing where nothing changes, etcd does.
+fn value(number: u64) -> Bytes {
+    let mut value = vec![b'v'; VALUE_BYTES];
+    value[..size_of::<u64>()].copy_from_slice(&number.to_be_bytes());
+    value.into()
+}
+
 /// Every one changes something: the numbers of a run never come twice.
 fn registration(number: u64) -> Bytes {
     let (id, port) = (number % REGISTRATIONS, 1 + number / REGISTRATIONS % 65_000);
-    let body = json!({
-        "Node": format!("external-{}", id % 100),
-        "Address": "10.9.9.9",
-        "SkipNodeUpdate": true,
-        "Service": {"ID": format!("external-{id}"), "Service": format!("external-{}", id % 100), "Port": port, "Tags": ["a"]},
-    });
-    body.to_string().into()
+    let group = id % 100;
+    let service = format!(r#"{{"ID":"external-{id}","Service":"external-{group}","Port":{port},"Tags":["a"]}}"#);
+    format!(r#"{{"Node":"external-{group}","Address":"10.9.9.9","SkipNodeUpdate":true,"Service":{service}}}"#).into()
 }
 
 fn agent_registration(number: u64) -> Bytes {

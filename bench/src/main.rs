@@ -15,9 +15,11 @@ mod disk;
 mod encoding;
 mod etcd;
 mod failover;
+mod http1;
 mod idle;
 mod kind;
 mod kv;
+mod layout;
 mod load;
 mod only;
 mod report;
@@ -53,6 +55,8 @@ enum Bench {
     Idle(Common),
     /// Time from exec to the first answer of `agent -dev`
     Start(start::Flags),
+    /// Which functions agents run, as the linker script `cli/layout.ld`; needs valgrind
+    Layout(Common),
 }
 
 /// What every bench of processes is told.
@@ -94,6 +98,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Failover(flags) => return failover::run(&flags),
         Bench::Idle(common) => return idle::run(&common),
         Bench::Start(flags) => return start::run(&flags),
+        Bench::Layout(common) => return layout::run(&common),
     }
     Ok(())
 }

@@ -36,6 +36,7 @@ enum What {
     Get,
     Consistent,
     Stale,
+    Register,
 }
 
 /// Measures and prints a line for each round.
@@ -46,6 +47,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         What::Get => Kind::Get,
         What::Consistent => Kind::GetConsistent,
         What::Stale => Kind::GetStale,
+        What::Register => Kind::Register,
     };
     fill(door, &flags.address, Kind::Put, KEYS, 1)?;
     for _ in 0..flags.rounds {

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
-use http_body_util::Full;
 use hyper::Request;
 use lictor_runtime::Tasks;
 use tokio::sync::mpsc::{Sender, channel};
@@ -93,13 +92,13 @@ async fn probe(door: Door, survivors: Arc<Vec<String>>, number: usize, told: Sen
     let address = &survivors[number % survivors.len()];
     let tasks = Tasks::new();
     let written = async {
-        let request: Request<Full<Bytes>> = match door {
+        let request: Request<Bytes> = match door {
             Door::Grpc => etcd::put(address, "failover".into(), number.to_string().into())?,
             Door::Http => Request::builder()
                 .method("PUT")
                 .uri("/v1/kv/failover")
                 .header("Host", address)
-                .body(Full::new(number.to_string().into()))?,
+                .body(number.to_string().into())?,
         };
         let (status, body) = Connection::open(door, address, &tasks).await?.ask(request).await?;
         anyhow::Ok(status.is_success() && (door == Door::Grpc || body.trim_ascii() == b"true"))

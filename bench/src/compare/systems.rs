@@ -210,7 +210,7 @@ impl Group {
             alone(door, &address, etcd::range(&address, key, false)?)?
         } else {
             let request = hyper::Request::builder().uri(format!("/v1/kv/{key}")).header("Host", &address);
-            alone(door, &address, request.body(http_body_util::Full::default())?)?
+            alone(door, &address, request.body(bytes::Bytes::new())?)?
         };
         if !Kind::Get.is_right(door, status, &body) {
             bail!("{status}");

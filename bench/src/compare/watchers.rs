@@ -12,15 +12,17 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, StreamBody};
+use hyper::Request;
 use hyper::body::{Frame, Incoming};
 use lictor_runtime::Tasks;
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::agents::get;
 use crate::compare::systems::{Group, System};
 use crate::connection::{Connection, Door, GRPC_PREFIX, grpc_frame, grpc_request, runtime};
 use crate::etcd::{Watch, WatchAnswer, WatchCreate};
+use crate::http1::Http1;
 use crate::load::shares;
 
 /// All of them must be parked, and later answered, within this.
@@ -54,7 +56,7 @@ pub(crate) fn run<T>(
         let (told, all_parked) = channel();
         let threads: Vec<_> = shares(count)
             .map(|share| {
-                let (told, address, question) = (told.clone(), address.as_str(), question.as_deref());
+                let (told, address, question) = (told.clone(), address.as_str(), question.as_ref());
                 scope.spawn(move || runtime()?.block_on(watch(address, question, share, &told)))
             })
             .collect();
@@ -84,23 +86,20 @@ pub(crate) fn run<T>(
 }
 
 /// A blocking query for what comes after now.
-fn question(address: &str) -> anyhow::Result<String> {
-    let answer = runtime()?.block_on(async {
-        let mut stream = TcpStream::connect(address.parse::<SocketAddr>()?).await?;
-        stream.write_all(format!("GET /v1/kv/{KEY} HTTP/1.1\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
-        tokio::time::timeout(LIMIT, answer(&mut stream)).await?
-    })?;
-    let index = answer.lines().find_map(|line| {
-        let (name, value) = line.split_once(':')?;
-        name.eq_ignore_ascii_case("x-consul-index").then(|| value.trim().to_owned())
-    });
-    let index = index.context("an answer without X-Consul-Index")?;
-    Ok(format!("GET /v1/kv/{KEY}?index={index}&wait=120s HTTP/1.1\r\nHost: {address}\r\n\r\n"))
+fn question(address: &str) -> anyhow::Result<Request<Bytes>> {
+    let entries: serde_json::Value = serde_json::from_slice(&get(address, &format!("/v1/kv/{KEY}"))?)?;
+    let index = entries[0]["ModifyIndex"].as_u64().context("an entry without ModifyIndex")?;
+    Ok(Request::get(format!("/v1/kv/{KEY}?index={index}&wait=120s")).header("Host", address).body(Bytes::new())?)
 }
 
 type Answers = (Vec<Instant>, Option<String>);
 
-async fn watch(address: &str, question: Option<&str>, count: usize, told: &Sender<()>) -> anyhow::Result<Answers> {
+async fn watch(
+    address: &str,
+    question: Option<&Request<Bytes>>,
+    count: usize,
+    told: &Sender<()>,
+) -> anyhow::Result<Answers> {
     let tasks = Tasks::new();
     let opened = stream::iter(0..count).map(|_| Parked::open(address, question, &tasks)).buffer_unordered(AT_ONCE);
     let opened: Vec<_> = tokio::time::timeout(LIMIT, opened.collect()).await.context("not all could be parked")?;
@@ -112,7 +111,8 @@ async fn watch(address: &str, question: Option<&str>, count: usize, told: &Sende
         Err(error) => drop(answers.borrow_mut().1.get_or_insert_with(|| format!("{error:#}")).len()),
     };
     // Nobody hangs up before the last has its answer: who watches asks again over the same connection.
-    let all = join_all(parked.iter_mut().map(wait));
+    // Without tokio's budget: once that is spent, all who are ready would be looked at in vain, again and again.
+    let all = tokio::task::unconstrained(join_all(parked.iter_mut().map(wait)));
     if tokio::time::timeout(LIMIT, all).await.is_err() {
         answers.borrow_mut().1.get_or_insert_with(|| format!("not all were answered within {LIMIT:?}"));
     }
@@ -122,16 +122,16 @@ async fn watch(address: &str, question: Option<&str>, count: usize, told: &Sende
 
 /// One watcher that waits.
 enum Parked {
-    Http(TcpStream),
+    Http(Http1<TcpStream>),
     Grpc { body: Incoming, _connection: Connection },
 }
 
 impl Parked {
-    async fn open(address: &str, question: Option<&str>, tasks: &Tasks) -> anyhow::Result<Self> {
+    async fn open(address: &str, question: Option<&Request<Bytes>>, tasks: &Tasks) -> anyhow::Result<Self> {
         let Some(question) = question else { return Self::open_stream(address, tasks).await };
-        let mut stream = TcpStream::connect(address.parse::<SocketAddr>()?).await?;
-        stream.write_all(question.as_bytes()).await?;
-        Ok(Self::Http(stream))
+        let mut connection = Http1::new(TcpStream::connect(address.parse::<SocketAddr>()?).await?);
+        connection.send(question).await?;
+        Ok(Self::Http(connection))
     }
 
     async fn open_stream(address: &str, tasks: &Tasks) -> anyhow::Result<Self> {
@@ -153,12 +153,10 @@ impl Parked {
     /// Waits for the change; when it came.
     async fn answer(&mut self) -> anyhow::Result<Instant> {
         match self {
-            Self::Http(stream) => {
-                // No memory is taken while it waits.
-                stream.readable().await?;
-                let answer = answer(stream).await?;
-                if !answer.starts_with("HTTP/1.1 200") {
-                    bail!("{}", answer.lines().next().unwrap_or_default());
+            Self::Http(connection) => {
+                let (status, _) = connection.answer().await?;
+                if !status.is_success() {
+                    bail!("{status}");
                 }
             }
             Self::Grpc { body, .. } => while message(body).await?.events.is_empty() {},
@@ -179,40 +177,5 @@ async fn message(body: &mut Incoming) -> anyhow::Result<WatchAnswer> {
         }
         let frame = body.frame().await.context("the watch ended")??;
         read.extend_from_slice(&frame.into_data().map_err(|_| anyhow::anyhow!("the watch ended with trailers"))?);
-    }
-}
-
-/// One whole answer with its length in the head.
-async fn answer(stream: &mut TcpStream) -> anyhow::Result<String> {
-    let mut read = Vec::with_capacity(1024);
-    loop {
-        if stream.read_buf(&mut read).await? == 0 {
-            bail!("the connection was closed");
-        }
-        if is_whole(&read) {
-            return Ok(String::from_utf8_lossy(&read).into_owned());
-        }
-    }
-}
-
-fn is_whole(read: &[u8]) -> bool {
-    let Some(head) = read.windows(4).position(|it| it == b"\r\n\r\n") else { return false };
-    let text = String::from_utf8_lossy(&read[..head]);
-    let length = text.lines().find_map(|line| {
-        let (name, value) = line.split_once(':')?;
-        if name.eq_ignore_ascii_case("content-length") { value.trim().parse::<usize>().ok() } else { None }
-    });
-    length.is_some_and(|length| read.len() >= head + 4 + length)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_answer_is_whole_when_its_body_is() {
-        assert!(!is_whole(b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntru"));
-        assert!(is_whole(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue"));
-        assert!(!is_whole(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n"));
     }
 }

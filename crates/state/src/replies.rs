@@ -42,6 +42,9 @@ pub(crate) struct Reply {
     pub(crate) is_old: Option<bool>,
 }
 
+/// A request id as a number, which is quicker to compare than its bytes and has their order.
+type Id = u128;
+
 #[derive(Clone)]
 struct Kept {
     index: Index,
@@ -58,10 +61,10 @@ impl Kept {
 /// Two generations: the young one grows, the old one is forgotten whole when the young one is old.
 #[derive(Clone, Default)]
 pub(crate) struct Replies {
-    young: OrdMap<RequestId, Kept>,
+    young: OrdMap<Id, Kept>,
     /// When the young generation began.
     begin: Timestamp,
-    old: OrdMap<RequestId, Kept>,
+    old: OrdMap<Id, Kept>,
 }
 
 impl Replies {
@@ -82,7 +85,8 @@ impl Replies {
     }
 
     pub(crate) fn get(&self, request_id: &RequestId) -> Option<Outcome> {
-        self.young.get(request_id).or_else(|| self.old.get(request_id)).map(Kept::outcome)
+        let id = Id::from_be_bytes(*request_id);
+        self.young.get(&id).or_else(|| self.old.get(&id)).map(Kept::outcome)
     }
 
     /// Remembers an outcome; forgets the old generation when the young one has lasted.
@@ -94,26 +98,26 @@ impl Replies {
         if self.young.is_empty() {
             self.begin = now;
         }
-        self.young.insert(request_id, Self::remembered(outcome));
+        self.young.insert(Id::from_be_bytes(request_id), Self::remembered(outcome));
     }
 
     /// Adds what a snapshot has.
     pub(crate) fn restore(&mut self, reply: Reply) {
-        let kept = Self::remembered(&reply.outcome);
+        let (id, kept) = (Id::from_be_bytes(reply.request_id), Self::remembered(&reply.outcome));
         if reply.is_old == Some(true) {
-            self.old.insert(reply.request_id, kept);
+            self.old.insert(id, kept);
             return;
         }
         if self.young.is_empty() {
             self.begin = reply.time;
         }
-        self.young.insert(reply.request_id, kept);
+        self.young.insert(id, kept);
     }
 
     pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = Reply> {
         let row = |is_old| {
-            move |(request_id, kept): (&RequestId, &Kept)| Reply {
-                request_id: *request_id,
+            move |(id, kept): (&Id, &Kept)| Reply {
+                request_id: id.to_be_bytes(),
                 time: self.begin,
                 outcome: kept.outcome(),
                 is_old,
@@ -162,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_row_is_small() {
-        assert_eq!(size_of::<(RequestId, Kept)>(), 32);
+        assert_eq!(size_of::<(Id, Kept)>(), 32);
     }
 
     #[test]

@@ -179,8 +179,8 @@ impl Store {
             to,
             section::CLAIMS,
             self.cluster.claims.iter().map(|(service, namespace)| ServiceClaim {
-                service: service.as_ref().to_owned(),
-                namespace: namespace.as_ref().to_owned(),
+                service: service.to_string(),
+                namespace: namespace.to_string(),
             }),
         )?;
         rows(to, section::REPLIES, self.replies.rows())?;

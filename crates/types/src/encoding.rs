@@ -6,6 +6,9 @@
 
 use minicbor::{Decode, Encode};
 
+/// Bytes that most commands fit in: to grow up to them takes longer than to write them.
+const CAPACITY: usize = 512;
+
 /// Bytes that are not what they should be.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot read {what}: {reason}")]
@@ -16,7 +19,7 @@ pub struct DecodeError {
 
 /// The bytes of `value`.
 pub fn encode<T: Encode<()>>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
+    let mut bytes = Vec::with_capacity(CAPACITY);
     match minicbor::encode(value, &mut bytes) {
         Ok(()) => bytes,
         // A Vec takes every write and no encoder of ours returns an error of its own.

@@ -1,9 +1,9 @@
 //! The tables, one file each: rows behind `Arc` in persistent ordered maps, so that a clone of all of them is cheap.
 
 use std::ops::Bound;
-use std::sync::Arc;
 
 use imbl::OrdMap;
+use smol_str::SmolStr;
 
 pub(crate) mod checks;
 pub(crate) mod cluster;
@@ -20,8 +20,9 @@ pub(crate) mod sessions;
 pub(crate) mod tokens;
 pub(crate) mod virtual_addresses;
 
-/// A key of a table: cheap to clone, because maps copy their nodes.
-pub(crate) type Key = Arc<str>;
+/// A key of a table: cheap to clone, because maps copy their nodes. Up to 23 bytes lie in the node itself, so that a search follows no
+/// pointer for each key that it passes.
+pub(crate) type Key = SmolStr;
 
 /// The rows whose key starts with `prefix`, in order.
 pub(crate) fn under<'a, V: Clone>(map: &'a OrdMap<Key, V>, prefix: &'a str) -> impl Iterator<Item = (&'a Key, &'a V)> {

@@ -1,0 +1,134 @@
+//! HTTP/1.1 at the price of one write and one read.
+//!
+//! The generator shares its cores with the servers. A whole client library takes nearly as long over a read as a fast server does, and
+//! would be half of what is measured.
+
+use std::io::Write;
+
+use anyhow::{Context, anyhow, bail};
+use bytes::{Buf, Bytes, BytesMut};
+use httparse::Status;
+use hyper::{Request, StatusCode};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// Headers of an answer.
+const HEADERS_MAX: usize = 24;
+/// Room for one read, at least: most answers fit.
+const READ_BYTES: usize = 1024;
+
+/// A connection with one request at a time.
+pub(crate) struct Http1<S> {
+    stream: S,
+    sent: Vec<u8>,
+    /// What has come and was not taken yet.
+    read: BytesMut,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Http1<S> {
+    pub(crate) fn new(stream: S) -> Self {
+        Self { stream, sent: Vec::new(), read: BytesMut::new() }
+    }
+
+    /// Sends a request whole.
+    pub(crate) async fn send(&mut self, request: &Request<Bytes>) -> anyhow::Result<()> {
+        let (sent, body) = (&mut self.sent, request.body());
+        sent.clear();
+        write!(sent, "{} {} HTTP/1.1\r\n", request.method(), request.uri())?;
+        for (name, value) in request.headers() {
+            write!(sent, "{name}: {}\r\n", value.to_str()?)?;
+        }
+        if !body.is_empty() {
+            write!(sent, "content-length: {}\r\n", body.len())?;
+        }
+        sent.extend_from_slice(b"\r\n");
+        sent.extend_from_slice(body);
+        Ok(self.stream.write_all(sent).await?)
+    }
+
+    /// The next answer, whole.
+    pub(crate) async fn answer(&mut self) -> anyhow::Result<(StatusCode, Bytes)> {
+        let (status, length) = self.parsed(head).await?;
+        let Some(length) = length else { return Ok((status, self.chunks().await?)) };
+        Ok((status, self.take(length).await?.freeze()))
+    }
+
+    /// A body in chunks without trailers, as Go sends long ones (RFC 9112, 7.1).
+    async fn chunks(&mut self) -> anyhow::Result<Bytes> {
+        let mut body = BytesMut::new();
+        loop {
+            let length = self.parsed(|read| httparse::parse_chunk_size(read).map_err(|error| anyhow!("{error}")));
+            let length = usize::try_from(length.await?)?;
+            body.extend_from_slice(&self.take(length + "\r\n".len()).await?[..length]);
+            if length == 0 {
+                return Ok(body.freeze());
+            }
+        }
+    }
+
+    /// What `parse` makes of the next bytes once they are there; it also says how many they are.
+    async fn parsed<T>(&mut self, parse: impl Fn(&[u8]) -> anyhow::Result<Status<(usize, T)>>) -> anyhow::Result<T> {
+        loop {
+            if !self.read.is_empty()
+                && let Status::Complete((length, found)) = parse(&self.read)?
+            {
+                self.read.advance(length);
+                return Ok(found);
+            }
+            self.read_more(0).await?;
+        }
+    }
+
+    async fn take(&mut self, length: usize) -> anyhow::Result<BytesMut> {
+        while self.read.len() < length {
+            self.read_more(length - self.read.len()).await?;
+        }
+        Ok(self.read.split_to(length))
+    }
+
+    async fn read_more(&mut self, missing: usize) -> anyhow::Result<()> {
+        self.read.reserve(missing + READ_BYTES);
+        if self.stream.read_buf(&mut self.read).await? == 0 {
+            bail!("the connection was closed");
+        }
+        Ok(())
+    }
+}
+
+/// The status, and the length of the body unless that comes in chunks.
+type Head = (StatusCode, Option<usize>);
+
+fn head(read: &[u8]) -> anyhow::Result<Status<(usize, Head)>> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut response = httparse::Response::new(&mut headers);
+    let Status::Complete(end) = response.parse(read)? else { return Ok(Status::Partial) };
+    let status = StatusCode::from_u16(response.code.context("an answer without a status")?)?;
+    let header = |name| response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+    let length = match header("content-length") {
+        Some(length) => Some(str::from_utf8(length.value)?.parse()?),
+        None if header("transfer-encoding").is_some() => None,
+        None => bail!("{status}, in an answer that ends its connection"),
+    };
+    Ok(Status::Complete((end, (status, length))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn answers_are_whole_however_they_are_cut_and_half_of_one_is_none() {
+        let said = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue\
+                    HTTP/1.1 404 Not Found\r\ntransfer-encoding: chunked\r\n\r\n2\r\nno\r\nb\r\n such\r\n key\r\n0\r\n\r\n\
+                    HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntru";
+        for piece in [1, 7, said.len()] {
+            let (near, mut far) = tokio::io::duplex(piece);
+            let mut connection = Http1::new(near);
+            let heard = async {
+                assert_eq!(connection.answer().await.unwrap(), (StatusCode::OK, "true".into()));
+                assert_eq!(connection.answer().await.unwrap(), (StatusCode::NOT_FOUND, "no such\r\n key".into()));
+                assert!(connection.answer().await.is_err());
+            };
+            tokio::join!(heard, async move { far.write_all(said.as_bytes()).await.unwrap() });
+        }
+    }
+}
