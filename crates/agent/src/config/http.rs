@@ -16,6 +16,8 @@ pub struct HttpConfig {
     pub unprintable_paths: bool,
     /// Bytes of the largest head of a request.
     pub head_bytes_max: usize,
+    /// Answers are kept for readers who say `?cached`.
+    pub use_cache: bool,
     /// The web UI; none where it is off.
     pub ui: Option<UiConfig>,
 }

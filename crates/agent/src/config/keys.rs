@@ -158,6 +158,7 @@ pub(super) const KEYS: &[(&str, Kind)] = &[
             ("block_endpoints", Texts),
             ("max_header_bytes", Count),
             ("response_headers", TextMap),
+            ("use_cache", Flag),
         ]),
     ),
     ("leave_on_terminate", Flag),

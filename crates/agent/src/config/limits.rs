@@ -114,7 +114,8 @@ pub(super) fn http_config(keys: &mut Keys<'_>, dev: bool) -> HttpConfig {
     }
     let unprintable_paths = keys.flag("disable_http_unprintable_char_filter").unwrap_or_default();
     let ui = ui_config(keys, dev);
-    HttpConfig { response_headers, block_endpoints, allow_write_from, unprintable_paths, head_bytes_max, ui }
+    let use_cache = keys.flag("http_config.use_cache").unwrap_or(true);
+    HttpConfig { response_headers, block_endpoints, allow_write_from, unprintable_paths, head_bytes_max, use_cache, ui }
 }
 
 /// The UI, on by itself with `-dev` as in Consul. Its path and dashboard are judged even while it is off.

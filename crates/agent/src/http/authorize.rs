@@ -1,7 +1,6 @@
 //! `/v1/agent/connect/authorize`: whether a client with this certificate may call a service, for proxies that ask an agent.
 
 use axum::response::Response;
-use http::HeaderValue;
 use lictor_identity::SpiffeId;
 use lictor_types::intention::{Action, decide};
 use lictor_types::query::IntentionMatch;
@@ -9,6 +8,7 @@ use lictor_types::{Answer, Intention, Query, Refusal, Requirement, Resource};
 use serde::{Deserialize, Serialize};
 
 use super::body::JsonBody;
+use super::cache::Cached;
 use super::caller::Ask;
 use super::decode::{self, Names};
 use super::failure::{Answered, Failure, unexpected};
@@ -55,7 +55,7 @@ pub(super) async fn authorize(ask: Ask, body: JsonBody) -> Answered {
     };
     let mut response: Response = ask.json(&Decision { authorized, reason })?;
     // Intentions are read anew for every question.
-    response.headers_mut().insert("x-cache", HeaderValue::from_static("MISS"));
+    Cached::Miss.onto(response.headers_mut());
     Ok(response)
 }
 

@@ -18,7 +18,7 @@ use axum::response::Response;
 use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use lictor_types::command::Effect;
 use lictor_types::refusal::RefusalKind;
 use lictor_types::rpc::{Operation, Report};
@@ -30,6 +30,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::Door;
+use super::cache::{self, Cached, Question, Tolerance};
 use super::catalog::known_datacenters;
 use super::choice;
 use super::failure::{Answered, Failure, unexpected};
@@ -46,13 +47,14 @@ const X_CONSUL_KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-know
 const X_CONSUL_LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 const X_CONSUL_CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 const X_CONSUL_BACKEND: HeaderName = HeaderName::from_static("x-consul-query-backend");
-const X_CACHE: HeaderName = HeaderName::from_static("x-cache");
 const X_CONSUL_FILTERED: HeaderName = HeaderName::from_static("x-consul-results-filtered-by-acls");
 /// So many headers has the answer to a read, and some more on occasion: room is made for them once.
 const HEADERS: usize = 12;
 
 /// What the paths of endpoints begin with whose matter this agent holds itself.
 const OF_THE_AGENT: &str = "/v1/agent/";
+/// What is `?cached` without a word, as with Consul: proxies need it in an outage too.
+const AGENTS_ROOTS: &str = "/v1/agent/connect/ca/roots";
 
 /// Who asks, with the parameters of the request.
 pub(super) struct Caller {
@@ -71,6 +73,8 @@ pub(super) struct Ask {
     caller: Caller,
     pub(super) freshness: Freshness,
     max_stale: Option<Duration>,
+    /// There for who takes an answer that was kept.
+    tolerance: Option<Tolerance>,
     near: Option<Near>,
     /// The address that the request came from.
     pub(super) client: Option<IpAddr>,
@@ -268,8 +272,8 @@ impl Deref for Ask {
 
 impl Ask {
     /// Asks the state as freshly as the request says.
-    pub(super) async fn read(&self, query: Query) -> Result<(Meta, Answer), Failure> {
-        self.read_as(query, self.freshness).await
+    pub(super) fn read(&self, query: Query) -> impl Future<Output = Result<(Meta, Answer), Failure>> {
+        self.read_as(query, self.freshness)
     }
 
     /// As [`Self::read`], with what the request chooses among the rows by `filter`, `near` and `merge-central-config`.
@@ -283,33 +287,41 @@ impl Ask {
     }
 
     async fn read_as(&self, query: Query, freshness: Freshness) -> Result<(Meta, Answer), Failure> {
-        let datacenter = self.datacenter();
-        let too_old =
-            |read: &Read| self.max_stale.is_some_and(|limit| u128::from(read.last_contact_millis) > limit.as_millis());
-        if freshness.consistency != Consistency::Stale || self.max_stale.is_none() {
-            let read = datacenter.read(&self.credential, query, freshness).await?;
+        let Some(limit) = self.max_stale.filter(|_| freshness.consistency == Consistency::Stale) else {
+            return self.read_once(query, freshness).await;
+        };
+        // On the heap, for this is rare: every read would be as large.
+        Box::pin(async move {
+            let (meta, answer) = self.read_once(query.clone(), freshness).await?;
+            if u128::from(meta.last_contact_millis) <= limit.as_millis() {
+                return Ok((meta, answer));
+            }
+            self.read_once(query, Freshness { consistency: Consistency::Default, ..freshness }).await
+        })
+        .await
+    }
+
+    async fn read_once(&self, query: Query, freshness: Freshness) -> Result<(Meta, Answer), Failure> {
+        let is_kept = freshness.consistency != Consistency::Consistent && cache::is_kept(&query);
+        let Some(tolerance) = self.tolerance.filter(|_| is_kept) else {
+            let read = self.datacenter().read(&self.credential, query, freshness).await?;
             return Ok(Meta::split(read, freshness.consistency, &self.credential));
-        }
-        let read = datacenter.read(&self.credential, query.clone(), freshness).await?;
-        if !too_old(&read) {
-            return Ok(Meta::split(read, Consistency::Stale, &self.credential));
-        }
-        let again = Freshness { consistency: Consistency::Default, block: freshness.block };
-        let read = datacenter.read(&self.credential, query, again).await?;
-        Ok(Meta::split(read, Consistency::Default, &self.credential))
+        };
+        let question = Question {
+            datacenter_name: self.datacenter_name().to_owned(),
+            datacenter: Arc::clone(self.datacenter()),
+            credential: self.credential.clone(),
+            query,
+            freshness,
+        };
+        let (read, cached) = Box::pin(self.door.cache.read(question, tolerance, &self.door.agent.tasks)).await?;
+        let (meta, answer) = Meta::split(read, freshness.consistency, &self.credential);
+        Ok((Meta { cached: Some(cached), ..meta }, answer))
     }
 
     /// JSON with the headers of a read.
     pub(super) fn answer<T: Serialize + ?Sized>(&self, meta: Meta, value: &T) -> Answered {
-        Ok(self.uncached(meta.onto(self.json(value)?)))
-    }
-
-    /// Who takes an answer out of a cache is told that it was asked for: agents hold none.
-    fn uncached(&self, mut response: Response) -> Response {
-        if self.params.has("cached") {
-            response.headers_mut().insert(X_CACHE, HeaderValue::from_static("MISS"));
-        }
-        response
+        Ok(meta.onto(self.json(value)?))
     }
 
     /// As [`Self::answer`], of rows that many readers get: they are written once.
@@ -318,7 +330,7 @@ impl Ask {
             return self.answer(meta, &**rows);
         }
         let bytes = rows.written(|rows| json::to_bytes(rows, false)).map_err(unwritable)?;
-        Ok(self.uncached(meta.onto(Response::new(bytes.into()))))
+        Ok(meta.onto(Response::new(bytes.into())))
     }
 
     /// 404 without a body, with the headers of a read.
@@ -336,6 +348,7 @@ pub(super) struct Meta {
     pub(super) known_leader: bool,
     pub(super) last_contact_millis: u64,
     consistency: Consistency,
+    cached: Option<Cached>,
     /// Rows were left out for want of rights, and the caller gave a token, so it may be told.
     pub(super) filtered: bool,
 }
@@ -347,6 +360,7 @@ impl Meta {
             known_leader: read.known_leader,
             last_contact_millis: read.last_contact_millis,
             consistency,
+            cached: None,
             filtered: read.filtered_by_acls && !credential.is_anonymous(),
         };
         (meta, read.answer)
@@ -391,6 +405,9 @@ impl Meta {
         headers.insert(X_CONSUL_LAST_CONTACT, self.last_contact_millis.into());
         headers.insert(X_CONSUL_CONSISTENCY, HeaderValue::from_static(consistency));
         headers.insert(X_CONSUL_BACKEND, HeaderValue::from_static("blocking-query"));
+        if let Some(cached) = self.cached {
+            cached.onto(headers);
+        }
         if self.filtered {
             headers.insert(X_CONSUL_FILTERED, HeaderValue::from_static("true"));
         }
@@ -420,22 +437,6 @@ fn credential(params: &Params, headers: &HeaderMap) -> Option<Credential> {
         .or_else(bearer)
         .filter(|token| !token.is_empty())
         .map(Credential::new)
-}
-
-/// Nothing is cached here, so that directives only have to make sense.
-fn check_cache_control(headers: &HeaderMap) -> Result<(), Refusal> {
-    let invalid = || Refusal::bad_request("Invalid Cache-Control header.");
-    for value in headers.get_all(header::CACHE_CONTROL) {
-        for directive in value.to_str().map_err(|_| invalid())?.split(',') {
-            if let Some((name, seconds)) = directive.trim().split_once('=')
-                && ["max-age", "stale-if-error"].iter().any(|known| known.eq_ignore_ascii_case(name.trim()))
-                && seconds.trim().parse::<u32>().is_err()
-            {
-                return Err(invalid());
-            }
-        }
-    }
-    Ok(())
 }
 
 fn refuse_unsupported(params: &Params, headers: &HeaderMap) -> Result<(), Refusal> {
@@ -480,7 +481,8 @@ impl FromRequestParts<Arc<Door>> for Ask {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, door: &Arc<Door>) -> Result<Self, Failure> {
         let caller = Caller::of_datacenter(parts, door)?;
-        check_cache_control(&parts.headers)?;
+        let is_cached = caller.params.has("cached") || parts.uri.path() == AGENTS_ROOTS;
+        let tolerance = Some(Tolerance::of(&parts.headers)?).filter(|_| is_cached && door.has_cache());
         let mut freshness = caller.params.freshness(&door.limits(), &*door.agent.rng)?;
         let mut max_stale = caller.params.max_stale()?;
         if max_stale.is_none() && freshness.consistency == Consistency::Default && !caller.params.has("leader") {
@@ -493,7 +495,7 @@ impl FromRequestParts<Arc<Door>> for Ask {
         let here = &caller.door.agent.identity.node_name;
         let client = choice::client_address(parts);
         let near = choice::near(&caller.params, here, client);
-        Ok(Self { caller, freshness, max_stale, near, client })
+        Ok(Self { caller, freshness, max_stale, tolerance, near, client })
     }
 }
 

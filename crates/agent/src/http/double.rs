@@ -47,6 +47,8 @@ pub(crate) struct Double {
     pub(crate) reads: Mutex<Vec<Result<Read, Refusal>>>,
     /// Answers by question, instead of those.
     pub(crate) told: Mutex<Option<Told>>,
+    /// How long every read takes.
+    pub(crate) read_time: Mutex<Duration>,
     /// What becomes of every write.
     pub(crate) effect: Mutex<Effect>,
     /// Names that nobody may touch.
@@ -82,6 +84,7 @@ impl Double {
             asked: Mutex::default(),
             reads: Mutex::new(vec![read]),
             told: Mutex::default(),
+            read_time: Mutex::default(),
             effect: Mutex::new(Effect::Applied),
             forbidden: Mutex::default(),
             members: Mutex::default(),
@@ -117,7 +120,11 @@ impl Datacenter for Double {
         self.asked.lock().reads.push((credential.clone(), query, freshness));
         let mut reads = self.reads.lock();
         let read = told.unwrap_or_else(|| if reads.len() > 1 { reads.remove(0) } else { reads[0].clone() });
+        let time = *self.read_time.lock();
         Box::pin(async move {
+            if !time.is_zero() {
+                tokio::time::sleep(time).await;
+            }
             if let (Ok(read), Some(block)) = (&read, freshness.block)
                 && read.index <= block.after
             {

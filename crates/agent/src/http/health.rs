@@ -62,23 +62,3 @@ async fn checks_of(ask: Ask, query: Query) -> Answered {
     let (meta, Answer::Checks(checks)) = ask.read_chosen(query).await? else { return unexpected() };
     ask.answer(meta, &checks)
 }
-
-#[cfg(test)]
-mod tests {
-    use lictor_types::Rows;
-
-    use super::*;
-    use crate::http::double::{Tested, at};
-
-    #[tokio::test]
-    async fn who_asks_for_an_answer_out_of_a_cache_is_told_that_it_is_of_none() {
-        for (path, answer) in [
-            ("/v1/health/service/web", Answer::CheckServiceNodes(Rows::default())),
-            ("/v1/health/node/n1", Answer::Checks(Vec::new())),
-        ] {
-            let door = Tested::answering(at(1, answer));
-            assert_eq!(door.get(&format!("{path}?cached")).await.header("x-cache"), "MISS", "{path}");
-            assert_eq!(door.get(path).await.header("x-cache"), "", "{path}");
-        }
-    }
-}

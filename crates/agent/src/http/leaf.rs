@@ -4,12 +4,13 @@
 //! - Every read is authorised, also one that is answered from what is kept.
 
 use axum::response::Response;
-use http::{HeaderName, HeaderValue, header};
+use http::{HeaderValue, header};
 use lictor_types::{
     Answer, Block, CaRoots, Freshness, Index, Query, Refusal, Requirement, Resource, ServiceName, Timestamp,
 };
 use serde::Serialize;
 
+use super::cache::Cached;
 use super::caller::{Ask, Tail, mark_index};
 use super::catalog::service_in_path;
 use super::connect::read_roots;
@@ -82,7 +83,6 @@ async fn wait_for_change(
 }
 
 fn shown(ask: &Ask, service: &ServiceName, leaf: &Leaf, kept: bool) -> Result<Response, Failure> {
-    const X_CACHE: HeaderName = HeaderName::from_static("x-cache");
     let Leaf { certificate, key_pem, index, .. } = leaf;
     let mut response = ask.json(&LeafJson {
         serial_number: &certificate.serial_number,
@@ -97,11 +97,8 @@ fn shown(ask: &Ask, service: &ServiceName, leaf: &Leaf, kept: bool) -> Result<Re
     })?;
     mark_index(&mut response, *index);
     let headers = response.headers_mut();
-    headers.insert(X_CACHE, HeaderValue::from_static(if kept { "HIT" } else { "MISS" }));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if kept {
-        let age = Timestamp::from(ask.door.agent.clock.now()).since(leaf.made_at);
-        headers.insert(header::AGE, age.as_secs().into());
-    }
+    let age = Timestamp::from(ask.door.agent.clock.now()).since(leaf.made_at);
+    if kept { Cached::Hit(age) } else { Cached::Miss }.onto(headers);
     Ok(response)
 }

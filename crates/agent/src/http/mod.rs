@@ -22,6 +22,7 @@ mod api;
 mod authorize;
 mod body;
 mod ca_configuration;
+mod cache;
 mod caller;
 mod catalog;
 mod choice;
@@ -80,6 +81,7 @@ pub use serve::{Answers, ConnectionLimits, HttpListener, LimitsInForce, serve, s
 pub use serve_unix::{UnixHttpListener, serve_unix};
 
 use crate::agent::Agent;
+use crate::config::DownPolicy;
 use crate::leaves::Leaves;
 use crate::parking::Parking;
 use crate::rights::Rights;
@@ -90,6 +92,7 @@ const PARKED_MAX: usize = 4096;
 /// What every handler can reach.
 struct Door {
     agent: Arc<Agent>,
+    cache: Arc<cache::Cache>,
     leaves: Leaves,
     rights: Arc<Rights>,
     /// Places for who waits for what no server is asked about.
@@ -100,12 +103,24 @@ impl Door {
     fn new(agent: Arc<Agent>) -> Self {
         let exceeded = agent.figures.metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", "parked")]);
         let parked = Parking::new(PARKED_MAX, exceeded);
-        Self { rights: Rights::new(Arc::clone(&agent)), agent, leaves: Leaves::default(), parked }
+        Self {
+            rights: Rights::new(Arc::clone(&agent)),
+            agent,
+            cache: Arc::default(),
+            leaves: Leaves::default(),
+            parked,
+        }
     }
 
     /// The limits in force; a reload changes them.
     fn limits(&self) -> limits::HttpLimits {
         (&self.agent.config.load().limits).into()
+    }
+
+    /// Whether answers are kept for `?cached`. Not where no token is to count that no server has just seen.
+    fn has_cache(&self) -> bool {
+        let config = self.agent.config.load();
+        config.http.use_cache && !(self.agent.identity.acl_enabled && config.acl.down_policy == DownPolicy::Deny)
     }
 
     /// How old an answer under this path may be where the reader says nothing of it; none for the leader's own.

@@ -1,0 +1,296 @@
+//! `?cached`: the last answers of service discovery, for readers who would rather have an old one than none.
+//!
+//! A server is asked each time, so that no answer is old without need. The last one is given where none answers, and where the reader
+//! says that it is young enough (`Cache-Control: max-age`).
+//!
+//! Invariants
+//! - An answer is given only to the token that it was made for, and no more once a server has refused that question.
+//! - Of two answers the one that was asked for later is kept.
+//! - Answers of at most twice [`BYTES_MAX`] are kept, and for each at most one question is under way that nobody waits for.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use lictor_runtime::Tasks;
+use lictor_types::{Credential, Freshness, Query, Read, Refusal, encoding};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use crate::datacenter::SharedDatacenter;
+use crate::rights::SERVERS_PATIENCE;
+
+/// Bytes of questions and answers, in their binary form, after which those are given up that were not renewed since the last time.
+const BYTES_MAX: usize = 4 << 20;
+/// What an entry takes beside those.
+const ENTRY_BYTES: usize = 256;
+/// The oldest answer for who says nothing of it.
+const AGE_MAX: Duration = Duration::from_secs(72 * 3600);
+
+/// Where an answer is from.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Cached {
+    /// It was made for this request.
+    Miss,
+    /// It was kept for so long.
+    Hit(Duration),
+}
+
+impl Cached {
+    /// Says it as Consul does.
+    pub(super) fn onto(self, headers: &mut HeaderMap) {
+        let word = match self {
+            Self::Miss => "MISS",
+            Self::Hit(age) => {
+                headers.insert(header::AGE, age.as_secs().into());
+                "HIT"
+            }
+        };
+        headers.insert(HeaderName::from_static("x-cache"), HeaderValue::from_static(word));
+    }
+}
+
+/// How old an answer may be.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tolerance {
+    /// Without a question to a server.
+    unasked: Duration,
+    /// Where no server answers.
+    unanswered: Duration,
+}
+
+impl Tolerance {
+    /// What `Cache-Control` says: `max-age`, `must-revalidate`, and `stale-if-error` of RFC 5861.
+    ///
+    /// # Errors
+    /// 400: seconds are no number.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
+        let invalid = || Refusal::bad_request("Invalid Cache-Control header.");
+        let (mut max_age, mut if_error, mut revalidates) = (None, None, false);
+        for value in headers.get_all(header::CACHE_CONTROL) {
+            for directive in value.to_str().map_err(|_| invalid())?.split(',') {
+                let (name, seconds) = directive.split_once('=').unwrap_or((directive, "0"));
+                let time = || seconds.trim().parse().map(Duration::from_secs).map_err(|_| invalid());
+                match &*name.trim().to_ascii_lowercase() {
+                    "max-age" => max_age = Some(time()?),
+                    "stale-if-error" => if_error = Some(time()?),
+                    "must-revalidate" => revalidates = true,
+                    _ => {}
+                }
+            }
+        }
+        let max_age = if revalidates { Some(Duration::ZERO) } else { max_age };
+        Ok(Self { unasked: max_age.unwrap_or_default(), unanswered: if_error.or(max_age).unwrap_or(AGE_MAX) })
+    }
+}
+
+/// Whether answers to it are kept: Consul's agents keep the same.
+pub(super) fn is_kept(query: &Query) -> bool {
+    match query {
+        Query::Selected(selected) => is_kept(&selected.query),
+        Query::Services(_)
+        | Query::ServiceNodes(_)
+        | Query::HealthService(_)
+        | Query::HealthIngress(_)
+        | Query::DiscoveryChain(_)
+        | Query::IntentionMatch(_)
+        | Query::PreparedQueryExecute(_)
+        | Query::CaRoots => true,
+        _ => false,
+    }
+}
+
+/// A read that can go on without its reader.
+pub(super) struct Question {
+    pub(super) datacenter_name: String,
+    pub(super) datacenter: SharedDatacenter,
+    pub(super) credential: Credential,
+    pub(super) query: Query,
+    pub(super) freshness: Freshness,
+}
+
+/// Datacenter, token and query in their binary form.
+type Key = Box<[u8]>;
+
+#[derive(Clone)]
+struct Entry {
+    /// None where it was refused, or is too large.
+    read: Option<Arc<Read>>,
+    bytes: usize,
+    /// When it was true.
+    at: Instant,
+    /// Taken while a server is late with the next answer.
+    in_time: Arc<Semaphore>,
+}
+
+/// The answers that are kept.
+#[derive(Default)]
+pub(super) struct Cache(Mutex<Generations>);
+
+#[derive(Default)]
+struct Generations {
+    young: HashMap<Key, Entry>,
+    young_bytes: usize,
+    old: HashMap<Key, Entry>,
+}
+
+impl Cache {
+    /// The servers' answer, or the last one as far as `tolerance` goes. An answer that is late is waited for among `tasks`.
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        question: Question,
+        tolerance: Tolerance,
+        tasks: &Tasks,
+    ) -> Result<(Read, Cached), Refusal> {
+        let key: Key = encoding::encode(&(&question.datacenter_name, &question.credential, &question.query)).into();
+        let (last, block) = (self.last(&key), question.freshness.block);
+        let mut asked = Box::pin(Arc::clone(self).ask(key, question));
+        let miss = |read| (read, Cached::Miss);
+        let Some(Entry { read: Some(read), at, in_time, .. }) = last else { return asked.await.map(miss) };
+        // Who waits for a change has no use for what it knows.
+        let is_known = block.is_some_and(|block| read.index <= block.after);
+        if is_known || at.elapsed() >= tolerance.unasked.max(tolerance.unanswered) {
+            return asked.await.map(miss);
+        }
+        if at.elapsed() >= tolerance.unasked && in_time.available_permits() > 0 {
+            match timeout(SERVERS_PATIENCE, &mut asked).await {
+                Ok(Err(refusal)) if refusal.may_retry() => {}
+                Ok(answered) => return answered.map(miss),
+                Err(_) => {
+                    if let Ok(late) = in_time.try_acquire_owned() {
+                        tasks.spawn(async move { drop((asked.await, late)) });
+                    }
+                }
+            }
+        }
+        Ok((Read::clone(&read), Cached::Hit(at.elapsed())))
+    }
+
+    async fn ask(self: Arc<Self>, key: Key, question: Question) -> Result<Read, Refusal> {
+        let Question { datacenter, credential, query, freshness, .. } = question;
+        let begun = Instant::now();
+        let answered = datacenter.read(&credential, query, freshness).await;
+        if !answered.as_ref().is_err_and(Refusal::may_retry) {
+            // A blocking query is answered from the state at its end.
+            self.keep(key, answered.as_ref().ok(), if freshness.block.is_some() { Instant::now() } else { begun });
+        }
+        answered
+    }
+
+    fn last(&self, key: &[u8]) -> Option<Entry> {
+        let kept = self.0.lock();
+        kept.young.get(key).or_else(|| kept.old.get(key)).cloned()
+    }
+
+    fn keep(&self, key: Key, read: Option<&Read>, at: Instant) {
+        let sized = read.map(|read| (read, encoding::encode(read).len())).filter(|(_, bytes)| *bytes < BYTES_MAX / 2);
+        let bytes = ENTRY_BYTES + key.len() + sized.map_or(0, |(_, bytes)| bytes);
+        let read = sized.map(|(read, _)| Arc::new(read.clone()));
+        let kept = &mut *self.0.lock();
+        let in_time = match kept.young.get(&key).or_else(|| kept.old.get(&key)) {
+            Some(last) if last.at > at => return,
+            Some(last) => Arc::clone(&last.in_time),
+            // Who is refused takes nobody's room.
+            None if read.is_none() => return,
+            None => Arc::new(Semaphore::new(1)),
+        };
+        kept.young_bytes -= kept.young.remove(&key).map_or(0, |last| last.bytes);
+        if kept.young_bytes + bytes > BYTES_MAX {
+            (kept.old, kept.young_bytes) = (std::mem::take(&mut kept.young), 0);
+        }
+        kept.young_bytes += bytes;
+        kept.young.insert(key, Entry { read, bytes, at, in_time });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+    use http::Request;
+    use lictor_types::{Answer, Rows};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::http::double::{Tested, at};
+
+    const WEB: &str = "/v1/health/service/web?cached";
+
+    fn instances(index: u64) -> Result<Read, Refusal> {
+        at(index, Answer::CheckServiceNodes(Rows::default()))
+    }
+
+    /// Status, index, `X-Cache` and `Age` of the answer, as far as it has them, while servers say `said`.
+    async fn got(door: &Tested, said: Result<Read, Refusal>, path: &str, control: &str) -> String {
+        *door.double.reads.lock() = vec![said];
+        let got = door.send(Request::get(path).header("cache-control", control).body(Body::empty()).unwrap()).await;
+        let words = [got.status.as_str(), got.header("x-consul-index"), got.header("x-cache"), got.header("age")];
+        words.join(" ").trim_end().to_owned()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_old_answer_is_given_where_there_is_no_other_or_the_reader_asks_for_it() {
+        let door = Tested::answering(instances(1));
+        assert_eq!(got(&door, instances(1), WEB, "").await, "200 1 MISS");
+        assert_eq!(got(&door, instances(2), WEB, "").await, "200 2 MISS");
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!(got(&door, instances(3), WEB, "Max-Age=30").await, "200 2 HIT 20");
+        for (path, control, expected) in [
+            (WEB, "", "200 2 HIT 20"),
+            (WEB, "max-age=10", "500"),
+            (WEB, "max-age=10, stale-if-error=30", "200 2 HIT 20"),
+            (WEB, "stale-if-error=10", "500"),
+            (WEB, "must-revalidate, max-age=30", "500"),
+            (WEB, "max-age=soon", "400"),
+            ("/v1/health/service/web?cached&index=1", "", "200 2 HIT 20"),
+            ("/v1/health/service/web?cached&index=2", "", "500"),
+            ("/v1/health/service/web?cached&token=another", "", "500"),
+            ("/v1/health/service/web?cached&passing", "", "500"),
+            ("/v1/health/service/web", "max-age=30", "500"),
+        ] {
+            assert_eq!(got(&door, Err(Refusal::no_leader()), path, control).await, expected, "{path} {control}");
+        }
+        assert_eq!(got(&door, Err(Refusal::acl_not_found()), WEB, "").await, "403");
+        assert_eq!(got(&door, Err(Refusal::no_leader()), WEB, "max-age=30").await, "500", "its token has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_server_is_waited_for_by_one_reader_and_its_answer_is_the_next_ones() {
+        let door = Tested::answering(instances(1));
+        got(&door, instances(1), WEB, "").await;
+        *door.double.read_time.lock() = Duration::from_secs(3);
+        let begun = Instant::now();
+        for _ in 0..3 {
+            assert_eq!(got(&door, instances(2), WEB, "").await, "200 1 HIT 0");
+        }
+        assert_eq!((begun.elapsed(), door.double.asked.lock().reads.len()), (SERVERS_PATIENCE, 2));
+        sleep(Duration::from_secs(3)).await;
+        assert_eq!(got(&door, instances(3), WEB, "").await, "200 2 HIT 4");
+    }
+
+    #[tokio::test]
+    async fn nothing_is_kept_of_keys_or_where_the_configuration_says_so() {
+        for (fragment, path, said) in [
+            ("", "/v1/kv/?keys&cached", at(1, Answer::Keys(Vec::new()))),
+            ("http_config { use_cache = false }", WEB, instances(1)),
+            ("acl { enabled = true down_policy = \"deny\" }", WEB, instances(1)),
+        ] {
+            let door = Tested::configured(said.clone(), fragment);
+            assert_eq!(got(&door, said, path, "").await, "200 1", "{fragment}");
+            assert_eq!(got(&door, Err(Refusal::no_leader()), path, "").await, "500", "{fragment}");
+        }
+    }
+
+    #[test]
+    fn the_oldest_answers_make_room_and_one_that_is_renewed_takes_none() {
+        let (cache, now) = (Cache::default(), Instant::now());
+        let large = at(1, Answer::Keys(vec!["k".repeat(BYTES_MAX / 4)])).unwrap();
+        let keep = |key: u8| cache.keep([key].into(), Some(&large), now);
+        let kept = || (0..9).filter(|key| cache.last(&[*key]).is_some()).collect::<Vec<_>>();
+        std::iter::once(0).chain([1; 9]).for_each(keep);
+        assert_eq!(kept(), [0, 1]);
+        (2..9).for_each(keep);
+        assert_eq!(kept(), [3, 4, 5, 6, 7, 8]);
+    }
+}
