@@ -97,12 +97,16 @@ fn default_interface(routes: &str, routes_of_six: &str) -> Option<String> {
     })
 }
 
+/// Those of RFC 1918. Where there is none, those of RFC 6598 (100.64.0.0/10), which some clusters give their pods.
 fn private_addresses(addresses: &[HostAddress]) -> Vec<Ipv4Addr> {
     let fours = addresses.iter().filter_map(|it| match it.address {
         IpAddr::V4(four) if it.is_up => Some(four),
         _ => None,
     });
-    let mut found: Vec<Ipv4Addr> = fours.filter(Ipv4Addr::is_private).collect();
+    let mut found: Vec<Ipv4Addr> = fours.clone().filter(Ipv4Addr::is_private).collect();
+    if found.is_empty() {
+        found.extend(fours.filter(|four| matches!(four.octets(), [100, 64..128, ..])));
+    }
     found.sort_unstable();
     found.dedup();
     found
@@ -125,9 +129,11 @@ mod tests {
 
     #[test]
     fn only_private_addresses_that_are_up_are_taken_by_default() {
-        let all = ["10.1.2.3", "127.0.0.1", "8.8.4.4", "fd00::1"].map(|text| address("eth0", text));
+        let all = ["10.1.2.3", "127.0.0.1", "8.8.4.4", "fd00::1", "100.96.0.7", "100.128.0.7"]
+            .map(|text| address("eth0", text));
         let down = address("down0", "10.9.9.9");
         assert_eq!(private_addresses(&[&all[..], &[down]].concat()), [Ipv4Addr::new(10, 1, 2, 3)]);
+        assert_eq!(private_addresses(&all[1..]), [Ipv4Addr::new(100, 96, 0, 7)]);
     }
 
     #[test]
