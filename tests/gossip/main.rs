@@ -68,6 +68,12 @@ impl Ours {
         Self { events: gossip.events(), gossip, tasks, name: name.to_owned() }
     }
 
+    /// One of a pool with this key, or with an empty one of a plain pool.
+    async fn with_key(name: &str, key: &str) -> Self {
+        let keyring = (!key.is_empty()).then(|| Keyring::from_base64(&[key]).expect("a key"));
+        Self::start(name, |settings| settings.config.keyring = keyring).await
+    }
+
     async fn join(&self, address: &str) {
         let address = [format!("{address}:{PORT}")];
         eventually("joining", NEWS, || self.gossip.join(&address, false)).await;
@@ -121,6 +127,24 @@ async fn all_even(ours: &[&Ours], theirs: &[&SerfAgent]) {
     }
 }
 
+/// The member of this name takes a query of ours and gives this answer.
+async fn we_are_answered(ours: &Ours, name: &str, answer: &str) {
+    let options = QueryOptions { acknowledge: true, relay: 1, nodes: vec![name.to_owned()], ..Default::default() };
+    let from = name.to_owned();
+    let wanted = [Answer::Received { from: from.clone() }, Answer::Response { payload: answer.into(), from }];
+    // A query lasts no two seconds: who answers later is asked again.
+    eventually("they answer", NEWS, async || {
+        let mut answers = ours.gossip.query("who", b"", options.clone()).await.expect("a short query");
+        let mut heard = Vec::new();
+        while let Some(answer) = answers.recv().await {
+            heard.push(answer);
+        }
+        assert!(heard.len() <= wanted.len(), "a relayed answer counts once: {heard:?}");
+        if wanted.iter().all(|it| heard.contains(it)) { Ok(()) } else { Err(format!("{heard:?}")) }
+    })
+    .await;
+}
+
 async fn tags_events_and_queries_pass(ours: &mut Ours, theirs: &SerfAgent) {
     let tags = Tags::from([("role".into(), "node".into()), ("build".into(), "1.2.3".into())]);
     ours.gossip.set_tags(tags.clone()).await.expect("tags that fit");
@@ -152,22 +176,7 @@ async fn tags_events_and_queries_pass(ours: &mut Ours, theirs: &SerfAgent) {
         .await;
     assert_eq!(payload, b"from theirs");
 
-    let options = QueryOptions { acknowledge: true, relay: 1, nodes: vec![theirs.name.clone()], ..Default::default() };
-    let from = theirs.name.clone();
-    let wanted =
-        [Answer::Received { from: from.clone() }, Answer::Response { payload: from.clone().into_bytes(), from }];
-    // A query lasts no two seconds: who answers later is asked again.
-    eventually("they answer", NEWS, async || {
-        let mut answers = ours.gossip.query("who", b"", options.clone()).await.expect("a short query");
-        let mut heard = Vec::new();
-        while let Some(answer) = answers.recv().await {
-            heard.push(answer);
-        }
-        assert!(heard.len() <= wanted.len(), "a relayed answer counts once: {heard:?}");
-        if wanted.iter().all(|it| heard.contains(it)) { Ok(()) } else { Err(format!("{heard:?}")) }
-    })
-    .await;
-
+    we_are_answered(ours, &theirs.name, &theirs.name).await;
     let only_us = format!("-node={}", ours.name);
     let asked =
         theirs.run("query", &["-format=json", "-timeout=10s", "-tag", "role=^no.e$", &only_us, "uptime", "now?"]);
@@ -177,15 +186,28 @@ async fn tags_events_and_queries_pass(ours: &mut Ours, theirs: &SerfAgent) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pool_of_ours_and_theirs_sees_members_tags_events_queries_leaves_and_failures() {
+    all_is_seen_in_a_pool("").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_pool_sees_the_same() {
+    all_is_seen_in_a_pool(FIRST_KEY).await;
+}
+
+async fn all_is_seen_in_a_pool(key: &str) {
     let (program, directory) = (program(), tempfile::tempdir().expect("a temporary directory"));
-    let mut first = SerfAgent::start(&program, directory.path(), "serf-1", &next_address(), &["-tag", "role=web"]);
-    let mut one = Ours::start("ours-1", |_| {}).await;
+    let encrypt = format!("-encrypt={key}");
+    let serf = |name: &str, address: &str, flags: &[&str]| {
+        SerfAgent::start(&program, directory.path(), name, address, &[flags, &[&encrypt]].concat())
+    };
+    let mut first = serf("serf-1", &next_address(), &["-tag", "role=web"]);
+    let mut one = Ours::with_key("ours-1", key).await;
     // We join them, they join us, and two of ours join each other.
     one.join(&first.address).await;
-    let second = SerfAgent::start(&program, directory.path(), "serf-2", &next_address(), &[]);
+    let second = serf("serf-2", &next_address(), &[]);
     let ip = one.ip();
     eventually("serf joins us", NEWS, async || second.run("join", &[&format!("{ip}:{PORT}")])).await;
-    let two = Ours::start("ours-2", |_| {}).await;
+    let two = Ours::with_key("ours-2", key).await;
     two.join(&ip).await;
     all_even(&[&one, &two], &[&first, &second]).await;
     assert_eq!(one.sees("serf-1", Status::Alive).await.expect("seen")["role"], "web");
@@ -210,9 +232,9 @@ async fn a_pool_of_ours_and_theirs_sees_members_tags_events_queries_leaves_and_f
     eventually("our goodbye", NEWS, async || first.sees("ours-2", "left")).await;
 
     // Deaths, theirs and ours, and the removal of both.
-    let three = Ours::start("ours-3", |_| {}).await;
+    let three = Ours::with_key("ours-3", key).await;
     three.join(&ip).await;
-    let mut third = SerfAgent::start(&program, directory.path(), "serf-3", &next_address(), &[]);
+    let mut third = serf("serf-3", &next_address(), &[]);
     eventually("serf joins us", NEWS, async || third.run("join", &[&format!("{ip}:{PORT}")])).await;
     all_even(&[&one, &three], &[&first, &third]).await;
     third.kill();
@@ -228,7 +250,7 @@ async fn a_pool_of_ours_and_theirs_sees_members_tags_events_queries_leaves_and_f
     first.kill();
     eventually("a second death", DEATH, || one.sees("serf-1", Status::Failed)).await;
     let address = first.address.clone();
-    let back = SerfAgent::start(&program, directory.path(), "serf-1", &address, &[&format!("-join={ip}:{PORT}")]);
+    let back = serf("serf-1", &address, &[&format!("-join={ip}:{PORT}")]);
     eventually("the return", NEWS, || one.sees("serf-1", Status::Alive)).await;
     eventually("the return to them", NEWS, async || back.sees("ours-1", "alive")).await;
     one.stop().await;
@@ -264,10 +286,7 @@ async fn an_encrypted_pool_changes_its_keys_from_both_sides_and_never_splits() {
     })
     .await;
     one.join(&theirs.address).await;
-    let two = Ours::start("ours-2", |settings| {
-        settings.config.keyring = Some(Keyring::from_base64(&[FIRST_KEY]).expect("a key"));
-    })
-    .await;
+    let two = Ours::with_key("ours-2", FIRST_KEY).await;
     two.join(&one.ip()).await;
     all_even(&[&one, &two], &[&theirs]).await;
 
@@ -316,12 +335,7 @@ async fn members_of_the_library_speak_every_protocol_with_ours_and_change_an_enc
     let directory = tempfile::tempdir().expect("a temporary directory");
     let program = Library::build(directory.path());
     for (protocol, key) in [(2, ""), (3, ""), (4, ""), (5, FIRST_KEY)] {
-        let mut ours = Ours::start("ours-1", |settings| {
-            if !key.is_empty() {
-                settings.config.keyring = Some(Keyring::from_base64(&[key]).expect("a key"));
-            }
-        })
-        .await;
+        let mut ours = Ours::with_key("ours-1", key).await;
         let peer = Library::start(&program, "library", &next_address(), key, protocol);
         let ip = ours.ip();
         eventually("the library joins us", NEWS, async || peer.ask(&format!("join {ip}:{PORT}"))).await;
@@ -352,6 +366,9 @@ async fn members_of_the_library_speak_every_protocol_with_ours_and_change_an_enc
             })
             .await;
             answering.stop(Duration::from_secs(5)).await;
+            we_are_answered(&ours, "library", "library says ").await;
+            tags_and_fates_pass(&ours, &peer, Library::start(&program, "doomed", &next_address(), key, protocol), key)
+                .await;
         }
         if !key.is_empty() {
             eventually("both change their key", NEWS, async || peer.ask(&format!("rotate {SECOND_KEY}"))).await;
@@ -361,4 +378,35 @@ async fn members_of_the_library_speak_every_protocol_with_ours_and_change_an_enc
         eventually("its goodbye", NEWS, || ours.sees("library", Status::Left)).await;
         ours.stop().await;
     }
+}
+
+/// Each side hears of the other's new tags and of a death there, and the library of a goodbye of ours.
+async fn tags_and_fates_pass(ours: &Ours, peer: &Library, doomed: Library, key: &str) {
+    let it_sees = async |member: &str| {
+        let look = async || peer.ask("members").and_then(|all| if all.contains(member) { Ok(()) } else { Err(all) });
+        eventually(member, DEATH, look).await;
+    };
+    ours.gossip.set_tags(Tags::from([("role".into(), "node".into())])).await.expect("tags that fit");
+    it_sees("ours-1=alive(node)").await;
+    eventually("it takes a tag", NEWS, async || peer.ask("role web")).await;
+    eventually("its tag is seen", NEWS, async || {
+        let tags = ours.sees("library", Status::Alive).await?;
+        if tags["role"] == "web" { Ok(()) } else { Err(format!("{tags:?}")) }
+    })
+    .await;
+
+    let (leaver, dier) = (Ours::with_key("ours-2", key).await, Ours::with_key("ours-3", key).await);
+    for other in [&leaver, &dier] {
+        other.join(&ours.ip()).await;
+        it_sees(&format!("{}=alive", other.name)).await;
+    }
+    eventually("another of the library joins", NEWS, async || doomed.ask(&format!("join {}:{PORT}", ours.ip()))).await;
+    eventually("we see that one", NEWS, || ours.sees("doomed", Status::Alive)).await;
+    leaver.gossip.leave().await.expect("we leave");
+    leaver.stop().await;
+    it_sees("ours-2=left").await;
+    dier.stop().await;
+    drop(doomed);
+    it_sees("ours-3=failed").await;
+    eventually("its death", DEATH, || ours.sees("doomed", Status::Failed)).await;
 }

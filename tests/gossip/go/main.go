@@ -101,6 +101,8 @@ func do(pool *serf.Serf, words []string) (string, error) {
 		return strconv.Itoa(count), err
 	case "members":
 		return members(pool), nil
+	case "role":
+		return "", pool.SetTags(map[string]string{"role": argument(1)})
 	case "event":
 		return "", pool.UserEvent(argument(1), []byte(argument(2)), false)
 	case "query":

@@ -11,19 +11,19 @@ use crate::world::{World, name};
 use crate::{SECOND, from_environment, processor_time, seed};
 
 /// How many members the pools here have.
-fn members() -> usize {
+pub(crate) fn members() -> usize {
     from_environment("LICTOR_GOSSIP_MEMBERS", 1_000)
 }
 
 /// From so many members on, pools run one after the other: two would fill the memory.
 const ONE_AT_A_TIME: usize = 3_000;
 
-fn turn() -> Option<MutexGuard<'static, ()>> {
+pub(crate) fn turn() -> Option<MutexGuard<'static, ()>> {
     static TURN: Mutex<()> = Mutex::new(());
     (members() >= ONE_AT_A_TIME).then(|| TURN.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-fn large(timing: Timing) -> World {
+pub(crate) fn large(timing: Timing) -> World {
     World::formed(seed(), members(), timing, |_| {})
 }
 

@@ -7,13 +7,14 @@ use lictor_gossip::wire::swim::Accusation;
 use lictor_gossip::{Change, Core, Event, Status, Timing, push_pull_interval};
 use lictor_runtime::Rng;
 
+use crate::large::{large, members, turn};
 use crate::world::{World, address, name, old_alive};
 use crate::{SECOND, from_environment, seed, status};
 
 #[test]
 fn who_left_does_not_come_back_by_others_words() {
-    let count = 100;
-    let mut world = World::formed(seed(), count, Timing::lan(), |_| {});
+    let _turn = turn();
+    let mut world = large(Timing::lan());
     world.run(5 * SECOND);
     // Nobody hears ten members while others leave; what they still believe must raise nobody.
     for number in 90..100 {
@@ -42,7 +43,7 @@ fn who_left_does_not_come_back_by_others_words() {
     for (record, to) in records.iter().zip([20, 30, 40]) {
         world.inject(to, &old_alive(record, 1));
     }
-    world.run(300 * SECOND);
+    world.run((300 * SECOND).max(2 * push_pull_interval(Timing::lan().push_pull_interval, members())));
     let names: HashSet<String> = leavers.iter().map(|it| name(*it)).collect();
     for heard in world.heard.iter().filter(|it| it.at > healed) {
         if let Some(raised) = heard.changed(Change::Joined) {
@@ -53,9 +54,8 @@ fn who_left_does_not_come_back_by_others_words() {
         for leaver in leavers {
             assert_eq!(status(&world, leaver, by), Some(Status::Left), "{leaver} as {by} sees it");
         }
-        for other in world.living() {
-            assert_eq!(status(&world, other, by), Some(Status::Alive), "{other} as {by} sees it");
-        }
+        let known = world.cores[by].as_ref().expect("it lives").members();
+        assert_eq!(known.filter(|it| it.status == Status::Alive).count(), members() - leavers.len(), "as {by} sees it");
     }
 }
 
@@ -84,7 +84,8 @@ fn who_was_dead_or_left_and_starts_again_is_back_within_seconds() {
 
 #[test]
 fn a_lie_about_a_living_member_is_refuted_everywhere() {
-    let mut world = World::formed(seed(), 1_000, Timing::lan(), |_| {});
+    let _turn = turn();
+    let mut world = large(Timing::lan());
     world.run(5 * SECOND);
     let lies = world.now;
     for victim in [11, 12, 13] {
