@@ -151,6 +151,7 @@ impl Core {
                 relay,
                 replication: Replication::default(),
                 members: MemberTable::default(),
+                expiries: Default::default(),
                 sessions: SessionTimers::default(),
                 health: HealthTable::default(),
                 looks,

@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use lictor_agent::config::RequestLimits;
 use lictor_agent::events::Ring;
 use lictor_agent::forward::RpcPool;
+use lictor_agent::local::Expiries;
 use lictor_agent::pools::Pools;
 use lictor_agent::relay::{self, Relay};
 use lictor_agent::{Datacenter, SharedDatacenter, Standing};
@@ -35,6 +36,7 @@ use lictor_types::{
     Requirement, Resource, Timestamp, encoding,
 };
 use minicbor::bytes::ByteVec;
+use parking_lot::Mutex;
 pub(crate) use reads::refuse_read;
 use tokio::time::{Instant, timeout};
 
@@ -73,6 +75,8 @@ pub struct ServerDatacenter {
     pub(crate) relay: Relay,
     pub(crate) replication: Replication,
     pub(crate) members: MemberTable,
+    /// TTL checks that ran out at any agent of late.
+    pub(crate) expiries: Mutex<Expiries>,
     pub(crate) sessions: SessionTimers,
     pub(crate) health: HealthTable,
     pub(crate) looks: Arc<Looks>,
@@ -522,6 +526,7 @@ fn needs_leader(operation: &Operation) -> bool {
         | Operation::Members
         | Operation::CreateJoinToken(_)
         | Operation::JoinTokens
+        | Operation::JudgeExpiry(_)
         | Operation::DeleteJoinToken(_)
         | Operation::JoinServer(_)
         | Operation::RemoveServer(_)

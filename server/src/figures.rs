@@ -1,6 +1,4 @@
 //! What a server counts. Names are Consul's.
-//!
-//! Of those that dashboards of Consul use, `acl.token_cache.hit` and `miss` are not here: nothing caches tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,6 +163,7 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
         let clients = members.iter().filter(|member| !member.is_server()).count();
         gauges.push(("members.clients", clients as f64));
         gauges.push(("members.held_back", datacenter.members.held_back() as f64));
+        gauges.push(("catalog.held_back", datacenter.expiries.lock().held_back() as f64));
         let autopilot = autopilot::state(datacenter);
         gauges.push(("autopilot.healthy", f64::from(u8::from(autopilot.healthy))));
         gauges.push(("autopilot.failure_tolerance", f64::from(autopilot.failure_tolerance)));

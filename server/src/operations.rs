@@ -91,6 +91,7 @@ impl ServerDatacenter {
                 self.coordinates.add(update)?;
                 Ok(Report::Done)
             }
+            Operation::JudgeExpiry(service) => self.judge_expiry(credential, &service).map(Report::HeldBack),
             Operation::FireEvent(event) => self.fire_event(credential, event).await,
             Operation::FollowEvents(asked) => Ok(Report::Events(self.events.follow(&asked).await)),
             Operation::ForceLeave(what) => self.force_leave(credential, &what).await,

@@ -25,6 +25,10 @@ pub struct Figures {
     pub http: Sample,
     /// Questions to the servers for what somebody may here.
     pub rights: Sample,
+    /// Those of which the last answer was still known, to go by if none came.
+    pub rights_known: Counter,
+    /// The others.
+    pub rights_unknown: Counter,
     /// Questions to the DNS door for what a name stands for.
     pub dns: Sample,
     /// Answers of the DNS door from a server that had not heard of its leader for a while.
@@ -45,6 +49,8 @@ impl Figures {
         Self {
             http: metrics.sample("api.http", &[]),
             rights: metrics.sample("acl.ResolveToken", &[]),
+            rights_known: metrics.counter("acl.token.cache_hit", &[]),
+            rights_unknown: metrics.counter("acl.token.cache_miss", &[]),
             dns: metrics.sample("dns.domain_query", &[]),
             dns_stale: metrics.counter("dns.stale_queries", &[]),
             dns_reverse: metrics.sample("dns.ptr_query", &[]),

@@ -47,6 +47,8 @@ impl Rights {
             DownPolicy::LastWord => self.verdicts.last(credential, &requirements),
             DownPolicy::Deny | DownPolicy::Allow => None,
         };
+        let figures = &self.agent.figures;
+        if last.is_some() { &figures.rights_known } else { &figures.rights_unknown }.increment();
         let all_allowed = vec![None; requirements.len()];
         let mut asked = Box::pin(Arc::clone(self).ask(credential.clone(), requirements));
         let Some(last) = last else {

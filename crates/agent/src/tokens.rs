@@ -122,6 +122,12 @@ impl AgentTokens {
         self.of_kind(TokenKind::Registration)
     }
 
+    /// What the servers are told of a service or check with, whose token is `own` and which may be `of_file` of the configuration.
+    pub(crate) fn to_register(&self, own: &Credential, of_file: bool) -> Credential {
+        let given = if own.is_anonymous() && of_file { self.registration() } else { own.clone() };
+        if given.is_anonymous() { self.default() } else { given }
+    }
+
     /// Whether this token opens the agent's own endpoints by itself.
     pub fn is_recovery(&self, token: &Credential) -> bool {
         let recovery = self.of_kind(TokenKind::Recovery);

@@ -45,10 +45,15 @@ impl Store {
         let counted = |(service, critical): (String, BTreeSet<(&Key, &str)>)| TurnedCritical {
             critical: critical.len(),
             nodes: critical.iter().map(|(node, _)| *node).collect::<BTreeSet<_>>().len(),
-            instances: self.services.of_service(&service).count(),
+            instances: self.instance_count(&service),
             service,
         };
         services.into_iter().map(counted).collect()
+    }
+
+    /// How many instances the service of this key has.
+    pub fn instance_count(&self, service: &str) -> usize {
+        self.services.of_service(service).count()
     }
 
     /// The index of a service: moved by its instances, their nodes and their checks, and by nothing else.

@@ -332,6 +332,9 @@ pub enum Operation {
     /// From the leader of another datacenter: sign what its mesh CA signs with. A signing request, PEM.
     #[n(170)]
     SignIntermediate(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
+    /// A TTL check of this service has run out at the asking agent: is it one of a mass? Needs `service:write`.
+    #[n(180)]
+    JudgeExpiry(#[n(0)] ServiceName),
 }
 
 impl Operation {
@@ -509,4 +512,7 @@ pub enum Report {
     /// To `SignIntermediate`.
     #[n(170)]
     Intermediate(#[n(0)] Box<SignedIntermediate>),
+    /// To `JudgeExpiry`: whether the check gets one more chance.
+    #[n(180)]
+    HeldBack(#[n(0)] bool),
 }

@@ -1,5 +1,6 @@
 //! Warns of a service of which many instances turn critical at once. An agent sees only its own; the catalog has them all.
-//! Nothing is held back: that would hand out dead instances.
+//! What a check has found is never held back: that would hand out dead instances. Of TTL checks, which have only heard nothing, agents
+//! ask first, and a mass of them gets one more chance.
 //!
 //! No write pays for it: twice in an [`Expiries::WINDOW`] the checks are compared with those of a window ago, which costs what
 //! has changed between them.
@@ -7,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_agent::local::Expiries;
+use lictor_agent::local::{Expiries, Verdict};
 use lictor_state::{Checks, Store, TurnedCritical};
+use lictor_types::{Credential, Refusal, Requirement, Resource, ServiceName};
 use tokio::time::Instant;
 
 use crate::datacenter::ServerDatacenter;
@@ -43,6 +45,29 @@ impl Looks {
     }
 }
 
+impl ServerDatacenter {
+    /// Counts a TTL check of `service` that has run out, and says whether its agent is to hold it back.
+    pub(crate) fn judge_expiry(&self, credential: &Credential, service: &ServiceName) -> Result<bool, Refusal> {
+        self.require_leader()?;
+        self.require(credential, &[Requirement::write(Resource::Service, service.as_str())])?;
+        let instances = self.published.load().instance_count(&service.key());
+        // Nothing is remembered of a service that is too small for a mass, or is none.
+        if !Expiries::is_mass(instances, instances) {
+            return Ok(false);
+        }
+        // For how long, the agent knows.
+        let verdict = self.expiries.lock().judge(&[(service.key(), instances)], Duration::ZERO, false, Instant::now());
+        if matches!(verdict, Verdict::Held { first: true, .. }) {
+            tracing::warn!(
+                %service,
+                instances,
+                "many TTL checks of one service run out at once; agents hold the rest back once before it is critical"
+            );
+        }
+        Ok(verdict != Verdict::Expired)
+    }
+}
+
 /// Looks for as long as this server leads.
 pub(crate) async fn report(datacenter: &ServerDatacenter) {
     let mut looks = Looks::new(&datacenter.published.load());
@@ -67,10 +92,12 @@ pub(crate) async fn report(datacenter: &ServerDatacenter) {
 mod tests {
     use std::ops::Range;
 
+    use lictor_state::access::Authorizer;
     use lictor_types::command::Effect;
     use lictor_types::{Command, Envelope, Timestamp};
 
     use super::*;
+    use crate::lone;
 
     /// Instances of `web`, each on a node of its own, say this of themselves.
     fn say(store: &mut Store, instances: Range<usize>, status: &str, output: &str) {
@@ -85,6 +112,19 @@ mod tests {
             let request_id = (u128::from(store.index().0) + 1).to_be_bytes();
             let envelope = Envelope { request_id, leader_time: Timestamp(0), command, ahead: None };
             assert_eq!(store.apply(&envelope).outcome.effect, Effect::Applied);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn expiries_at_all_agents_count_together_and_only_those_of_who_may_write_the_service() {
+        for (acl_enabled, expected) in [(false, (6, 34)), (true, (0, 0))] {
+            let server = lone::guarded(Authorizer { acl_enabled, default_allow: false, ..Authorizer::default() }).await;
+            let mut store = Store::clone(&server.datacenter.published.load());
+            say(&mut store, 0..40, "passing", "");
+            server.datacenter.published.replace(store);
+            let judge = |_| server.datacenter.judge_expiry(&Credential::anonymous(), &"Web".parse().unwrap()).ok();
+            let (held, expired): (Vec<bool>, Vec<bool>) = (0..40).filter_map(judge).partition(|held| *held);
+            assert_eq!((expired.len(), held.len()), expected);
         }
     }
 

@@ -5,9 +5,8 @@
 //! The first of a service to run out are critical at once. When they are more than a share of the service's checks within a
 //! window, the rest gets one more chance: each is held back once, for half its time and no longer than [`GRACE_MAX`].
 //!
-//! A few checks at each of many agents are critical at once, however many they are together. The leader could only leave
-//! them out of the catalog, which their agents hold for told: if it lost the lead, a failure would stay hidden until they
-//! compare again, a minute later or many. So it writes them and warns, by the same [`Expiries::is_mass`].
+//! Of a few checks at each of many agents only the leader can see that they are a mass, so an agent asks it too. The agent holds the check
+//! back, not the leader: the catalog says what agents hold, and a change of leader hides no failure.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -60,6 +59,11 @@ impl Expiries {
         all >= CHECKS_MIN && expired * 100 > all * PERCENT
     }
 
+    /// For how long a check is held back that runs out after `ttl`.
+    pub(super) fn grace(ttl: Duration) -> Duration {
+        (ttl / 2).min(GRACE_MAX)
+    }
+
     /// How often something was held back.
     pub fn held_back(&self) -> u64 {
         self.held_back
@@ -88,7 +92,7 @@ impl Expiries {
         let recent = self.services.entry(service.clone()).or_default();
         let first = recent.reported.as_ref().is_none_or(over);
         recent.reported = Some(now);
-        Verdict::Held { grace: (ttl / 2).min(GRACE_MAX), first }
+        Verdict::Held { grace: Self::grace(ttl), first }
     }
 }
 

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_types::rpc::{Operation, Report};
 use lictor_types::{CheckId, CheckStatus, Refusal};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::changes::{Concern, Plan};
-use super::expiry::Verdict;
+use super::expiry::{Expiries, Verdict};
 use super::store::{KeptCheck, KeptStatus, Record};
 use super::{Local, probe, rows, unknown_check};
+use crate::rights::SERVERS_PATIENCE;
 
 impl Local {
     /// The owner of a TTL check tells its status.
@@ -82,8 +84,29 @@ impl Local {
         self.expiries.lock().held_back()
     }
 
-    /// What to do with a TTL check whose time has run out.
-    pub(super) fn judge_expiry(&self, id: &CheckId, ttl: Duration, held: bool) -> Verdict {
+    /// How much longer a TTL check has whose time has run out, if it is one of a mass. `held` before: it had its chance.
+    pub(super) async fn grace(&self, id: &CheckId, ttl: Duration, held: bool) -> Option<Duration> {
+        match self.judge_expiry(id, ttl, held) {
+            Verdict::Held { grace, .. } => Some(grace),
+            Verdict::Expired if held => None,
+            Verdict::Expired => self.is_held_by_leader(id).await?.then(|| Expiries::grace(ttl)),
+        }
+    }
+
+    /// What the leader says, who hears of all agents' expiries; none where it says nothing in time, or there is nothing to hold.
+    async fn is_held_by_leader(&self, id: &CheckId) -> Option<bool> {
+        let (service, token) = {
+            let rows = self.rows.lock();
+            let row = rows.checks.get(id).filter(|row| row.check.status != CheckStatus::Critical)?;
+            (row.check.service_name.parse().ok()?, self.tokens.to_register(rows.token_of_check(row), !row.kept))
+        };
+        let datacenter = self.datacenter.borrow().clone()?;
+        let asked = datacenter.operate(&token, Operation::JudgeExpiry(service));
+        Some(timeout(SERVERS_PATIENCE, asked).await.ok()?.ok()? == Report::HeldBack(true))
+    }
+
+    /// What this agent's own checks say of one that has run out.
+    fn judge_expiry(&self, id: &CheckId, ttl: Duration, held: bool) -> Verdict {
         let (service, checks) = {
             let rows = self.rows.lock();
             let Some(row) = rows.checks.get(id) else { return Verdict::Expired };

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use super::Local;
 use super::alias::{self, Alias};
 use super::definition::CheckDefinition;
-use super::expiry::Verdict;
 use super::probe::{Probe, output_limit};
 use super::thresholds::Thresholds;
 use super::validate::INTERVAL_MIN;
@@ -85,20 +84,23 @@ async fn run(local: Arc<Local>, id: CheckId, mut probe: Probe, definition: Check
 async fn expire(local: Arc<Local>, id: CheckId, ttl: Duration, mut renewals: watch::Receiver<Instant>) {
     let mut grace = Duration::ZERO;
     loop {
-        let deadline = *renewals.borrow_and_update() + ttl + grace;
-        tokio::select! {
+        let (deadline, held) = (*renewals.borrow_and_update() + ttl + grace, !grace.is_zero());
+        let run_out = async {
+            tokio::time::sleep_until(deadline).await;
+            local.grace(&id, ttl, held).await
+        };
+        let more = tokio::select! {
             // Who was heard of in time counts, also where this is looked at late.
             biased;
             changed = renewals.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                grace = Duration::ZERO;
-                continue;
+                Some(Duration::ZERO)
             }
-            () = tokio::time::sleep_until(deadline) => {}
-        }
-        if let Verdict::Held { grace: more, .. } = local.judge_expiry(&id, ttl, !grace.is_zero()) {
+            more = run_out => more,
+        };
+        if let Some(more) = more {
             grace = more;
             continue;
         }

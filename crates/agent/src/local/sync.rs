@@ -289,12 +289,6 @@ impl Driver {
         if own.is_anonymous() { self.local.tokens.default() } else { own.clone() }
     }
 
-    /// As [`Self::token`], for what a file of the configuration may define.
-    fn token_of_file(&self, own: &Credential, of_file: bool) -> Credential {
-        let registration = self.local.tokens.registration();
-        if own.is_anonymous() && of_file && !registration.is_anonymous() { registration } else { self.token(own) }
-    }
-
     /// The command of a job and the token it is done with; none when the row has gone meanwhile.
     fn command(&self, job: &Job) -> Option<(Credential, Command)> {
         let rows = self.local.rows.lock();
@@ -322,7 +316,7 @@ impl Driver {
                 let checks = checks.iter().filter_map(|(check, _)| Some(rows.checks.get(check)?.check.clone()));
                 let of_file = self.local.files.lock().services.contains_key(id);
                 Some((
-                    self.token_of_file(&row.token, of_file),
+                    self.local.tokens.to_register(&row.token, of_file),
                     register(Some(row.service.clone()), checks.collect(), true),
                 ))
             }
@@ -330,7 +324,10 @@ impl Driver {
                 let there: Vec<&CheckRow> = checks.iter().filter_map(|(id, _)| rows.checks.get(id)).collect();
                 let token = rows.token_of_check(there.first()?);
                 let checks = there.iter().map(|row| row.check.clone()).collect();
-                Some((self.token_of_file(token, there.iter().all(|row| !row.kept)), register(None, checks, true)))
+                Some((
+                    self.local.tokens.to_register(token, there.iter().all(|row| !row.kept)),
+                    register(None, checks, true),
+                ))
             }
             Job::ServiceGone(_) | Job::CheckGone(_) => {
                 // What was removed here is removed with its own token; what nobody here knows, with the agent's.

@@ -107,8 +107,14 @@ impl Datacenter for Catalog {
         })
     }
 
-    fn operate<'a>(&'a self, _: &'a Credential, _: Operation) -> Boxed<'a, Result<Report, Refusal>> {
-        Box::pin(async { Ok(Report::Done) })
+    fn operate<'a>(&'a self, _: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, Refusal>> {
+        Box::pin(async move {
+            match operation {
+                Operation::JudgeExpiry(service) if service.as_str() == "unjudged" => Err(nothing_heard().await),
+                Operation::JudgeExpiry(service) => Ok(Report::HeldBack(service.as_str() == "mass")),
+                _ => Ok(Report::Done),
+            }
+        })
     }
 }
 

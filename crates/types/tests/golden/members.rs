@@ -39,3 +39,9 @@ fn how_far_a_server_is() {
     check("report-status-with-log", status(log.clone()));
     check("report-status-with-snapshot-term", status(LogFigures { snapshot_term: Some(2), ..log }));
 }
+
+#[test]
+fn expiries_that_the_leader_judges() {
+    check("operation-judge-expiry", Operation::JudgeExpiry("web".parse().unwrap()));
+    check("report-held-back", Report::HeldBack(true));
+}

@@ -135,3 +135,18 @@ async fn a_mass_expiry_is_held_back_and_owners_that_come_back_lose_nothing() {
     tokio::time::sleep(Duration::from_millis(10_500)).await;
     assert_eq!(critical(), 20, "those whose owners stay silent are critical in the end");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_only_check_here_is_held_back_once_where_the_leader_sees_a_mass() {
+    let instance = |name| json!({"Name": name, "Check": {"TTL": "20s", "Status": "passing"}});
+    let (local, _tasks) = start(None, &["alone", "mass", "unjudged"].map(instance));
+    local.datacenter.send_replace(Some(Arc::new(Catalog::default())));
+    let begun = Instant::now();
+    for (millis, expected) in
+        [(20_100, "alone"), (20_600, "alone unjudged"), (29_900, "alone unjudged"), (30_100, "alone mass unjudged")]
+    {
+        tokio::time::sleep_until(begun + Duration::from_millis(millis)).await;
+        let critical = local.checks().into_values().filter(|check| check.status == CheckStatus::Critical);
+        assert_eq!(critical.map(|check| check.service_name).collect::<Vec<_>>().join(" "), expected, "at {millis} ms");
+    }
+}
