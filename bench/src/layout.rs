@@ -55,7 +55,7 @@ pub(crate) fn run(common: &Common) -> anyhow::Result<()> {
     let mut placed = BTreeSet::new();
     for (title, functions) in at_rest.into_iter().chain(at_work) {
         println!("/* {title} */\n*(");
-        functions.difference(&placed).for_each(|function| println!(".text*.{function}"));
+        functions.difference(&placed).for_each(|function| println!(".text.{function}"));
         println!(")");
         placed.extend(functions);
     }
