@@ -23,11 +23,11 @@ impl ServerDatacenter {
     /// # Errors
     /// It does not get there soon; another server may.
     pub(super) async fn catch_up(&self, at_least: Index) -> Result<(), Refusal> {
-        if self.published.load().index() >= at_least {
+        if self.published.look(|store| store.index()) >= at_least {
             return Ok(());
         }
         // What the leader has confirmed is enough: an index that no leader knows is of another cluster's life.
-        match timeout(CATCH_UP_LIMIT, self.barrier(Consistency::Default)).await {
+        match timeout(CATCH_UP_LIMIT, Box::pin(self.barrier(Consistency::Default))).await {
             Ok(caught_up) => caught_up,
             Err(_) => Err(Refusal::no_leader()),
         }
@@ -62,13 +62,13 @@ impl ServerDatacenter {
         freshness: Freshness,
     ) -> Result<Read, Refusal> {
         self.admission.read()?;
-        self.barrier(freshness.consistency).await?;
+        // On the heap, as all that is over before a read is parked.
+        Box::pin(self.barrier(freshness.consistency)).await?;
         if grows_with_the_state(&query) {
             turns::take().await?;
         }
         let Some(block) = freshness.block.filter(|block| block.after.0 > 0) else {
             return match query {
-                // On the heap, for this is rare: every read would be as large.
                 Query::PreparedQueryExecute(asked) => Box::pin(self.execute(credential, asked)).await,
                 query => self.answer(credential, query),
             };

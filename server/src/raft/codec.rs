@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+pub(super) use lictor_types::encoding::encode;
 use minicbor::bytes::{ByteArray, ByteSlice};
 use minicbor::{Decode, Encode};
 use openraft::vote::leader_id_adv::LeaderId;
@@ -33,13 +34,6 @@ impl From<DecodeError> for std::io::Error {
     fn from(error: DecodeError) -> Self {
         Self::new(std::io::ErrorKind::InvalidData, error)
     }
-}
-
-pub(super) fn encode<T: Encode<()>>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    // Writing to a vector cannot fail, and none of our encoders refuses a value.
-    minicbor::encode(value, &mut bytes).expect("encoding to memory does not fail");
-    bytes
 }
 
 pub(super) fn decode<'b, T: Decode<'b, ()>>(what: &'static str, bytes: &'b [u8]) -> Result<T, DecodeError> {
@@ -180,7 +174,8 @@ impl EntryForm<'_> {
 }
 
 pub(super) fn encode_entry(entry: &Entry) -> Bytes {
-    encode(&EntryForm::from(entry)).into()
+    // Without spare room: the log keeps it, and counts its length.
+    encode(&EntryForm::from(entry)).into_boxed_slice().into()
 }
 
 pub(super) fn decode_entry(bytes: &Bytes) -> Result<Entry, DecodeError> {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::response::Response;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all};
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
@@ -286,19 +286,18 @@ impl Ask {
         self.read_as(query, Freshness { block: None, ..self.freshness }).await
     }
 
-    async fn read_as(&self, query: Query, freshness: Freshness) -> Result<(Meta, Answer), Failure> {
+    fn read_as(&self, query: Query, freshness: Freshness) -> impl Future<Output = Result<(Meta, Answer), Failure>> {
         let Some(limit) = self.max_stale.filter(|_| freshness.consistency == Consistency::Stale) else {
-            return self.read_once(query, freshness).await;
+            return Either::Left(self.read_once(query, freshness));
         };
         // On the heap, for this is rare: every read would be as large.
-        Box::pin(async move {
+        Either::Right(Box::pin(async move {
             let (meta, answer) = self.read_once(query.clone(), freshness).await?;
             if u128::from(meta.last_contact_millis) <= limit.as_millis() {
                 return Ok((meta, answer));
             }
             self.read_once(query, Freshness { consistency: Consistency::Default, ..freshness }).await
-        })
-        .await
+        }))
     }
 
     async fn read_once(&self, query: Query, freshness: Freshness) -> Result<(Meta, Answer), Failure> {
@@ -446,7 +445,7 @@ fn refuse_unsupported(params: &Params, headers: &HeaderMap) -> Result<(), Refusa
         let of = |what: String| {
             Err(Refusal::bad_request(format!("Invalid {what} - {noun} are a Consul Enterprise feature")))
         };
-        if headers.get(header).is_some_and(|value| !value.is_empty()) {
+        if headers.iter().any(|(name, value)| name == header && !value.is_empty()) {
             return of(format!("header: {header:?}"));
         }
         if params.text(parameter).is_some() {

@@ -18,7 +18,7 @@ use super::params::Params;
 /// `raw`.
 pub(super) async fn get(ask: Ask, Tail(key): Tail) -> Answered {
     if ask.params.has("keys") {
-        return keys(ask, key).await;
+        return keys(&ask, key).await;
     }
     if ask.params.has("recurse") {
         let (meta, Answer::KvEntries(entries)) = ask.read(Query::KvList(key)).await? else { return unexpected() };
@@ -43,7 +43,7 @@ fn raw(value: Vec<u8>) -> Response {
     response
 }
 
-async fn keys(ask: Ask, prefix: String) -> Answered {
+async fn keys(ask: &Ask, prefix: String) -> Answered {
     // Consul has long taken the second spelling too.
     let separator = ask.params.get("separator").or_else(|| ask.params.get("seperator")).unwrap_or_default().to_owned();
     let at_root = prefix.is_empty();
