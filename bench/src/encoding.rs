@@ -77,7 +77,7 @@ fn ours(kv: bool) -> Envelope {
         service.id = Some("web-1".parse().expect("a legal id"));
         service.tags = vec!["v2".into(), "primary".into()];
         service.port = 8080;
-        service.meta = meta();
+        service.meta = meta().into();
         Command::Register(Box::new(Registration {
             id: "0e3c2b8e-4f0c-4a83-9a34-2f1f6f0d7c11".into(),
             node: "web-7d9f.apps".parse().expect("a legal name"),

@@ -199,7 +199,7 @@ mod tests {
         let names: Vec<_> = listeners(&picture).into_iter().map(|it| it.name).collect();
         assert_eq!(names, ["exposed_path_c:10.0.0.1:2"]);
         let mut gateway = ingress(&[]);
-        gateway.proxy.proxy.expose = picture.proxy.proxy.expose;
+        gateway.proxy.proxy.expose = picture.proxy.proxy.expose.clone();
         assert_eq!(listeners(&gateway), []);
     }
 }

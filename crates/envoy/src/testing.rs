@@ -25,7 +25,8 @@ pub(crate) fn picture() -> Picture {
             local_service_address: "127.0.0.1".into(),
             local_service_port: 8080,
             ..ConnectProxy::default()
-        },
+        }
+        .into(),
         ..NodeService::new("web-sidecar-proxy".to_owned().try_into().unwrap())
     };
     Picture {

@@ -217,7 +217,12 @@ impl Store {
         service.modify_index = commit.at;
         self.services.insert(node, service.clone());
         if let Some(old) = &old {
-            self.touch_service(commit, old);
+            let has_other_readers = old.name != service.name
+                || old.kind != service.kind
+                || old.connect_destination() != service.connect_destination();
+            if has_other_readers {
+                self.touch_service(commit, old);
+            }
             self.release_addresses_of(commit, old);
         }
         self.touch_service(commit, &service);

@@ -35,6 +35,7 @@ pub mod rpc;
 pub mod selection;
 pub mod service;
 pub mod session;
+pub mod shared;
 pub mod token;
 pub mod transaction;
 
@@ -59,5 +60,6 @@ pub use rpc::{Credential, Operation, Report};
 pub use selection::{Merge, Near, Selection};
 pub use service::{CheckServiceNode, NodeService, ServiceNode};
 pub use session::Session;
+pub use shared::Shared;
 pub use token::Token;
 pub use transaction::Transaction;

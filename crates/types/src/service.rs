@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::gateway::{KIND_API_GATEWAY, KIND_INGRESS_GATEWAY, is_gateway};
 use crate::intention::WILDCARD;
 use crate::ports::ServicePort;
-use crate::{HealthCheck, Index, Locality, Node, ServiceId, ServiceName, json};
+use crate::{HealthCheck, Index, Locality, Node, ServiceId, ServiceName, Shared, json};
 
 mod validate;
 
@@ -252,7 +252,7 @@ pub struct NodeService {
     /// Whatever its owner says of it.
     #[n(6)]
     #[serde(default, deserialize_with = "json::null_is_default")]
-    pub meta: BTreeMap<String, String>,
+    pub meta: Shared<BTreeMap<String, String>>,
     /// The port it listens on.
     #[n(7)]
     #[serde(default)]
@@ -272,7 +272,7 @@ pub struct NodeService {
     /// What it says of itself as a proxy.
     #[n(11)]
     #[serde(default, deserialize_with = "json::null_is_default")]
-    pub proxy: ConnectProxy,
+    pub proxy: Shared<ConnectProxy>,
     /// Whether it speaks mutual TLS itself.
     #[n(12)]
     #[serde(default, deserialize_with = "json::null_is_default")]
@@ -314,12 +314,12 @@ impl NodeService {
             tags: Vec::new(),
             address: String::new(),
             tagged_addresses: BTreeMap::new(),
-            meta: BTreeMap::new(),
+            meta: Shared::default(),
             port: 0,
             socket_path: String::new(),
             weights: Weights::default(),
             enable_tag_override: false,
-            proxy: ConnectProxy::default(),
+            proxy: Shared::default(),
             connect: ServiceConnect::default(),
             peer_name: String::new(),
             create_index: Index(0),

@@ -111,7 +111,7 @@ fn service() -> NodeService {
         tags: vec!["v2".into()],
         address: "10.244.0.17".into(),
         port: 8080,
-        meta: pairs(),
+        meta: pairs().into(),
         ..NodeService::new("web".parse().unwrap())
     }
 }

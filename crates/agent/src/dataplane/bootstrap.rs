@@ -115,7 +115,7 @@ async fn bootstrap_params(agent: Arc<Agent>, request: Request<ParamsRequest>) ->
         _ => return Err(grpc::unexpected_answer()),
     };
     let identity = match service.kind.as_str() {
-        KIND_CONNECT_PROXY => service.proxy.destination_service_name,
+        KIND_CONNECT_PROXY => service.proxy.destination_service_name.clone(),
         _ => service.name.to_string(),
     };
     Ok(ParamsResponse {

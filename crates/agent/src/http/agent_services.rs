@@ -71,7 +71,7 @@ impl<'a> AgentService<'a> {
             weights: service.weights,
             enable_tag_override: service.enable_tag_override,
             content_hash: "",
-            proxy: Some(&service.proxy).filter(|_| !service.kind.is_empty()),
+            proxy: Some(&*service.proxy).filter(|_| !service.kind.is_empty()),
             connect: Some(&service.connect).filter(|connect| connect.native),
             locality: service.locality.as_ref(),
             datacenter,

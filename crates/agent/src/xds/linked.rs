@@ -31,8 +31,11 @@ impl Known {
             // Every name in the catalog is one.
             let Ok(service) = link.service.parse::<ServiceName>() else { continue };
             let proxy = ConnectProxy { destination_service_name: link.service.clone(), ..ConnectProxy::default() };
-            let sidecar =
-                NodeService { kind: KIND_CONNECT_PROXY.into(), proxy, ..NodeService::new(gateway.name.clone()) };
+            let sidecar = NodeService {
+                kind: KIND_CONNECT_PROXY.into(),
+                proxy: proxy.into(),
+                ..NodeService::new(gateway.name.clone())
+            };
             let mut of_it = about(sidecar, &service, here);
             let query = Query::HealthService(ServiceQuery::all(service));
             of_it.insert(instances(), Question::Read { datacenter: here.to_owned(), query });

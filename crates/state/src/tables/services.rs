@@ -12,6 +12,8 @@ use super::{Key, of_first, of_pair};
 
 /// The service that every server registers. No gateway stands before it by a wildcard, and no peer calls it.
 pub(crate) const SERVERS: &str = "consul";
+/// With so many instances of its service a new one is compared, to keep once what they have alike: a third of an instance, mostly.
+const COMPARED: usize = 8;
 
 #[derive(Clone, Default)]
 pub(crate) struct Services {
@@ -35,9 +37,14 @@ impl Services {
         self.rows.get(&(node.clone(), Key::from(id)))
     }
 
-    pub(crate) fn insert(&mut self, node: &Key, service: NodeService) {
+    pub(crate) fn insert(&mut self, node: &Key, mut service: NodeService) {
         let id = Key::from(service.id_text());
         let (name, destination) = (service_key(&service), connect_key(&service));
+        for (_, other) in self.of_service(&name).take(COMPARED) {
+            if service.meta.share(&other.meta) & service.proxy.share(&other.proxy) {
+                break;
+            }
+        }
         let service = Arc::new(service);
         if let Some(old) = self.rows.insert((node.clone(), id.clone()), service.clone()) {
             // What stands under the same key is replaced below.
@@ -88,5 +95,24 @@ impl Services {
     /// The node key and the instance, for all of them, by node.
     pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = (&Key, &NodeService)> {
         self.rows.iter().map(|(key, service)| (&key.0, &**service))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instances_keep_once_what_they_have_alike_and_a_change_is_of_one_alone() {
+        let (mut services, nodes) = (Services::default(), ["n1", "n2", "n3"].map(Key::from));
+        for (node, zone) in nodes.iter().zip(["a", "b", "b"]) {
+            let mut service = NodeService::new("web".parse().unwrap());
+            service.meta.insert("zone".into(), zone.into());
+            services.insert(node, service);
+        }
+        let [first, second, mut third] = nodes.map(|node| NodeService::clone(services.get(&node, "web").unwrap()));
+        assert!(std::ptr::eq(&*second.meta, &*third.meta) && std::ptr::eq(&*first.proxy, &*third.proxy));
+        third.meta.insert("zone".into(), "c".into());
+        assert_eq!([first, second, third].map(|service| service.meta["zone"].clone()), ["a", "b", "c"]);
     }
 }

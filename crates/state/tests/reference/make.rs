@@ -80,7 +80,7 @@ fn service(chance: &mut Chance) -> NodeService {
     let mut service = NodeService::new(chance.pick(&SERVICES).parse().unwrap());
     service.id = rarely(chance, 2, |chance| instance_id(chance).parse().unwrap());
     service.tags = tags(chance, 2);
-    service.meta = meta(chance);
+    service.meta = meta(chance).into();
     service.port = [0, 80, 8080][chance.below(3) as usize];
     service.address = rarely(chance, 2, |chance| chance.pick(&ADDRESSES).to_owned()).unwrap_or_default();
     match chance.below(4) {

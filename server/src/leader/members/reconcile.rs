@@ -258,7 +258,8 @@ fn consul_service(member: &Member) -> NodeService {
             .chain([("non_voter", replica), ("read_replica", replica)])
             .chain(member.release().map(|release| ("version", release)))
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .collect(),
+            .collect::<BTreeMap<_, _>>()
+            .into(),
         ..NodeService::new("consul".parse().expect("a constant that is a legal service name"))
     }
 }
