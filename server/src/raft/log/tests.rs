@@ -534,19 +534,31 @@ fn the_thread_writes_and_ends() {
 fn zeros_that_are_written_ahead_cover_no_entry_and_make_no_segment_longer() {
     let (fs, rng) = (disk(), SeededRng::new(1));
     let options = LogOptions { segment_bytes: 8 << 20, ..options() };
+    let reopen = || Log::open(Arc::new(fs.clone()), Path::new(DIRECTORY), options).unwrap();
     let mut all = Vec::new();
     // Batches of one page and of many, over restarts and the end of a segment.
     while segments(&fs).len() < 2 {
-        let (log, mut flusher) = Log::open(Arc::new(fs.clone()), Path::new(DIRECTORY), options).unwrap();
+        let (log, mut flusher) = reopen();
         assert!(held(&log) == all, "after {} entries", all.len());
         for _ in 0..100 {
             let bytes = if rng.below(4) == 0 { rng.below(100_000) } else { 100 };
             all.push((all.len() as u64 + 1, Bytes::from(vec![1; bytes as usize])));
             log.append(all[all.len() - 1..].to_vec(), nothing()).unwrap();
+            // The disk is full for a moment: at the batch, or at the zeros before it.
+            fs.fail_from(0, Fault::StorageFull);
+            assert_eq!(flusher.step(), Progress::Full);
+            fs.heal();
             flush(&mut flusher);
         }
         assert!(held(&log) == all, "after {} entries", all.len());
-        fs.crash(Crash::DropUnsynced);
+        drop((log, flusher));
+        // The first batch after a start has zeros ahead of it, and the power goes while they are written.
+        let (log, mut flusher) = reopen();
+        log.append(vec![(all.len() as u64 + 1, Bytes::new())], Box::new(|outcome| assert!(outcome.is_err()))).unwrap();
+        fs.fail_from(3, Fault::Device);
+        assert_eq!(flusher.step(), Progress::Ended);
+        fs.crash(Crash::Random(&rng));
+        fs.heal();
     }
     assert_eq!(fs.open(&segments(&fs)[0], Open::Existing).unwrap().len().unwrap(), options.segment_bytes);
 }
