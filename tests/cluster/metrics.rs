@@ -12,8 +12,10 @@ const LIMIT: Duration = Duration::from_secs(30);
 const DAY: f64 = 24.0 * 3600.0;
 
 /// What every agent shows.
-const EVERYWHERE: [&str; 17] = [
+const EVERYWHERE: [&str; 19] = [
     "consul_acl_ResolveToken_count",
+    "consul_acl_token_cache_hit",
+    "consul_acl_token_cache_miss",
     "consul_agent_tls_cert_expiry",
     "consul_dns_domain_query_count",
     "consul_dns_ptr_query_count",
@@ -109,7 +111,6 @@ async fn servers_and_clients_show_the_names_that_dashboards_read() {
         for name in AT_THE_LEADER {
             assert_eq!(scraped.value(name).is_some(), place == leader, "{name} at {}", server.name);
         }
-        assert!(!scraped.0.contains("token_cache"), "no cache of tokens is there to count");
     }
     let counted = [
         ("consul_kvs_apply_count", 1.0),

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use lictor_runtime::Tasks;
+use lictor_types::refusal::RefusalKind;
 use lictor_types::{Credential, Freshness, Query, Read, Refusal, encoding};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -21,6 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::datacenter::SharedDatacenter;
 use crate::rights::SERVERS_PATIENCE;
+use crate::turns::Source;
 
 /// Bytes of questions and answers, in their binary form, after which those are given up that were not renewed since the last time.
 const BYTES_MAX: usize = 4 << 20;
@@ -102,6 +104,11 @@ pub(super) fn is_kept(query: &Query) -> bool {
     }
 }
 
+/// Whether a refusal is about the servers of the moment, and says nothing of the question.
+fn is_passing(refusal: &Refusal) -> bool {
+    refusal.may_retry() || matches!(refusal.kind, RefusalKind::TooMany | RefusalKind::Overloaded)
+}
+
 /// A read that can go on without its reader.
 pub(super) struct Question {
     pub(super) datacenter_name: String,
@@ -156,11 +163,12 @@ impl Cache {
         }
         if at.elapsed() >= tolerance.unasked && in_time.available_permits() > 0 {
             match timeout(SERVERS_PATIENCE, &mut asked).await {
-                Ok(Err(refusal)) if refusal.may_retry() => {}
+                Ok(Err(refusal)) if is_passing(&refusal) => {}
                 Ok(answered) => return answered.map(miss),
                 Err(_) => {
                     if let Ok(late) = in_time.try_acquire_owned() {
-                        tasks.spawn(async move { drop((asked.await, late)) });
+                        // It may be waiting for a turn, which is given to a request.
+                        tasks.spawn(Source::default().works(async move { drop((asked.await, late)) }));
                     }
                 }
             }
@@ -172,7 +180,7 @@ impl Cache {
         let Question { datacenter, credential, query, freshness, .. } = question;
         let begun = Instant::now();
         let answered = datacenter.read(&credential, query, freshness).await;
-        if !answered.as_ref().is_err_and(Refusal::may_retry) {
+        if !answered.as_ref().is_err_and(is_passing) {
             // A blocking query is answered from the state at its end.
             self.keep(key, answered.as_ref().ok(), if freshness.block.is_some() { Instant::now() } else { begun });
         }
@@ -236,6 +244,7 @@ mod tests {
         assert_eq!(got(&door, instances(2), WEB, "").await, "200 2 MISS");
         sleep(Duration::from_secs(20)).await;
         assert_eq!(got(&door, instances(3), WEB, "Max-Age=30").await, "200 2 HIT 20");
+        assert_eq!(got(&door, Err(Refusal::new(RefusalKind::TooMany, "later")), WEB, "").await, "200 2 HIT 20");
         for (path, control, expected) in [
             (WEB, "", "200 2 HIT 20"),
             (WEB, "max-age=10", "500"),
@@ -279,6 +288,16 @@ mod tests {
             let door = Tested::configured(said.clone(), fragment);
             assert_eq!(got(&door, said, path, "").await, "200 1", "{fragment}");
             assert_eq!(got(&door, Err(Refusal::no_leader()), path, "").await, "500", "{fragment}");
+        }
+    }
+
+    #[tokio::test]
+    async fn no_call_is_authorized_by_intentions_that_were_kept() {
+        let door = Tested::answering(at(1, Answer::Intentions(Vec::new())));
+        door.double.reads.lock().push(Err(Refusal::no_leader()));
+        let call = r#"{"Target": "db", "ClientCertURI": "spiffe://11111111-2222-3333-4444-555555555555.consul/ns/default/dc/dc1/svc/web"}"#;
+        for status in [200, 500] {
+            assert_eq!(door.call("POST", "/v1/agent/connect/authorize?cached", call).await.status, status);
         }
     }
 

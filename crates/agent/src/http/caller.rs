@@ -480,12 +480,14 @@ impl FromRequestParts<Arc<Door>> for Ask {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, door: &Arc<Door>) -> Result<Self, Failure> {
         let caller = Caller::of_datacenter(parts, door)?;
-        let is_cached = caller.params.has("cached") || parts.uri.path() == AGENTS_ROOTS;
+        // What the agent decides or makes itself it does by nothing old.
+        let path = parts.uri.path();
+        let is_cached = path == AGENTS_ROOTS || caller.params.has("cached") && !path.starts_with(OF_THE_AGENT);
         let tolerance = Some(Tolerance::of(&parts.headers)?).filter(|_| is_cached && door.has_cache());
         let mut freshness = caller.params.freshness(&door.limits(), &*door.agent.rng)?;
         let mut max_stale = caller.params.max_stale()?;
         if max_stale.is_none() && freshness.consistency == Consistency::Default && !caller.params.has("leader") {
-            max_stale = door.discovery_max_stale(parts.uri.path());
+            max_stale = door.discovery_max_stale(path);
         }
         // Who says how old an answer may be takes that of any server.
         if max_stale.is_some_and(|limit| !limit.is_zero()) && freshness.consistency == Consistency::Default {
