@@ -239,7 +239,9 @@ fn agents(context: &Context) -> Result<Outcome> {
 
 fn clients(context: &Context) -> Result<Outcome> {
     tools::debian(&["python3", "curl"], &["python3", "python3-venv", "python3-pip", "curl"])?;
-    tools::debian(&["node", "npm", "chromium"], &["nodejs", "npm", "chromium"])?;
+    // Apart: a Node of its own makers brings npm along, and Debian's cannot be installed beside it.
+    tools::debian(&["node", "npm"], &["nodejs", "npm"])?;
+    tools::debian(&["chromium"], &["chromium"])?;
     // Others may change no rules anyway.
     if tools::is_root() {
         tools::debian(&["iptables", "ip"], &["iptables", "iproute2"])?;
