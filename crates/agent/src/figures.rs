@@ -33,6 +33,8 @@ pub struct Figures {
     pub dns: Sample,
     /// Answers of the DNS door from a server that had not heard of its leader for a while.
     pub dns_stale: Counter,
+    /// Answers of the DNS door that were made because the catalog had changed, before anybody asked.
+    pub dns_prepared: Counter,
     /// Questions to the DNS door for the name of an address.
     pub dns_reverse: Sample,
 }
@@ -53,6 +55,7 @@ impl Figures {
             rights_unknown: metrics.counter("acl.token.cache_miss", &[]),
             dns: metrics.sample("dns.domain_query", &[]),
             dns_stale: metrics.counter("dns.stale_queries", &[]),
+            dns_prepared: metrics.counter("dns.prepared_answers", &[]),
             dns_reverse: metrics.sample("dns.ptr_query", &[]),
             metrics,
         }

@@ -6,9 +6,11 @@
 //! ```
 //!
 //! Where the state is in this process, an answer is kept as long as the state is the same, and is looked at anew when it is not:
-//! if the rows are the same ones the records stay. Where it is not, every answer is read anew, once for all who ask at that time;
-//! while no server answers, the last one is given again, no older than `dns_config.max_stale`. Who wants fewer questions to servers
-//! says how late an answer may be (`dns_config.use_cache` and `cache_max_age`).
+//! if the rows are the same ones the records stay. Those of services in use are made when the rows change: [`super::ahead`].
+//!
+//! Where the state is elsewhere, every answer is read anew, once for all who ask at that time; while no server answers, the last one
+//! is given again, no older than `dns_config.max_stale`. Who wants fewer questions to servers says how late an answer may be
+//! (`dns_config.use_cache` and `cache_max_age`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,7 @@ use lictor_types::refusal::RefusalKind;
 use lictor_types::{Refusal, RowsMark};
 use tokio::time::Instant;
 
+use super::ahead::Ahead;
 use super::alias;
 use super::answer::{Sections, Subject};
 use super::flights::Flights;
@@ -40,7 +43,8 @@ pub(super) const SERVERS_PATIENCE: Duration = Duration::from_secs(1);
 pub(crate) struct Door {
     pub(super) agent: Arc<Agent>,
     pub(super) zones: Zones,
-    kept: KeptAnswers,
+    pub(super) kept: KeptAnswers,
+    pub(super) ahead: Ahead,
     flights: Flights<Made>,
     /// What servers answered last, for the time when none does.
     last: KeptAnswers,
@@ -77,6 +81,7 @@ impl Door {
             agent: Arc::clone(agent),
             zones,
             kept: KeptAnswers::default(),
+            ahead: Ahead::default(),
             flights: Flights::default(),
             last: KeptAnswers::default(),
             begun: Instant::now(),
@@ -99,7 +104,7 @@ impl Door {
 
     /// Writes the answer to `asked` if it is there and right under `terms`, which were taken after the question came.
     pub(super) fn at_once(
-        &self,
+        self: &Arc<Self>,
         asked: &packet::Asked<'_>,
         terms: &Terms,
         transport: Transport,
@@ -107,17 +112,20 @@ impl Door {
         out: &mut Vec<u8>,
     ) -> bool {
         let room = transport.room(asked.payload, &terms.config.dns);
-        let write = |prepared: &Prepared| {
-            prepared.write(asked, room, self.serial(), &*self.agent.rng, scratch, out);
+        let write = |answer: &KeptAnswer| {
+            answer.prepared.write(asked, room, self.serial(), &*self.agent.rng, scratch, out);
+            answer.note_use()
         };
-        let is_kept = self.kept.get(asked.key().bytes(), terms, write).is_some();
-        if is_kept {
-            if terms.is_stale {
-                self.agent.figures.dns_stale.increment();
-            }
-            transport.bound(Some(asked), out);
+        let key = asked.key();
+        let Some(is_news) = self.kept.get(key.bytes(), terms, write) else { return false };
+        if is_news {
+            self.follow(key.bytes());
         }
-        is_kept
+        if terms.is_stale {
+            self.agent.figures.dns_stale.increment();
+        }
+        transport.bound(Some(asked), out);
+        true
     }
 
     /// Bytes that are kept, about.
@@ -141,21 +149,16 @@ impl Door {
             return Some(Shared::Written(out));
         }
         let key = asked.key();
-        let question = Asked::read(&mut BinDecoder::new(key.bytes())).ok()?;
-        let domain = self.zones.holding(&question.name)?.clone();
-        let is_about_rows = {
-            let asking = Asking::of(&self.agent);
-            let wanted = wanted(&asking.subject(&question, &domain));
-            let is_of_the_zone =
-                matches!(question.query_type, RecordType::SOA | RecordType::NS | RecordType::AXFR | RecordType::IXFR);
-            !is_of_the_zone && matches!(wanted, Some(it) if !matches!(it, Wanted::Address(_) | Wanted::Query(_)))
-        };
-        if !is_about_rows {
-            return None;
-        }
+        let (question, domain, _) = self.about_rows(key.bytes())?;
         let name = question.name.clone();
         let made = match terms {
-            Some(terms) => self.make_for_all(key.bytes(), question, domain, &terms).await,
+            Some(terms) => {
+                let made = self.make_for_all(key.bytes(), &question, &domain, &terms).await;
+                if matches!(&made, Made::Prepared(answer) if answer.note_use()) {
+                    self.follow(key.bytes());
+                }
+                made
+            }
             None => self.read_for_all(key.bytes(), question, domain).await,
         };
         Some(match made {
@@ -171,11 +174,33 @@ impl Door {
         })
     }
 
+    /// The question that `key` is, its domain and what it asks for, if that is a node or a service of ours.
+    pub(super) fn about_rows(&self, key: &[u8]) -> Option<(Asked, Name, Wanted)> {
+        let question = Asked::read(&mut BinDecoder::new(key)).ok()?;
+        let domain = self.zones.holding(&question.name)?.clone();
+        let wanted = wanted(&Asking::of(&self.agent).subject(&question, &domain))?;
+        let is_of_the_zone =
+            matches!(question.query_type, RecordType::SOA | RecordType::NS | RecordType::AXFR | RecordType::IXFR);
+        let is_about_rows = !is_of_the_zone && !matches!(wanted, Wanted::Address(_) | Wanted::Query(_));
+        is_about_rows.then_some((question, domain, wanted))
+    }
+
+    /// Has the answer for the newest state kept, though nobody waits for it; none where that cannot be done.
+    pub(super) async fn prepare(&self, key: &[u8], question: &Asked, domain: &Name) -> Option<()> {
+        let terms = self.terms()?;
+        // A question may have been quicker.
+        if self.kept.get(key, &terms, |_| ()).is_none() {
+            let Made::Prepared(_) = self.make_for_all(key, question, domain, &terms).await else { return None };
+            self.agent.figures.dns_prepared.increment();
+        }
+        Some(())
+    }
+
     /// Makes the answer and keeps it.
-    async fn make_for_all(&self, key: &[u8], question: Asked, domain: Name, terms: &Terms) -> Made {
+    async fn make_for_all(&self, key: &[u8], question: &Asked, domain: &Name, terms: &Terms) -> Made {
         let asking = Asking::under(&self.agent, terms);
         let older = self.kept.older(key, terms);
-        match with_limit(&question.name, self.make(&asking, &question, &domain, terms.version, older)).await {
+        match with_limit(&question.name, self.make(&asking, question, domain, terms.version, older)).await {
             Ok(Made::Prepared(answer)) => {
                 self.kept.keep(key, terms, Arc::clone(&answer));
                 Made::Prepared(answer)

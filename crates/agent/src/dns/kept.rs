@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lictor_types::{CheckServiceNode, Credential, RowsMark};
 use parking_lot::RwLock;
@@ -55,11 +55,22 @@ pub(super) struct KeptAnswer {
     pub(super) rows: Option<RowsMark<CheckServiceNode>>,
     /// The state that it is known to be right for.
     version: AtomicU64,
+    /// Somebody has asked for it, and that was told.
+    is_used: AtomicBool,
 }
 
 impl KeptAnswer {
     pub(super) fn new(prepared: Prepared, rows: Option<RowsMark<CheckServiceNode>>, version: u64) -> Self {
-        Self { prepared, rows, version: version.into() }
+        Self { prepared, rows, version: version.into(), is_used: false.into() }
+    }
+
+    /// Somebody has asked for it. Whether that is news, of an answer that is worth following: one that has instances.
+    pub(super) fn note_use(&self) -> bool {
+        // Written only once, for all threads read it.
+        self.rows.is_some()
+            && !self.prepared.is_empty()
+            && !self.is_used.load(Ordering::Relaxed)
+            && !self.is_used.swap(true, Ordering::Relaxed)
     }
 
     /// The state, or the time, that it was kept under.
@@ -85,13 +96,20 @@ struct Kept {
 
 impl KeptAnswers {
     /// What `with` makes of the answer to `key` if there is one that is right under `terms`.
-    pub(super) fn get<T>(&self, key: &[u8], terms: &Terms, with: impl FnOnce(&Prepared) -> T) -> Option<T> {
+    pub(super) fn get<T>(&self, key: &[u8], terms: &Terms, with: impl FnOnce(&KeptAnswer) -> T) -> Option<T> {
         let kept = self.kept.read();
         if !terms.are_of(&kept) {
             return None;
         }
         let answer = kept.something.get(key).or_else(|| kept.nothing.get(key))?;
-        (answer.version() == terms.version).then(|| with(&answer.prepared))
+        (answer.version() == terms.version).then(|| with(answer))
+    }
+
+    /// The next use of the answer to `key` is news again.
+    pub(super) fn forget_use(&self, key: &[u8]) {
+        if let Some(answer) = self.kept.read().something.get(key) {
+            answer.is_used.store(false, Ordering::Relaxed);
+        }
     }
 
     /// The answer to `key` that was right for another state, to be looked at again.

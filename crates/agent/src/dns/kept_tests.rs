@@ -66,7 +66,7 @@ impl Setting {
     }
 }
 
-fn question(name: &str) -> Vec<u8> {
+pub(super) fn question(name: &str) -> Vec<u8> {
     let mut request = Message::new(7, MessageType::Query, OpCode::Query);
     request.add_query(Asked::query(Name::from_ascii(name).unwrap(), RecordType::A));
     request.to_vec().unwrap()

@@ -5,7 +5,8 @@
 //!
 //! Nearly all questions take the short way: [`batch`] takes many packets in a call, [`packet`] reads each in place, [`door`] finds the
 //! answer among those [`kept`], and it is written as it was [`prepared`]. Who cannot be answered so waits in [`flights`] with others
-//! who ask the same, or goes through [`resolve`] alone. [`grpc`] takes questions that others pass on.
+//! who ask the same, or goes through [`resolve`] alone. What is in use is made [`ahead`], when the catalog changes. [`grpc`] takes
+//! questions that others pass on.
 //!
 //! Invariants
 //! - A packet that is not a well-formed query gets at most a header back, and never a panic.
@@ -13,6 +14,7 @@
 //! - No kept answer is given after the state it was made of, its token or its settings were replaced.
 //! - A name of another domain is refused unless the configuration names recursors, and our own names never leave.
 
+mod ahead;
 mod alias;
 mod answer;
 mod batch;

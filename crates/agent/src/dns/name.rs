@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 
 use hickory_proto::rr::{Name, RecordType};
+use lictor_types::query::ServiceQuery;
+use lictor_types::{Query, ServiceName};
 
 /// What a name asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +21,26 @@ pub(super) enum Wanted {
     Ingress(String),
     /// `<query>.query`, `_<query>._tcp.query`: a prepared query by its name or id.
     Query(String),
+    /// `<node>.node.<peer>.peer`, `<service>.service.<peer>.peer`. No cluster is a peer of ours, so there is no such name.
+    OfPeer,
+    /// `<service>.virtual.<peer>[.peer]`, which has no address for the same reason.
+    VirtualOfPeer,
+}
+
+impl Wanted {
+    /// The service whose instances it asks for, and the question for them; none for a name that no service can have.
+    pub(super) fn instances(&self) -> Option<(ServiceName, Query)> {
+        let (Self::Service(WantedService { name, .. }) | Self::Ingress(name)) = self else { return None };
+        let service: ServiceName = name.parse().ok()?;
+        let all = ServiceQuery::all(service.clone());
+        let query = match self {
+            Self::Service(WantedService { tag, connect, .. }) => {
+                Query::HealthService(ServiceQuery { tags: tag.iter().cloned().collect(), connect: *connect, ..all })
+            }
+            _ => Query::HealthIngress(all),
+        };
+        Some((service, query))
+    }
 }
 
 /// Instances of a service.
@@ -92,12 +114,28 @@ impl Question {
                 _ if kind == RecordType::SRV && word.starts_with('_') => service(&labels[..=at]),
                 _ => continue,
             };
-            return match locality(after) {
-                Some(datacenter) => Self { wanted, datacenter },
-                None => Self::NOTHING,
-            };
+            return wanted.zip(Locality::of(after)).map_or(Self::NOTHING, |(wanted, at)| Self::at(wanted, at));
         }
         Self::NOTHING
+    }
+
+    /// What Consul makes of a locality, which is not the same for all kinds of names.
+    fn at(wanted: Wanted, locality: Locality) -> Self {
+        let here = |wanted| Self { wanted: Some(wanted), datacenter: None };
+        match (wanted, locality) {
+            (Wanted::Virtual(_), Locality::Bare(_) | Locality::Peer) => here(Wanted::VirtualOfPeer),
+            // Each datacenter has virtual addresses of its own, which mean nothing in another.
+            (wanted @ Wanted::Virtual(_), _) | (wanted, Locality::Here) => here(wanted),
+            (wanted, Locality::Bare(name) | Locality::Datacenter(name)) => {
+                Self { wanted: Some(wanted), datacenter: Some(name) }
+            }
+            (Wanted::Query(_), Locality::Peer) => Self::NOTHING,
+            // Proxies and gateways are never those of a peer: the words are passed over.
+            (wanted @ (Wanted::Ingress(_) | Wanted::Service(WantedService { connect: true, .. })), Locality::Peer) => {
+                here(wanted)
+            }
+            (_, Locality::Peer) => here(Wanted::OfPeer),
+        }
     }
 }
 
@@ -144,13 +182,29 @@ fn address(before: &[String]) -> Option<Wanted> {
     Some(Wanted::Address(address))
 }
 
-/// The datacenter in `[<dc>][.dc]`; `None` for any other locality, which names nothing here.
-fn locality(after: &[String]) -> Option<Option<String>> {
-    match after {
-        [] => Some(None),
-        [datacenter] => Some(Some(datacenter.clone())),
-        [datacenter, word] if word == "dc" => Some(Some(datacenter.clone())),
-        _ => None,
+/// What stands between the word for the kind of a name and the domain.
+enum Locality {
+    /// Nothing.
+    Here,
+    /// One label: a datacenter, or for a virtual address a peer.
+    Bare(String),
+    /// `<dc>.dc`.
+    Datacenter(String),
+    /// `<peer>.peer`.
+    Peer,
+}
+
+impl Locality {
+    /// None for any other words, which name nothing: namespaces, partitions, a datacenter together with a peer.
+    fn of(after: &[String]) -> Option<Self> {
+        let words: Vec<&str> = after.iter().map(String::as_str).collect();
+        match words[..] {
+            [] => Some(Self::Here),
+            [name] => Some(Self::Bare(name.to_owned())),
+            [name, "dc"] | [_, "dc", name, "dc"] => Some(Self::Datacenter(name.to_owned())),
+            [_, "peer"] | [_, "peer", _, "peer"] => Some(Self::Peer),
+            _ => None,
+        }
     }
 }
 
@@ -236,14 +290,14 @@ mod tests {
             "web.consul.",
             "service.consul.",
             "node.consul.",
-            "web.service.dc1.peer.consul.",
+            "web.service.dc1.dc.other.peer.consul.",
             "web.service.a.b.c.consul.",
             "0a00001.addr.consul.",
             "zz000001.addr.consul.",
             "x.0a000001.addr.consul.",
             "query.consul.",
             "virtual.consul.",
-            "web.virtual.dc1.peer.consul.",
+            "web.virtual.default.ns.consul.",
         ] {
             assert_eq!(parse(name, RecordType::A).wanted, None, "{name}");
         }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::answer::{Sections, Subject};
 use super::door::{Door, SERVERS_PATIENCE, Shared};
 use super::kept::Terms;
-use super::name::{Question, Wanted, WantedService, pointer};
+use super::name::{Question, Wanted, pointer};
 use super::packet::{self, HEADER_BYTES};
 use super::size::{Room, Style, encode, fit};
 use super::{alias, recurse};
@@ -490,6 +490,8 @@ async fn found(asking: &Asking<'_>, subject: &Subject<'_>, wanted: Wanted) -> Re
         },
         Wanted::Node(name) => node(asking, subject, name).await,
         Wanted::Virtual(name) => virtual_address(asking, subject, name).await,
+        Wanted::OfPeer => Ok(subject.absent()),
+        Wanted::VirtualOfPeer => Ok(Sections::default()),
     }
 }
 
@@ -505,20 +507,7 @@ pub(super) async fn instances(
     asking: &Asking<'_>,
     wanted: &Wanted,
 ) -> Result<Option<(ServiceName, Rows<CheckServiceNode>)>, Refusal> {
-    let named = |name: &str| name.parse::<ServiceName>().ok();
-    let (service, query) = match wanted {
-        Wanted::Service(WantedService { name, tag, connect }) => {
-            let Some(service) = named(name) else { return Ok(None) };
-            let tags = tag.iter().cloned().collect();
-            let query = ServiceQuery { tags, connect: *connect, ..ServiceQuery::all(service.clone()) };
-            (service, Query::HealthService(query))
-        }
-        Wanted::Ingress(name) => {
-            let Some(service) = named(name) else { return Ok(None) };
-            (service.clone(), Query::HealthIngress(ServiceQuery::all(service)))
-        }
-        _ => return Ok(None),
-    };
+    let Some((service, query)) = wanted.instances() else { return Ok(None) };
     match asking.ask(query).await? {
         Answer::CheckServiceNodes(rows) => Ok(Some((service, rows))),
         _ => Err(unexpected_answer()),
@@ -540,7 +529,8 @@ async fn virtual_address(asking: &Asking<'_>, subject: &Subject<'_>, name: Strin
         Answer::VirtualAddress(Some(row)) if matches!(subject.kind, RecordType::A | RecordType::ANY) => {
             Ok(subject.address(row.address().into()))
         }
-        Answer::VirtualAddress(_) => Ok(subject.no_data()),
+        Answer::VirtualAddress(Some(_)) => Ok(subject.no_data()),
+        Answer::VirtualAddress(None) => Ok(Sections::default()),
         _ => Err(unexpected_answer()),
     }
 }

@@ -150,6 +150,47 @@ async fn names_that_are_not_there_and_types_that_are_not_there_differ() {
 }
 
 #[tokio::test]
+async fn names_of_peers_are_answered_as_consul_does_for_a_peer_that_it_does_not_know() {
+    use ResponseCode::{NXDomain, NoError};
+    let door = Door::of_instances(vec![row("a", "10.0.0.1", "", CheckStatus::Passing)]);
+    // The code, and how many answers, SOA records and reads there are.
+    for (name, kind, expected) in [
+        ("web.service.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
+        ("v1.web.service.dc1.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
+        ("_web._tcp.other.peer.consul.", RecordType::SRV, (NXDomain, 0, 1, 0)),
+        ("a.node.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
+        ("web.query.other.peer.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
+        ("web.connect.other.peer.dc1.dc.consul.", RecordType::A, (NXDomain, 0, 1, 0)),
+        ("web.virtual.other.peer.consul.", RecordType::A, (NoError, 0, 0, 0)),
+        ("web.virtual.other.consul.", RecordType::A, (NoError, 0, 0, 0)),
+        ("web.virtual.dc1.consul.", RecordType::A, (NoError, 0, 0, 0)),
+        ("web.connect.other.peer.consul.", RecordType::A, (NoError, 1, 0, 1)),
+        ("web.ingress.other.peer.consul.", RecordType::A, (NoError, 1, 0, 1)),
+        ("0a000001.addr.other.peer.consul.", RecordType::A, (NoError, 1, 0, 0)),
+        ("web.service.other.peer.consul.svc.cluster.local.", RecordType::A, (NXDomain, 0, 0, 0)),
+    ] {
+        let got = door.ask(name, kind).await;
+        let reads = std::mem::take(&mut door.double.asked.lock().reads).len();
+        assert_eq!((got.metadata.response_code, got.answers.len(), got.authorities.len(), reads), expected, "{name}");
+    }
+    let here = Door::with(Answer::VirtualAddress(None));
+    let got = here.ask("web.virtual.dc9.dc.consul.", RecordType::A).await;
+    assert_eq!((got.metadata.response_code, got.authorities.len()), (NoError, 0), "as for an unknown peer");
+    assert_eq!(here.double.asked.lock().reads.len(), 1, "a virtual address is always of this datacenter");
+}
+
+#[tokio::test]
+async fn names_in_an_answer_are_of_the_domain_that_was_asked() {
+    let instances = vec![row("a", "10.0.0.1", "", CheckStatus::Passing)];
+    let door = Door { fragment: "alt_domain = \"mesh.consul\"\n", ..Door::of_instances(instances) };
+    for domain in ["consul.", "mesh.consul."] {
+        let got = door.ask(&format!("web.service.{domain}"), RecordType::SRV).await;
+        assert_eq!(texts(&got.answers), [format!("web.service.{domain} SRV 1 3 80 a.node.dc1.{domain}")]);
+        assert_eq!(door.ask(&format!("nothing.{domain}"), RecordType::A).await.authorities[0].name.to_string(), domain);
+    }
+}
+
+#[tokio::test]
 async fn instances_with_addresses_are_answered_before_one_with_a_name() {
     let passing = |node, own| row(node, "10.0.0.1", own, CheckStatus::Passing);
     let door = Door::of_instances(vec![passing("a", "one.example.com"), passing("b", "10.0.0.2")]);
