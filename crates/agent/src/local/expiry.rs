@@ -94,6 +94,15 @@ impl Expiries {
         recent.reported = Some(now);
         Verdict::Held { grace: Self::grace(ttl), first }
     }
+
+    /// A check of `service` that was judged to have expired `at` that time has not: the leader holds it back. It counts when it does.
+    pub(super) fn take_back(&mut self, service: &str, at: Instant) {
+        if let Some(recent) = self.services.get_mut(service)
+            && let Some(place) = recent.expired.iter().rposition(|expired| *expired == at)
+        {
+            recent.expired.remove(place);
+        }
+    }
 }
 
 #[cfg(test)]

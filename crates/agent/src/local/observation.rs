@@ -86,11 +86,15 @@ impl Local {
 
     /// How much longer a TTL check has whose time has run out, if it is one of a mass. `held` before: it had its chance.
     pub(super) async fn grace(&self, id: &CheckId, ttl: Duration, held: bool) -> Option<Duration> {
-        match self.judge_expiry(id, ttl, held) {
-            Verdict::Held { grace, .. } => Some(grace),
-            Verdict::Expired if held => None,
-            Verdict::Expired => self.is_held_by_leader(id).await?.then(|| Expiries::grace(ttl)),
+        let (service, now) = (self.rows.lock().checks.get(id)?.check.service_name.clone(), Instant::now());
+        if let Verdict::Held { grace, .. } = self.judge_expiry(&service, ttl, held, now) {
+            return Some(grace);
         }
+        if held || !self.is_held_by_leader(id).await? {
+            return None;
+        }
+        self.expiries.lock().take_back(&service, now);
+        Some(Expiries::grace(ttl))
     }
 
     /// What the leader says, who hears of all agents' expiries; none where it says nothing in time, or there is nothing to hold.
@@ -105,17 +109,11 @@ impl Local {
         Some(timeout(SERVERS_PATIENCE, asked).await.ok()?.ok()? == Report::HeldBack(true))
     }
 
-    /// What this agent's own checks say of one that has run out.
-    fn judge_expiry(&self, id: &CheckId, ttl: Duration, held: bool) -> Verdict {
-        let (service, checks) = {
-            let rows = self.rows.lock();
-            let Some(row) = rows.checks.get(id) else { return Verdict::Expired };
-            let service = row.check.service_name.clone();
-            let of_it = |row: &&rows::CheckRow| row.check.service_name == service && row.definition.kind() == "ttl";
-            let checks = rows.checks.values().filter(of_it).count();
-            (service, checks)
-        };
-        let verdict = self.expiries.lock().judge(&[(service.clone(), checks)], ttl, held, Instant::now());
+    /// What this agent's own checks say of one of `service` that has run out.
+    fn judge_expiry(&self, service: &str, ttl: Duration, held: bool, now: Instant) -> Verdict {
+        let of_it = |row: &&rows::CheckRow| row.check.service_name == service && row.definition.kind() == "ttl";
+        let checks = self.rows.lock().checks.values().filter(of_it).count();
+        let verdict = self.expiries.lock().judge(&[(service.to_owned(), checks)], ttl, held, now);
         if let Verdict::Held { grace, first: true } = verdict {
             tracing::warn!(
                 service,

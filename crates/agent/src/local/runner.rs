@@ -82,29 +82,29 @@ async fn run(local: Arc<Local>, id: CheckId, mut probe: Probe, definition: Check
 }
 
 async fn expire(local: Arc<Local>, id: CheckId, ttl: Duration, mut renewals: watch::Receiver<Instant>) {
-    let mut grace = Duration::ZERO;
+    // There while it is held back, however shortly.
+    let mut grace: Option<Duration> = None;
     loop {
-        let (deadline, held) = (*renewals.borrow_and_update() + ttl + grace, !grace.is_zero());
+        let (deadline, held) = (*renewals.borrow_and_update() + ttl + grace.unwrap_or_default(), grace.is_some());
         let run_out = async {
             tokio::time::sleep_until(deadline).await;
             local.grace(&id, ttl, held).await
         };
-        let more = tokio::select! {
+        grace = tokio::select! {
             // Who was heard of in time counts, also where this is looked at late.
             biased;
             changed = renewals.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                Some(Duration::ZERO)
+                grace = None;
+                continue;
             }
             more = run_out => more,
         };
-        if let Some(more) = more {
-            grace = more;
+        if grace.is_some() {
             continue;
         }
-        grace = Duration::ZERO;
         let last = local.check(&id).map(|check| check.output).unwrap_or_default();
         tracing::warn!(check = %id, "check missed its TTL, it is now critical");
         local.observe(&id, CheckStatus::Critical, &expired(&last)).await;

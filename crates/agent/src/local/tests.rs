@@ -111,7 +111,10 @@ impl Datacenter for Catalog {
         Box::pin(async move {
             match operation {
                 Operation::JudgeExpiry(service) if service.as_str() == "unjudged" => Err(nothing_heard().await),
-                Operation::JudgeExpiry(service) => Ok(Report::HeldBack(service.as_str() == "mass")),
+                Operation::JudgeExpiry(service) => {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    Ok(Report::HeldBack(service.as_str() == "mass"))
+                }
                 _ => Ok(Report::Done),
             }
         })

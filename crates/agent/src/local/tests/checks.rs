@@ -150,3 +150,38 @@ async fn the_only_check_here_is_held_back_once_where_the_leader_sees_a_mass() {
         assert_eq!(critical.map(|check| check.service_name).collect::<Vec<_>>().join(" "), expected, "at {millis} ms");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_check_that_the_leader_held_back_is_one_expiry_here() {
+    // Of twenty, three may run out together: two do, and after them a third.
+    let ttls = ["4s", "4s", "7s"].into_iter().chain(["1h"; 17]).enumerate();
+    let instance =
+        |(n, ttl)| json!({"ID": format!("m{n}"), "Name": "mass", "Check": {"TTL": ttl, "Status": "passing"}});
+    let (local, _tasks) = start(None, &ttls.map(instance).collect::<Vec<_>>());
+    local.datacenter.send_replace(Some(Arc::new(Catalog::default())));
+    let critical = || local.checks().values().filter(|check| check.status == CheckStatus::Critical).count();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(critical(), 0, "the leader holds both back");
+    local.datacenter.send_replace(None);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!((critical(), local.held_back()), (3, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_whose_grace_is_no_time_has_had_its_chance_too() {
+    let (local, _tasks) = start(None, &[json!({"Name": "mass", "Check": {"TTL": "1ns", "Status": "passing"}})]);
+    local.datacenter.send_replace(Some(Arc::new(Catalog::default())));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(local.check(&"service:mass".parse().unwrap()).unwrap().status, CheckStatus::Critical);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_output_is_kept_where_the_configuration_discards_it() {
+    let (local, _tasks) =
+        start_with(None, &[], &[], CheckSettings { discard_output: true, ..CheckSettings::default() });
+    register(&local).await;
+    let id: CheckId = "service:web".parse().unwrap();
+    local.set_ttl(&id, CheckStatus::Warning, "a secret").await.unwrap();
+    let check = local.check(&id).unwrap();
+    assert_eq!((check.status, check.output.as_str()), (CheckStatus::Warning, ""));
+}
