@@ -1,5 +1,7 @@
 //! What the catalog says of our node and we do not, and the other way round. Pure.
 
+use std::collections::BTreeMap;
+
 use lictor_runtime::Bug;
 use lictor_types::check::SERF_HEALTH;
 use lictor_types::gateway::VIRTUAL_TAG;
@@ -41,8 +43,11 @@ pub(super) struct Difference {
 pub(super) fn difference(own: &Node, rows: &Rows, remote: &Remote) -> Difference {
     let mut difference =
         Difference { node: remote.node.as_ref().is_none_or(|node| !same_node(own, node)), ..Difference::default() };
+    // By id: there may be thousands, and no check is heard meanwhile.
+    let services: BTreeMap<_, _> = remote.services.iter().map(|service| (service.id_text(), service)).collect();
+    let checks: BTreeMap<_, _> = remote.checks.iter().map(|check| (check.check_id.as_ref(), check)).collect();
     for (id, row) in &rows.services {
-        let Some(there) = remote.services.iter().find(|service| service.id_text() == id.as_str()) else {
+        let Some(there) = services.get(id.as_str()) else {
             difference.services.push(id.clone());
             continue;
         };
@@ -56,7 +61,7 @@ pub(super) fn difference(own: &Node, rows: &Rows, remote: &Remote) -> Difference
         }
     }
     for (id, row) in &rows.checks {
-        let there = remote.checks.iter().find(|check| check.check_id.as_ref() == Some(id));
+        let there = checks.get(&Some(id));
         // An output that waits for its time is not a difference.
         let ignore_output = row.deferred_until.is_some();
         if there.is_none_or(|there| !same_check(&row.check, there, ignore_output)) {
@@ -113,8 +118,6 @@ fn same_check(ours: &HealthCheck, there: &HealthCheck, ignore_output: bool) -> b
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use lictor_types::service::ServiceAddress;
     use lictor_types::{CheckStatus, Credential};
     use serde_json::json;
