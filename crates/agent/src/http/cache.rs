@@ -61,6 +61,8 @@ pub(super) struct Tolerance {
     unasked: Duration,
     /// Where no server answers.
     unanswered: Duration,
+    /// In any case, counted from when the server that made it had heard its leader: `?max_stale`.
+    pub(super) max_stale: Option<Duration>,
 }
 
 impl Tolerance {
@@ -84,7 +86,14 @@ impl Tolerance {
             }
         }
         let max_age = if revalidates { Some(Duration::ZERO) } else { max_age };
-        Ok(Self { unasked: max_age.unwrap_or_default(), unanswered: if_error.or(max_age).unwrap_or(AGE_MAX) })
+        let (unasked, unanswered) = (max_age.unwrap_or_default(), if_error.or(max_age).unwrap_or(AGE_MAX));
+        Ok(Self { unasked, unanswered, max_stale: None })
+    }
+
+    /// Whether `read` is of no use at this `age`, whatever servers do.
+    fn rules_out(&self, read: &Read, age: Duration) -> bool {
+        let staleness = age + Duration::from_millis(read.last_contact_millis);
+        age >= self.unasked.max(self.unanswered) || self.max_stale.is_some_and(|limit| staleness > limit)
     }
 }
 
@@ -158,7 +167,7 @@ impl Cache {
         let Some(Entry { read: Some(read), at, in_time, .. }) = last else { return asked.await.map(miss) };
         // Who waits for a change has no use for what it knows.
         let is_known = block.is_some_and(|block| read.index <= block.after);
-        if is_known || at.elapsed() >= tolerance.unasked.max(tolerance.unanswered) {
+        if is_known || tolerance.rules_out(&read, at.elapsed()) {
             return asked.await.map(miss);
         }
         if at.elapsed() >= tolerance.unasked && in_time.available_permits() > 0 {
@@ -221,7 +230,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::http::double::{Tested, at};
+    use crate::http::double::{Double, Tested, at};
 
     const WEB: &str = "/v1/health/service/web?cached";
 
@@ -262,6 +271,28 @@ mod tests {
         }
         assert_eq!(got(&door, Err(Refusal::acl_not_found()), WEB, "").await, "403");
         assert_eq!(got(&door, Err(Refusal::no_leader()), WEB, "max-age=30").await, "500", "its token has ended");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_is_as_stale_as_it_was_when_it_was_made_and_its_age_more() {
+        let double = Double::answering(instances(1).map(|read| Read { last_contact_millis: 5_000, ..read }));
+        let (cache, tasks) = (Arc::new(Cache::default()), Tasks::new());
+        let is_answered = async |max_stale: u64| {
+            let question = Question {
+                datacenter_name: "dc1".into(),
+                datacenter: double.clone(),
+                credential: Credential::anonymous(),
+                query: Query::CaRoots,
+                freshness: Freshness::default(),
+            };
+            let mut tolerance = Tolerance::of(&HeaderMap::new()).unwrap();
+            tolerance.max_stale = Some(Duration::from_secs(max_stale));
+            cache.read(question, tolerance, &tasks).await.is_ok()
+        };
+        assert!(is_answered(10).await);
+        *double.reads.lock() = vec![Err(Refusal::no_leader())];
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!((is_answered(25).await, is_answered(24).await), (true, false));
     }
 
     #[tokio::test(start_paused = true)]
