@@ -48,6 +48,28 @@ async fn figures_are_told_again_after_every_interval_each_time_on_a_line() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_log_is_followed_from_the_level_and_in_the_form_that_is_asked_for() {
+    use http_body_util::BodyExt;
+    use lictor_runtime::logs::{Line, tell};
+    let asked = Request::get("/v1/agent/monitor?loglevel=warn&logjson").body(Body::empty()).unwrap();
+    let mut body = door().answer(asked).await.into_body();
+    for (level, message) in [(tracing::Level::INFO, "too much"), (tracing::Level::WARN, "heard")] {
+        tell(Line { level, target: "test", message: message.into() });
+    }
+    let line = tokio::time::timeout(Duration::from_secs(1), body.frame()).await.unwrap().unwrap().unwrap();
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(line.data_ref().unwrap()).unwrap()["@message"], "heard");
+}
+
+#[tokio::test]
+async fn the_machine_is_described_to_operators() {
+    let door = door();
+    let host: serde_json::Value = serde_json::from_str(&door.get("/v1/agent/host").await.body).unwrap();
+    assert!(host["Memory"]["total"].as_u64() > Some(0) && host["CPU"][0].is_object(), "{host}");
+    door.double.forbidden.lock().push(String::new());
+    assert_eq!(door.get("/v1/agent/host").await.status, StatusCode::FORBIDDEN);
+}
+
 #[tokio::test]
 async fn an_unknown_log_level_is_refused_with_consuls_words() {
     let got = door().get("/v1/agent/monitor?loglevel=loud").await;
