@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lictor_gossip::{Change, Event, KeyOperation, Keyring, Status, Timing, suspicion_timeout};
+use lictor_gossip::{Change, Core, Event, KeyOperation, Keyring, Status, Timing, suspicion_timeout};
 use lictor_runtime::Rng;
 
 use crate::world::{World, name};
@@ -45,7 +45,8 @@ fn a_pool_at_rest_costs_each_member_two_packets_a_second_and_one_wake() {
     let (mut world, count) = (large(Timing::lan()), members() as u64);
     world.run(5 * SECOND);
     let (packets, bytes, streamed, woken) = (world.packets, world.bytes, world.streamed, world.woken);
-    let (seconds, began) = (30, processor_time());
+    let clocks = |world: &World| world.cores.iter().flatten().map(Core::seen_clocks).collect::<Vec<_>>();
+    let (seconds, seen, began) = (30, clocks(&world), processor_time());
     world.run(seconds as u32 * SECOND);
     let took = processor_time() - began;
     let each = |after: u64, before: u64| (after - before) as f64 / (count * seconds) as f64;
@@ -62,7 +63,9 @@ fn a_pool_at_rest_costs_each_member_two_packets_a_second_and_one_wake() {
     assert!((1.9..2.2).contains(&packets), "{packets} packets");
     // The probe, and every half a minute something else.
     assert!(woken < 1.3, "{woken} wakes");
+    // Events and clocks are all that a snapshot is written for.
     assert!(world.heard.is_empty(), "nothing happens: {:?}", world.heard.first());
+    assert!(clocks(&world) == seen, "a clock has moved: a member at rest would write to its disk");
 }
 
 #[test]

@@ -14,7 +14,17 @@ use crate::{SECOND, from_environment, seed, status};
 #[test]
 fn who_left_does_not_come_back_by_others_words() {
     let _turn = turn();
-    let mut world = large(Timing::lan());
+    no_resurrection(members());
+}
+
+/// The failure detector forgets the gone when it has probed everybody once: in a large pool that is after the test.
+#[test]
+fn who_left_and_was_forgotten_does_not_come_back_either() {
+    no_resurrection(100);
+}
+
+fn no_resurrection(count: usize) {
+    let mut world = World::formed(seed(), count, Timing::lan(), |_| {});
     world.run(5 * SECOND);
     // Nobody hears ten members while others leave; what they still believe must raise nobody.
     for number in 90..100 {
@@ -31,7 +41,7 @@ fn who_left_does_not_come_back_by_others_words() {
         assert!(world.heard.iter().any(|it| it.by == leaver && matches!(it.event, Event::Gone)));
         world.kill(leaver);
     }
-    // Long enough that the failure detector forgets them.
+    // Long enough that the failure detector of a hundred forgets them.
     world.run(130 * SECOND);
     for leaver in leavers {
         assert_eq!(status(&world, leaver, 10), Some(Status::Left));
@@ -43,7 +53,7 @@ fn who_left_does_not_come_back_by_others_words() {
     for (record, to) in records.iter().zip([20, 30, 40]) {
         world.inject(to, &old_alive(record, 1));
     }
-    world.run((300 * SECOND).max(2 * push_pull_interval(Timing::lan().push_pull_interval, members())));
+    world.run((300 * SECOND).max(2 * push_pull_interval(Timing::lan().push_pull_interval, count)));
     let names: HashSet<String> = leavers.iter().map(|it| name(*it)).collect();
     for heard in world.heard.iter().filter(|it| it.at > healed) {
         if let Some(raised) = heard.changed(Change::Joined) {
@@ -55,7 +65,7 @@ fn who_left_does_not_come_back_by_others_words() {
             assert_eq!(status(&world, leaver, by), Some(Status::Left), "{leaver} as {by} sees it");
         }
         let known = world.cores[by].as_ref().expect("it lives").members();
-        assert_eq!(known.filter(|it| it.status == Status::Alive).count(), members() - leavers.len(), "as {by} sees it");
+        assert_eq!(known.filter(|it| it.status == Status::Alive).count(), count - leavers.len(), "as {by} sees it");
     }
 }
 
