@@ -44,6 +44,8 @@ use crate::wan::Dial;
 
 /// How long a client agent's certificate is valid.
 const AGENT_LIFETIME: Duration = Duration::from_secs(72 * 3600);
+/// For a start that failed to give up its ports, which the next attempt needs: gossip waits for the disk first.
+const UNDO_LIMIT: Duration = Duration::from_secs(10);
 /// Where the data of `-dev` is, in memory.
 const MEMORY_DIRECTORY: &str = "/memory";
 
@@ -223,7 +225,7 @@ impl Server {
         if let Ok(server) = &started {
             server.reconfigure();
         } else {
-            tasks.stop(Duration::from_secs(1)).await;
+            tasks.stop(UNDO_LIMIT).await;
         }
         started
     }
@@ -313,6 +315,9 @@ async fn start(config: Config, deps: ServerDeps, tasks: &Tasks) -> Result<Server
     )
     .await?;
     expiry::watch(&core.datacenter, expiries.clone(), tasks);
+    if let Some(data) = config.data_dir.clone() {
+        tasks.spawn(damage::note_others(Arc::clone(&core.datacenter), identity.node_name.clone(), data));
+    }
     let settings =
         LocalSettings::new(identity.clone(), &config, fs, resolver, clock.clone(), rng.clone(), tasks.clone());
     let local = Local::start(settings)?;
@@ -363,14 +368,23 @@ fn place_of_data(config: &Config) -> (Arc<dyn Fs>, PathBuf) {
     }
 }
 
-/// The server id that the configuration gives, if it gives one. Else one is made with the data directory and kept there.
+/// The server id that the configuration gives, if it may give one. Else one is made with the data directory and kept there.
 fn server_id(config: &Config) -> Result<Option<ServerId>, StartError> {
     let Some(text) = &config.node_id else { return Ok(None) };
+    // Who joins with an empty log cannot know whether its id has voted and acknowledged before.
+    let begins_alone = config.bootstrap_expect == 1 && config.join.servers.is_empty();
+    if !begins_alone || config.data_dir.as_deref().is_some_and(damage::was_damaged) {
+        tracing::warn!(
+            node_id = text,
+            "node_id has no effect: the id of a server that joins others is made with its log, and is lost with it"
+        );
+        return Ok(None);
+    }
     if config.data_dir.is_some() {
         tracing::warn!(
             node_id = text,
-            "a server's node_id is its id in raft: should this data directory be lost, give the server that takes its \
-             place another one, or none"
+            "a server's node_id is its id in raft: should this data directory be lost after others have joined, start the \
+             server that takes its place with retry_join"
         );
     }
     let id = text.parse().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, format!("node_id: {error}")))?;
@@ -388,7 +402,7 @@ fn founding(config: &Config, loopback_join_token: Option<String>) -> (Founding, 
 }
 
 fn core_settings(config: &Config, identity: &AgentIdentity, rpc: SocketAddr, founding: Founding) -> CoreSettings {
-    let was_damaged = config.data_dir.as_deref().is_some_and(damage::was_damaged);
+    let damaged = config.data_dir.as_deref().filter(|data| damage::was_damaged(data));
     let address = config
         .addresses
         .advertise_server
@@ -397,8 +411,8 @@ fn core_settings(config: &Config, identity: &AgentIdentity, rpc: SocketAddr, fou
     CoreSettings {
         own: ServerAddress { id: identity.node_id.clone(), name: identity.node_name.clone(), address },
         member: identity.member(),
-        bootstrap_expect: if was_damaged { 0 } else { config.bootstrap_expect },
-        join: config.join.servers.clone(),
+        bootstrap_expect: if damaged.is_some() { 0 } else { config.bootstrap_expect },
+        join: config.join.servers.iter().cloned().chain(damaged.into_iter().flat_map(damage::last_others)).collect(),
         raft: raft::Settings {
             datacenter: config.datacenter.clone(),
             raft_multiplier: config.performance.raft_multiplier,

@@ -1,8 +1,11 @@
 //! A log that is damaged where it was durable once.
 
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::Duration;
 
+use lictor_client::Client;
+use lictor_tests::process::{Agent, START_LIMIT, next_address};
 use lictor_tests::{TestCluster, eventually};
 use serde_json::Value;
 
@@ -14,37 +17,46 @@ const RETURN_LIMIT: Duration = Duration::from_secs(60);
 const WRITES: u64 = 300;
 /// A byte of the first segment that every server has written and written more after.
 const DAMAGED_BYTE: u64 = 4_096 + 20;
+const GIVEN_ID: &str = "40e4a748-2192-461a-8510-9bf59fe950b5";
+const QUICK: &str = "-hcl=autopilot { server_stabilization_time = \"1s\" last_contact_threshold = \"1s\" }";
 
-/// Consul #7471, #5680, #6257: a damaged store made the start panic.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_with_a_damaged_log_never_votes_with_it_and_comes_back_as_a_new_one() {
-    let quick = ["-hcl=autopilot { server_stabilization_time = \"1s\" last_contact_threshold = \"1s\" }".to_owned()];
-    let mut cluster = TestCluster::start_with(3, &quick).await;
-    let client = cluster.client.client();
-    let writers = Writers::start(&client);
-    writers.journal.until_more(WRITES).await;
-    let victim = (cluster.leader().await + 1) % 3;
-    let of_victim = cluster.servers[victim].client();
-    let id = |value: &Value| value["Config"]["NodeID"].clone();
-    let old = id(&of_victim.get_json::<Value>("/v1/agent/self", &[]).await.expect("itself").0);
+async fn id_of(server: &Client) -> Result<Value, String> {
+    let (mut own, _) = server.get_json::<Value>("/v1/agent/self", &[]).await.map_err(|error| error.to_string())?;
+    Ok(own["Config"]["NodeID"].take())
+}
+
+async fn voters(client: &Client) -> Result<Vec<Value>, String> {
+    let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+    let told = asked.map_err(|error| error.to_string())?.0;
+    let voters = told["Servers"].as_array().into_iter().flatten().filter(|it| it["Voter"] == true);
+    Ok(voters.map(|it| it["ID"].clone()).collect())
+}
+
+/// Kills a server that has all writes so far, and flips a byte in the middle of its log.
+async fn damage(victim: &mut Agent, data: &Path) {
     // The others acknowledge without it, and what it has not written cannot be damaged.
-    let held = everything(&of_victim, &[("recurse", ""), ("consistent", "")]).await;
+    let held = everything(&victim.client(), &[("recurse", ""), ("consistent", "")]).await;
     assert!(held.len() as u64 >= WRITES, "it shows {} entries", held.len());
-    cluster.servers[victim].kill();
-    let data = cluster.directory.path().join(&cluster.servers[victim].name);
+    victim.kill();
     let segment = data.join("raft/log/log-0000000000000001.seg");
     let file = std::fs::File::options().read(true).write(true).open(segment).expect("the first segment");
     let mut byte = [0];
     file.read_exact_at(&mut byte, DAMAGED_BYTE).expect("a byte");
     file.write_all_at(&[byte[0] ^ 1], DAMAGED_BYTE).expect("a flipped byte");
-    cluster.servers[victim].start();
+}
+
+/// Damages a server while others write through `client`; it comes back as another one, with all that was acknowledged.
+async fn comes_back(victim: &mut Agent, data: &Path, client: &Client) {
+    let writers = Writers::start(client);
+    writers.journal.until_more(WRITES).await;
+    let of_victim = victim.client();
+    let old = id_of(&of_victim).await.expect("itself");
+    damage(victim, data).await;
+    victim.start();
     eventually("it votes again, as another, in the place of the old", RETURN_LIMIT, || async {
-        let new = of_victim.get_json::<Value>("/v1/agent/self", &[]).await.map_err(|error| error.to_string())?.0;
-        let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-        let servers = asked.map_err(|error| error.to_string())?.0["Servers"].clone();
-        let has =
-            |id: &Value| servers.as_array().into_iter().flatten().any(|it| it["ID"] == *id && it["Voter"] == true);
-        if has(&id(&new)) && !has(&old) { Ok(()) } else { Err(servers.to_string()) }
+        let (new, voters) = (id_of(&of_victim).await?, voters(client).await?);
+        assert_ne!(new, old, "it runs under the id whose log it has lost");
+        if voters.contains(&new) && !voters.contains(&old) { Ok(()) } else { Err(format!("{voters:?}")) }
     })
     .await;
     assert!(data.join("raft.damaged-1/log").exists(), "the damaged files are kept aside");
@@ -54,4 +66,58 @@ async fn a_server_with_a_damaged_log_never_votes_with_it_and_comes_back_as_a_new
     for (key, value) in &acknowledged {
         assert_eq!(stored.get(key), Some(value), "{key} was acknowledged and is lost");
     }
+}
+
+/// Starts a server that does not gossip, so that it knows of others only what raft told it.
+fn server(directory: &Path, name: &str, more: &[&str]) -> Agent {
+    let data = format!("-data-dir={}", directory.join(name).display());
+    let usual = ["-server", &data, QUICK, "-serf-lan-port=-1", "-serf-wan-port=-1"];
+    let arguments: Vec<String> = usual.iter().chain(more).map(|it| (*it).to_owned()).collect();
+    let mut server = Agent::new(directory, name, next_address(), &arguments);
+    server.start();
+    server
+}
+
+/// Consul #7471, #5680, #6257: a damaged store made the start panic.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_with_a_damaged_log_never_votes_with_it_and_comes_back_as_a_new_one() {
+    let mut cluster = TestCluster::start_with(3, &[QUICK.to_owned()]).await;
+    let victim = (cluster.leader().await + 1) % 3;
+    let data = cluster.directory.path().join(&cluster.servers[victim].name);
+    comes_back(&mut cluster.servers[victim], &data, &cluster.client.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_founder_which_names_nobody_and_was_given_its_id_begins_no_cluster_and_comes_back_as_a_new_one() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let given = format!("-node-id={GIVEN_ID}");
+    let mut founder = server(directory.path(), "s1", &["-bootstrap-expect=1", &given]);
+    let join = format!("-server-address={}:8300", founder.address);
+    // Whoever joins makes an id of its own: a wiped one would else come back under that of the log which it has lost.
+    let others = ["s2", "s3"].map(|name| server(directory.path(), name, &[&join, &given]));
+    let (data, client) = (directory.path().join("s1"), others[0].client());
+    eventually("all vote, and the founder has noted the others", RETURN_LIMIT, || async {
+        let noted = std::fs::read_to_string(data.join("other-servers")).map_err(|error| error.to_string())?;
+        let voters = voters(&client).await?;
+        if voters.len() == 3 && noted.lines().count() == 2 { Ok(()) } else { Err(format!("{voters:?}, {noted}")) }
+    })
+    .await;
+    assert_eq!(id_of(&founder.client()).await.expect("itself"), GIVEN_ID);
+    comes_back(&mut founder, &data, &client).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_server_refuses_to_start_and_leaves_its_files_where_they_are() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let (mut only, data) = (server(directory.path(), "s1", &["-bootstrap-expect=1"]), directory.path().join("s1"));
+    eventually("it leads", START_LIMIT, || only.leader()).await;
+    let writers = Writers::start(&only.client());
+    writers.journal.until_more(WRITES).await;
+    writers.stop().await;
+    damage(&mut only, &data).await;
+    only.start();
+    let ended =
+        eventually("it ends", START_LIMIT, || std::future::ready(only.ended().ok_or("it runs".to_owned()))).await;
+    assert!(!ended.success() && only.log().contains("restore a snapshot"), "{}", only.log_tail());
+    assert!(!data.join("raft.damaged-1").exists());
 }

@@ -104,7 +104,8 @@ impl Pools {
             files: Arc::new(RealFs),
             rng,
             resolver,
-            tasks: tasks.child(),
+            // No child of theirs: who stops them must wait until the ports are free.
+            tasks: tasks.clone(),
         };
         Arc::new(Self { setup: Some(setup), ..Arc::into_inner(Self::none()).expect("nobody else has it yet") })
     }
