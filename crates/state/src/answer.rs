@@ -108,6 +108,7 @@ impl Store {
             }
             Query::ServiceNodes(it) => (self.service_index(it), Answer::ServiceNodes(self.service_nodes(filter, it))),
             Query::NodeServices(name) => self.node_services(filter, name),
+            Query::Overview(name) => self.overview(filter, name.as_ref()),
             Query::HealthService(it) => {
                 (self.service_index(it), Answer::CheckServiceNodes(self.health_service(filter, it).into()))
             }

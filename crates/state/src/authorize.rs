@@ -101,6 +101,7 @@ pub(crate) fn needs_of_query(query: &Query) -> Option<Requirement> {
         | Query::Services(_)
         | Query::ServiceNodes(_)
         | Query::NodeServices(_)
+        | Query::Overview(_)
         | Query::HealthService(_)
         | Query::HealthNode(_)
         | Query::HealthChecks(_)

@@ -1,6 +1,6 @@
 //! Services behind gateways: outside of the mesh behind terminating ones, inside of it behind ingress ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_types::config_entry::{ConfigEntry, ConfigKind};
 use lictor_types::gateway::{GatewayService, KIND_INGRESS_GATEWAY, KIND_TERMINATING_GATEWAY};
@@ -15,6 +15,9 @@ use crate::changes::Table;
 use crate::store::Store;
 use crate::tables::Key;
 use crate::tables::services::SERVERS;
+
+/// The entries that put services behind a gateway.
+const LINKING: [ConfigKind; 2] = [ConfigKind::TerminatingGateway, ConfigKind::IngressGateway];
 
 fn texts(object: &Value, name: &str) -> Vec<String> {
     let rows = object[name].as_array().into_iter().flatten();
@@ -95,12 +98,23 @@ impl Store {
     }
 
     pub(crate) fn gateway_services(&self, filter: &mut Filter<'_>, gateway: &ServiceName) -> (Index, Answer) {
-        let kinds = [ConfigKind::TerminatingGateway, ConfigKind::IngressGateway];
-        let of = |kind| self.config_entries.index_of(kind, gateway.as_str(), &self.indexes);
-        let mut index = kinds.into_iter().map(of).max().unwrap_or_default();
+        let (index, rows) = self.links_of(filter, gateway.as_str());
+        (index, Answer::GatewayServices(rows))
+    }
+
+    /// The services behind all gateways.
+    pub(crate) fn all_links(&self, filter: &mut Filter<'_>) -> Vec<GatewayService> {
+        let entries = LINKING.into_iter().flat_map(|kind| self.config_entries.of_kind(kind));
+        let gateways: BTreeSet<&str> = entries.map(|entry| entry.name.as_str()).collect();
+        gateways.into_iter().flat_map(|gateway| self.links_of(filter, gateway).1).collect()
+    }
+
+    fn links_of(&self, filter: &mut Filter<'_>, gateway: &str) -> (Index, Vec<GatewayService>) {
+        let of = |kind| self.config_entries.index_of(kind, gateway, &self.indexes);
+        let mut index = LINKING.into_iter().map(of).max().unwrap_or_default();
         let mut found = BTreeMap::new();
-        let entries = kinds.into_iter().filter_map(|kind| self.config_entries.get(kind, gateway.as_str()));
-        for entry in entries.filter(|_| filter.may_read(Resource::Service, gateway.as_str())) {
+        let entries = LINKING.into_iter().filter_map(|kind| self.config_entries.get(kind, gateway));
+        for entry in entries.filter(|_| filter.may_read(Resource::Service, gateway)) {
             let mut is_for_all = false;
             for (services, port, protocol) in listeners(entry) {
                 is_for_all |= services.iter().any(|it| text(it, "Name") == WILDCARD);
@@ -118,8 +132,7 @@ impl Store {
                 index = index.max(self.config_kind_index(ConfigKind::ProxyDefaults));
             }
         }
-        let rows = found.into_values().filter(|row| filter.may_read(Resource::Service, &row.service)).collect();
-        (index, Answer::GatewayServices(rows))
+        (index, found.into_values().filter(|row| filter.may_read(Resource::Service, &row.service)).collect())
     }
 
     fn linked(&self, entry: &ConfigEntry, services: &[Value], port: u16, protocol: &str) -> Vec<GatewayService> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lictor_types::query::{ServiceQuery, StateQuery};
+use lictor_types::query::{NodeContents, Overview, ServiceQuery, StateQuery};
 use lictor_types::service::NodeServices;
 use lictor_types::{
     Answer, CheckServiceNode, CheckStatus, HealthCheck, Index, Node, NodeName, NodeService, Resource, ServiceNode,
@@ -185,6 +185,30 @@ impl Store {
                 .collect(),
         });
         (index, Answer::NodeServices(answer))
+    }
+
+    pub(crate) fn overview(&self, filter: &mut Filter<'_>, name: Option<&NodeName>) -> (Index, Answer) {
+        let (index, nodes, links): (_, Vec<&Node>, _) = if let Some(key) = name.map(node_key) {
+            let nodes = self.nodes.get(&key).map(|node| &**node).into_iter().collect();
+            (self.indexes.of_key(Table::NodeContents, key), nodes, Vec::new())
+        } else {
+            let index = self.indexes.of_table(Table::NodeContents).max(self.indexes.of_table(Table::ConfigEntries));
+            (index, self.nodes.rows().collect(), self.all_links(filter))
+        };
+        let nodes = nodes.into_iter().filter_map(|node| self.contents(filter, node)).collect();
+        (index, Answer::Overview(Overview { nodes, links }))
+    }
+
+    /// What the asker may see of a node.
+    fn contents(&self, filter: &mut Filter<'_>, node: &Node) -> Option<NodeContents> {
+        if !filter.may_read(Resource::Node, node.name.as_str()) {
+            return None;
+        }
+        let key = node_key(&node.name);
+        let services = self.services.on_node(&key).filter(|it| filter.may_read(Resource::Service, it.name.as_str()));
+        let services = services.map(|service| (**service).clone()).collect();
+        let checks = self.checks.on_node(&key).filter(|check| may_read_check(filter, check));
+        Some(NodeContents { node: node.clone(), services, checks: checks.map(|check| (**check).clone()).collect() })
     }
 
     pub(crate) fn health_node(&self, filter: &mut Filter<'_>, name: &NodeName) -> (Index, Answer) {

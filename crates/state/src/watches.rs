@@ -191,7 +191,10 @@ fn places(query: &Query) -> Vec<Place> {
         }
         // Under a text that may be an id, the node it finds is known only to the state.
         Query::NodeServices(name) if may_be_id(name.as_str()) => vec![all(Table::NodeContents)],
-        Query::NodeServices(name) | Query::HealthNode(name) => vec![exact(Table::NodeContents, &name.key())],
+        Query::NodeServices(name) | Query::HealthNode(name) | Query::Overview(Some(name)) => {
+            vec![exact(Table::NodeContents, &name.key())]
+        }
+        Query::Overview(None) => vec![all(Table::NodeContents), all(Table::ConfigEntries)],
         Query::HealthState(it) if it.node_meta.is_empty() => vec![all(Table::Checks)],
         Query::HealthState(_) => vec![all(Table::Checks), all(Table::Nodes)],
         Query::CaRoots | Query::AuthoritySettings => vec![all(Table::Authority)],

@@ -150,6 +150,9 @@ pub enum Query {
     /// The virtual addresses of all services that have one: of those that the mesh can call.
     #[n(160)]
     VirtualAddresses,
+    /// Nodes with all that is on them: the one of this name, or all.
+    #[n(180)]
+    Overview(#[n(0)] Option<NodeName>),
 }
 
 /// The keys under a prefix.
@@ -363,6 +366,36 @@ pub enum Answer {
     /// To `VirtualAddresses`.
     #[n(160)]
     VirtualAddresses(#[n(0)] Vec<VirtualAddress>),
+    /// To `Overview`.
+    #[n(180)]
+    Overview(#[n(0)] Overview),
+}
+
+/// The catalog as it was at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct Overview {
+    /// The nodes, by name.
+    #[n(0)]
+    pub nodes: Vec<NodeContents>,
+    /// Which services are behind which gateways; none where one node was asked for.
+    #[n(1)]
+    pub links: Vec<GatewayService>,
+}
+
+/// A node with all that is on it.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct NodeContents {
+    /// The node.
+    #[n(0)]
+    pub node: Node,
+    /// Its instances, by id.
+    #[n(1)]
+    pub services: Vec<NodeService>,
+    /// Its checks and theirs, by id.
+    #[n(2)]
+    pub checks: Vec<HealthCheck>,
 }
 
 /// A service that peers may call.

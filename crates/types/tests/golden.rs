@@ -52,7 +52,9 @@ use lictor_types::command::{
     BoundedRegistration, ClusterIdentity, Deregistration, Effect, IntentionDelete, IntentionUpsert, IntentionsDelete,
     IntentionsSet, KvCommand, ServiceClaim,
 };
-use lictor_types::query::{IntentionMatch, IntentionQuery, KeysQuery, ServiceQuery, StateQuery};
+use lictor_types::query::{
+    IntentionMatch, IntentionQuery, KeysQuery, NodeContents, Overview, ServiceQuery, StateQuery,
+};
 use lictor_types::refusal::RefusalKind;
 use lictor_types::rpc::{
     Login, LoginGrant, LoginHello, LoginReply, Probe, RaftServer, ReadRequest, RelayedWrite, Request, RequestBody,
@@ -314,6 +316,7 @@ fn every_query_and_answer_keeps_its_bytes() {
         ("services", Query::Services(BTreeMap::new())),
         ("service-nodes", Query::ServiceNodes(service_query())),
         ("node-services", Query::NodeServices("n1".parse().unwrap())),
+        ("overview", Query::Overview(Some("n1".parse().unwrap()))),
         ("health-service", Query::HealthService(service_query())),
         ("health-node", Query::HealthNode("n1".parse().unwrap())),
         ("health-checks", Query::HealthChecks(service_query())),
@@ -347,7 +350,9 @@ fn every_query_and_answer_keeps_its_bytes() {
         meta: pairs(),
     };
     let services = BTreeMap::from([("web".to_owned(), service())]);
+    let contents = NodeContents { node: node(), services: vec![service()], checks: vec![health_check()] };
     let answers = [
+        ("overview", Answer::Overview(Overview { nodes: vec![contents], links: Vec::new() })),
         ("kv-entry", Answer::KvEntry(Some(entry.clone()))),
         ("kv-entries", Answer::KvEntries(vec![entry])),
         ("keys", Answer::Keys(vec!["a".into()])),

@@ -15,8 +15,8 @@ use super::failure::text;
 use super::{
     Door, acl, acl_tokens, agent, agent_checks, agent_health, agent_membership, agent_services, agent_tokens,
     authorize, ca_configuration, catalog, config_entries, connect, coordinate, discovery_chain, event, gateways,
-    health, intentions_by_id, keyring, kv, leaf, metrics, monitor, operator, operator_raft, prepared_query, session,
-    snapshot, status, txn, ui, usage,
+    health, intentions_by_id, keyring, kv, leaf, metrics, monitor, operator, operator_raft, overview, peering,
+    prepared_query, session, snapshot, status, txn, ui, usage,
 };
 
 /// What the paths of endpoints end with that are asked about something by its name.
@@ -39,19 +39,34 @@ fn endpoint() -> Endpoint {
 
 impl Endpoint {
     fn on<T: 'static>(
-        mut self,
+        self,
         method: Method,
         handler: impl Handler<T, Arc<Door>, Future = Boxed<'static, Response>>,
     ) -> Self {
-        self.allow = format!("{},{method}", self.allow);
         let call =
             move |request: Request, door: Arc<Door>| Handler::<T, Arc<Door>>::call(handler.clone(), request, door);
-        self.methods.push((method, Box::new(call)));
+        self.with(method, Box::new(call))
+    }
+
+    fn with(mut self, method: Method, call: Call) -> Self {
+        self.allow = format!("{},{method}", self.allow);
+        self.methods.push((method, call));
         self
     }
 
     fn get<T: 'static>(self, handler: impl Handler<T, Arc<Door>, Future = Boxed<'static, Response>>) -> Self {
         self.on(Method::GET, handler)
+    }
+
+    /// GET of the instances of a service, which may be that of a `?peer`.
+    fn instances<T: 'static>(self, handler: impl Handler<T, Arc<Door>, Future = Boxed<'static, Response>>) -> Self {
+        let call = move |mut request: Request, door: Arc<Door>| {
+            if peering::take_peer(&mut request) {
+                return Handler::call(peering::none, request, door);
+            }
+            Handler::<T, Arc<Door>>::call(handler.clone(), request, door)
+        };
+        self.with(Method::GET, Box::new(call))
     }
 
     fn put<T: 'static>(self, handler: impl Handler<T, Arc<Door>, Future = Boxed<'static, Response>>) -> Self {
@@ -179,18 +194,21 @@ fn kv_and_catalog() -> Table {
         ("/v1/catalog/datacenters", endpoint().get(catalog::datacenters)),
         ("/v1/catalog/nodes", endpoint().get(catalog::nodes)),
         ("/v1/catalog/services", endpoint().get(catalog::services)),
-        ("/v1/catalog/service/{*name}", endpoint().get(catalog::service)),
-        ("/v1/catalog/connect/{*name}", endpoint().get(catalog::connect)),
+        ("/v1/catalog/service/{*name}", endpoint().instances(catalog::service)),
+        ("/v1/catalog/connect/{*name}", endpoint().instances(catalog::connect)),
         ("/v1/catalog/node/{*name}", endpoint().get(catalog::node)),
         ("/v1/catalog/node-services/{*name}", endpoint().get(catalog::node_services)),
         ("/v1/health/node/{*name}", endpoint().get(health::node)),
         ("/v1/health/checks/{*name}", endpoint().get(health::checks)),
         ("/v1/health/state/{*name}", endpoint().get(health::state)),
-        ("/v1/health/service/{*name}", endpoint().get(health::service)),
-        ("/v1/health/connect/{*name}", endpoint().get(health::connect)),
-        ("/v1/health/ingress/{*name}", endpoint().get(health::ingress)),
+        ("/v1/health/service/{*name}", endpoint().instances(health::service)),
+        ("/v1/health/connect/{*name}", endpoint().instances(health::connect)),
+        ("/v1/health/ingress/{*name}", endpoint().instances(health::ingress)),
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
         ("/v1/internal/service-virtual-ip", endpoint().put(gateways::set_virtual_addresses)),
+        ("/v1/internal/ui/nodes", endpoint().get(overview::nodes)),
+        ("/v1/internal/ui/node/{*name}", endpoint().get(overview::node)),
+        ("/v1/internal/ui/services", endpoint().get(overview::services)),
     ]
 }
 
@@ -249,6 +267,10 @@ fn mesh_and_cluster() -> Table {
         ("/v1/config/{*name}", endpoint().get(config_entries::get).delete(config_entries::delete)),
         ("/v1/discovery-chain/{*name}", endpoint().get(discovery_chain::read).post(discovery_chain::compile)),
         ("/v1/exported-services", endpoint().get(discovery_chain::exported)),
+        ("/v1/peerings", endpoint().get(peering::none)),
+        ("/v1/peering/token", endpoint().post(peering::make)),
+        ("/v1/peering/establish", endpoint().post(peering::make)),
+        ("/v1/peering/{*name}", endpoint().get(peering::get).delete(peering::delete)),
         ("/v1/status/leader", endpoint().get(status::leader)),
         ("/v1/status/peers", endpoint().get(status::peers)),
         ("/v1/operator/join-token", endpoint().get(operator::join_tokens).put(operator::create_join_token)),

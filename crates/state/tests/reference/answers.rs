@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_types::query::{AddressNames, ServiceQuery, StateQuery};
+use lictor_types::query::{AddressNames, NodeContents, Overview, ServiceQuery, StateQuery};
 use lictor_types::service::{KIND_CONNECT_PROXY, NodeServices};
 use lictor_types::{
     Answer, CheckServiceNode, CheckStatus, Coordinate, HealthCheck, KvEntry, Near, Node, NodeCoordinate, NodeName,
@@ -125,6 +125,7 @@ impl<'a> Asked<'a> {
                 Answer::ServiceNodes(self.instances(it).into_iter().map(row).collect())
             }
             Query::NodeServices(name) => Answer::NodeServices(self.node_services(name)),
+            Query::Overview(name) => Answer::Overview(self.overview(name.as_ref())),
             Query::HealthService(it) => Answer::CheckServiceNodes(self.health(it).into()),
             Query::HealthNode(name) => {
                 Answer::Checks(self.checks_where(|rows, node, _| node == lower(name) && rows.node(node).is_some()))
@@ -280,6 +281,17 @@ impl<'a> Asked<'a> {
         let services =
             on_it.filter(|_| self.may(self.asker.sees_services())).map(|it| (it.key.1, it.service)).collect();
         Some(NodeServices { node, services })
+    }
+
+    /// No gateway has an entry here.
+    fn overview(&mut self, of: Option<&NodeName>) -> Overview {
+        let wanted = self.all_nodes().into_iter().filter(|node| of.is_none_or(|of| lower(of) == lower(&node.name)));
+        let contents = wanted.filter_map(|node| {
+            let NodeServices { node, services } = self.node_services(&node.name)?;
+            let checks = self.checks_where(|_, on, _| on == lower(&node.name));
+            Some(NodeContents { node, services: services.into_values().collect(), checks })
+        });
+        Overview { nodes: contents.collect(), links: Vec::new() }
     }
 
     fn coordinates(&mut self, of: Option<&NodeName>) -> Vec<NodeCoordinate> {

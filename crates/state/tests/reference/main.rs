@@ -109,6 +109,7 @@ fn without_virtual_addresses(answer: &mut Answer) {
         Answer::ServiceNodes(rows) => rows.iter_mut().for_each(|row| strip(&mut row.service)),
         Answer::CheckServiceNodes(rows) => rows.to_mut().iter_mut().for_each(|row| strip(&mut row.service)),
         Answer::NodeServices(Some(found)) => found.services.values_mut().for_each(strip),
+        Answer::Overview(found) => found.nodes.iter_mut().flat_map(|it| &mut it.services).for_each(strip),
         Answer::PreparedQueryFound(found) => found.rows.iter_mut().for_each(|row| strip(&mut row.service)),
         _ => {}
     }
@@ -124,6 +125,7 @@ fn is_something(answer: &Answer) -> bool {
         Answer::Services(it) => !it.is_empty(),
         Answer::ServiceNodes(it) => !it.is_empty(),
         Answer::NodeServices(it) => it.is_some(),
+        Answer::Overview(it) => !it.nodes.is_empty(),
         Answer::CheckServiceNodes(it) => !it.is_empty(),
         Answer::Checks(it) => !it.is_empty(),
         Answer::Coordinates(it) => !it.is_empty(),

@@ -223,7 +223,7 @@ fn service_query(chance: &mut Chance) -> ServiceQuery {
 
 fn plain(chance: &mut Chance) -> (&'static str, Query) {
     let node = chance.pick(&NODES).parse().unwrap();
-    match chance.below(18) {
+    match chance.below(19) {
         0 => ("nodes", Query::Nodes(meta(chance))),
         1 => ("node", Query::Node(node)),
         2 => ("services", Query::Services(rarely(chance, 2, meta).unwrap_or_default())),
@@ -250,6 +250,7 @@ fn plain(chance: &mut Chance) -> (&'static str, Query) {
         }
         16 if chance.one_in(2) => ("coordinates", Query::Coordinates),
         16 => ("coordinates of a node", Query::CoordinatesOf(node)),
+        17 => ("overview", Query::Overview(chance.one_in(2).then_some(node))),
         _ => ("names of an address", Query::AddressNames(chance.pick(&ADDRESSES).into())),
     }
 }

@@ -221,6 +221,7 @@ fn plain_query_of(line: &str) -> Option<Query> {
         }),
         ("nodes", _) => Query::Nodes(meta),
         ("node", _) => Query::Node(first.parse().unwrap()),
+        ("overview", name) => Query::Overview(name.parse().ok()),
         ("services", "on") => Query::NodeServices(arguments.word(2).parse().unwrap()),
         ("services", _) => Query::Services(meta),
         ("service", _) => Query::ServiceNodes(service(first)),

@@ -35,6 +35,7 @@ fn rows(answer: &Answer) -> Vec<String> {
         Answer::NodeServices(it) => {
             it.iter().flat_map(|it| std::iter::once(node(&it.node)).chain(it.services.values().map(service))).collect()
         }
+        Answer::Overview(it) => overview(it),
         Answer::CheckServiceNodes(rows) => rows
             .iter()
             .map(|row| {
@@ -97,6 +98,14 @@ fn rows(answer: &Answer) -> Vec<String> {
         | Answer::Completed(_) => super::config::rows(answer),
         Answer::ServiceIntentionsList(entries) => entries.iter().flat_map(entry_rows).collect(),
     }
+}
+
+fn overview(it: &lictor_types::query::Overview) -> Vec<String> {
+    let nodes = it.nodes.iter().map(|row| {
+        let on_it: Vec<String> = row.services.iter().map(service).chain(row.checks.iter().map(check)).collect();
+        format!("{}: {}", row.node.name, if on_it.is_empty() { "empty".into() } else { on_it.join(", ") })
+    });
+    nodes.chain(it.links.iter().map(|link| format!("{} behind {}", link.service, link.gateway))).collect()
 }
 
 fn kv(entry: &KvEntry) -> String {
