@@ -132,7 +132,9 @@ mod tests {
     fn what_is_not_here_names_what_to_do_instead_whatever_it_is_given() {
         for (line, instead) in [
             ("lictor connect envoy -gateway=mesh -expose-servers -- -l debug", "reach each other directly"),
-            ("consul connect envoy pipe-bootstrap /tmp/pipe", "leave it out"),
+            ("consul connect envoy pipe-bootstrap /dev/null", "mkfifo"),
+            ("consul exec -node=web -shell=false uptime -p", "lictor event"),
+            ("consul peering generate-token -name far", "join -wan"),
         ] {
             let words = line.split(' ').map(OsString::from).collect();
             let Parsed::Command { command, .. } = parse(words) else { panic!("{line} is not taken") };

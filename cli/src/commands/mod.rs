@@ -1,5 +1,6 @@
 //! The commands, one file per noun.
 
+mod absent;
 mod acl;
 mod agent;
 mod catalog;
@@ -30,6 +31,7 @@ mod session;
 mod sidecar;
 mod snapshot;
 mod tls;
+mod troubleshoot;
 mod usage;
 mod validate;
 mod version;
@@ -66,6 +68,8 @@ pub(crate) enum Command {
     Dev(crate::dev::DevFlags),
     /// Sends a user event
     Event(event::EventFlags),
+    #[command(hide = true, about = absent::EXEC)]
+    Exec(absent::Anything),
     /// Counts a member that has failed as left
     ForceLeave(membership::ForceLeaveFlags),
     /// Shows figures of an agent
@@ -103,6 +107,8 @@ pub(crate) enum Command {
     Monitor(monitor::MonitorFlags),
     /// Runs the Kubernetes operator, or looks after the servers of raft
     Operator(operator::OperatorFlags),
+    #[command(hide = true, about = absent::PEERING)]
+    Peering(absent::Anything),
     /// Estimates the round-trip time between two nodes
     Rtt(rtt::RttFlags),
     /// Makes an agent read its configuration again
@@ -124,6 +130,9 @@ pub(crate) enum Command {
     /// Makes the servers' CA and their certificates
     #[command(subcommand)]
     Tls(tls::TlsCommand),
+    /// Finds out why a host or an upstream of Envoy is not reached
+    #[command(subcommand)]
+    Troubleshoot(troubleshoot::TroubleshootCommand),
     /// Checks configuration files
     Validate(validate::ValidateFlags),
     /// Shows the version
@@ -147,6 +156,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Debug(flags) => run_here(debug::run(flags)),
         Command::Dev(flags) => crate::dev::run(flags),
         Command::Event(flags) => run_here(event::run(flags)),
+        Command::Exec(_) => Err(Failure::new(absent::EXEC)),
         Command::ForceLeave(flags) => run_here(membership::force_leave(flags)),
         Command::Info(flags) => run_here(info::run(flags)),
         Command::Intention(command) => run_here(intention::run(command)),
@@ -164,6 +174,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Members(flags) => run_here(members::run(flags)),
         Command::Monitor(flags) => run_here(monitor::run(flags)),
         Command::Operator(flags) => operator::run(flags),
+        Command::Peering(_) => Err(Failure::new(absent::PEERING)),
         Command::Rtt(flags) => run_here(rtt::run(flags)),
         Command::Reload(flags) => run_here(membership::reload(flags)),
         Command::SealKey(command) => seal_key::run(command),
@@ -172,6 +183,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Sidecar(flags) => sidecar::run(*flags),
         Command::Snapshot(command) => run_here(snapshot::run(command)),
         Command::Tls(command) => tls::run(command),
+        Command::Troubleshoot(command) => run_here(troubleshoot::run(command)),
         Command::Validate(flags) => validate::run(flags),
         Command::Version(flags) => version::run(&flags, called_consul),
         Command::Watch(flags) => run_here(watch::run(*flags)),

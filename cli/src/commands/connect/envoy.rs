@@ -5,6 +5,7 @@
 
 mod bootstrap;
 mod gateway;
+mod pipe;
 mod tags;
 
 use std::ffi::OsString;
@@ -16,7 +17,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use lictor_client::{ClientError, encode_path};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -39,7 +40,10 @@ const DRAINING: [(&str, &str); 2] = [("--drain-time-s", "30"), ("--drain-strateg
 
 /// Whose proxy Envoy is, and what it shows of itself.
 #[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct EnvoyFlags {
+    #[command(subcommand)]
+    instead: Option<Instead>,
     /// Id of the instance whose sidecar this is; else CONNECT_SIDECAR_FOR.
     #[arg(long, value_name = "ID")]
     sidecar_for: Option<String>,
@@ -95,6 +99,16 @@ pub(crate) struct EnvoyFlags {
     passed_on: Vec<OsString>,
 }
 
+/// What is done instead of starting Envoy.
+#[derive(Subcommand)]
+enum Instead {
+    /// Copies the standard input into a named pipe that Envoy reads its configuration from, and removes the pipe
+    PipeBootstrap {
+        /// The pipe.
+        pipe: PathBuf,
+    },
+}
+
 /// How figures are read at `envoy_prometheus_bind_addr` of the proxy's configuration.
 #[derive(Args)]
 struct PrometheusFlags {
@@ -133,7 +147,9 @@ struct OtherFlags {
 }
 
 pub(super) fn run(flags: EnvoyFlags) -> Result<Output, Failure> {
-    refuse_what_is_not_here(&flags)?;
+    if let Some(Instead::PipeBootstrap { pipe }) = flags.instead {
+        return pipe::run(pipe);
+    }
     let printed = Output::json(&run_here(configuration(&flags, &variable))?, 2)?;
     if flags.bootstrap {
         return Ok(printed);
@@ -144,15 +160,6 @@ pub(super) fn run(flags: EnvoyFlags) -> Result<Output, Failure> {
     // Comes back only when it fails.
     let error = envoy.exec();
     Err(Failure::new(format!("cannot run {name}: {error}. Install Envoy, or say where it is with -envoy-binary")))
-}
-
-fn refuse_what_is_not_here(flags: &EnvoyFlags) -> Result<(), Failure> {
-    if flags.passed_on.first().is_some_and(|word| word == "pipe-bootstrap") {
-        return Err(Failure::new(
-            "pipe-bootstrap is a part of Consul's own way to start Envoy, and not needed here: leave it out",
-        ));
-    }
-    Ok(())
 }
 
 /// What Envoy starts with, as flags, variables and the agent say.
