@@ -41,10 +41,10 @@ const INSTANCES: u16 = 6;
 /// An hour with fewer looks shows too little.
 const LOOKS_MIN: u64 = 200;
 /// The secret of the token that all of them ask with.
-const TOKEN: &str = "root";
+pub(crate) const TOKEN: &str = "root";
 
 /// An agent of the shipped code, and its machine.
-struct Agent {
+pub(crate) struct Agent {
     name: String,
     clock: SimulatedClock,
     disk: MemoryFs,
@@ -58,13 +58,13 @@ struct Running {
 }
 
 impl Agent {
-    fn new(number: usize) -> Self {
+    pub(crate) fn new(number: usize) -> Self {
         let clock = SimulatedClock::starting_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600));
         Self { name: format!("a{number}"), clock, disk: MemoryFs::new(), running: None }
     }
 
     /// Starts it from its disk, if it does not run.
-    async fn start(&mut self, network: &Network, rng: &SeededRng) -> Result<(), String> {
+    pub(crate) async fn start(&mut self, network: &Network, rng: &SeededRng) -> Result<(), String> {
         if self.running.is_some() {
             return Ok(());
         }
@@ -102,7 +102,7 @@ impl Agent {
     }
 
     /// The power goes.
-    fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         let Some(Running { host, tasks, .. }) = self.running.take() else { return };
         host.kill(false);
         tasks.cancel();
@@ -111,7 +111,7 @@ impl Agent {
         self.disk = self.disk.copy();
     }
 
-    fn client(&self) -> Option<Client> {
+    pub(crate) fn client(&self) -> Option<Client> {
         self.running.as_ref().map(|running| running.client.clone())
     }
 }

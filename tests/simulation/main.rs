@@ -13,6 +13,7 @@ mod checks;
 mod clients;
 mod delays;
 mod equality;
+mod expiry;
 mod faults;
 mod groups;
 mod history;
