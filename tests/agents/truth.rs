@@ -1,15 +1,16 @@
 //! The catalog tells the truth: agents register and deregister at random while agents and servers are killed, stopped, started and
 //! cut off from each other, as real processes. What is answered holds at once: by HTTP for every reader; by DNS at the agent that
-//! was told, and at every agent that is configured to give no stale answers. After the last fault the catalog is what the agents
-//! hold.
+//! was told, and at every agent that is configured to give no stale answers. Within one interval of anti-entropy after the last
+//! fault the catalog is what the agents hold.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use lictor_agent::local::Local;
 use lictor_runtime::{Rng, SeededRng};
-use lictor_tests::process::next_address;
+use lictor_tests::process::{START_LIMIT, next_address};
 use lictor_tests::relay::Wires;
 use lictor_tests::{Agent, TestCluster, dns, eventually};
 use serde_json::{Value, json};
@@ -18,8 +19,6 @@ use crate::get;
 
 /// How long it goes on, unless `LICTOR_TRUTH_SECONDS` says.
 const LENGTH: Duration = Duration::from_secs(120);
-/// After the last fault the catalog is right within this: an interval of comparison, and an election.
-const HEALED_WITHIN: Duration = Duration::from_secs(130);
 /// An answer that comes sooner says that the servers were told: an agent that has none answers after half a second.
 const TOLD_WITHIN: Duration = Duration::from_millis(400);
 /// Servers.
@@ -70,7 +69,7 @@ impl World {
             name_members(&wires, &cluster, &agents);
         }
         for agent in &agents {
-            eventually("an agent knows the leader", HEALED_WITHIN, || agent.leader()).await;
+            eventually("an agent knows the leader", 2 * START_LIMIT, || agent.leader()).await;
         }
         Self { rng: SeededRng::new(seed), cluster, wires, agents, held: BTreeMap::new(), checked: 0, cuts: 0 }
     }
@@ -244,15 +243,17 @@ async fn whatever_dies_the_catalog_tells_what_was_acknowledged_and_heals() {
     }
     name_members(&world.wires, &world.cluster, &world.agents);
     let healing = Instant::now();
-    let there = eventually("the catalog is what the agents hold", HEALED_WITHIN, async || {
+    let there = eventually("the catalog is what the agents hold", Local::SYNC_INTERVAL, async || {
         let (local, known) = (world.local_ports().await?, by_http(&world.agents[0]).await?);
         if local == known { Ok(known) } else { Err(format!("agents hold {local:?}, the catalog {known:?}")) }
     })
     .await;
+    let healed = healing.elapsed();
+    assert!(healed <= Local::SYNC_INTERVAL, "healed after {healed:?}");
     // What was acknowledged last is what there is; of the others either is right.
     for (port, wanted) in &world.held {
         assert_eq!(there.contains(port), *wanted, "{port} in {there:?}");
     }
-    let healed = healing.elapsed().as_secs_f64();
+    let healed = healed.as_secs_f64();
     println!("{} looks; {} cuts; healed {healed:.1} s after the last fault", world.checked, world.cuts);
 }

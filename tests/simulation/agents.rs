@@ -1,6 +1,6 @@
 //! Whole agents in front of the servers, with ACLs on: what they answer to a registration is what everybody reads from then on,
-//! whoever dies or is cut off, and after the faults the catalog is what the agents hold. An hour of virtual time for each seed;
-//! `LICTOR_HOURS` says how many, `LICTOR_HOUR` runs one.
+//! whoever dies or is cut off, and within one interval of anti-entropy after the faults the catalog is what the agents hold. An hour
+//! of virtual time for each seed; `LICTOR_HOURS` says how many, `LICTOR_HOUR` runs one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use lictor_agent::client::{ClientDeps, compose, enter};
 use lictor_agent::config::{Config, Flags, Host as Machine};
+use lictor_agent::local::Local;
 use lictor_agent::pools::Pools;
 use lictor_agent::{AgentIdentity, doors};
 use lictor_client::{Client, ClientSettings};
@@ -17,7 +18,7 @@ use lictor_runtime::fs::{Crash, MemoryFs};
 use lictor_runtime::{Bug, PeerIdentity, Resolver, Rng, SeededRng, Tasks};
 use lictor_types::CheckStatus;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::network::{Host, Network};
 use crate::number;
@@ -30,8 +31,8 @@ const HOURS: u64 = 2;
 const HOUR: Duration = Duration::from_secs(3600);
 /// Things go wrong for so long before all is mended and compared.
 const ROUND: Duration = Duration::from_secs(300);
-/// After the last fault the catalog is right within this: the longest interval of comparison and an election.
-const HEALED_WITHIN: Duration = Duration::from_secs(130);
+/// Between two looks whether the catalog has healed.
+const LOOK_PAUSE: Duration = Duration::from_millis(500);
 /// An answer that comes sooner says that the servers were told: an agent that has none answers after half a second.
 const TOLD_WITHIN: Duration = Duration::from_millis(400);
 /// Agents.
@@ -124,6 +125,8 @@ struct World {
     held: BTreeMap<u16, bool>,
     looks: u64,
     faults: u64,
+    /// The longest that the catalog took to be right again.
+    slowest: Duration,
 }
 
 impl World {
@@ -131,7 +134,8 @@ impl World {
         let shape = Shape { management: Some(TOKEN), ..Plan::of(seed).shape };
         let (rng, scene) = (SeededRng::new(seed), Scene::of(seed, shape).await);
         let agents = (0..AGENTS).map(Agent::new).collect();
-        let mut world = Self { rng, scene, agents, held: BTreeMap::new(), looks: 0, faults: 0 };
+        let mut world =
+            Self { rng, scene, agents, held: BTreeMap::new(), looks: 0, faults: 0, slowest: Duration::ZERO };
         world.mend().await?;
         Ok(world)
     }
@@ -215,10 +219,25 @@ impl World {
         self.scene.network.cut(other, one);
     }
 
-    /// All is mended, and in time the catalog is what the agents hold, for every reader.
+    /// All is mended. The catalog is right within one interval, and at the end of it still.
     async fn heal(&mut self) -> Result<(), String> {
         self.mend().await?;
-        sleep(HEALED_WITHIN).await;
+        let (mended, mut wrong) = (Instant::now(), "nobody answers".to_owned());
+        let healing = async {
+            while let Err(still) = self.compare().await {
+                wrong = still;
+                sleep(LOOK_PAUSE).await;
+            }
+        };
+        let healed = timeout_at(mended + Local::SYNC_INTERVAL, healing).await;
+        healed.map_err(|_| format!("an interval after all was mended: {wrong}"))?;
+        self.slowest = self.slowest.max(mended.elapsed());
+        sleep_until(mended + Local::SYNC_INTERVAL).await;
+        self.compare().await
+    }
+
+    /// Whether the catalog is what the agents hold, for every reader.
+    async fn compare(&self) -> Result<(), String> {
         let mut held = Vec::new();
         for agent in &self.agents {
             let client = agent.client().ok_or("an agent has ended")?;
@@ -274,15 +293,15 @@ async fn known(client: &Client) -> Result<Vec<u16>, String> {
     Ok(ports)
 }
 
-/// How many looks and faults there were, or what was wrong.
-fn hour(seed: u64) -> Result<(u64, u64), String> {
+/// How many looks and faults there were and how long the slowest healing took, or what was wrong.
+fn hour(seed: u64) -> Result<(u64, u64, Duration), String> {
     let _of_others = panics();
     let passed = on_simulated_time(seed, async {
         let mut world = World::begin(seed).await?;
         let passed = world.pass().await;
         world.agents.iter_mut().for_each(Agent::kill);
         world.scene.tasks.cancel();
-        passed.map(|()| (world.looks, world.faults))
+        passed.map(|()| (world.looks, world.faults, world.slowest))
     });
     match panics().pop() {
         Some(panic) => Err(format!("something panicked: {panic}")),
@@ -298,13 +317,18 @@ fn for_an_hour_the_catalog_tells_what_was_acknowledged_and_heals() {
         let running: Vec<_> = seeds.map(|seed| (seed, scope.spawn(move || hour(seed)))).collect();
         running.into_iter().map(|(seed, hour)| (seed, hour.join().expect("a panic is caught"))).collect()
     });
-    let (mut looks, mut faults) = (0, 0);
+    let (mut looks, mut faults, mut slowest) = (0, 0, Duration::ZERO);
     for (seed, passed) in &passed {
-        let (its_looks, its_faults) = passed.as_ref().unwrap_or_else(|wrong| panic!("LICTOR_HOUR={seed}: {wrong}"));
+        let (its_looks, its_faults, its_slowest) =
+            passed.as_ref().unwrap_or_else(|wrong| panic!("LICTOR_HOUR={seed}: {wrong}"));
         assert!(*its_looks >= LOOKS_MIN, "LICTOR_HOUR={seed}: only {its_looks} looks");
-        (looks, faults) = (looks + its_looks, faults + its_faults);
+        (looks, faults, slowest) = (looks + its_looks, faults + its_faults, slowest.max(*its_slowest));
     }
-    println!("summary: {} hours of {AGENTS} agents: {looks} looks at the catalog, {faults} faults", passed.len());
+    println!(
+        "summary: {} hours of {AGENTS} agents: {looks} looks at the catalog, {faults} faults, healed within {:.1} s",
+        passed.len(),
+        slowest.as_secs_f64()
+    );
 }
 
 /// The hour notices what it is there for.

@@ -1,7 +1,7 @@
 //! Anti-entropy: keeps the catalog's rows of this node the same as ours.
 //!
-//! Changes travel at once. A full comparison runs at the start, when a server is reached again, and every
-//! [`FULL_INTERVAL`], longer in a large cluster, and a random part of it more, so that a fleet does not ask all at once.
+//! Changes travel at once. A full comparison runs at the start, when a server is reached again, and within every
+//! [`Local::SYNC_INTERVAL`], which is longer in a large cluster: at a random time of it, so that a fleet does not ask all at once.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,14 +22,12 @@ use super::rows::{CheckRow, Job};
 use super::{Local, NodeFacts};
 use crate::datacenter::{SharedDatacenter, unexpected_answer};
 
-/// Between two full comparisons, and as much again at random.
-const FULL_INTERVAL: Duration = Duration::from_secs(60);
 /// Before the first try after one that failed; doubled up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// The longest wait before another try.
 const RETRY_MAX: Duration = Duration::from_secs(15);
-/// Before the first full comparison after something was denied; doubled up to [`FULL_INTERVAL`]. A node that has just
-/// joined may be denied what it may do a moment later, once the leader has registered it.
+/// Before the first full comparison after something was denied; doubled up to [`Local::SYNC_INTERVAL`]. A node that has
+/// just joined may be denied what it may do a moment later, once the leader has registered it.
 const DENIED_MIN: Duration = Duration::from_secs(2);
 /// A server that is reached again is not asked by all agents in the same moment.
 const RECONNECT_STAGGER_MILLIS: u64 = 1000;
@@ -44,6 +42,10 @@ fn scale(members: usize) -> u32 {
 }
 
 impl Local {
+    /// While a server answers, the catalog differs from what an agent of a small cluster holds for no longer than this, whatever
+    /// made it differ.
+    pub const SYNC_INTERVAL: Duration = Duration::from_secs(60);
+
     /// The catalog will be known soon: from now on a change waits for it, before the first comparison too.
     pub fn expect_catalog(&self) {
         self.syncing.store(true, Ordering::Release);
@@ -116,7 +118,7 @@ impl Driver {
                 }
                 Ok(Round::Denied) => {
                     next_full = next_full.min(Instant::now() + denied);
-                    denied = (denied * 2).min(FULL_INTERVAL);
+                    denied = (denied * 2).min(Local::SYNC_INTERVAL);
                     None
                 }
                 Err(refusal) => {
@@ -146,6 +148,7 @@ impl Driver {
                 () = tokio::time::sleep_until(timer) => {}
                 reconnected = reconnections.changed(), if reconnectable => {
                     reconnectable = reconnected.is_ok();
+                    retry = RETRY_MIN;
                     let stagger = RECONNECT_STAGGER_MILLIS * u64::from(self.scale());
                     next_full = Instant::now() + Duration::from_millis(local.rng.below(stagger));
                 }
@@ -165,8 +168,9 @@ impl Driver {
     async fn round(&self, next_full: &mut Instant, first: bool) -> Result<Round, Refusal> {
         if Instant::now() >= *next_full {
             self.compare().await?;
-            let interval = FULL_INTERVAL * self.scale();
-            *next_full = Instant::now() + interval + self.jitter(interval);
+            let interval = Local::SYNC_INTERVAL * self.scale();
+            // The last sixth is left to compare and to tell in.
+            *next_full = Instant::now() + interval / 2 + self.jitter(interval / 3);
         }
         let jobs = self.local.rows.lock().pending(Instant::now());
         let mut round = Round::Done;

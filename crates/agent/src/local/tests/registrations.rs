@@ -78,7 +78,7 @@ async fn what_agrees_is_compared_and_not_told_again() {
     let reads = catalog.held.lock().reads;
     tokio::time::sleep(Duration::from_secs(600)).await;
     assert_eq!(catalog.held.lock().writes, writes);
-    assert!(catalog.held.lock().reads >= reads + 8, "it was compared every minute or two");
+    assert!(catalog.held.lock().reads >= reads + 20, "it was compared every minute");
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +113,7 @@ async fn a_catalog_that_lost_everything_gets_it_back_and_strays_are_removed() {
         let stray = NodeService { id: Some("old".parse().unwrap()), ..held.services["web"].clone() };
         held.services = BTreeMap::from([("old".to_owned(), stray)]);
     }
-    tokio::time::sleep(Duration::from_secs(121)).await;
+    tokio::time::sleep(Local::SYNC_INTERVAL).await;
     assert_eq!(catalog.held.lock().services.keys().collect::<Vec<_>>(), ["web"]);
 }
 
@@ -217,7 +217,7 @@ async fn a_removal_holds_though_the_token_of_the_registration_has_ended() {
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(there());
     catalog.held.lock().ended_tokens = vec!["agent"];
-    tokio::time::sleep(Duration::from_secs(121)).await;
+    tokio::time::sleep(Local::SYNC_INTERVAL).await;
     assert!(!there(), "its own token is forgotten");
 }
 

@@ -9,9 +9,6 @@ use lictor_types::refusal::RefusalKind;
 
 use super::*;
 
-/// Within this time after a fault has healed, the catalog is right again: the longest comparison interval and a retry.
-const HEALED_WITHIN: Duration = Duration::from_secs(120 + 20);
-
 struct World {
     rng: lictor_runtime::SeededRng,
     fs: MemoryFs,
@@ -95,7 +92,7 @@ impl World {
             let mut held = self.catalog.held.lock();
             (held.refusal, held.loses_answers, held.silence) = (None, 0, None);
         }
-        tokio::time::sleep(HEALED_WITHIN).await;
+        tokio::time::sleep(Local::SYNC_INTERVAL).await;
         let held = self.catalog.held.lock();
         let there: BTreeMap<String, u16> =
             held.services.iter().map(|(id, service)| (id.clone(), service.port)).collect();
@@ -136,6 +133,20 @@ async fn an_hour(seed: u64) {
     }
     world.equal_after_healing().await;
     world.tasks.cancel();
+}
+
+/// The pause had grown while no server answered, and the first failure after one was back cost up to half a minute.
+#[tokio::test(start_paused = true)]
+async fn a_server_that_is_back_and_fails_once_more_is_told_within_seconds() {
+    let (local, _tasks) = start(None, &[serde_json::json!({"Name": "web"})]);
+    let (catalog, reconnections) = in_sync(&local);
+    catalog.held.lock().refusal = Some(Refusal::no_leader());
+    tokio::time::sleep(2 * Local::SYNC_INTERVAL).await;
+    reconnections.send_modify(|count| *count += 1);
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    catalog.held.lock().refusal = None;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(catalog.held.lock().services.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
