@@ -14,6 +14,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
+use super::upkeep::{is_server, members_that_serve};
 use super::{PoolKind, Pools, node_of_wan};
 use crate::agent::Agent;
 use crate::config::Join;
@@ -171,8 +172,8 @@ pub(super) async fn keep_wan_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal:
         {
             tracing::debug!(%error, "servers of this datacenter were not joined in the WAN pool");
         }
-        // Whether it is time or somebody came: now is when to look.
-        let _ = tokio::time::timeout(WAN_LOOK_INTERVAL, until_somebody_came(&mut told)).await;
+        // Whether it is time or a server came: now is when to look.
+        let _ = tokio::time::timeout(WAN_LOOK_INTERVAL, until_a_server_came(&mut told)).await;
     }
 }
 
@@ -182,10 +183,12 @@ fn knows_elsewhere(core: &Core, own: &str) -> bool {
     core.members().any(|it| it.status == Status::Alive && is_elsewhere(it.record.name()))
 }
 
-async fn until_somebody_came(told: &mut broadcast::Receiver<Event>) {
+/// Thousands of clients may come at once, and none of them is a reason to look.
+async fn until_a_server_came(told: &mut broadcast::Receiver<Event>) {
     loop {
         match told.recv().await {
-            Ok(Event::Member { change: Change::Joined, .. }) | Err(RecvError::Lagged(_)) => return,
+            Ok(Event::Member { change: Change::Joined, member }) if is_server(&member.record) => return,
+            Err(RecvError::Lagged(_)) => return,
             Ok(_) => {}
             Err(RecvError::Closed) => std::future::pending().await,
         }
@@ -202,10 +205,10 @@ async fn missing_in_wan(lan: &Gossip, wan: &Gossip, agent: &Agent) -> Vec<String
     let here = |name: &str| {
         known.iter().filter_map(|it| node_of_wan(it)).any(|(node, dc)| node == name && dc == agent.identity.datacenter)
     };
-    let members = super::members::of(Some(lan.clone())).await;
-    let servers = members.iter().filter(|it| it.is_server() && it.status == MemberStatus::Alive);
+    let servers = lan.with_core(|core, _| members_that_serve(core).collect::<Vec<_>>()).await.unwrap_or_default();
     servers
-        .filter(|it| !here(it.name.as_str()))
+        .iter()
+        .filter(|it| it.status == MemberStatus::Alive && !here(it.name.as_str()))
         .filter_map(|it| {
             let port = it.tags.get("wan_join_port")?.parse().ok()?;
             Some(address_of(&Member { port, ..it.clone() }))
@@ -215,6 +218,7 @@ async fn missing_in_wan(lan: &Gossip, wan: &Gossip, agent: &Agent) -> Vec<String
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use lictor_gossip::{Config, RecordPool};
     use lictor_runtime::{Resolver, SystemRng, Tasks};
     use lictor_types::Answer;
@@ -233,6 +237,19 @@ mod tests {
         let ended = tokio::time::timeout(Duration::from_secs(60), keep_joined(pools, agent, fatal.clone())).await;
         let told = fatal.borrow().clone().unwrap_or_default();
         assert!(ended.is_ok() && told.contains("none of 10.0.0.8"), "{told}");
+    }
+
+    /// A server read the tags of all members for each client that came.
+    #[tokio::test]
+    async fn only_a_server_that_comes_is_a_reason_to_look_at_the_pool_of_servers() {
+        let (events, mut told) = broadcast::channel(2);
+        for (role, is_a_reason) in [("node", false), ("consul", true)] {
+            let mut config = Config::new("a", "127.0.0.1:1".parse().unwrap());
+            config.tags.insert("role".into(), role.into());
+            let core = Core::new(config, Arc::new(SystemRng), RecordPool::new(), Duration::ZERO).unwrap();
+            events.send(Event::Member { change: Change::Joined, member: core.member("a").unwrap() }).unwrap();
+            assert_eq!(until_a_server_came(&mut told).now_or_never().is_some(), is_a_reason, "{role}");
+        }
     }
 
     #[test]

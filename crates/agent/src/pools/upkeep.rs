@@ -134,7 +134,7 @@ pub(super) fn is_server(record: &Record) -> bool {
 }
 
 /// The members of a pool that run as servers.
-fn members_that_serve(core: &Core) -> impl Iterator<Item = Member> {
+pub(super) fn members_that_serve(core: &Core) -> impl Iterator<Item = Member> {
     let candidates = core.members().filter(|member| may_be_server(&member.record));
     candidates.filter_map(|member| super::as_member(&member)).filter(Member::is_server)
 }
