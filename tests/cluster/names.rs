@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use lictor_client::Client;
-use lictor_tests::TestCluster;
+use lictor_tests::{TestCluster, eventually};
 use serde_json::json;
 
 /// Times that the instance comes and goes, at each agent.
@@ -61,6 +61,32 @@ async fn goes(client: &Client) {
     client.put_json::<_, bool>("/v1/catalog/deregister", &[], &body).await.expect("a deregistration");
 }
 
+async fn prepared_answers(client: &Client) -> f64 {
+    let figures = client.get_bytes("/v1/agent/metrics", &[("format", "prometheus")]).await.expect("figures").0;
+    let figures = String::from_utf8_lossy(&figures);
+    let value = figures.lines().find_map(|line| line.strip_prefix("consul_dns_prepared_answers ")?.parse().ok());
+    value.expect("the figure")
+}
+
+/// Of a name that is in use, while nobody asks.
+async fn every_change_prepares_the_answer(address: &str, client: &Client) {
+    for expected in [&[1, 2][..], &[1], &[1, 2], &[1]] {
+        let before = prepared_answers(client).await;
+        if expected.contains(&2) {
+            comes(client).await
+        } else {
+            goes(client).await
+        }
+        eventually("the answer is prepared", ANSWER_LIMIT, || async {
+            if prepared_answers(client).await > before { Ok(()) } else { Err(format!("still {before}")) }
+        })
+        .await;
+        let mut seen = Asker::of(address).instances("door", 1);
+        seen.sort_unstable();
+        assert_eq!(seen, expected);
+    }
+}
+
 /// One instance stays, another comes and goes, while others ask without a pause and other things are written.
 async fn comes_and_goes(address: &str, client: &Client) -> u64 {
     let service = json!({"Service": "door", "ID": "door-1", "Address": "10.0.0.1", "Port": 1});
@@ -110,6 +136,7 @@ async fn no_name_leads_to_what_is_gone_and_every_name_to_what_is_there() {
     let cluster = TestCluster::start(3).await;
     let leader = &cluster.servers[cluster.leader().await];
     let kept = comes_and_goes(&leader.address, &leader.client()).await;
+    every_change_prepares_the_answer(&leader.address, &leader.client()).await;
     println!(
         "\nsummary: DNS told the catalog's truth {TIMES} times each at a client agent, a leader and a leader that keeps \
          answers, under {at_client}, {at_leader} and {kept} other questions"
