@@ -76,6 +76,8 @@ const READ_QUEUE: usize = 16_384;
 const ENTRY_LIMIT: usize = 16 << 20;
 /// Between two looks whether the disk is full.
 const FULL_DISK_LOOK: Duration = Duration::from_millis(500);
+/// Between two looks whether the log is to be shortened.
+const LOG_LOOK: Duration = Duration::from_millis(100);
 /// Entries that a snapshot holds are removed from the log in lots of at least so many.
 const REMOVED_AT_ONCE: u64 = 256;
 /// Stopping takes at most this long.
@@ -162,6 +164,7 @@ impl Consensus {
         let service = Arc::new(Service {
             raft: raft.clone(),
             directory,
+            links: links.clone(),
             snapshots,
             drive: settings.drive,
             contact: contact.clone(),
@@ -426,13 +429,14 @@ async fn let_elect(raft: Raft<Types, Applier>, own: ServerId, wait: Duration) {
 /// The library sees to the rest: it writes one snapshot at a time, removes nothing that none holds or that is being sent, and
 /// sends a snapshot to whom it cannot send entries any more.
 async fn shorten_log(raft: Raft<Types, Applier>, told: watch::Receiver<RaftLog>) {
-    let mut metrics = raft.metrics();
+    let metrics = raft.metrics();
     let mut by = *told.borrow();
     let mut look_at = next_look(by.snapshot_interval);
     // Up to where a snapshot was asked for, and a removal.
     let (mut asked, mut removed) = (0, 0);
-    // Raft tells its metrics after all that it does, and at rest with each of its ticks.
-    while metrics.changed().await.is_ok() {
+    loop {
+        // By the clock: raft tells its metrics several times for each entry.
+        tokio::time::sleep(LOG_LOOK).await;
         let (applied, held) = {
             let now = metrics.borrow_watched();
             let after = |last: Option<LogId>| last.map_or(0, |last| last.index() + 1);

@@ -7,7 +7,7 @@
 //! - Every wait has a limit.
 //! - A reply is never taken for that of another request: replies come in order, and abandoned ones are counted and
 //!   skipped.
-//! - Raft is told of no reply that it would take for that of a later request too (`Session::is_overtaken`).
+//! - Raft is told of no reply that it would take for that of a later request too (`Sent::told`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -29,8 +29,8 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
@@ -48,6 +48,8 @@ const OWED_LIMIT: usize = 2 * PIPELINE;
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
 /// A dial takes at most this long.
 const DIAL_DEADLINE: Duration = Duration::from_secs(3);
+/// The word that an entry is committed waits so long for the next entry, which says it too: a message costs as much with one as without.
+pub(super) const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// A chunk of a snapshot is answered within this.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
 /// The installation of a whole snapshot takes at most this long.
@@ -151,6 +153,8 @@ pub(super) struct Links {
     not_before: Mutex<BTreeMap<String, Instant>>,
     /// The highest index that any server was told to be committed.
     pub(super) told: AtomicU64,
+    /// A reader at another server waits for what is committed: nobody waits for the next entry to say so.
+    pub(super) hurry: Notify,
 }
 
 impl Links {
@@ -172,6 +176,7 @@ impl Links {
             places: Places::default(),
             not_before: Mutex::default(),
             told: AtomicU64::new(0),
+            hurry: Notify::new(),
         })
     }
 
@@ -188,6 +193,16 @@ impl Links {
     /// reader may have seen that much there.
     pub(super) fn told(&self) -> u64 {
         self.told.load(Ordering::SeqCst)
+    }
+
+    /// Ends when a request that is held `until` then must be sent; never where none is held.
+    async fn held_no_longer(&self, until: Option<Instant>) {
+        let Some(until) = until else { return std::future::pending().await };
+        tokio::select! {
+            biased;
+            () = self.hurry.notified() => {}
+            () = sleep_until(until) => {}
+        }
     }
 
     fn keep(&self, target: ServerId, connection: Connection) {
@@ -404,6 +419,31 @@ async fn receive(connection: &mut Option<Connection>, inflight: usize) -> Result
     }
 }
 
+/// An append request that has no answer yet.
+#[derive(Clone, Copy, Default)]
+struct Sent {
+    /// The entry that it follows.
+    previous: Option<LogId>,
+    /// The entry that it ends with.
+    last: Option<LogId>,
+    /// Raft has made a later request that ends at the same entry: it only tells what is committed.
+    is_overtaken: bool,
+}
+
+impl Sent {
+    /// What raft is told of its `result`.
+    ///
+    /// The library knows a reply by the entry that it ends at. It would take this one for that of the later request too, and believe that
+    /// the follower heard its leader when that was made. Lease and read barrier rest on that time. So of an overtaken request raft only
+    /// learns that the follower holds what precedes it, if that is less.
+    fn told(self, result: StreamAppendResult<Types>) -> Option<StreamAppendResult<Types>> {
+        match result {
+            Ok(_) if self.is_overtaken => (self.previous != self.last).then_some(Ok(self.previous)),
+            result => Some(result),
+        }
+    }
+}
+
 /// One run of pipelined append requests.
 ///
 /// It connects only when the first request is there: raft waits out its backoff before it makes that one, and a
@@ -412,8 +452,9 @@ struct Session<'s, S> {
     client: &'s mut PeerClient,
     input: S,
     input_open: bool,
-    /// What each unanswered request follows and ends with.
-    inflight: VecDeque<(Option<LogId>, Option<LogId>)>,
+    inflight: VecDeque<Sent>,
+    /// A request that only tells what is committed, and until when it waits for another to take its place.
+    held: Option<(AppendEntriesRequest<Types>, Instant)>,
     deadline: Duration,
     over: bool,
 }
@@ -422,41 +463,52 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
     async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RpcError>> {
         while !self.over && (self.input_open || !self.inflight.is_empty()) {
             let may_send = self.input_open && self.inflight.len() < PIPELINE;
-            tokio::select! {
+            let held_until = self.held.as_ref().map(|(_, until)| *until);
+            let due = tokio::select! {
                 biased;
                 reply = timeout(self.deadline, receive(&mut self.client.connection, self.inflight.len())),
                     if !self.inflight.is_empty() =>
                 {
-                    let reply = reply.unwrap_or_else(|_| Err(broken("the follower does not answer")));
-                    let is_overtaken = self.is_overtaken();
-                    match self.take(reply) {
-                        Ok(Ok(_)) if is_overtaken => {}
-                        result => return Some(result),
+                    let sent = self.inflight.pop_front().unwrap_or_default();
+                    let result = self.take(sent, reply.unwrap_or_else(|_| Err(broken("the follower does not answer"))));
+                    match result.map(|result| sent.told(result)).transpose() {
+                        None => continue,
+                        told => return told,
                     }
                 }
-                request = self.input.next(), if may_send => {
-                    let Some(request) = request else {
-                        self.input_open = false;
-                        continue;
-                    };
-                    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-                    let sent = timeout(self.deadline, self.send(&request)).await;
-                    if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
-                        return Some(self.take(Err(error)));
-                    }
-                    self.inflight.push_back((request.prev_log_id, last));
-                }
+                request = self.input.next(), if may_send => self.due_with(request),
+                () = self.client.links.held_no_longer(held_until) => self.held.take().map(|(request, _)| request),
+            };
+            let Some(request) = due else { continue };
+            let sent = timeout(self.deadline, self.send(&request)).await;
+            if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
+                return Some(self.take(Sent::default(), Err(error)));
             }
+            let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+            self.inflight.push_back(Sent { previous: request.prev_log_id, last, is_overtaken: false });
         }
         None
     }
 
-    /// Whether the request behind the oldest one ends at the same entry: it only tells what is committed.
-    ///
-    /// The library knows a reply by that entry alone. It would take the first reply for both, and believe that the follower heard its leader
-    /// when the second was sent. Lease and read barrier rest on that time, so only the last of such replies is told.
-    fn is_overtaken(&self) -> bool {
-        self.inflight.get(1).is_some_and(|(previous, last)| previous == last)
+    /// What is to be sent now that raft has made this request, or makes no more.
+    fn due_with(&mut self, request: Option<AppendEntriesRequest<Types>>) -> Option<AppendEntriesRequest<Types>> {
+        let held = self.held.take();
+        let Some(request) = request else {
+            self.input_open = false;
+            return held.map(|(request, _)| request);
+        };
+        if !request.entries.is_empty() {
+            return Some(request);
+        }
+        if let Some(before) = self.inflight.back_mut() {
+            before.is_overtaken = true;
+        }
+        // An entry that was sent is not committed yet, and only the reply to this request will count for it.
+        if request.leader_commit < request.prev_log_id {
+            return Some(request);
+        }
+        self.held = Some((request, held.map_or_else(|| Instant::now() + COMMIT_DELAY, |(_, until)| until)));
+        None
     }
 
     async fn send(&mut self, request: &AppendEntriesRequest<Types>) -> Result<(), RpcError> {
@@ -471,8 +523,8 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         }
     }
 
-    fn take(&mut self, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
-        let (previous, last) = self.inflight.pop_front().unwrap_or_default();
+    fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
+        let Sent { previous, last, .. } = sent;
         self.client.tried(reply.is_ok());
         let response = reply.and_then(|reply| match reply {
             Reply::Appended => Ok(AppendEntriesResponse::Success),
@@ -524,7 +576,8 @@ impl RaftNetworkV2<Types> for PeerClient {
             // The limit that raft offers is its heartbeat interval, less than a slow disk may need for one sync.
             let deadline = self.links.deadline;
             let inflight = VecDeque::with_capacity(PIPELINE);
-            let session = Session { client: self, input, input_open: true, inflight, deadline, over: false };
+            let session =
+                Session { client: self, input, input_open: true, inflight, held: None, deadline, over: false };
             let replies = unfold(session, |mut session| async move {
                 let next = session.next().await?;
                 Some((next, session))

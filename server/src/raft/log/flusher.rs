@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use lictor_runtime::Bug;
@@ -12,7 +13,7 @@ use lictor_runtime::fs::{File, Fs};
 use super::record::{BATCH, Batch, PAGE, Record, page_up, zero_sectors};
 use super::segment::{self, HEAD, Segment};
 use super::table::Location;
-use super::{Change, Completion, FULL_DISK_RETRY, LogError, SYNC, Shared, io_error};
+use super::{Change, Completion, FULL_DISK_RETRY, LogError, MARK_DELAY, SYNC, Shared, io_error};
 
 /// A segment is filled with zeros in so many parts: 256 KiB each, as a rule.
 const PARTS: u64 = 256;
@@ -76,6 +77,8 @@ pub(in crate::raft) struct Flusher {
     held: VecDeque<Change>,
     /// The held batch found the disk full, and it was said.
     waits: bool,
+    /// The step before this one had something to write.
+    was_busy: bool,
     written: Marks,
 }
 
@@ -133,6 +136,7 @@ impl Flusher {
             synced: sequence,
             held: VecDeque::new(),
             waits: false,
+            was_busy: false,
             written,
         }
     }
@@ -159,6 +163,8 @@ impl Flusher {
                 state.queued_bytes -= bytes;
                 self.held.extend(state.queue.drain(..taken));
             }
+            let is_busy = !self.held.is_empty();
+            state.comes_back = std::mem::replace(&mut self.was_busy, is_busy) || is_busy;
             state.closed
         };
         self.shared.room.notify_waiters();
@@ -243,7 +249,7 @@ impl Flusher {
 
     /// Writes the held batch and returns what to complete. On a full disk the batch stays held.
     fn write(&mut self) -> Result<Vec<Completion>, LogError> {
-        let needs_sync = self.held.iter().any(|change| !matches!(change.record, Record::Committed { .. }));
+        let needs_sync = self.held.iter().any(|change| change.record.needs_sync());
         let bytes: usize = self.held.iter().map(|change| change.record.size()).sum();
         self.make_room(BATCH + bytes)?;
         let Some(current) = self.current.as_mut() else { return Err(LogError::Closed) };
@@ -379,13 +385,18 @@ impl Flusher {
         }
     }
 
+    /// How long a flusher that found nothing to do waits at most.
+    fn idle_limit(&self) -> Option<Duration> {
+        self.shared.state.lock().comes_back.then_some(MARK_DELAY)
+    }
+
     /// Steps on a thread of its own until the log ends.
     pub(in crate::raft) fn drive_on_thread(mut self) -> std::io::Result<()> {
         std::thread::Builder::new().name("raft-log".to_owned()).spawn(move || {
             loop {
                 let wait = match self.step() {
                     Progress::Flushed => continue,
-                    Progress::Idle => None,
+                    Progress::Idle => self.idle_limit(),
                     Progress::Full => Some(FULL_DISK_RETRY),
                     Progress::Ended => return,
                 };
@@ -416,7 +427,10 @@ impl Flusher {
             match self.step() {
                 // Lets the others run between two batches, as a disk would.
                 Progress::Flushed => tokio::task::yield_now().await,
-                Progress::Idle => shared.wake_task.notified().await,
+                Progress::Idle => match self.idle_limit() {
+                    None => shared.wake_task.notified().await,
+                    Some(limit) => tokio::time::timeout(limit, shared.wake_task.notified()).await.unwrap_or_default(),
+                },
                 Progress::Full => tokio::time::sleep(FULL_DISK_RETRY).await,
                 Progress::Ended => return,
             }

@@ -45,6 +45,8 @@ use table::{Found, Table};
 
 /// Between two attempts to go on after the disk was full.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
+/// A commit mark waits so long for a batch to go with, where one was written just before.
+const MARK_DELAY: Duration = Duration::from_millis(5);
 
 /// What people do with a damaged data directory.
 pub(super) const REMEDY: &str = "Where other servers hold the data, remove this one from the cluster, empty its data directory and \
@@ -169,6 +171,8 @@ struct State {
     segments: BTreeMap<u64, Segment>,
     queue: Vec<Change>,
     queued_bytes: usize,
+    /// The flusher comes back within [`MARK_DELAY`], whether it is woken or not.
+    comes_back: bool,
     poisoned: Option<LogError>,
     closed: bool,
 }
@@ -217,6 +221,7 @@ impl Log {
                 segments: recovered.segments,
                 queue: Vec::new(),
                 queued_bytes: 0,
+                comes_back: false,
                 poisoned: None,
                 closed: false,
             }),
@@ -257,6 +262,9 @@ impl Log {
                 return Err(LogError::Closed);
             }
             change(&mut state)?;
+            if state.comes_back && state.queue.last().is_some_and(|change| !change.record.needs_sync()) {
+                return Ok(());
+            }
         }
         self.shared.wake();
         Ok(())
@@ -300,7 +308,7 @@ impl Log {
         })
     }
 
-    /// Notes how far the log is committed. It is written with the next batch, or alone without a sync.
+    /// Notes how far the log is committed. It is written with the next batch, or soon alone and without a sync.
     pub(super) fn save_committed(&self, body: Bytes) -> Result<(), LogError> {
         self.submit(|state| {
             state.committed = Some(body.clone());

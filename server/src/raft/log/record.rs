@@ -86,6 +86,11 @@ fn checksum(segment: u64, offset: u64, kind: u8, payload: &[u8]) -> u32 {
 }
 
 impl Record {
+    /// Whether it must be durable. A commit mark that is lost is told again by the leader.
+    pub(super) fn needs_sync(&self) -> bool {
+        !matches!(self, Self::Committed { .. })
+    }
+
     /// The bytes that the record takes.
     pub(super) fn size(&self) -> usize {
         HEADER

@@ -97,6 +97,32 @@ fn truncation_purge_and_marks_survive_a_restart() {
     assert_eq!(held(&log), entries(31..33));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_commit_mark_behind_a_batch_waits_for_the_next_one_but_not_for_long() {
+    let fs = disk();
+    let (log, flusher) = open(&fs).unwrap();
+    let written = || open(&fs.copy()).unwrap().0.committed();
+    let marked = async |mark: &'static [u8], wait: Duration| {
+        log.save_committed(Bytes::from_static(mark)).unwrap();
+        tokio::time::sleep(wait).await;
+        written().is_some_and(|written| written == mark)
+    };
+    let moment = Duration::from_millis(1);
+    let test = async {
+        log.append(entries(1..3), nothing()).unwrap();
+        tokio::time::sleep(moment).await;
+        assert!(!marked(b"one", moment).await, "the flusher was woken for a mark");
+        log.append(entries(3..4), nothing()).unwrap();
+        tokio::time::sleep(moment).await;
+        assert_eq!(written().unwrap(), "one");
+        assert!(marked(b"two", MARK_DELAY + moment).await, "it waits for ever");
+        tokio::time::sleep(3 * MARK_DELAY).await;
+        assert!(marked(b"three", moment).await, "a flusher that rests must be woken");
+        log.close();
+    };
+    tokio::join!(flusher.drive_in_task(), test);
+}
+
 #[test]
 fn a_crash_at_every_sector_of_the_last_batch_keeps_all_that_was_completed() {
     let fs = disk();

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::world::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
 use crate::raft::log::Log;
-use crate::raft::{Consensus, DataDirectory, Dependencies, RoleCounters, Settings};
+use crate::raft::{Consensus, DataDirectory, Dependencies, LOG_LOOK, RoleCounters, Settings};
 
 /// Longer than any call may take: the deadline of consensus, twice.
 const ANSWER_LIMIT: Duration = Duration::from_secs(12);
@@ -179,7 +179,7 @@ async fn openraft_1828_1808_a_log_that_is_purged_to_its_end_is_followed_by_a_sna
         number += 1;
         let text = format!("<write {number}>");
         nodes[0].propose(&text).await.unwrap();
-        sleep(Duration::from_millis(5)).await;
+        sleep(LOG_LOOK + Duration::from_millis(5)).await;
         let status = nodes[0].consensus.status();
         if status.snapshot == status.last_log {
             // Entries are removed in lots: not after every snapshot.
