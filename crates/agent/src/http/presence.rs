@@ -1,5 +1,5 @@
 //! Reads ahead where hyper would do it at a price: which protocol a client speaks, and that it hangs up while its answer is made. And
-//! mends what people type, which hyper refuses without a word.
+//! mends what people type, which hyper refuses without a word; and gives words to its refusal of a head that is too large.
 //!
 //! hyper reads ahead into a buffer of 8 to 16 KiB, of which every request makes a new one, and which a reader who waits for a change holds
 //! for minutes. Here a few bytes are enough.
@@ -10,8 +10,14 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
+use super::serve::last_words;
+
 /// Bytes of the first line that are looked at together.
 const PIECE_BYTES: usize = 512;
+/// How hyper's own answer begins where a head has more bytes or headers than it takes.
+const TOO_LARGE: &[u8] = b"HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\n";
+/// Headers that hyper takes. With any other number it would ask for memory at every request.
+const HEADERS_MAX: usize = 100;
 
 /// A stream that fails to flush when the other side has closed it and nobody reads it.
 pub(super) struct Present<S> {
@@ -22,11 +28,18 @@ pub(super) struct Present<S> {
     is_first_line: bool,
     /// Somebody waits for what comes next, and hears of the end himself.
     is_awaited: bool,
+    /// All that was written is out: what comes next is not the rest of a body.
+    is_flushed: bool,
+    /// Bytes of the largest head of a request.
+    head_bytes: usize,
+    /// What is still to be written in the place of hyper's words.
+    instead: Vec<u8>,
 }
 
 impl<S: AsyncRead + Unpin> Present<S> {
-    pub(super) fn new(stream: S) -> Self {
-        Self { stream, early: Vec::new(), is_first_line: true, is_awaited: false }
+    pub(super) fn new(stream: S, head_bytes: usize) -> Self {
+        let (early, instead) = (Vec::new(), Vec::new());
+        Self { stream, early, is_first_line: true, is_awaited: false, is_flushed: true, head_bytes, instead }
     }
 
     /// Whether the first that comes is `expected`.
@@ -56,6 +69,20 @@ impl<S: AsyncRead + Unpin> Present<S> {
                 _ => self.early.push(*byte),
             }
         }
+    }
+
+    /// Whether `bytes` are hyper's refusal of a head; one that names the limits is written then.
+    fn replaces(&mut self, bytes: &[u8]) -> bool {
+        let is_refusal = std::mem::take(&mut self.is_flushed) && bytes.starts_with(TOO_LARGE);
+        if is_refusal {
+            let words = format!(
+                "the head of this request is too large: at most {HEADERS_MAX} headers are taken, and {} bytes \
+                 (http_config.max_header_bytes)",
+                self.head_bytes
+            );
+            self.instead = last_words("431 Request Header Fields Too Large", "", &words).into_bytes();
+        }
+        is_refusal
     }
 
     /// Looks whether the other side is still there; wakes the task when it speaks or goes.
@@ -108,6 +135,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Present<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Present<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.replaces(bytes) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -116,6 +146,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Present<S> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let [whole] = parts
+            && self.replaces(whole)
+        {
+            return Poll::Ready(Ok(whole.len()));
+        }
+        self.is_flushed = false;
         Pin::new(&mut self.stream).poll_write_vectored(context, parts)
     }
 
@@ -124,7 +160,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Present<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        let Self { stream, instead, .. } = &mut *self;
+        while !instead.is_empty() {
+            match ready!(Pin::new(&mut *stream).poll_write(context, instead))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => drop(instead.drain(..written)),
+            }
+        }
+        ready!(Pin::new(stream).poll_flush(context))?;
+        self.is_flushed = true;
         Poll::Ready(self.look(context))
     }
 
@@ -142,7 +186,8 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
     use tokio::sync::mpsc;
 
-    use crate::http::serve::{Answers, Client, connection};
+    use super::HEADERS_MAX;
+    use crate::http::serve::{Answers, Client, connection, hello};
     use crate::turns::Source;
 
     fn connect(answers: Answers, tasks: &Tasks) -> DuplexStream {
@@ -188,6 +233,27 @@ mod tests {
             let mut answer = String::new();
             stream.read_to_string(&mut answer).await.unwrap();
             assert!(answer.ends_with("\r\n\r\n/v1/kv/%3Ca%3E?filter=Node==%22n1%22"), "{answer}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_head_with_too_many_headers_or_bytes_is_told_the_limits() {
+        let tasks = Tasks::new();
+        let answer = async |headers: String| {
+            let (mut answered, mut stream) = tokio::io::split(connect(hello(), &tasks));
+            let request = format!("GET / HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
+            let mut answer = String::new();
+            // What is refused is not heard to its end.
+            let (read, _written) =
+                tokio::join!(answered.read_to_string(&mut answer), stream.write_all(request.as_bytes()));
+            read.unwrap();
+            answer
+        };
+        assert!(answer("a: b\r\n".repeat(HEADERS_MAX - 1)).await.ends_with("hello"));
+        for headers in ["a: b\r\n".repeat(HEADERS_MAX), format!("a: {}\r\n", "b".repeat(40_000))] {
+            let answer = answer(headers).await;
+            let limits = "at most 100 headers are taken, and 4096 bytes (http_config.max_header_bytes)\n";
+            assert!(answer.starts_with("HTTP/1.1 431 ") && answer.ends_with(limits), "{answer}");
         }
     }
 

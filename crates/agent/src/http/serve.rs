@@ -58,9 +58,14 @@ const UNSENT_BYTES: u32 = 256 * 1024;
 /// Bytes on their way between two parts of this process.
 const WITHIN_BYTES: usize = 64 * 1024;
 
-/// What is said to one connection too many; the connection ends with it.
+/// An answer with which a connection ends. Each of the further `headers` has the end of its line.
+pub(super) fn last_words(status: &str, headers: &str, words: &str) -> String {
+    format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\n{headers}Connection: close\r\n\r\n{words}\n")
+}
+
+/// What is said to one connection too many.
 pub(super) fn too_many(status: &str, words: &str) -> String {
-    format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nRetry-After: 1\r\nConnection: close\r\n\r\n{words}\n")
+    last_words(status, "Retry-After: 1\r\n", words)
 }
 
 /// What is asked anew for each connection: a reload changes it.
@@ -222,7 +227,7 @@ pub(super) async fn through(
 pub(super) async fn connection(stream: Stream, client: Client, answers: Answers, tasks: &Tasks) {
     let Client { address, source, head_bytes } = client;
     let buffer = head_bytes * HEADS_BUFFERED;
-    let mut stream = Present::new(stream);
+    let mut stream = Present::new(stream, head_bytes);
     let speaks_http2 = tokio::select! {
         speaks_http2 = stream.begins_with(HTTP2) => speaks_http2,
         () = tasks.stopping() => return,
