@@ -261,6 +261,8 @@ mod tests {
             (WEB, "stale-if-error=10", "500"),
             (WEB, "must-revalidate, max-age=30", "500"),
             (WEB, "max-age=soon", "400"),
+            ("/v1/health/service/web?cached&max_stale=30s", "", "200 2 HIT 20"),
+            ("/v1/health/service/web?cached&max_stale=10s", "max-age=30", "500"),
             ("/v1/health/service/web?cached&index=1", "", "200 2 HIT 20"),
             ("/v1/health/service/web?cached&index=2", "", "500"),
             ("/v1/health/service/web?cached&token=another", "", "500"),

@@ -455,7 +455,7 @@ fn refuse_unsupported(params: &Params, headers: &HeaderMap) -> Result<(), Refusa
     for parameter in ["peer", "sg"] {
         if params.text(parameter).is_some() {
             return Err(Refusal::bad_request(format!(
-                "?{parameter} is not supported yet; ask without it and choose among the rows yourself"
+                "?{parameter} is not supported here; ask without it and choose among the rows yourself"
             )));
         }
     }
@@ -483,9 +483,13 @@ impl FromRequestParts<Arc<Door>> for Ask {
         // What the agent decides or makes itself it does by nothing old.
         let path = parts.uri.path();
         let is_cached = path == AGENTS_ROOTS || caller.params.has("cached") && !path.starts_with(OF_THE_AGENT);
-        let tolerance = Some(Tolerance::of(&parts.headers)?).filter(|_| is_cached && door.has_cache());
+        let mut tolerance = Some(Tolerance::of(&parts.headers)?).filter(|_| is_cached && door.has_cache());
         let mut freshness = caller.params.freshness(&door.limits(), &*door.agent.rng)?;
         let mut max_stale = caller.params.max_stale()?;
+        // The reader's own word only: `discovery_max_stale` is about which server answers.
+        if let Some(tolerance) = &mut tolerance {
+            tolerance.max_stale = max_stale.filter(|limit| !limit.is_zero());
+        }
         if max_stale.is_none() && freshness.consistency == Consistency::Default && !caller.params.has("leader") {
             max_stale = door.discovery_max_stale(path);
         }
