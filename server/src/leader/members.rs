@@ -87,9 +87,10 @@ impl MemberTable {
     fn learn(&self, store: &Store) {
         let now = Instant::now();
         let mut members = self.members.lock();
+        let mut ids = claims::Ids::default();
         for member in catalog::members(store) {
             // Who lives under another name now takes its row along.
-            if claims::other_with_id(&members, &member).is_none() {
+            if ids.other_with_id(&members, &member).is_none() {
                 add(&mut members, member, now);
             }
         }
@@ -203,8 +204,9 @@ impl MemberTable {
     ) -> Vec<(Member, Duration)> {
         let mut members = self.members.lock();
         let told = self.told.lock();
+        let mut ids = claims::Ids::default();
         for member in told.values().filter(|it| it.status == MemberStatus::Alive && takes(it)) {
-            self.take(&mut members, member, now);
+            self.take(&mut members, &mut ids, member, now);
         }
         let mut expiries = self.expiries.lock();
         let all = members.values().filter(|heard| heard.member.status != MemberStatus::Left).count();

@@ -3,7 +3,7 @@
 //! Invariant: no two living members have one node id. In the catalog an id is one node's, so each of them would push the other
 //! out, with its services and its sessions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_state::{Store, registered_nodes};
 use lictor_types::command::NameRight;
@@ -77,9 +77,9 @@ impl MemberTable {
     }
 
     /// Takes in `member`, of which only gossip tells. For a while it calls an agent alive that runs under another name already.
-    pub(super) fn take(&self, members: &mut BTreeMap<NodeName, Heard>, member: &Member, now: Instant) {
-        if other_with_id(members, member).is_some_and(|other| is_same_place(other, member))
-            || self.claim_id(members, member).is_err()
+    pub(super) fn take(&self, members: &mut BTreeMap<NodeName, Heard>, ids: &mut Ids, member: &Member, now: Instant) {
+        if let Some(other) = ids.other_with_id(members, member)
+            && (is_same_place(other, member) || self.claim_id(members, member).is_err())
         {
             return;
         }
@@ -108,9 +108,34 @@ fn has_id(member: &Member, id: &str) -> bool {
     !id.is_empty() && member.id.eq_ignore_ascii_case(id)
 }
 
+/// The ids of all members and of all who were asked about, gathered when the first stranger comes. To look through all members for each
+/// of thousands would take the leader seconds, and cost it the lead.
+#[derive(Default)]
+pub(super) struct Ids(Option<BTreeSet<String>>);
+
+impl Ids {
+    /// As [`other_with_id`], while nobody joins `members` but those who are asked about.
+    pub(super) fn other_with_id<'a>(
+        &mut self,
+        members: &'a BTreeMap<NodeName, Heard>,
+        member: &Member,
+    ) -> Option<&'a Member> {
+        if is_known(members, member) {
+            return None;
+        }
+        let all = || members.values().map(|heard| heard.member.id.to_ascii_lowercase()).collect();
+        let is_free = self.0.get_or_insert_with(all).insert(member.id.to_ascii_lowercase());
+        if is_free { None } else { other_with_id(members, member) }
+    }
+}
+
+fn is_known(members: &BTreeMap<NodeName, Heard>, member: &Member) -> bool {
+    members.get(&member.name).is_some_and(|known| has_id(&known.member, &member.id))
+}
+
 /// Who has the id of `member` under another name; nobody, and at no cost, where it is known with this id.
-pub(super) fn other_with_id<'a>(members: &'a BTreeMap<NodeName, Heard>, member: &Member) -> Option<&'a Member> {
-    if members.get(&member.name).is_some_and(|known| has_id(&known.member, &member.id)) {
+fn other_with_id<'a>(members: &'a BTreeMap<NodeName, Heard>, member: &Member) -> Option<&'a Member> {
+    if is_known(members, member) {
         return None;
     }
     let mut all = members.values().map(|heard| &heard.member);
@@ -210,6 +235,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_name_that_a_new_leader_finds_given_to_another_node_is_free_when_nobody_hears_of_that_one() {
         the_name_is_free_in_time(MemberTable::start).await;
+    }
+
+    /// To look through all for each takes minutes with so many.
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_that_gossip_tells_of_at_once_is_taken_in_at_once_but_for_copies_in_it() {
+        const CROWD: usize = 50_000;
+        let table = MemberTable::default();
+        let crowd = (0..CROWD).map(|number| member(&format!("web-{number}"), &format!("id-{number}"), "node"));
+        table.told_all(crowd.chain([at("10.0.0.2", member("zz", "ID-7", "node"))]).collect());
+        let begun = std::time::Instant::now();
+        table.review(Instant::now(), |_| true, |_| false, |_| Vec::new());
+        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+        assert_eq!(table.count(), CROWD);
     }
 
     /// Consul #4741, #7445: machines were copied with their node id.

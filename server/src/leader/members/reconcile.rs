@@ -74,7 +74,8 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         let carry = |node: &NodeName| catalog::services_on(&store, node, &mut nodes_with);
         let mut members = datacenter.members.review(begun, takes, is_unsettled, carry);
         let pause = RECONCILE_PAUSE.max(begun.elapsed() * PAUSE_PER_LOOK);
-        troubled.retain(|node, _| members.iter().any(|(member, _)| member.name == *node));
+        // They come in the order of their names.
+        troubled.retain(|node, _| members.binary_search_by(|(member, _)| member.name.cmp(node)).is_ok());
         members.retain(|(member, _)| troubled.get(&member.name).is_none_or(|trouble| Instant::now() >= trouble.next));
         let written = stream::iter(members).map(async |(member, failed_for)| {
             let at = datacenter.published.load().index_of_node(&member.name);
