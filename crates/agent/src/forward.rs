@@ -58,6 +58,9 @@ const CALL_SLACK: Duration = Duration::from_secs(3);
 const DOUBTED_FOR: Duration = Duration::from_secs(12);
 /// A call that has no answer for so long is a reason to ask whether the server is there at all.
 const SILENCE: Duration = Duration::from_millis(300);
+/// The same for a sign of life, which nobody waits for. Thousands that asked so soon, and then dialled the next server, would keep busy
+/// servers busy for ever. Two silent servers in a row still leave time to be heard by a third.
+const KEEPALIVE_SILENCE: Duration = Duration::from_secs(2);
 /// How long the farewell may take.
 const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 /// So much of that it waits for the last sign of life.
@@ -239,7 +242,8 @@ impl Forwarder {
         let body = RequestBody::Operate(Operation::Keepalive(member.clone()));
         let request = Request::new(credential.clone(), body);
         let begun = Instant::now();
-        let answered = self.watched(address, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
+        let answered =
+            self.watched(address, KEEPALIVE_SILENCE, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
         if matches!(answered, Ok(Response::Report(_))) {
             self.pool.set_pace(address, begun.elapsed());
         }
@@ -271,15 +275,16 @@ impl Forwarder {
     }
 
     /// The answer to `call`, as long as the server is there: one that was cut off or stopped says nothing for ever, and one that
-    /// is slow for a good reason says at once that it is there.
+    /// is slow for a good reason says at once that it is there. It is asked that after each `silence`.
     async fn watched(
         &self,
         address: &str,
+        silence: Duration,
         call: impl Future<Output = Result<Response, RpcError>>,
     ) -> Result<Response, RpcError> {
         let mut call = std::pin::pin!(call);
         loop {
-            if let Ok(answered) = tokio::time::timeout(SILENCE, &mut call).await {
+            if let Ok(answered) = tokio::time::timeout(silence, &mut call).await {
                 return answered;
             }
             tokio::select! {
@@ -339,7 +344,7 @@ impl Forwarder {
             let limit = wait.saturating_sub(elapsed) + *self.answer_limit.lock();
             self.calls.increment();
             let call = self.pool.call(&address, request, limit);
-            let answered = if wait.is_zero() { self.watched(&address, call).await } else { call.await };
+            let answered = if wait.is_zero() { self.watched(&address, SILENCE, call).await } else { call.await };
             let (refusal, from_server) = match answered {
                 Ok(Response::Refused(refusal)) if refusal.may_retry() => (prefixed(refusal), true),
                 Ok(Response::Refused(refusal)) => return Err(prefixed(refusal)),

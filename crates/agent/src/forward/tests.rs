@@ -23,6 +23,8 @@ enum Mood {
     Ponders,
     /// Takes a while for a sign of life.
     Dawdles,
+    /// Takes a second for everything.
+    IsBusy,
     Hangs,
 }
 
@@ -80,6 +82,7 @@ impl Handler for Server {
                 Mood::Dawdles if matches!(request.body, RequestBody::Operate(Operation::Keepalive(_))) => {
                     tokio::time::sleep(Duration::from_millis(200)).await;
                 }
+                Mood::IsBusy => tokio::time::sleep(Duration::from_secs(1)).await,
                 Mood::Serves | Mood::Ponders | Mood::Dawdles => {}
             }
             match request.body {
@@ -403,6 +406,14 @@ async fn signs_of_life_reach_the_next_server_when_one_is_cut_off_and_end_with_th
     assert_eq!(*world.servers[1].keepalives.lock(), so_far);
     assert!(world.tasks.stop(Duration::from_secs(1)).await);
     drop(world.network);
+}
+
+#[tokio::test(start_paused = true)]
+async fn signs_of_life_stay_with_a_server_that_is_busy() {
+    let world = world(Mood::IsBusy, Mood::Serves);
+    world.forwarder.keep_alive(Credential::anonymous(), member());
+    tokio::time::sleep(KEEPALIVE_INTERVAL * 3).await;
+    assert_eq!([0, 1].map(|place| *world.servers[place].keepalives.lock()), [3, 0]);
 }
 
 #[tokio::test(start_paused = true)]
