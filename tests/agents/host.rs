@@ -13,6 +13,8 @@ use lictor_tests::TestCluster;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use crate::world;
+
 /// Agents that one process starts at a time.
 const AT_ONCE: usize = 32;
 /// What it says when all of them run.
@@ -24,8 +26,13 @@ struct Held {
     directory: PathBuf,
     servers: Vec<String>,
     with_gossip: bool,
-    /// Node names and addresses.
-    agents: Vec<(String, String)>,
+    /// Numbers and addresses.
+    agents: Vec<(usize, String)>,
+}
+
+/// The node id of the agent with this number.
+pub(crate) fn node_id(number: usize) -> String {
+    format!("{number:08}-0000-4000-8000-000000000000")
 }
 
 /// A process that holds agents. They stop when it is dropped.
@@ -35,8 +42,8 @@ pub(crate) struct AgentHost {
 }
 
 impl AgentHost {
-    /// Starts a process with `agents`, each a node name and an address. Returns at once.
-    pub(crate) fn start(cluster: &TestCluster, agents: Vec<(String, String)>, with_gossip: bool) -> Self {
+    /// Starts a process with `agents`, each a number and an address. Returns at once.
+    pub(crate) fn start(cluster: &TestCluster, agents: Vec<(usize, String)>, with_gossip: bool) -> Self {
         let held = Held {
             directory: cluster.directory.path().to_owned(),
             servers: cluster.servers.iter().map(|it| format!("{}:8300", it.address)).collect(),
@@ -100,11 +107,13 @@ impl Drop for AgentHost {
     }
 }
 
-async fn start(held: Arc<Held>, number: usize) -> RunningAgent {
-    let (node, own) = held.agents[number].clone();
+async fn start(held: Arc<Held>, place: usize) -> RunningAgent {
+    let (number, own) = held.agents[place].clone();
+    let node = world::name(number);
     let flags = Flags {
         data_dir: Some(held.directory.join(&node).display().to_string()),
         node: Some(node),
+        node_id: Some(node_id(number)),
         bind: Some(own.clone()),
         client: Some(own),
         server_addresses: held.servers.clone(),
@@ -131,11 +140,11 @@ async fn holds_agents() {
     // Thousands are in several processes.
     let at_once = if held.with_gossip { AT_ONCE } else { AT_ONCE / 4 };
     let (mut starting, mut running) = (JoinSet::new(), Vec::new());
-    for number in 0..held.agents.len() {
+    for place in 0..held.agents.len() {
         if starting.len() >= at_once {
             running.extend(starting.join_next().await);
         }
-        starting.spawn(start(Arc::clone(&held), number));
+        starting.spawn(start(Arc::clone(&held), place));
     }
     running.extend(starting.join_all().await.into_iter().map(Ok));
     println!("\n{READY}");

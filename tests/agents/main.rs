@@ -1,11 +1,27 @@
 //! Many real agents and three servers: agents with gossip, checks and doors of their own, hundreds in each of several processes.
 
+#[path = "../../crates/gossip/tests/pool/agenda.rs"]
+mod agenda;
 mod host;
 mod many;
+mod pool;
 mod truth;
+#[allow(dead_code, reason = "its faults are for the tests of gossip")]
+#[path = "../../crates/gossip/tests/pool/world.rs"]
+mod world;
+
+use std::net::Ipv4Addr;
+use std::sync::LazyLock;
 
 use lictor_client::{Client, ClientSettings};
 use serde_json::Value;
+
+/// The address of the agent with the number 0, and of its member where that is simulated. No other test takes those after it.
+fn first_address() -> Ipv4Addr {
+    static FIRST: LazyLock<Ipv4Addr> =
+        LazyLock::new(|| Ipv4Addr::new(127, 192 + (std::process::id() % 64) as u8, 0, 1));
+    *FIRST
+}
 
 /// A client of the HTTP API at this address.
 fn client_of(address: &str) -> Client {

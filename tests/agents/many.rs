@@ -1,14 +1,17 @@
 //! A thousand agents: they join, register a service with checks each, lose all servers at once and are healthy again.
+//! Of more than a thousand the gossip is simulated, and all else is real.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use lictor_tests::{TestCluster, eventually};
+use lictor_tests::{Agent, TestCluster, eventually};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::host::AgentHost;
-use crate::{client_of, get};
+use crate::pool::SimulatedPool;
+use crate::{client_of, get, world};
 
 /// Agents in one process.
 const HELD_MAX: usize = 1_000;
@@ -18,7 +21,7 @@ const AT_ONCE: usize = 32;
 const START_LIMIT: Duration = Duration::from_secs(300);
 /// How long after the restart of all servers everything may take to be healthy, for each thousand agents.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
-/// More agents than this do without gossip, which is tried at that size in virtual time.
+/// More agents than this do not gossip themselves: a simulated member does it for each.
 const GOSSIP_MAX: usize = 1_000;
 /// By now every member that the servers have not heard of since their restart would count as failed.
 const UNHEARD_AFTER: Duration = Duration::from_secs(25);
@@ -32,14 +35,13 @@ fn count() -> usize {
     std::env::var("LICTOR_AGENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(1_000)
 }
 
-/// Addresses that no other test takes.
 fn address(number: usize) -> String {
-    format!("127.{}.{}.{}", 192 + number / 250, std::process::id() % 256, number % 250 + 1)
+    world::address(number).ip().to_string()
 }
 
 /// Starts `count` agents, some hundred in each of several processes, and waits until all run.
 fn start_all(cluster: &TestCluster, count: usize) -> Vec<AgentHost> {
-    let of = |number: usize| (format!("a{number}"), address(number));
+    let of = |number: usize| (number, address(number));
     let some = |first: usize| (first..count.min(first + HELD_MAX)).map(of).collect();
     let starts = (0..count).step_by(HELD_MAX).map(|first| AgentHost::start(cluster, some(first), count <= GOSSIP_MAX));
     let mut hosts: Vec<_> = starts.collect();
@@ -98,7 +100,7 @@ async fn checks(cluster: &TestCluster, status: &str) -> Result<usize, String> {
     for server in cluster.servers.iter().filter(|it| it.is_running()) {
         match get(&server.client(), &format!("/v1/health/state/{status}"), &[]).await {
             Ok(checks) => {
-                let of_agents = |it: &&Value| it["Node"].as_str().is_some_and(|node| node.starts_with('a'));
+                let of_agents = |it: &&Value| it["Node"].as_str().is_some_and(|node| node.starts_with("node-"));
                 return Ok(checks.as_array().into_iter().flatten().filter(of_agents).count());
             }
             Err(error) => last = error,
@@ -115,6 +117,54 @@ async fn gossip_knows_all(cluster: &TestCluster, count: usize) -> Result<(), Str
     if all { Ok(()) } else { Err(format!("gossip knows {known} of {wanted} members")) }
 }
 
+/// Whether the simulated and the real are one pool: every server and every simulated member holds everybody for alive.
+async fn are_one_pool(cluster: &TestCluster, pool: &SimulatedPool, count: usize) -> Result<(), String> {
+    let wanted = count + cluster.servers.len() + 1;
+    for server in &cluster.servers {
+        let own = get(&server.client(), "/v1/agent/self", &[]).await?;
+        let known = &own["Stats"]["serf_lan"];
+        if known["members"] != wanted.to_string().as_str() || known["failed"] != "0" || known["left"] != "0" {
+            return Err(format!("of {wanted} members the gossip of {} knows {known}", server.name));
+        }
+    }
+    pool.all_know(wanted).await
+}
+
+/// Has simulated members join the servers before any agent runs: what the catalog has then, it has on the word of gossip.
+async fn simulate_gossip(cluster: &TestCluster, count: usize) -> SimulatedPool {
+    let door = |server: &Agent| format!("{}:8301", server.address).parse::<SocketAddr>().expect("an address");
+    let pool = SimulatedPool::join(count, cluster.servers.iter().map(door).collect()).await;
+    let begin = Instant::now();
+    eventually("all are in one pool", START_LIMIT, || are_one_pool(cluster, &pool, count)).await;
+    eventually("every member is a living node", START_LIMIT, || all_pass(cluster, count)).await;
+    println!("{count} simulated members are nodes of the catalog after {:.1} s", begin.elapsed().as_secs_f64());
+    pool
+}
+
+/// Has every agent write a key, which it can only through a server, and all by `end`.
+async fn all_write(count: usize, end: Instant) {
+    for first in (0..count).step_by(AT_ONCE) {
+        let written = join_all((first..count.min(first + AT_ONCE)).map(|number| async move {
+            let (client, key) = (client_of(&address(number)), format!("/v1/kv/agents/{number}"));
+            let write = || client.put_bytes(&key, &[], Bytes::from_static(b"1"));
+            eventually("an agent writes", end.saturating_duration_since(Instant::now()), write).await;
+        }));
+        written.await;
+    }
+}
+
+/// Prints what an agent costs while nothing happens.
+async fn rest(hosts: &[AgentHost], count: usize) {
+    let processor_time = || hosts.iter().map(AgentHost::processor_time).sum::<Duration>();
+    let written = || hosts.iter().map(AgentHost::written).sum::<u64>();
+    let (at, used, before) = (Instant::now(), processor_time(), written());
+    tokio::time::sleep(REST).await;
+    println!("all agents together wrote {} kB at rest", (written() - before) / 1000);
+    let share = (processor_time() - used).as_secs_f64() / at.elapsed().as_secs_f64() / count as f64;
+    let each = hosts.iter().map(AgentHost::resident).sum::<u64>() / count as u64;
+    println!("each agent: {} kB of its own memory, {:.4} % of a core at rest", each / 1000, share * 100.0);
+}
+
 async fn all_pass(cluster: &TestCluster, wanted: usize) -> Result<(), String> {
     let passing = checks(cluster, "passing").await?;
     if passing == wanted {
@@ -128,12 +178,17 @@ async fn all_pass(cluster: &TestCluster, wanted: usize) -> Result<(), String> {
 /// Datadog, March 2023: tens of thousands of nodes came back at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_agents_are_healthy_again_within_a_minute_of_the_restart_of_all_servers() {
-    let (count, begin) = (count(), Instant::now());
-    let mut cluster = TestCluster::start(3).await;
+    let (count, mut cluster) = (count(), TestCluster::start(3).await);
+    let simulated = if count > GOSSIP_MAX { Some(simulate_gossip(&cluster, count).await) } else { None };
+    let begin = Instant::now();
     let hosts = start_all(&cluster, count);
+    if simulated.is_some() {
+        // The catalog had them before they ran.
+        all_write(count, begin + START_LIMIT).await;
+    }
     eventually("every agent is a living node", START_LIMIT, || all_pass(&cluster, count)).await;
     println!("{count} agents joined after {:.1} s", begin.elapsed().as_secs_f64());
-    if count <= GOSSIP_MAX {
+    if simulated.is_none() {
         eventually("all are in one pool", START_LIMIT, || gossip_knows_all(&cluster, count)).await;
     }
 
@@ -141,35 +196,22 @@ async fn a_thousand_agents_are_healthy_again_within_a_minute_of_the_restart_of_a
     register_all(count).await;
     eventually("every check passes", START_LIMIT, || all_pass(&cluster, 3 * count)).await;
     println!("{count} services with two checks each after {:.1} s", registering.elapsed().as_secs_f64());
-
-    // At rest.
-    let processor_time = || hosts.iter().map(AgentHost::processor_time).sum::<Duration>();
-    let written = || hosts.iter().map(AgentHost::written).sum::<u64>();
-    let (at, used, before) = (Instant::now(), processor_time(), written());
-    tokio::time::sleep(REST).await;
-    println!("all agents together wrote {} kB at rest", (written() - before) / 1000);
-    let share = (processor_time() - used).as_secs_f64() / at.elapsed().as_secs_f64() / count as f64;
-    let each = hosts.iter().map(AgentHost::resident).sum::<u64>() / count as u64;
-    println!("each agent: {} kB of its own memory, {:.4} % of a core at rest", each / 1000, share * 100.0);
+    rest(&hosts, count).await;
 
     let leads = |cluster: &TestCluster| -> usize {
         cluster.servers.iter().map(|it| it.log().matches("cluster leadership acquired").count()).sum()
     };
     let before = leads(&cluster);
-    cluster.servers.iter_mut().for_each(lictor_tests::Agent::kill);
+    cluster.servers.iter_mut().for_each(Agent::kill);
     let restart = Instant::now();
-    cluster.servers.iter_mut().for_each(lictor_tests::Agent::start);
+    cluster.servers.iter_mut().for_each(Agent::start);
     // All of them share the machine with the servers.
     let limit = HEALTHY_WITHIN * (count / GOSSIP_MAX).max(1) as u32;
     eventually("everything is healthy again", limit, || all_pass(&cluster, 3 * count)).await;
     // The servers remember that all was well: every agent must reach them again too, and none may fail for not being heard.
-    for first in (0..count).step_by(AT_ONCE) {
-        let written = join_all((first..count.min(first + AT_ONCE)).map(|number| async move {
-            let (client, key) = (client_of(&address(number)), format!("/v1/kv/after/{number}"));
-            let write = || client.put_bytes(&key, &[], Bytes::from_static(b"1"));
-            eventually("an agent writes again", limit.saturating_sub(restart.elapsed()), write).await;
-        }));
-        written.await;
+    all_write(count, restart + limit).await;
+    if let Some(pool) = &simulated {
+        eventually("all are in one pool again", limit, || are_one_pool(&cluster, pool, count)).await;
     }
     eventually("everything is healthy still", limit, || all_pass(&cluster, 3 * count)).await;
     let healthy = restart.elapsed();
@@ -179,6 +221,9 @@ async fn a_thousand_agents_are_healthy_again_within_a_minute_of_the_restart_of_a
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     println!("healthy again {:.1} s after the restart of all servers", healthy.as_secs_f64());
+    if let Some(pool) = &simulated {
+        println!("simulated gossip was {:.2} s behind the clock at most", pool.behind().as_secs_f64());
+    }
     let leads = leads(&cluster) - before;
     assert!(leads <= 1, "{leads} leads since the restart");
 }

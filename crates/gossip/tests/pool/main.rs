@@ -15,12 +15,18 @@ mod ways;
 mod words;
 mod world;
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use lictor_gossip::{Figures, Status, Timing};
 use world::{World, name};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// The address of the member with the number 0.
+const fn first_address() -> Ipv4Addr {
+    Ipv4Addr::new(10, 0, 0, 0)
+}
 
 /// A number that the environment may give.
 fn from_environment(key: &str, otherwise: usize) -> usize {

@@ -1,4 +1,6 @@
 //! A network in one thread: every member a core, packets and streams as values in a queue by virtual time, all from one seed.
+//!
+//! The tests of real agents (`tests/agents`) use it too. Each program says by its `first_address` where the members are.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use lictor_gossip::{Change, Config, Core, Event, ExchangeId, Output, Record, Rec
 use lictor_runtime::Rng;
 
 use crate::agenda::{Agenda, Next};
+use crate::first_address;
 
 /// Every member's port.
 const PORT: u16 = 8301;
@@ -18,16 +21,13 @@ const WAY: (u64, u64) = (200_000, 2_000_000);
 
 /// How a member's number becomes its address.
 pub(crate) fn address(number: usize) -> SocketAddr {
-    let [_, a, b, c] = (number as u32).to_be_bytes();
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, a, b, c)), PORT)
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::from_bits(first_address().to_bits() + number as u32)), PORT)
 }
 
+/// The other way. A stranger's number is beyond those of all members.
 pub(crate) fn number(address: SocketAddr) -> usize {
     match address.ip() {
-        IpAddr::V4(ip) => {
-            let [_, a, b, c] = ip.octets();
-            u32::from_be_bytes([0, a, b, c]) as usize
-        }
+        IpAddr::V4(ip) => ip.to_bits().wrapping_sub(first_address().to_bits()) as usize,
         IpAddr::V6(_) => usize::MAX,
     }
 }
@@ -119,6 +119,8 @@ pub(crate) struct World {
     /// How often a member woke by itself.
     pub(crate) woken: u64,
     pub(crate) bytes: u64,
+    /// Packets and streams for strangers, each with its sender, where somebody carries them there. Otherwise they are lost.
+    pub(crate) outside: Option<Vec<(usize, Output)>>,
     agenda: Agenda<Message>,
     pub(crate) rng: Arc<Chance>,
     records: RecordPool,
@@ -141,6 +143,7 @@ impl World {
             streamed: 0,
             woken: 0,
             bytes: 0,
+            outside: None,
             agenda: Agenda::new(),
             rng: Arc::new(Chance::new(seed)),
             records: RecordPool::new(),
@@ -213,6 +216,13 @@ impl World {
 
     fn settle(&mut self, number: usize) {
         while let Some(output) = self.cores[number].as_mut().and_then(Core::poll) {
+            if let (Some(outside), Output::Packet { to, .. } | Output::Exchange { to, .. }) =
+                (&mut self.outside, &output)
+                && self::number(*to) >= self.cores.len()
+            {
+                outside.push((number, output));
+                continue;
+            }
             match output {
                 Output::Packet { to, bytes } => self.send(number, to, bytes),
                 Output::Exchange { id, to, bytes, .. } => {
