@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_runtime::RetryPause;
 use lictor_types::event::{EVENT_VERSION, EventBatch, FollowEvents, PAYLOAD_BYTES_MAX, UserEvent};
 use lictor_types::refusal::RefusalKind;
 use lictor_types::rpc::{Operation, Report};
@@ -32,10 +33,8 @@ pub const EVENTS_MAX: usize = 256;
 const IDS_MAX: usize = 4 * EVENTS_MAX;
 /// How long a server is asked to wait for an event.
 pub const FOLLOW_WAIT: Duration = Duration::from_secs(60);
-/// Between a failed question and the next, times the failures in a row.
-const RETRY_STEP: Duration = Duration::from_millis(250);
-/// The longest pause between two questions.
-const RETRY_MAX: Duration = Duration::from_secs(2);
+/// Between a failed question and the next. Every agent without gossip asks, and servers that come back must not meet all at once.
+const RETRY: RetryPause = RetryPause { shortest: Duration::from_millis(250), longest: Duration::from_secs(20) };
 /// Bytes of the longest filter.
 const FILTER_BYTES_MAX: usize = 512;
 /// Bytes of memory that a compiled filter may take.
@@ -191,7 +190,7 @@ pub async fn follow(agent: Arc<Agent>) {
             }
         }
         if failures > 0 {
-            tokio::time::sleep((RETRY_STEP * failures).min(RETRY_MAX)).await;
+            tokio::time::sleep(RETRY.after(failures - 1, &*agent.rng)).await;
         }
     }
 }

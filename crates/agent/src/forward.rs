@@ -334,6 +334,8 @@ impl Forwarder {
                 RequestBody::Operate(Operation::SnapshotOpen(open)) => Some(open.id),
                 _ => None,
             };
+            // Nobody waits for it, and its asker has pauses of its own: thousands would dial many times a second while no server is there.
+            let has_one_round = matches!(request.body, RequestBody::Operate(Operation::FollowEvents(_)));
             let is_write = matches!(request.body, RequestBody::Write(_) | RequestBody::Relay(_));
             if is_write
                 && elapsed >= DOUBTED_FOR
@@ -373,7 +375,7 @@ impl Forwarder {
             let now = Instant::now();
             let over = now >= *give_up.get_or_insert(now + self.hold);
             // A connection that broke late says nothing of the other servers: each gets its chance.
-            if over && (from_server || all_tried) {
+            if over && from_server || all_tried && (over || has_one_round) {
                 return Err(refusal);
             }
             tracing::debug!(server = address, %refusal, "asking the next server");

@@ -4,6 +4,7 @@ use lictor_runtime::PeerIdentity;
 use lictor_runtime::SeededRng;
 use lictor_types::archive::{SnapshotOpen, SnapshotRead};
 use lictor_types::command::{Effect, IntentionsDelete, KvCommand};
+use lictor_types::event::FollowEvents;
 use lictor_types::rpc::ServerAddress;
 use lictor_types::{Answer, Block, Deregistration, KvVerb, RequestId, encoding};
 
@@ -311,6 +312,15 @@ async fn without_a_leader_the_request_fails_after_the_hold_time() {
     assert_eq!(refusal.text, "rpc error making call: No cluster leader");
     let waited = start.elapsed();
     assert!(waited >= HOLD && waited < HOLD + Duration::from_secs(2), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_follows_events_asks_each_server_once() {
+    let world = world(Mood::HasNoLeader, Mood::HasNoLeader);
+    let start = Instant::now();
+    let question = Operation::FollowEvents(FollowEvents { ring: String::new(), after: 0, wait_millis: 60_000 });
+    world.forwarder.operate(&Credential::anonymous(), question).await.unwrap_err();
+    assert_eq!((world.network.dials(), start.elapsed()), (2, Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
