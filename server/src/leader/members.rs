@@ -71,10 +71,12 @@ fn add(members: &mut BTreeMap<NodeName, Heard>, member: Member, now: Instant) {
 }
 
 impl MemberTable {
-    /// A lead begins: adds the members that the catalog knows, the living as heard of just now. Who spoke up already is kept.
+    /// A lead begins: adds the members that the catalog knows, the living as heard of just now. Who spoke up or left already is kept;
+    /// what an older `store` said of the others is not.
     pub(crate) fn start(&self, store: &Store) {
         let now = Instant::now();
         let mut members = self.members.lock();
+        members.retain(|_, heard| heard.by_itself || heard.member.status == MemberStatus::Left);
         let known = catalog::members(store);
         claims::keep_ids_of(&known, &mut members);
         for member in known {

@@ -49,10 +49,11 @@ struct Trouble {
 pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
     let mut troubled: BTreeMap<NodeName, Trouble> = BTreeMap::new();
     let mut settled: BTreeMap<NodeName, Settled> = BTreeMap::new();
-    // The last changes of the lead before may be applied here only after this one has begun, and members came in them.
+    // The last changes of the lead before may be applied here only after this one has begun, and members came or died in them.
     while datacenter.fresh().await.is_err() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+    datacenter.members.start(&datacenter.published.load());
     let mut learnt_at = None;
     loop {
         // Names come and go; what is compared once too often is no harm.
