@@ -144,6 +144,25 @@ async fn an_agent_elsewhere_joins_one_of_dev_with_two_of_its_files() {
     assert!(!there.path().join("state").exists(), "it made certificates of its own");
 }
 
+/// It waited for ever, for the keys of the gossip by which it would have found who has them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_beyond_loopback_that_knows_neither_a_server_nor_a_key_says_so() {
+    let (here, own) = (tempfile::tempdir().expect("a temporary directory"), next_address());
+    let _dev = leading_dev(here.path(), &next_address()).await;
+    let shared = here.path().join(SHARED);
+    let arguments = [
+        format!("-data-dir={}", here.path().join("data").display()),
+        format!("-login-token-file={}", shared.join("dc1/join.token").display()),
+        format!(r#"-hcl=bind_addr = "0.0.0.0" advertise_addr = "{own}""#),
+        format!("-hcl=tls {{ defaults {{ ca_file = {:?} }} }}", shared.join("ca.crt")),
+    ];
+    let mut agent = Agent::new(here.path(), "c1", own, &arguments);
+    agent.start();
+    let said =
+        || std::future::ready(agent.log().contains("cannot find one by gossip").then_some(()).ok_or(agent.log_tail()));
+    eventually("it says what is missing", START_LIMIT, said).await;
+}
+
 /// The token is used up by the first start, and the agent leaves at the end of each.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_that_joined_by_a_token_for_one_use_starts_again() {

@@ -56,6 +56,12 @@ pub enum ClientError {
         "a client without gossip needs the address of a server: give -retry-join=HOST or -server-address=HOST:PORT"
     )]
     NoServers,
+    /// Nobody could tell it the keys of gossip.
+    #[error(
+        "a client beyond loopback gets the keys of gossip from a server, so it cannot find one by gossip: give \
+         -retry-join=HOST or -server-address=HOST:PORT of a server, or the key with -encrypt"
+    )]
+    NoKeys,
     /// It has no CA to know servers by.
     #[error(
         "a client beyond loopback knows servers by their CA: set tls.defaults.ca_file to the server CA's certificate"
@@ -253,6 +259,9 @@ async fn open_pools(
     if let Some(keys) = agent.pools.own_keys(None)? {
         return Ok(agent.pools.start(&keys).await?);
     }
+    if agent.config.load().join.servers.is_empty() {
+        return Err(ClientError::NoKeys);
+    }
     let (agent, fatal) = (Arc::clone(agent), fatal.clone());
     tasks.spawn(async move {
         if let Err(error) = agent.pools.start_with_the_servers_keys(&agent).await {
@@ -286,7 +295,8 @@ async fn start(
     let rpc_files = Arc::new(FilesInForce::from_pointee(config.rpc_tls.clone()));
     let kept = config.data_dir.as_ref().map(|directory| directory.join(CERTIFICATE_FILE));
     follow_files(&rpc_files, proof.is_none(), trust, &material, &clock, tasks);
-    let transport: SharedTransport = Arc::new(TlsTransport::dialling(Arc::clone(&material), resolver.clone()));
+    let transport = TlsTransport::dialling(Arc::clone(&material), resolver.clone()).with_source(config.addresses.bind);
+    let transport: SharedTransport = Arc::new(transport);
     let identity = AgentIdentity::new(&config, node_id(&config, &*fs, &*rng)?);
     let pools = Pools::new(&config, &identity, resolver, Arc::clone(&rng), tasks);
     let (agent, forwarder) = compose(config, identity, fs, Arc::clone(&transport), Arc::clone(&pools), &deps, tasks)?;

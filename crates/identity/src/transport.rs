@@ -9,7 +9,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -22,7 +22,7 @@ use rustls::pki_types::ServerName;
 use rustls::server::Acceptor;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
@@ -110,6 +110,8 @@ pub struct TlsTransport {
     /// What the servers that are dialled prove to be.
     name: ServerName<'static>,
     resolver: Resolver,
+    /// Where connections come from; none leaves that to the routes of the machine.
+    source: Option<IpAddr>,
     incoming: Option<Mutex<mpsc::Receiver<Accepted>>>,
     local_address: Option<SocketAddr>,
 }
@@ -124,7 +126,14 @@ impl TlsTransport {
     /// For who only dials: a client agent or a sidecar.
     pub fn dialling(material: Arc<RpcMaterial>, resolver: Resolver) -> Self {
         let name = material.trust.server_name().clone();
-        Self { material, name, resolver, incoming: None, local_address: None }
+        Self { material, name, resolver, source: None, incoming: None, local_address: None }
+    }
+
+    /// Dials from `bound`, the agent's `bind_addr`, as Consul's agents do: firewalls know them by it, and a server limits what one
+    /// address may have. An unspecified one says nothing.
+    #[must_use]
+    pub fn with_source(self, bound: IpAddr) -> Self {
+        Self { source: Some(bound).filter(|it| !it.is_unspecified()), ..self }
     }
 
     /// For a server that dials those of another datacenter; none where that can have no servers for its name.
@@ -133,7 +142,7 @@ impl TlsTransport {
         Some(Self { name, ..Self::dialling(material, resolver) })
     }
 
-    /// For a server: listens on `address` too. Handshakes run in `tasks`, which end the listening when they stop.
+    /// For a server: listens on `address` too, and dials from there. Handshakes run in `tasks`, which end the listening when they stop.
     ///
     /// # Errors
     /// The address cannot be listened on.
@@ -148,7 +157,8 @@ impl TlsTransport {
         let local_address = Some(listener.local_addr()?);
         let (ready, incoming) = mpsc::channel(MAX_WAITING);
         tasks.spawn(accept_loop(listener, Arc::clone(&material), ready, tasks.clone()));
-        Ok(Self { incoming: Some(Mutex::new(incoming)), local_address, ..Self::dialling(material, resolver) })
+        let dialling = Self::dialling(material, resolver).with_source(address.ip());
+        Ok(Self { incoming: Some(Mutex::new(incoming)), local_address, ..dialling })
     }
 
     /// The address listened on, with the real port when 0 was asked for.
@@ -185,7 +195,7 @@ impl TlsTransport {
     async fn connect(&self, address: &str) -> io::Result<TcpStream> {
         let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} has no addresses"));
         for resolved in self.resolver.resolve(address).await?.into_iter().take(MAX_ADDRESSES) {
-            match timeout(CONNECT_LIMIT, TcpStream::connect(resolved)).await {
+            match timeout(CONNECT_LIMIT, connect_from(self.source, resolved)).await {
                 Ok(Ok(stream)) => {
                     prepare(&stream)?;
                     return Ok(stream);
@@ -231,6 +241,17 @@ impl Transport for TlsTransport {
                 .ok_or_else(|| io::Error::new(io::ErrorKind::BrokenPipe, "the server port was closed"))
         })
     }
+}
+
+/// Connects from `source` where `to` can be reached from there.
+async fn connect_from(source: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+    let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let reaches =
+        |source: &IpAddr| source.is_ipv4() == to.is_ipv4() && (!source.is_loopback() || to.ip().is_loopback());
+    if let Some(source) = source.filter(reaches) {
+        socket.bind(SocketAddr::new(source, 0))?;
+    }
+    socket.connect(to).await
 }
 
 async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: mpsc::Sender<Accepted>, tasks: Tasks) {

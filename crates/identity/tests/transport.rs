@@ -56,6 +56,18 @@ async fn bytes_pass_both_ways_between_peers_that_know_each_other() {
     assert_eq!(server.accept().await.err().unwrap().kind(), std::io::ErrorKind::BrokenPipe);
 }
 
+#[tokio::test]
+async fn a_dial_comes_from_the_bound_address_where_that_reaches_the_server() {
+    let (world, tasks) = (World::new(), Tasks::new());
+    let (server, address) = listening(&material(&world, Some(world.server())), &tasks).await;
+    for (bound, seen) in [("127.0.0.9", "127.0.0.9:"), ("0.0.0.0", "127.0.0.1:"), ("::1", "127.0.0.1:")] {
+        let client = dialler(material(&world, None)).with_source(bound.parse().unwrap());
+        let _dialled = client.dial(&address, ALPN_LOGIN).await.unwrap();
+        let from = server.accept().await.unwrap().address;
+        assert!(from.starts_with(seen), "bound to {bound}, and seen as {from}");
+    }
+}
+
 /// One answer for every question.
 struct Found(Vec<IpAddr>);
 
