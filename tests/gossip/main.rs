@@ -180,8 +180,8 @@ async fn tags_events_and_queries_pass(ours: &mut Ours, theirs: &SerfAgent) {
     let only_us = format!("-node={}", ours.name);
     let asked =
         theirs.run("query", &["-format=json", "-timeout=10s", "-tag", "role=^no.e$", &only_us, "uptime", "now?"]);
-    // The answer is given while the query runs: both ends are driven at once in `answering`.
-    assert!(asked.is_ok(), "{asked:?}");
+    // The answer is given while the query runs: both ends are driven at once in `answer_queries`.
+    assert!(asked.as_ref().is_ok_and(|said| said.contains(&format!("{} was asked now?", ours.name))), "{asked:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

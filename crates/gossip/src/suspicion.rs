@@ -4,7 +4,14 @@ use std::time::Duration;
 
 use crate::config::Timing;
 
+/// How often a suspect is warned before it is held for dead: twice after half of the shortest time, twice at the end.
+const WARNINGS: u32 = 4;
+
 /// A suspicion: the more members confirm it, the sooner it becomes a death.
+///
+/// The suspect may have refuted long ago, and only this member has not heard: where there is more to tell than packets hold, some
+/// miss a word. So it is warned directly, and answers that. No death comes before all warnings had the time for an answer, however
+/// late a confirmation comes or this member looks.
 #[derive(Clone, Debug)]
 pub(crate) struct Suspicion {
     start: Duration,
@@ -15,15 +22,46 @@ pub(crate) struct Suspicion {
     confirmed: u32,
     /// Who has said so already, this member or the first accuser included.
     accusers: Vec<Box<str>>,
+    /// How long the answer to a warning may take.
+    patience: Duration,
+    warnings: u32,
+    warned_at: Duration,
 }
 
 impl Suspicion {
-    pub(crate) fn new(now: Duration, from: &str, wanted: u32, shortest: Duration, longest: Duration) -> Self {
-        Self { start: now, shortest, longest, wanted, confirmed: 0, accusers: vec![from.into()] }
+    pub(crate) fn new(
+        now: Duration,
+        from: &str,
+        wanted: u32,
+        shortest: Duration,
+        longest: Duration,
+        patience: Duration,
+    ) -> Self {
+        let accusers = vec![from.into()];
+        Self { start: now, shortest, longest, wanted, confirmed: 0, accusers, patience, warnings: 0, warned_at: now }
     }
 
-    /// When it becomes a death.
-    pub(crate) fn deadline(&self) -> Duration {
+    /// When the suspect is warned next; after the last warning, when it is held for dead.
+    pub(crate) fn due(&self) -> Duration {
+        let planned = if self.warnings < WARNINGS / 2 {
+            self.start + self.shortest / 2
+        } else {
+            self.deadline().saturating_sub((WARNINGS - self.warnings) * self.patience)
+        };
+        planned.max(self.warned_at + self.patience)
+    }
+
+    /// Counts a warning; false when all were given.
+    pub(crate) fn warn(&mut self, now: Duration) -> bool {
+        if self.warnings == WARNINGS {
+            return false;
+        }
+        (self.warnings, self.warned_at) = (self.warnings + 1, now);
+        true
+    }
+
+    /// When it becomes a death at the earliest, by Lifeguard's formula.
+    fn deadline(&self) -> Duration {
         if self.wanted == 0 {
             return self.start + self.shortest;
         }
@@ -139,7 +177,7 @@ mod tests {
 
     #[test]
     fn confirmations_shorten_a_suspicion_and_count_once() {
-        let mut suspicion = Suspicion::new(SECOND, "a", 3, 2 * SECOND, 30 * SECOND);
+        let mut suspicion = Suspicion::new(SECOND, "a", 3, 2 * SECOND, 30 * SECOND, SECOND);
         assert_eq!(suspicion.deadline(), 31 * SECOND);
         assert!(!suspicion.confirm("a"));
         assert!(suspicion.confirm("b"));
@@ -152,7 +190,7 @@ mod tests {
 
     #[test]
     fn nobody_to_confirm_means_the_shortest_time() {
-        assert_eq!(Suspicion::new(SECOND, "a", 0, 2 * SECOND, 30 * SECOND).deadline(), 3 * SECOND);
+        assert_eq!(Suspicion::new(SECOND, "a", 0, 2 * SECOND, 30 * SECOND, SECOND).deadline(), 3 * SECOND);
     }
 
     #[test]
@@ -173,5 +211,24 @@ mod tests {
         assert_eq!((awareness.answer_time(), awareness.probe_time()), (4 * SECOND, 8 * SECOND));
         (0..50).for_each(|_| awareness.answered(SECOND / 1000));
         assert_eq!((awareness.answer_time(), awareness.probe_time()), (SECOND / 2, SECOND));
+    }
+
+    #[test]
+    fn a_suspect_is_warned_four_times_with_time_for_an_answer_however_late_confirmations_come() {
+        for (confirmed_at, expected) in [(1, [8.0, 8.5, 15.0, 15.5, 16.0]), (30, [8.0, 8.5, 30.0, 30.5, 31.0])] {
+            let mut suspicion = Suspicion::new(Duration::ZERO, "a", 1, 16 * SECOND, 96 * SECOND, SECOND / 2);
+            let (mut now, mut steps) = (Duration::ZERO, Vec::new());
+            loop {
+                if suspicion.due() > confirmed_at * SECOND && suspicion.confirm("b") {
+                    now = confirmed_at * SECOND;
+                }
+                now = now.max(suspicion.due());
+                steps.push(now.as_secs_f64());
+                if !suspicion.warn(now) {
+                    break;
+                }
+            }
+            assert_eq!(steps, expected);
+        }
     }
 }

@@ -128,7 +128,7 @@ impl Core {
                 probe.is_none_or(|probe| probe.sequence != sequence)
             }
             Timer::RelayTimeout(sequence) => !relays.contains_key(&sequence),
-            Timer::Suspicion(place) | Timer::LastWord(place) => !suspicions.contains_key(&place),
+            Timer::Suspicion(place) => !suspicions.contains_key(&place),
             _ => false,
         });
     }

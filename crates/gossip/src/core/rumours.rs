@@ -20,8 +20,6 @@ const CHALLENGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two complaints about one name.
 pub(super) const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a suspect is told of its suspicion before it is held for dead, half a second between.
-const LAST_WORDS: u32 = 2;
 /// Who failed and is back sooner flaps, as Serf has it: longer than it takes to see a death, shorter than most machines start.
 const FLAP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two announcements of a new address.
@@ -63,13 +61,15 @@ impl Core {
                 }
                 return Some(place);
             }
-        } else if old_word && !(slot.is_gone() && Bug::LeftIsRaised.is_planted()) {
-            if slot.is_gone() {
-                self.challenge(place);
-            }
+        } else if old_word && !slot.is_gone() {
             return Some(place);
         }
+        let needs_proof = old_word && slot.is_gone() && !Bug::LeftIsRaised.is_planted();
         if !self.acceptable(alive) {
+            return Some(place);
+        }
+        if needs_proof {
+            self.challenge(place, alive.address);
             return Some(place);
         }
         self.figures.alive += 1;
@@ -198,9 +198,9 @@ impl Core {
         self.queue_rumour(Bytes::from(message), about, told);
     }
 
-    /// An old word says that a member lives which left or died. Its own newer word would prove it: it is asked for that by
-    /// being told of its death. A stale rumour raises nobody this way, and a member that came back is back in a round trip.
-    fn challenge(&mut self, place: Place) {
+    /// An old word says that a member which left or died lives at `address`. Its own newer word would prove it: it is asked for that
+    /// by being told of its death. A stale rumour raises nobody this way, and a member that came back is back in a round trip.
+    fn challenge(&mut self, place: Place, address: SocketAddr) {
         let recently = self.challenged.get(&place).is_some_and(|last| self.now < *last + CHALLENGE_INTERVAL);
         let Some(slot) = self.members.get(place) else { return };
         if recently {
@@ -210,7 +210,7 @@ impl Core {
         self.challenged.insert(place, self.now);
         let mut message = Vec::new();
         Accusation { incarnation, node: record.name(), from: &name }.encode(kind::DEAD, &mut message);
-        self.send_alone(record.address(), &message, false);
+        self.send_alone(address, &message, false);
     }
 
     pub(super) fn hear_accusation(&mut self, kind: u8, body: &[u8], from: SocketAddr) -> Result<(), WireError> {
@@ -242,32 +242,6 @@ impl Core {
         }
     }
 
-    /// The suspect is told of its suspicion shortly before that becomes a death, twice in case one is lost: it may have
-    /// refuted long ago, and only I have not heard of it.
-    pub(super) fn last_word(&mut self, place: Place) {
-        let near = LAST_WORDS * self.config.timing.probe_timeout;
-        let Some(suspicion) = self.suspicions.get(&place) else { return };
-        if suspicion.deadline() > self.now + near {
-            return;
-        }
-        let Some(slot) = self.members.get(place) else { return };
-        let (to, mut message) = (slot.record.address(), Vec::with_capacity(96));
-        let (incarnation, node, from) = (slot.incarnation, slot.record.name(), self.config.name.as_str());
-        Accusation { incarnation, node, from }.encode(kind::SUSPECT, &mut message);
-        self.send_alone(to, &message, false);
-    }
-
-    /// When a suspicion becomes a death, if nothing happens.
-    fn set_suspicion_timers(&mut self, place: Place, deadline: Duration) {
-        for before in 1..=LAST_WORDS {
-            let at = deadline.saturating_sub(before * self.config.timing.probe_timeout);
-            if at > self.now {
-                self.timers.set(at, Timer::LastWord(place));
-            }
-        }
-        self.timers.set(deadline, Timer::Suspicion(place));
-    }
-
     /// A member is said not to answer.
     pub(super) fn suspect(&mut self, accusation: &Accusation<'_>) {
         let Some(place) = self.members.place(accusation.node) else { return };
@@ -281,8 +255,7 @@ impl Core {
         }
         if let Some(suspicion) = self.suspicions.get_mut(&place) {
             if suspicion.confirm(accusation.from) {
-                let deadline = suspicion.deadline();
-                self.set_suspicion_timers(place, deadline);
+                self.timers.set(suspicion.due(), Timer::Suspicion(place));
                 self.broadcast_accusation(kind::SUSPECT, accusation, place, None);
             }
             return;
@@ -310,20 +283,24 @@ impl Core {
         let wanted = if members < wanted as usize + 2 { 0 } else { wanted };
         let shortest = suspicion_timeout(timing.suspicion, members, self.awareness.pace());
         let longest = shortest * timing.suspicion_longest;
-        let suspicion = Suspicion::new(self.now, accusation.from, wanted, shortest, longest);
-        self.set_suspicion_timers(place, suspicion.deadline());
+        let suspicion = Suspicion::new(self.now, accusation.from, wanted, shortest, longest, timing.probe_timeout);
+        self.timers.set(suspicion.due(), Timer::Suspicion(place));
         self.suspicions.insert(place, suspicion);
     }
 
-    /// The time of a suspect may be over.
-    pub(super) fn suspicion_ended(&mut self, place: Place) {
-        let Some(suspicion) = self.suspicions.get(&place) else { return };
-        if suspicion.deadline() > self.now {
-            return;
-        }
+    /// It may be time to tell a suspect of its suspicion, or to hold it for dead.
+    pub(super) fn suspicion_due(&mut self, place: Place) {
+        let Some(suspicion) = self.suspicions.get_mut(&place).filter(|it| it.due() <= self.now) else { return };
         let Some(slot) = self.members.get(place) else { return };
         let (record, incarnation, from) = (slot.record.clone(), slot.incarnation, self.config.name.clone());
-        self.bury_at(place, &Accusation { incarnation, node: record.name(), from: &from });
+        let accusation = Accusation { incarnation, node: record.name(), from: &from };
+        if !suspicion.warn(self.now) {
+            return self.bury_at(place, &accusation);
+        }
+        self.timers.set(suspicion.due(), Timer::Suspicion(place));
+        let mut message = Vec::with_capacity(96);
+        accusation.encode(kind::SUSPECT, &mut message);
+        self.send_alone(record.address(), &message, false);
     }
 
     /// A member is said to be gone.

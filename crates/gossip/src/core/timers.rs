@@ -21,10 +21,8 @@ pub(super) enum Timer {
     Gossip,
     /// Exchange everything with somebody.
     PushPull,
-    /// A suspicion may have become a death.
+    /// A suspect may have to be warned, or held for dead.
     Suspicion(Place),
-    /// A suspicion is about to become a death: tell the suspect once more.
-    LastWord(Place),
     /// Forget the long gone.
     Reap,
     /// Try to reach a failed member.

@@ -1,9 +1,9 @@
-//! Who is reached: by a probe through others, by a query with filters, in a pool with a label.
+//! Who is reached: by a probe through others or by stream, by a query with filters, in a pool with a label.
 
-use lictor_gossip::{Config, Core, Event, QueryOptions, RecordPool, Timing};
+use lictor_gossip::{Config, Core, Event, QueryOptions, RecordPool, Status, Timing};
 
 use crate::world::{World, address, name, number};
-use crate::{SECOND, seed};
+use crate::{SECOND, seed, status};
 
 /// Members of each pool.
 const COUNT: usize = 10;
@@ -18,6 +18,17 @@ fn two_that_do_not_hear_each_other_probe_each_other_through_a_third() {
     };
     assert_eq!(suspicions(Timing::lan().indirect_checks), 0);
     assert!(suspicions(0) > 0, "without helpers they suspect each other");
+}
+
+#[test]
+fn members_that_no_packet_reaches_probe_each_other_by_stream() {
+    let mut world = World::formed(seed(), COUNT, Timing::lan(), |_| {});
+    world.loss_per_mille = 1000;
+    world.run(120 * SECOND);
+    assert_eq!(world.cores.iter().flatten().map(|core| core.figures().suspect).sum::<u64>(), 0);
+    world.kill(3);
+    world.run(120 * SECOND);
+    assert_eq!(status(&world, 3, 0), Some(Status::Failed));
 }
 
 #[test]

@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 
 use lictor_gossip::wire::kind;
-use lictor_gossip::wire::swim::Accusation;
+use lictor_gossip::wire::swim::{Accusation, Alive};
 use lictor_gossip::{Change, Core, Event, Status, Timing, push_pull_interval};
 use lictor_runtime::Rng;
 
 use crate::large::{large, members, turn};
-use crate::world::{World, address, name, old_alive};
+use crate::world::{Heard, World, address, name, old_alive};
 use crate::{SECOND, from_environment, seed, status};
 
 #[test]
@@ -52,6 +52,10 @@ fn no_resurrection(count: usize) {
     }
     for (record, to) in records.iter().zip([20, 30, 40]) {
         world.inject(to, &old_alive(record, 1));
+        // Of a time before it moved.
+        let (node, meta, versions, mut packet) = (record.name(), record.meta(), record.versions(), Vec::new());
+        Alive { incarnation: 1, node, address: address(count + to), meta, versions }.encode(&mut packet);
+        world.inject(to + 1, &packet);
     }
     world.run((300 * SECOND).max(2 * push_pull_interval(Timing::lan().push_pull_interval, count)));
     let names: HashSet<String> = leavers.iter().map(|it| name(*it)).collect();
@@ -118,6 +122,43 @@ fn a_lie_about_a_living_member_is_refuted_everywhere() {
             assert_eq!(status(&world, victim, by), Some(Status::Alive), "{victim} as {by} sees it");
         }
     }
+}
+
+/// Lifeguard's buddy system. Nothing is passed on here, and the first warning would come only after the test.
+#[test]
+fn a_suspect_hears_of_it_with_the_next_probe() {
+    let timing = Timing { gossip_nodes: 0, packet_size: 0, suspicion: 60, ..Timing::lan() };
+    let mut world = World::formed(seed(), 2, timing, |_| {});
+    let mut packet = Vec::new();
+    Accusation { incarnation: 1, node: &name(1), from: &name(0) }.encode(kind::SUSPECT, &mut packet);
+    world.inject(0, &packet);
+    world.run(3 * SECOND);
+    let figures = world.cores[1].as_ref().expect("it lives").figures();
+    assert!(figures.queued_rumours > 0, "it has nothing to refute: {figures:?}");
+}
+
+/// With ten thousand members, of which a hundred stand still at any time, refutations get lost among suspicions: 41 were held for dead.
+#[test]
+fn who_missed_a_refutation_and_then_stood_still_holds_nobody_for_dead() {
+    // No push/pull tells it meanwhile.
+    let never = 86_400 * SECOND;
+    let mut world = World::formed(
+        seed(),
+        20,
+        Timing { push_pull_interval: never, reconnect_interval: never, ..Timing::lan() },
+        |_| {},
+    );
+    let (deaf, victim, mut packet) = (3, 11, Vec::new());
+    Accusation { incarnation: 1, node: &name(victim), from: &name(1) }.encode(kind::SUSPECT, &mut packet);
+    world.side[deaf] = 1;
+    world.inject(victim, &packet);
+    world.run(3 * SECOND);
+    world.side[deaf] = 0;
+    world.inject(deaf, &packet);
+    world.stalled[deaf] = world.now + 60 * SECOND;
+    world.run(70 * SECOND);
+    let is_death = |heard: &&Heard| heard.changed(Change::Failed) == Some(name(victim));
+    assert_eq!(world.heard.iter().filter(is_death).count(), 0);
 }
 
 #[test]
