@@ -164,7 +164,6 @@ impl Consensus {
         let service = Arc::new(Service {
             raft: raft.clone(),
             directory,
-            links: links.clone(),
             snapshots,
             drive: settings.drive,
             contact: contact.clone(),

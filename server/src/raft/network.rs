@@ -7,16 +7,16 @@
 //! - Every wait has a limit.
 //! - A reply is never taken for that of another request: replies come in order, and abandoned ones are counted and
 //!   skipped.
-//! - Raft is told of no reply that it would take for that of a later request too (`Sent::told`).
 
-use std::collections::{BTreeMap, VecDeque};
+pub(super) mod appends;
+
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::unfold;
 use futures_util::{SinkExt, Stream, StreamExt};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::{ALPN_RAFT, SharedTransport};
@@ -29,8 +29,8 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
@@ -48,8 +48,6 @@ const OWED_LIMIT: usize = 2 * PIPELINE;
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
 /// A dial takes at most this long.
 const DIAL_DEADLINE: Duration = Duration::from_secs(3);
-/// The word that an entry is committed waits so long for the next entry, which says it too: a message costs as much with one as without.
-pub(super) const COMMIT_DELAY: Duration = Duration::from_millis(2);
 /// A chunk of a snapshot is answered within this.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
 /// The installation of a whole snapshot takes at most this long.
@@ -153,8 +151,6 @@ pub(super) struct Links {
     not_before: Mutex<BTreeMap<String, Instant>>,
     /// The highest index that any server was told to be committed.
     pub(super) told: AtomicU64,
-    /// A reader at another server waits for what is committed: nobody waits for the next entry to say so.
-    pub(super) hurry: Notify,
 }
 
 impl Links {
@@ -176,7 +172,6 @@ impl Links {
             places: Places::default(),
             not_before: Mutex::default(),
             told: AtomicU64::new(0),
-            hurry: Notify::new(),
         })
     }
 
@@ -193,16 +188,6 @@ impl Links {
     /// reader may have seen that much there.
     pub(super) fn told(&self) -> u64 {
         self.told.load(Ordering::SeqCst)
-    }
-
-    /// Ends when a request that is held `until` then must be sent; never where none is held.
-    async fn held_no_longer(&self, until: Option<Instant>) {
-        let Some(until) = until else { return std::future::pending().await };
-        tokio::select! {
-            biased;
-            () = self.hurry.notified() => {}
-            () = sleep_until(until) => {}
-        }
     }
 
     fn keep(&self, target: ServerId, connection: Connection) {
@@ -412,140 +397,6 @@ impl PeerClient {
     }
 }
 
-async fn receive(connection: &mut Option<Connection>, inflight: usize) -> Result<Reply, RpcError> {
-    match connection {
-        Some(connection) => connection.receive(inflight).await,
-        None => Err(broken("the stream ended")),
-    }
-}
-
-/// An append request that has no answer yet.
-#[derive(Clone, Copy, Default)]
-struct Sent {
-    /// The entry that it follows.
-    previous: Option<LogId>,
-    /// The entry that it ends with.
-    last: Option<LogId>,
-    /// Raft has made a later request that ends at the same entry: it only tells what is committed.
-    is_overtaken: bool,
-}
-
-impl Sent {
-    /// What raft is told of its `result`.
-    ///
-    /// The library knows a reply by the entry that it ends at. It would take this one for that of the later request too, and believe that
-    /// the follower heard its leader when that was made. Lease and read barrier rest on that time. So of an overtaken request raft only
-    /// learns that the follower holds what precedes it, if that is less.
-    fn told(self, result: StreamAppendResult<Types>) -> Option<StreamAppendResult<Types>> {
-        match result {
-            Ok(_) if self.is_overtaken => (self.previous != self.last).then_some(Ok(self.previous)),
-            result => Some(result),
-        }
-    }
-}
-
-/// One run of pipelined append requests.
-///
-/// It connects only when the first request is there: raft waits out its backoff before it makes that one, and a
-/// session that failed earlier would be tried again at once, without end.
-struct Session<'s, S> {
-    client: &'s mut PeerClient,
-    input: S,
-    input_open: bool,
-    inflight: VecDeque<Sent>,
-    /// A request that only tells what is committed, and until when it waits for another to take its place.
-    held: Option<(AppendEntriesRequest<Types>, Instant)>,
-    deadline: Duration,
-    over: bool,
-}
-
-impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S> {
-    async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RpcError>> {
-        while !self.over && (self.input_open || !self.inflight.is_empty()) {
-            let may_send = self.input_open && self.inflight.len() < PIPELINE;
-            let held_until = self.held.as_ref().map(|(_, until)| *until);
-            let due = tokio::select! {
-                biased;
-                reply = timeout(self.deadline, receive(&mut self.client.connection, self.inflight.len())),
-                    if !self.inflight.is_empty() =>
-                {
-                    let sent = self.inflight.pop_front().unwrap_or_default();
-                    let result = self.take(sent, reply.unwrap_or_else(|_| Err(broken("the follower does not answer"))));
-                    match result.map(|result| sent.told(result)).transpose() {
-                        None => continue,
-                        told => return told,
-                    }
-                }
-                request = self.input.next(), if may_send => self.due_with(request),
-                () = self.client.links.held_no_longer(held_until) => self.held.take().map(|(request, _)| request),
-            };
-            let Some(request) = due else { continue };
-            let sent = timeout(self.deadline, self.send(&request)).await;
-            if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
-                return Some(self.take(Sent::default(), Err(error)));
-            }
-            let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-            self.inflight.push_back(Sent { previous: request.prev_log_id, last, is_overtaken: false });
-        }
-        None
-    }
-
-    /// What is to be sent now that raft has made this request, or makes no more.
-    fn due_with(&mut self, request: Option<AppendEntriesRequest<Types>>) -> Option<AppendEntriesRequest<Types>> {
-        let held = self.held.take();
-        let Some(request) = request else {
-            self.input_open = false;
-            return held.map(|(request, _)| request);
-        };
-        if !request.entries.is_empty() {
-            return Some(request);
-        }
-        if let Some(before) = self.inflight.back_mut() {
-            before.is_overtaken = true;
-        }
-        // An entry that was sent is not committed yet, and only the reply to this request will count for it.
-        if request.leader_commit < request.prev_log_id {
-            return Some(request);
-        }
-        self.held = Some((request, held.map_or_else(|| Instant::now() + COMMIT_DELAY, |(_, until)| until)));
-        None
-    }
-
-    async fn send(&mut self, request: &AppendEntriesRequest<Types>) -> Result<(), RpcError> {
-        if self.inflight.is_empty() {
-            let message = self.client.links.append(request);
-            self.client.connection().await?.send(&message).await
-        } else if let Some(connection) = &mut self.client.connection {
-            // Never a new one: the answers that are missing come over this one.
-            connection.send(&self.client.links.append(request)).await
-        } else {
-            Err(broken("the stream ended"))
-        }
-    }
-
-    fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
-        let Sent { previous, last, .. } = sent;
-        self.client.tried(reply.is_ok());
-        let response = reply.and_then(|reply| match reply {
-            Reply::Appended => Ok(AppendEntriesResponse::Success),
-            Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
-            Reply::Conflict if previous.is_some() => Ok(AppendEntriesResponse::Conflict),
-            Reply::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
-            other => Err(broken(format!("a reply to something else: {other:?}"))),
-        });
-        match response {
-            Ok(AppendEntriesResponse::Success) => {}
-            // The requests behind this one cannot succeed either: their replies are skipped.
-            Ok(_) => self.over = true,
-            Err(_) => {
-                self.over = true;
-                self.client.connection = None;
-            }
-        }
-        Ok(response?.into_stream_result(previous, last))
-    }
-}
-
 impl RaftNetworkV2<Types> for PeerClient {
     type SnapshotData = SnapshotFile;
 
@@ -572,19 +423,7 @@ impl RaftNetworkV2<Types> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        Box::pin(async move {
-            // The limit that raft offers is its heartbeat interval, less than a slow disk may need for one sync.
-            let deadline = self.links.deadline;
-            let inflight = VecDeque::with_capacity(PIPELINE);
-            let session =
-                Session { client: self, input, input_open: true, inflight, held: None, deadline, over: false };
-            let replies = unfold(session, |mut session| async move {
-                let next = session.next().await?;
-                Some((next, session))
-            });
-            let replies: BoxStream<'s, _> = Box::pin(replies);
-            Ok(replies)
-        })
+        Box::pin(async move { Ok(appends::replies(self, input)) })
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {

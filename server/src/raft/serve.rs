@@ -18,7 +18,6 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
-use super::network::Links;
 use super::settings::Drive;
 use super::snapshot::{Incoming, SnapshotStore};
 use super::state_machine::{Applier, blocking};
@@ -69,7 +68,6 @@ impl Contact {
 pub(super) struct Service {
     pub raft: Raft<Types, Applier>,
     pub directory: Arc<DataDirectory>,
-    pub links: Arc<Links>,
     pub snapshots: SnapshotStore,
     pub drive: Drive,
     pub contact: Arc<Contact>,
@@ -219,7 +217,6 @@ impl Service {
     }
 
     async fn read_index(&self) -> Reply {
-        self.links.hurry.notify_waiters();
         match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
             Ok(linearizer) => Reply::ReadIndex(linearizer.read_log_id().log_id().into()),
             Err(error) => match error.forward_to_leader() {

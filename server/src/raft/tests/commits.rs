@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::world::{Network, Node, settings, three};
-use crate::raft::network::COMMIT_DELAY;
+use crate::raft::network::appends::COMMIT_DELAY;
 
 /// Time stands still while anybody has work, so after this all is done that waits for no timer.
 const MOMENT: Duration = Duration::from_millis(1);
@@ -19,6 +19,7 @@ fn behind(nodes: &[Node]) -> Vec<u64> {
 async fn write_answered_late(network: &Network, nodes: &[Node]) {
     network.delay_replies(&nodes[2].server.address, true);
     nodes[0].propose("written").await.unwrap();
+    sleep(MOMENT).await;
     network.delay_replies(&nodes[2].server.address, false);
 }
 
@@ -39,7 +40,7 @@ async fn the_word_of_a_commit_waits_for_the_next_entry_but_not_for_long() {
 async fn a_reader_at_a_follower_does_not_wait_for_the_word_of_a_commit() {
     let (network, nodes) = three(settings()).await;
     sleep(20 * MOMENT).await;
-    // The heartbeat of the barrier tells a follower only of what it is known to hold.
+    // The heartbeat of the barrier tells it, also to a follower that is not known to hold the entry.
     write_answered_late(&network, &nodes).await;
     let begun = Instant::now();
     nodes[2].consensus.read_barrier().await.unwrap();

@@ -1,0 +1,177 @@
+//! Append requests to one follower, many on their way at once.
+//!
+//! Invariant
+//! - Raft is told of no reply that it would take for that of a later request too (`Sent::told`).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures_util::stream::unfold;
+use futures_util::{Stream, StreamExt};
+use openraft::base::BoxStream;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::{Connection, PeerClient, RpcError, broken, unreachable};
+use crate::raft::types::{LogId, Types};
+use crate::raft::wire::{PIPELINE, Reply};
+
+/// The word that an entry is committed waits so long for the next entry, which says it too: a message costs as much with one as without.
+pub(in crate::raft) const COMMIT_DELAY: Duration = Duration::from_millis(2);
+
+/// Sends what raft makes; what it is told of the replies.
+pub(super) fn replies<'s>(
+    client: &'s mut PeerClient,
+    input: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 's,
+) -> BoxStream<'s, Result<StreamAppendResult<Types>, RpcError>> {
+    // The limit that raft offers is its heartbeat interval, less than a slow disk may need for one sync.
+    let deadline = client.links.deadline;
+    let inflight = VecDeque::with_capacity(PIPELINE);
+    let session = Session { client, input, input_open: true, inflight, held: None, deadline, over: false };
+    Box::pin(unfold(session, |mut session| async move {
+        let next = session.next().await?;
+        Some((next, session))
+    }))
+}
+
+/// Ends when a request that is held `until` then must be sent; never where none is held.
+async fn held_no_longer(until: Option<Instant>) {
+    match until {
+        Some(until) => sleep_until(until).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn receive(connection: &mut Option<Connection>, inflight: usize) -> Result<Reply, RpcError> {
+    match connection {
+        Some(connection) => connection.receive(inflight).await,
+        None => Err(broken("the stream ended")),
+    }
+}
+
+/// An append request that has no answer yet.
+#[derive(Clone, Copy, Default)]
+struct Sent {
+    /// The entry that it follows.
+    previous: Option<LogId>,
+    /// The entry that it ends with.
+    last: Option<LogId>,
+    /// Raft has made a later request that ends at the same entry: it only tells what is committed.
+    is_overtaken: bool,
+}
+
+impl Sent {
+    /// What raft is told of its `result`.
+    ///
+    /// The library knows a reply by the entry that it ends at. It would take this one for that of the later request too, and believe that
+    /// the follower heard its leader when that was made. Lease and read barrier rest on that time. So of an overtaken request raft only
+    /// learns that the follower holds what precedes it, if that is less.
+    fn told(self, result: StreamAppendResult<Types>) -> Option<StreamAppendResult<Types>> {
+        match result {
+            Ok(_) if self.is_overtaken => (self.previous != self.last).then_some(Ok(self.previous)),
+            result => Some(result),
+        }
+    }
+}
+
+/// One run of pipelined append requests.
+///
+/// It connects only when the first request is there: raft waits out its backoff before it makes that one, and a
+/// session that failed earlier would be tried again at once, without end.
+struct Session<'s, S> {
+    client: &'s mut PeerClient,
+    input: S,
+    input_open: bool,
+    inflight: VecDeque<Sent>,
+    /// A request that only tells what is committed, and until when it waits for another to take its place.
+    held: Option<(AppendEntriesRequest<Types>, Instant)>,
+    deadline: Duration,
+    over: bool,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S> {
+    async fn next(&mut self) -> Option<Result<StreamAppendResult<Types>, RpcError>> {
+        while !self.over && (self.input_open || !self.inflight.is_empty()) {
+            let may_send = self.input_open && self.inflight.len() < PIPELINE;
+            let held_until = self.held.as_ref().map(|(_, until)| *until);
+            let due = tokio::select! {
+                biased;
+                reply = timeout(self.deadline, receive(&mut self.client.connection, self.inflight.len())),
+                    if !self.inflight.is_empty() =>
+                {
+                    let sent = self.inflight.pop_front().unwrap_or_default();
+                    let result = self.take(sent, reply.unwrap_or_else(|_| Err(broken("the follower does not answer"))));
+                    match result.map(|result| sent.told(result)).transpose() {
+                        None => continue,
+                        told => return told,
+                    }
+                }
+                request = self.input.next(), if may_send => self.due_with(request),
+                () = held_no_longer(held_until) => self.held.take().map(|(request, _)| request),
+            };
+            let Some(request) = due else { continue };
+            let sent = timeout(self.deadline, self.send(&request)).await;
+            if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
+                return Some(self.take(Sent::default(), Err(error)));
+            }
+            let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+            self.inflight.push_back(Sent { previous: request.prev_log_id, last, is_overtaken: false });
+        }
+        None
+    }
+
+    /// What is to be sent now that raft has made this request, or makes no more.
+    fn due_with(&mut self, request: Option<AppendEntriesRequest<Types>>) -> Option<AppendEntriesRequest<Types>> {
+        let held = self.held.take();
+        let Some(request) = request else {
+            self.input_open = false;
+            return held.map(|(request, _)| request);
+        };
+        if !request.entries.is_empty() {
+            return Some(request);
+        }
+        if let Some(before) = self.inflight.back_mut() {
+            before.is_overtaken = true;
+        }
+        // An entry that was sent is not committed yet, and only the reply to this request will count for it.
+        if request.leader_commit < request.prev_log_id {
+            return Some(request);
+        }
+        self.held = Some((request, held.map_or_else(|| Instant::now() + COMMIT_DELAY, |(_, until)| until)));
+        None
+    }
+
+    async fn send(&mut self, request: &AppendEntriesRequest<Types>) -> Result<(), RpcError> {
+        if self.inflight.is_empty() {
+            let message = self.client.links.append(request);
+            self.client.connection().await?.send(&message).await
+        } else if let Some(connection) = &mut self.client.connection {
+            // Never a new one: the answers that are missing come over this one.
+            connection.send(&self.client.links.append(request)).await
+        } else {
+            Err(broken("the stream ended"))
+        }
+    }
+
+    fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
+        let Sent { previous, last, .. } = sent;
+        self.client.tried(reply.is_ok());
+        let response = reply.and_then(|reply| match reply {
+            Reply::Appended => Ok(AppendEntriesResponse::Success),
+            Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
+            Reply::Conflict if previous.is_some() => Ok(AppendEntriesResponse::Conflict),
+            Reply::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
+            other => Err(broken(format!("a reply to something else: {other:?}"))),
+        });
+        match response {
+            Ok(AppendEntriesResponse::Success) => {}
+            // The requests behind this one cannot succeed either: their replies are skipped.
+            Ok(_) => self.over = true,
+            Err(_) => {
+                self.over = true;
+                self.client.connection = None;
+            }
+        }
+        Ok(response?.into_stream_result(previous, last))
+    }
+}
