@@ -3,14 +3,18 @@
 //!
 //! Invariants
 //! - At most [`DEPTH_MAX`] aliases are followed one after another, and [`TARGETS_MAX`] targets of locations looked up.
+//! - Silent recursors cost an answer what they would have added, and no more.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use hickory_proto::op::Query as Asked;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use lictor_types::Refusal;
 
 use super::answer::Sections;
+use super::door::Door;
 use super::recurse;
 use super::resolve::{Asking, Zones, resolved};
 
@@ -18,6 +22,8 @@ use super::resolve::{Asking, Zones, resolved};
 const DEPTH_MAX: usize = 3;
 /// Targets of locations that are looked up for one answer.
 const TARGETS_MAX: usize = 8;
+/// How long recursors may take for a target: time for a second one where the first is silent, and less than a question has.
+const RECURSORS_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Whether there is anything to add to `sections`: a name that is another's, or locations whose addresses we or the recursors may
 /// know.
@@ -34,24 +40,26 @@ pub(super) fn leads_elsewhere(asking: &Asking<'_>, zones: &Zones, sections: &Sec
 /// Adds to an answer of the kind `kind` what it leads to.
 pub(super) async fn follow(
     asking: &Asking<'_>,
-    zones: &Zones,
+    door: &Door,
     kind: RecordType,
     sections: &mut Sections,
 ) -> Result<(), Refusal> {
     if kind == RecordType::SRV {
-        return follow_locations(asking, zones, sections).await;
+        return follow_locations(asking, door, sections).await;
     }
     if kind == RecordType::CNAME {
         return Ok(());
     }
     let mut seen = BTreeSet::new();
     for _ in 0..DEPTH_MAX {
-        let Some(Record { data: RData::CNAME(target), .. }) = sections.answers.last() else { return Ok(()) };
+        // The meta of a node stands behind its address.
+        let last = sections.answers.iter().rfind(|record| record.record_type() != RecordType::TXT);
+        let Some(Record { data: RData::CNAME(target), .. }) = last else { return Ok(()) };
         let target = target.0.clone();
         if !seen.insert(target.to_lowercase()) {
             return Ok(());
         }
-        let found = target_of(asking, zones, &target, kind).await?;
+        let found = target_of(asking, door, &target, kind).await?;
         if found.is_empty() {
             return Ok(());
         }
@@ -60,21 +68,17 @@ pub(super) async fn follow(
     Ok(())
 }
 
-async fn target_of(
-    asking: &Asking<'_>,
-    zones: &Zones,
-    target: &Name,
-    kind: RecordType,
-) -> Result<Vec<Record>, Refusal> {
-    let Some(domain) = zones.holding(target) else {
-        return Ok(recurse::lookup(asking.settings(), &*asking.agent.rng, target, kind).await);
+async fn target_of(asking: &Asking<'_>, door: &Door, target: &Name, kind: RecordType) -> Result<Vec<Record>, Refusal> {
+    let Some(domain) = door.zones.holding(target) else {
+        let found = recurse::lookup(asking.settings(), &*asking.agent.rng, target, kind, &door.passed_on);
+        return Ok(tokio::time::timeout(RECURSORS_PATIENCE, found).await.unwrap_or_default());
     };
     let query = Asked::query(target.clone(), kind);
     Ok(resolved(asking, &asking.subject(&query, domain)).await?.answers)
 }
 
 /// The addresses of targets that came without.
-async fn follow_locations(asking: &Asking<'_>, zones: &Zones, sections: &mut Sections) -> Result<(), Refusal> {
+async fn follow_locations(asking: &Asking<'_>, door: &Door, sections: &mut Sections) -> Result<(), Refusal> {
     let known: BTreeSet<&Name> = sections.additionals.iter().map(|record| &record.name).collect();
     let targets: BTreeSet<Name> = sections
         .answers
@@ -85,8 +89,7 @@ async fn follow_locations(asking: &Asking<'_>, zones: &Zones, sections: &mut Sec
         })
         .take(TARGETS_MAX)
         .collect();
-    for target in targets {
-        sections.additionals.extend(target_of(asking, zones, &target, RecordType::A).await?);
-    }
+    let found = try_join_all(targets.iter().map(|target| target_of(asking, door, target, RecordType::A))).await?;
+    sections.additionals.extend(found.into_iter().flatten());
     Ok(())
 }

@@ -10,9 +10,10 @@
 //!
 //! Where the state is elsewhere, every answer is read anew, once for all who ask at that time; while no server answers, the last one
 //! is given again, no older than `dns_config.max_stale`. Who wants fewer questions to servers says how late an answer may be
-//! (`dns_config.use_cache` and `cache_max_age`).
+//! (`dns_config.use_cache` and `cache_max_age`). Only so many wait for servers that are silent: the sockets stay open to the others.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -21,6 +22,7 @@ use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use lictor_types::refusal::RefusalKind;
 use lictor_types::{Refusal, RowsMark};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::ahead::Ahead;
@@ -32,12 +34,15 @@ use super::name::Wanted;
 use super::packet;
 use super::prepared::{Manner, Prepared, Scratch};
 use super::recurse::UnderWay;
-use super::resolve::{Asking, STALE_AFTER, Transport, Zones, instances, resolved, wanted, with_limit};
+use super::resolve::{Asking, QUESTION_LIMIT, STALE_AFTER, Transport, Zones, instances, resolved, wanted, with_limit};
+use super::serve::QUESTIONS_MAX;
 use super::size::Style;
 use crate::agent::Agent;
 
 /// How long servers may take before the answer that they gave last is given again, or somebody else is asked.
 pub(super) const SERVERS_PATIENCE: Duration = Duration::from_secs(1);
+/// Questions that wait for servers which did not answer the last one. Further ones get the last answer, or none, at once.
+pub(super) const WAITING_IN_VAIN_MAX: usize = QUESTIONS_MAX / 4;
 
 /// What all sockets of an agent's DNS door share.
 pub(crate) struct Door {
@@ -48,6 +53,10 @@ pub(crate) struct Door {
     flights: Flights<Made>,
     /// What servers answered last, for the time when none does.
     last: KeptAnswers,
+    /// The last question that waited for a server did so in vain.
+    is_alone: AtomicBool,
+    /// Places for those that wait since.
+    waiting: Semaphore,
     /// From when on the age of that is counted: clocks are set back, and it would stay young for as long.
     begun: Instant,
     /// The questions about other domains that are passed on now.
@@ -84,6 +93,8 @@ impl Door {
             ahead: Ahead::default(),
             flights: Flights::default(),
             last: KeptAnswers::default(),
+            is_alone: AtomicBool::new(false),
+            waiting: Semaphore::new(WAITING_IN_VAIN_MAX),
             begun: Instant::now(),
             passed_on: UnderWay::default(),
         })
@@ -219,17 +230,20 @@ impl Door {
         {
             return Made::Prepared(Arc::clone(last));
         }
-        let name = question.name.clone();
+        let limit = if last.is_some() { SERVERS_PATIENCE } else { QUESTION_LIMIT };
+        let without_servers = last.map_or(Made::Failed(ResponseCode::ServFail), |(last, _)| Made::Prepared(last));
+        let place = self.is_alone.load(Ordering::Relaxed).then(|| self.waiting.try_acquire());
+        if let Some(Err(_)) = place {
+            return without_servers;
+        }
         let (door, kept_under) = (Arc::clone(self), Box::<[u8]>::from(key));
         let read = || async move { door.make_once(&kept_under, question, domain).await }.boxed();
         let flight = self.flights.join(key, read);
         // Whoever waits has a limit of its own: the read that is shared may have begun for others.
-        let answered = with_limit(&name, flight.map(Ok)).map(|answered| answered.unwrap_or_else(Made::Failed));
-        let Some((last, _)) = last else { return answered.await };
-        match tokio::time::timeout(SERVERS_PATIENCE, answered).await {
-            Ok(Made::Failed(ResponseCode::ServFail)) | Err(_) => Made::Prepared(last),
-            Ok(made) => made,
-        }
+        let answered = tokio::time::timeout(limit, flight).await.ok();
+        let answered = answered.filter(|made| !matches!(made, Made::Failed(ResponseCode::ServFail)));
+        self.is_alone.store(answered.is_none(), Ordering::Relaxed);
+        answered.unwrap_or(without_servers)
     }
 
     /// What a server answered last, if that is not too old, and its age.
@@ -261,7 +275,11 @@ impl Door {
                 }
                 Made::Prepared(answer)
             }
-            Ok(made) => made,
+            Ok(made) => {
+                // It cannot be kept, and the one before is not the last any more.
+                self.last.forget(key);
+                made
+            }
             Err(code) => Made::Failed(code),
         }
     }
@@ -283,7 +301,7 @@ impl Door {
             Err(refusal) => return Err(refusal),
         };
         if alias::leads_elsewhere(asking, &self.zones, &sections) {
-            alias::follow(asking, &self.zones, question.query_type, &mut sections).await?;
+            alias::follow(asking, self, question.query_type, &mut sections).await?;
             return Ok(Made::Records(Arc::new(sections)));
         }
         let manner = Manner {

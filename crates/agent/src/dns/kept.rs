@@ -112,10 +112,19 @@ impl KeptAnswers {
         }
     }
 
-    /// The answer to `key` that was right for another state, to be looked at again.
+    /// The answer to `key` that was right for another state, to be looked at again. None that says that there is no such name:
+    /// resolvers would believe it, where it is given for want of servers.
     pub(super) fn older(&self, key: &[u8], terms: &Terms) -> Option<Arc<KeptAnswer>> {
         let kept = self.kept.read();
-        terms.are_of(&kept).then(|| kept.something.get(key).cloned())?
+        let of_another_type = || kept.nothing.get(key).filter(|answer| answer.prepared.name_exists());
+        terms.are_of(&kept).then(|| kept.something.get(key).or_else(of_another_type).cloned())?
+    }
+
+    /// There is no answer to `key` any more.
+    pub(super) fn forget(&self, key: &[u8]) {
+        let mut kept = self.kept.write();
+        kept.something.remove(key);
+        kept.nothing.remove(key);
     }
 
     #[cfg(test)]

@@ -7,7 +7,7 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query as Asked, ResponseCo
 use hickory_proto::rr::{Name, RecordType};
 use lictor_types::{Answer, CheckStatus, Credential, Refusal};
 
-use super::door::Door;
+use super::door::{Door, WAITING_IN_VAIN_MAX};
 use super::packet;
 use super::prepared::Scratch;
 use super::resolve::{Transport, reply};
@@ -168,6 +168,45 @@ async fn a_name_that_was_answered_once_is_answered_without_a_server() {
     *fresh.double.reads.lock() = vec![Err(Refusal::no_leader())];
     let stale = reply(&fresh.door, &question("web.service.consul."), Transport::UDP, None).await.unwrap();
     assert_eq!(Message::from_vec(&stale).unwrap().metadata.response_code, ResponseCode::ServFail);
+}
+
+/// Resolvers ask for both families, and wait for both.
+#[tokio::test(start_paused = true)]
+async fn without_a_server_only_the_very_last_answer_is_given_again_that_of_another_family_too() {
+    use ResponseCode::{NoError, ServFail};
+    let setting = Setting::new("");
+    *setting.double.standing.lock() = None;
+    let code = async || {
+        let bytes = reply(&setting.door, &question("web.service.consul."), Transport::UDP, None).await.unwrap();
+        Message::from_vec(&bytes).unwrap().metadata.response_code
+    };
+    for (last, expected) in [(&["fd00::1"][..], NoError), (&["db.example.com"], ServFail), (&[], ServFail)] {
+        for addresses in [&["10.0.0.1"], last] {
+            setting.has(addresses);
+            code().await;
+        }
+        *setting.double.reads.lock() = vec![Err(Refusal::no_leader())];
+        assert_eq!(code().await, expected, "after {last:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_so_many_questions_wait_for_servers_that_were_silent_and_all_for_those_that_answer() {
+    const MORE: usize = 100;
+    let setting = Setting::new("");
+    *setting.double.standing.lock() = None;
+    setting.has(&["10.0.0.1"]);
+    let answered_at_once = async |slowness| {
+        *setting.double.read_time.lock() = slowness;
+        let begun = tokio::time::Instant::now();
+        let ask = async || setting.ask().await == ["10.0.0.1"] && begun.elapsed().is_zero();
+        let all = futures_util::future::join_all((0..WAITING_IN_VAIN_MAX + MORE).map(|_| ask())).await;
+        all.into_iter().filter(|at_once| *at_once).count()
+    };
+    let (quick, silent) = (Duration::from_millis(1), Duration::from_secs(3600));
+    for (slowness, at_once) in [(quick, 0), (silent, 0), (silent, MORE), (quick, MORE), (quick, 0)] {
+        assert_eq!(answered_at_once(slowness).await, at_once, "{slowness:?}");
+    }
 }
 
 #[tokio::test]

@@ -35,6 +35,8 @@ mod prepared_tests;
 mod recurse;
 mod resolve;
 mod serve;
+#[cfg(test)]
+mod settings_tests;
 mod size;
 #[cfg(test)]
 mod tests;

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use hickory_proto::ProtoError;
+use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RData, Record};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 use lictor_runtime::Rng;
@@ -167,6 +168,11 @@ impl Prepared {
     /// Whether it says that there is nothing.
     pub(super) fn is_empty(&self) -> bool {
         self.answers.is_empty()
+    }
+
+    /// Whether it says that the name is there, if with no record of the type that is asked for.
+    pub(super) fn name_exists(&self) -> bool {
+        self.code == ResponseCode::NoError.low()
     }
 
     /// Bytes that it takes in memory, about.

@@ -4,6 +4,7 @@
 //! - Every question goes out under a fresh random id from a socket, and so a port, of its own; an answer to another question, or
 //!   from another address, is no answer.
 //! - A recursor has `recursor_timeout`; there is one try with each.
+//! - At most [`PASSED_ON_MAX`] questions are with recursors: silent ones keep no question about our own names waiting.
 //! - A question of ours that comes back to us ends here: an agent that is its own recursor does not ask itself for ever.
 
 use std::collections::HashSet;
@@ -26,6 +27,9 @@ const ANSWER_BYTES_MAX: usize = 65_535;
 /// Bytes that we take over UDP when we ask on our own behalf.
 const PAYLOAD_BYTES: u16 = 1232;
 
+/// Questions that are with recursors at once; one more has no answer. Half of what one socket has under way.
+const PASSED_ON_MAX: usize = super::serve::QUESTIONS_MAX / 2;
+
 /// How recursors are chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
@@ -47,10 +51,15 @@ struct Asked<'a> {
 }
 
 impl UnderWay {
-    fn ask(&self, id: u16, queries: &[Query]) -> Asked<'_> {
-        let key = (id, queries.to_vec());
-        self.0.lock().insert(key.clone());
-        Asked { under_way: self, key }
+    /// None when there are too many.
+    fn ask(&self, id: u16, queries: &[Query]) -> Option<Asked<'_>> {
+        let (key, mut all) = ((id, queries.to_vec()), self.0.lock());
+        if all.len() >= PASSED_ON_MAX {
+            tracing::warn!(at_most = PASSED_ON_MAX, "too many questions wait for recursors; one more is not passed on");
+            return None;
+        }
+        all.insert(key.clone());
+        Some(Asked { under_way: self, key })
     }
 
     /// Whether this is one of them, come back. Another one is taken for it once in 65,536 times that the same is asked at the same
@@ -85,7 +94,7 @@ pub(super) async fn forward(
     }
     for recursor in recursors {
         let id = rng.next_u64() as u16;
-        let _asked = under_way.ask(id, &request.queries);
+        let _asked = under_way.ask(id, &request.queries)?;
         match ask(recursor, id, request, transport, settings.recursor_timeout).await {
             Ok(mut answer) => {
                 let code = answer.metadata.response_code;
@@ -103,7 +112,13 @@ pub(super) async fn forward(
 }
 
 /// The records of `name` by the recursors, for an answer of ours that leads there.
-pub(super) async fn lookup(settings: &DnsConfig, rng: &dyn Rng, name: &Name, kind: RecordType) -> Vec<Record> {
+pub(super) async fn lookup(
+    settings: &DnsConfig,
+    rng: &dyn Rng,
+    name: &Name,
+    kind: RecordType,
+    under_way: &UnderWay,
+) -> Vec<Record> {
     if settings.recursors.is_empty() {
         return Vec::new();
     }
@@ -113,7 +128,7 @@ pub(super) async fn lookup(settings: &DnsConfig, rng: &dyn Rng, name: &Name, kin
     let mut edns = Edns::new();
     edns.set_max_payload(PAYLOAD_BYTES);
     request.set_edns(edns);
-    let ask = async |transport| forward(settings, rng, &request, transport, &UnderWay::default()).await;
+    let ask = async |transport| forward(settings, rng, &request, transport, under_way).await;
     let mut answer = ask(Transport::UDP).await;
     if answer.as_ref().is_some_and(|cut| cut.metadata.truncation) {
         answer = ask(Transport::Tcp).await.or(answer);
@@ -230,7 +245,7 @@ mod tests {
         let settings = settings(recursors, Strategy::Sequential);
         let name = Name::from_ascii("www.example.com.").unwrap();
         for _ in 0..3 {
-            assert_eq!(lookup(&settings, &rng, &name, RecordType::A).await.len(), 1);
+            assert_eq!(lookup(&settings, &rng, &name, RecordType::A, &UnderWay::default()).await.len(), 1);
         }
         assert_eq!(bad.lock().len(), 3);
         let good = good.lock();
@@ -274,7 +289,7 @@ mod tests {
             stream.write_all(&whole).await.unwrap();
         });
         let name = Name::from_ascii("www.example.com.").unwrap();
-        assert_eq!(lookup(&settings, &rng, &name, RecordType::A).await.len(), 40);
+        assert_eq!(lookup(&settings, &rng, &name, RecordType::A, &UnderWay::default()).await.len(), 40);
         tasks.cancel();
     }
 
@@ -307,7 +322,8 @@ mod tests {
         ];
         let settings = settings(recursors, Strategy::Random);
         for _ in 0..20 {
-            lookup(&settings, &rng, &Name::from_ascii("x.example.").unwrap(), RecordType::A).await;
+            lookup(&settings, &rng, &Name::from_ascii("x.example.").unwrap(), RecordType::A, &UnderWay::default())
+                .await;
         }
         assert!(one.lock().len() > 3 && two.lock().len() > 3);
         tasks.cancel();

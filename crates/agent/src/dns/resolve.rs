@@ -28,7 +28,7 @@ use crate::datacenter::{SharedDatacenter, is_no_path, unexpected_answer};
 use crate::prepared_query::finish;
 
 /// How long a question may take. Resolvers wait 5 s (resolv.conf(5)): who hears in time that it failed asks the next name server.
-const QUESTION_LIMIT: Duration = Duration::from_secs(4);
+pub(super) const QUESTION_LIMIT: Duration = Duration::from_secs(4);
 /// A server that has not heard of its leader for so long gives stale answers, which are counted.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Name servers in an answer.
@@ -73,7 +73,9 @@ impl Zones {
     fn is_searched(&self, Asked { name, query_type, .. }: &Asked, anywhere: bool) -> bool {
         let appended = |labels: usize| {
             let rest = name.trim_to(usize::from(name.num_labels()).saturating_sub(labels));
-            anywhere || self.searched.contains(&rest)
+            // A pod of another namespace than ours appends that first.
+            let is_namespace = rest.iter().nth(1) == Some(b"svc") && self.searched.contains(&rest.base_name());
+            anywhere || is_namespace || self.searched.contains(&rest)
         };
         let labels: Vec<&[u8]> = name.iter().collect();
         self.own.iter().any(|zone| {
@@ -362,11 +364,10 @@ async fn sections(
 ) -> Found {
     let only = |code| Sections { code: Some(code), ..Sections::default() };
     let Some(query) = request.queries.first() else { return Found::Ours(only(ResponseCode::FormErr)) };
-    let zones = &door.zones;
-    let Some(domain) = zones.holding(&query.name) else {
+    let Some(domain) = door.zones.holding(&query.name) else {
         return elsewhere(asking, door, request, transport, metadata).await;
     };
-    Found::Ours(within(asking, zones, query, domain, metadata).await)
+    Found::Ours(within(asking, door, query, domain, metadata).await)
 }
 
 /// A name of another domain.
@@ -438,12 +439,12 @@ pub(super) async fn with_limit<T>(
 }
 
 /// A name of one of our domains.
-async fn within(asking: &Asking<'_>, zones: &Zones, query: &Asked, domain: &Name, metadata: &mut Metadata) -> Sections {
+async fn within(asking: &Asking<'_>, door: &Door, query: &Asked, domain: &Name, metadata: &mut Metadata) -> Sections {
     metadata.authoritative = true;
     let subject = asking.subject(query, domain);
     let found = async {
         let mut sections = resolved(asking, &subject).await?;
-        alias::follow(asking, zones, query.query_type, &mut sections).await?;
+        alias::follow(asking, door, query.query_type, &mut sections).await?;
         Ok(sections)
     };
     match with_limit(&query.name, found).await {

@@ -31,7 +31,7 @@ use super::prepared::Scratch;
 use super::resolve::{Transport, reply};
 
 /// Questions under way in one UDP worker.
-const QUESTIONS_MAX: usize = 512;
+pub(super) const QUESTIONS_MAX: usize = 512;
 /// Open TCP connections of one listener.
 const CONNECTIONS_MAX: usize = 256;
 /// Those of one source: a resolver asks over TCP now and then, what was cut over UDP.

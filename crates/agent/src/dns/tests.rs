@@ -20,7 +20,7 @@ use super::{DnsListener, serve};
 use crate::http::double::{Double, agent, at};
 use crate::testing::{one_of, random_bytes, random_cases};
 
-fn node(name: &str, address: &str) -> Node {
+pub(super) fn node(name: &str, address: &str) -> Node {
     Node {
         id: String::new(),
         name: name.parse().unwrap(),
@@ -50,32 +50,32 @@ pub(super) fn row(name: &str, node_address: &str, own: &str, status: CheckStatus
     }
 }
 
-struct Door {
-    double: Arc<Double>,
-    fragment: &'static str,
+pub(super) struct Door {
+    pub(super) double: Arc<Double>,
+    pub(super) fragment: &'static str,
 }
 
 impl Door {
-    fn with(answer: Answer) -> Self {
+    pub(super) fn with(answer: Answer) -> Self {
         Self { double: Double::answering(at(5, answer)), fragment: "" }
     }
 
-    fn of_instances(rows: Vec<CheckServiceNode>) -> Self {
+    pub(super) fn of_instances(rows: Vec<CheckServiceNode>) -> Self {
         Self::with(Answer::CheckServiceNodes(rows.into()))
     }
 
-    async fn send(&self, request: &Message, transport: Transport) -> Message {
+    pub(super) async fn send(&self, request: &Message, transport: Transport) -> Message {
         let agent = agent(&self.double, self.fragment);
         let bytes = reply(&OneDoor::of(&agent, ""), &request.to_vec().unwrap(), transport, None).await.unwrap();
         Message::from_vec(&bytes).unwrap()
     }
 
-    async fn ask(&self, name: &str, kind: RecordType) -> Message {
+    pub(super) async fn ask(&self, name: &str, kind: RecordType) -> Message {
         self.send(&question(name, kind), Transport::UDP).await
     }
 }
 
-fn question(name: &str, kind: RecordType) -> Message {
+pub(super) fn question(name: &str, kind: RecordType) -> Message {
     let mut request = Message::new(77, MessageType::Query, OpCode::Query);
     request.metadata.recursion_desired = true;
     request.add_query(Asked::query(Name::from_ascii(name).unwrap(), kind));
@@ -83,7 +83,7 @@ fn question(name: &str, kind: RecordType) -> Message {
 }
 
 /// Records as `name type data`, in order of their text.
-fn texts(records: &[Record]) -> Vec<String> {
+pub(super) fn texts(records: &[Record]) -> Vec<String> {
     let mut texts: Vec<String> =
         records.iter().map(|record| format!("{} {} {}", record.name, record.record_type(), record.data)).collect();
     texts.sort();
@@ -447,6 +447,7 @@ async fn what_a_resolver_appends_to_our_names_is_answered_at_once() {
             "web.service.consul.svc.cluster.local.",
             ResponseCode::NXDomain,
         ),
+        ("search svc.cluster.local\n", RECURSOR, "web.service.consul.shop.svc.cluster.local.", ResponseCode::NXDomain),
         // Names of others that only have a label like our domain.
         ("search corp.example.com\n", RECURSOR, "db1.consul.corp.example.com.", ResponseCode::ServFail),
         ("search corp.example.com\n", RECURSOR, "web.consul.corp.example.com.", ResponseCode::ServFail),

@@ -1,0 +1,119 @@
+//! What the configuration changes in answers, and what recursors may not.
+
+use std::time::Duration;
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{RData, RecordType};
+use lictor_runtime::Tasks;
+use lictor_types::{Answer, CheckStatus};
+use tokio::net::UdpSocket;
+
+use super::resolve::{Transport, reply};
+use super::serve::QUESTIONS_MAX;
+use super::tests::{Door, node, question, row, texts};
+use super::{DnsListener, serve};
+use crate::http::double::{Double, agent, at};
+
+fn instances(fragment: &'static str) -> Door {
+    let rows = (1..=9).map(|last| row(&format!("n{last}"), &format!("10.0.0.{last}"), "", CheckStatus::Passing));
+    Door { fragment, ..Door::of_instances(rows.collect()) }
+}
+
+async fn bytes_of(door: &Door, fragment: &str, kind: RecordType) -> Vec<u8> {
+    let (door, asked) = (super::Door::of(&agent(&door.double, fragment), ""), question("web.service.consul.", kind));
+    reply(&door, &asked.to_vec().unwrap(), Transport::UDP, None).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_service_lives_as_long_as_its_name_says_else_its_longest_prefix() {
+    let door = instances(r#"dns_config { service_ttl { "*" = "1s" "w*" = "2s" "web*" = "3s" "web" = "4s" } }"#);
+    for (service, ttl) in [("db", 1), ("wiki", 2), ("webmail", 3), ("web", 4)] {
+        assert_eq!(
+            door.ask(&format!("{service}.service.consul."), RecordType::A).await.answers[0].ttl,
+            ttl,
+            "{service}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_node_lives_as_long_and_brings_as_much_along_as_the_configuration_says() {
+    let fragment = r#"dns_config { node_ttl = "7s" enable_additional_node_meta_txt = false }"#;
+    let door = Door { fragment, ..Door::with(Answer::Node(Some(node("a", "10.0.0.1")))) };
+    let got = door.ask("a.node.consul.", RecordType::A).await;
+    assert_eq!((got.answers[0].ttl, got.additionals.len()), (7, 0));
+}
+
+#[tokio::test]
+async fn the_zone_has_the_numbers_of_the_configuration() {
+    let door = instances("dns_config { soa { refresh = 1 retry = 2 expire = 3 min_ttl = 4 } }");
+    // As the answer, and beside one that there is nothing.
+    for kind in [RecordType::SOA, RecordType::AAAA] {
+        let got = door.ask("web.service.consul.", kind).await;
+        let record = got.answers.first().unwrap_or(&got.authorities[0]);
+        let RData::SOA(soa) = &record.data else { panic!("{got:?}") };
+        assert_eq!((soa.refresh, soa.retry, soa.expire, soa.minimum, record.ttl), (1, 2, 3, 4, 4), "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn a_packet_has_as_many_answers_and_names_as_short_as_the_configuration_says() {
+    let got = instances("dns_config { udp_answer_limit = 5 }").ask("web.service.consul.", RecordType::A).await;
+    assert_eq!(got.answers.len(), 5);
+    for (fragment, names) in [("", 1), ("dns_config { disable_compression = true }", 4)] {
+        let bytes = bytes_of(&instances(""), fragment, RecordType::A).await;
+        assert_eq!(bytes.windows(7).filter(|it| it == b"service").count(), names, "{fragment}");
+    }
+}
+
+/// A recursor that says nothing, and the configuration that names it.
+async fn silent_recursor() -> (UdpSocket, String) {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, format!(r#"recursors = ["{address}"] dns_config {{ recursor_timeout = "1h" }}"#))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_recursor_costs_an_answer_only_what_it_would_have_added() {
+    let (_recursor, fragment) = silent_recursor().await;
+    let hosts = ["one.example.com", "two.example.com"];
+    let door = Door::of_instances(hosts.map(|host| row("a", "10.0.0.1", host, CheckStatus::Passing)).into());
+    for (kind, answers) in [(RecordType::SRV, 2), (RecordType::A, 1)] {
+        let got = Message::from_vec(&bytes_of(&door, &fragment, kind).await).unwrap();
+        assert_eq!((got.metadata.response_code, got.answers.len()), (ResponseCode::NoError, answers), "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn questions_that_wait_for_a_silent_recursor_keep_none_about_our_names_waiting() {
+    let (tasks, (_recursor, fragment)) = (Tasks::new(), silent_recursor().await);
+    let listener = DnsListener::bind(([127, 0, 0, 1], 0).into(), 1).await.unwrap();
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    socket.connect(listener.local_address().unwrap()).await.unwrap();
+    serve(vec![listener], &super::Door::of(&agent(&instances("").double, &fragment), ""), &tasks);
+    let mut buffer = [0; 512];
+    for number in 0..=QUESTIONS_MAX {
+        for name in [format!("host-{number}.example.com."), "web.service.consul.".into()] {
+            socket.send(&question(&name, RecordType::A).to_vec().unwrap()).await.unwrap();
+        }
+        loop {
+            let received = tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await;
+            let length = received.unwrap_or_else(|_| panic!("no answer beside {number} questions that wait")).unwrap();
+            if Message::from_vec(&buffer[..length]).unwrap().metadata.authoritative {
+                break;
+            }
+        }
+    }
+    tasks.cancel();
+}
+
+#[tokio::test]
+async fn all_of_a_node_that_is_reached_by_a_name_has_the_address_too() {
+    let found = |name, address| at(5, Answer::Node(Some(node(name, address))));
+    let double = Double::answering(found("a", "b.node.consul"));
+    *double.reads.lock() = vec![found("a", "b.node.consul"), found("b", "10.0.0.2")];
+    let got = texts(
+        &Door { double, fragment: "" }.send(&question("a.node.consul.", RecordType::ANY), Transport::Tcp).await.answers,
+    );
+    assert!(got.contains(&"b.node.consul. A 10.0.0.2".to_owned()), "{got:?}");
+}
