@@ -88,6 +88,9 @@ pub(super) fn addresses(keys: &mut Keys<'_>, dev: bool, ports: &Ports, host: &Ho
     }
     let advertise = advertised(keys, bind, host)?;
     let advertise_wan = address(keys, "advertise_addr_wan", host).unwrap_or(advertise);
+    if advertise_wan.is_unspecified() {
+        keys.invalid("Advertise WAN address cannot be 0.0.0.0, :: or [::]".into());
+    }
     let tagged = tagged(keys, advertise, advertise_wan, host);
     Some(Addresses {
         bind,

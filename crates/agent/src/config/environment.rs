@@ -1,8 +1,8 @@
 //! What the environment says of a configuration: the variables of Consul's image that compose files and test suites set, and the
 //! directories that it has.
 //!
-//! They stand where the image puts them: the whole configuration before all files, addresses and directories after them, before the
-//! flags. The directories of the image are taken only where nobody names others.
+//! They stand where the image puts them: the whole configuration among the files of its directory, addresses and directories after all
+//! files, before the flags. The directories of the image are taken only where nobody names others.
 
 use std::path::{Path, PathBuf};
 
@@ -28,6 +28,8 @@ const BIND_INTERFACE: &str = "CONSUL_BIND_INTERFACE";
 const CLIENT_INTERFACE: &str = "CONSUL_CLIENT_INTERFACE";
 /// Holds a configuration, as JSON.
 pub(super) const LOCAL_CONFIG: &str = "CONSUL_LOCAL_CONFIG";
+/// The file that Consul's image makes of it, in its directory for configuration files.
+const LOCAL_CONFIG_FILE: &str = "local.json";
 
 /// Those variables, as far as they are set, and those directories, as far as they are there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,6 +82,14 @@ impl Environment {
     pub(super) fn config_dir(&self, named: &[PathBuf]) -> Option<&PathBuf> {
         let of_image = self.image_config_dir.as_ref().filter(|_| named.is_empty());
         self.config_dir.as_ref().or(of_image)
+    }
+
+    /// How many of `files` are read before `CONSUL_LOCAL_CONFIG`: it stands where its file would.
+    pub(super) fn files_before_local_config(&self, files: &[PathBuf]) -> usize {
+        let directory = self.config_dir(&[]).map(PathBuf::as_path);
+        let is_before =
+            |file: &&PathBuf| file.parent() == directory && file.file_name() < Some(LOCAL_CONFIG_FILE.as_ref());
+        files.iter().take_while(is_before).count()
     }
 
     /// Addresses and directories, each as a source.
@@ -184,6 +194,8 @@ mod tests {
         let (datacenter, data_dir, _) = load(&environment, &[&named]);
         assert_eq!((datacenter.as_str(), data_dir.as_str()), ("named", "/of/a/variable"));
         assert_eq!(load(&environment, &[]).0, "image");
+        let environment = Environment { local_config: Some(r#"{"datacenter": "local"}"#.into()), ..environment };
+        assert_eq!([load(&environment, &[]).0, load(&environment, &[&named]).0], ["local", "named"]);
     }
 
     #[test]

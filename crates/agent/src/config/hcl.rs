@@ -246,6 +246,9 @@ fn put(items: &mut Map<String, Value>, key: String, value: Value) {
         (Some(there @ Value::Object(_)), value @ Value::Object(_)) => {
             *there = Value::Array(vec![there.take(), value]);
         }
+        (Some(there @ Value::Object(_)), Value::Array(more)) => {
+            *there = std::iter::once(there.take()).chain(more).collect()
+        }
         (_, value) => {
             items.insert(key, value);
         }

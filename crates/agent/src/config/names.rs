@@ -2,13 +2,15 @@
 
 use std::net::SocketAddr;
 
+use hickory_proto::rr::Name;
+
 use super::addresses::{one_address, rendered_texts};
 use super::merged::Keys;
 use super::{DnsConfig, Host, Soa};
 use crate::dns::Strategy;
 
 pub(super) fn dns(keys: &mut Keys<'_>, host: &Host) -> DnsConfig {
-    let domain = |name: String| format!("{}.", name.trim_matches('.').to_ascii_lowercase());
+    let (domain, alt_domain) = (domain(keys, "domain").unwrap_or_else(|| "consul.".into()), domain(keys, "alt_domain"));
     let recursors = rendered_texts(keys, "recursors", host);
     let recursors = recursors.iter().filter_map(|text| recursor(keys, text)).collect();
     let recursor_strategy = match keys.text("dns_config.recursor_strategy").as_deref() {
@@ -24,8 +26,8 @@ pub(super) fn dns(keys: &mut Keys<'_>, host: &Host) -> DnsConfig {
     let use_cache = keys.flag("dns_config.use_cache").unwrap_or(false);
     let soa = |name: &str, default| keys.count(&format!("dns_config.soa.{name}")).unwrap_or(default);
     DnsConfig {
-        domain: domain(keys.text("domain").unwrap_or_else(|| "consul".into())),
-        alt_domain: keys.text("alt_domain").map(domain),
+        domain,
+        alt_domain,
         recursors,
         recursor_strategy,
         recursor_timeout: keys.duration("dns_config.recursor_timeout").unwrap_or(default.recursor_timeout),
@@ -54,6 +56,16 @@ pub(super) fn dns(keys: &mut Keys<'_>, host: &Host) -> DnsConfig {
             min_ttl: soa("min_ttl", default.soa.min_ttl),
         },
     }
+}
+
+/// The domain that `key` names, in lower case and with its last dot; none where it is empty.
+fn domain(keys: &mut Keys<'_>, key: &str) -> Option<String> {
+    let text = keys.text(key).filter(|text| !text.is_empty())?;
+    let domain = format!("{}.", text.trim_matches('.').to_ascii_lowercase());
+    if !Name::from_ascii(&domain).is_ok_and(|name| !name.is_root()) {
+        keys.invalid(format!("{key} {text:?} must be a DNS name, for example \"consul\" or \"mesh.example.com\""));
+    }
+    Some(domain)
 }
 
 fn recursor(keys: &mut Keys<'_>, text: &str) -> Option<SocketAddr> {

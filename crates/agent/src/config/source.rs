@@ -37,17 +37,25 @@ pub(super) fn read_all(flags: &Flags, problems: &mut Vec<ConfigProblem>) -> Vec<
     };
     let environment = &flags.environment;
     let mut sources: Vec<Source> = environment.before_files().into_iter().collect();
-    if let Some(text) = &environment.local_config {
-        sources.extend(parse(LOCAL_CONFIG.into(), text, Format::Json, problems));
-    }
+    // As in Consul the recursors of flags are asked before those of files.
+    let mut of_flags = flags.as_source();
+    let first = of_flags.root.remove_entry("recursors").into_iter().collect();
+    sources.push(Source { name: of_flags.name.clone(), root: first });
+    let mut files = Vec::new();
     for path in paths(flags) {
         match files_at(path, forced.is_some()) {
-            Ok(files) => sources.extend(files.iter().filter_map(|file| read(file, forced, problems))),
+            Ok(more) => files.extend(more),
             Err(error) => problems.push(unreadable(path, &error)),
         }
     }
+    let (before, after) = files.split_at(environment.files_before_local_config(&files));
+    sources.extend(before.iter().filter_map(|file| read(file, forced, problems)));
+    if let Some(text) = &environment.local_config {
+        sources.extend(parse(LOCAL_CONFIG.into(), text, Format::Json, problems));
+    }
+    sources.extend(after.iter().filter_map(|file| read(file, forced, problems)));
     sources.extend(environment.after_files());
-    sources.push(flags.as_source());
+    sources.push(of_flags);
     for (position, fragment) in flags.fragments.iter().enumerate() {
         sources.extend(parse(format!("-hcl fragment {}", position + 1), fragment, Format::Hcl, problems));
     }

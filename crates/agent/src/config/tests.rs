@@ -1,5 +1,6 @@
 //! Whole configurations, from files and flags to the result or to everything that is wrong.
 
+mod lists;
 mod mesh_authority;
 mod vocabulary;
 
@@ -254,6 +255,8 @@ fn programs_are_run_only_where_the_configuration_says_so() {
 fn what_is_not_served_is_refused_plainly() {
     for (fragment, part) in [
         ("retry_join = [\"provider=aws tag_key=x\"]", "cloud auto-join is not served"),
+        ("alt_domain = \"a..b\"", "alt_domain \"a..b\" must be a DNS name"),
+        ("advertise_addr_wan = \"0.0.0.0\"", "Advertise WAN address cannot be 0.0.0.0"),
         ("addresses { dns = \"unix:///run/x\" }", "only http, https, grpc and grpc_tls of addresses take unix:///PATH"),
         ("unix_sockets { mode = \"999\" }", "must be octal"),
         ("bind_addr = \"{{ GetEverything | attr \\\"address\\\" }}\"", "a template begins with GetAllInterfaces"),

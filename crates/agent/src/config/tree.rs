@@ -98,24 +98,21 @@ pub(super) fn put(root: &mut Map<String, Value>, path: &str, value: Value) {
         return;
     }
     let is_list = matches!(path, "services" | "checks" | "retry_join" | "retry_join_wan");
-    match root.get_mut(path) {
-        None if is_list => {
-            root.insert(path.into(), as_list(value));
-        }
-        None => {
-            root.insert(path.into(), value);
-        }
-        Some(Value::Array(there)) if is_list => {
-            if let Value::Array(more) = as_list(value) {
-                there.extend(more);
-            }
-        }
-        Some(_) => {}
+    if is_list {
+        let all = root.remove(path).into_iter().chain([value]).flat_map(items).collect();
+        root.insert(path.into(), Value::Array(all));
+    } else {
+        root.entry(path).or_insert(value);
     }
 }
 
-fn as_list(value: Value) -> Value {
-    if value.is_array() { value } else { Value::Array(vec![value]) }
+/// What a list holds; one value alone is a list too.
+fn items(value: Value) -> Vec<Value> {
+    match value {
+        Value::Array(items) => items,
+        Value::Null => Vec::new(),
+        one => vec![one],
+    }
 }
 
 /// Finds unknown keys and values of the wrong kind; takes both out, and keys without effect too.
@@ -185,7 +182,7 @@ impl Checker<'_> {
                 Err(_) => self.wrong(path, "a duration with a unit, for example \"10s\"", value),
             },
             (Kind::Texts, Value::String(_)) => {
-                *value = as_list(value.take());
+                *value = items(value.take()).into();
                 true
             }
             (Kind::Texts, Value::Array(texts)) if texts.iter().all(Value::is_string) => true,
@@ -218,7 +215,7 @@ impl Checker<'_> {
                 true
             }
             (Kind::Definitions, Value::Object(_)) => {
-                *value = as_list(value.take());
+                *value = items(value.take()).into();
                 true
             }
             (Kind::Definitions, Value::Array(definitions)) if definitions.iter().all(Value::is_object) => true,
