@@ -29,6 +29,20 @@ async fn require_write(caller: &Caller, service_name: &str) -> Result<(), Failur
     caller.require(Requirement::write(resource, name)).await
 }
 
+/// Goes on only if the caller may change the checks whose place these of `service_name` (empty: of the node) would take.
+pub(super) async fn require_replaced(
+    caller: &Caller,
+    service_name: &str,
+    checks: &[CheckDefinition],
+) -> Result<(), Failure> {
+    for check in checks {
+        if let Some(before) = find(caller, check.id_text()).filter(|before| before.service_name != service_name) {
+            require_write(caller, &before.service_name).await?;
+        }
+    }
+    Ok(())
+}
+
 /// Goes on only if the caller may see what these checks of `instance` (empty: of none) are aliases of on this node: an alias shows the
 /// output of other checks. What is on other nodes the catalog is asked for with the caller's token.
 pub(super) async fn require_aliased(
@@ -78,11 +92,7 @@ pub(super) async fn register(caller: Caller, body: JsonBody) -> Answered {
     };
     require_write(&caller, &service_name).await?;
     require_aliased(&caller, &definition.service_id, std::slice::from_ref(&definition)).await?;
-    if let Some(before) = find(&caller, definition.id_text())
-        && before.service_name != service_name
-    {
-        require_write(&caller, &before.service_name).await?;
-    }
+    require_replaced(&caller, &service_name, std::slice::from_ref(&definition)).await?;
     caller.door.agent.local.register_check(definition, caller.credential.clone()).await?;
     Ok(Response::default())
 }
@@ -173,5 +183,20 @@ mod tests {
         assert_eq!(put("check", elsewhere).await.0, 200, "the catalog judges what it shows");
         let with_proxy = r#"{"Name": "web", "ID": "web1", "Port": 80, "Connect": {"SidecarService": {}}}"#;
         assert_eq!(put("service", with_proxy).await, (200, String::new()));
+    }
+
+    #[tokio::test]
+    async fn nobody_takes_the_place_of_a_check_that_is_not_theirs_to_change() {
+        let door = Tested::guarded(at(1, Answer::Keys(Vec::new())));
+        let put = async |path: &str, body: &str| door.call("PUT", path, body).await.status.as_u16();
+        assert_eq!(put("/v1/agent/service/register", r#"{"Name": "db", "Check": {"TTL": "1h"}}"#).await, 200);
+        assert_eq!(put("/v1/agent/check/register", r#"{"Name": "disk", "TTL": "1h"}"#).await, 200);
+        door.double.forbidden.lock().extend(["db".into(), "n1".into()]);
+        for (status, id) in [(200, "own"), (403, "service:db"), (403, "disk")] {
+            let check = format!(r#"{{"CheckID": "{id}", "Name": "beat", "ServiceID": "web", "TTL": "1h"}}"#);
+            let with_check = format!(r#"{{"Name": "web", "Check": {check}}}"#);
+            assert_eq!(put("/v1/agent/service/register", &with_check).await, status, "{id}");
+            assert_eq!(put("/v1/agent/check/register", &check).await, status, "{id}");
+        }
     }
 }

@@ -14,7 +14,7 @@ use lictor_types::{
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::agent_checks::require_aliased;
+use super::agent_checks::{require_aliased, require_replaced};
 use super::body::JsonBody;
 use super::caller::{Caller, Tail};
 use super::choice;
@@ -183,8 +183,10 @@ pub(super) async fn register(caller: Caller, body: JsonBody) -> Answered {
         if instance.proxy.speaks_to_envoy() {
             caller.require(Requirement::write(Resource::Mesh, "")).await?;
         }
+        let checks = instance.all_checks();
+        require_replaced(&caller, &instance.name, &checks).await?;
         // Who may write an instance may see it, and its proxy comes with it.
-        require_aliased(&caller, definition.id_text(), &instance.all_checks()).await?;
+        require_aliased(&caller, definition.id_text(), &checks).await?;
     }
     let replace = caller.params.flag("replace-existing-checks")?;
     caller.door.agent.local.register_service(definition, replace, caller.credential.clone()).await?;

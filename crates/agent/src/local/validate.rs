@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use lictor_types::check::SERF_HEALTH;
 use lictor_types::gateway::is_gateway;
 use lictor_types::service::{KIND_CONNECT_PROXY, check_address, validate_meta};
 use lictor_types::{CheckId, CheckStatus, Refusal, ServiceId, ServiceName};
 
 use super::definition::{CheckDefinition, ServiceDefinition};
+use super::difference::CONSUL_SERVICE;
+use super::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 
 /// Checks that one service may define.
 const CHECKS_MAX: usize = 64;
@@ -28,6 +31,11 @@ impl ServiceDefinition {
         }
         ServiceName::try_from(self.name.clone()).map_err(bad)?;
         ServiceId::try_from(self.id_text().to_owned()).map_err(bad)?;
+        if self.id_text() == CONSUL_SERVICE && self.name != CONSUL_SERVICE {
+            return Err(bad(format!(
+                "ID {CONSUL_SERVICE:?} is that of the servers' own service: give this one another"
+            )));
+        }
         check_address(&self.address).map_err(bad)?;
         validate_meta(&self.kind, &self.meta).map_err(|problem| bad(format!("Invalid Service Meta: {problem}")))?;
         self.weights.unwrap_or_default().validate().map_err(|problem| bad(format!("Invalid Weights: {problem}")))?;
@@ -42,7 +50,7 @@ impl ServiceDefinition {
             if !check.status.is_empty() && check.status.parse::<CheckStatus>().is_err() {
                 return Err(bad("Status for checks must 'passing', 'warning', 'critical'"));
             }
-            CheckId::try_from(check.id_text().to_owned()).map_err(bad)?;
+            check.validate_id()?;
         }
         Ok(())
     }
@@ -75,7 +83,17 @@ impl CheckDefinition {
             return Err(bad("Bad check status"));
         }
         self.validate_kind().map_err(|problem| bad(format!("Invalid check: {problem}")))?;
-        CheckId::try_from(self.id_text().to_owned()).map_err(bad)?;
+        self.validate_id()
+    }
+
+    /// Some ids have a meaning. Who took one could end the sessions of a node, or keep others out of maintenance.
+    fn validate_id(&self) -> Result<(), Refusal> {
+        let id = self.id_text();
+        CheckId::try_from(id.to_owned()).map_err(bad)?;
+        let maintained = if id == NODE_MAINTENANCE { Some("") } else { id.strip_prefix(SERVICE_MAINTENANCE) };
+        if id == SERF_HEALTH || maintained.is_some_and(|service| service != self.service_id) {
+            return Err(bad(format!("CheckID {id:?} is reserved: give the check another id")));
+        }
         Ok(())
     }
 
@@ -279,5 +297,16 @@ mod tests {
             assert!(text.contains(part), "{text}");
         }
         assert!(check(&json!({"Name": "a", "HTTP": "file:///etc/passwd", "Interval": "1s"})).1.contains("http://"));
+    }
+
+    #[test]
+    fn ids_that_have_a_meaning_are_only_theirs_whom_they_mean() {
+        let with = |id: &str| json!({"Name": "web", "Check": {"CheckID": id, "TTL": "1h"}});
+        for id in ["serfHealth", "_node_maintenance", "_service_maintenance:db"] {
+            let alone = json!({"CheckID": id, "Name": "beat", "ServiceID": "web", "TTL": "1h"});
+            assert!(service(&with(id)).1.contains("is reserved") && check(&alone).1.contains("is reserved"), "{id}");
+        }
+        assert_eq!(ServiceDefinition::parse(&with("_service_maintenance:web")).unwrap().validate(), Ok(()));
+        assert!(service(&json!({"ID": "consul", "Name": "web"})).1.contains("the servers' own service"));
     }
 }
