@@ -1,5 +1,7 @@
 //! What the programs of checks and of watches get of their agent: its environment without its secrets, and no privilege more.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use lictor_tests::eventually;
@@ -50,5 +52,30 @@ async fn programs_get_no_secret_of_their_agent_and_what_else_it_has() {
         assert!(!said.contains("secret-"), "{whose}: {said}");
         assert!(said.contains("NoNewPrivs:\t1"), "{whose}: {said}");
         assert!(!said.contains("socket:") && !said.contains("/s1/"), "{whose}: {said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_of_a_unit_asks_the_service_manager() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    // Machines that run tests have none: this one knows one unit.
+    let manager = "#!/bin/sh\n[ \"$1 $4\" = 'show web.service' ] && echo LoadState=loaded && echo ActiveState=active\n";
+    let program = directory.path().join("systemctl");
+    std::fs::write(&program, manager).expect("a file");
+    std::fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("a program");
+    let check =
+        |id| format!(r#"-hcl=check {{ id = "{id}" name = "{id}" interval = "1s" os_service = "{id}.service" }}"#);
+    let more = ["-bootstrap-expect=1".to_owned(), check("web"), check("db")];
+    let mut agent = crate::server(directory.path(), "s1", &next_address(), &more);
+    agent.variable("PATH", &directory.path().display().to_string());
+    agent.start();
+    for (id, status) in [("web", "passing"), ("db", "critical")] {
+        eventually("the check has run", LIMIT, || async {
+            let checks =
+                agent.client().get_json::<Value>("/v1/agent/checks", &[]).await.map_err(|it| it.to_string())?;
+            let check = &checks.0[id];
+            if check["Status"] == status && check["Output"] != "" { Ok(()) } else { Err(check.to_string()) }
+        })
+        .await;
     }
 }

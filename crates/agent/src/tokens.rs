@@ -1,11 +1,13 @@
 //! The tokens that an agent asks with where a request brings none. Replaced in force, without a restart.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use lictor_types::Credential;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::config::Config;
 
@@ -16,6 +18,7 @@ pub struct AgentTokens {
     in_force: [ArcSwap<Credential>; 6],
     /// Set through the API and kept over restarts: no configuration that is read later takes their place.
     kept: Mutex<BTreeMap<TokenKind, Credential>>,
+    replaced: watch::Sender<()>,
 }
 
 /// One of the agent's own tokens.
@@ -97,7 +100,15 @@ impl AgentTokens {
 
     /// Another token of this kind, from now on.
     pub fn replace(&self, kind: TokenKind, token: Credential) {
-        self.in_force[kind as usize].store(token.into());
+        let token = Arc::new(token);
+        if self.in_force[kind as usize].swap(Arc::clone(&token)) != token {
+            self.replaced.send_replace(());
+        }
+    }
+
+    /// Changes whenever a token is another one: what was denied may be allowed then.
+    pub(crate) fn replaced(&self) -> watch::Receiver<()> {
+        self.replaced.subscribe()
     }
 
     /// One token for everything, from now on.

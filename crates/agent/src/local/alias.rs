@@ -88,8 +88,11 @@ async fn follow_there(local: Arc<Local>, id: CheckId, node: &NodeName, alias: &A
                 tokio::time::sleep(PAUSE).await;
             }
             Err(refusal) => {
-                let output = format!("Failure checking the health of node {node}: {refusal}");
-                local.observe(&id, CheckStatus::Critical, &output).await;
+                // One failure says nothing of that node, and sessions end with a critical check.
+                if retry > RETRY_MIN {
+                    let output = format!("Failure checking the health of node {node}: {refusal}");
+                    local.observe(&id, CheckStatus::Critical, &output).await;
+                }
                 after = Index(0);
                 tokio::time::sleep(retry + Duration::from_millis(local.rng.below(retry.as_millis() as u64))).await;
                 retry = (retry * 2).min(RETRY_MAX);

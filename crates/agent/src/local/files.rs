@@ -74,7 +74,10 @@ impl Local {
         let gone: Vec<ServiceId> = old.services.keys().filter(|id| !new.services.contains_key(*id)).cloned().collect();
         // Checks that the API added to an instance go with it, and must not come back at the next start.
         let orphans = gone.iter().flat_map(|id| self.other_checks_of(id.as_str()));
-        let mut records: Vec<Record> = orphans.map(|check| Record::CheckGone(check.to_string())).collect();
+        // Nor must the status of those of files, should a file define them again.
+        let dropped = old.checks.keys().filter(|id| !new.checks.contains_key(*id)).cloned();
+        let mut records: Vec<Record> =
+            orphans.chain(dropped).map(|check| Record::CheckGone(check.to_string())).collect();
         records.extend(self.taken_from_the_api(&old, &new));
         Ok(Plan::new(records, move |local| local.put_files(old, new, &gone)))
     }

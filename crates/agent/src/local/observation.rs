@@ -133,6 +133,10 @@ pub(super) async fn reap(local: Arc<Local>) {
         tokio::time::sleep(interval).await;
         let overdue = local.rows.lock().to_reap(Instant::now());
         for id in overdue {
+            // The removals before it may have waited for servers.
+            if !local.rows.lock().to_reap(Instant::now()).contains(&id) {
+                continue;
+            }
             tracing::info!(service = %id, "removed: it was critical for longer than its check allows");
             if let Err(refusal) = local.deregister_service(&id).await {
                 tracing::warn!(service = %id, %refusal, "cannot remove a critical service");

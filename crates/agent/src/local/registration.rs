@@ -147,8 +147,7 @@ impl Local {
         let gone = id.clone();
         let plan = move |local: &Arc<Self>| {
             local.check(&gone).ok_or_else(|| unknown_check(gone.as_str()))?;
-            let records = vec![Record::StatusGone(gone.to_string()), Record::CheckGone(gone.to_string())];
-            Ok(Plan::new(records, move |local| {
+            Ok(Plan::new(vec![Record::CheckGone(gone.to_string())], move |local| {
                 local.drop_check(&gone);
                 Ok(())
             }))

@@ -74,7 +74,7 @@ pub(super) enum Record {
     Exposed(BTreeMap<CheckId, u16>),
     /// The service with this id is gone.
     ServiceGone(String),
-    /// The check with this id is gone.
+    /// The check with this id is gone, with its status.
     CheckGone(String),
     /// The status of the check with this id is gone.
     StatusGone(String),
@@ -229,6 +229,9 @@ impl Store {
                 Ok(record) => {
                     let (kind, id) = record.key();
                     let key = (kind, id.to_owned());
+                    if let Record::CheckGone(id) = &record {
+                        kept.remove(&(RecordKind::Status, id.clone()));
+                    }
                     if record.is_kept() {
                         kept.insert(key, record);
                     } else {

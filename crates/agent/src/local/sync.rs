@@ -1,7 +1,7 @@
 //! Anti-entropy: keeps the catalog's rows of this node the same as ours.
 //!
-//! Changes travel at once. A full comparison runs at the start, when a server is reached again, and within every
-//! [`Local::SYNC_INTERVAL`], which is longer in a large cluster: at a random time of it, so that a fleet does not ask all at once.
+//! Changes travel at once. A full comparison runs at the start, when a server is reached again or a token replaced, and within
+//! every [`Local::SYNC_INTERVAL`], which is longer in a large cluster: at a random time of it, so that a fleet does not ask all at once.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,8 +29,6 @@ const RETRY_MAX: Duration = Duration::from_secs(15);
 /// Before the first full comparison after something was denied; doubled up to [`Local::SYNC_INTERVAL`]. A node that has
 /// just joined may be denied what it may do a moment later, once the leader has registered it.
 const DENIED_MIN: Duration = Duration::from_secs(2);
-/// A server that is reached again is not asked by all agents in the same moment.
-const RECONNECT_STAGGER_MILLIS: u64 = 1000;
 /// Changes that are on their way to the catalog at once: servers write many of them down together.
 const TOLD_AT_ONCE: usize = 32;
 /// Members of the largest cluster whose agents compare at the shortest interval.
@@ -39,6 +37,12 @@ const SMALL_CLUSTER: usize = 128;
 /// How much rarer the agents of a cluster of `members` compare: once more for every doubling beyond a small one.
 fn scale(members: usize) -> u32 {
     members.div_ceil(SMALL_CLUSTER).max(1).next_power_of_two().trailing_zeros() + 1
+}
+
+/// The time over which the agents of a cluster of `members` spread their comparisons when a server is reached again: a second for as
+/// many as a small one has. Servers that come back have thousands of handshakes to do first.
+fn stagger(members: usize) -> Duration {
+    Duration::from_secs(members.div_ceil(SMALL_CLUSTER).max(1) as u64)
 }
 
 impl Local {
@@ -98,7 +102,7 @@ enum Round {
 impl Driver {
     async fn run(self, mut reconnections: watch::Receiver<u64>) {
         let local = &self.local;
-        let mut changes = local.changed.subscribe();
+        let (mut changes, mut tokens) = (local.changed.subscribe(), local.tokens.replaced());
         let mut next_full = Instant::now();
         let mut retry = RETRY_MIN;
         let mut denied = DENIED_MIN;
@@ -106,14 +110,19 @@ impl Driver {
         loop {
             let change = *changes.borrow_and_update();
             let begun = Instant::now();
-            let round = self.round(&mut next_full, denied == DENIED_MIN).await;
+            let compares = begun >= next_full;
+            let round = self.round(compares.then_some(&mut next_full), denied == DENIED_MIN).await;
             if round.is_ok() {
                 *local.alone_since.lock() = None;
                 local.told.send_replace(change);
             }
             let retry_at = match round {
                 Ok(Round::Done) => {
-                    (retry, denied) = (RETRY_MIN, DENIED_MIN);
+                    retry = RETRY_MIN;
+                    // What was denied is tried again only after a comparison.
+                    if compares {
+                        denied = DENIED_MIN;
+                    }
                     None
                 }
                 Ok(Round::Denied) => {
@@ -143,32 +152,30 @@ impl Driver {
                 .min()
                 .map_or(next_full, |at| if retry_at.is_some() { at } else { at.min(next_full) });
             tokio::select! {
-                // The sender lives in `local`, so this never ends in an error.
+                // The senders live in `local`, so these never end in an error.
                 _ = changes.changed() => {}
+                _ = tokens.changed() => (next_full, denied) = (Instant::now(), DENIED_MIN),
                 () = tokio::time::sleep_until(timer) => {}
                 reconnected = reconnections.changed(), if reconnectable => {
                     reconnectable = reconnected.is_ok();
                     retry = RETRY_MIN;
-                    let stagger = RECONNECT_STAGGER_MILLIS * u64::from(self.scale());
-                    next_full = Instant::now() + Duration::from_millis(local.rng.below(stagger));
+                    let soon = Instant::now() + self.jitter(stagger(*self.members.borrow()));
+                    // One that is overdue is that at all agents.
+                    next_full = if next_full > Instant::now() { next_full.min(soon) } else { soon };
                 }
             }
         }
-    }
-
-    fn scale(&self) -> u32 {
-        scale(*self.members.borrow())
     }
 
     fn jitter(&self, around: Duration) -> Duration {
         Duration::from_millis(self.local.rng.below(around.as_millis() as u64))
     }
 
-    /// Compares if it is time, then tells the catalog what it must be told. `first`: nothing was denied in the last one.
-    async fn round(&self, next_full: &mut Instant, first: bool) -> Result<Round, Refusal> {
-        if Instant::now() >= *next_full {
+    /// Compares if there is a `next_full` to set, then tells the catalog what it must be told. `first`: nothing was denied of late.
+    async fn round(&self, next_full: Option<&mut Instant>, first: bool) -> Result<Round, Refusal> {
+        if let Some(next_full) = next_full {
             self.compare().await?;
-            let interval = Local::SYNC_INTERVAL * self.scale();
+            let interval = Local::SYNC_INTERVAL * scale(*self.members.borrow());
             // The last sixth is left to compare and to tell in.
             *next_full = Instant::now() + interval / 2 + self.jitter(interval / 3);
         }

@@ -61,7 +61,11 @@ impl HttpTarget {
         };
         let authority = uri.authority().ok_or_else(|| wrong("has no host"))?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
-        let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        let port = match authority.as_str().trim_start_matches(authority.host()).trim_start_matches(':') {
+            "" if tls => 443,
+            "" => 80,
+            port => port.parse().map_err(|_| wrong("has no port up to 65535"))?,
+        };
         let path = uri.path_and_query().map_or_else(|| "/".to_owned(), |path| path.as_str().to_owned());
         let path = if path.starts_with('/') { path } else { format!("/{path}") };
         let authorization = user.and_then(basic_authorization);
@@ -123,7 +127,7 @@ mod tests {
         let target = HttpTarget::parse("https://[::1]/x?y=1").unwrap();
         assert_eq!((target.tls, target.host.as_str(), target.port, target.path.as_str()), (true, "::1", 443, "/x?y=1"));
         assert_eq!(HttpTarget::parse("http://web:8080").unwrap().path, "/");
-        for url in ["file:///etc/passwd", "web:80", "/health", "http://", ""] {
+        for url in ["file:///etc/passwd", "web:80", "/health", "http://", "", "http://web:80800/", "http://web:http/"] {
             assert!(HttpTarget::parse(url).is_err(), "{url}");
         }
     }

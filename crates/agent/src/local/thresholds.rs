@@ -15,6 +15,7 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
+    /// The first run counts whatever it finds, as in Consul: a new check is critical, and no failure may make it a warning.
     pub(super) fn of(definition: &CheckDefinition) -> Self {
         Self {
             before_passing: definition.success_before_passing,
@@ -24,8 +25,8 @@ impl Thresholds {
                 .filter(|failures| *failures > 0)
                 .unwrap_or(definition.failures_before_critical),
             before_critical: definition.failures_before_critical,
-            successes: 0,
-            failures: 0,
+            successes: definition.success_before_passing,
+            failures: definition.failures_before_critical,
         }
     }
 
@@ -60,7 +61,9 @@ mod tests {
             failures_before_critical: 3,
             ..CheckDefinition::default()
         };
+        assert_eq!(Thresholds::of(&definition).count(Critical), Some(Critical), "the first run counts");
         let mut thresholds = Thresholds::of(&definition);
+        assert_eq!(thresholds.count(Passing), Some(Passing), "the first run counts");
         let found =
             [Critical, Critical, Critical, Passing, Critical, Passing, Passing].map(|found| thresholds.count(found));
         assert_eq!(found, [None, Some(Warning), Some(Critical), None, None, None, Some(Passing)]);
@@ -74,7 +77,10 @@ mod tests {
             ..CheckDefinition::default()
         };
         let mut thresholds = Thresholds::of(&definition);
-        assert_eq!([Critical, Critical].map(|found| thresholds.count(found)), [None, Some(Critical)]);
+        assert_eq!(
+            [Passing, Critical, Critical].map(|found| thresholds.count(found)),
+            [Some(Passing), None, Some(Critical)]
+        );
     }
 
     #[test]

@@ -185,3 +185,41 @@ async fn no_output_is_kept_where_the_configuration_discards_it() {
     let check = local.check(&id).unwrap();
     assert_eq!((check.status, check.output.as_str()), (CheckStatus::Warning, ""));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_instance_that_recovers_while_others_are_removed_stays() {
+    let check = json!({"TTL": "10s", "DeregisterCriticalServiceAfter": "1m"});
+    let (local, _tasks) = start(None, &["a", "b"].map(|name| json!({"Name": name, "Check": check})));
+    let (catalog, _reconnections) = in_sync(&local);
+    catalog.held.lock().slowness = Duration::from_secs(5);
+    while local.services().len() == 2 {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    local.set_ttl(&"service:b".parse().unwrap(), CheckStatus::Passing, "").await.unwrap();
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(local.services().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_alias_follows_another_node_and_outlasts_one_read_that_fails() {
+    let alias = json!({"CheckID": "there", "Name": "there", "AliasNode": "n2"});
+    let (local, _tasks) = start_with(None, &[], &[alias], CheckSettings::default());
+    let catalog = Arc::new(Catalog::default());
+    local.datacenter.send_replace(Some(Arc::clone(&catalog) as _));
+    let after_the_next_read = async || {
+        let reads = catalog.held.lock().reads;
+        while catalog.held.lock().reads == reads {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        local.check(&"there".parse().unwrap()).unwrap().status
+    };
+    for status in [CheckStatus::Warning, CheckStatus::Critical, CheckStatus::Passing] {
+        catalog.held.lock().checks.insert("disk".into(), HealthCheck::new("disk".parse().unwrap(), "disk", status, ""));
+        assert_eq!(after_the_next_read().await, status);
+    }
+    catalog.held.lock().refusal = Some(Refusal::no_leader());
+    assert_eq!(
+        [after_the_next_read().await, after_the_next_read().await],
+        [CheckStatus::Passing, CheckStatus::Critical]
+    );
+}

@@ -82,6 +82,17 @@ async fn what_files_define_keeps_its_status_and_what_the_api_added_to_it_over_a_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_check_that_a_reload_took_away_does_not_get_its_old_status_back() {
+    let (fs, checks, id) = (MemoryFs::new(), [json!({"Name": "beat", "TTL": "1h"})], "beat".parse().unwrap());
+    let (local, tasks) = start_with(Some(&fs), &[], &checks, CheckSettings::default());
+    local.set_ttl(&id, CheckStatus::Passing, "fine").await.unwrap();
+    local.take_files(&[], &[]).await.unwrap();
+    tasks.cancel();
+    let (again, _tasks) = start_with(Some(&fs), &[], &checks, CheckSettings::default());
+    assert_eq!(again.check(&id).unwrap().status, CheckStatus::Critical);
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_a_file_took_over_from_the_api_goes_with_the_file_for_good() {
     let fs = MemoryFs::new();
     let (services, checks) = ([json!({"Name": "web"})], [json!({"Name": "beat", "TTL": "1h"})]);

@@ -189,15 +189,31 @@ async fn a_change_waits_for_servers_that_are_back_before_they_were_told_everythi
 
 #[tokio::test(start_paused = true)]
 async fn a_denial_does_not_stop_the_others_and_is_not_hammered() {
-    let (local, _tasks) = start(None, &[json!({"Name": "denied"}), json!({"Name": "web"})]);
+    let (local, _tasks) = start(None, &[json!({"Name": "denied"}), json!({"Name": "web", "Check": {"TTL": "10s"}})]);
     let (catalog, _reconnections) = in_sync(&local);
     catalog.held.lock().denied_service = Some("denied".into());
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(catalog.held.lock().services.keys().collect::<Vec<_>>(), ["web"]);
     let writes = catalog.held.lock().writes;
-    tokio::time::sleep(Duration::from_secs(600)).await;
+    for second in 0..600 {
+        local.set_ttl(&"service:web".parse().unwrap(), CheckStatus::Passing, &second.to_string()).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     let more = catalog.held.lock().writes - writes;
-    assert!((5..30).contains(&more), "{more} tries in ten minutes");
+    assert!((5..60).contains(&more), "{more} writes in ten minutes");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_was_denied_is_told_at_once_with_a_new_token() {
+    let (local, _tasks) = start(None, &[json!({"Name": "denied"})]);
+    let (catalog, _reconnections) = in_sync(&local);
+    catalog.held.lock().denied_service = Some("denied".into());
+    tokio::time::sleep(Duration::from_secs(600)).await;
+    catalog.held.lock().denied_service = None;
+    local.replace_token(TokenKind::Registration, Credential::new("of files")).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    let held = catalog.held.lock();
+    assert_eq!((held.services.len(), held.tokens.last().map(String::as_str)), (1, Some("of files")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
-//! The catalog tells the truth: an hour of random registrations, deregistrations, crashes, restarts, refusals, partitions that swallow
-//! what is asked or what is answered, and answers that get lost, in virtual time. `LICTOR_SEEDS` runs more of them.
+//! The catalog tells the truth: an hour of random registrations, deregistrations, checks that change, crashes, restarts, refusals, partitions
+//! that swallow what is asked or what is answered, and answers that get lost, in virtual time. `LICTOR_SEEDS` runs more of them.
 
 use std::collections::BTreeSet;
 
@@ -63,6 +63,12 @@ impl World {
         }
     }
 
+    async fn report(&self) {
+        let Some(id) = self.acknowledged.keys().nth(self.rng.below(12) as usize) else { return };
+        let status = [CheckStatus::Passing, CheckStatus::Warning, CheckStatus::Critical][self.rng.below(3) as usize];
+        self.local.set_ttl(&format!("{id}-beat").parse().unwrap(), status, "").await.unwrap();
+    }
+
     fn crash(&mut self) {
         self.tasks.cancel();
         self.fs.crash(Crash::DropUnsynced);
@@ -100,6 +106,9 @@ impl World {
         let checks: Vec<String> = self.acknowledged.keys().map(|id| format!("{id}-beat")).collect();
         let there: BTreeSet<&String> = held.checks.keys().collect();
         assert_eq!(there, checks.iter().collect());
+        for (id, check) in self.local.checks() {
+            assert_eq!(held.checks[id.as_str()].status, check.status, "{id}");
+        }
         let ours: Vec<String> = self.local.services().into_keys().map(|id| id.to_string()).collect();
         assert_eq!(ours, self.acknowledged.keys().cloned().collect::<Vec<_>>());
     }
@@ -110,7 +119,7 @@ async fn an_hour(seed: u64) {
     let end = Instant::now() + Duration::from_secs(3600);
     let mut next_heal = Instant::now() + Duration::from_secs(300);
     while Instant::now() < end {
-        match world.rng.below(24) {
+        match world.rng.below(30) {
             0..8 => world.register().await,
             8..13 => world.deregister().await,
             13 | 14 => world.crash(),
@@ -121,7 +130,8 @@ async fn an_hour(seed: u64) {
             19 => world.catalog.held.lock().silence = Some(Silence::Asks),
             20 => world.catalog.held.lock().silence = Some(Silence::Answers),
             21 | 22 => world.catalog.held.lock().silence = None,
-            _ => world.disturb(),
+            23 => world.disturb(),
+            _ => world.report().await,
         }
         world.never_back();
         tokio::time::sleep(Duration::from_millis(world.rng.below(10_000))).await;
