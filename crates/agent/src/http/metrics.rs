@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use lictor_runtime::metrics::{INTERVAL, Summary};
 use lictor_types::{Requirement, Resource, Timestamp};
 use serde::Serialize;
@@ -54,12 +54,13 @@ struct MetricsJson {
     samples: Vec<SummaryJson>,
 }
 
-/// `GET /v1/agent/metrics`; `?format=prometheus` is always answered, whatever `telemetry` says.
-pub(super) async fn metrics(caller: Caller) -> Answered {
+/// `GET /v1/agent/metrics`; `?format=prometheus`, or Prometheus' own `Accept`, is always answered, whatever `telemetry` says.
+pub(super) async fn metrics(caller: Caller, headers: HeaderMap) -> Answered {
     let agent = &caller.door.agent;
     caller.require(Requirement::read(Resource::Agent, agent.identity.node_name.as_str())).await?;
     let figures = &agent.figures;
-    if caller.params.text("format") == Some("prometheus") {
+    let accepted = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    if caller.params.text("format") == Some("prometheus") || accepted.contains("application/openmetrics-text") {
         const EXPOSITION: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
         let mut response: Response = text(StatusCode::OK, figures.metrics.prometheus(&naming(&agent.config.load())));
         response.headers_mut().insert(header::CONTENT_TYPE, EXPOSITION);

@@ -27,6 +27,9 @@ async fn figures_are_served_in_both_forms_and_only_to_who_may_read_the_agent() {
     assert!(got.header("content-type").starts_with("text/plain; version=0.0.4"));
     assert!(got.body.contains("# TYPE consul_api_http summary\n"), "{}", got.body);
     assert!(got.body.contains("consul_runtime_alloc_bytes "), "{}", got.body);
+    let of_prometheus = "application/openmetrics-text;version=1.0.0,text/plain;q=0.5";
+    let asked = Request::get("/v1/agent/metrics").header("accept", of_prometheus).body(Body::empty()).unwrap();
+    assert!(door.send(asked).await.header("content-type").starts_with("text/plain; version=0.0.4"));
     door.double.forbidden.lock().push("n1".into());
     for path in ["/v1/agent/metrics", "/v1/agent/metrics/stream", "/v1/agent/monitor"] {
         assert_eq!(door.get(path).await.status, StatusCode::FORBIDDEN, "{path}");
