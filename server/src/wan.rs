@@ -106,7 +106,7 @@ mod tests {
             [(true, None), (false, Some(Refusal::failed("Remote DC has no server currently reachable")))]
         {
             let address = "10.0.0.1:8300".to_owned();
-            let server = FoundServer { address, answers, has_left: false, round_trip: Duration::ZERO };
+            let server = FoundServer { address, answers, has_left: false, round_trip: None };
             others.found("dc1", &ServersByDatacenter::from([("dc2".to_owned(), vec![server])]), false);
             assert_eq!((refused("DC2"), refused("dc3")), (refusal, Some(no_path())));
         }

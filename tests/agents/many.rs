@@ -19,8 +19,9 @@ const HELD_MAX: usize = 1_000;
 const AT_ONCE: usize = 32;
 /// How long all of them may take to be there.
 const START_LIMIT: Duration = Duration::from_secs(300);
-/// How long after the restart of all servers everything may take to be healthy, for each thousand agents.
+/// How long after the restart of all servers everything may take to be healthy, for so many agents each.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(60);
+const HEALTHY_AT_ONCE: usize = 2_500;
 /// More agents than this do not gossip themselves: a simulated member does it for each.
 const GOSSIP_MAX: usize = 1_000;
 /// By now every member that the servers have not heard of since their restart would count as failed.
@@ -153,16 +154,19 @@ async fn all_write(count: usize, end: Instant) {
     }
 }
 
-/// Prints what an agent costs while nothing happens.
-async fn rest(hosts: &[AgentHost], count: usize) {
+/// Prints what an agent costs while nothing happens, unless one writes to its disk: gossip may still tell it of others.
+async fn rest(hosts: &[AgentHost], count: usize) -> Result<(), String> {
     let processor_time = || hosts.iter().map(AgentHost::processor_time).sum::<Duration>();
     let written = || hosts.iter().map(AgentHost::written).sum::<u64>();
     let (at, used, before) = (Instant::now(), processor_time(), written());
     tokio::time::sleep(REST).await;
-    println!("all agents together wrote {} kB at rest", (written() - before) / 1000);
+    if written() > before {
+        return Err(format!("all agents together wrote {} kB", (written() - before) / 1000));
+    }
     let share = (processor_time() - used).as_secs_f64() / at.elapsed().as_secs_f64() / count as f64;
     let each = hosts.iter().map(AgentHost::resident).sum::<u64>() / count as u64;
     println!("each agent: {} kB of its own memory, {:.4} % of a core at rest", each / 1000, share * 100.0);
+    Ok(())
 }
 
 async fn all_pass(cluster: &TestCluster, wanted: usize) -> Result<(), String> {
@@ -196,7 +200,7 @@ async fn a_thousand_agents_are_healthy_again_within_a_minute_of_the_restart_of_a
     register_all(count).await;
     eventually("every check passes", START_LIMIT, || all_pass(&cluster, 3 * count)).await;
     println!("{count} services with two checks each after {:.1} s", registering.elapsed().as_secs_f64());
-    rest(&hosts, count).await;
+    eventually("the agents rest", START_LIMIT, || rest(&hosts, count)).await;
 
     let leads = |cluster: &TestCluster| -> usize {
         cluster.servers.iter().map(|it| it.log().matches("cluster leadership acquired").count()).sum()
@@ -206,7 +210,7 @@ async fn a_thousand_agents_are_healthy_again_within_a_minute_of_the_restart_of_a
     let restart = Instant::now();
     cluster.servers.iter_mut().for_each(Agent::start);
     // All of them share the machine with the servers.
-    let limit = HEALTHY_WITHIN * (count / GOSSIP_MAX).max(1) as u32;
+    let limit = HEALTHY_WITHIN * count.div_ceil(HEALTHY_AT_ONCE) as u32;
     eventually("everything is healthy again", limit, || all_pass(&cluster, 3 * count)).await;
     // The servers remember that all was well: every agent must reach them again too, and none may fail for not being heard.
     all_write(count, restart + limit).await;

@@ -11,6 +11,7 @@
 //! - A request that no server can serve fails after the hold time, with what the last one said.
 
 mod elsewhere;
+mod keepalive;
 mod pool;
 mod servers;
 
@@ -23,12 +24,10 @@ use std::time::Duration;
 
 use lictor_runtime::metrics::{Counter, Metrics};
 use lictor_runtime::transport::{Boxed, SharedTransport};
-use lictor_runtime::{RetryPause, Rng, Tasks};
+use lictor_runtime::{Rng, Tasks};
 use lictor_types::refusal::RefusalKind;
 use lictor_types::rpc::{Operation, ReadRequest, RelayedWrite, Report, Request, RequestBody, Response, WriteRequest};
-use lictor_types::{
-    Command, Consistency, Credential, Freshness, Index, Member, NodeName, Outcome, Query, Read, Refusal,
-};
+use lictor_types::{Command, Consistency, Credential, Freshness, Index, Outcome, Query, Read, Refusal};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -41,16 +40,10 @@ use crate::rpc::{CONCURRENT_CALLS_MAX, RpcError};
 use elsewhere::{Elsewhere, Known, Others};
 use servers::Servers;
 
+pub use keepalive::{KEEPALIVE_INTERVAL, retry_spread};
 pub use pool::RpcPool;
 pub use servers::FoundServer;
 
-/// Between two signs of life.
-pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Between a sign of life that did not arrive and the next: the longer, the more rounds over all servers were in vain. Servers
-/// that cannot keep up with thousands of agents would be asked ever more often otherwise.
-const KEEPALIVE_RETRY: RetryPause = RetryPause { shortest: Duration::from_millis(1000), longest: KEEPALIVE_INTERVAL };
-/// A sign of life that takes longer did not arrive.
-const KEEPALIVE_LIMIT: Duration = Duration::from_secs(6);
 /// A server holds a request for its hold time; the answer may take this much longer.
 const CALL_SLACK: Duration = Duration::from_secs(3);
 /// A write that may have been done is sent again for so long. Servers remember its id for 30 s at least; before this it may have waited
@@ -58,13 +51,6 @@ const CALL_SLACK: Duration = Duration::from_secs(3);
 const DOUBTED_FOR: Duration = Duration::from_secs(12);
 /// A call that has no answer for so long is a reason to ask whether the server is there at all.
 const SILENCE: Duration = Duration::from_millis(300);
-/// The same for a sign of life, which nobody waits for. Thousands that asked so soon, and then dialled the next server, would keep busy
-/// servers busy for ever. Two silent servers in a row still leave time to be heard by a third.
-const KEEPALIVE_SILENCE: Duration = Duration::from_secs(2);
-/// How long the farewell may take.
-const LEAVE_LIMIT: Duration = Duration::from_secs(3);
-/// So much of that it waits for the last sign of life.
-const LAST_SIGN_LIMIT: Duration = Duration::from_secs(1);
 /// Reads that may wait for changes at once: an eighth of what a connection carries is for other calls.
 const PARKED_MAX: usize = (CONCURRENT_CALLS_MAX - CONCURRENT_CALLS_MAX / 8) as usize;
 /// What begins the text of every error that a server made.
@@ -81,6 +67,8 @@ pub struct Forwarder {
     tasks: Tasks,
     reconnections: watch::Sender<u64>,
     members: watch::Sender<usize>,
+    /// The last sign of life arrived, if there was any.
+    is_heard: watch::Sender<bool>,
     leaving: AtomicBool,
     own: Known,
     others: Others,
@@ -123,6 +111,7 @@ impl Forwarder {
             tasks,
             reconnections: watch::channel(0).0,
             members: watch::channel(0).0,
+            is_heard: watch::channel(true).0,
             leaving: AtomicBool::new(false),
             own: Known::default(),
             others: Others::default(),
@@ -182,92 +171,6 @@ impl Forwarder {
     /// Gossip knows these servers; with `rebalance`, chooses anew which one is asked first.
     pub fn found(&self, found: &[FoundServer], rebalance: bool) {
         self.servers.lock().found(found, rebalance, &*self.rng);
-    }
-
-    /// Tells the servers every few seconds that `member` is alive, until it leaves.
-    pub fn keep_alive(self: &Arc<Self>, credential: Credential, member: Member) {
-        let forwarder = Arc::clone(self);
-        self.tasks.spawn(async move { forwarder.run_keepalive(credential, member).await });
-    }
-
-    /// Says farewell: the member has left on purpose, and no sign of life follows.
-    ///
-    /// # Errors
-    /// No server heard it; the member will count as failed.
-    pub async fn leave(&self, credential: &Credential, node: NodeName) -> Result<(), Refusal> {
-        self.leaving.store(true, Ordering::Release);
-        let farewell = async {
-            // Servers that heard one after the farewell would have the member back, and then hold it for failed.
-            drop(tokio::time::timeout(LAST_SIGN_LIMIT, self.sign_of_life.lock()).await);
-            self.operate(credential, Operation::Leave(node)).await
-        };
-        match tokio::time::timeout(LEAVE_LIMIT, farewell).await {
-            Ok(answered) => answered.map(|_| ()),
-            Err(_) => Err(Refusal::new(RefusalKind::Uncertain, "no server heard the farewell in time")),
-        }
-    }
-
-    async fn run_keepalive(&self, credential: Credential, member: Member) {
-        let (mut last, mut failures): (Option<String>, u32) = (None, 0);
-        while !self.leaving.load(Ordering::Acquire) {
-            let address = self.servers.lock().first();
-            let reached = match &address {
-                Some(address) => self.send_keepalive(address, &credential, &member).await,
-                None => false,
-            };
-            if !reached {
-                last = None;
-                failures = failures.saturating_add(1);
-                // A round over all servers is quick, the pause between rounds grows.
-                let known = self.servers.lock().len().max(1) as u32;
-                let rounds = if failures.is_multiple_of(known) { failures / known - 1 } else { 0 };
-                tokio::time::sleep(KEEPALIVE_RETRY.after(rounds, &*self.rng)).await;
-                continue;
-            }
-            failures = 0;
-            if last != address {
-                tracing::info!(server = address.as_deref(), "reached a server");
-                self.reconnections.send_modify(|count| *count += 1);
-                last = address;
-            }
-            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-        }
-    }
-
-    async fn send_keepalive(&self, address: &str, credential: &Credential, member: &Member) -> bool {
-        let _on_its_way = self.sign_of_life.lock().await;
-        if self.leaving.load(Ordering::Acquire) {
-            return false;
-        }
-        let body = RequestBody::Operate(Operation::Keepalive(member.clone()));
-        let request = Request::new(credential.clone(), body);
-        let begun = Instant::now();
-        let answered =
-            self.watched(address, KEEPALIVE_SILENCE, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
-        if matches!(answered, Ok(Response::Report(_))) {
-            self.pool.set_pace(address, begun.elapsed());
-        }
-        let problem = match answered {
-            Ok(Response::Report(Report::Servers(servers, members))) => {
-                if let Some(members) = members {
-                    let members = members as usize;
-                    self.members.send_if_modified(|known| std::mem::replace(known, members) != members);
-                }
-                self.servers.lock().learn(servers.into_iter().map(|server| server.address).collect(), &*self.rng);
-                return true;
-            }
-            Ok(Response::Refused(refusal)) if !refusal.may_retry() => {
-                // The server is there and will not have us as a member; another one would say the same.
-                tracing::warn!(server = address, %refusal, "the servers refuse this member");
-                return true;
-            }
-            Ok(Response::Refused(refusal)) => refusal.text,
-            Ok(_) => return true,
-            Err(error) => error.to_string(),
-        };
-        tracing::warn!(server = address, problem, "a server does not hear us, trying the next");
-        self.servers.lock().failed(address);
-        false
     }
 
     fn jitter(&self, around: Duration) -> Duration {
@@ -334,8 +237,7 @@ impl Forwarder {
                 RequestBody::Operate(Operation::SnapshotOpen(open)) => Some(open.id),
                 _ => None,
             };
-            // Nobody waits for it, and its asker has pauses of its own: thousands would dial many times a second while no server is there.
-            let has_one_round = matches!(request.body, RequestBody::Operate(Operation::FollowEvents(_)));
+            let has_one_try = matches!(&request.body, RequestBody::Operate(it) if follows_signs_of_life(it));
             let is_write = matches!(request.body, RequestBody::Write(_) | RequestBody::Relay(_));
             if is_write
                 && elapsed >= DOUBTED_FOR
@@ -362,6 +264,9 @@ impl Forwarder {
                 },
             };
             self.failed.increment();
+            if has_one_try {
+                return Err(refusal);
+            }
             if refusal.kind == RefusalKind::Uncertain {
                 doubt = Some(refusal.clone());
             }
@@ -375,14 +280,26 @@ impl Forwarder {
             let now = Instant::now();
             let over = now >= *give_up.get_or_insert(now + self.hold);
             // A connection that broke late says nothing of the other servers: each gets its chance.
-            if over && from_server || all_tried && (over || has_one_round) {
+            if over && (from_server || all_tried) {
                 return Err(refusal);
             }
             tracing::debug!(server = address, %refusal, "asking the next server");
             if all_tried {
-                tokio::time::sleep(self.jitter(self.hold / 16)).await;
+                self.pause_between_tries().await;
             }
         }
+    }
+
+    /// Waits a moment. While no server hears this agent all others try too: then for longer, but only until one does.
+    async fn pause_between_tries(&self) {
+        tokio::time::sleep(self.jitter(self.hold / 16)).await;
+        let spread = self.jitter(retry_spread(*self.members.borrow()).min(self.hold / 2));
+        self.is_heard_within(spread).await;
+    }
+
+    async fn is_heard_within(&self, limit: Duration) -> bool {
+        let mut is_heard = self.is_heard.subscribe();
+        tokio::time::timeout(limit, is_heard.wait_for(|is_heard| *is_heard)).await.is_ok()
     }
 
     async fn write_to(
@@ -472,6 +389,9 @@ impl Forwarder {
         operation: Operation,
     ) -> Result<Report, Refusal> {
         let wait = operation.wait();
+        if follows_signs_of_life(&operation) && !self.is_heard_within(wait).await {
+            return Err(Refusal::no_leader());
+        }
         match self.ask(datacenter, credential, wait, |_| RequestBody::Operate(operation.clone())).await? {
             Response::Report(report) => Ok(report),
             other => Err(prefixed(other.unexpected())),
@@ -511,6 +431,12 @@ impl Datacenter for Forwarder {
 /// answered together: they would hold up whoever goes with them.
 fn is_decided_here(command: &Command) -> bool {
     matches!(command, Command::Kv(_) | Command::Register(_) | Command::Deregister(_))
+}
+
+/// Whether it is asked only of a server that hears the agent, and looks for no other. Every agent asks it all the time and nobody waits
+/// for it: thousands would dial for it while servers are away, and when they come back.
+fn follows_signs_of_life(operation: &Operation) -> bool {
+    matches!(operation, Operation::FollowEvents(_))
 }
 
 fn too_often(limit: Exceeded) -> Refusal {

@@ -38,10 +38,14 @@ pub const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Calls that one connection carries at once; blocked reads are most of them.
 pub const CONCURRENT_CALLS_MAX: u32 = 4096;
-/// A peer that says nothing for so long is asked whether it is there.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// A server that says nothing for so long is asked whether it is there. An agent's signs of life come more often: the server
+/// that hears them is never asked.
+const SERVER_PING_INTERVAL: Duration = Duration::from_secs(6);
 /// How long it may take to say so.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+const SERVER_PING_LIMIT: Duration = Duration::from_secs(3);
+/// The same two of who calls. Nobody waits for a caller that is gone, and one that was merely slow would cost a new handshake.
+const CALLER_PING_INTERVAL: Duration = Duration::from_secs(30);
+const CALLER_PING_LIMIT: Duration = Duration::from_secs(20);
 /// Dialling and the handshake take no longer. Callers wait less; but who asks after them waits for the same dial, and one that a cut of
 /// the network has swallowed must not hold them up when the network is well again.
 const DIAL_LIMIT: Duration = Duration::from_secs(5);
@@ -125,8 +129,8 @@ impl RpcConnection {
         let endpoint = Endpoint::from_static("http://server.lictor")
             .executor(tasks.executor())
             .connect_timeout(DIAL_LIMIT)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .http2_keep_alive_interval(SERVER_PING_INTERVAL)
+            .keep_alive_timeout(SERVER_PING_LIMIT)
             .keep_alive_while_idle(true)
             .http2_adaptive_window(true);
         let shared: Arc<str> = address.into();
@@ -216,8 +220,8 @@ pub async fn serve_connection<H: Handler>(
     });
     let connection = hyper::server::conn::http2::Builder::new(tasks.executor_to_end())
         .timer(TokioTimer::new())
-        .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_interval(CALLER_PING_INTERVAL)
+        .keep_alive_timeout(CALLER_PING_LIMIT)
         .adaptive_window(true)
         // Nobody reads it, and its bytes differ from run to run.
         .auto_date_header(false)

@@ -4,7 +4,8 @@
 //! - A new leader gives every living member it finds in the catalog a full [`FAILED_AFTER`] to be heard of, so that a change of
 //!   leader alone never declares anybody dead; and who had failed stays so until it is heard of, so that none brings back the dead.
 //! - Who keeps an RPC session is alive, whatever gossip tells: the holder of a gossip key declares nobody dead.
-//! - Gossip tells of the member with the same node id; of another one under the name it tells nothing.
+//! - Gossip tells of the member with the same node id; another one under the name follows it only when it has failed, and only where
+//!   gossip makes nodes.
 
 mod claims;
 mod reconcile;
@@ -12,6 +13,7 @@ mod reconcile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use lictor_agent::forward::retry_spread;
 use lictor_agent::local::{Expiries, Group, Verdict};
 use lictor_state::Store;
 use lictor_types::{Member, MemberStatus, NodeName, Refusal};
@@ -71,7 +73,7 @@ fn add(members: &mut BTreeMap<NodeName, Heard>, member: Member, now: Instant) {
 }
 
 impl MemberTable {
-    /// A lead begins: adds the members that the catalog knows, the living as heard of just now. Who spoke up or left already is kept;
+    /// A lead begins: adds the members that the catalog knows, the living as heard of when all can be back. Who spoke up or left already is kept;
     /// what an older `store` said of the others is not.
     pub(crate) fn start(&self, store: &Store) {
         let now = Instant::now();
@@ -79,8 +81,10 @@ impl MemberTable {
         members.retain(|_, heard| heard.by_itself || heard.member.status == MemberStatus::Left);
         let known = catalog::members(store);
         claims::keep_ids_of(&known, &mut members);
+        // If all servers were away, each of many waits that long before it tries one, which may be one that still is.
+        let back_at = now + 2 * retry_spread(known.len());
         for member in known {
-            add(&mut members, member, now);
+            add(&mut members, member, back_at);
         }
     }
 
@@ -306,6 +310,21 @@ pub(crate) mod tests {
         table.heard_of(member).expect("nobody else has its id");
     }
 
+    /// The table of a lead that begins with these nodes and their health in the catalog.
+    fn at_a_new_leader(nodes: impl IntoIterator<Item = (String, &'static str)>) -> MemberTable {
+        let (mut store, table) = (Store::new(), MemberTable::default());
+        for (number, (name, health)) in (0_u128..).zip(nodes) {
+            let check = serde_json::json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": health});
+            let registration = serde_json::json!({"Node": name, "Address": "127.0.0.1", "Check": check});
+            let command = Command::Register(serde_json::from_value(registration).unwrap());
+            let envelope =
+                Envelope { request_id: number.to_be_bytes(), leader_time: Timestamp(0), command, ahead: None };
+            assert_eq!(store.apply(&envelope).outcome.effect, Effect::Applied);
+        }
+        table.start(&store);
+        table
+    }
+
     fn status(table: &MemberTable, name: &str) -> Option<MemberStatus> {
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
         table.list().into_iter().find(|it| it.name.as_str() == name).map(|it| it.status)
@@ -396,20 +415,20 @@ pub(crate) mod tests {
     /// A node that crashed came back to life in the catalog, and its services to every reader, whenever the leader changed.
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_finds_the_dead_dead() {
-        let mut store = Store::new();
-        for (number, (name, health)) in [("alive", "passing"), ("dead", "critical")].into_iter().enumerate() {
-            let check = serde_json::json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": health});
-            let registration = serde_json::json!({"Node": name, "Address": "127.0.0.1", "Check": check});
-            let command = Command::Register(serde_json::from_value(registration).unwrap());
-            let envelope = Envelope { request_id: [number as u8; 16], leader_time: Timestamp(0), command, ahead: None };
-            assert_eq!(store.apply(&envelope).outcome.effect, Effect::Applied);
-        }
-        let table = MemberTable::default();
-        table.start(&store);
+        let table = at_a_new_leader([("alive".into(), "passing"), ("dead".into(), "critical")]);
         assert_eq!(status(&table, "alive"), Some(MemberStatus::Alive));
         assert_eq!(status(&table, "dead"), Some(MemberStatus::Failed));
         hear(&table, member("dead", "", "node"));
         assert_eq!(status(&table, "dead"), Some(MemberStatus::Alive), "it says itself that it lives");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_waits_the_longer_for_its_members_the_more_they_are() {
+        let table = at_a_new_leader((0..1_000).map(|number| (format!("web-{number}"), "passing")));
+        tokio::time::advance(FAILED_AFTER + 2 * retry_spread(1_000)).await;
+        assert_eq!(status(&table, "web-0"), Some(MemberStatus::Alive));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(status(&table, "web-0"), Some(MemberStatus::Failed));
     }
 
     #[tokio::test(start_paused = true)]

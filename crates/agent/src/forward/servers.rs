@@ -24,8 +24,8 @@ pub struct FoundServer {
     pub answers: bool,
     /// It has left on purpose.
     pub has_left: bool,
-    /// The round-trip time to it, by network coordinates.
-    pub round_trip: Duration,
+    /// The round-trip time to it, by network coordinates; none before it has answered a probe.
+    pub round_trip: Option<Duration>,
 }
 
 /// The known servers, the one to ask first in front.
@@ -87,18 +87,19 @@ impl Servers {
     }
 
     /// Gossip knows these servers. Until a server has told more, they are the servers; from then on it says which are not to be
-    /// asked first: those that do not answer, and those that are farther than others. With `rebalance` the first is chosen
-    /// anew among the near, so that agents spread over servers that came back.
+    /// asked first: those that do not answer, and those that are farther than others. Those that no server told of come last:
+    /// all may have come back at other addresses. With `rebalance` the first is chosen anew among the near, so that agents spread
+    /// over servers that came back.
     pub(super) fn found(&mut self, found: &[FoundServer], rebalance: bool, rng: &dyn Rng) {
         if !self.told {
             self.take(found.iter().filter(|it| it.answers).map(|it| it.address.clone()).collect(), rng);
         }
         let known = |address: &String| found.iter().find(|it| it.address == *address);
-        let nearest = found.iter().filter(|it| it.answers).map(|it| it.round_trip).min().unwrap_or_default();
+        let nearest = found.iter().filter(|it| it.answers).filter_map(|it| it.round_trip).min().unwrap_or_default();
         // 0 for the near and those that gossip does not know, 1 for the far, 2 for those that do not answer.
         let rank = |address: &String| match known(address) {
             Some(server) if !server.answers => 2,
-            Some(server) if server.round_trip > nearest + EQUALLY_NEAR => 1,
+            Some(server) if server.round_trip > Some(nearest + EQUALLY_NEAR) => 1,
             _ => 0,
         };
         let mut order: Vec<String> = if rebalance {
@@ -109,6 +110,11 @@ impl Servers {
             self.all()
         };
         order.sort_by_key(rank);
+        for server in found.iter().filter(|it| it.answers) {
+            if !order.contains(&server.address) && order.len() < SERVERS_MAX {
+                order.push(server.address.clone());
+            }
+        }
         self.order = order.into();
     }
 
@@ -159,7 +165,8 @@ mod tests {
     }
 
     fn found(address: &str, answers: bool, millis: u64) -> FoundServer {
-        FoundServer { address: address.into(), answers, has_left: false, round_trip: Duration::from_millis(millis) }
+        let round_trip = Some(Duration::from_millis(millis));
+        FoundServer { address: address.into(), answers, has_left: false, round_trip }
     }
 
     #[test]
@@ -202,5 +209,25 @@ mod tests {
         assert!(!servers.all().contains(&first));
         assert_eq!(servers.all().len(), 3);
         assert_eq!(servers.all().last().map(String::as_str), Some("seed"));
+    }
+
+    #[test]
+    fn a_server_that_only_gossip_knows_is_asked_last_until_the_others_tell_that_it_is_none() {
+        let rng = SeededRng::new(1);
+        let mut servers = Servers::new(Vec::new(), &rng);
+        servers.learn(names(&["a"]), &rng);
+        servers.found(&[found("moved", true, 1)], true, &rng);
+        assert_eq!(servers.all(), names(&["a", "moved"]));
+        servers.learn(names(&["a"]), &rng);
+        assert_eq!(servers.all(), names(&["a"]));
+    }
+
+    #[test]
+    fn a_server_that_was_never_probed_makes_no_other_one_far() {
+        let rng = SeededRng::new(1);
+        let mut servers = Servers::new(names(&["a"]), &rng);
+        servers.learn(names(&["a", "new"]), &rng);
+        servers.found(&[found("a", true, 9), FoundServer { round_trip: None, ..found("new", true, 0) }], false, &rng);
+        assert_eq!(servers.first().as_deref(), Some("a"));
     }
 }

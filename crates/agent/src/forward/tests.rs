@@ -6,7 +6,7 @@ use lictor_types::archive::{SnapshotOpen, SnapshotRead};
 use lictor_types::command::{Effect, IntentionsDelete, KvCommand};
 use lictor_types::event::FollowEvents;
 use lictor_types::rpc::ServerAddress;
-use lictor_types::{Answer, Block, Deregistration, KvVerb, RequestId, encoding};
+use lictor_types::{Answer, Block, Deregistration, KvVerb, Member, RequestId, encoding};
 
 use super::*;
 use crate::rpc::Handler;
@@ -315,12 +315,43 @@ async fn without_a_leader_the_request_fails_after_the_hold_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_follows_events_asks_each_server_once() {
-    let world = world(Mood::HasNoLeader, Mood::HasNoLeader);
-    let start = Instant::now();
+async fn who_follows_events_looks_for_no_server_and_waits_for_one_that_hears_the_agent() {
+    let (world, nobody) = (world(Mood::HasNoLeader, Mood::HasNoLeader), Credential::anonymous());
     let question = Operation::FollowEvents(FollowEvents { ring: String::new(), after: 0, wait_millis: 60_000 });
-    world.forwarder.operate(&Credential::anonymous(), question).await.unwrap_err();
-    assert_eq!((world.network.dials(), start.elapsed()), (2, Duration::ZERO));
+    let order = world.forwarder.servers();
+    world.forwarder.operate(&nobody, question.clone()).await.unwrap_err();
+    assert_eq!((world.network.dials(), world.forwarder.servers()), (1, order));
+    world.forwarder.keep_alive(nobody.clone(), member());
+    tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+    let mut follows = world.forwarder.operate(&nobody, question);
+    assert!(tokio::time::timeout(KEEPALIVE_INTERVAL, &mut follows).await.is_err());
+    *world.servers[1].mood.lock() = Mood::Serves;
+    follows.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn agents_that_no_server_hears_try_the_more_rarely_the_more_they_are_but_for_the_first_round() {
+    let world = world(Mood::Serves, Mood::Serves);
+    let seconds = |members: usize, failures| {
+        world.forwarder.members.send_replace(members);
+        world.forwarder.keepalive_pause(failures).as_secs_f64()
+    };
+    for (members, failures, longest) in [(7, 3, 1.0), (7, 20, 5.0), (5_000, 1, 1.0), (2_000, 3, 4.0), (50_000, 2, 10.0)]
+    {
+        let pause = seconds(members, failures);
+        assert!((longest / 2.0..=longest).contains(&pause), "{pause} s of {members} after {failures}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_thousands_that_no_server_hears_tries_a_request_only_a_few_times() {
+    for (is_heard, tries) in [(true, 20..60), (false, 3..12)] {
+        let world = world(Mood::HasNoLeader, Mood::HasNoLeader);
+        world.forwarder.members.send_replace(5_000);
+        world.forwarder.is_heard.send_replace(is_heard);
+        world.forwarder.operate(&Credential::anonymous(), Operation::Members).await.unwrap_err();
+        assert!(tries.contains(&world.forwarder.calls.total()), "{} tries", world.forwarder.calls.total());
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -147,12 +147,12 @@ fn servers(core: &Core) -> ServersByDatacenter {
         let (Some(datacenter), Some(port), Ok(ip)) = (server.tags.get("dc"), port, server.address.parse()) else {
             continue;
         };
-        let distance = core.coordinate_of(server.name.as_str()).map_or(0.0, |there| here.distance(&there));
+        let distance = core.coordinate_of(server.name.as_str()).map(|there| here.distance(&there));
         found.entry(datacenter.clone()).or_default().push(FoundServer {
             address: std::net::SocketAddr::new(ip, port).to_string(),
             answers: server.status == MemberStatus::Alive,
             has_left: server.status == MemberStatus::Left,
-            round_trip: Duration::try_from_secs_f64(distance).unwrap_or_default(),
+            round_trip: distance.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()),
         });
     }
     found

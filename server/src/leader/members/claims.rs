@@ -83,7 +83,17 @@ impl MemberTable {
         {
             return;
         }
-        members.entry(member.name.clone()).or_insert_with(|| Heard::of(member.clone(), now));
+        let heard = members.entry(member.name.clone()).or_insert_with(|| Heard::of(member.clone(), now));
+        // Who had the time to speak for itself and never did is where gossip says, and is followed by whom gossip names.
+        if heard.by_itself || heard.member.is_server() || now.duration_since(heard.at) <= FAILED_AFTER {
+            return;
+        }
+        if has_id(&heard.member, &member.id) {
+            heard.member.address.clone_from(&member.address);
+            heard.member.port = member.port;
+        } else if heard.member.status == MemberStatus::Failed {
+            *heard = Heard { before: Some((heard.member.id.clone(), heard.at)), ..Heard::of(member.clone(), now) };
+        }
     }
 
     fn tell_of_copy(&self, holder: &Member, copy: &Member) -> Refusal {
@@ -292,5 +302,26 @@ mod tests {
         }
         keep_ids_of(&[member("web-1", "a", "node"), member("web-3", "c", "node")], &mut members);
         assert_eq!(members.keys().map(NodeName::as_str).collect::<Vec<_>>(), ["web-3", "web-4"]);
+    }
+
+    /// One of Consul's own agents, while a datacenter moves.
+    #[tokio::test(start_paused = true)]
+    async fn whom_only_gossip_knows_comes_back_at_another_address_and_with_another_id() {
+        let table = MemberTable::default();
+        let after = |told: Member| {
+            table.told(told, true);
+            table.review(Instant::now(), |_| true, |_| false, |_| Vec::new());
+            let (member, _) = table.review(Instant::now(), |_| true, |_| true, |_| Vec::new()).remove(0);
+            (member.id, member.address, member.status)
+        };
+        let alive = |id: &str, address: &str| (id.to_owned(), address.to_owned(), MemberStatus::Alive);
+        after(member("web-1", "a", "node"));
+        tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
+        assert_eq!(after(at("10.0.0.2", member("web-1", "a", "node"))), alive("a", "10.0.0.2"));
+        assert_eq!(after(at("10.0.0.3", member("web-1", "b", "node"))), alive("b", "10.0.0.3"));
+        assert!(table.has_failed_before(&"web-1".parse().unwrap(), "a"), "its row makes room");
+        table.heard_of(member("web-1", "b", "node")).unwrap();
+        tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
+        assert_eq!(after(at("10.0.0.4", member("web-1", "b", "node"))), alive("b", "127.0.0.1"), "its own word");
     }
 }
