@@ -8,7 +8,7 @@ use lictor_agent::pools::{as_member, as_user_event};
 use lictor_gossip::{Change, Event, Gossip, GossipError, KeyOperation, KeyReport};
 use lictor_types::keyring::{KeyringAnswer, KeyringOperation, KeyringRequest};
 use lictor_types::rpc::Report;
-use lictor_types::{Credential, MemberStatus, Refusal, Requirement, Resource};
+use lictor_types::{Credential, Refusal, Requirement, Resource};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
@@ -62,7 +62,7 @@ impl ServerDatacenter {
         Ok(Report::GossipKeys(keys.into_iter().map(Credential::new).collect()))
     }
 
-    /// Lists or changes the keys at every member of both pools.
+    /// Lists or changes the keys at every member of both pools, or of this datacenter's alone.
     pub(crate) async fn keyring(&self, credential: &Credential, asked: &KeyringRequest) -> Result<Report, Refusal> {
         let need = match asked.operation {
             KeyringOperation::List => Requirement::read(Resource::Keyring, ""),
@@ -71,7 +71,7 @@ impl ServerDatacenter {
         self.require(credential, &[need])?;
         let mut answers = Vec::new();
         // The pool of all servers first, as Consul answers.
-        for (wan, pool) in [(true, self.pools.wan()), (false, self.pools.lan())] {
+        for (wan, pool) in [(true, self.pools.wan().filter(|_| !asked.local_only)), (false, self.pools.lan())] {
             match pool {
                 Some(pool) => answers.push(self.keyring_of(&pool, wan, asked).await),
                 None if !wan => answers.push(self.keyring_answer(wan, KeyReport::default(), "gossip is off".into())),
@@ -93,16 +93,6 @@ impl ServerDatacenter {
             let listed = operation == KeyOperation::List;
             let text = if listed { NO_KEYS_TO_LIST } else { NO_KEYS_TO_CHANGE };
             return self.keyring_answer(wan, KeyReport::default(), text.into());
-        }
-        if asked.local_only {
-            let report = KeyReport {
-                members: 1,
-                responses: 1,
-                primary_keys: own.first().map(|key| (key.clone(), 1)).into_iter().collect(),
-                keys: own.into_iter().map(|key| (key, 1)).collect(),
-                ..KeyReport::default()
-            };
-            return self.keyring_answer(wan, report, String::new());
         }
         match pool.change_keys(operation, &asked.key.secret, asked.relay_factor).await {
             Ok(report) => self.keyring_answer(wan, report, String::new()),
@@ -130,12 +120,13 @@ impl ServerDatacenter {
         }
     }
 
-    /// Makes a failed member of the pool one that left, so that nobody tries to reach it again.
+    /// Makes a member of the pool one that left, so that nobody tries to reach it again. One whose death is not known yet has left
+    /// when it is; one that lives says so.
     pub(crate) async fn remove_from_pool(&self, node: &str, prune: bool) {
         let Some(pool) = self.pools.lan() else { return };
         let members = pool.members().await.unwrap_or_default();
         let gone = members.iter().filter_map(as_member).find(|it| it.name.as_str().eq_ignore_ascii_case(node));
-        let Some(gone) = gone.filter(|it| it.status == MemberStatus::Failed || prune) else { return };
+        let Some(gone) = gone else { return };
         if let Err(error) = pool.remove(gone.name.as_str(), prune).await {
             tracing::warn!(node, %error, "gossip was not told that the member is removed");
         }

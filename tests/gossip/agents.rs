@@ -121,6 +121,8 @@ async fn agents_and_a_real_serf_share_members_events_deaths_goodbyes_and_keys() 
         if counts == [&json!(3), &json!(5)] { Ok(()) } else { Err(keys.to_string()) }
     })
     .await;
+    let local = get(&client, "/v1/operator/keyring", &[("local-only", "true")]).await.expect("the keys");
+    assert_eq!((&local[0]["Keys"][SECOND_KEY], &local[1]), (&json!(5), &Value::Null), "the LAN pool alone: {local}");
     assert!(std::fs::read_to_string(&keyring).expect("a keyring").contains(SECOND_KEY));
     let unknown = change_key(&client, "PUT", FIRST_KEY).await.expect_err("it was removed");
     assert!(unknown.contains("Requested key is not in the keyring"), "{unknown}");
@@ -146,12 +148,8 @@ async fn a_client_finds_servers_by_gossip_alone_and_gossip_kills_nobody_who_keep
     let (first, second) = (next_address(), next_address());
     let ports: [String; 2] = ["-server-port=9300".into(), "-serf-lan-port=9301".into()];
     let data = |name: &str| format!("-data-dir={}", directory.path().join(name).display());
-    let mut server = Agent::new(
-        directory.path(),
-        "s1",
-        first.clone(),
-        &[&ports[..], &["-server".into(), "-bootstrap-expect=1".into(), data("s1")]].concat(),
-    );
+    let of_server = [&ports[..], &["-server".into(), "-bootstrap-expect=1".into(), data("s1")]].concat();
+    let mut server = Agent::new(directory.path(), "s1", first.clone(), &of_server);
     server.start();
     // The port of RPC is told by gossip: nothing of the client's own configuration names it.
     let join = format!("-retry-join={first}:9301");
@@ -182,6 +180,20 @@ async fn a_client_finds_servers_by_gossip_alone_and_gossip_kills_nobody_who_keep
     let refused = ours.put_bytes(&format!("/v1/agent/join/{second}:1"), &[], Bytes::new()).await;
     let refused = refused.expect_err("nobody is there").to_string();
     assert_eq!(refused.matches("Failed to join").count(), 1, "{refused}");
+
+    // The server comes back elsewhere, and finds the pool by what it remembers.
+    server.kill();
+    let mut server = Agent::new(directory.path(), "s1", next_address(), &of_server);
+    server.start();
+    let write = || ours.put_bytes("/v1/kv/a", &[], Bytes::from_static(b"2"));
+    eventually("the client writes through it", 2 * DEATH, write).await;
+
+    // As when a machine is taken away: nobody knows of its death yet.
+    let theirs = server.client();
+    eventually("the server knows the client", NEWS, || shows(&theirs, "c1", 1, &[])).await;
+    client.kill();
+    theirs.put_bytes("/v1/agent/force-leave/c1", &[], Bytes::new()).await.expect("it is a member");
+    eventually("it has left, and not failed", DEATH, || is_no_node(&theirs, "c1")).await;
 }
 
 /// A real Consul in client mode; ends with this value.

@@ -33,7 +33,7 @@ pub(crate) struct KeyringFlags {
     /// Members that each answer is relayed through, 5 at most.
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     relay_factor: u8,
-    /// With -list or -list-primary: ask this agent alone.
+    /// With -list or -list-primary: ask the members of this datacenter alone.
     #[arg(long)]
     local_only: bool,
     #[command(flatten)]

@@ -42,7 +42,7 @@ pub struct KeyringRequest {
     /// Through how many other members each answer is sent too.
     #[n(2)]
     pub relay_factor: u8,
-    /// Only the keys of the server that is asked.
+    /// Only the keys of this datacenter's LAN pool.
     #[n(3)]
     pub local_only: bool,
 }
