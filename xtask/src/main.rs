@@ -40,7 +40,7 @@ enum Command {
         /// Real agents of the agents level; of more than 1,000 the gossip is simulated.
         #[arg(long, default_value_t = 1_000)]
         agents: u64,
-        /// The gossip level also runs pools of so many members in virtual time; the unit level has those of 1,000. 10,000 take 5 GB.
+        /// The gossip level also runs pools of so many members in virtual time; the unit level has those of 1,000. 10,000 take 12 GB.
         #[arg(long)]
         members: Option<u64>,
     },

@@ -1,7 +1,7 @@
 //! Pools of a thousand and more in one thread and virtual time: what the failure detector promises, and how fast it is.
 //!
 //! - `cargo xtask test gossip --members 10000` runs the pools of `large` with as many members, one after the other; ten thousand
-//!   take 5 GB. `LICTOR_GOSSIP_CUT=500` cuts so many of them off instead of a hundred.
+//!   take 12 GB. `LICTOR_GOSSIP_CUT=500` cuts so many of them off instead of a hundred.
 //! - `LICTOR_GOSSIP_HOURS=24 cargo test --workspace --test pool long:: -- --nocapture` lets a pool of a hundred go for so long.
 //! - `LICTOR_GOSSIP_JOINS=2000 cargo test --workspace --test pool join_one_by_one -- --nocapture` has so many join.
 
