@@ -5,25 +5,20 @@
 //! - Defaults live in the schema only: the operator never writes a default back into a spec.
 //! - Every list has `maxItems`, so that the API server can bound the cost of CEL rules.
 
-#[allow(unreachable_pub, reason = "the schema derive generates an unreachable copy of each type")]
-mod spec;
-#[allow(unreachable_pub, reason = "the schema derive generates an unreachable copy of each type")]
-mod status;
+mod compat;
+pub mod datacenter;
 
 use kube::CustomResourceExt;
 
-pub use spec::{
-    Binding, ConsulDatacenter, ConsulDatacenterSpec, DEFAULT_DATACENTER, DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE,
-    DeletionPolicy, ImagePullPolicy, Inject, Resources, Servers, Storage,
-};
-pub use status::{ConsulDatacenterStatus, Member, Quorum};
+#[doc(hidden)]
+pub use compat::*;
 
 /// The name of the file in this crate's directory that holds the output of [`yaml`].
 pub const YAML_FILE: &str = "lictor.dev_consuldatacenters.yaml";
 
 /// Returns the CRD as YAML, for `kubectl apply --server-side -f -`.
 pub fn yaml() -> String {
-    let definition = serde_json::to_value(ConsulDatacenter::crd()).expect("the CRD serializes to JSON");
+    let definition = serde_json::to_value(datacenter::ConsulDatacenter::crd()).expect("the CRD serializes to JSON");
     let text = serde_saphyr::to_string(&definition).expect("JSON serializes to YAML");
     format!(
         "# Generated from the types of crate lictor-crds by `cargo run -p lictor-crds --example write`. Do not edit.\n\
@@ -33,7 +28,8 @@ pub fn yaml() -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::datacenter::*;
+    use super::{CustomResourceExt, YAML_FILE, yaml};
 
     #[test]
     fn committed_yaml_matches_the_types() {

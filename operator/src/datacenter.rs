@@ -22,7 +22,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::runtime::reflector::Store;
 use kube::{Client, ResourceExt};
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::error_chain::causes;
 use lictor_runtime::{Backoff, Clock, Rng};
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use kube::Client;
 use kube::runtime::reflector::Store;
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::{SystemClock, Tasks};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -31,7 +31,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::runtime::controller::{self, Controller};
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, Client};
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{SystemClock, SystemRng};
 use tokio_util::sync::CancellationToken;

@@ -11,7 +11,7 @@ use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::Store;
 use kube::{Api, Client};
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 use serde_json::json;
 
 use crate::names::{FIELD_MANAGER, Names};

@@ -15,6 +15,7 @@ fn crates_depend_in_one_direction_only() {
         ("crates/identity", &["types", "runtime"]),
         ("crates/gossip", &["runtime"]),
         ("crates/client", &["runtime", "identity"]),
+        ("crates/redirect", &[]),
         ("crates/rpc", &["types", "runtime", "identity"]),
         ("crates/config", &["types", "runtime", "identity", "gossip"]),
         ("crates/agent-core", &["types", "runtime", "identity", "gossip", "rpc", "config"]),
@@ -26,10 +27,10 @@ fn crates_depend_in_one_direction_only() {
             "server",
             &["types", "runtime", "filter", "state", "identity", "gossip", "rpc", "config", "agent-core", "agent"],
         ),
-        ("sidecar", &["types", "runtime", "identity", "rpc", "config", "agent-core", "agent"]),
+        ("sidecar", &["types", "runtime", "identity", "rpc", "config", "agent-core", "agent", "redirect"]),
         ("crds", &[]),
         ("fuzz", &["runtime"]),
-        ("operator", &["crds", "client", "identity", "runtime"]),
+        ("operator", &["crds", "client", "identity", "runtime", "redirect"]),
     ];
     for (manifest, _) in files("crates", &["toml"]) {
         let is_listed = allowed.iter().any(|(directory, _)| manifest == format!("{directory}/Cargo.toml"));

@@ -14,7 +14,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
-use lictor_crds::{ConsulDatacenter, DeletionPolicy};
+use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy};
 
 use super::fetch::{Observed, SecretData};
 use super::keys::{Keys, RetainedData};

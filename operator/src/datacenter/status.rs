@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
-use lictor_crds::{ConsulDatacenter, ConsulDatacenterStatus, Member, Quorum};
+use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus, Member, Quorum};
 use serde_json::json;
 
 use super::apply::Applied;

@@ -2,7 +2,7 @@
 //!
 //! The CRD schema rejects invalid specs. This module checks what depends on existing resources.
 
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 
 use super::fetch::Observed;
 use crate::names::Names;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 
 use super::annotations::{self, AnnotationError, DATACENTER, InjectRequest, NamedPort, SERVICES};
 use super::patch::SIDECAR;
@@ -109,7 +109,7 @@ fn injection(pod: &Pod, namespace: &str, known: &[Arc<ConsulDatacenter>]) -> Res
         names: Names::of(datacenter),
         server_ca,
         image: datacenter.spec.image.clone(),
-        image_pull_policy: datacenter.spec.image_pull_policy.map(lictor_crds::ImagePullPolicy::as_str),
+        image_pull_policy: datacenter.spec.image_pull_policy.map(lictor_crds::datacenter::ImagePullPolicy::as_str),
         services: request.services,
         upstreams: request.upstreams,
     })

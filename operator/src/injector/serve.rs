@@ -15,7 +15,7 @@ use hyper_util::service::TowerToHyperService;
 use k8s_openapi::api::core::v1::Pod;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
 use kube::runtime::reflector::Store;
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 use serde_json::{Value, json};
 
 use crate::names::{HTTPS_PORT, Names, RPC_PORT, owned_metadata};

@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use lictor_crds::ConsulDatacenter;
+use lictor_crds::datacenter::ConsulDatacenter;
 
 use crate::names::{HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 

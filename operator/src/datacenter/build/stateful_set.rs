@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use lictor_crds::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy};
+use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy};
 
 use super::config::{
     CONFIG_DIRECTORY, DATA_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY, SECRET_CONFIG_DIRECTORY, TLS_DIRECTORY,

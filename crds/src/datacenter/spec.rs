@@ -7,14 +7,13 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::status::ConsulDatacenterStatus;
+use super::config::{Config, Trust};
+use super::inject::{Inject, Naming};
+use super::servers::Servers;
+use super::status::ConsulDatacenterStatus;
 
 /// The default of `spec.datacenter`.
 pub const DEFAULT_DATACENTER: &str = "dc1";
-/// The default of `spec.servers.replicas`, which tolerates one failure.
-pub const DEFAULT_REPLICAS: i32 = 3;
-/// The default of `spec.servers.storage.size`.
-pub const DEFAULT_STORAGE_SIZE: &str = "10Gi";
 
 /// A datacenter of Lictor servers, and the workloads that may join its service mesh.
 #[derive(CustomResource, KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,6 +67,11 @@ pub struct ConsulDatacenterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_pull_policy: Option<ImagePullPolicy>,
 
+    /// Selects the defaults of `inject.transparent`, `inject.naming` and `config.trust`. `ConsulK8s` also adds the
+    /// environment variables, labels and metadata that manifests written for consul-k8s rely on.
+    #[serde(default)]
+    pub profile: Profile,
+
     /// Replicas, storage and resources of the servers.
     #[serde(default)]
     pub servers: Servers,
@@ -75,6 +79,10 @@ pub struct ConsulDatacenterSpec {
     /// Which pods may get a sidecar, and which service identities their ServiceAccounts may use.
     #[serde(default)]
     pub inject: Inject,
+
+    /// Which namespaces may write config entries through resources such as `ServiceIntentions`.
+    #[serde(default)]
+    pub config: Config,
 
     /// What happens to the data when this resource is deleted. `Retain` keeps the PersistentVolumeClaims and the
     /// Secrets with the seal key, the server CA and the bootstrap token. `Delete` deletes them.
@@ -84,6 +92,39 @@ pub struct ConsulDatacenterSpec {
     /// Suspends reconciliation. The operator still updates the status and injects sidecars.
     #[serde(default)]
     pub paused: bool,
+}
+
+impl ConsulDatacenterSpec {
+    /// Returns `inject.transparent`, or the profile's default.
+    pub fn transparent(&self) -> bool {
+        self.inject.transparent.unwrap_or(self.profile == Profile::ConsulK8s)
+    }
+
+    /// Returns `inject.naming`, or the profile's default.
+    pub fn naming(&self) -> Naming {
+        self.inject.naming.unwrap_or(match self.profile {
+            Profile::Lictor => Naming::ServiceAccount,
+            Profile::ConsulK8s => Naming::Service,
+        })
+    }
+
+    /// Returns `config.trust`, or the profile's default.
+    pub fn trust(&self) -> Trust {
+        self.config.trust.unwrap_or(match self.profile {
+            Profile::Lictor => Trust::Owner,
+            Profile::ConsulK8s => Trust::Any,
+        })
+    }
+}
+
+/// A set of defaults.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum Profile {
+    /// Explicit upstreams, services named after ServiceAccounts, and config entries owned by namespaces.
+    #[default]
+    Lictor,
+    /// The behaviour of consul-k8s.
+    ConsulK8s,
 }
 
 /// A container's image pull policy.
@@ -118,129 +159,22 @@ pub enum DeletionPolicy {
     Delete,
 }
 
-/// Replicas, storage and resources of the servers.
-#[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Servers {
-    /// Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate two. Cannot be decreased.
-    #[serde(default = "default_replicas")]
-    #[x_kube(validation = Rule::new("self in [1, 3, 5]").message(
-        "spec.servers.replicas must be 1, 3 or 5: an even number of servers adds no failure tolerance"
-    ))]
-    #[x_kube(validation = Rule::new("self >= oldSelf").message(
-        "spec.servers.replicas cannot be decreased: stopping voters could lose the quorum"
-    ))]
-    pub replicas: i32,
-
-    /// Persistent volume of each server.
-    #[serde(default)]
-    pub storage: Storage,
-
-    /// CPU and memory of each server. If unset, the server pods have the QoS class BestEffort.
-    #[serde(default)]
-    pub resources: Resources,
-}
-
-/// Persistent volume of each server.
-#[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-#[x_kube(validation = Rule::new(
-    "has(self.storageClassName) == has(oldSelf.storageClassName) && \
-     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)"
-).message("spec.servers.storage.storageClassName is immutable: volumes cannot move between classes"))]
-pub struct Storage {
-    /// Volume size. Can be increased if the StorageClass allows volume expansion. Cannot be decreased.
-    #[serde(default = "default_storage_size")]
-    #[schemars(with = "String", length(min = 1, max = 32))]
-    #[x_kube(validation = Rule::new("isQuantity(self)").message(
-        "spec.servers.storage.size must be a quantity such as 10Gi"
-    ))]
-    #[x_kube(validation = Rule::new(
-        "!isQuantity(self) || !isQuantity(oldSelf) || quantity(self).compareTo(quantity(oldSelf)) >= 0"
-    ).message("spec.servers.storage.size cannot be decreased: volumes cannot shrink"))]
-    pub size: Quantity,
-
-    /// StorageClass of the volumes. Defaults to the cluster's default class. Immutable.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(length(min = 1, max = 253))]
-    pub storage_class_name: Option<String>,
-}
-
 /// Resource requests and limits of a container.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Resources {
-    /// Resource requests of the server container.
+    /// Resource requests of the container.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "quantities")]
     pub requests: BTreeMap<String, Quantity>,
-    /// Resource limits of the server container.
+    /// Resource limits of the container.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "quantities")]
     pub limits: BTreeMap<String, Quantity>,
 }
 
-/// Which pods may get a sidecar, and which service identities they may use.
-///
-/// A pod's identity is its ServiceAccount. In `namespaces`, a ServiceAccount may register the service of the same
-/// name; any other service needs a binding. The ServiceAccount `default` never has an identity.
-#[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Inject {
-    /// Namespaces in which each ServiceAccount may register the service of the same name.
-    #[serde(default)]
-    #[schemars(length(max = 256), inner(length(min = 1, max = 63)))]
-    #[x_kube(merge_strategy = ListMerge::Set)]
-    pub namespaces: Vec<String>,
-
-    /// Additional service identities for individual ServiceAccounts.
-    #[serde(default)]
-    #[schemars(length(max = 256))]
-    #[x_kube(merge_strategy = ListMerge::Map(vec!["namespace".into(), "serviceAccount".into()]))]
-    pub bindings: Vec<Binding>,
-}
-
-/// Grants service identities to one ServiceAccount.
-#[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Binding {
-    /// Namespace of the ServiceAccount.
-    #[schemars(length(min = 1, max = 63))]
-    pub namespace: String,
-    /// Name of the ServiceAccount. Cannot be `default`.
-    #[schemars(length(min = 1, max = 253))]
-    #[x_kube(validation = Rule::new("self != 'default'").message(
-        "the ServiceAccount 'default' cannot have an identity: pods share it; create a ServiceAccount per service"
-    ))]
-    pub service_account: String,
-    /// Services that pods with this ServiceAccount may register.
-    #[schemars(length(min = 1, max = 64), inner(length(min = 1, max = 63)))]
-    #[x_kube(merge_strategy = ListMerge::Set)]
-    pub services: Vec<String>,
-}
-
 fn default_datacenter() -> String {
     DEFAULT_DATACENTER.to_owned()
-}
-
-fn default_replicas() -> i32 {
-    DEFAULT_REPLICAS
-}
-
-fn default_storage_size() -> Quantity {
-    Quantity(DEFAULT_STORAGE_SIZE.to_owned())
-}
-
-impl Default for Servers {
-    fn default() -> Self {
-        Self { replicas: DEFAULT_REPLICAS, storage: Storage::default(), resources: Resources::default() }
-    }
-}
-
-impl Default for Storage {
-    fn default() -> Self {
-        Self { size: default_storage_size(), storage_class_name: None }
-    }
 }
 
 /// The schema of a map of quantities. It omits the long description of Kubernetes' `Quantity` type.

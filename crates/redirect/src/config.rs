@@ -1,0 +1,57 @@
+//! What is redirected. The injector writes this document; the init container, the CNI plugin and the sidecar read it.
+
+use serde::{Deserialize, Serialize};
+
+/// The environment variable that holds a [`RedirectConfig`] as JSON.
+pub const CONFIG_VARIABLE: &str = "LICTOR_REDIRECT";
+/// The pod annotation that holds a [`RedirectConfig`] as JSON, for the CNI plugin.
+pub const CONFIG_ANNOTATION: &str = "lictor.dev/redirect-config";
+/// The sidecar's user. Many application images run as 65532, and would bypass rules that exempt it.
+pub const PROXY_UID: u32 = 13370;
+/// The sidecar's listener for the application's connections.
+pub const OUTBOUND_PORT: u16 = 15001;
+/// The sidecar's listener for connections that arrive without mTLS.
+pub const PLAIN_INBOUND_PORT: u16 = 15006;
+/// The sidecar's DNS listener.
+pub const DNS_PORT: u16 = 8600;
+
+/// The redirection of one pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct RedirectConfig {
+    /// The sidecar's user, whose connections leave as dialled.
+    pub proxy_uid: u32,
+    /// Receives outbound TCP.
+    pub outbound_port: u16,
+    /// Receives inbound TCP, except for `sidecar_ports` and `exclude_inbound_ports`.
+    pub plain_inbound_port: u16,
+    /// Receives outbound UDP and TCP for port 53. `None` leaves DNS alone.
+    pub dns_port: Option<u16>,
+    /// The sidecar's own inbound ports: mTLS, health and metrics.
+    pub sidecar_ports: Vec<u16>,
+    /// Application ports that stay reachable without mTLS.
+    pub exclude_inbound_ports: Vec<u16>,
+    /// Destination ports that bypass the sidecar.
+    pub exclude_outbound_ports: Vec<u16>,
+    /// Destination addresses or CIDR blocks that bypass the sidecar.
+    pub exclude_outbound_cidrs: Vec<String>,
+    /// Users whose connections bypass the sidecar.
+    pub exclude_uids: Vec<u32>,
+}
+
+impl Default for RedirectConfig {
+    fn default() -> Self {
+        Self {
+            proxy_uid: PROXY_UID,
+            outbound_port: OUTBOUND_PORT,
+            plain_inbound_port: PLAIN_INBOUND_PORT,
+            dns_port: Some(DNS_PORT),
+            sidecar_ports: Vec::new(),
+            exclude_inbound_ports: Vec::new(),
+            exclude_outbound_ports: Vec::new(),
+            exclude_outbound_cidrs: Vec::new(),
+            exclude_uids: Vec::new(),
+        }
+    }
+}
