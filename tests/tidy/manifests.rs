@@ -15,7 +15,7 @@ fn crates_depend_in_one_direction_only() {
         ("crates/identity", &["types", "runtime"]),
         ("crates/gossip", &["runtime"]),
         ("crates/client", &["runtime", "identity"]),
-        ("crates/redirect", &[]),
+        ("crates/redirect", &["runtime"]),
         ("crates/rpc", &["types", "runtime", "identity"]),
         ("crates/config", &["types", "runtime", "identity", "gossip"]),
         ("crates/agent-core", &["types", "runtime", "identity", "gossip", "rpc", "config"]),

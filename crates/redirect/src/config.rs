@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::Error;
+use crate::rules::Rules;
+
 /// The environment variable that holds a [`RedirectConfig`] as JSON.
 pub const CONFIG_VARIABLE: &str = "LICTOR_REDIRECT";
 /// The pod annotation that holds a [`RedirectConfig`] as JSON, for the CNI plugin.
@@ -38,6 +41,27 @@ pub struct RedirectConfig {
     pub exclude_outbound_cidrs: Vec<String>,
     /// Users whose connections bypass the sidecar.
     pub exclude_uids: Vec<u32>,
+}
+
+impl RedirectConfig {
+    /// Parses and validates the document.
+    ///
+    /// # Errors
+    /// The text is not such a document, or [`validate`](Self::validate) rejects it.
+    pub fn from_json(text: &str) -> Result<Self, Error> {
+        let config: Self = serde_json::from_str(text).map_err(|error| Error::InvalidConfig(error.to_string()))?;
+        config.validate()?;
+        Ok(config)
+    }
+
+    /// Checks that the configuration translates into rules.
+    ///
+    /// # Errors
+    /// A listener's port is 0, an excluded destination is neither an address nor a CIDR block, or there are too many
+    /// exclusions.
+    pub fn validate(&self) -> Result<(), Error> {
+        Rules::new(self).map(drop)
+    }
 }
 
 impl Default for RedirectConfig {

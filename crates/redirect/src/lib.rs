@@ -1,7 +1,68 @@
 //! Redirection of a pod's traffic to its sidecar.
+//!
+//! ```text
+//! RedirectConfig ─> rules ─┬─> nftables ─> netlink     `lictor redirect apply`, or the CNI plugin
+//!                          └─> iptables                where the kernel lacks nf_tables
+//! ```
+//!
+//! Invariants
+//! - Applying is idempotent, and with nftables it changes both IP families in one transaction.
+//! - [`verify`] succeeds only after the rules of both families are in place.
 
+pub mod cni;
 mod config;
+mod error;
+pub mod iptables;
+mod netlink;
+mod nftables;
+mod probe;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::path::Path;
 
 pub use config::{
     CONFIG_ANNOTATION, CONFIG_VARIABLE, DNS_PORT, OUTBOUND_PORT, PLAIN_INBOUND_PORT, PROXY_UID, RedirectConfig,
 };
+pub use error::Error;
+pub use probe::{RULES_MISSING_EXIT_CODE, verify};
+use rules::Rules;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+/// The kernel interface that holds the rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backend {
+    /// The table `inet lictor`.
+    Nftables,
+    /// The chains `LICTOR_OUTPUT` and `LICTOR_INBOUND` of the `nat` table.
+    Iptables,
+}
+
+/// Replaces the redirection rules of the calling thread's network namespace.
+///
+/// # Errors
+/// The configuration is invalid, the caller lacks `CAP_NET_ADMIN`, or neither backend is available.
+pub fn apply(config: &RedirectConfig) -> Result<Backend, Error> {
+    let rules = Rules::new(config)?;
+    match nftables::apply(&rules) {
+        Ok(()) => Ok(Backend::Nftables),
+        Err(Error::NftablesUnavailable(cause)) => match iptables::apply(&rules) {
+            Ok(()) => Ok(Backend::Iptables),
+            Err(Error::IptablesNotFound(_)) => Err(Error::NftablesUnavailable(cause)),
+            Err(error) => Err(error),
+        },
+        Err(error) => Err(error),
+    }
+}
+
+/// Moves the calling thread into a network namespace. Processes that the thread spawns inherit it.
+///
+/// # Errors
+/// `path` is not a network namespace, or the caller lacks `CAP_SYS_ADMIN`.
+pub fn enter_network_namespace(path: &Path) -> std::io::Result<()> {
+    let namespace = File::open(path)?;
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+}

@@ -1,0 +1,127 @@
+//! Changes the `nat` table through the host's iptables commands: for `connect redirect-traffic`, and for pods on
+//! kernels without nf_tables.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::Error;
+use crate::rules::{Action, Condition, Protocol, Rule, Rules};
+
+/// Seconds to wait for the xtables lock.
+const LOCK_TIMEOUT: &str = "10";
+/// Exists if the kernel has IPv6.
+const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
+
+/// IP family. Each has its own rules.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Family {
+    /// `iptables`.
+    Ipv4,
+    /// `ip6tables`.
+    Ipv6,
+}
+
+impl Family {
+    /// Whether the address belongs to this family.
+    pub fn has(self, address: IpAddr) -> bool {
+        address.is_ipv4() == (self == Self::Ipv4)
+    }
+}
+
+/// Changes the `nat` table of one family atomically. `changes` receives the current rules, as `iptables -S` prints them,
+/// and returns input for `iptables-restore --noflush`.
+///
+/// # Errors
+/// Neither `iptables` nor `iptables-legacy` can read the table, or the kernel rejects the changes.
+pub fn update_nat(family: Family, changes: &dyn Fn(&str) -> String) -> Result<(), Error> {
+    let list = |command: String| run(&command, &["-t", "nat", "-S"], "").map(|rules| (command, rules));
+    let name = if family == Family::Ipv4 { "iptables" } else { "ip6tables" };
+    // On most distributions `iptables` is the variant that needs nf_tables.
+    let (command, current) =
+        list(name.to_owned()).or_else(|error| list(format!("{name}-legacy")).map_err(|_| error))?;
+    run(&format!("{command}-restore"), &["--noflush"], &changes(&current)).map(drop)
+}
+
+pub(crate) fn apply(rules: &Rules) -> Result<(), Error> {
+    let update = |family| update_nat(family, &|current| changes(rules, family, current));
+    if Path::new(IPV6_ADDRESSES).exists() {
+        update(Family::Ipv6)?;
+    }
+    // Last, because it holds the probe's rule.
+    update(Family::Ipv4)
+}
+
+fn changes(rules: &Rules, family: Family, current: &str) -> String {
+    let mut declarations = vec!["*nat".to_owned()];
+    let mut lines = Vec::new();
+    for (hook, chain, rules) in
+        [("OUTPUT", "LICTOR_OUTPUT", &rules.output), ("PREROUTING", "LICTOR_INBOUND", &rules.inbound)]
+    {
+        // Declaring a chain creates or flushes it.
+        declarations.push(format!(":{chain} - [0:0]"));
+        let jump = format!("-A {hook} -j {chain}");
+        if !current.lines().any(|line| line == jump) {
+            lines.push(jump);
+        }
+        lines.extend(rules.iter().filter_map(|rule| arguments(rule, family)).map(|rule| format!("-A {chain} {rule}")));
+    }
+    format!("{}\n{}\nCOMMIT\n", declarations.join("\n"), lines.join("\n"))
+}
+
+/// Returns `None` for a rule of the other family.
+fn arguments(rule: &Rule, family: Family) -> Option<String> {
+    let mut words = Vec::new();
+    for condition in &rule.conditions {
+        words.push(match condition {
+            Condition::User(uid) => format!("-m owner --uid-owner {uid}"),
+            Condition::Local => "-o lo".to_owned(),
+            Condition::Destination(network) => family.has(network.addr()).then(|| format!("-d {network}"))?,
+            Condition::Protocol(Protocol::Tcp) => "-p tcp".to_owned(),
+            Condition::Protocol(Protocol::Udp) => "-p udp".to_owned(),
+            Condition::Ports(ports) => format!("--dport {}:{}", ports.start(), ports.end()),
+        });
+    }
+    words.push(match rule.action {
+        Action::Pass => "-j RETURN".to_owned(),
+        Action::Redirect(None) => "-j REDIRECT".to_owned(),
+        Action::Redirect(Some(port)) => format!("-j REDIRECT --to-ports {port}"),
+    });
+    Some(words.join(" "))
+}
+
+/// Runs an iptables command with `input` on stdin and returns its stdout.
+fn run(name: &str, arguments: &[&str], input: &str) -> Result<String, Error> {
+    let failed = |message: String| Error::Iptables { command: name.to_owned(), message };
+    let not_run = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => Error::IptablesNotFound(name.to_owned()),
+        _ => failed(error.to_string()),
+    };
+    let mut command = Command::new(name);
+    command.args(arguments).args(["-w", LOCK_TIMEOUT]);
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(not_run)?;
+    if let Some(mut stdin) = child.stdin.take() {
+        // If the process does not read its input, its exit status and stderr explain why.
+        let _ = stdin.write_all(input.as_bytes());
+    }
+    let output = child.wait_with_output().map_err(not_run)?;
+    if !output.status.success() {
+        return Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_or_failing_command_is_named() {
+        let missing = run("iptables-that-nobody-has", &[], "").unwrap_err().to_string();
+        assert!(missing.contains("install iptables"), "{missing}");
+        let refused = run("sh", &["-c", "cat >&2; exit 4"], "you must be root").unwrap_err().to_string();
+        assert!(refused.starts_with("sh failed") && refused.ends_with("you must be root"), "{refused}");
+    }
+}
