@@ -31,6 +31,20 @@ injector:
   # Timeout of the admission webhook, in seconds.
   timeoutSeconds: 5
 
+cni:
+  # Install the CNI plugin on every Linux node. It redirects the traffic of pods whose ConsulDatacenter sets
+  # `spec.inject.redirect: CNI`, so that they need no `NET_ADMIN`.
+  enabled: false
+  # Namespace of the installer's DaemonSet, which must allow `hostPath` volumes and `hostNetwork`. Defaults to the
+  # release's namespace.
+  namespace: ""
+  # The nodes' directory of CNI plugin binaries.
+  binDir: /opt/cni/bin
+  # The nodes' directory of CNI network configurations.
+  confDir: /etc/cni/net.d
+  # PriorityClass of the installer pods.
+  priorityClassName: system-node-critical
+
 # PriorityClass of the operator pods.
 priorityClassName: ""
 # Node selector of the operator pods.

@@ -5,7 +5,8 @@
 //!                                     └──> commands::{kv, catalog, ...} ─> client ─> HTTP API of an agent
 //! ```
 //!
-//! When invoked as `consul` it behaves the same, except for the first line of `version`.
+//! When invoked as `consul` it behaves the same, except for the first line of `version`. As `lictor-cni` it is a CNI
+//! plugin.
 //!
 //! Invariants
 //! - Results go to stdout and errors to stderr. The exit code is 0 or 1, and 2 only where Consul uses it.
@@ -31,6 +32,9 @@ use arguments::Parsed;
 use output::report;
 
 fn main() -> ExitCode {
+    if commands::redirect::is_cni_plugin_call() {
+        return report(commands::redirect::run_cni_plugin());
+    }
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
         eprintln!("a TLS provider was installed before main began");
         return ExitCode::FAILURE;

@@ -23,6 +23,7 @@ mod monitor;
 mod operator;
 mod raft;
 mod recover;
+pub(crate) mod redirect;
 mod rtt;
 mod seal_key;
 mod services;
@@ -109,6 +110,9 @@ pub(crate) enum Command {
     Operator(operator::OperatorFlags),
     #[command(hide = true, about = unsupported::PEERING)]
     Peering(unsupported::Anything),
+    /// Redirect a pod's traffic to its sidecar, or install the CNI plugin that does
+    #[command(subcommand)]
+    Redirect(redirect::RedirectCommand),
     /// Estimate the network round-trip time between two nodes
     Rtt(rtt::RttFlags),
     /// Reload the agent's configuration files
@@ -175,6 +179,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Monitor(flags) => run_here(monitor::run(flags)),
         Command::Operator(flags) => operator::run(flags),
         Command::Peering(_) => Err(Failure::new(unsupported::PEERING)),
+        Command::Redirect(command) => redirect::run(command),
         Command::Rtt(flags) => run_here(rtt::run(flags)),
         Command::Reload(flags) => run_here(membership::reload(flags)),
         Command::SealKey(command) => seal_key::run(command),

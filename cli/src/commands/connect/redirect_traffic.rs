@@ -6,29 +6,23 @@
 
 mod rules;
 
-use std::fs::File;
-use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::AsFd;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::PathBuf;
 
 use clap::Args;
 use lictor_client::encode_path;
+use lictor_redirect::{enter_network_namespace, iptables};
 use lictor_types::service::KIND_CONNECT_PROXY;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::Value;
 
 use super::proxy::listened;
 use crate::api::{Api, ApiFlags};
 use crate::output::{Failure, Output};
 use crate::runtime::run_here;
-use rules::{Family, Network, Redirection};
+use rules::{Network, Redirection};
 
 /// Default outbound listener port of a transparent proxy.
 const USUAL_PORT: u16 = 15001;
-/// Seconds to wait for the xtables lock.
-const WAIT: &str = "10";
 
 /// Flags of `lictor connect redirect-traffic`.
 #[derive(Args)]
@@ -87,18 +81,13 @@ fn ports(text: &str) -> Result<String, &'static str> {
 pub(super) fn run(flags: &RedirectFlags) -> Result<Output, Failure> {
     let redirection = run_here(redirection(flags))?;
     if let Some(namespace) = &flags.netns {
-        // Processes spawned by this thread inherit the namespace.
-        enter(namespace).map_err(Failure::because(format!("-netns {}", namespace.display())))?;
+        enter_network_namespace(namespace).map_err(Failure::because(format!("-netns {}", namespace.display())))?;
     }
     for family in redirection.families() {
-        apply(&redirection, *family)?;
+        iptables::update_nat(*family, &|there| redirection.changes(*family, there))
+            .map_err(|error| Failure::of(&error))?;
     }
     Ok(Output::line("Successfully applied traffic redirection rules"))
-}
-
-fn enter(namespace: &Path) -> io::Result<()> {
-    let namespace = File::open(namespace)?;
-    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
 /// Builds the redirection from the flags and the proxy's registration.
@@ -182,34 +171,6 @@ fn port(said: &Value) -> Option<u16> {
     port.filter(|port| *port != 0)
 }
 
-fn apply(redirection: &Redirection, family: Family) -> Result<(), Failure> {
-    let program = family.program();
-    let there = run_program(program, &["-w", WAIT, "-t", "nat", "-S"], "")?;
-    let changes = redirection.changes(family, &there);
-    run_program(&format!("{program}-restore"), &["-w", WAIT, "--noflush"], &changes).map(drop)
-}
-
-/// Runs `program` with `input` on stdin and returns its stdout.
-fn run_program(program: &str, arguments: &[&str], input: &str) -> Result<String, Failure> {
-    let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let unable = |error: io::Error| match error.kind() {
-        io::ErrorKind::NotFound => Failure::new(format!("{program} not found: install iptables")),
-        _ => Failure::new(format!("cannot run {program}: {error}")),
-    };
-    let mut child = command.spawn().map_err(unable)?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // If the process does not read its input, its exit status and stderr explain why.
-        let _ = stdin.write_all(input.as_bytes());
-    }
-    let ended = child.wait_with_output().map_err(unable)?;
-    if !ended.status.success() {
-        let why = String::from_utf8_lossy(&ended.stderr);
-        return Err(Failure::new(format!("{program} failed (requires root or CAP_NET_ADMIN): {}", why.trim())));
-    }
-    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use std::ffi::OsString;
@@ -287,13 +248,5 @@ mod tests {
             assert_eq!(found(&of("web-proxy")).await, Ok(expected));
             assert!(found(&of("web")).await.unwrap_err().contains("not a proxy"));
         }
-    }
-
-    #[test]
-    fn missing_or_failing_command_is_named() {
-        let missing = run_program("iptables-that-nobody-has", &[], "").unwrap_err().to_string();
-        assert!(missing.contains("install iptables"), "{missing}");
-        let refused = run_program("sh", &["-c", "cat >&2; exit 4"], "you must be root").unwrap_err().to_string();
-        assert!(refused.starts_with("sh failed") && refused.ends_with("you must be root"), "{refused}");
     }
 }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use lictor_redirect::iptables::Family;
 use lictor_runtime::Cidr;
 
 /// Chains that redirect inbound traffic to the proxy.
@@ -53,24 +54,6 @@ impl std::str::FromStr for Network {
             .map(Self::Address)
             .or_else(range)
             .map_err(|_| "expected an IP address, or a CIDR such as 10.0.0.0/8".into())
-    }
-}
-
-/// IP family. Each has its own rules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Family {
-    Ipv4,
-    Ipv6,
-}
-
-impl Family {
-    /// The command that lists this family's rules. Its `-restore` variant sets them.
-    pub(super) fn program(self) -> &'static str {
-        if self == Self::Ipv4 { "iptables" } else { "ip6tables" }
-    }
-
-    fn has(self, address: IpAddr) -> bool {
-        address.is_ipv4() == (self == Self::Ipv4)
     }
 }
 
