@@ -44,6 +44,31 @@ spec:
               A datacenter of Lictor servers, and the workloads that may join its service
               mesh.
             properties:
+              config:
+                default: {}
+                description: >-
+                  Which namespaces may write config entries through resources such as
+                  `ServiceIntentions`.
+                properties:
+                  adminNamespaces:
+                    description: >-
+                      Namespaces that may write all config entries and ACLs, besides the datacenter's
+                      own.
+                    items:
+                      maxLength: 63
+                      minLength: 1
+                      type: string
+                    maxItems: 256
+                    type: array
+                    x-kubernetes-list-type: set
+                  trust:
+                    description: Which config entries a member namespace may write.
+                    enum:
+                    - Owner
+                    - Any
+                    nullable: true
+                    type: string
+                type: object
               datacenter:
                 default: dc1
                 description: |-
@@ -87,7 +112,9 @@ spec:
               inject:
                 default:
                   bindings: []
+                  metrics: false
                   namespaces: []
+                  redirect: InitContainer
                 description: >-
                   Which pods may get a sidecar, and which service identities their
                   ServiceAccounts may use.
@@ -132,6 +159,49 @@ spec:
                     - namespace
                     - serviceAccount
                     x-kubernetes-list-type: map
+                  metrics:
+                    default: false
+                    description: >-
+                      Annotates injected pods for Prometheus, unless a pod's `enable-metrics`
+                      annotation says otherwise.
+                    type: boolean
+                  namespaceSelector:
+                    description: Adds the namespaces with matching labels to `namespaces`. `{}` selects all.
+                    nullable: true
+                    properties:
+                      matchExpressions:
+                        description: Requirements that a namespace must meet.
+                        items:
+                          description: A requirement on one label.
+                          properties:
+                            key:
+                              description: The label.
+                              type: string
+                            operator:
+                              description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
+                              pattern: ^(In|NotIn|Exists|DoesNotExist)$
+                              type: string
+                            values:
+                              description: The values for `In` and `NotIn`.
+                              items:
+                                type: string
+                              maxItems: 256
+                              nullable: true
+                              type: array
+                          required:
+                          - key
+                          - operator
+                          type: object
+                        maxItems: 32
+                        nullable: true
+                        type: array
+                      matchLabels:
+                        additionalProperties:
+                          type: string
+                        description: Labels that a namespace must have.
+                        nullable: true
+                        type: object
+                    type: object
                   namespaces:
                     default: []
                     description: >-
@@ -144,6 +214,45 @@ spec:
                     maxItems: 256
                     type: array
                     x-kubernetes-list-type: set
+                  naming:
+                    description: What a pod's service is named after.
+                    enum:
+                    - ServiceAccount
+                    - Service
+                    nullable: true
+                    type: string
+                  redirect:
+                    default: InitContainer
+                    description: |-
+                      What sets the redirection rules of transparent pods: an `InitContainer` with `NET_ADMIN`, or the `CNI` plugin,
+                      which needs the chart's `cni.enabled`.
+                    enum:
+                    - InitContainer
+                    - CNI
+                    type: string
+                  resources:
+                    description: CPU and memory of each sidecar. A pod's annotations override single values.
+                    nullable: true
+                    properties:
+                      limits:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: Resource limits of the container.
+                        maxProperties: 16
+                        type: object
+                      requests:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: Resource requests of the container.
+                        maxProperties: 16
+                        type: object
+                    type: object
+                  transparent:
+                    description: |-
+                      Redirects the pods' TCP traffic through the sidecar, unless a pod's annotation or its namespace's label says
+                      otherwise. Defaults to true under the profile `ConsulK8s`, else to false.
+                    nullable: true
+                    type: boolean
                 type: object
               paused:
                 default: false
@@ -151,6 +260,15 @@ spec:
                   Suspends reconciliation. The operator still updates the status and injects
                   sidecars.
                 type: boolean
+              profile:
+                default: Lictor
+                description: |-
+                  Selects the defaults of `inject.transparent`, `inject.naming` and `config.trust`. `ConsulK8s` also adds the
+                  environment variables, labels and metadata that manifests written for consul-k8s rely on.
+                enum:
+                - Lictor
+                - ConsulK8s
+                type: string
               servers:
                 default:
                   replicas: 3
@@ -180,13 +298,13 @@ spec:
                       limits:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: Resource limits of the server container.
+                        description: Resource limits of the container.
                         maxProperties: 16
                         type: object
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: Resource requests of the server container.
+                        description: Resource requests of the container.
                         maxProperties: 16
                         type: object
                     type: object
