@@ -284,18 +284,18 @@ impl Store {
     pub(crate) fn acl_rows(&self, filter: &Filter<'_>, query: &AclQuery) -> (Index, Answer) {
         let rows = match query.kind {
             AclKind::Policy => {
-                let made = self.policies.rows().cloned();
-                let all = builtin::policies().map(|it| (**it).clone()).chain(made);
-                let is_wanted = |it: &Policy| is_wanted(&query.which, &it.id, &it.name);
-                all.filter(is_wanted).map(|it| AclRow::Policy(Box::new(it))).collect()
+                let builtin = builtin::policies().filter(|it| is_wanted(&query.which, &it.id, &it.name));
+                let mut rows: Vec<_> = builtin.map(|it| (**it).clone()).collect();
+                rows.extend(self.policies.select(&query.which).into_iter().map(|it| (**it).clone()));
+                rows.into_iter().map(|it| AclRow::Policy(Box::new(it))).collect()
             }
             AclKind::Role => {
-                let wanted = self.roles.rows().filter(|it| is_wanted(&query.which, &it.id, &it.name));
+                let wanted = self.roles.select(&query.which).into_iter();
                 wanted.map(|it| AclRow::Role(Box::new(self.role_with_names(it)))).collect()
             }
             AclKind::Token => self.token_rows(filter, &query.which),
             AclKind::AuthMethod => {
-                let wanted = self.auth_methods.rows().filter(|it| is_wanted(&query.which, &it.name, &it.name)).cloned();
+                let wanted = self.auth_methods.select(&query.which).into_iter().map(|it| (**it).clone());
                 let shows_config = may_change(filter.rules);
                 let told = wanted.map(|mut it| {
                     if !shows_config {
@@ -306,20 +306,22 @@ impl Store {
                 told.collect()
             }
             AclKind::BindingRule => {
-                let wanted = self.binding_rules.rows().filter(|it| is_wanted(&query.which, &it.id, ""));
-                wanted.map(|it| AclRow::BindingRule(Box::new(it.clone()))).collect()
+                let wanted = self.binding_rules.select(&query.which).into_iter();
+                wanted.map(|it| AclRow::BindingRule(Box::new((**it).clone()))).collect()
             }
         };
         (self.indexes.of_table(Table::Acl), Answer::Acl(rows))
     }
 
     fn token_rows(&self, filter: &Filter<'_>, which: &AclWhich) -> Vec<AclRow> {
-        let is_wanted = |token: &&Token| match which {
-            AclWhich::Own => filter.rules.accessor_id() == Some(&token.accessor_id),
-            which => is_wanted(which, &token.accessor_id, ""),
+        let wanted: Vec<&Token> = match which {
+            AclWhich::All => self.tokens.rows().collect(),
+            AclWhich::Id(id) => self.tokens.find(id).collect(),
+            AclWhich::Own => filter.rules.accessor_id().and_then(|id| self.token_of(id)).into_iter().collect(),
+            AclWhich::Name(_) => Vec::new(),
         };
         let shows_secrets = may_change(filter.rules) || *which == AclWhich::Own;
-        let told = self.tokens.rows().filter(is_wanted).map(|token| {
+        let told = wanted.into_iter().map(|token| {
             let mut told = Token {
                 policies: self.named_policy_links(&token.policies),
                 roles: self.named_role_links(&token.roles),

@@ -102,6 +102,7 @@ pub(crate) fn needs_of_query(query: &Query) -> Option<Requirement> {
         | Query::NodeServices(_)
         | Query::Overview(_)
         | Query::HealthService(_)
+        | Query::HealthSample(_)
         | Query::HealthNode(_)
         | Query::HealthChecks(_)
         | Query::HealthState(_)

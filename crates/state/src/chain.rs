@@ -5,9 +5,8 @@
 //! - All services of a chain use one protocol. A service that is routed, split or has L7 intentions uses HTTP.
 //! - Chains have no cycles and reference no undefined subsets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use lictor_types::ServiceIntentions;
 use lictor_types::config_entry::{ConfigEntry, ConfigKind, DEFAULT_PROTOCOL};
 use lictor_types::intention::WILDCARD;
 use serde_json::Value;
@@ -94,19 +93,16 @@ pub(crate) fn check(
         check_ingress(entries, gateway, Some(&services))?;
     }
     // `proxy-defaults` also applies to services that no entry names.
-    let is_of_all = kind == ConfigKind::ProxyDefaults;
-    for entry in intentions.rows().filter(|it| is_of_all || services.contains(&it.name.to_ascii_lowercase())) {
-        check_intentions(entries, entry)?;
-    }
-    Ok(())
+    let destinations: Vec<_> = match kind {
+        ConfigKind::ProxyDefaults => intentions.rows().collect(),
+        _ => services.iter().filter_map(|service| intentions.get(service)).collect(),
+    };
+    let mut with_permissions = destinations.into_iter().filter(|destination| destination.has_permissions());
+    with_permissions.try_for_each(|destination| check_permissions(entries, destination.name()))
 }
 
-/// Rejects L7 intentions for a service that does not use HTTP.
-pub(crate) fn check_intentions(entries: &ConfigEntries, intentions: &ServiceIntentions) -> Result<(), String> {
-    if intentions.sources.iter().all(|source| source.permissions.is_empty()) {
-        return Ok(());
-    }
-    let service = &intentions.name;
+/// Rejects L7 intentions for `service` if it does not use HTTP.
+pub(crate) fn check_permissions(entries: &ConfigEntries, service: &str) -> Result<(), String> {
     let protocol = compile::plain(entries, service)?.chain.protocol;
     if is_http(&protocol) {
         return Ok(());
@@ -125,17 +121,13 @@ fn all(entries: &ConfigEntries) -> BTreeSet<String> {
 
 /// The services whose chain may lead to `service`, itself included.
 fn reaching(entries: &ConfigEntries, service: &str) -> BTreeSet<String> {
-    let mut towards: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for entry in CHAIN.into_iter().flat_map(|kind| entries.of_kind(kind)) {
-        for target in referenced(entry) {
-            towards.entry(target.to_ascii_lowercase()).or_default().push(entry.name.to_ascii_lowercase());
-        }
-    }
     let mut found = BTreeSet::new();
     let mut waiting = vec![service.to_ascii_lowercase()];
     while let Some(name) = waiting.pop() {
-        waiting.extend(towards.remove(&name).unwrap_or_default());
-        found.insert(name);
+        if !found.contains(&name) {
+            waiting.extend(entries.referrers_of(&name).map(ToString::to_string));
+            found.insert(name);
+        }
     }
     found
 }

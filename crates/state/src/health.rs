@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lictor_types::query::{NodeContents, Overview, ServiceQuery, StateQuery};
+use lictor_types::query::{NodeContents, Overview, SampleQuery, ServiceQuery, StateQuery};
 use lictor_types::service::NodeServices;
 use lictor_types::{
     Answer, CheckServiceNode, CheckStatus, HealthCheck, Index, Node, NodeName, NodeService, Resource, ServiceNode,
@@ -53,7 +53,7 @@ impl Store {
 
     /// How many instances the service of this key has.
     pub fn instance_count(&self, service: &str) -> usize {
-        self.services.of_service(service).count()
+        self.services.per_service().get(service).map_or(0, |count| *count as usize)
     }
 
     /// The index of a service. It advances only with its instances, their nodes and their checks.
@@ -90,18 +90,23 @@ impl Store {
         filter: &mut Filter<'_>,
         query: &ServiceQuery,
     ) -> Vec<(&'a Key, &'a Arc<Node>, &'a Arc<NodeService>)> {
+        let rows = self.candidates(filter, query);
+        self.joined(filter, query, rows)
+    }
+
+    /// The instances of the query's service with their node keys, before filtering.
+    fn candidates(&self, filter: &mut Filter<'_>, query: &ServiceQuery) -> Vec<(&Key, &Arc<NodeService>)> {
         // Without read on the service, its proxies are hidden too.
         if query.connect && !filter.may_read(Resource::Service, query.service.as_str()) {
             return Vec::new();
         }
         let service = query.service.key();
-        let rows: Vec<_> = if query.connect {
+        if query.connect {
             // Terminating gateways serve external services.
             self.services.of_connect(&service).chain(self.terminating_instances(&service)).collect()
         } else {
             self.services.of_service(&service).collect()
-        };
-        self.joined(filter, query, rows)
+        }
     }
 
     /// Filters instances by the query and the caller's permissions, and joins them with their nodes.
@@ -133,6 +138,15 @@ impl Store {
     pub(crate) fn health_service(&self, filter: &mut Filter<'_>, query: &ServiceQuery) -> Vec<CheckServiceNode> {
         let rows = self.instances(filter, query);
         self.with_checks(query, rows)
+    }
+
+    pub(crate) fn health_sample(&self, filter: &mut Filter<'_>, query: &SampleQuery) -> (Index, Answer) {
+        let index = self.index_of_service(&query.of);
+        let all = if index == query.unless_at { Vec::new() } else { self.candidates(filter, &query.of) };
+        let (count, size) = (all.len() as u64, u64::from(query.size).min(all.len() as u64));
+        let sample = (0..size).map(|step| all[((query.offset % count + step * count / size) % count) as usize]);
+        let rows = self.joined(filter, &query.of, sample);
+        (index, Answer::CheckServiceNodes(self.with_checks(&query.of, rows).into()))
     }
 
     /// The rows with the checks of each.

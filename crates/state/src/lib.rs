@@ -29,6 +29,7 @@ mod gateways;
 mod health;
 mod import;
 mod indexes;
+mod kv_keys;
 mod login;
 mod near;
 mod prepared_query;

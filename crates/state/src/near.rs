@@ -39,7 +39,7 @@ impl Store {
         match near {
             Near::Node(name) => self.coordinates.get(&name.to_ascii_lowercase()),
             Near::Address(address) => {
-                let node = self.nodes.rows().find(|node| node.address == *address)?;
+                let node = self.nodes.at_address(address).next()?;
                 self.coordinate(&node.name)
             }
         }

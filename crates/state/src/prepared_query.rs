@@ -177,7 +177,7 @@ impl Store {
             NEAR_AGENT => asked.agent.clone(),
             NEAR_ADDRESS => {
                 let client = asked.client.as_deref()?;
-                self.nodes.rows().find(|node| node.address == client).map(|node| node.name.to_string())
+                self.nodes.at_address(client).next().map(|node| node.name.to_string())
             }
             node => Some(node.to_owned()),
         }

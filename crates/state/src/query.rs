@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_types::intention::{Action, WILDCARD, decide};
-use lictor_types::query::{IntentionMatch, IntentionQuery, KeysQuery, ServiceQuery};
+use lictor_types::query::{IntentionMatch, IntentionQuery, ServiceQuery};
 use lictor_types::{Access, Answer, Index, Intention, Node, NodeName, Query, Resource, Session};
 
 use crate::access::{Authorized, Rules};
 use crate::changes::Table;
 use crate::store::{INITIAL_INDEX, Store};
-use crate::tables::intentions::{flatten, sort};
+use crate::tables::intentions::{Destination, sort};
 use crate::tables::kv::StoredEntry;
 use crate::tables::nodes::node_key;
 
@@ -112,6 +112,7 @@ impl Store {
             Query::HealthService(it) => {
                 (self.service_index(it), Answer::CheckServiceNodes(self.health_service(filter, it).into()))
             }
+            Query::HealthSample(it) => self.health_sample(filter, it),
             Query::HealthNode(name) => self.health_node(filter, name),
             Query::HealthChecks(it) => (self.service_index(it), Answer::Checks(self.health_checks(filter, it))),
             Query::HealthState(it) => {
@@ -143,18 +144,20 @@ impl Store {
                 (index, Answer::Intentions(found))
             }
             Query::IntentionCheck(it) => {
-                let to = IntentionMatch { by_source: false, name: it.destination.clone() };
-                let (index, found) = self.intention_match(&to);
+                let (index, found) = self.intentions_between(it);
                 let says = decide(&found, &it.source, &it.destination);
                 (index, Answer::IntentionCheck(says.map(|it| it.source.action == Action::Allow)))
             }
             Query::ServiceIntentions(name) => (
                 self.intentions.index_of(name, &self.indexes),
-                Answer::ServiceIntentions(self.intentions.get(name).map(|entry| (**entry).clone())),
+                Answer::ServiceIntentions(self.intentions.get(name).map(Destination::entry)),
             ),
             Query::ServiceIntentionsList => {
-                let entries = self.intentions.rows().filter(|entry| filter.may_read(Resource::Intention, &entry.name));
-                (self.indexes.of_table(Table::Intentions), Answer::ServiceIntentionsList(entries.cloned().collect()))
+                let entries = self.intentions.rows().filter(|entry| filter.may_read(Resource::Intention, entry.name()));
+                (
+                    self.indexes.of_table(Table::Intentions),
+                    Answer::ServiceIntentionsList(entries.map(Destination::entry).collect()),
+                )
             }
         }
     }
@@ -186,19 +189,6 @@ impl Store {
         self.kv.under(prefix).filter(move |(key, _)| filter.may_read(Resource::Key, key))
     }
 
-    fn keys(&self, filter: &mut Filter<'_>, query: &KeysQuery) -> Vec<String> {
-        let cut = |key: &str| {
-            let found =
-                if query.separator.is_empty() { None } else { key[query.prefix.len()..].find(&query.separator) };
-            match found {
-                Some(at) => key[..query.prefix.len() + at + query.separator.len()].to_owned(),
-                None => key.to_owned(),
-            }
-        };
-        let keys: BTreeSet<String> = self.readable_under(filter, &query.prefix).map(|(key, _)| cut(key)).collect();
-        keys.into_iter().collect()
-    }
-
     fn nodes_with(&self, filter: &mut Filter<'_>, meta: &BTreeMap<String, String>) -> Vec<Node> {
         self.nodes
             .rows()
@@ -219,7 +209,7 @@ impl Store {
         let mut intentions: Vec<Intention> = self
             .intentions
             .rows()
-            .flat_map(flatten)
+            .flat_map(Destination::intentions)
             .filter(is_wanted)
             .filter(|it| filter.may_read_intention(&it.source.name, &it.destination))
             .collect();
@@ -229,23 +219,34 @@ impl Store {
 
     fn intention_exact(&self, query: &IntentionQuery) -> (Index, Answer) {
         let entry = self.intentions.get(&query.destination);
-        let found =
-            entry.and_then(|entry| flatten(entry).find(|it| it.source.name.eq_ignore_ascii_case(&query.source)));
+        let found = entry.and_then(|entry| entry.intention(&query.source));
         (self.intentions.index_of(&query.destination, &self.indexes), Answer::Intention(found))
+    }
+
+    /// The intentions that could decide a call.
+    fn intentions_between(&self, IntentionQuery { source, destination }: &IntentionQuery) -> (Index, Vec<Intention>) {
+        let destinations = [destination.as_str(), WILDCARD];
+        let index = destinations.iter().map(|it| self.intentions.index_of(it, &self.indexes)).max();
+        let entries = destinations.into_iter().filter_map(|it| self.intentions.get(it));
+        let found = entries.flat_map(|entry| [entry.intention(source), entry.intention(WILDCARD)]).flatten();
+        (index.unwrap_or_default(), found.collect())
     }
 
     /// Returns all matching intentions without ACL filtering, because omitting one could turn a deny into an allow.
     fn intention_match(&self, query: &IntentionMatch) -> (Index, Vec<Intention>) {
         let name = query.name.as_str();
-        let is_match = |it: &Intention| it.source.name == WILDCARD || it.source.name.eq_ignore_ascii_case(name);
         let (index, mut found): (Index, Vec<Intention>) = if query.by_source {
-            let rows = self.intentions.rows().flat_map(flatten).filter(is_match).collect();
+            let rows = self
+                .intentions
+                .of_source(name)
+                .chain(self.intentions.of_source(WILDCARD).filter(|_| name != WILDCARD))
+                .collect();
             (self.indexes.of_table(Table::Intentions), rows)
         } else {
             let destinations: BTreeSet<&str> = [name, WILDCARD].into();
             let index = destinations.iter().map(|it| self.intentions.index_of(it, &self.indexes)).max();
             let entries = destinations.into_iter().filter_map(|it| self.intentions.get(it));
-            (index.unwrap_or_default(), entries.flat_map(|entry| flatten(entry)).collect())
+            (index.unwrap_or_default(), entries.flat_map(Destination::intentions).collect())
         };
         sort(&mut found);
         (index, found)

@@ -25,6 +25,7 @@ use crate::dedup::Reply;
 use crate::restore::Staged;
 use crate::store::Store;
 use crate::tables::Key;
+use crate::tables::intentions::Destination;
 use crate::tables::kv::Tombstone;
 use crate::tables::nodes::node_key;
 
@@ -170,7 +171,7 @@ impl Store {
         rows(to, section::KV, self.kv.rows())?;
         rows(to, section::TOMBSTONES, self.kv.tombstones().map(|(key, tombstone)| (&**key, tombstone)))?;
         to.u32(section::REAPED)?.encode(self.kv.reaped())?;
-        rows(to, section::INTENTIONS, self.intentions.rows())?;
+        rows(to, section::INTENTIONS, self.intentions.rows().map(Destination::entry))?;
         rows(to, section::TOKENS, self.tokens.rows())?;
         rows(to, section::JOIN_TOKENS, self.tokens.join_tokens())?;
         to.u32(section::CLUSTER)?.encode(self.cluster())?;
@@ -431,7 +432,8 @@ mod tests {
         rows(&mut encoder, section::INTENTIONS, entries.iter()).unwrap();
         let store = Store::restore(&older).unwrap();
         assert_eq!(store.intentions.rows().len(), 1);
-        let sources = store.intentions.get("WEB").unwrap().sources.iter();
+        let entry = store.intentions.get("WEB").unwrap().entry();
+        let sources = entry.sources.iter();
         let said: Vec<_> = sources.map(|it| (it.name.to_lowercase(), it.action)).collect();
         assert_eq!(
             said,

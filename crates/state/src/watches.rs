@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lictor_types::Query;
 use lictor_types::config_entry::ConfigKind;
 use lictor_types::intention::WILDCARD;
+use lictor_types::query::SampleQuery;
 use lictor_types::query::{IntentionMatch, IntentionQuery};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -181,7 +182,10 @@ fn watch_keys(query: &Query) -> Vec<WatchKey> {
         Query::Node(name) => vec![exact(Table::Nodes, &name.key())],
         Query::Services(meta) if meta.is_empty() => vec![all(Table::ServiceNames)],
         Query::Services(_) => vec![all(Table::ServiceNames), all(Table::Nodes)],
-        Query::ServiceNodes(it) | Query::HealthService(it) | Query::HealthChecks(it) => {
+        Query::ServiceNodes(it)
+        | Query::HealthService(it)
+        | Query::HealthChecks(it)
+        | Query::HealthSample(SampleQuery { of: it, .. }) => {
             if !it.connect {
                 return vec![exact(Table::Services, &it.service.key())];
             }

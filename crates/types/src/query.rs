@@ -153,6 +153,9 @@ pub enum Query {
     /// The named node, or all nodes, with their services and checks.
     #[n(180)]
     Overview(#[n(0)] Option<NodeName>),
+    /// A sample of [`Query::HealthService`]. Servers of 0.1.0 do not know it, so only a server asks it, of itself.
+    #[n(121)]
+    HealthSample(#[n(0)] SampleQuery),
 }
 
 /// The keys under a prefix.
@@ -193,6 +196,24 @@ impl ServiceQuery {
     pub fn all(service: ServiceName) -> Self {
         Self { service, tags: Vec::new(), node_meta: BTreeMap::new(), passing: false, connect: false }
     }
+}
+
+/// Evenly spaced instances of a service. With a random `offset`, every instance is equally likely to be among them.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct SampleQuery {
+    /// The instances. Its tags, node metadata and health are applied to the sample, which can make that smaller.
+    #[n(0)]
+    pub of: ServiceQuery,
+    /// The size of the sample.
+    #[n(1)]
+    pub size: u32,
+    /// The position of the first instance, modulo their number.
+    #[n(2)]
+    pub offset: u64,
+    /// The sample is empty if the query's index is still this one.
+    #[n(3)]
+    pub unless_at: Index,
 }
 
 /// The result of a reverse lookup.

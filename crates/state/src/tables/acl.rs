@@ -7,16 +7,17 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use lictor_types::Index;
-use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
+use lictor_types::acl::{AclWhich, AuthMethod, BindingRule, Policy, Role};
 
 use super::Key;
+use super::case_index::CaseIndex;
 use crate::changes::Commit;
 
 /// A row of an [`AclTable`].
 pub(crate) trait Listed: Clone + PartialEq {
     /// The immutable primary key.
     fn id(&self) -> &str;
-    /// The name, if the row has one besides its ID.
+    /// The name, if the row has one.
     fn name(&self) -> Option<&str>;
     /// The create and modify indexes.
     fn indexes(&mut self) -> (&mut Index, &mut Index);
@@ -41,18 +42,19 @@ macro_rules! listed {
 
 listed!(Policy, id, |it| Some(&it.name));
 listed!(Role, id, |it| Some(&it.name));
-listed!(AuthMethod, name, |_| None);
+listed!(AuthMethod, name, |it| Some(&it.name));
 listed!(BindingRule, id, |_| None);
 
 #[derive(Clone)]
 pub(crate) struct AclTable<T> {
     rows: OrdMap<Key, Arc<T>>,
     by_name: OrdMap<Key, Key>,
+    spellings: CaseIndex,
 }
 
 impl<T> Default for AclTable<T> {
     fn default() -> Self {
-        Self { rows: OrdMap::new(), by_name: OrdMap::new() }
+        Self { rows: OrdMap::new(), by_name: OrdMap::new(), spellings: CaseIndex::default() }
     }
 }
 
@@ -67,6 +69,16 @@ impl<T: Listed> AclTable<T> {
 
     pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = &T> {
         self.rows.values().map(|row| &**row)
+    }
+
+    /// The rows that a query selects. IDs match in any case.
+    pub(crate) fn select(&self, which: &AclWhich) -> Vec<&Arc<T>> {
+        match which {
+            AclWhich::All => self.rows.values().collect(),
+            AclWhich::Id(id) => self.spellings.find(&self.rows, id),
+            AclWhich::Name(name) => self.named(name).into_iter().collect(),
+            AclWhich::Own => Vec::new(),
+        }
     }
 
     /// Inserts or replaces a row. Returns false if it is unchanged.
@@ -92,12 +104,14 @@ impl<T: Listed> AclTable<T> {
         if let Some(name) = row.name() {
             self.by_name.insert(Key::from(name), id.clone());
         }
+        self.spellings.insert(&id);
         self.rows.insert(id, Arc::new(row));
     }
 
     /// Removes a row and returns whether it existed.
     pub(crate) fn remove(&mut self, id: &str) -> bool {
         let Some(row) = self.rows.remove(id) else { return false };
+        self.spellings.remove(id);
         if let Some(name) = row.name() {
             self.by_name.remove(name);
         }

@@ -7,6 +7,7 @@
 //! - `lock_index` counts lock acquisitions and only grows while the key exists. No write, release or session
 //!   invalidation resets it.
 
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use lictor_types::command::{KvCommand, KvVerb};
 use lictor_types::{ApiError, Index, KvEntry, Timestamp};
 use minicbor::{Decode, Encode};
 
+use super::kv_blocks::{Blocks, span};
 use super::lock_delays::LockDelays;
 use super::sessions::Sessions;
 use super::{Key, under};
@@ -81,6 +83,7 @@ pub(crate) struct Kv {
     tombstones_by_index: OrdSet<(Index, Key)>,
     /// The index of the last tombstone that was reaped.
     reaped: Index,
+    blocks: Blocks,
 }
 
 /// The contents of a write.
@@ -243,8 +246,9 @@ impl Kv {
     /// Inserts a row and updates the index of held locks.
     fn put(&mut self, key: Key, stored: StoredEntry) {
         self.set_tombstone(&key, None);
-        let session = stored.session.clone();
+        let (session, index) = (stored.session.clone(), stored.modify_index);
         let before = self.rows.insert(key.clone(), Arc::new(stored)).and_then(|old| old.session.clone());
+        self.update_block(&key, index);
         if before == session {
             return;
         }
@@ -308,7 +312,13 @@ impl Kv {
         if let Some(tombstone) = tombstone {
             self.tombstones.insert(key.clone(), tombstone);
             self.tombstones_by_index.insert((tombstone.index, key.clone()));
+            self.update_block(key, tombstone.index);
         }
+    }
+
+    fn update_block(&mut self, key: &Key, index: Index) {
+        let Self { rows, tombstones, blocks, .. } = self;
+        blocks.changed(key, index, &|start, end| highest_index(rows, tombstones, "", start, end));
     }
 
     /// Reaps tombstones that exceed the age or count limit.
@@ -319,6 +329,7 @@ impl Kv {
                 break;
             }
             self.set_tombstone(&key, None);
+            self.blocks.reaped(&key);
             self.reaped = self.reaped.max(index);
         }
     }
@@ -332,14 +343,18 @@ impl Kv {
         under(&self.rows, prefix).map(|(key, stored)| (&**key, &**stored))
     }
 
+    /// The keys from `start` on, in order.
+    pub(crate) fn keys_from<'a>(&'a self, start: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.rows.range::<_, Key>((Bound::Included(Key::from(start)), Bound::Unbounded)).map(|(key, _)| &**key)
+    }
+
     /// The index of the last change under a prefix, including deletions. Falls back to the table's index.
     pub(crate) fn index_under(&self, prefix: &str, indexes: &Indexes) -> Index {
         if prefix.is_empty() {
             return indexes.of_table(Table::Kv);
         }
-        let entries = self.under(prefix).map(|(_, stored)| stored.modify_index).max();
-        let tombstones = under(&self.tombstones, prefix).map(|(_, tombstone)| tombstone.index).max();
-        match entries.max(tombstones) {
+        let scan = |start: &str, end: Option<&str>| highest_index(&self.rows, &self.tombstones, prefix, start, end);
+        match self.blocks.highest_under(prefix, &scan) {
             Some(index) => index.max(self.reaped),
             None => indexes.of_table(Table::Kv),
         }
@@ -375,6 +390,48 @@ impl Kv {
     }
 }
 
+/// The highest index of the entries and tombstones from `start` up to `end` that have `prefix`.
+fn highest_index(
+    rows: &OrdMap<Key, Arc<StoredEntry>>,
+    tombstones: &OrdMap<Key, Tombstone>,
+    prefix: &str,
+    start: &str,
+    end: Option<&str>,
+) -> Option<Index> {
+    let written = span(rows, prefix, start, end).map(|stored| stored.modify_index);
+    written.chain(span(tombstones, prefix, start, end).map(|tombstone| tombstone.index)).max()
+}
+
 fn missing_session() -> ApiError {
     ApiError::failed("missing session")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_index_equals_a_full_scan_through_writes_deletes_and_reaping() {
+        let (mut kv, mut indexes) = (Kv::default(), Indexes::default());
+        for step in 2..6_000_u64 {
+            let random = step.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+            let key = format!("{}/{:03}", random % 3, random / 3 % 900);
+            let now = Timestamp(0).after(Duration::from_secs(step));
+            let mut commit = Commit::new(Index(step), now, now);
+            kv.reap(now);
+            match random / 7 % 4 {
+                0 => kv.remove(&mut commit, &mut indexes, &key),
+                _ => kv.set(&mut commit, &mut indexes, Content { key: &key, value: b"", flags: step }),
+            }
+            if step % 23 != 0 {
+                continue;
+            }
+            for prefix in ["0/", "1/", "2", "1/3", "2/88", "3"] {
+                let scanned = highest_index(&kv.rows, &kv.tombstones, prefix, prefix, None);
+                let expected = scanned.map_or(indexes.of_table(Table::Kv), |index| index.max(kv.reaped));
+                assert_eq!(kv.index_under(prefix, &indexes), expected, "{prefix} at {step}");
+            }
+        }
+        assert!(kv.reaped > Index(0));
+    }
 }

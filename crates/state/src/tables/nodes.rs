@@ -1,19 +1,20 @@
-//! Nodes of the catalog, by name and by id.
+//! Nodes of the catalog, by name, ID and address.
 //!
 //! Invariants
 //! - Names are unique and case-insensitive. IDs are unique.
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use lictor_types::{Node, NodeName};
 
-use super::{Key, under};
+use super::{Key, address_key, under};
 
 #[derive(Clone, Default)]
 pub(crate) struct Nodes {
     rows: OrdMap<Key, Arc<Node>>,
     by_id: OrdMap<Key, Key>,
+    by_address: OrdSet<(Key, Key)>,
 }
 
 /// The key of a node.
@@ -29,6 +30,13 @@ impl Nodes {
     /// The node with this id, whatever its case.
     pub(crate) fn by_id(&self, id: &str) -> Option<&Arc<Node>> {
         self.by_id.get(&*id.to_ascii_lowercase()).and_then(|key| self.rows.get(key))
+    }
+
+    /// The nodes with this address, by name.
+    pub(crate) fn at_address(&self, address: &str) -> impl Iterator<Item = &Arc<Node>> + use<'_> {
+        let address = address_key(address);
+        let from_there = self.by_address.range((address.clone(), Key::default())..);
+        from_there.take_while(move |(of, _)| *of == address).filter_map(|(_, key)| self.rows.get(key))
     }
 
     /// Looks up a node by name, then by ID or unique ID prefix.
@@ -50,12 +58,8 @@ impl Nodes {
 
     pub(crate) fn insert(&mut self, node: Node) {
         let key = node_key(&node.name);
-        if let Some(old) = self.rows.get(&key)
-            && !old.id.is_empty()
-        {
-            let old_id = old.id.to_ascii_lowercase();
-            self.by_id.remove(&*old_id);
-        }
+        self.remove(&key);
+        self.by_address.insert((address_key(&node.address), key.clone()));
         if !node.id.is_empty() {
             self.by_id.insert(Key::from(node.id.to_ascii_lowercase()), key.clone());
         }
@@ -64,6 +68,7 @@ impl Nodes {
 
     pub(crate) fn remove(&mut self, key: &str) -> Option<Arc<Node>> {
         let node = self.rows.remove(key)?;
+        self.by_address.remove(&(address_key(&node.address), Key::from(key)));
         if !node.id.is_empty() {
             self.by_id.remove(&*node.id.to_ascii_lowercase());
         }

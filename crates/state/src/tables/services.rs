@@ -1,4 +1,4 @@
-//! Instances of services: by node, by service, and by the service that they serve over mutual TLS.
+//! Instances of services: by node, by service, by address, and by the service that they serve over mutual TLS.
 //!
 //! Invariants
 //! - Service names are case-insensitive. A service's rows are sorted by node name, then ID.
@@ -8,10 +8,12 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use lictor_types::NodeService;
 
-use super::{Key, of_first, of_pair};
+use super::{Key, address_key, of_first, of_pair};
 
 /// The service that every server registers. Gateway wildcards and peer exports exclude it.
 pub(crate) const SERVERS: &str = "consul";
+/// The kind under which mesh-native instances are counted as well.
+pub(crate) const NATIVE: &str = "connect-native";
 /// How many existing instances a new one is compared with in order to share equal fields, which are typically a third
 /// of its size.
 const COMPARED: usize = 8;
@@ -21,6 +23,12 @@ pub(crate) struct Services {
     rows: OrdMap<(Key, Key), Arc<NodeService>>,
     by_service: OrdMap<(Key, Key, Key), Arc<NodeService>>,
     by_connect: OrdMap<(Key, Key, Key), Arc<NodeService>>,
+    /// By address, node and ID; only instances with an address of their own.
+    by_address: OrdMap<(Key, Key, Key), Arc<NodeService>>,
+    /// The number of instances of each service.
+    per_service: OrdMap<Key, u64>,
+    /// The number of instances of each kind, and of [`NATIVE`] ones. The empty kind excludes [`SERVERS`].
+    per_kind: OrdMap<Key, u64>,
 }
 
 /// The key of the service that `service` is an instance of.
@@ -47,15 +55,23 @@ impl Services {
             }
         }
         let service = Arc::new(service);
+        self.count(&name, &service, 1);
         if let Some(old) = self.rows.insert((node.clone(), id.clone()), service.clone()) {
             // An entry with an unchanged key is overwritten below.
             let (old_name, old_destination) = (service_key(&old), connect_key(&old));
+            self.count(&old_name, &old, -1);
+            if old.address != service.address {
+                self.by_address.remove(&(address_key(&old.address), node.clone(), id.clone()));
+            }
             if old_name != name {
                 self.by_service.remove(&(old_name, node.clone(), id.clone()));
             }
             if let Some(gone) = old_destination.filter(|it| Some(it) != destination.as_ref()) {
                 self.by_connect.remove(&(gone, node.clone(), id.clone()));
             }
+        }
+        if !service.address.is_empty() {
+            self.by_address.insert((address_key(&service.address), node.clone(), id.clone()), service.clone());
         }
         if let Some(destination) = destination {
             self.by_connect.insert((destination, node.clone(), id.clone()), service.clone());
@@ -69,8 +85,37 @@ impl Services {
         if let Some(destination) = connect_key(&service) {
             self.by_connect.remove(&(destination, node.clone(), id.clone()));
         }
-        self.by_service.remove(&(service_key(&service), node.clone(), id));
+        self.by_address.remove(&(address_key(&service.address), node.clone(), id.clone()));
+        let name = service_key(&service);
+        self.count(&name, &service, -1);
+        self.by_service.remove(&(name, node.clone(), id));
         Some(service)
+    }
+
+    /// Adds `change` to every count that includes `instance`.
+    fn count(&mut self, name: &Key, instance: &NodeService, change: i64) {
+        add(&mut self.per_service, name, change);
+        if !instance.kind.is_empty() || name != SERVERS {
+            add(&mut self.per_kind, &instance.kind, change);
+        }
+        if instance.connect.native {
+            add(&mut self.per_kind, NATIVE, change);
+        }
+    }
+
+    /// The number of instances of each service.
+    pub(crate) fn per_service(&self) -> &OrdMap<Key, u64> {
+        &self.per_service
+    }
+
+    /// The number of instances of each kind.
+    pub(crate) fn per_kind(&self) -> &OrdMap<Key, u64> {
+        &self.per_kind
+    }
+
+    /// The node key and the instance, for every instance with this address of its own.
+    pub(crate) fn at_address(&self, address: &str) -> impl Iterator<Item = (&Key, &Arc<NodeService>)> + use<'_> {
+        of_first(&self.by_address, &address_key(address)).map(|(key, service)| (&key.1, service))
     }
 
     /// The instances on a node, by id.
@@ -99,9 +144,36 @@ impl Services {
     }
 }
 
+/// Changes a count. A count of 0 has no row.
+fn add(counts: &mut OrdMap<Key, u64>, key: &str, change: i64) {
+    match counts.get(key).copied().unwrap_or_default().saturating_add_signed(change) {
+        0 => counts.remove(key),
+        count => counts.insert(Key::from(key), count),
+    };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn counts_and_addresses_follow_replacement_and_removal() {
+        let (mut services, node) = (Services::default(), Key::from("n1"));
+        let instance = |json: &str| serde_json::from_str::<NodeService>(json).unwrap();
+        let counts = |counts: &OrdMap<Key, u64>| format!("{counts:?}");
+        services.insert(&node, instance(r#"{"ID":"a","Service":"Web","Address":"fd00::1","Connect":{"Native":true}}"#));
+        services.insert(&node, instance(r#"{"ID":"b","Service":"web","Address":"FD00:0::1"}"#));
+        services.insert(&node, instance(r#"{"ID":"c","Service":"consul"}"#));
+        assert_eq!(counts(services.per_service()), r#"{"consul": 1, "web": 2}"#);
+        assert_eq!(counts(services.per_kind()), r#"{"": 2, "connect-native": 1}"#);
+        assert_eq!(services.at_address("fd00::0:1").count(), 2);
+
+        services.insert(&node, instance(r#"{"ID":"a","Service":"gate","Kind":"mesh-gateway","Address":"10.0.0.1"}"#));
+        services.remove(&node, "b");
+        assert_eq!(counts(services.per_service()), r#"{"consul": 1, "gate": 1}"#);
+        assert_eq!(counts(services.per_kind()), r#"{"mesh-gateway": 1}"#);
+        assert_eq!((services.at_address("fd00::1").count(), services.at_address("10.0.0.1").count()), (0, 1));
+    }
 
     #[test]
     fn instances_share_equal_fields_copy_on_write() {

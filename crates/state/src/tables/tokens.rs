@@ -13,6 +13,7 @@ use lictor_types::token::{ANONYMOUS_ACCESSOR, JoinToken};
 use lictor_types::{ApiError, NodeName, Timestamp, Token};
 
 use super::Key;
+use super::case_index::CaseIndex;
 use crate::changes::Commit;
 
 /// HMAC of a secret.
@@ -21,6 +22,7 @@ pub(crate) type Lookup = [u8; 32];
 #[derive(Clone, Default)]
 pub(crate) struct Tokens {
     rows: OrdMap<Key, Arc<Token>>,
+    spellings: CaseIndex,
     by_lookup: OrdMap<Lookup, Key>,
     by_expiration: OrdSet<(Timestamp, Key)>,
     /// The token that a node's last login made, by node.
@@ -32,6 +34,11 @@ pub(crate) struct Tokens {
 impl Tokens {
     pub(crate) fn get(&self, accessor_id: &str) -> Option<&Arc<Token>> {
         self.rows.get(accessor_id)
+    }
+
+    /// The tokens with this accessor ID in any case.
+    pub(crate) fn find(&self, accessor_id: &str) -> impl Iterator<Item = &Token> + use<'_> {
+        self.spellings.find(&self.rows, accessor_id).into_iter().map(|token| &**token)
     }
 
     pub(crate) fn by_lookup(&self, lookup: &Lookup) -> Option<&Arc<Token>> {
@@ -107,11 +114,13 @@ impl Tokens {
         if let Some(time) = token.expiration_time {
             self.by_expiration.insert((time, key.clone()));
         }
+        self.spellings.insert(&key);
         self.rows.insert(key, Arc::new(token));
     }
 
     fn remove(&mut self, accessor_id: &str) {
         if let Some(token) = self.rows.remove(accessor_id) {
+            self.spellings.remove(accessor_id);
             self.by_lookup.remove(&token.lookup);
             if let Some(time) = token.expiration_time {
                 self.by_expiration.remove(&(time, Key::from(accessor_id)));

@@ -1,0 +1,102 @@
+//! The intentions of one destination, stored so that changing one source does not copy the others.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use lictor_types::{Index, Intention, ServiceIntentions, SourceIntention};
+
+use crate::tables::{Key, lowercase};
+
+#[derive(Clone)]
+pub(crate) struct Destination {
+    /// The entry without its sources.
+    head: Arc<ServiceIntentions>,
+    /// By name in lower case.
+    sources: OrdMap<Key, Arc<SourceIntention>>,
+    /// The number of sources with L7 permissions.
+    with_permissions: usize,
+    /// Whether normalizing the entry would not change it. Only a restored entry can be otherwise.
+    is_normal: bool,
+}
+
+impl Destination {
+    pub(super) fn new(mut entry: ServiceIntentions, is_normal: bool) -> Self {
+        let sources = std::mem::take(&mut entry.sources);
+        let with_permissions = sources.iter().filter(|source| !source.permissions.is_empty()).count();
+        let sources = sources.into_iter().map(|source| (lowercase(&source.name), Arc::new(source))).collect();
+        Self { head: Arc::new(entry), sources, with_permissions, is_normal }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.head.name
+    }
+
+    pub(crate) fn modify_index(&self) -> Index {
+        self.head.modify_index
+    }
+
+    /// Whether any source has L7 permissions.
+    pub(crate) fn has_permissions(&self) -> bool {
+        self.with_permissions > 0
+    }
+
+    /// The whole entry, with the most specific sources first.
+    pub(crate) fn entry(&self) -> ServiceIntentions {
+        let mut sources: Vec<_> = self.sources.values().map(|source| (**source).clone()).collect();
+        sources.sort_by_key(|source| Reverse(source.precedence));
+        ServiceIntentions { sources, ..(*self.head).clone() }
+    }
+
+    /// All intentions, by source name.
+    pub(crate) fn intentions(&self) -> impl Iterator<Item = Intention> + use<'_> {
+        self.sources.values().map(|source| self.joined(source))
+    }
+
+    /// The intention with exactly this source.
+    pub(crate) fn intention(&self, source: &str) -> Option<Intention> {
+        self.source(source).map(|source| self.joined(source))
+    }
+
+    pub(super) fn is_normal(&self) -> bool {
+        self.is_normal
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.sources.len()
+    }
+
+    pub(super) fn source(&self, name: &str) -> Option<&SourceIntention> {
+        self.sources.get(&lowercase(name)).map(|source| &**source)
+    }
+
+    pub(super) fn source_keys(&self) -> impl Iterator<Item = &Key> {
+        self.sources.keys()
+    }
+
+    /// Adds or replaces a source at `index`.
+    pub(super) fn insert(&mut self, source: SourceIntention, index: Index) {
+        self.remove(&source.name, index);
+        self.with_permissions += usize::from(!source.permissions.is_empty());
+        self.sources.insert(lowercase(&source.name), Arc::new(source));
+        Arc::make_mut(&mut self.head).modify_index = index;
+    }
+
+    /// Removes a source at `index`, and returns whether it existed.
+    pub(super) fn remove(&mut self, name: &str, index: Index) -> bool {
+        let Some(old) = self.sources.remove(&lowercase(name)) else { return false };
+        self.with_permissions -= usize::from(!old.permissions.is_empty());
+        Arc::make_mut(&mut self.head).modify_index = index;
+        true
+    }
+
+    fn joined(&self, source: &SourceIntention) -> Intention {
+        Intention {
+            destination: self.head.name.clone(),
+            source: source.clone(),
+            create_index: self.head.create_index,
+            modify_index: self.head.modify_index,
+            meta: if source.own_meta.is_empty() { self.head.meta.clone() } else { source.own_meta.clone() },
+        }
+    }
+}
