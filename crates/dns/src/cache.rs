@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use lictor_config::Config;
-use lictor_types::{CheckServiceNode, Credential, RowsMark};
+use lictor_types::Credential;
 use parking_lot::RwLock;
 
 use crate::encoded::EncodedResponse;
+use crate::sample::Source;
 
 /// Size of one generation of positive responses.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -55,7 +56,7 @@ impl CacheValidity {
 pub(crate) struct CacheEntry {
     pub(crate) prepared: EncodedResponse,
     /// Identifies the source rows of a service lookup.
-    pub(crate) rows: Option<RowsMark<CheckServiceNode>>,
+    pub(crate) rows: Option<Source>,
     /// The state version at which the entry is known to be correct.
     version: AtomicU64,
     /// Whether a hit has been reported to the prefetcher.
@@ -63,14 +64,15 @@ pub(crate) struct CacheEntry {
 }
 
 impl CacheEntry {
-    pub(crate) fn new(prepared: EncodedResponse, rows: Option<RowsMark<CheckServiceNode>>, version: u64) -> Self {
+    pub(crate) fn new(prepared: EncodedResponse, rows: Option<Source>, version: u64) -> Self {
         Self { prepared, rows, version: version.into(), is_used: false.into() }
     }
 
-    /// Records a hit. Returns true on the first hit of an entry worth prefetching, that is, one with instances.
+    /// Records a hit. Returns true on the first hit of an entry worth prefetching, that is, one with instances
+    /// of a service that is not large.
     pub(crate) fn note_use(&self) -> bool {
         // Write only once: every thread reads this flag.
-        self.rows.is_some()
+        self.rows.as_ref().is_some_and(|source| !source.is_large())
             && !self.prepared.is_empty()
             && !self.is_used.load(Ordering::Relaxed)
             && !self.is_used.swap(true, Ordering::Relaxed)

@@ -22,8 +22,8 @@ use hickory_proto::op::{Query as Asked, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use lictor_agent_core::Agent;
+use lictor_types::ApiError;
 use lictor_types::error::ErrorKind;
-use lictor_types::{ApiError, RowsMark};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -36,6 +36,7 @@ use crate::recurse::UnderWay;
 use crate::resolve::{
     QUESTION_LIMIT, QueryContext, STALE_AFTER, Transport, Zones, instances, resolved, wanted, with_limit,
 };
+use crate::sample::Source;
 use crate::serve::QUESTIONS_MAX;
 use crate::singleflight::Singleflight;
 use crate::truncate::Style;
@@ -164,7 +165,18 @@ impl DnsHandler {
             return Some(Shared::Written(out));
         }
         let key = asked.key();
-        let (question, domain, _) = self.about_rows(key.bytes())?;
+        let lookup = self.about_rows(key.bytes())?;
+        if let Some(terms) = terms.as_ref().filter(|_| transport != Transport::Tcp)
+            && let Some(older) = self.cache.older(key.bytes(), terms)
+            && let Some(source) = &older.rows
+        {
+            let room = transport.room(asked.payload, &terms.config.dns);
+            if let Some(sample) = self.sampled(&QueryContext::under(&self.agent, terms), &lookup, source, room).await {
+                sample.write(asked, room, self.serial(), &*self.agent.rng, &mut Scratch::default(), &mut out);
+                return Some(Shared::Written(out));
+            }
+        }
+        let (question, domain, _) = lookup;
         let name = question.name.clone();
         let made = match terms {
             Some(terms) => {
@@ -313,13 +325,7 @@ impl DnsHandler {
             cname::follow(ctx, self, question.query_type, &mut sections).await?;
             return Ok(SharedResponse::Records(Arc::new(sections)));
         }
-        let manner = EncodeOptions {
-            style: Style::of(ctx.settings()),
-            recursion_available: !ctx.settings().recursors.is_empty(),
-            shuffled: rows.is_some(),
-            most: subject.most(),
-        };
-        match EncodedResponse::of(&sections, &question.name, domain, manner) {
+        match EncodedResponse::of(&sections, &question.name, domain, encode_options(ctx, &subject, rows.is_some())) {
             Ok(Some(prepared)) => Ok(SharedResponse::Prepared(Arc::new(CacheEntry::new(prepared, rows, version)))),
             Ok(None) => Ok(SharedResponse::Records(Arc::new(sections))),
             Err(error) => {
@@ -356,12 +362,18 @@ impl DnsHandler {
     }
 }
 
+pub(crate) fn encode_options(ctx: &QueryContext<'_>, subject: &Subject<'_>, shuffled: bool) -> EncodeOptions {
+    let settings = ctx.settings();
+    let recursion_available = !settings.recursors.is_empty();
+    EncodeOptions { style: Style::of(settings), recursion_available, shuffled, most: subject.most() }
+}
+
 /// The result of a catalog lookup.
 enum CatalogLookup {
     /// The rows are those of the previous entry.
     Same,
-    /// New records. The mark is set for service lookups, whose answers are shuffled.
-    Other(Sections, Option<RowsMark<lictor_types::CheckServiceNode>>),
+    /// New records. The source is set for service lookups, whose answers are shuffled.
+    Other(Sections, Option<Source>),
 }
 
 async fn records(
@@ -372,11 +384,14 @@ async fn records(
     let Some(wanted @ (QueryTarget::Service(_) | QueryTarget::Ingress(_))) = wanted(subject) else {
         return Ok(CatalogLookup::Other(resolved(ctx, subject).await?, None));
     };
-    let Some((service, rows)) = instances(ctx, &wanted).await? else {
+    let Some((service, rows, index)) = instances(ctx, &wanted).await? else {
         return Ok(CatalogLookup::Other(subject.absent(), None));
     };
-    if older.and_then(|older| older.rows.as_ref()).is_some_and(|mark| rows.has(mark)) {
+    if older.and_then(|older| older.rows.as_ref()).is_some_and(|source| rows.has(&source.mark)) {
         return Ok(CatalogLookup::Same);
     }
-    Ok(CatalogLookup::Other(subject.whole_service(service.as_str(), &rows, &*ctx.agent.rng), Some(rows.mark())))
+    Ok(CatalogLookup::Other(
+        subject.whole_service(service.as_str(), &rows, &*ctx.agent.rng),
+        Some(Source::new(&rows, index)),
+    ))
 }

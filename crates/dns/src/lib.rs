@@ -6,7 +6,8 @@
 //!
 //! Most queries take the fast path: `mmsg` receives a batch of packets, `packet` parses each in place, [`handler`]
 //! finds the response in `cache`, and `encoded` writes it. A cache miss either shares a read through `singleflight` or
-//! goes through [`resolve`] alone. `prefetch` rebuilds responses in use when the catalog changes. The gRPC crate serves
+//! goes through [`resolve`] alone. `prefetch` rebuilds responses in use when the catalog changes, and `sample` stands in
+//! for it with large services. The gRPC crate serves
 //! forwarded queries with the same handler.
 //!
 //! Invariants
@@ -29,6 +30,7 @@ mod packet;
 mod prefetch;
 mod recurse;
 pub mod resolve;
+mod sample;
 mod serve;
 mod singleflight;
 #[cfg(test)]

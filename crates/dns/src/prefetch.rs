@@ -10,7 +10,8 @@
 //! - Prefetching never affects results. A query that arrives first builds the response itself and does not wait.
 //! - A write that changes no service in use costs nothing, and all work stops within twice [`IN_USE`] of the last
 //!   query.
-//! - At most [`NAMES_MAX`] questions are watched, and none for a name without healthy instances.
+//! - At most [`NAMES_MAX`] questions are watched, and none for a name without healthy instances or with more than
+//!   [`LARGE`].
 //! - One response is built at a time, followed by a delay proportional to its row count.
 
 use std::collections::HashMap;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::handler::DnsHandler;
+use crate::sample::LARGE;
 
 /// Maximum watched questions. Responses to others are built on demand.
 const NAMES_MAX: usize = 1024;
@@ -89,6 +91,9 @@ impl DnsHandler {
                 let Answer::CheckServiceNodes(rows) = read.answer else { return None };
                 (read.index, rows.len())
             };
+            if rows > LARGE {
+                return None;
+            }
             let _turn = self.prefetcher.turn.lock().await;
             if seen.replace(index) != Some(index) {
                 self.prepare(key, &question, &domain).await?;
@@ -128,6 +133,7 @@ mod tests {
         version: Mutex<Option<u64>>,
         refuses_to_wait: Mutex<bool>,
         reads: AtomicUsize,
+        rows_read: AtomicUsize,
     }
 
     impl Datacenter for State {
@@ -138,7 +144,7 @@ mod tests {
         fn read<'a>(
             &'a self,
             _: &'a Credential,
-            _: Query,
+            query: Query,
             freshness: QueryOptions,
         ) -> Boxed<'a, Result<Read, ApiError>> {
             self.reads.fetch_add(1, Ordering::SeqCst);
@@ -151,6 +157,12 @@ mod tests {
                     drop(timeout(block.wait(), service.wait_for(|(index, _)| *index > block.after.0)).await);
                 }
                 let (index, rows) = self.service.borrow().clone();
+                let rows = match query {
+                    Query::HealthSample(sample) if sample.unless_at.0 == index => Vec::new().into(),
+                    Query::HealthSample(sample) => rows[..rows.len().min(sample.size as usize)].to_vec().into(),
+                    _ => rows,
+                };
+                self.rows_read.fetch_add(rows.len(), Ordering::SeqCst);
                 at(index, Answer::CheckServiceNodes(rows))
             })
         }
@@ -225,6 +237,27 @@ mod tests {
         assert_eq!(setting.ask(WEB).await, (3, 1), "who is quicker gets nothing old");
         sleep(MOMENT).await;
         assert_eq!(setting.handler.agent.figures.dns_prepared.total(), 3, "what a question has made is not made again");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_service_is_sampled_after_a_change_until_rebuilding_pays() {
+        let setting = Setting::new(700);
+        let ask = async || {
+            let before = setting.state.rows_read.load(Ordering::SeqCst);
+            let bytes = reply(&setting.handler, &question(WEB), Transport::UDP, None).await.unwrap();
+            sleep(MOMENT).await;
+            (Message::from_vec(&bytes).unwrap().answers.len(), setting.state.rows_read.load(Ordering::SeqCst) - before)
+        };
+        assert_eq!(ask().await, (3, 700));
+        setting.has(700);
+        for _ in 0..700 / 14 {
+            assert_eq!(ask().await, (3, 14));
+        }
+        assert_eq!((ask().await, ask().await), ((3, 700), (3, 0)));
+        setting.has(600);
+        assert_eq!(setting.ask(WEB).await, (600, 1), "TCP gets every instance");
+        setting.has(2);
+        assert_eq!(ask().await.0, 2, "a service that shrank is answered in full");
     }
 
     #[tokio::test(start_paused = true)]

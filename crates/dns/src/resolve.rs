@@ -15,8 +15,8 @@ use lictor_types::error::ErrorKind;
 use lictor_types::prepared_query::PreparedQueryExecute;
 use lictor_types::query::ServiceQuery;
 use lictor_types::{
-    Answer, ApiError, CheckServiceNode, Consistency, Credential, NodeName, Query, QueryOptions, Rows, ServiceName,
-    duration,
+    Answer, ApiError, CheckServiceNode, Consistency, Credential, Index, NodeName, Query, QueryOptions, Read, Rows,
+    ServiceName, duration,
 };
 use tokio::time::Instant;
 
@@ -190,10 +190,14 @@ impl<'a> QueryContext<'a> {
     }
 
     pub(crate) async fn ask(&self, query: Query) -> Result<Answer, ApiError> {
+        Ok(self.read(query).await?.answer)
+    }
+
+    async fn read(&self, query: Query) -> Result<Read, ApiError> {
         let datacenter = self.elsewhere.as_ref().unwrap_or(&self.agent.datacenter);
         let asked = |consistency, query| datacenter.read(&self.token, query, QueryOptions { consistency, block: None });
         if !self.settings().allow_stale {
-            return Ok(asked(Consistency::Default, query).await?.answer);
+            return asked(Consistency::Default, query).await;
         }
         let read = asked(Consistency::Stale, query.clone()).await?;
         let last_contact = Duration::from_millis(read.last_contact_millis);
@@ -201,9 +205,9 @@ impl<'a> QueryContext<'a> {
             if last_contact > STALE_AFTER {
                 self.agent.figures.dns_stale.increment();
             }
-            return Ok(read.answer);
+            return Ok(read);
         }
-        Ok(asked(Consistency::Default, query).await?.answer)
+        asked(Consistency::Default, query).await
     }
 }
 
@@ -495,7 +499,7 @@ async fn found(ctx: &QueryContext<'_>, subject: &Subject<'_>, wanted: QueryTarge
         QueryTarget::Address(address) => Ok(subject.address(address)),
         QueryTarget::Query(name) => query(ctx, subject, name).await,
         QueryTarget::Service(_) | QueryTarget::Ingress(_) => match instances(ctx, &wanted).await? {
-            Some((service, rows)) => Ok(subject.service(service.as_str(), &rows, &*ctx.agent.rng)),
+            Some((service, rows, _)) => Ok(subject.service(service.as_str(), &rows, &*ctx.agent.rng)),
             None => Ok(subject.absent()),
         },
         QueryTarget::Node(name) => node(ctx, subject, name).await,
@@ -512,14 +516,14 @@ pub(crate) fn wanted(subject: &Subject<'_>) -> Option<QueryTarget> {
     wanted.filter(|_| is_here)
 }
 
-/// Reads a service's instances. `None` if the service name is invalid.
+/// Reads a service's instances and their index. `None` if the service name is invalid.
 pub(crate) async fn instances(
     ctx: &QueryContext<'_>,
     wanted: &QueryTarget,
-) -> Result<Option<(ServiceName, Rows<CheckServiceNode>)>, ApiError> {
+) -> Result<Option<(ServiceName, Rows<CheckServiceNode>, Index)>, ApiError> {
     let Some((service, query)) = wanted.instances() else { return Ok(None) };
-    match ctx.ask(query).await? {
-        Answer::CheckServiceNodes(rows) => Ok(Some((service, rows))),
+    match ctx.read(query).await? {
+        Read { answer: Answer::CheckServiceNodes(rows), index, .. } => Ok(Some((service, rows, index))),
         _ => Err(unexpected_answer()),
     }
 }
