@@ -76,6 +76,16 @@ impl Process {
         cpu_time(&self.child.id().to_string())
     }
 
+    /// CPU time of the running threads, to the nanosecond. Unlike [`Self::cpu_time`], it omits threads that have exited.
+    pub(crate) fn thread_cpu_time(&self) -> anyhow::Result<Duration> {
+        let mut total = Duration::ZERO;
+        for thread in std::fs::read_dir(format!("/proc/{}/task", self.child.id()))? {
+            let Ok(stat) = std::fs::read_to_string(thread?.path().join("schedstat")) else { continue };
+            total += Duration::from_nanos(stat.split(' ').next().unwrap_or_default().parse()?);
+        }
+        Ok(total)
+    }
+
     /// Private memory and RSS.
     pub(crate) fn memory(&self) -> anyhow::Result<Memory> {
         let bytes = |name: &str| self.status_kib(name).map(|kib| kib as f64 * 1024.0);

@@ -1,7 +1,7 @@
 //! Benchmarks. Each report includes the command that produced it; none passes or fails.
 //!
 //! ```text
-//! kv, idle, start, failover, compare, dns ─> agents: real processes on 127.x ─> load: keep-alive connections ─> report
+//! kv, idle, start, failover, compare, dns, growth ─> agents: processes on 127.x ─> load: keep-alive connections ─> report
 //! ```
 //!
 //! Invariants
@@ -14,6 +14,7 @@ mod connection;
 mod disk;
 mod etcd;
 mod failover;
+mod growth;
 mod http1;
 mod idle;
 mod kind;
@@ -47,6 +48,8 @@ enum Bench {
     Load(only::Flags),
     /// Time from kill -9 of the leader to the next acknowledged write
     Failover(failover::Flags),
+    /// Server CPU per operation at a usual size of each table, and at ten times it
+    Growth(growth::Flags),
     /// Private memory, RSS and PSS of an idle server, client agent and sidecar
     Idle(Common),
     /// Time from exec to the first response of `agent -dev`
@@ -89,6 +92,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Dns(flags) => compare::dns::run(&flags),
         Bench::Load(flags) => only::run(&flags),
         Bench::Failover(flags) => failover::run(&flags),
+        Bench::Growth(flags) => growth::run(&flags),
         Bench::Idle(common) => idle::run(&common),
         Bench::Start(flags) => start::run(&flags),
     }
