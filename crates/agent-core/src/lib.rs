@@ -17,6 +17,7 @@ pub mod local;
 pub mod log_format;
 pub mod metrics;
 pub mod prepared_query;
+pub mod proxy;
 pub mod reload;
 pub mod serf;
 #[cfg(any(test, feature = "testing"))]

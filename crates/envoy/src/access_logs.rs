@@ -12,40 +12,12 @@ use envoy_types::pb::envoy::extensions::access_loggers::stream::v3::{StderrAcces
 use envoy_types::pb::envoy::extensions::filters::network::http_connection_manager::v3::HttpConnectionManager;
 use envoy_types::pb::envoy::extensions::filters::network::tcp_proxy::v3::TcpProxy;
 use envoy_types::pb::google::protobuf::Any;
-use lictor_types::json::Opaque;
 use prost::{Message, Name};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::protobuf;
-use crate::settings::Settings;
+use lictor_proxy_config::{self as plan, DEFAULT_LOG_FIELDS, LogFormat, LogSink};
 
-/// The default format. It uses Consul's field names, so existing log queries keep working.
-const USUAL: [(&str, &str); 24] = [
-    ("authority", "%REQ(:AUTHORITY)%"),
-    ("bytes_received", "%BYTES_RECEIVED%"),
-    ("bytes_sent", "%BYTES_SENT%"),
-    ("connection_termination_details", "%CONNECTION_TERMINATION_DETAILS%"),
-    ("downstream_local_address", "%DOWNSTREAM_LOCAL_ADDRESS%"),
-    ("downstream_remote_address", "%DOWNSTREAM_REMOTE_ADDRESS%"),
-    ("duration", "%DURATION%"),
-    ("method", "%REQ(:METHOD)%"),
-    ("path", "%REQ(X-ENVOY-ORIGINAL-PATH?:PATH)%"),
-    ("protocol", "%PROTOCOL%"),
-    ("request_id", "%REQ(X-REQUEST-ID)%"),
-    ("requested_server_name", "%REQUESTED_SERVER_NAME%"),
-    ("response_code", "%RESPONSE_CODE%"),
-    ("response_code_details", "%RESPONSE_CODE_DETAILS%"),
-    ("response_flags", "%RESPONSE_FLAGS%"),
-    ("route_name", "%ROUTE_NAME%"),
-    ("start_time", "%START_TIME%"),
-    ("upstream_cluster", "%UPSTREAM_CLUSTER%"),
-    ("upstream_host", "%UPSTREAM_HOST%"),
-    ("upstream_local_address", "%UPSTREAM_LOCAL_ADDRESS%"),
-    ("upstream_service_time", "%RESP(X-ENVOY-UPSTREAM-SERVICE-TIME)%"),
-    ("upstream_transport_failure_reason", "%UPSTREAM_TRANSPORT_FAILURE_REASON%"),
-    ("user_agent", "%REQ(USER-AGENT)%"),
-    ("x_forwarded_for", "%REQ(X-FORWARDED-FOR)%"),
-];
 /// The response flag for "no matching filter chain or route".
 const NO_ROUTE: &str = "NR";
 
@@ -57,16 +29,15 @@ pub(crate) struct Logs {
 }
 
 impl Logs {
-    pub(crate) fn of(said: Option<&Opaque>) -> Self {
-        let settings = said.map(Settings::of).filter(|settings| settings.truth("Enabled"));
-        let written = settings.as_ref().map(place);
+    pub(crate) fn of(settings: Option<&plan::AccessLog>) -> Self {
+        let written = settings.map(place);
         let log = |name: &str, filter| {
             let written = written.clone().map(ConfigType::TypedConfig);
             written.map(|it| AccessLog { name: name.into(), filter, config_type: Some(it) }).into_iter().collect()
         };
         let unheard = FilterSpecifier::ResponseFlagFilter(ResponseFlagFilter { flags: vec![NO_ROUTE.into()] });
         let unheard = AccessLogFilter { filter_specifier: Some(unheard) };
-        let are_calls_enough = settings.is_some_and(|settings| settings.truth("DisableListenerLogs"));
+        let are_calls_enough = settings.is_some_and(|settings| !settings.logs_listeners);
         Self {
             of_listeners: if are_calls_enough { Vec::new() } else { log("listener", Some(unheard)) },
             of_calls: log("calls", None),
@@ -95,33 +66,35 @@ impl Logs {
 }
 
 /// The log's sink and format.
-fn place(settings: &Settings<'_>) -> Any {
+fn place(settings: &plan::AccessLog) -> Any {
     // `log_format` is the first field of a stream's log and the fifth of a file's.
-    let (type_url, mut value, log_format) = match settings.text("Type") {
-        "file" => {
-            let file = FileAccessLog { path: settings.text("Path").into(), ..FileAccessLog::default() };
+    let (type_url, mut value, log_format) = match &settings.sink {
+        LogSink::File(path) => {
+            let file = FileAccessLog { path: path.clone(), ..FileAccessLog::default() };
             (FileAccessLog::type_url(), file.encode_to_vec(), 5)
         }
-        "stderr" => (StderrAccessLog::type_url(), Vec::new(), 1),
-        _ => (StdoutAccessLog::type_url(), Vec::new(), 1),
+        LogSink::Stderr => (StderrAccessLog::type_url(), Vec::new(), 1),
+        LogSink::Stdout => (StdoutAccessLog::type_url(), Vec::new(), 1),
     };
-    value.extend(protobuf::field(log_format, &format(settings)));
+    value.extend(protobuf::field(log_format, &format(&settings.format)));
     Any { type_url, value }
 }
 
 /// The bytes of a `SubstitutionFormatString`.
-fn format(settings: &Settings<'_>) -> Vec<u8> {
-    let (text, json) = (settings.text("TextFormat"), settings.text("JSONFormat"));
-    if json.is_empty() && !text.is_empty() {
-        let line = Some(Specifier::InlineString(format!("{}\n", text.trim_end_matches('\n'))));
-        let format = Format::TextFormatSource(DataSource { specifier: line, ..DataSource::default() });
-        return SubstitutionFormatString { format: Some(format), ..SubstitutionFormatString::default() }
-            .encode_to_vec();
-    }
-    let usual = || USUAL.into_iter().map(|(name, value)| (name.to_owned(), Value::from(value))).collect();
-    let said: Map<_, _> = serde_json::from_str(json).unwrap_or_else(|_| usual());
+fn format(format: &LogFormat) -> Vec<u8> {
+    let fields = match format {
+        LogFormat::Text(text) => {
+            let line = Some(Specifier::InlineString(format!("{text}\n")));
+            let format = Some(Format::TextFormatSource(DataSource { specifier: line, ..DataSource::default() }));
+            return SubstitutionFormatString { format, ..SubstitutionFormatString::default() }.encode_to_vec();
+        }
+        LogFormat::Json(fields) => fields.clone(),
+        LogFormat::Default => {
+            DEFAULT_LOG_FIELDS.into_iter().map(|(name, it)| (name.to_owned(), Value::from(it))).collect()
+        }
+    };
     // `json_format`.
-    protobuf::field(2, &protobuf::object(&said))
+    protobuf::field(2, &protobuf::object(&fields))
 }
 
 #[cfg(test)]
@@ -191,7 +164,7 @@ mod tests {
         };
         let Some(Format::JsonFormat(Struct { fields })) = usual.format else { panic!("{usual:?}") };
         let text = |text: &str| Dynamic { kind: Some(Kind::StringValue(text.into())) };
-        assert_eq!((fields.len(), &fields["method"]), (USUAL.len(), &text("%REQ(:METHOD)%")));
+        assert_eq!((fields.len(), &fields["method"]), (DEFAULT_LOG_FIELDS.len(), &text("%REQ(:METHOD)%")));
 
         let own = json!({"enabled": true, "type": "stderr", "json_format": r#"{"a": {"b": "%PROTOCOL%", "c": [1]}}"#});
         let own: stream::v3::StderrAccessLog = opened(&told(&own));

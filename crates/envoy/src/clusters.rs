@@ -25,21 +25,17 @@ use envoy_types::pb::envoy::r#type::v3::Percent;
 use envoy_types::pb::google::protobuf::{Any, UInt64Value};
 use envoy_types::util::pack_any;
 use lictor_types::CheckServiceNode;
-use lictor_types::discovery_chain::{ChainResolver, ChainStep, ChainTarget, CompiledChain};
-use lictor_types::json::Opaque;
+use lictor_types::discovery_chain::{ChainTarget, CompiledChain};
 use lictor_types::service::KIND_CONNECT_PROXY;
 
 use crate::resources::same_stream;
-use crate::settings::Settings;
 use crate::{
     LinkedServiceSnapshot, ProxySnapshot, UpstreamSnapshot, endpoints, exposed, names, protobuf, tls, transparent,
 };
+use lictor_proxy_config::{self as plan, Balancing, InboundSettings, Protocol, Settings, UpstreamSettings};
 
-/// The default connect timeout for the local application.
-const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Envoy's bounds for `ring_hash`. It rejects a cluster that exceeds them.
-const RING_SIZE_MIN: u32 = 1024;
-const RING_SIZE_MAX: u32 = 8 * 1024 * 1024;
+/// The default connect timeout for a gateway's destinations.
+const GATEWAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All clusters of a proxy. Upstreams with the same target share one cluster, with the first upstream's settings.
 pub(crate) fn clusters(snapshot: &ProxySnapshot) -> Vec<Cluster> {
@@ -60,27 +56,23 @@ pub(crate) fn clusters(snapshot: &ProxySnapshot) -> Vec<Cluster> {
 pub(crate) struct Resolved<'a> {
     /// The cluster that listeners and routes know.
     name: String,
-    resolver: &'a ChainResolver,
-    load_balancer: Option<&'a Opaque>,
+    resolver: plan::Resolver<'a>,
     /// The clusters with endpoints, and their targets: the resolver's own, then its failover targets.
     pub(crate) members: Vec<(String, &'a ChainTarget)>,
 }
 
-/// The resolvers of a chain. Peered targets are skipped, since peering is not supported.
+/// The clusters of each resolver of a chain.
 pub(crate) fn resolved(chain: &CompiledChain) -> impl Iterator<Item = Resolved<'_>> {
-    chain.nodes.values().filter_map(|node| {
-        let ChainStep::Resolver(resolver) = &node.step else { return None };
-        let target = |id: &String| chain.targets.get(id).filter(|target| target.peer.is_empty());
-        let name = names::cluster(chain, target(&resolver.target)?);
-        let targets: Vec<_> = [&resolver.target].into_iter().chain(&resolver.failover).filter_map(target).collect();
-        let members = match targets[..] {
+    plan::resolvers(chain).map(|resolver| {
+        let name = names::cluster(chain, resolver.targets[0]);
+        let members = match resolver.targets[..] {
             [only] => vec![(name.clone(), only)],
             _ => {
-                let numbered = targets.into_iter().enumerate();
-                numbered.map(|(at, target)| (format!("failover-target~{at}~{name}"), target)).collect()
+                let numbered = resolver.targets.iter().enumerate();
+                numbered.map(|(at, target)| (format!("failover-target~{at}~{name}"), *target)).collect()
             }
         };
-        Some(Resolved { name, resolver, load_balancer: node.load_balancer.as_ref(), members })
+        Resolved { name, resolver, members }
     })
 }
 
@@ -94,7 +86,7 @@ fn local_app(snapshot: &ProxySnapshot) -> Cluster {
 /// A cluster for the local application, on a port or on its Unix socket.
 pub(crate) fn application(snapshot: &ProxySnapshot, name: String, port: Option<u16>, protocol: &str) -> Cluster {
     let proxy = &snapshot.proxy.proxy;
-    let settings = Settings::of(&proxy.config);
+    let settings = InboundSettings::of(&snapshot.proxy, &snapshot.mesh_http);
     let host = Some(proxy.local_service_address.as_str()).filter(|host| !host.is_empty()).unwrap_or("127.0.0.1");
     let (kind, address) = match port {
         None => {
@@ -105,14 +97,12 @@ pub(crate) fn application(snapshot: &ProxySnapshot, name: String, port: Option<u
         Some(port) if host.parse::<IpAddr>().is_err() => (DiscoveryType::StrictDns, endpoints::address(host, port)),
         Some(port) => (DiscoveryType::Static, endpoints::address(host, port)),
     };
-    let limit = settings.positive("max_inbound_connections").map(protobuf::number);
+    let limit = settings.max_connections.map(protobuf::number);
     let instance = LocalityLbEndpoints { lb_endpoints: vec![endpoints::at(address)], ..LocalityLbEndpoints::default() };
     Cluster {
         name: name.clone(),
         cluster_discovery_type: Some(ClusterDiscoveryType::Type(kind.into())),
-        connect_timeout: Some(protobuf::duration(
-            settings.milliseconds("local_connect_timeout_ms").unwrap_or(LOCAL_CONNECT_TIMEOUT),
-        )),
+        connect_timeout: Some(protobuf::duration(settings.connect_timeout)),
         load_assignment: Some(ClusterLoadAssignment {
             cluster_name: name,
             endpoints: vec![instance],
@@ -147,7 +137,7 @@ fn failover(resolved: &Resolved<'_>) -> Cluster {
             name: "envoy.clusters.aggregate".into(),
             typed_config: Some(pack_any(Aggregate { clusters })),
         })),
-        connect_timeout: Some(protobuf::duration(Duration::from_nanos(resolved.resolver.connect_timeout_nanos))),
+        connect_timeout: Some(protobuf::duration(resolved.resolver.connect_timeout)),
         lb_policy: LbPolicy::ClusterProvided.into(),
         ..Cluster::default()
     }
@@ -159,24 +149,21 @@ fn of_target(
     resolved: &Resolved<'_>,
     (name, target): (&str, &ChainTarget),
 ) -> Cluster {
-    let settings = Settings::of(&upstream.upstream.config);
-    let connect_timeout = settings.milliseconds("connect_timeout_ms");
-    let connect_timeout =
-        connect_timeout.unwrap_or_else(|| Duration::from_nanos(resolved.resolver.connect_timeout_nanos));
-    let (lb_policy, lb_config) = resolved.load_balancer.map(load_balancer).unwrap_or_default();
+    let settings = UpstreamSettings::of(&upstream.upstream);
+    let (lb_policy, lb_config) = load_balancer(resolved.resolver.balancing);
     Cluster {
-        connect_timeout: Some(protobuf::duration(connect_timeout)),
-        circuit_breakers: settings.within("limits").map(|limits| {
-            let limit = |name| limits.number(name).map(protobuf::number);
+        connect_timeout: Some(protobuf::duration(
+            settings.connect_timeout.unwrap_or(resolved.resolver.connect_timeout),
+        )),
+        circuit_breakers: settings.limits.map(|limits| {
             breakers(Thresholds {
-                max_connections: limit("max_connections"),
-                max_pending_requests: limit("max_pending_requests"),
-                max_requests: limit("max_concurrent_requests"),
+                max_connections: limits.connections.map(protobuf::number),
+                max_pending_requests: limits.pending_requests.map(protobuf::number),
+                max_requests: limits.concurrent_requests.map(protobuf::number),
                 ..Thresholds::default()
             })
         }),
-        // Outlier detection is on even without settings, with Envoy's defaults.
-        outlier_detection: Some(outliers(&settings.within("passive_health_check").unwrap_or_default())),
+        outlier_detection: Some(outliers(settings.outliers)),
         lb_policy: lb_policy.into(),
         lb_config,
         typed_extension_protocol_options: protocol_options(&upstream.chain.protocol),
@@ -201,7 +188,7 @@ fn outside(
 fn found(snapshot: &ProxySnapshot, name: String, instances: &[CheckServiceNode]) -> Cluster {
     let timeout = Settings::of(&snapshot.proxy.proxy.config).milliseconds("connect_timeout_ms");
     let cluster = Cluster {
-        connect_timeout: Some(protobuf::duration(timeout.unwrap_or(LOCAL_CONNECT_TIMEOUT))),
+        connect_timeout: Some(protobuf::duration(timeout.unwrap_or(GATEWAY_CONNECT_TIMEOUT))),
         outlier_detection: Some(OutlierDetection::default()),
         ..of_instances(name.clone())
     };
@@ -236,33 +223,25 @@ fn breakers(thresholds: Thresholds) -> CircuitBreakers {
     CircuitBreakers { thresholds: vec![thresholds], ..CircuitBreakers::default() }
 }
 
-/// Outlier detection, from `passive_health_check`.
-fn outliers(settings: &Settings<'_>) -> OutlierDetection {
-    // Envoy rejects percentages above 100.
-    let percent = |name| settings.number(name).map(|percent| protobuf::number(percent.min(100)));
+fn outliers(settings: plan::OutlierDetection) -> OutlierDetection {
     OutlierDetection {
-        interval: settings.duration("interval").map(protobuf::duration),
-        consecutive_5xx: settings.positive("max_failures").map(protobuf::number),
-        enforcing_consecutive_5xx: percent("enforcing_consecutive_5xx"),
-        max_ejection_percent: percent("max_ejection_percent"),
-        base_ejection_time: settings.duration("base_ejection_time").map(protobuf::duration),
+        interval: settings.interval.map(protobuf::duration),
+        consecutive_5xx: settings.max_failures.map(protobuf::number),
+        enforcing_consecutive_5xx: settings.enforcing_percent.map(protobuf::number),
+        max_ejection_percent: settings.max_ejection_percent.map(protobuf::number),
+        base_ejection_time: settings.base_ejection_time.map(protobuf::duration),
         ..OutlierDetection::default()
     }
 }
 
-/// The load balancing policy, from a resolver's `LoadBalancer`.
-fn load_balancer(said: &Opaque) -> (LbPolicy, Option<LbConfig>) {
-    let settings = Settings::of(said);
-    let of = |config: &str, name: &str| settings.within(config)?.positive(name);
-    match settings.text("Policy") {
-        "least_request" => {
-            let choices = of("LeastRequestConfig", "ChoiceCount").map(|choices| protobuf::number(choices.max(2)));
-            let config = LeastRequestLbConfig { choice_count: choices, ..LeastRequestLbConfig::default() };
+fn load_balancer(balancing: Balancing) -> (LbPolicy, Option<LbConfig>) {
+    match balancing {
+        Balancing::LeastRequest { choices } => {
+            let choice_count = choices.map(protobuf::number);
+            let config = LeastRequestLbConfig { choice_count, ..LeastRequestLbConfig::default() };
             (LbPolicy::LeastRequest, Some(LbConfig::LeastRequestLbConfig(config)))
         }
-        "ring_hash" => {
-            let maximum = of("RingHashConfig", "MaximumRingSize").unwrap_or(RING_SIZE_MAX).min(RING_SIZE_MAX);
-            let minimum = of("RingHashConfig", "MinimumRingSize").unwrap_or(RING_SIZE_MIN).min(maximum);
+        Balancing::RingHash { minimum, maximum } => {
             let config = RingHashLbConfig {
                 minimum_ring_size: Some(UInt64Value { value: minimum.into() }),
                 maximum_ring_size: Some(UInt64Value { value: maximum.into() }),
@@ -270,15 +249,15 @@ fn load_balancer(said: &Opaque) -> (LbPolicy, Option<LbConfig>) {
             };
             (LbPolicy::RingHash, Some(LbConfig::RingHashLbConfig(config)))
         }
-        "random" => (LbPolicy::Random, None),
-        "maglev" => (LbPolicy::Maglev, None),
-        _ => (LbPolicy::RoundRobin, None),
+        Balancing::Random => (LbPolicy::Random, None),
+        Balancing::Maglev => (LbPolicy::Maglev, None),
+        Balancing::RoundRobin => (LbPolicy::RoundRobin, None),
     }
 }
 
 /// Enables HTTP/2 for `http2` and `grpc`. Other protocols use HTTP/1.1 or plain TCP.
 fn protocol_options(protocol: &str) -> HashMap<String, Any> {
-    if !matches!(protocol, "http2" | "grpc") {
+    if !Protocol::named(protocol).is_http2() {
         return HashMap::new();
     }
     let http2 = ProtocolConfig::Http2ProtocolOptions(Http2ProtocolOptions::default());

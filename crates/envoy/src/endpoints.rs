@@ -13,17 +13,14 @@ use envoy_types::pb::envoy::config::core::v3::{self as core, HealthStatus, Socke
 use envoy_types::pb::envoy::config::endpoint::v3::cluster_load_assignment::Policy;
 use envoy_types::pb::envoy::config::endpoint::v3::lb_endpoint::HostIdentifier;
 use envoy_types::pb::envoy::config::endpoint::v3::{ClusterLoadAssignment, Endpoint, LbEndpoint, LocalityLbEndpoints};
-use lictor_types::{CheckServiceNode, CheckStatus};
+use lictor_proxy_config::endpoint::{self, View};
+use lictor_types::CheckServiceNode;
 
 use crate::{ProxySnapshot, clusters, names, protobuf};
 
-/// Maximum endpoint weight.
-const WEIGHT_MAX: u32 = 128;
 /// Envoy's overprovisioning factor, in percent. With its default of 140, failover starts once about a third of the
 /// instances fail; with this value, only when all have.
 const OVERPROVISIONING: u32 = 100_000;
-/// The address that other datacenters reach something at.
-const WAN: &str = "wan";
 
 /// The instances of every cluster that is called over the mesh.
 pub(crate) fn endpoints(snapshot: &ProxySnapshot) -> Vec<ClusterLoadAssignment> {
@@ -39,7 +36,7 @@ pub(crate) fn endpoints(snapshot: &ProxySnapshot) -> Vec<ClusterLoadAssignment> 
                 None if is_alone => continue,
                 None => &[],
             };
-            let only_passing = target.subset.get("OnlyPassing").is_some_and(|it| it == true);
+            let only_passing = View::is_only_passing(target);
             // Skip hostnames: EDS accepts only IP addresses, and Envoy would reject the entire assignment.
             let instances = instances.iter().filter(|it| has_ip(it, is_near(snapshot, it)));
             assignments.entry(name).or_insert_with(|| of(snapshot, only_passing, instances));
@@ -74,56 +71,22 @@ pub(crate) fn have_ips(snapshot: &ProxySnapshot, instances: &[CheckServiceNode])
 }
 
 fn has_ip(instance: &CheckServiceNode, is_near: bool) -> bool {
-    place(instance, is_near).0.parse::<IpAddr>().is_ok()
+    endpoint::address(instance, is_near).0.parse::<IpAddr>().is_ok()
 }
 
-/// Endpoints sorted by address. Of duplicates the healthier wins: a new pod may reuse an address before the catalog
-/// drops the old one.
+/// The endpoints of `instances`.
 pub(crate) fn of<'a>(
     snapshot: &ProxySnapshot,
     only_passing: bool,
     instances: impl IntoIterator<Item = &'a CheckServiceNode>,
 ) -> Vec<LbEndpoint> {
-    let mut known = BTreeMap::<(&str, u16), (bool, u32)>::new();
-    for instance in instances {
-        let found = health(instance, only_passing);
-        let kept = known.entry(place(instance, is_near(snapshot, instance))).or_insert(found);
-        *kept = found.max(*kept);
-    }
-    let endpoint = |((host, port), (is_healthy, weight)): ((&str, u16), (bool, u32))| LbEndpoint {
-        health_status: if is_healthy { HealthStatus::Healthy } else { HealthStatus::Unhealthy }.into(),
-        load_balancing_weight: Some(protobuf::number(weight)),
-        ..at(address(host, port))
+    let view = View { datacenter: &snapshot.datacenter, only_passing, locality: None };
+    let endpoint = |it: endpoint::Endpoint| LbEndpoint {
+        health_status: if it.is_healthy { HealthStatus::Healthy } else { HealthStatus::Unhealthy }.into(),
+        load_balancing_weight: Some(protobuf::number(it.weight)),
+        ..at(address(&it.host, it.port))
     };
-    known.into_iter().map(endpoint).collect()
-}
-
-/// An instance's health and weight.
-fn health(instance: &CheckServiceNode, only_passing: bool) -> (bool, u32) {
-    let worst = instance.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing);
-    let weights = instance.service.weights;
-    let weight = if worst == CheckStatus::Passing { weights.passing } else { weights.warning };
-    let is_healthy = match worst {
-        CheckStatus::Passing => true,
-        CheckStatus::Warning => !only_passing,
-        CheckStatus::Critical => false,
-    };
-    // Weight 0 means no traffic, but Envoy does not accept it as a weight.
-    (is_healthy && weight > 0, weight.clamp(1, WEIGHT_MAX))
-}
-
-/// An instance's address: the service's, or else the node's. Remote instances use their WAN addresses.
-pub(crate) fn place(instance: &CheckServiceNode, is_near: bool) -> (&str, u16) {
-    let CheckServiceNode { node, service, .. } = instance;
-    let (mut host, mut port, mut of_node) = (&service.address, service.port, &node.address);
-    if !is_near {
-        of_node = node.tagged_addresses.get(WAN).unwrap_or(of_node);
-        if let Some(from_afar) = service.tagged_addresses.get(WAN) {
-            host = &from_afar.address;
-            port = if from_afar.port == 0 { port } else { from_afar.port };
-        }
-    }
-    (if host.is_empty() { of_node } else { host }, port)
+    endpoint::endpoints(view, instances).into_iter().map(endpoint).collect()
 }
 
 /// A host and its port.
@@ -148,6 +111,7 @@ pub(crate) fn at(address: Address) -> LbEndpoint {
 
 #[cfg(test)]
 mod tests {
+    use lictor_types::CheckStatus;
     use lictor_types::service::{ServiceAddress, Weights};
     use serde_json::json;
 
@@ -227,9 +191,9 @@ mod tests {
     #[test]
     fn remote_instances_use_wan_addresses() {
         let mut far = instance("10.0.0.2", 20000, CheckStatus::Passing);
-        far.node.tagged_addresses.insert(WAN.into(), "198.51.100.7".into());
+        far.node.tagged_addresses.insert("wan".into(), "198.51.100.7".into());
         let wan = ServiceAddress { address: "198.51.100.2".into(), port: 443 };
-        far.service.tagged_addresses.insert(WAN.into(), wan);
+        far.service.tagged_addresses.insert("wan".into(), wan);
         assert_eq!(told(&calling(vec![far.clone()]))[0].0, "10.0.0.2 20000");
         far.node.datacenter = "dc2".into();
         assert_eq!(told(&calling(vec![far.clone()]))[0].0, "198.51.100.2 443");

@@ -19,8 +19,8 @@ use prost::{Message, Name};
 use serde_json::{Map, Value};
 
 use crate::protobuf::field;
-use crate::settings::Settings;
 use crate::{Kind, ProxySnapshot, Resources, UpstreamSnapshot, clusters, listeners, names, tls};
+use lictor_proxy_config::Settings;
 
 mod json;
 

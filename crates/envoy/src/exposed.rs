@@ -17,8 +17,8 @@ use envoy_types::pb::envoy::config::route::v3::{RouteAction, RouteMatch};
 use envoy_types::pb::envoy::extensions::filters::network::http_connection_manager::v3::http_connection_manager::RouteSpecifier;
 use lictor_types::service::KIND_CONNECT_PROXY;
 
-use crate::settings::Settings;
 use crate::{ProxySnapshot, clusters, listeners, names, protobuf, routes, transparent};
+use lictor_proxy_config::ExposedPath;
 
 /// One exposed path.
 struct Exposed {
@@ -39,16 +39,9 @@ fn exposed(snapshot: &ProxySnapshot) -> BTreeMap<u16, Exposed> {
     if snapshot.proxy.kind != KIND_CONNECT_PROXY {
         return exposed;
     }
-    for said in Settings::of(&proxy.expose).rows("Paths") {
-        let Some(listener) = said.port("ListenerPort").filter(|_| said.text("Path").starts_with('/')) else { continue };
-        let other_port = said.port("LocalPathPort").filter(|port| *port != proxy.local_service_port);
-        exposed.entry(listener).or_insert_with(|| Exposed {
-            path: said.text("Path").into(),
-            protocol: Some(said.text("Protocol")).filter(|it| !it.is_empty()).unwrap_or("http").to_ascii_lowercase(),
-            cluster: other_port.map_or(names::LOCAL_APP.into(), |port| format!("exposed_cluster_{port}")),
-            other_port,
-            is_check: false,
-        });
+    for ExposedPath { listener_port, path, protocol, other_port } in ExposedPath::all_of(&snapshot.proxy) {
+        let cluster = other_port.map_or(names::LOCAL_APP.into(), |port| format!("exposed_cluster_{port}"));
+        exposed.insert(listener_port, Exposed { path, protocol, cluster, other_port, is_check: false });
     }
     for check in snapshot.checks.iter().filter(|check| check.port != 0) {
         let port = check.service_port;

@@ -16,8 +16,8 @@ use envoy_types::util::pack_any;
 use lictor_types::service::KIND_CONNECT_PROXY;
 use prost::{Message, Name};
 
-use crate::settings::Settings;
 use crate::{ProxySnapshot, listeners};
+use lictor_proxy_config::Settings;
 
 const LUA: &str = "builtin/lua";
 

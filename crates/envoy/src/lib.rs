@@ -1,5 +1,7 @@
 //! Generates Envoy's xDS resources from a [`ProxySnapshot`].
 //!
+//! What a config entry means is decided in `lictor_proxy_config`, which the built-in proxy reads too.
+//!
 //! ```text
 //! ProxySnapshot ─> clusters, endpoints, secrets, listeners, routes ─> Resources ─> DeltaStream ─> ordered updates
 //! ```
@@ -25,16 +27,14 @@ mod protobuf;
 mod rbac;
 mod resources;
 mod routes;
-mod settings;
-mod snapshot;
 #[cfg(test)]
 mod testing;
 mod tls;
 mod transparent;
 
 pub use delta::{DeltaStream, Refused};
+pub use lictor_proxy_config::{Leaf, LinkedServiceSnapshot, PassthroughSnapshot, ProxySnapshot, UpstreamSnapshot};
 pub use resources::{Kind, Resources, resources};
-pub use snapshot::{Leaf, LinkedServiceSnapshot, PassthroughSnapshot, ProxySnapshot, UpstreamSnapshot};
 
 #[doc(hidden)]
 pub use compat::*;

@@ -1,7 +1,5 @@
 //! Listeners: the public listener and one per upstream. Gateway listeners are in [`gateways`].
 
-use std::time::Duration;
-
 use envoy_types::pb::envoy::config::core::v3::http_protocol_options::HeadersWithUnderscoresAction;
 use envoy_types::pb::envoy::config::core::v3::{Address, HttpProtocolOptions, Pipe, TrafficDirection, address};
 use envoy_types::pb::envoy::config::listener::v3::listener::ConnectionBalanceConfig;
@@ -36,15 +34,13 @@ use prost::Name;
 use crate::access_logs::Logs;
 use crate::extensions::{Direction, extended};
 use crate::resources::same_stream;
-use crate::settings::Settings;
 use crate::{ProxySnapshot, UpstreamSnapshot, endpoints, exposed, names, protobuf, rbac, routes, tls, transparent};
+use lictor_proxy_config::{AccessLog, EscapedSlashes, InboundSettings, Protocol, Settings, Underscores};
 
 mod gateways;
 
 const PUBLIC: &str = "public_listener";
 const GRPC: &str = "grpc";
-/// Envoy's maximum for `max_request_headers_kb`. It rejects a listener with more, or with 0.
-const HEADERS_KB_MAX: u32 = 8192;
 
 /// All listeners of a proxy.
 pub(crate) fn listeners(snapshot: &ProxySnapshot) -> Vec<Listener> {
@@ -60,7 +56,7 @@ pub(crate) fn listeners(snapshot: &ProxySnapshot) -> Vec<Listener> {
             [public].into_iter().chain(exposed::listeners(snapshot)).chain(outbound).collect()
         }
     };
-    let logs = Logs::of(snapshot.proxy.proxy.access_logs.as_ref());
+    let logs = Logs::of(AccessLog::of(&snapshot.proxy).as_ref());
     listeners.into_iter().map(|listener| logs.kept(listener)).collect()
 }
 
@@ -73,7 +69,7 @@ pub(crate) fn host(snapshot: &ProxySnapshot) -> &str {
 
 /// Whether a protocol is HTTP-based.
 pub(crate) fn is_http(protocol: &str) -> bool {
-    matches!(protocol, "http" | "http2" | GRPC)
+    Protocol::named(protocol).is_http()
 }
 
 /// The public listener.
@@ -101,8 +97,7 @@ fn inbound_chain(snapshot: &ProxySnapshot, stat_prefix: &str, cluster: &str) -> 
 
 /// The network filters that run before proxying. For HTTP protocols, RBAC applies per request instead.
 pub(crate) fn guards(snapshot: &ProxySnapshot) -> Vec<Filter> {
-    let settings = Settings::of(&snapshot.proxy.proxy.config);
-    let limit = settings.positive("max_inbound_connections").map(|limit| {
+    let limit = InboundSettings::of(&snapshot.proxy, &snapshot.mesh_http).max_connections.map(|limit| {
         let max_connections = Some(UInt64Value { value: limit.into() });
         let stat_prefix = "inbound_connection_limit".into();
         filter(
@@ -119,12 +114,10 @@ pub(crate) fn guards(snapshot: &ProxySnapshot) -> Vec<Filter> {
 }
 
 fn manager_for_callers(snapshot: &ProxySnapshot, stat_prefix: &str, cluster: &str) -> HttpConnectionManager {
-    let (settings, protocol) = (Settings::of(&snapshot.proxy.proxy.config), snapshot.protocol());
-    // Zero disables the timeout; unset uses Envoy's default.
-    let timeout = |name| settings.number(name).map(|it| protobuf::duration(Duration::from_millis(it.into())));
+    let (settings, protocol) = (InboundSettings::of(&snapshot.proxy, &snapshot.mesh_http), snapshot.protocol());
     let route = routes::rest(RouteAction {
-        timeout: timeout("local_request_timeout_ms"),
-        idle_timeout: timeout("local_idle_timeout_ms"),
+        timeout: settings.request_timeout.map(protobuf::duration),
+        idle_timeout: settings.idle_timeout.map(protobuf::duration),
         // An external service may use virtual hosts, and does not know mesh hostnames.
         host_rewrite_specifier: (cluster != names::LOCAL_APP)
             .then(|| HostRewriteSpecifier::AutoHostRewrite(protobuf::truth(true))),
@@ -133,28 +126,34 @@ fn manager_for_callers(snapshot: &ProxySnapshot, stat_prefix: &str, cluster: &st
     let routes = RouteSpecifier::RouteConfig(routes::only_host(stat_prefix, vec![route]));
     let rules = Some(rbac::rules(snapshot));
     let allowed = request_filter("envoy.filters.http.rbac", RequestRbac { rules, ..RequestRbac::default() });
-    let of_mesh = Settings::of(&snapshot.mesh_http);
-    let paths = of_mesh.within("Incoming").and_then(|it| it.within("RequestNormalization")).unwrap_or_default();
-    let escaped = PathWithEscapedSlashesAction::from_str_name(paths.text("PathWithEscapedSlashesAction"));
-    let underscores = HeadersWithUnderscoresAction::from_str_name(paths.text("HeadersWithUnderscoresAction"));
+    let paths = settings.normalization;
+    let escaped = match paths.escaped_slashes {
+        None => PathWithEscapedSlashesAction::ImplementationSpecificDefault,
+        Some(EscapedSlashes::Keep) => PathWithEscapedSlashesAction::KeepUnchanged,
+        Some(EscapedSlashes::Reject) => PathWithEscapedSlashesAction::RejectRequest,
+        Some(EscapedSlashes::Redirect) => PathWithEscapedSlashesAction::UnescapeAndRedirect,
+        Some(EscapedSlashes::Unescape) => PathWithEscapedSlashesAction::UnescapeAndForward,
+    };
+    let underscores = paths.underscores.map(|action| match action {
+        Underscores::Allow => HeadersWithUnderscoresAction::Allow,
+        Underscores::Reject => HeadersWithUnderscoresAction::RejectRequest,
+        Underscores::Drop => HeadersWithUnderscoresAction::DropHeader,
+    });
     let manager = manager(stat_prefix, &protocol, routes);
     let manager = HttpConnectionManager {
         // RBAC goes first, so that a denied request reaches no other filter.
         http_filters: [vec![allowed], manager.http_filters].concat(),
-        // Otherwise `/open/../secret` would match a rule for `/open`.
-        normalize_path: Some(protobuf::truth(!paths.truth("InsecureDisablePathNormalization"))),
-        merge_slashes: paths.truth("MergeSlashes"),
-        path_with_escaped_slashes_action: escaped.unwrap_or_default().into(),
+        normalize_path: Some(protobuf::truth(!paths.keeps_path)),
+        merge_slashes: paths.merges_slashes,
+        path_with_escaped_slashes_action: escaped.into(),
         common_http_protocol_options: underscores.map(|action| HttpProtocolOptions {
             headers_with_underscores_action: action.into(),
             ..HttpProtocolOptions::default()
         }),
-        max_request_headers_kb: settings
-            .positive("max_request_headers_kb")
-            .map(|limit| protobuf::number(limit.min(HEADERS_KB_MAX))),
+        max_request_headers_kb: settings.max_headers_kb.map(protobuf::number),
         ..manager
     };
-    if protocol == GRPC || of_mesh.truth("SanitizeXForwardedClientCert") {
+    if !settings.forwards_client_cert {
         return manager;
     }
     let told = SetCurrentClientCertDetails {
@@ -291,6 +290,8 @@ pub(crate) fn request_filter(name: &str, settings: impl Name) -> HttpFilter {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use prost::Message;
     use serde_json::{Value, json};
 
@@ -390,7 +391,7 @@ mod tests {
 
     #[test]
     fn header_limit_is_clamped() {
-        for (said, expected) in [(96, Some(96)), (0, None), (10_000, Some(HEADERS_KB_MAX))] {
+        for (said, expected) in [(96, Some(96)), (0, None), (10_000, Some(8192))] {
             let config = json!({"protocol": "http", "max_request_headers_kb": said});
             let manager: HttpConnectionManager = last(&for_callers(&configured(&config)));
             assert_eq!(manager.max_request_headers_kb, expected.map(protobuf::number), "{said}");

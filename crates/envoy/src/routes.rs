@@ -1,7 +1,6 @@
 //! HTTP routes for upstreams.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use envoy_types::pb::envoy::config::core::v3::header_value_option::HeaderAppendAction;
 use envoy_types::pb::envoy::config::core::v3::{HeaderValue, HeaderValueOption};
@@ -19,16 +18,22 @@ use envoy_types::pb::envoy::config::route::v3::{
 };
 use envoy_types::pb::envoy::r#type::matcher::v3::RegexMatchAndSubstitute;
 use envoy_types::pb::envoy::r#type::matcher::v3::string_matcher::MatchPattern;
-use lictor_types::discovery_chain::{ChainRoute, ChainSplit, ChainStep, CompiledChain};
+use lictor_proxy_config::{self as plan, Destination, HashInput, HeaderChanges, Match, Rewrite};
+use lictor_types::discovery_chain::{ChainStep, CompiledChain};
 use lictor_types::gateway::KIND_INGRESS_GATEWAY;
-use lictor_types::json::Opaque;
-use serde::de::DeserializeOwned;
+use serde::Deserialize;
 
 use crate::{ProxySnapshot, UpstreamSnapshot, listeners, matchers, names, protobuf};
 
-mod definition;
-
-use definition::{Balancer, Destination, Exposed, Hash, Headers, Match, RouteDefinition, SplitDefinition};
+/// An ingress gateway's settings for one service.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Exposed {
+    /// Empty means `SERVICE.ingress.*`.
+    hosts: Vec<String>,
+    request_headers: HeaderChanges,
+    response_headers: HeaderChanges,
+}
 
 /// The routes of every HTTP-based upstream.
 pub(crate) fn routes(snapshot: &ProxySnapshot) -> Vec<RouteConfiguration> {
@@ -44,7 +49,8 @@ fn of_ports<'a>(upstreams: impl Iterator<Item = &'a UpstreamSnapshot>) -> Vec<Ro
     let mut ports = BTreeMap::<u16, Vec<VirtualHost>>::new();
     for UpstreamSnapshot { upstream, chain, .. } in upstreams {
         let name = names::upstream(upstream);
-        let Exposed { hosts, request_headers, response_headers } = read(&upstream.config).unwrap_or_default();
+        let Exposed { hosts, request_headers, response_headers } =
+            serde_json::from_value(upstream.config.to_map().into()).unwrap_or_default();
         ports.entry(upstream.local_bind_port).or_default().push(VirtualHost {
             domains: if hosts.is_empty() { vec![format!("{name}.ingress.*")] } else { without_ports(&hosts) },
             name,
@@ -95,79 +101,54 @@ pub(crate) fn cluster(chain: &CompiledChain, node: &str) -> Option<String> {
 }
 
 fn of(chain: &CompiledChain) -> Vec<Route> {
-    match chain.nodes.get(&chain.start).map(|node| &node.step) {
-        Some(ChainStep::Router(routes)) => routes.iter().filter_map(|it| route(chain, it)).collect(),
-        Some(ChainStep::Resolver(resolver)) => {
-            // With a router, each route sets the timeout. A splitter has none.
-            let timeout = Some(Duration::from_nanos(resolver.request_timeout_nanos)).filter(|it| !it.is_zero());
-            let timeout = timeout.map(protobuf::duration);
-            action(chain, &chain.start).map(|it| rest(RouteAction { timeout, ..it })).into_iter().collect()
-        }
-        _ => action(chain, &chain.start).map(rest).into_iter().collect(),
-    }
+    plan::routes(chain).into_iter().map(|it| route(chain, it)).collect()
 }
 
-fn action(chain: &CompiledChain, node: &str) -> Option<RouteAction> {
-    let step = chain.nodes.get(node)?;
-    let action = match &step.step {
-        ChainStep::Splitter(splits) => {
-            let clusters = splits.iter().filter_map(|it| weighted(chain, it)).collect();
-            let clusters = WeightedCluster { clusters, ..WeightedCluster::default() };
-            RouteAction {
-                cluster_specifier: Some(ClusterSpecifier::WeightedClusters(clusters)),
-                ..RouteAction::default()
-            }
-        }
-        _ => to(cluster(chain, node)?),
-    };
-    let balancer: Balancer = step.load_balancer.as_ref().and_then(read).unwrap_or_default();
-    let hash_policy = balancer.hash_policies.into_iter().filter_map(hash).collect();
-    Some(RouteAction { hash_policy, ..action })
-}
-
-/// Decodes a definition. Stored definitions are always valid.
-fn read<T: DeserializeOwned>(definition: &Opaque) -> Option<T> {
-    serde_json::from_value(definition.to_map().into()).ok()
-}
-
-fn weighted(chain: &CompiledChain, split: &ChainSplit) -> Option<ClusterWeight> {
-    let SplitDefinition { request_headers, response_headers } = read(&split.definition)?;
-    Some(ClusterWeight {
-        name: cluster(chain, &split.next_node)?,
-        weight: Some(protobuf::number(split.hundredths)),
-        request_headers_to_add: added(&request_headers),
-        request_headers_to_remove: request_headers.remove,
-        response_headers_to_add: added(&response_headers),
-        response_headers_to_remove: response_headers.remove,
+fn route(chain: &CompiledChain, route: plan::Route) -> Route {
+    let cluster = |backend: &str| names::cluster(chain, &chain.targets[backend]);
+    let weighted = |split: plan::Split| ClusterWeight {
+        name: cluster(&split.backend),
+        weight: Some(protobuf::number(split.weight)),
+        request_headers_to_add: added(&split.request_headers),
+        request_headers_to_remove: split.request_headers.remove,
+        response_headers_to_add: added(&split.response_headers),
+        response_headers_to_remove: split.response_headers.remove,
         ..ClusterWeight::default()
-    })
-}
-
-fn route(chain: &CompiledChain, route: &ChainRoute) -> Option<Route> {
-    let RouteDefinition { r#match, destination } = read(&route.definition)?;
-    let said = r#match.http;
-    let mut action = action(chain, &route.next_node)?;
-    action.timeout = definition::timeout(&destination.request_timeout).map(protobuf::duration);
-    action.idle_timeout = definition::timeout(&destination.idle_timeout).map(protobuf::duration);
-    action.retry_policy = retries(&destination);
-    if destination.prefix_rewrite == "/" && !said.path_prefix.is_empty() {
-        // Stripping `/api` from `/api/users` must leave only one slash.
-        let flags = if said.case_insensitive { "i" } else { "" };
-        let pattern = format!("^(?{flags}:{})/?(.*)$", matchers::literal(&said.path_prefix));
-        let pattern = Some(matchers::regex(&pattern));
-        action.regex_rewrite = Some(RegexMatchAndSubstitute { pattern, substitution: r"/\1".into() });
-    } else {
-        action.prefix_rewrite = destination.prefix_rewrite;
+    };
+    let clusters = match route.destination {
+        Destination::Backend(backend) => ClusterSpecifier::Cluster(cluster(&backend)),
+        Destination::Splits(splits) => ClusterSpecifier::WeightedClusters(WeightedCluster {
+            clusters: splits.into_iter().map(weighted).collect(),
+            ..WeightedCluster::default()
+        }),
+    };
+    let mut action = RouteAction {
+        cluster_specifier: Some(clusters),
+        hash_policy: route.hash_policies.into_iter().map(hash).collect(),
+        timeout: route.request_timeout.map(protobuf::duration),
+        idle_timeout: route.idle_timeout.map(protobuf::duration),
+        retry_policy: route.retry.map(retries),
+        ..RouteAction::default()
+    };
+    match route.rewrite {
+        Some(Rewrite::StripPrefix) => {
+            let flags = if route.matches.case_insensitive { "i" } else { "" };
+            let pattern = format!("^(?{flags}:{})/?(.*)$", matchers::literal(&route.matches.path_prefix));
+            let pattern = Some(matchers::regex(&pattern));
+            action.regex_rewrite = Some(RegexMatchAndSubstitute { pattern, substitution: r"/\1".into() });
+        }
+        Some(Rewrite::Prefix(prefix)) => action.prefix_rewrite = prefix,
+        None => {}
     }
-    Some(Route {
-        r#match: Some(matched(&said)),
+    Route {
+        r#match: Some(matched(&route.matches)),
         action: Some(Action::Route(action)),
-        request_headers_to_add: added(&destination.request_headers),
-        request_headers_to_remove: destination.request_headers.remove,
-        response_headers_to_add: added(&destination.response_headers),
-        response_headers_to_remove: destination.response_headers.remove,
+        request_headers_to_add: added(&route.request_headers),
+        request_headers_to_remove: route.request_headers.remove,
+        response_headers_to_add: added(&route.response_headers),
+        response_headers_to_remove: route.response_headers.remove,
         ..Route::default()
-    })
+    }
 }
 
 fn matched(said: &Match) -> RouteMatch {
@@ -177,7 +158,7 @@ fn matched(said: &Match) -> RouteMatch {
         ("", prefix, _) => PathSpecifier::Prefix(prefix.into()),
         (path, ..) => PathSpecifier::Path(path.into()),
     };
-    let parameter = |said: &definition::Parameter| QueryParameterMatcher {
+    let parameter = |said: &plan::Parameter| QueryParameterMatcher {
         name: said.name.clone(),
         query_parameter_match_specifier: Some(match (said.exact.as_str(), said.regex.as_str()) {
             ("", "") => QueryParameterMatchSpecifier::PresentMatch(true),
@@ -197,24 +178,16 @@ fn matched(said: &Match) -> RouteMatch {
     }
 }
 
-fn retries(said: &Destination) -> Option<RetryPolicy> {
-    const CONNECT_FAILURE: &str = "connect-failure";
-    let mut reasons: Vec<&str> = said.retry_on.iter().map(String::as_str).collect();
-    if said.retry_on_connect_failure && !reasons.contains(&CONNECT_FAILURE) {
-        reasons.push(CONNECT_FAILURE);
-    }
-    if !said.retry_on_status_codes.is_empty() {
-        reasons.push("retriable-status-codes");
-    }
-    (said.num_retries > 0 || !reasons.is_empty()).then(|| RetryPolicy {
-        retry_on: reasons.join(","),
-        num_retries: (said.num_retries > 0).then(|| protobuf::number(said.num_retries)),
-        retriable_status_codes: said.retry_on_status_codes.clone(),
+fn retries(retry: plan::Retry) -> RetryPolicy {
+    RetryPolicy {
+        retry_on: retry.conditions.join(","),
+        num_retries: retry.count.map(protobuf::number),
+        retriable_status_codes: retry.status_codes,
         ..RetryPolicy::default()
-    })
+    }
 }
 
-fn added(headers: &Headers) -> Vec<HeaderValueOption> {
+fn added(headers: &HeaderChanges) -> Vec<HeaderValueOption> {
     let option = |(name, value): (&String, &String), action: HeaderAppendAction| HeaderValueOption {
         header: Some(HeaderValue { key: name.clone(), value: value.clone(), ..HeaderValue::default() }),
         append_action: action.into(),
@@ -224,27 +197,23 @@ fn added(headers: &Headers) -> Vec<HeaderValueOption> {
     more.chain(headers.set.iter().map(|it| option(it, HeaderAppendAction::OverwriteIfExistsOrAdd))).collect()
 }
 
-fn hash(said: Hash) -> Option<HashPolicy> {
-    let name = said.field_value;
-    let specifier = match said.field.as_str() {
-        _ if said.source_ip => PolicySpecifier::ConnectionProperties(ConnectionProperties { source_ip: true }),
-        "header" => PolicySpecifier::Header(Header { header_name: name, regex_rewrite: None }),
-        "query_parameter" => PolicySpecifier::QueryParameter(QueryParameter { name }),
-        "cookie" => {
-            let cookie = said.cookie_config;
-            // Envoy generates the cookie if a TTL is set. Zero means a session cookie.
-            let ttl = (cookie.session || cookie.ttl != 0).then(|| Duration::from_nanos(cookie.ttl));
-            let ttl = ttl.map(protobuf::duration);
-            PolicySpecifier::Cookie(Cookie { name, ttl, path: cookie.path, attributes: Vec::new() })
+fn hash(policy: plan::HashPolicy) -> HashPolicy {
+    let specifier = match policy.input {
+        HashInput::SourceIp => PolicySpecifier::ConnectionProperties(ConnectionProperties { source_ip: true }),
+        HashInput::Header(header_name) => PolicySpecifier::Header(Header { header_name, regex_rewrite: None }),
+        HashInput::QueryParameter(name) => PolicySpecifier::QueryParameter(QueryParameter { name }),
+        HashInput::Cookie { name, ttl, path } => {
+            PolicySpecifier::Cookie(Cookie { name, ttl: ttl.map(protobuf::duration), path, attributes: Vec::new() })
         }
-        _ => return None,
     };
-    Some(HashPolicy { terminal: said.terminal, policy_specifier: Some(specifier) })
+    HashPolicy { terminal: policy.is_terminal, policy_specifier: Some(specifier) }
 }
 
 #[cfg(test)]
 mod tests {
-    use lictor_types::discovery_chain::ChainNode;
+    use std::time::Duration;
+
+    use lictor_types::discovery_chain::{ChainNode, ChainRoute, ChainSplit};
     use serde_json::{Value, json};
 
     use super::*;

@@ -28,8 +28,8 @@ use lictor_types::gateway::GatewayService;
 use prost::{Message, Name};
 
 use crate::resources::same_stream;
-use crate::settings::Settings;
 use crate::{ProxySnapshot, matchers, names, protobuf, rbac};
+use lictor_proxy_config::Settings;
 
 /// The proxy's certificate, those of the services that it is a gateway to, and the roots.
 pub(crate) fn secrets(snapshot: &ProxySnapshot) -> Vec<Secret> {

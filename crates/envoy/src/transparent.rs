@@ -20,8 +20,8 @@ use lictor_types::CheckServiceNode;
 use lictor_types::discovery_chain::ChainTarget;
 use lictor_types::gateway::is_gateway;
 
-use crate::settings::Settings;
 use crate::{ProxySnapshot, UpstreamSnapshot, endpoints, listeners, protobuf, tls};
+use lictor_proxy_config::{Settings, endpoint};
 
 const LISTENER: &str = "outbound_listener";
 /// The default outbound port, which `connect redirect-traffic` also uses.
@@ -50,7 +50,7 @@ pub(crate) fn listener(snapshot: &ProxySnapshot) -> Option<Listener> {
     }
     for (target, instances) in dialed_directly(snapshot) {
         let stat_prefix = listeners::stat_prefix(&target.service, &target.datacenter);
-        let addresses = instances.iter().filter_map(|it| endpoints::place(it, true).0.parse().ok()).collect();
+        let addresses = instances.iter().filter_map(|it| endpoint::address(it, true).0.parse().ok()).collect();
         filter_chains.extend(to(addresses, listeners::connections(&stat_prefix, passthrough(target))));
     }
     let outside = format!("upstream.{OUTSIDE}");

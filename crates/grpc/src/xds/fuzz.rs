@@ -11,9 +11,11 @@ use envoy_types::pb::envoy::config::listener::v3::Listener;
 use envoy_types::pb::envoy::config::route::v3::RouteConfiguration;
 use envoy_types::pb::envoy::extensions::transport_sockets::tls::v3::Secret;
 use envoy_types::pb::google::protobuf::Any;
+use lictor_agent_core::proxy::testing::settled;
 use lictor_config::config_entry;
 use lictor_envoy::{Kind, Resources, resources};
 use lictor_fuzz::{Target, outcome};
+use lictor_proxy_config::{InboundPlan, ProxySnapshot, UpstreamPlan};
 use lictor_state::Store;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_types::command::Effect;
@@ -21,15 +23,8 @@ use lictor_types::{ApiError, CaRecord, CaRoot, Command, Envelope, NodeService, T
 use prost::Message;
 use serde_json::Value;
 
-use super::state::tests::{leaf, read};
-use super::state::{ProxyState, service_of};
-use super::subscription::Question;
-
-const HERE: &str = "dc1";
 /// Input lines beyond this are ignored.
 const LINES_MAX: usize = 50;
-/// Each round of queries depends on the previous one: registration, chains, instances, gateway names, gateways.
-const ROUNDS_MAX: usize = 8;
 /// Maximum total size of one proxy's resources.
 const BYTES_MAX: usize = 64 * 1024 * 1024;
 const SEEDS: [&str; 2] = [
@@ -67,32 +62,6 @@ impl World {
             self.proxies.extend(registration.service.clone().filter(|service| !service.kind.is_empty()));
         }
         Ok(())
-    }
-
-    /// A proxy's state once all of its subscriptions have a result.
-    fn known(&self, proxy: &NodeService, default_allow: bool) -> Option<ProxyState> {
-        let service = service_of(proxy).ok()?;
-        let mut known = ProxyState::default();
-        for _ in 0..ROUNDS_MAX {
-            let (mut questions, of_upstreams) = known.questions(proxy.clone(), &service, HERE, default_allow);
-            questions.extend(of_upstreams.unwrap_or_default());
-            questions.retain(|topic, _| !known.has(topic));
-            if questions.is_empty() {
-                break;
-            }
-            for (topic, question) in questions {
-                match question {
-                    Question::Leaf(_) => drop(known.leaves.insert(topic, leaf())),
-                    Question::Datacenters => known.datacenters = Some(["dc1", "dc2"].map(str::to_owned).into()),
-                    // Remote datacenters share the same state.
-                    Question::Read { query, .. } => {
-                        let answered = self.store.answer(&Authorized::system(LeaderTask::Reconcile, query));
-                        known.answers.insert(topic, read(answered.answer));
-                    }
-                }
-            }
-        }
-        Some(known)
     }
 }
 
@@ -153,13 +122,25 @@ fn judge(told: &Resources) -> Vec<usize> {
     told.values().map(|named| named.len()).collect()
 }
 
+/// Checks that the built-in proxy's plans survive their way from the agent to `connect proxy`.
+fn check_plans(snapshot: &ProxySnapshot) {
+    for upstream in &snapshot.upstreams {
+        let plan = UpstreamPlan::of(&snapshot.proxy, &snapshot.datacenter, upstream);
+        assert_eq!(serde_json::from_value::<UpstreamPlan>(serde_json::to_value(&plan).unwrap()).unwrap(), plan);
+    }
+    let plan =
+        InboundPlan::of(&snapshot.proxy, &snapshot.mesh_http, snapshot.intentions.clone(), snapshot.default_allow);
+    let sent = serde_json::to_value(&plan).unwrap();
+    assert_eq!(serde_json::to_value(serde_json::from_value::<InboundPlan>(sent.clone()).unwrap()).unwrap(), sent);
+}
+
 /// For every proxy, the resource count per kind and the number of skipped upstreams. Empty if conversion fails.
 fn tell_all(world: &World) -> Vec<Vec<usize>> {
     let mut counts = Vec::new();
     for (proxy, default_allow) in world.proxies.iter().flat_map(|proxy| [(proxy, false), (proxy, true)]) {
-        let Some(known) = world.known(proxy, default_allow) else { continue };
-        let snapshot = known.snapshot(HERE, default_allow).expect("nothing is kept back from a duty");
-        let snapshot = snapshot.unwrap_or_else(|| panic!("{} has no snapshot after all results", proxy.id_text()));
+        let answer = |query| world.store.answer(&Authorized::system(LeaderTask::Reconcile, query)).answer;
+        let Some((snapshot, left_out)) = settled(proxy, default_allow, &answer) else { continue };
+        check_plans(&snapshot);
         let told = resources(&snapshot);
         assert!(told == resources(&snapshot), "the same snapshot gives other bytes");
         // An escape hatch may be invalid, in which case nothing is sent.
@@ -167,8 +148,7 @@ fn tell_all(world: &World) -> Vec<Vec<usize>> {
             counts.push(Vec::new());
             continue;
         };
-        let left_out = known.left_out(HERE, default_allow);
-        counts.push([judge(&told), vec![left_out.len()]].concat());
+        counts.push([judge(&told), vec![left_out]].concat());
     }
     counts
 }

@@ -11,16 +11,8 @@
 
 #[cfg(test)]
 mod fuzz;
-mod ingress;
-mod mesh_gateway;
-mod prepared_query;
-mod state;
-mod subscription;
-mod terminating_gateway;
 #[cfg(test)]
 mod tests;
-mod transparent;
-mod watcher;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +27,7 @@ use envoy_types::pb::google::protobuf::value::Kind;
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
 use lictor_agent_core::Agent;
-use lictor_agent_core::acl::resolver::AclResolver;
-use lictor_agent_core::leaf_certs::LeafCerts;
+use lictor_agent_core::proxy::{ProxyWatcher, WatchContext, WatchRequest};
 use lictor_envoy::{DeltaStream, ProxySnapshot, Refused};
 use lictor_rpc::limits::blocking_limit::BlockingLimit;
 use lictor_types::{ApiError, NodeName};
@@ -44,8 +35,6 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::server::Grpc;
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
-
-use watcher::{ProxyWatcher, WatchRequest};
 
 /// The delta (incremental) xDS method.
 const INCREMENTAL: &str = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources";
@@ -63,8 +52,7 @@ const NODE_NAME: &str = "node_name";
 /// What all streams share.
 struct XdsService {
     agent: Arc<Agent>,
-    acl: Arc<AclResolver>,
-    leaves: LeafCerts,
+    watches: Arc<WatchContext>,
     streams: BlockingLimit,
 }
 
@@ -73,8 +61,7 @@ pub(crate) fn routes(agent: &Arc<Agent>) -> Router {
     let exceeded = agent.figures.metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", "xds")]);
     let xds = Arc::new(XdsService {
         agent: Arc::clone(agent),
-        acl: AclResolver::new(Arc::clone(agent)),
-        leaves: LeafCerts::default(),
+        watches: Arc::new(WatchContext::new(agent)),
         streams: BlockingLimit::new(STREAMS_MAX, exceeded),
     });
     let whole = async || {
@@ -112,7 +99,7 @@ async fn begin(
         credential,
     };
     tracing::info!(proxy = %wanted.id, node = %wanted.node, "xDS stream started");
-    let watcher = ProxyWatcher::new(Arc::clone(&xds), wanted);
+    let watcher = ProxyWatcher::new(Arc::clone(&xds.watches), wanted);
     let mut served = Served { proxy: node.id, requests, delta: DeltaStream::default(), watcher, xds, _place: place };
     served.hear(first)?;
     Ok(try_unfold(served, Served::next))

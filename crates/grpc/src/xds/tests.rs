@@ -8,6 +8,7 @@ use envoy_types::pb::envoy::service::discovery::v3::{DeltaDiscoveryRequest, Delt
 use futures_util::stream::unfold;
 use http::uri::PathAndQuery;
 use lictor_agent_core::Agent;
+use lictor_agent_core::proxy::testing::{chain, edge as edge_of};
 use lictor_agent_core::testing::{ACLS, agent};
 use lictor_agent_core::tokens::TokenKind;
 use lictor_config::ServiceDefinition;
@@ -26,8 +27,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::ingress::tests::edge as edge_of;
-use super::state::tests::chain;
 use super::{INCREMENTAL, STATE_OF_THE_WORLD};
 use crate::TOKEN;
 use crate::client::{call, connect};

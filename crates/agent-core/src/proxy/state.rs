@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use lictor_agent_core::leaf_certs::Leaf;
-use lictor_envoy::{ProxySnapshot, UpstreamSnapshot};
+use crate::leaf_certs::Leaf;
+use lictor_proxy_config::{ProxySnapshot, UpstreamSnapshot};
 use lictor_types::config_entry::{ConfigEntryKey, ConfigKind};
 use lictor_types::discovery_chain::{ChainAnswer, ChainQuery, ChainTarget, CompiledChain};
 use lictor_types::gateway::{
@@ -165,6 +165,11 @@ impl ProxyState {
         }
     }
 
+    /// A section of the `mesh` config entry, empty if it has none; `None` while that is not known.
+    pub(super) fn mesh_section(&self, name: &str) -> Option<Opaque> {
+        self.of_mesh(name).map(|it| it.as_object().cloned().unwrap_or_default().into())
+    }
+
     /// The intentions for `proxy`'s service, from the subscription `topic`. Gateways have none of their own.
     pub(super) fn intentions(
         &self,
@@ -185,7 +190,7 @@ impl ProxyState {
         })
     }
 
-    fn chain(&self, topic: &Subscription) -> Option<&ChainAnswer> {
+    pub(super) fn chain(&self, topic: &Subscription) -> Option<&ChainAnswer> {
         match &self.answers.get(topic)?.answer {
             Answer::DiscoveryChain(chain) => chain.as_ref(),
             _ => None,
@@ -238,11 +243,8 @@ impl ProxyState {
         default_allow: bool,
     ) -> (Questions, Option<Questions>) {
         let read = |query| Question::Read { datacenter: here.to_owned(), query };
-        let mesh = ConfigEntryKey { kind: ConfigKind::Mesh, name: "mesh".into() };
-        let mut of_itself = Questions::from([
-            (Subscription::Roots, read(Query::CaRoots)),
-            (Subscription::Mesh, read(Query::ConfigEntry(mesh))),
-        ]);
+        let mut of_itself =
+            Questions::from([(Subscription::Roots, read(Query::CaRoots)), (Subscription::Mesh, of_mesh_entry(here))]);
         if is_gateway(&proxy.kind) {
             of_itself.insert(Subscription::Behind, read(Query::GatewayServices(service.clone())));
         }
@@ -258,17 +260,41 @@ impl ProxyState {
             let around = transparent::questions(&proxy).into_iter().map(|(topic, query)| (topic, read(query)));
             let mut questions: Questions = around.collect();
             for (topic, upstream) in self.upstreams(&proxy, here, default_allow) {
-                for target in self.compiled(&topic).into_iter().flat_map(|chain| chain.targets.values()) {
-                    questions.extend(instances_of(target).map(|it| (Subscription::Instances(target.id.clone()), it)));
-                    questions.extend(self.of_detour(target, here));
-                }
-                questions.extend(chain_of(&upstream, here).map(|question| (topic, question)));
+                questions.extend(self.of_upstream(topic, &upstream, here));
             }
             questions.extend(self.of_linked(&proxy, here));
             questions.extend(self.of_passed_on(here));
             questions
         });
         (of_itself, of_upstreams)
+    }
+
+    /// The subscriptions of one upstream: `topic` for its chain, and once that is known, those for its targets.
+    pub(super) fn of_upstream(&self, topic: Subscription, upstream: &Upstream, here: &str) -> Questions {
+        let mut questions = Questions::new();
+        for target in self.compiled(&topic).into_iter().flat_map(|chain| chain.targets.values()) {
+            questions.extend(instances_of(target).map(|it| (Subscription::Instances(target.id.clone()), it)));
+            questions.extend(self.of_detour(target, here));
+        }
+        questions.extend(chain_of(upstream, here).map(|question| (topic, question)));
+        questions
+    }
+
+    /// The snapshot of the upstream whose chain is under `topic`; `None` until there is a valid one.
+    pub(super) fn upstream(
+        &self,
+        topic: &Subscription,
+        upstream: Upstream,
+        here: &str,
+        trust_domain: &str,
+    ) -> Option<UpstreamSnapshot> {
+        if let Answer::PreparedQueryFound(found) = &self.answers.get(topic)?.answer {
+            return prepared_query::snapshot(upstream, found, here, trust_domain);
+        }
+        let chain = self.compiled(topic)?.clone();
+        let targets = chain.targets.iter();
+        let instances = targets.filter_map(|(key, target)| Some((key.clone(), self.reached(target, here)?))).collect();
+        Some(UpstreamSnapshot { upstream, chain, instances })
     }
 
     /// The snapshot, with the upstreams known so far. `None` until everything else is known.
@@ -278,16 +304,8 @@ impl ProxyState {
     pub(super) fn snapshot(&self, here: &str, default_allow: bool) -> Result<Option<ProxySnapshot>, ApiError> {
         let Some(proxy) = self.completed() else { return Ok(None) };
         let Some(snapshot) = self.plain(&proxy, |topic| topic, here, default_allow)? else { return Ok(None) };
-        let upstream = |(topic, upstream): (Subscription, Upstream)| {
-            if let Answer::PreparedQueryFound(found) = &self.answers.get(&topic)?.answer {
-                return prepared_query::snapshot(upstream, found, here, &snapshot.trust_domain);
-            }
-            let chain = self.compiled(&topic)?.clone();
-            let targets = chain.targets.iter();
-            let instances =
-                targets.filter_map(|(key, target)| Some((key.clone(), self.reached(target, here)?))).collect();
-            Some(UpstreamSnapshot { upstream, chain, instances })
-        };
+        let upstream =
+            |(topic, upstream): (Subscription, Upstream)| self.upstream(&topic, upstream, here, &snapshot.trust_domain);
         Ok(Some(ProxySnapshot {
             upstreams: self.upstreams(&proxy, here, default_allow).into_iter().filter_map(upstream).collect(),
             linked: self.linked(here, default_allow),
@@ -308,9 +326,8 @@ impl ProxyState {
             return Ok(None);
         };
         let Some(intentions) = self.intentions(proxy, &of(Subscription::Intentions))? else { return Ok(None) };
-        let of_mesh = |name| self.of_mesh(name).map(|it| it.as_object().cloned().unwrap_or_default().into());
         let (Some(mesh_destinations_only), Some(mesh_http), Some(mesh_tls)) =
-            (self.mesh_destinations_only(), of_mesh("HTTP"), of_mesh("TLS"))
+            (self.mesh_destinations_only(), self.mesh_section("HTTP"), self.mesh_section("TLS"))
         else {
             return Ok(None);
         };
@@ -318,7 +335,10 @@ impl ProxyState {
             proxy: proxy.clone(),
             datacenter: here.to_owned(),
             trust_domain: roots.trust_domain.clone(),
-            leaf: lictor_envoy::Leaf { chain_pem: leaf.certificate.chain_pem.clone(), key_pem: leaf.key_pem.clone() },
+            leaf: lictor_proxy_config::Leaf {
+                chain_pem: leaf.certificate.chain_pem.clone(),
+                key_pem: leaf.key_pem.clone(),
+            },
             roots_pem: roots.pem(),
             intentions,
             default_allow,
@@ -361,87 +381,27 @@ pub(super) fn about(proxy: NodeService, service: &ServiceName, here: &str) -> Qu
     questions
 }
 
+/// The query for the `mesh` config entry.
+pub(super) fn of_mesh_entry(here: &str) -> Question {
+    let mesh = ConfigEntryKey { kind: ConfigKind::Mesh, name: "mesh".into() };
+    Question::Read { datacenter: here.to_owned(), query: Query::ConfigEntry(mesh) }
+}
+
 /// The query that finds a proxy on `node`.
 pub(super) fn of_node(node: &NodeName, here: &str) -> Question {
     Question::Read { datacenter: here.to_owned(), query: Query::NodeServices(node.clone()) }
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use lictor_types::json::OpaqueList;
-    use lictor_types::{ConfigEntry, Index, LeafCertificate, Timestamp};
+mod tests {
+    use lictor_types::ConfigEntry;
     use serde_json::json;
 
-    use super::ingress::tests::edge as edge_of;
     use super::*;
-
-    pub(in crate::xds) fn read(answer: Answer) -> Read {
-        Read { index: Index(1), answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true }
-    }
-
-    pub(in crate::xds) fn leaf() -> Arc<Leaf> {
-        let certificate = LeafCertificate {
-            serial_number: "01".into(),
-            chain_pem: "chain".into(),
-            uri: String::new(),
-            valid_after: Timestamp(0),
-            valid_before: Timestamp(1),
-            roots_index: Index(1),
-        };
-        Arc::new(Leaf {
-            certificate,
-            key_pem: "key".into(),
-            index: Index(1),
-            root_id: "r1".into(),
-            made_at: Timestamp(0),
-            renew_at: Timestamp(1),
-        })
-    }
-
-    /// A proxy of `web` whose upstreams listen on ports, but for one without a name for it.
-    pub(in crate::xds) fn proxy(upstreams: Vec<Upstream>) -> NodeService {
-        let mut proxy = NodeService::new("web-sidecar-proxy".parse().unwrap());
-        proxy.kind = KIND_CONNECT_PROXY.into();
-        proxy.proxy.destination_service_name = "web".into();
-        proxy.proxy.upstreams = upstreams;
-        proxy
-    }
+    use crate::proxy::testing::{chain, edge as edge_of, leaf, proxy, read};
 
     fn upstream(name: &str) -> Upstream {
         Upstream { local_bind_port: 9191, ..Upstream::new(name.into()) }
-    }
-
-    /// One that ends at `db` in `dc2`, in the subset `v1`.
-    pub(in crate::xds) fn chain() -> CompiledChain {
-        let subset = json!({"Filter": "Service.Meta.version == v1", "OnlyPassing": true});
-        let target = ChainTarget {
-            id: "v1.db".into(),
-            service: "db".into(),
-            subset_name: "v1".into(),
-            datacenter: "dc2".into(),
-            peer: String::new(),
-            mesh_gateway: String::new(),
-            subset: subset.as_object().unwrap().clone().into(),
-            dialed_directly: false,
-            connect_timeout_nanos: 0,
-            is_external: false,
-            sni: String::new(),
-            name: "v1.db".into(),
-        };
-        CompiledChain {
-            service: "db".into(),
-            datacenter: "dc1".into(),
-            customization_hash: String::new(),
-            is_default: false,
-            protocol: "tcp".into(),
-            meta: BTreeMap::new(),
-            envoy_extensions: OpaqueList::default(),
-            start: String::new(),
-            nodes: BTreeMap::new(),
-            targets: BTreeMap::from([(target.id.clone(), target)]),
-            automatic_addresses: Vec::new(),
-            manual_addresses: None,
-        }
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Prepared query upstreams. Envoy sees each as a service whose discovery chain resolves to the query's results.
+//! Prepared query upstreams. A proxy sees each as a service whose discovery chain resolves to the query's results.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_envoy::UpstreamSnapshot;
+use lictor_proxy_config::UpstreamSnapshot;
 use lictor_types::config_entry::DEFAULT_PROTOCOL;
 use lictor_types::discovery_chain::{ChainNode, ChainResolver, ChainStep, ChainTarget, CompiledChain, DEFAULT};
 use lictor_types::json::{Opaque, OpaqueList};

@@ -4,7 +4,7 @@
 //! registration ─> its service ─> leaf, intentions      registration ─> upstreams ─> chains ─> targets ─> instances
 //! ```
 //!
-//! Subscriptions are derived from the current state ([`super::state`]), so they are reconciled after every result.
+//! Subscriptions are derived from the current state (`ProxyState`), so they are reconciled after every result.
 //!
 //! Invariants
 //! - Losing the servers changes nothing: the last snapshot stays in effect.
@@ -17,12 +17,12 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::leaf_certs::{self, LeafCerts};
 use arc_swap::ArcSwap;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
-use lictor_agent_core::leaf_certs;
-use lictor_envoy::ProxySnapshot;
+use lictor_proxy_config::ProxySnapshot;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::check::ExposedCheck;
 use lictor_types::rpc::{Operation, Report};
@@ -33,9 +33,11 @@ use lictor_types::{
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::prepared_query;
 use super::state::{ProxyState, of_node, service_of};
 use super::subscription::{Question, Subscription};
-use super::{XdsService, prepared_query};
+use crate::Agent;
+use crate::acl::resolver::AclResolver;
 
 /// Changes within this interval are sent together.
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -54,19 +56,33 @@ const ROOT_SPREAD: Duration = Duration::from_secs(30);
 /// The longest single sleep before a renewal. The wall clock is then read again, since hosts suspend and clocks jump.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
 
+/// What the watchers of one agent share.
+pub struct WatchContext {
+    agent: Arc<Agent>,
+    acl: Arc<AclResolver>,
+    leaves: LeafCerts,
+}
+
+impl WatchContext {
+    /// Creates the context, with empty ACL and leaf certificate caches.
+    pub fn new(agent: &Arc<Agent>) -> Self {
+        Self { agent: Arc::clone(agent), acl: AclResolver::new(Arc::clone(agent)), leaves: LeafCerts::default() }
+    }
+}
+
 /// The proxy to watch and the caller's token.
-pub(super) struct WatchRequest {
+pub struct WatchRequest {
     /// The proxy's node.
-    pub(super) node: NodeName,
+    pub node: NodeName,
     /// Its id there.
-    pub(super) id: ServiceId,
+    pub id: ServiceId,
     /// The stream's token. The agent's own tokens are never substituted.
-    pub(super) credential: Credential,
+    pub credential: Credential,
 }
 
 /// Maintains one proxy's snapshot.
-pub(super) struct ProxyWatcher {
-    xds: Arc<XdsService>,
+pub struct ProxyWatcher {
+    context: Arc<WatchContext>,
     wanted: WatchRequest,
     known: Arc<watch::Sender<ProxyState>>,
     changed: watch::Receiver<ProxyState>,
@@ -96,12 +112,13 @@ struct Asked {
 }
 
 impl ProxyWatcher {
-    pub(super) fn new(xds: Arc<XdsService>, wanted: WatchRequest) -> Self {
+    /// Creates a watcher. It runs only while [`ProxyWatcher::next`] is awaited.
+    pub fn new(context: Arc<WatchContext>, wanted: WatchRequest) -> Self {
         let known = Arc::new(watch::Sender::new(ProxyState::default()));
         let now = Instant::now();
         Self {
             changed: known.subscribe(),
-            local: xds.agent.local.changed(),
+            local: context.agent.local.changed(),
             asked: BTreeMap::new(),
             answering: FuturesUnordered::new(),
             asked_at: now,
@@ -110,7 +127,7 @@ impl ProxyWatcher {
             absent_since: None,
             left_out: BTreeMap::new(),
             exposed: None,
-            xds,
+            context,
             wanted,
             known,
         }
@@ -120,7 +137,7 @@ impl ProxyWatcher {
     ///
     /// # Errors
     /// The proxy does not exist, or the caller may not read its configuration.
-    pub(super) async fn next(&mut self) -> Result<ProxySnapshot, ApiError> {
+    pub async fn next(&mut self) -> Result<ProxySnapshot, ApiError> {
         loop {
             self.ask();
             // The watch senders outlive this watcher.
@@ -148,8 +165,8 @@ impl ProxyWatcher {
 
     /// The proxy's local registration, which may not have reached the catalog yet.
     fn held_here(&self) -> Option<NodeService> {
-        let is_here = self.wanted.node.key() == self.xds.agent.identity.node_name.key();
-        self.xds.agent.local.service(&self.wanted.id).filter(|_| is_here)
+        let is_here = self.wanted.node.key() == self.context.agent.identity.node_name.key();
+        self.context.agent.local.service(&self.wanted.id).filter(|_| is_here)
     }
 
     fn registration(&self) -> Option<NodeService> {
@@ -158,8 +175,8 @@ impl ProxyWatcher {
 
     /// Reconciles the running subscriptions with those that the current state needs.
     fn ask(&mut self) {
-        let here = self.xds.agent.identity.datacenter.clone();
-        let default_allow = self.xds.agent.config.load().default_intention_allow;
+        let here = self.context.agent.identity.datacenter.clone();
+        let default_allow = self.context.agent.config.load().default_intention_allow;
         let held = self.held_here();
         let in_catalog = held.is_none().then(|| (Subscription::Node, of_node(&self.wanted.node, &here)));
         let proxy = held.or_else(|| self.known.borrow().registered(self.wanted.id.as_str()));
@@ -210,15 +227,16 @@ impl ProxyWatcher {
     }
 
     fn begin(&mut self, topic: Subscription, question: Question) {
-        let (xds, known, credential) = (Arc::clone(&self.xds), Arc::clone(&self.known), self.wanted.credential.clone());
+        let (context, known, credential) =
+            (Arc::clone(&self.context), Arc::clone(&self.known), self.wanted.credential.clone());
         let keep: Keep = match question.clone() {
-            Question::Leaf(service) => Box::pin(keep_leaf(xds, credential, service, topic.clone(), known)),
-            Question::Datacenters => Box::pin(keep_datacenters(xds, credential, known)),
+            Question::Leaf(service) => Box::pin(keep_leaf(context, credential, service, topic.clone(), known)),
+            Question::Datacenters => Box::pin(keep_datacenters(context, credential, known)),
             Question::Read { datacenter, query } => {
                 let what = format!("{topic} for Envoy of {}", self.wanted.id);
                 let topic = topic.clone();
                 Box::pin(async move {
-                    let query_watcher = query_watcher(&xds, credential, &datacenter, &what).await;
+                    let query_watcher = query_watcher(&context, credential, &datacenter, &what).await;
                     keep_answer(&query_watcher, &what, query, &topic, &known).await;
                 })
             }
@@ -244,7 +262,7 @@ impl ProxyWatcher {
             Requirement::read(Resource::Intention, service.as_str()),
         ];
         let judged = {
-            let mut judging = pin!(self.xds.acl.denials(&self.wanted.credential, needed));
+            let mut judging = pin!(self.context.acl.denials(&self.wanted.credential, needed));
             loop {
                 tokio::select! {
                     judged = &mut judging => break judged,
@@ -273,7 +291,7 @@ impl ProxyWatcher {
             self.due = self.asked_at + UPSTREAM_TIMEOUT;
             return Ok(None);
         }
-        let agent = &self.xds.agent;
+        let agent = &self.context.agent;
         let (here, default_allow) = (&agent.identity.datacenter, agent.config.load().default_intention_allow);
         let snapshot = known.snapshot(here, default_allow)?.map(|snapshot| ProxySnapshot {
             checks: self.exposed.clone().unwrap_or_default(),
@@ -295,7 +313,7 @@ impl ProxyWatcher {
     async fn expose_checks(&mut self) {
         let completed = self.known.borrow().completed().map(Cow::into_owned);
         let Some(proxy) = completed.filter(|_| self.held_here().is_some()) else { return };
-        let exposed = self.xds.agent.local.expose_checks(&proxy).await;
+        let exposed = self.context.agent.local.expose_checks(&proxy).await;
         if exposed == self.exposed {
             return;
         }
@@ -312,7 +330,7 @@ impl ProxyWatcher {
 
     /// Whether the set of exposed checks has changed since the last snapshot.
     fn exposes_others(&self) -> bool {
-        let local = &self.xds.agent.local;
+        let local = &self.context.agent.local;
         self.exposed.as_ref().is_some_and(|exposed| *exposed != local.exposed_checks(&self.wanted.id))
     }
 
@@ -328,8 +346,8 @@ impl ProxyWatcher {
 }
 
 /// Returns a watcher for `datacenter`, retrying until there is a route to it.
-async fn query_watcher(xds: &XdsService, credential: Credential, datacenter: &str, what: &str) -> QueryWatcher {
-    let (agent, mut failures) = (&xds.agent, 0);
+async fn query_watcher(context: &WatchContext, credential: Credential, datacenter: &str, what: &str) -> QueryWatcher {
+    let (agent, mut failures) = (&context.agent, 0);
     loop {
         match agent.datacenter_named(datacenter) {
             Ok(datacenter) => {
@@ -347,7 +365,7 @@ async fn query_watcher(xds: &XdsService, credential: Credential, datacenter: &st
     }
 }
 
-async fn keep_answer(
+pub(super) async fn keep_answer(
     query_watcher: &QueryWatcher,
     what: &str,
     query: Query,
@@ -371,8 +389,8 @@ async fn keep_answer(
 }
 
 /// Polls the list of datacenters, which does not support blocking.
-async fn keep_datacenters(xds: Arc<XdsService>, credential: Credential, known: Arc<watch::Sender<ProxyState>>) {
-    let (agent, mut failures) = (&xds.agent, 0_u32);
+async fn keep_datacenters(context: Arc<WatchContext>, credential: Credential, known: Arc<watch::Sender<ProxyState>>) {
+    let (agent, mut failures) = (&context.agent, 0_u32);
     loop {
         let pause = match agent.datacenter.operate(&credential, Operation::Datacenters).await {
             Ok(Report::Datacenters(maps)) => {
@@ -396,19 +414,19 @@ async fn keep_datacenters(xds: Arc<XdsService>, credential: Credential, known: A
 
 /// Keeps a valid leaf certificate until aborted.
 async fn keep_leaf(
-    xds: Arc<XdsService>,
+    context: Arc<WatchContext>,
     credential: Credential,
     service: ServiceName,
     topic: Subscription,
     known: Arc<watch::Sender<ProxyState>>,
 ) {
-    let (agent, mut changes, mut failures) = (&xds.agent, known.subscribe(), 0);
+    let (agent, mut changes, mut failures) = (&context.agent, known.subscribe(), 0);
     loop {
         let roots = known_roots(&mut changes).await;
         let root_id = roots.active_root_id.clone();
         let current = async {
             // Hold the slot only during issuance; the watcher keeps its own reference to the leaf.
-            let slot = xds.leaves.slot(&service, &credential)?;
+            let slot = context.leaves.slot(&service, &credential)?;
             leaf_certs::current(agent, &credential, &service, &slot, async { Ok((Index(0), roots)) }).await
         };
         let leaf = match current.await {

@@ -12,7 +12,7 @@ use serde_json::Value;
 ///
 /// As in Consul, an invalid value counts as unset, so that one typo does not stop all traffic.
 #[derive(Default)]
-pub(crate) struct Settings<'a>(BTreeMap<String, &'a Value>);
+pub struct Settings<'a>(BTreeMap<String, &'a Value>);
 
 fn plain(name: &str) -> String {
     name.replace('_', "").to_ascii_lowercase()
@@ -20,7 +20,7 @@ fn plain(name: &str) -> String {
 
 impl<'a> Settings<'a> {
     /// Those of a `Config`.
-    pub(crate) fn of(config: &'a Opaque) -> Self {
+    pub fn of(config: &'a Opaque) -> Self {
         Self::named(config.iter())
     }
 
@@ -33,37 +33,37 @@ impl<'a> Settings<'a> {
     }
 
     /// The settings under `name`, if there are any.
-    pub(crate) fn within(&self, name: &str) -> Option<Self> {
+    pub fn within(&self, name: &str) -> Option<Self> {
         Some(Self::named(self.get(name)?.as_object()?.iter()))
     }
 
     /// The settings of each object in the list under `name`.
-    pub(crate) fn rows(&self, name: &str) -> impl Iterator<Item = Self> + use<'a> {
+    pub fn rows(&self, name: &str) -> impl Iterator<Item = Self> + use<'a> {
         Self::each(self.get(name).and_then(Value::as_array).map_or(&[][..], Vec::as_slice))
     }
 
     /// The settings of each object among `rows`.
-    pub(crate) fn each(rows: &'a [Value]) -> impl Iterator<Item = Self> + use<'a> {
+    pub fn each(rows: &'a [Value]) -> impl Iterator<Item = Self> + use<'a> {
         rows.iter().filter_map(|row| Some(Self::named(row.as_object()?.iter())))
     }
 
     /// A string; empty if unset.
-    pub(crate) fn text(&self, name: &str) -> &'a str {
+    pub fn text(&self, name: &str) -> &'a str {
         self.get(name).and_then(Value::as_str).unwrap_or_default()
     }
 
     /// The strings in a list.
-    pub(crate) fn texts(&self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    pub fn texts(&self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.get(name).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
     }
 
     /// Whether it is set to true.
-    pub(crate) fn truth(&self, name: &str) -> bool {
+    pub fn truth(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| *value == true)
     }
 
     /// A non-negative integer, given as a number or a string.
-    pub(crate) fn number(&self, name: &str) -> Option<u32> {
+    pub fn number(&self, name: &str) -> Option<u32> {
         let value = self.get(name)?;
         // HCL yields integers as floats.
         let whole = |number: f64| {
@@ -73,22 +73,22 @@ impl<'a> Settings<'a> {
     }
 
     /// A number; 0 counts as not set.
-    pub(crate) fn positive(&self, name: &str) -> Option<u32> {
+    pub fn positive(&self, name: &str) -> Option<u32> {
         self.number(name).filter(|number| *number != 0)
     }
 
     /// A port; 0 counts as not set.
-    pub(crate) fn port(&self, name: &str) -> Option<u16> {
+    pub fn port(&self, name: &str) -> Option<u16> {
         self.positive(name)?.try_into().ok()
     }
 
     /// A duration in milliseconds; 0 counts as not set.
-    pub(crate) fn milliseconds(&self, name: &str) -> Option<Duration> {
+    pub fn milliseconds(&self, name: &str) -> Option<Duration> {
         self.positive(name).map(|number| Duration::from_millis(number.into()))
     }
 
     /// A duration like `"10s"`, or a number of nanoseconds, as Go's JSON has it; 0 counts as not set.
-    pub(crate) fn duration(&self, name: &str) -> Option<Duration> {
+    pub fn duration(&self, name: &str) -> Option<Duration> {
         let value = self.get(name)?;
         let said = value.as_str().and_then(|text| duration::parse(text).ok());
         said.or_else(|| value.as_u64().map(Duration::from_nanos)).filter(|duration| !duration.is_zero())
@@ -100,7 +100,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::testing::settings as opaque;
+
+    fn opaque(value: &Value) -> Opaque {
+        value.as_object().cloned().unwrap().into()
+    }
 
     #[test]
     fn both_spellings_of_a_setting_are_read() {

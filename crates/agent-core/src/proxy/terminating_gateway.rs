@@ -1,6 +1,6 @@
 //! Services behind a terminating gateway. The gateway acts as the sidecar of each.
 
-use lictor_envoy::LinkedServiceSnapshot;
+use lictor_proxy_config::LinkedServiceSnapshot;
 use lictor_types::gateway::{GatewayService, KIND_TERMINATING_GATEWAY};
 use lictor_types::query::ServiceQuery;
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY};
@@ -74,9 +74,8 @@ impl ProxyState {
 mod tests {
     use lictor_types::{CaRoots, CheckServiceNode};
 
-    use super::super::ingress::tests::edge;
     use super::*;
-    use crate::xds::state::tests::{leaf, read};
+    use crate::proxy::testing::{edge, leaf, read};
 
     #[test]
     fn linked_service_is_watched_like_sidecar_and_fails_closed() {

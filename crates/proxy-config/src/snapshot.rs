@@ -50,7 +50,7 @@ pub struct ProxySnapshot {
 
 impl ProxySnapshot {
     /// The service's protocol; `tcp` by default.
-    pub(crate) fn protocol(&self) -> String {
+    pub fn protocol(&self) -> String {
         match Settings::of(&self.proxy.proxy.config).text("protocol") {
             "" => DEFAULT_PROTOCOL.into(),
             protocol => protocol.to_ascii_lowercase(),

@@ -45,26 +45,9 @@ pub(super) fn wants_tls(upstream: &Upstream) -> bool {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use lictor_types::Index;
-    use lictor_types::config_entry::ConfigKind;
-
+mod tests {
     use super::*;
-
-    /// The entry of a gateway, and `names` as the services on its port 8080.
-    pub(in crate::xds) fn edge(written: &Value, names: &[&str]) -> (ConfigEntry, Vec<GatewayService>) {
-        let service = |name: &&str| GatewayService {
-            gateway: "edge".into(),
-            service: (*name).to_owned(),
-            gateway_kind: "ingress-gateway".into(),
-            port: 8080,
-            protocol: "http".into(),
-            create_index: Index(1),
-            modify_index: Index(1),
-            ..GatewayService::default()
-        };
-        (ConfigEntry::parse(ConfigKind::IngressGateway, written).unwrap(), names.iter().map(service).collect())
-    }
+    use crate::proxy::testing::edge;
 
     #[test]
     fn service_settings_override_gateway_defaults() {

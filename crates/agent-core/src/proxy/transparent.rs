@@ -98,7 +98,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::xds::state::tests::{proxy, read};
+    use crate::proxy::testing::{proxy, read};
 
     fn transparent(upstreams: Vec<Upstream>) -> NodeService {
         let mut proxy = proxy(upstreams);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lictor_envoy::PassthroughSnapshot;
+use lictor_proxy_config::PassthroughSnapshot;
 use lictor_types::config_entry::ConfigKind;
 use lictor_types::discovery_chain::ChainTarget;
 use lictor_types::gateway::KIND_MESH_GATEWAY;
@@ -140,7 +140,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::xds::state::tests::{chain, read};
+    use crate::proxy::testing::{chain, read};
 
     fn instance(name: &str, kind: &str, status: CheckStatus) -> CheckServiceNode {
         CheckServiceNode {

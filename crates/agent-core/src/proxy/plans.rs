@@ -1,0 +1,187 @@
+//! Keeps the built-in proxy's plans current.
+//!
+//! Each listener has its own watch, so an upstream can be added on demand and a slow one delays no other.
+//!
+//! Invariants
+//! - Losing the servers publishes nothing: the last plan stays in effect.
+//! - Intentions that were filtered by ACLs are never published, because the missing entry may be a denial.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{AbortHandle, Abortable};
+use futures_util::stream::FuturesUnordered;
+use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
+use lictor_types::discovery_chain::ChainAnswer;
+use lictor_types::service::{KIND_CONNECT_PROXY, Upstream};
+use lictor_types::{NodeService, Query, ServiceName};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::state::{ProxyState, about, of_mesh_entry};
+use super::subscription::{Question, Questions, Subscription};
+use super::watcher::keep_answer;
+
+/// How long a plan waits for the instances of all its targets. A failover datacenter may be unreachable.
+const TARGETS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A minimal registration for the proxy of `service`, for a proxy that has none or is not registered yet.
+pub fn registration(service: &ServiceName) -> NodeService {
+    // Named like the service, because merging config entries needs read permission on this name.
+    let mut proxy = NodeService::new(service.clone());
+    proxy.kind = KIND_CONNECT_PROXY.into();
+    proxy.proxy.destination_service_name = service.as_str().into();
+    proxy
+}
+
+/// The source of one proxy's plans.
+#[derive(Clone)]
+pub struct PlanWatcher {
+    /// Queries the local datacenter.
+    pub queries: QueryWatcher,
+    /// The local datacenter's name.
+    pub datacenter: String,
+    /// The decision where no intention matches.
+    pub default_allow: bool,
+}
+
+impl PlanWatcher {
+    /// Publishes the inbound plan of `proxy`, the sidecar of `service`, after every change. Runs until dropped.
+    pub async fn inbound(
+        &self,
+        service: &ServiceName,
+        mut proxy: NodeService,
+        publish: &mut (dyn FnMut(InboundPlan) + Send),
+    ) {
+        proxy.proxy.upstreams.clear();
+        let mut questions = about(proxy, service, &self.datacenter);
+        // The built-in proxy has its own key.
+        questions.remove(&Subscription::Leaf);
+        questions.insert(Subscription::Mesh, of_mesh_entry(&self.datacenter));
+        let mut changed = |known: &ProxyState| {
+            let (Some(proxy), Some(mesh_http)) = (known.completed(), known.mesh_section("HTTP")) else { return };
+            match known.intentions(&proxy, &Subscription::Intentions) {
+                Ok(Some(intentions)) => publish(InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow)),
+                Ok(None) => {}
+                Err(_) => tracing::error!(%service, "intentions are filtered by ACLs; keeping the previous ones"),
+            }
+        };
+        self.follow(service.as_str(), &|_| questions.clone(), &mut changed).await;
+    }
+
+    /// Publishes the plan for an upstream of `proxy` after every change. Runs until dropped.
+    pub async fn upstream(
+        &self,
+        mut proxy: NodeService,
+        upstream: Upstream,
+        publish: &mut (dyn FnMut(UpstreamPlan) + Send),
+    ) {
+        let (here, topic) = (self.datacenter.as_str(), Subscription::Chain(0));
+        let (name, is_query) = (upstream.destination_name.clone(), upstream.is_query());
+        proxy.proxy.upstreams = vec![upstream];
+        let read = |query| Question::Read { datacenter: here.to_owned(), query };
+        let mut own = Questions::from([(Subscription::Completed, read(Query::Completed(Box::new(proxy))))]);
+        // A prepared query's server name holds the trust domain.
+        own.extend(is_query.then(|| (Subscription::Roots, read(Query::CaRoots))));
+        let questions = |known: &ProxyState| {
+            let mut questions = own.clone();
+            if let Some(upstream) = known.completed().as_ref().and_then(|proxy| proxy.proxy.upstreams.first()) {
+                questions.extend(known.of_upstream(topic.clone(), upstream, here));
+            }
+            questions
+        };
+        let mut changed = |known: &ProxyState| {
+            if let Some(ChainAnswer::Broken(problem)) = known.chain(&topic) {
+                tracing::warn!(upstream = name, problem, "invalid discovery chain; keeping the previous routes");
+            }
+            let is_instances = |it: &Subscription| matches!(it, Subscription::Instances(_));
+            if known.answers.iter().any(|(topic, read)| is_instances(topic) && read.filtered_by_acls) {
+                tracing::warn!(
+                    upstream = name,
+                    "upstream instances are filtered by ACLs; login tokens are valid only in their own datacenter"
+                );
+            }
+            let Some(proxy) = known.completed() else { return };
+            let trust_domain = known.roots().map(|roots| roots.trust_domain.as_str()).unwrap_or_default();
+            let upstream = proxy.proxy.upstreams.first().cloned();
+            if let Some(snapshot) = upstream.and_then(|it| known.upstream(&topic, it, here, trust_domain)) {
+                publish(UpstreamPlan::of(&proxy, here, &snapshot));
+            }
+        };
+        self.follow(&name, &questions, &mut changed).await;
+    }
+
+    /// Runs the subscriptions that `questions` derives from the state. Calls `changed` after every change, once all
+    /// subscriptions have a result or [`TARGETS_TIMEOUT`] has passed.
+    async fn follow(
+        &self,
+        subject: &str,
+        questions: &(dyn Fn(&ProxyState) -> Questions + Sync),
+        changed: &mut (dyn FnMut(&ProxyState) + Send),
+    ) {
+        let known = watch::Sender::new(ProxyState::default());
+        let mut changes = known.subscribe();
+        let mut running = BTreeMap::<Subscription, (Question, AbortHandle)>::new();
+        let mut queries = FuturesUnordered::new();
+        let (mut deadline, mut has_news) = (Instant::now(), false);
+        loop {
+            let wanted = questions(&changes.borrow_and_update());
+            let before = running.len();
+            running.retain(|topic, (question, handle)| {
+                let stays = wanted.get(topic) == Some(&*question);
+                if !stays {
+                    handle.abort();
+                    known.send_modify(|known| known.forget(topic));
+                }
+                stays
+            });
+            if running.len() < before {
+                // Other subscriptions may have been derived from what was just forgotten.
+                continue;
+            }
+            for (topic, question) in wanted {
+                if !running.contains_key(&topic) {
+                    let (handle, registration) = AbortHandle::new_pair();
+                    let query = self.keep(subject, topic.clone(), question.clone(), &known);
+                    queries.push(Abortable::new(Box::pin(query), registration));
+                    running.insert(topic, (question, handle));
+                    deadline = Instant::now() + TARGETS_TIMEOUT;
+                }
+            }
+            let is_complete = running.keys().all(|topic| known.borrow().has(topic));
+            if has_news && (is_complete || Instant::now() >= deadline) {
+                changed(&known.borrow());
+                has_news = false;
+            }
+            tokio::select! {
+                // Cannot fail: `known` is the sender.
+                _ = changes.changed() => has_news = true,
+                Some(_) = queries.next() => has_news |= changes.has_changed().unwrap_or_default(),
+                () = sleep_until(deadline), if has_news => {}
+            }
+        }
+    }
+
+    /// Keeps one subscription's result current.
+    async fn keep(&self, subject: &str, topic: Subscription, question: Question, known: &watch::Sender<ProxyState>) {
+        // Only Envoy's watcher has other kinds.
+        let Question::Read { datacenter, query } = question else { return };
+        let what = format!("{topic} for {subject}");
+        let remote = Some(datacenter.as_str()).filter(|it| !it.eq_ignore_ascii_case(&self.datacenter));
+        let mut failures = 0;
+        let queries = loop {
+            match self.queries.of(remote) {
+                Ok(queries) => break queries,
+                Err(error) if failures == 0 => {
+                    tracing::warn!(what, datacenter, %error, "failed to reach remote datacenter; retrying");
+                }
+                Err(_) => {}
+            }
+            sleep(retry_pause(failures, &*self.queries.rng)).await;
+            failures = failures.saturating_add(1);
+        };
+        keep_answer(&queries, &what, query, &topic, known).await;
+    }
+}

@@ -1,0 +1,139 @@
+//! Backends: a resolver's targets in failover order, and how load is spread over their endpoints.
+
+use std::time::Duration;
+
+use lictor_types::discovery_chain::{ChainStep, ChainTarget, CompiledChain};
+use lictor_types::json::Opaque;
+use serde::{Deserialize, Serialize};
+
+use crate::{Endpoint, Settings};
+
+/// Envoy's bounds for `ring_hash`. It rejects a cluster that exceeds them.
+const RING_SIZE_MIN: u32 = 1024;
+const RING_SIZE_MAX: u32 = 8 * 1024 * 1024;
+
+/// Where a route or split sends its traffic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backend {
+    /// Timeout for connecting, including the TLS handshake.
+    pub connect_timeout: Duration,
+    /// The load balancing policy.
+    pub balancing: Balancing,
+    /// The first target with a usable endpoint gets the traffic.
+    pub targets: Vec<Target>,
+}
+
+/// A service, or a subset of it, in one datacenter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    /// The service that instances must authenticate as.
+    pub service: String,
+    /// The subset's name; empty for all instances.
+    pub subset: String,
+    /// The datacenter in the instances' certificates.
+    pub datacenter: String,
+    /// The TLS server name, by which gateways route. Empty means that of the service.
+    pub sni: String,
+    /// Its instances, or the mesh gateways that lead to them. `None` while unknown: a proxy keeps those it has.
+    pub endpoints: Option<Vec<Endpoint>>,
+}
+
+/// A resolver's `LoadBalancer.Policy`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Balancing {
+    /// Weighted round robin.
+    #[default]
+    RoundRobin,
+    /// A random endpoint.
+    Random,
+    /// The least loaded of some random endpoints.
+    LeastRequest {
+        /// How many are compared; 2 if unset.
+        choices: Option<u32>,
+    },
+    /// Consistent hashing on a ring.
+    RingHash {
+        /// The fewest points on the ring.
+        minimum: u32,
+        /// The most points on the ring.
+        maximum: u32,
+    },
+    /// Maglev consistent hashing.
+    Maglev,
+}
+
+impl Balancing {
+    fn of(load_balancer: &Opaque) -> Self {
+        let settings = Settings::of(load_balancer);
+        let of = |config: &str, name: &str| settings.within(config)?.positive(name);
+        match settings.text("Policy") {
+            "least_request" => {
+                Self::LeastRequest { choices: of("LeastRequestConfig", "ChoiceCount").map(|choices| choices.max(2)) }
+            }
+            "ring_hash" => {
+                let maximum = of("RingHashConfig", "MaximumRingSize").unwrap_or(RING_SIZE_MAX).min(RING_SIZE_MAX);
+                let minimum = of("RingHashConfig", "MinimumRingSize").unwrap_or(RING_SIZE_MIN).min(maximum);
+                Self::RingHash { minimum, maximum }
+            }
+            "random" => Self::Random,
+            "maglev" => Self::Maglev,
+            _ => Self::RoundRobin,
+        }
+    }
+}
+
+/// An upstream's `Limits`, which apply to each of its targets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// Open connections. Further requests wait.
+    pub connections: Option<u32>,
+    /// Requests that wait for a connection.
+    pub pending_requests: Option<u32>,
+    /// Requests in flight.
+    pub concurrent_requests: Option<u32>,
+}
+
+/// An upstream's `PassiveHealthCheck`. Both proxies use Envoy's defaults for what is unset.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutlierDetection {
+    /// How often ejections are reviewed.
+    pub interval: Option<Duration>,
+    /// Consecutive failures that eject an endpoint.
+    pub max_failures: Option<u32>,
+    /// The chance that they do, in percent.
+    pub enforcing_percent: Option<u32>,
+    /// The largest share of a target's endpoints that is ejected.
+    pub max_ejection_percent: Option<u32>,
+    /// The duration of a first ejection.
+    pub base_ejection_time: Option<Duration>,
+}
+
+/// A resolver node of a discovery chain.
+#[derive(Clone, Debug)]
+pub struct Resolver<'a> {
+    /// Its own target, then its failover targets. Never empty. Routes name the resolver by the first one's id.
+    pub targets: Vec<&'a ChainTarget>,
+    /// Its `ConnectTimeout`.
+    pub connect_timeout: Duration,
+    /// Its load balancing policy.
+    pub balancing: Balancing,
+    /// Whether `PrioritizeByLocality` prefers instances near the caller.
+    pub prefers_near: bool,
+}
+
+/// The resolvers of a chain. Peered targets are skipped, since peering is not supported.
+pub fn resolvers(chain: &CompiledChain) -> impl Iterator<Item = Resolver<'_>> {
+    chain.nodes.values().filter_map(|node| {
+        let ChainStep::Resolver(resolver) = &node.step else { return None };
+        let target = |id: &String| chain.targets.get(id).filter(|target| target.peer.is_empty());
+        Some(Resolver {
+            targets: [target(&resolver.target)?]
+                .into_iter()
+                .chain(resolver.failover.iter().filter_map(target))
+                .collect(),
+            connect_timeout: Duration::from_nanos(resolver.connect_timeout_nanos),
+            balancing: node.load_balancer.as_ref().map(Balancing::of).unwrap_or_default(),
+            prefers_near: resolver.prioritize_by_locality.as_ref().is_some_and(|it| it.text("Mode") == "failover"),
+        })
+    })
+}

@@ -1,0 +1,103 @@
+//! Turns catalog instances into endpoints: address, health and weight.
+
+use std::collections::BTreeMap;
+
+use lictor_types::discovery_chain::ChainTarget;
+use lictor_types::{CheckServiceNode, CheckStatus, Locality};
+use serde::{Deserialize, Serialize};
+
+/// Maximum endpoint weight.
+const WEIGHT_MAX: u32 = 128;
+/// The tagged address that other datacenters dial.
+const WAN: &str = "wan";
+
+/// An address that a target's traffic may go to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// An IP address or a hostname.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+    /// Whether it may receive traffic.
+    pub is_healthy: bool,
+    /// From 1 to 128.
+    pub weight: u32,
+    /// Endpoints with the lowest priority are used first: 0 in the caller's zone, 1 in its region, 2 elsewhere.
+    pub priority: u8,
+}
+
+/// How instances are seen from one proxy.
+#[derive(Clone, Copy, Debug)]
+pub struct View<'a> {
+    /// The proxy's datacenter.
+    pub datacenter: &'a str,
+    /// Whether instances in warning state are unhealthy.
+    pub only_passing: bool,
+    /// The proxy's locality, if near instances are preferred.
+    pub locality: Option<&'a Locality>,
+}
+
+impl View<'_> {
+    /// Whether the subset of `target` has `OnlyPassing`.
+    pub fn is_only_passing(target: &ChainTarget) -> bool {
+        target.subset.get("OnlyPassing").is_some_and(|it| it == true)
+    }
+}
+
+/// Endpoints sorted by address. Of duplicates the healthier wins: a new pod may reuse an address before the catalog
+/// drops the old one.
+pub fn endpoints<'a>(view: View<'_>, instances: impl IntoIterator<Item = &'a CheckServiceNode>) -> Vec<Endpoint> {
+    let mut known = BTreeMap::<(&str, u16), ((bool, u32), u8)>::new();
+    for instance in instances {
+        let found = (health(instance, view.only_passing), priority(instance, view.locality));
+        let best = known.entry(address(instance, instance.node.datacenter == view.datacenter)).or_insert(found);
+        *best = found.max(*best);
+    }
+    let known = known.into_iter();
+    known
+        .map(|((host, port), ((is_healthy, weight), priority))| Endpoint {
+            host: host.into(),
+            port,
+            is_healthy,
+            weight,
+            priority,
+        })
+        .collect()
+}
+
+/// An instance's address: the service's, or else the node's. Remote instances use their WAN addresses.
+pub fn address(instance: &CheckServiceNode, is_near: bool) -> (&str, u16) {
+    let CheckServiceNode { node, service, .. } = instance;
+    let (mut host, mut port, mut of_node) = (&service.address, service.port, &node.address);
+    if !is_near {
+        of_node = node.tagged_addresses.get(WAN).unwrap_or(of_node);
+        if let Some(from_afar) = service.tagged_addresses.get(WAN) {
+            host = &from_afar.address;
+            port = if from_afar.port == 0 { port } else { from_afar.port };
+        }
+    }
+    (if host.is_empty() { of_node } else { host }, port)
+}
+
+/// An instance's health and weight.
+fn health(instance: &CheckServiceNode, only_passing: bool) -> (bool, u32) {
+    let worst = instance.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing);
+    let weights = instance.service.weights;
+    let weight = if worst == CheckStatus::Passing { weights.passing } else { weights.warning };
+    let is_healthy = match worst {
+        CheckStatus::Passing => true,
+        CheckStatus::Warning => !only_passing,
+        CheckStatus::Critical => false,
+    };
+    // Weight 0 means no traffic, but Envoy does not accept it as a weight.
+    (is_healthy && weight > 0, weight.clamp(1, WEIGHT_MAX))
+}
+
+fn priority(instance: &CheckServiceNode, caller: Option<&Locality>) -> u8 {
+    let Some(caller) = caller else { return 0 };
+    match instance.service.locality.as_ref().or(instance.node.locality.as_ref()) {
+        Some(its) if its == caller => 0,
+        Some(its) if its.region == caller.region => 1,
+        _ => 2,
+    }
+}

@@ -1,0 +1,223 @@
+//! The plan for a service's inbound traffic.
+
+use std::time::Duration;
+
+use lictor_types::intention::IntentionPermission;
+use lictor_types::json::Opaque;
+use lictor_types::{Action, Index, Intention, NodeService, SourceIntention};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::{AccessLog, Protocol, Settings};
+
+/// The default connect timeout for the local application.
+const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Envoy's maximum for `max_request_headers_kb`. It rejects a listener with more, or with 0.
+const HEADERS_KB_MAX: u32 = 8192;
+
+/// How the built-in proxy accepts calls to one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InboundPlan {
+    /// The service's name.
+    pub service: String,
+    /// All intentions that may match it.
+    #[serde(serialize_with = "serialize_intentions", deserialize_with = "deserialize_intentions")]
+    pub intentions: Vec<Intention>,
+    /// The decision where no intention or permission matches.
+    pub default_allow: bool,
+    /// Protocol, timeouts and limits.
+    pub settings: InboundSettings,
+    /// The paths that are served without mTLS.
+    pub exposed: Vec<ExposedPath>,
+    /// `envoy_prometheus_bind_addr`; empty if unset.
+    pub metrics_address: String,
+    /// The access log.
+    pub access_log: Option<AccessLog>,
+}
+
+impl InboundPlan {
+    /// The plan of `proxy`, a merged registration. `mesh_http` is the `HTTP` section of the `mesh` config entry.
+    pub fn of(proxy: &NodeService, mesh_http: &Opaque, intentions: Vec<Intention>, default_allow: bool) -> Self {
+        Self {
+            service: proxy.proxy.destination_service_name.clone(),
+            intentions,
+            default_allow,
+            settings: InboundSettings::of(proxy, mesh_http),
+            exposed: ExposedPath::all_of(proxy),
+            metrics_address: Settings::of(&proxy.proxy.config).text("envoy_prometheus_bind_addr").into(),
+            access_log: AccessLog::of(proxy),
+        }
+    }
+}
+
+/// The inbound settings of a proxy's `Config` and of the `mesh` config entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InboundSettings {
+    /// The service's protocol.
+    pub protocol: Protocol,
+    /// Timeout for connecting to the application.
+    pub connect_timeout: Duration,
+    /// The limit from a request's last byte to the response's last. Zero is none; unset is the proxy's default.
+    pub request_timeout: Option<Duration>,
+    /// The limit on a request's silence. Zero is none; unset is the proxy's default.
+    pub idle_timeout: Option<Duration>,
+    /// The most open connections.
+    pub max_connections: Option<u32>,
+    /// The largest request head in KiB; 60 if unset.
+    pub max_headers_kb: Option<u32>,
+    /// What is done to a request before it is authorized.
+    pub normalization: Normalization,
+    /// Whether the caller's certificate is appended to `x-forwarded-client-cert`. Otherwise that header is removed.
+    pub forwards_client_cert: bool,
+}
+
+impl Default for InboundSettings {
+    fn default() -> Self {
+        Self::read(&Settings::default(), &Settings::default())
+    }
+}
+
+impl InboundSettings {
+    /// The settings of `proxy`. `mesh_http` is the `HTTP` section of the `mesh` config entry.
+    pub fn of(proxy: &NodeService, mesh_http: &Opaque) -> Self {
+        Self::read(&Settings::of(&proxy.proxy.config), &Settings::of(mesh_http))
+    }
+
+    fn read(config: &Settings<'_>, mesh: &Settings<'_>) -> Self {
+        let protocol = Protocol::named(&config.text("protocol").to_ascii_lowercase());
+        let timeout = |name| config.number(name).map(|it| Duration::from_millis(it.into()));
+        let requests = mesh.within("Incoming").and_then(|it| it.within("RequestNormalization")).unwrap_or_default();
+        Self {
+            protocol,
+            connect_timeout: config.milliseconds("local_connect_timeout_ms").unwrap_or(LOCAL_CONNECT_TIMEOUT),
+            request_timeout: timeout("local_request_timeout_ms"),
+            idle_timeout: timeout("local_idle_timeout_ms"),
+            max_connections: config.positive("max_inbound_connections"),
+            max_headers_kb: config.positive("max_request_headers_kb").map(|limit| limit.min(HEADERS_KB_MAX)),
+            normalization: Normalization::read(&requests),
+            forwards_client_cert: protocol != Protocol::Grpc && !mesh.truth("SanitizeXForwardedClientCert"),
+        }
+    }
+}
+
+/// The `mesh` entry's `RequestNormalization`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Normalization {
+    /// Leaves dot segments and escapes alone, so that `/open/../secret` matches a rule for `/open`.
+    pub keeps_path: bool,
+    /// Makes `//` one slash.
+    pub merges_slashes: bool,
+    /// What to do about `%2F` and `%5C`; unset keeps them.
+    pub escaped_slashes: Option<EscapedSlashes>,
+    /// What to do about header names with `_`; unset allows them.
+    pub underscores: Option<Underscores>,
+}
+
+/// `PathWithEscapedSlashesAction`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EscapedSlashes {
+    /// Forward them unchanged.
+    Keep,
+    /// Respond with 400.
+    Reject,
+    /// Redirect the client to the unescaped path.
+    Redirect,
+    /// Unescape them.
+    Unescape,
+}
+
+/// `HeadersWithUnderscoresAction`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Underscores {
+    /// Forward them.
+    Allow,
+    /// Respond with 400.
+    Reject,
+    /// Remove them.
+    Drop,
+}
+
+impl Normalization {
+    fn read(settings: &Settings<'_>) -> Self {
+        Self {
+            keeps_path: settings.truth("InsecureDisablePathNormalization"),
+            merges_slashes: settings.truth("MergeSlashes"),
+            escaped_slashes: match settings.text("PathWithEscapedSlashesAction") {
+                "KEEP_UNCHANGED" => Some(EscapedSlashes::Keep),
+                "REJECT_REQUEST" => Some(EscapedSlashes::Reject),
+                "UNESCAPE_AND_REDIRECT" => Some(EscapedSlashes::Redirect),
+                "UNESCAPE_AND_FORWARD" => Some(EscapedSlashes::Unescape),
+                _ => None,
+            },
+            underscores: match settings.text("HeadersWithUnderscoresAction") {
+                "ALLOW" => Some(Underscores::Allow),
+                "REJECT_REQUEST" => Some(Underscores::Reject),
+                "DROP_HEADER" => Some(Underscores::Drop),
+                _ => None,
+            },
+        }
+    }
+}
+
+/// An entry of `Expose.Paths`: one path on its own port, without mTLS or intentions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExposedPath {
+    /// The port that the proxy listens on.
+    pub listener_port: u16,
+    /// The only path that is served.
+    pub path: String,
+    /// The application's protocol on that port, in lowercase: `http` or `http2`.
+    pub protocol: String,
+    /// The application's port, if it is not the service's.
+    pub other_port: Option<u16>,
+}
+
+impl ExposedPath {
+    /// The valid entries of `proxy`. Of several with one listener port, the first counts.
+    pub fn all_of(proxy: &NodeService) -> Vec<Self> {
+        let mut exposed: Vec<Self> = Vec::new();
+        for entry in Settings::of(&proxy.proxy.expose).rows("Paths") {
+            let is_free = |port: &u16| exposed.iter().all(|it| it.listener_port != *port);
+            let port = entry.port("ListenerPort").filter(is_free);
+            let Some(listener_port) = port.filter(|_| entry.text("Path").starts_with('/')) else { continue };
+            let protocol = Some(entry.text("Protocol")).filter(|it| !it.is_empty()).unwrap_or("http");
+            exposed.push(Self {
+                listener_port,
+                path: entry.text("Path").into(),
+                protocol: protocol.to_ascii_lowercase(),
+                other_port: entry.port("LocalPathPort").filter(|port| *port != proxy.proxy.local_service_port),
+            });
+        }
+        exposed
+    }
+}
+
+/// The fields of an intention that decide a request. Consul's JSON for intentions cannot be read back.
+#[derive(Serialize, Deserialize)]
+struct IntentionRule {
+    source: String,
+    destination: String,
+    precedence: u32,
+    action: Action,
+    permissions: Vec<IntentionPermission>,
+}
+
+fn serialize_intentions<S: Serializer>(intentions: &[Intention], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(intentions.iter().map(|Intention { destination, source, .. }| IntentionRule {
+        source: source.name.clone(),
+        destination: destination.clone(),
+        precedence: source.precedence,
+        action: source.action,
+        permissions: source.permissions.clone(),
+    }))
+}
+
+fn deserialize_intentions<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Intention>, D::Error> {
+    let intention = |IntentionRule { source, destination, precedence, action, permissions }| Intention {
+        destination,
+        source: SourceIntention { precedence, permissions, ..SourceIntention::new(source, action) },
+        create_index: Index(0),
+        modify_index: Index(0),
+        meta: std::collections::BTreeMap::new(),
+    };
+    Ok(Vec::<IntentionRule>::deserialize(deserializer)?.into_iter().map(intention).collect())
+}
