@@ -34,7 +34,7 @@ pub enum PeerError {
     #[error("unsupported ALPN protocol {0:?}: expected raft/1, h2 or login/1")]
     Protocol(String),
     /// The peer's role may not use the protocol.
-    #[error("{peer} may not use {protocol}: it is restricted to servers")]
+    #[error("{peer} may not use {protocol}: it is restricted to the servers of this datacenter")]
     Role {
         /// The peer's identity.
         peer: String,
@@ -243,7 +243,7 @@ impl RpcTrust {
         };
         let peer = self.identify(chain, unix_time(now))?;
         if protocol == ALPN_RAFT && peer != PeerIdentity::Server {
-            return Err(PeerError::Role { peer: format!("{peer:?}"), protocol });
+            return Err(PeerError::Role { peer: describe(&peer), protocol });
         }
         Ok(peer)
     }
@@ -264,4 +264,15 @@ impl RpcTrust {
 
 pub(crate) fn unix_time(now: SystemTime) -> UnixTime {
     UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
+/// Names a peer in an error.
+fn describe(peer: &PeerIdentity) -> String {
+    match peer {
+        PeerIdentity::Server => "a server".to_owned(),
+        PeerIdentity::ServerElsewhere { datacenter } => format!("a server of datacenter {datacenter}"),
+        PeerIdentity::Client { node } => format!("client agent {node}"),
+        PeerIdentity::Workload { service } => format!("service {service}"),
+        PeerIdentity::Anonymous => "an unauthenticated peer".to_owned(),
+    }
 }
