@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use lictor_config::LogConfig;
+use lictor_server::raft::HEARTBEAT_LOG_TARGET;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -67,7 +68,8 @@ impl Level {
 fn targets(level: Level) -> Targets {
     let own = level.filter();
     let others = if level == Level::Trace { LevelFilter::DEBUG } else { own.min(LevelFilter::WARN) };
-    Targets::new().with_target("lictor", own).with_default(others)
+    let heartbeats = if level == Level::Trace { others } else { LevelFilter::ERROR };
+    Targets::new().with_target("lictor", own).with_target(HEARTBEAT_LOG_TARGET, heartbeats).with_default(others)
 }
 
 /// Handle for changing the log level at runtime.

@@ -118,6 +118,12 @@ impl RunningAgent {
         }
     }
 
+    /// Whether restarting the process repairs the error that [`Self::fatal`] reported: a server whose log went back in
+    /// time then quarantines it and rejoins with a new ID.
+    pub fn needs_restart(&self) -> bool {
+        matches!(&self.mode, Mode::Server(server) if server.core.datacenter.consensus.is_reverted())
+    }
+
     /// Applies the reloaded settings that the agent does not read on each use.
     pub fn reconfigure(&self) {
         match &self.mode {

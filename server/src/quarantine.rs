@@ -1,4 +1,4 @@
-//! Quarantine of a corrupt Raft log or snapshot.
+//! Quarantine of a corrupt Raft log or snapshot, or of a log that was restored from an older copy.
 //!
 //! The server may have acknowledged entries that it can no longer read, so it must never vote under its id again: a
 //! quorum that includes it could elect a leader without committed entries. Its files are moved aside and it restarts as

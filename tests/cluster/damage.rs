@@ -1,4 +1,4 @@
-//! Corruption in the durable part of the Raft log.
+//! Corruption in the durable part of the Raft log, and a log that went back in time.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -85,6 +85,42 @@ async fn server_with_corrupt_log_rejoins_with_new_id() {
     let victim = (cluster.leader().await + 1) % 3;
     let data = cluster.directory.path().join(&cluster.servers[victim].name);
     comes_back(&mut cluster.servers[victim], &data, &cluster.client.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_restored_from_an_older_copy_rejoins_with_new_id() {
+    // Only the leader that saw the acknowledgements can detect their loss, so a busy machine must not replace it.
+    let patient = "-hcl=performance { raft_multiplier = 3 }".to_owned();
+    let mut cluster = TestCluster::start_with(3, &[QUICK.to_owned(), patient]).await;
+    let leader = cluster.leader().await;
+    let (client, victim) = (cluster.servers[leader].client(), &mut cluster.servers[(leader + 1) % 3]);
+    let (data, of_victim) = (cluster.directory.path().join(&victim.name), victim.client());
+    let (old, backup) = (id_of(&of_victim).await.expect("agent/self"), data.with_extension("backup"));
+    victim.kill();
+    let copied = std::process::Command::new("cp").arg("-a").arg(&data).arg(&backup).status();
+    assert!(copied.expect("cp").success());
+    victim.start();
+    // The second write shows that the leader has had time for the acknowledgement of the first.
+    for key in ["/v1/kv/first", "/v1/kv/second"] {
+        client.put_bytes(key, &[], "1".into()).await.expect("a write");
+        eventually("the follower has the write", RETURN_LIMIT, || async {
+            of_victim.get_bytes(key, &[]).await.map_err(|error| error.to_string())
+        })
+        .await;
+    }
+    victim.kill();
+    std::fs::remove_dir_all(&data).and_then(|()| std::fs::rename(&backup, &data)).expect("the copy is back");
+    victim.start();
+    eventually("the server replaces its old ID as a voter", RETURN_LIMIT, || async {
+        let (new, voters) = (id_of(&of_victim).await?, voters(&client).await?);
+        if voters.contains(&new) && !voters.contains(&old) { Ok(()) } else { Err(format!("{voters:?}")) }
+    })
+    .await;
+    of_victim.get_bytes("/v1/kv/second", &[("stale", "")]).await.expect("the server has caught up");
+    assert!(victim.log().contains("restored from an older copy"), "{}", victim.log_tail());
+    assert!(data.join("raft.damaged-1/log").exists(), "the old files are quarantined");
+    let of_leader = cluster.servers[leader].log();
+    assert!(of_leader.contains("failed to contact a Raft peer") && !of_leader.contains("Ok(Err("), "{of_leader}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -34,6 +34,8 @@ pub(crate) enum Bias {
     Transfers,
     /// Servers join, are replaced and are removed while leaders crash.
     Members,
+    /// Followers are restored from older copies of their disks.
+    Backups,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,9 +61,11 @@ enum Fault {
     Grow,
     /// A server loses its disk and comes back as a new one under its name.
     Replace,
+    /// A follower restarts from an older copy of its disk.
+    Restore,
 }
 
-const ALL: [Fault; 18] = [
+const ALL: [Fault; 19] = [
     Fault::KillLeader,
     Fault::KillAny,
     Fault::KillAll,
@@ -80,6 +84,7 @@ const ALL: [Fault; 18] = [
     Fault::CutClient,
     Fault::Grow,
     Fault::Replace,
+    Fault::Restore,
 ];
 
 /// Network latency without faults.
@@ -94,6 +99,9 @@ const CLIENTS_MOST: u64 = 6;
 const PRECONDITION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a new server to become a voter or a removed one to be gone, despite other faults.
 const CHANGE_LIMIT: Duration = Duration::from_secs(25);
+
+/// Timeout for a restored server to notice that its log went back in time.
+const DETECTION_LIMIT: Duration = Duration::from_secs(5);
 
 /// Injects faults.
 pub(crate) struct Nemesis {
@@ -120,6 +128,7 @@ impl Nemesis {
             Bias::Reversions => vec![Fault::IsolateLeader, Fault::Slow, Fault::CutOneWay, Fault::Reset],
             Bias::Transfers => vec![Fault::Transfer, Fault::Transfer, Fault::Slow, Fault::CutPair],
             Bias::Members => vec![Fault::Grow, Fault::Replace, Fault::KillLeader, Fault::IsolateLeader],
+            Bias::Backups => vec![Fault::Restore],
             Bias::None => ALL.into_iter().filter(|_| self.rng.below(3) > 0).collect(),
         };
         // Start each seed with a fault that forces a leader change.
@@ -191,6 +200,7 @@ impl Nemesis {
             Fault::Transfer => self.operate(Operation::TransferLeader).await,
             Fault::Grow => self.grow().await,
             Fault::Replace => self.replace().await,
+            Fault::Restore => self.restore().await,
         }
     }
 
@@ -311,12 +321,8 @@ impl Nemesis {
     /// Replaces a server's disk, but only once the other two hold every committed entry.
     async fn replace(&self) {
         let server = self.any();
-        let begun = Instant::now();
-        while !self.all_hold_everything() {
-            if begun.elapsed() > PRECONDITION_TIMEOUT {
-                return;
-            }
-            sleep(Duration::from_millis(10)).await;
+        if !within(PRECONDITION_TIMEOUT, || self.all_hold_everything()).await {
+            return;
         }
         self.servers.kill(server, Loss::All, self.rng.below(2) == 0);
         self.servers.renew(server);
@@ -324,6 +330,43 @@ impl Nemesis {
         self.start(server).await;
         if let Some(id) = self.servers.id(server) {
             self.trouble_of_a_change().await;
+            self.until_it_votes(&id).await;
+        }
+    }
+
+    /// Restores a follower from a backup. It must stop, refuse to start from that disk again, and rejoin as a new server.
+    async fn restore(&self) {
+        let server = (self.leader() + 1 + self.rng.below(2) as usize) % SERVERS;
+        let backup = self.servers.back_up(server);
+        let last_log = || self.servers.statuses()[server].as_ref().map(|it| it.last_log);
+        let leadership = || self.servers.leader().and_then(|it| Some((it, self.servers.statuses()[it].as_ref()?.term)));
+        // Only a leader that saw the acknowledgements can detect their loss.
+        let (backed_up, before) = (last_log(), leadership());
+        let has_moved_on = || last_log() > backed_up.map(|it| it + 10) && self.all_hold_everything();
+        if !within(PRECONDITION_TIMEOUT, has_moved_on).await || leadership() != before || self.leader() == server {
+            return;
+        }
+        self.servers.kill(server, self.loss(), self.rng.below(2) == 0);
+        self.servers.restore(server, backup);
+        self.start(server).await;
+        if !within(DETECTION_LIMIT, || self.servers.fatal_of(server).is_some()).await {
+            // A server that needs a snapshot may install it before the first heartbeat, and then lacks nothing.
+            if leadership() == before && !within(PRECONDITION_TIMEOUT, has_moved_on).await {
+                self.broken
+                    .lock()
+                    .push(format!("server {server} runs from an older copy of its disk and stays behind"));
+            }
+            return;
+        }
+        self.servers.kill(server, Loss::All, false);
+        if self.servers.start(server).await.is_ok() {
+            self.broken.lock().push(format!("server {server} restarts with a log that lost acknowledged entries"));
+            return;
+        }
+        // As the quarantine does on a real disk.
+        self.servers.renew(server);
+        self.start(server).await;
+        if let Some(id) = self.servers.id(server) {
             self.until_it_votes(&id).await;
         }
     }
@@ -410,4 +453,16 @@ impl Nemesis {
     async fn millis(&self, least: u64, most: u64) {
         sleep(Duration::from_millis(least + self.rng.below(most - least))).await;
     }
+}
+
+/// Returns whether `holds` becomes true within `limit`.
+async fn within(limit: Duration, holds: impl Fn() -> bool) -> bool {
+    let begun = Instant::now();
+    while !holds() {
+        if begun.elapsed() > limit {
+            return false;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    true
 }

@@ -27,6 +27,7 @@ mod reach;
 mod read_your_writes;
 mod regressions;
 mod servers;
+mod slow_machines;
 mod state_hash;
 mod trace;
 mod watchers;

@@ -61,6 +61,16 @@ fn members_change_under_faults() {
     all_well(Bias::Members, |_| {});
 }
 
+/// Ours: a follower that was restored from an older copy of its data directory never caught up.
+#[test]
+fn follower_restored_from_a_backup_rejoins_as_a_new_server() {
+    for seed in 1..=lictor_tests::sized(1, SEEDS) {
+        let report = checked(Plan { bias: Bias::Backups, ..Plan::of(1_000_000 + seed) });
+        assert_eq!(report.violations, Vec::<String>::new(), "seed {}", report.seed);
+        assert!(report.member_changes > 0, "seed {}: no restored server was replaced", report.seed);
+    }
+}
+
 /// Consul, at scale: a watch on a constantly changing key overloaded its client and server.
 #[test]
 fn consul_scale_hot_key_watch_is_rate_limited() {

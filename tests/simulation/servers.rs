@@ -329,6 +329,24 @@ impl Servers {
         machine.disk = MemoryFs::new();
     }
 
+    /// A crash-consistent copy of a machine's disk, like a VM snapshot.
+    pub(crate) fn back_up(&self, server: usize) -> MemoryFs {
+        let copy = self.machines.lock()[server].disk.copy();
+        copy.crash(Crash::DropUnsynced);
+        copy.copy()
+    }
+
+    /// Replaces a stopped machine's disk with an earlier copy.
+    pub(crate) fn restore(&self, server: usize, backup: MemoryFs) {
+        self.trace.note(|| format!("server {server} is restored from a backup"));
+        self.machines.lock()[server].disk = backup;
+    }
+
+    /// The fatal error that a running server reported.
+    pub(crate) fn fatal_of(&self, server: usize) -> Option<String> {
+        self.machines.lock()[server].running.as_ref()?.core.fatal.borrow().clone()
+    }
+
     /// The Raft membership as one server sees it.
     pub(crate) fn membership(&self, server: usize) -> Option<Membership> {
         self.machines.lock()[server].running.as_ref().map(|it| it.core.membership())

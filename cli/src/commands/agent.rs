@@ -4,9 +4,10 @@ mod extra_flags;
 mod pid_file;
 mod systemd;
 
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::Args;
@@ -265,9 +266,22 @@ pub(super) fn run(flags: AgentFlags) -> Result<Output, Failure> {
     println!("==> Starting Consul agent...");
     let pid_file = config.pid_file.clone().map(PidFile::write).transpose()?;
     let reloader = Reloader { flags, level: log.level_handle.clone() };
-    let result = run_on_watched_threads(workers, AGENT_BLOCKING_THREADS, |stalled| serve(config, reloader, stalled));
+    let restarts = AtomicBool::new(false);
+    let service = |stalled| serve(config, reloader, stalled, &restarts);
+    let result = run_on_watched_threads(workers, AGENT_BLOCKING_THREADS, service);
     drop(pid_file);
+    if restarts.into_inner() {
+        drop(log);
+        return Err(restart());
+    }
     result
+}
+
+/// Replaces this process with a new agent that has the same PID and arguments. Returns only if that fails.
+fn restart() -> Failure {
+    let exec = |binary| std::process::Command::new(binary).args(std::env::args_os().skip(1)).exec();
+    let error = std::env::current_exe().map_or_else(|error| error, exec);
+    Failure::new(format!("failed to restart the agent: {error}; start it again to rejoin as a new server"))
 }
 
 /// Starts an agent with the system clock, RNG and resolver.
@@ -281,7 +295,12 @@ async fn start(config: Config) -> Result<RunningAgent, Failure> {
     boot::run_agent(config, deps).await.map_err(|error| Failure::of(&error))
 }
 
-async fn serve(config: Config, reloader: Reloader, stalled: Arc<AtomicUsize>) -> Result<Output, Failure> {
+async fn serve(
+    config: Config,
+    reloader: Reloader,
+    stalled: Arc<AtomicUsize>,
+    restarts: &AtomicBool,
+) -> Result<Output, Failure> {
     let mut signals = Signals::take()?;
     // Record file stamps before the slow startup, so that an edit during startup triggers a reload.
     let files = Followed::new(|| stamps(&reloader.flags.files()));
@@ -302,7 +321,12 @@ async fn serve(config: Config, reloader: Reloader, stalled: Arc<AtomicUsize>) ->
         systemd::notify(systemd::READY);
     });
     let ending = until_the_end(&running, &mut signals, &reloader, files).await;
-    systemd::notify(systemd::STOPPING);
+    if matches!(ending, Ending::Broken(_)) && running.needs_restart() {
+        tracing::warn!("restarting to quarantine the Raft data and rejoin as a new server");
+        restarts.store(true, Ordering::Relaxed);
+    } else {
+        systemd::notify(systemd::STOPPING);
+    }
     let (leaves, reply, result) = match ending {
         Ending::Signal(stop) => {
             let leaves = leaves(&running.agent.config.load(), stop);
@@ -324,7 +348,10 @@ async fn serve(config: Config, reloader: Reloader, stalled: Arc<AtomicUsize>) ->
     };
     tokio::select! {
         () = end => {}
-        _ = signals.stop() => tracing::warn!("received a second signal; exiting immediately"),
+        _ = signals.stop() => {
+            tracing::warn!("received a second signal; exiting immediately");
+            restarts.store(false, Ordering::Relaxed);
+        }
     }
     result
 }

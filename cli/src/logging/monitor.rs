@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Write};
 
 use lictor_runtime::log_stream::{self, Line};
+use lictor_server::raft::HEARTBEAT_LOG_TARGET;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
@@ -28,7 +29,11 @@ struct MonitorFilter;
 impl MonitorFilter {
     fn lets(metadata: &Metadata<'_>) -> bool {
         let most = log_stream::wanted();
-        let most = if metadata.target().starts_with("lictor") { most } else { most.min(LevelFilter::WARN) };
+        let most = match metadata.target() {
+            own if own.starts_with("lictor") => most,
+            HEARTBEAT_LOG_TARGET => most.min(LevelFilter::ERROR),
+            _ => most.min(LevelFilter::WARN),
+        };
         metadata.is_event() && *metadata.level() <= most
     }
 }

@@ -18,6 +18,8 @@ use super::types::ServerId;
 
 const LOCK: &str = "server.lock";
 const META: &str = "server.meta";
+/// Marks a directory whose log is readable but must not be used. It holds the reason.
+const DAMAGED: &str = "server.damaged";
 const FIRST_LINE: &str = "lictor-server 1";
 
 /// Why a data directory cannot be used.
@@ -59,7 +61,7 @@ pub enum DataDirectoryError {
         /// The configured id.
         wanted: ServerId,
     },
-    /// The identity cannot be read.
+    /// The identity cannot be read, or the log lost acknowledged entries.
     #[error(
         "{path} is damaged: {why}. {REMEDY}",
         path = .path.display()
@@ -109,6 +111,11 @@ impl DataDirectory {
             io::ErrorKind::WouldBlock => DataDirectoryError::InUse { path: path.to_path_buf() },
             _ => DataDirectoryError::Io { what: "lock", path: path.join(LOCK), source },
         })?;
+        if let Ok(mark) = fs.open(&path.join(DAMAGED), Open::Existing) {
+            let why = read_all(&*mark).map_err(failed("read", &path.join(DAMAGED)))?;
+            let why = String::from_utf8_lossy(&why).into_owned();
+            return Err(DataDirectoryError::Damaged { path: path.to_path_buf(), why });
+        }
         for name in ["log", "snapshots"] {
             fs.create_dir_all(&path.join(name)).map_err(failed("create", &path.join(name)))?;
         }
@@ -176,6 +183,11 @@ impl DataDirectory {
             *known = Some(cluster_id.to_owned());
         }
         Ok(())
+    }
+
+    /// Makes every later [`DataDirectory::open`] fail as damaged, for this reason.
+    pub(super) fn mark_damaged(&self, why: &str) -> io::Result<()> {
+        write_whole(&*self.fs, &self.path.join(DAMAGED), why.as_bytes())
     }
 
     pub(crate) fn fs(&self) -> Arc<dyn Fs> {

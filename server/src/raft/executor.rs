@@ -1,4 +1,4 @@
-//! The runtime that raft runs on: tokio, with randomness that a simulation can seed.
+//! The runtime that raft runs on: tokio, with longer RPC timeouts and with randomness that a simulation can seed.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -8,6 +8,11 @@ use openraft::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+
+/// Added to the library's relative timeouts. It abandons a heartbeat after one heartbeat interval and a vote after the
+/// shortest election timeout, which is less than one slow fsync or round trip, and has no setting for either. The
+/// network layer enforces [`super::timeouts::Timeouts::rpc`] instead.
+const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
 thread_local! {
     static SEEDS: RefCell<Option<StdRng>> = const { RefCell::new(None) };
@@ -54,7 +59,7 @@ impl AsyncRuntime for Executor {
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration + TIMEOUT_EXTENSION, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

@@ -15,7 +15,9 @@
 mod address_overrides;
 mod batch;
 mod codec;
+mod contact;
 mod data_directory;
+mod election;
 mod error;
 mod executor;
 mod log;
@@ -31,6 +33,7 @@ mod state_machine;
 mod status;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod types;
 mod wire;
 
@@ -60,15 +63,21 @@ pub use state_machine::{SnapshotView, StateMachine};
 pub use status::{Leader, Role, RoleCounters, ServerProgress, Status};
 pub use types::{Server, ServerId, ServerIdError};
 
+use election::ElectionTimer;
 use executor::Executor;
 use log::{Log, LogStore};
 use network::{Dialler, Links};
 use proposer::Proposal;
 use reads::{Reads, Waiter};
-use serve::{Contact, Service};
+use serve::Service;
 use snapshot::SnapshotStore;
 use state_machine::Applier;
+use timeouts::Timeouts;
 use types::{LogId, Types};
+
+/// The log target at which the library prints a debug dump for every failed heartbeat. Subscribers should drop its
+/// warnings: this module logs an unreachable peer once, with the cause.
+pub const HEARTBEAT_LOG_TARGET: &str = "openraft::core::heartbeat::worker";
 
 /// The maximum number of readers queued for the next read barrier.
 const READ_QUEUE: usize = 16_384;
@@ -111,7 +120,6 @@ struct Inner {
     log: Log,
     links: Arc<Links>,
     service: Arc<Service>,
-    contact: Arc<Contact>,
     leader: watch::Receiver<Option<Leader>>,
     applied: watch::Receiver<Option<LogId>>,
     fatal: watch::Receiver<Option<String>>,
@@ -146,33 +154,43 @@ impl Consensus {
         let (progress, applied) = watch::channel(None);
         let applier = Applier::new(machine, snapshots.clone(), settings.drive, progress);
         let config = Arc::new(settings.raft().validate().map_err(|error| StartError::Settings(error.to_string()))?);
-        let links = Links::new(directory.clone(), transport, tasks.clone(), settings.rpc_deadline());
-        let store = LogStore::new(log.clone());
+        let timeouts = Arc::new(Timeouts::new(&settings));
+        let store = LogStore::new(log.clone(), timeouts.clone());
+        let links = Links::new(directory.clone(), transport, tasks.clone(), timeouts);
         let raft = Raft::build(id, config, Dialler(links.clone()), store, applier)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        // Before the restart, this server may have granted a lease that is still running. It neither votes nor
-        // campaigns until that lease has certainly expired.
-        raft.runtime_config().elect(!voted_before);
         raft.run();
+        // Before the restart, this server may have granted a lease that is still running. It does not vote until that
+        // lease has certainly expired, and the election timeout is longer still.
         let wait = if voted_before { settings.lease() } else { Duration::ZERO };
-        if voted_before {
-            let spread = Executor::thread_rng().random_range(0..=settings.candidacy_spread_millis());
-            tasks.spawn(let_elect(raft.clone(), id, wait + Duration::from_millis(spread)));
-        }
-        let contact = Arc::new(Contact::new());
+        let reverted = watch::Sender::new(None);
+        links.contact.restart_timer();
+        tasks.spawn(
+            ElectionTimer {
+                own: id,
+                raft: raft.clone(),
+                log: log.clone(),
+                links: links.clone(),
+                reverted: reverted.subscribe(),
+            }
+            .run(),
+        );
         let service = Arc::new(Service {
             raft: raft.clone(),
             directory,
             snapshots,
             drive: settings.drive,
-            contact: contact.clone(),
+            links: links.clone(),
+            heartbeat: settings.heartbeat(),
+            reverted,
             votes_from: Instant::now() + wait,
             next_incoming: AtomicU64::new(0),
         });
         let (leader_sender, leader) = watch::channel(None);
         let (fatal_sender, fatal) = watch::channel(None);
-        tasks.spawn(status::watch_leader(raft.clone(), log.clone(), leader_sender, fatal_sender, roles));
+        let reverted = service.reverted.subscribe();
+        tasks.spawn(status::watch_leader(raft.clone(), log.clone(), reverted, leader_sender, fatal_sender, roles));
         let (proposals, waiting) = mpsc::channel(settings.proposal_queue);
         tasks.spawn(proposer::run(raft.clone(), waiting, settings.entry_bytes, settings.deadline));
         let (waiters, waiting) = mpsc::channel(READ_QUEUE);
@@ -198,7 +216,6 @@ impl Consensus {
                 log,
                 links,
                 service,
-                contact,
                 leader,
                 applied,
                 fatal,
@@ -386,16 +403,13 @@ impl Consensus {
     }
 }
 
-/// While the disk is full, transfers leadership and disables elections on this server.
+/// While the disk is full, transfers leadership. [`ElectionTimer`] starts no election meanwhile.
 async fn step_aside_when_full(inner: Weak<Inner>) {
     let mut aside = false;
     loop {
         tokio::time::sleep(FULL_DISK_LOOK).await;
         let Some(inner) = inner.upgrade() else { return };
         let full = inner.log.is_full();
-        if full || aside {
-            inner.raft.runtime_config().elect(!full);
-        }
         if full != aside {
             aside = full;
             tracing::warn!(full, "disk space changed; this server does not run for leader while its disk is full");
@@ -409,16 +423,6 @@ async fn step_aside_when_full(inner: Weak<Inner>) {
             tracing::warn!(%error, "the disk is full and leadership transfer failed");
         }
     }
-}
-
-/// Enables elections after a restart: immediately for a sole voter, otherwise after `wait`.
-async fn let_elect(raft: Raft<Types, Applier>, own: ServerId, wait: Duration) {
-    let alone =
-        raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().all(|id| id == own)).await;
-    if !alone.unwrap_or(false) {
-        tokio::time::sleep(wait).await;
-    }
-    raft.runtime_config().elect(true);
 }
 
 /// Log compaction: takes a snapshot once enough entries were applied, and purges what it covers except for the trailing

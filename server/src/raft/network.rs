@@ -9,17 +9,19 @@
 //!   skipped.
 
 pub(super) mod appends;
+mod followers;
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{SinkExt, Stream, StreamExt};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::{ALPN_RAFT, SharedTransport};
+use openraft::LinearizerOption;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -35,10 +37,13 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::address_overrides::AddressOverrides;
 use super::codec;
+use super::contact::Contact;
 use super::data_directory::DataDirectory;
 use super::snapshot::SnapshotFile;
+use super::timeouts::Timeouts;
 use super::types::{LogId, Server, ServerId, Types, Vote};
 use super::wire::{self, PIPELINE, Reply, Request};
+use followers::Followers;
 
 /// The maximum number of idle streams per server.
 const IDLE_STREAMS: usize = 4;
@@ -144,8 +149,11 @@ pub(super) struct Links {
     directory: Arc<DataDirectory>,
     transport: SharedTransport,
     tasks: Tasks,
-    /// The timeout of one message.
-    deadline: Duration,
+    pub(super) timeouts: Arc<Timeouts>,
+    pub(super) contact: Contact,
+    pub(super) followers: Followers,
+    /// Set while this server is a leader without a quorum and sends no heartbeats.
+    pub(super) heartbeats_paused: AtomicBool,
     idle: Mutex<BTreeMap<(ServerId, String), Vec<Connection>>>,
     pub(super) places: AddressOverrides,
     not_before: Mutex<BTreeMap<String, Instant>>,
@@ -158,7 +166,7 @@ impl Links {
         directory: Arc<DataDirectory>,
         transport: SharedTransport,
         tasks: Tasks,
-        deadline: Duration,
+        timeouts: Arc<Timeouts>,
     ) -> Arc<Self> {
         let own = directory.server_id();
         let idle = Mutex::default();
@@ -167,7 +175,10 @@ impl Links {
             directory,
             transport,
             tasks,
-            deadline,
+            timeouts,
+            contact: Contact::new(),
+            followers: Followers::default(),
+            heartbeats_paused: AtomicBool::new(false),
             idle,
             places: AddressOverrides::default(),
             not_before: Mutex::default(),
@@ -177,11 +188,17 @@ impl Links {
 
     /// Builds an append message. Its commit index is recorded before sending, because the follower may then apply it
     /// and serve it to readers.
-    fn append<'r>(&self, request: &'r AppendEntriesRequest<Types>) -> Request<'r> {
+    fn append<'r>(&self, request: &'r AppendEntriesRequest<Types>, is_acknowledged: bool) -> Request<'r> {
         if let Some(committed) = &request.leader_commit {
             self.told.fetch_max(committed.index(), Ordering::SeqCst);
         }
-        wire::append(request)
+        wire::append(request, is_acknowledged)
+    }
+
+    /// The options of a ReadIndex round at this server.
+    pub(super) fn read_index_option(&self) -> LinearizerOption {
+        let sends_heartbeat = !self.heartbeats_paused.load(Ordering::Relaxed);
+        LinearizerOption::new(Some(Duration::ZERO), sends_heartbeat).with_wait_timeout(self.timeouts.barrier())
     }
 
     /// The highest commit index that this server has sent. Local reads must not see less, because a follower may
@@ -365,8 +382,8 @@ impl PeerClient {
         }
     }
 
-    async fn candidacy(&mut self, request: &Request<'_>, limit: Duration) -> Result<VoteResponse<Types>, RpcError> {
-        match self.call(request, limit).await? {
+    async fn candidacy(&mut self, request: &Request<'_>) -> Result<VoteResponse<Types>, RpcError> {
+        match self.call(request, self.links.timeouts.rpc()).await? {
             Reply::Vote { vote, granted, last } => {
                 Ok(VoteResponse::new(Vote::from(vote), last.map(Into::into), granted))
             }
@@ -403,10 +420,10 @@ impl RaftNetworkV2<Types> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RpcError> {
         let links = self.links.clone();
-        match self.call(&links.append(&rpc), option.soft_ttl().max(self.links.deadline)).await? {
+        match self.call(&links.append(&rpc, false), links.timeouts.rpc()).await? {
             Reply::Appended => Ok(AppendEntriesResponse::Success),
             Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
             Reply::Conflict => Ok(AppendEntriesResponse::Conflict),
@@ -426,12 +443,14 @@ impl RaftNetworkV2<Types> for PeerClient {
         Box::pin(async move { Ok(appends::replies(self, input)) })
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
-        self.candidacy(&Request::Vote((&rpc).into()), option.soft_ttl()).await
+    async fn vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
+        // The voters get a full election timeout, however long the fsync of the own vote took.
+        self.links.contact.restart_timer();
+        self.candidacy(&Request::Vote((&rpc).into())).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
-        self.candidacy(&Request::PreVote((&rpc).into()), option.soft_ttl()).await
+    async fn pre_vote(&mut self, rpc: VoteRequest<Types>, _option: RPCOption) -> Result<VoteResponse<Types>, RpcError> {
+        self.candidacy(&Request::PreVote((&rpc).into())).await
     }
 
     async fn full_snapshot(
@@ -456,9 +475,9 @@ impl RaftNetworkV2<Types> for PeerClient {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
-        match self.call(&wire::transfer(&request), option.soft_ttl()).await? {
+        match self.call(&wire::transfer(&request), self.links.timeouts.rpc()).await? {
             Reply::TransferLeader { accepted: true } => Ok(Ok(())),
             Reply::TransferLeader { accepted: false } => {
                 let expected = request.last_log_id().copied();

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use lictor_rpc::batches::{BatchLimits, send_in_batches};
 use lictor_runtime::Bug;
-use openraft::{Raft, ReadPolicy};
+use openraft::Raft;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::network::Links;
@@ -69,7 +69,7 @@ impl Reads {
         let leader = known.borrow_and_update().clone();
         let Some(leader) = leader else { return Err(ReadError::NotLeader(None)) };
         if leader.id == self.own {
-            return match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            return match self.raft.get_read_linearizer(self.links.read_index_option()).await {
                 Ok(linearizer) => Ok(*linearizer.read_log_id().log_id()),
                 Err(error) => Err(match (error.forward_to_leader(), error.fatal()) {
                     (Some(forward), _) => {

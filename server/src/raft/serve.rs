@@ -10,14 +10,15 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, SinkExt, StreamExt};
 use lictor_runtime::Stream;
 use openraft::raft::AppendEntriesRequest;
-use openraft::{Raft, ReadPolicy, Snapshot};
-use parking_lot::Mutex;
+use openraft::{Raft, Snapshot};
 use thiserror::Error;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::codec;
 use super::data_directory::DataDirectory;
+use super::network::Links;
 use super::settings::Drive;
 use super::snapshot::{Incoming, SnapshotStore};
 use super::state_machine::{Applier, blocking};
@@ -46,34 +47,27 @@ pub enum ServeError {
     TooSlow(&'static str),
 }
 
-/// The time of the last contact with a leader.
-#[derive(Debug)]
-pub(super) struct Contact(Mutex<Instant>);
-
-impl Contact {
-    pub(super) fn new() -> Self {
-        Self(Mutex::new(Instant::now()))
-    }
-
-    fn touch(&self) {
-        *self.0.lock() = Instant::now();
-    }
-
-    pub(super) fn age(&self) -> Duration {
-        self.0.lock().elapsed()
-    }
-}
-
 /// Handles Raft requests from other servers.
 pub(super) struct Service {
     pub raft: Raft<Types, Applier>,
     pub directory: Arc<DataDirectory>,
     pub snapshots: SnapshotStore,
     pub drive: Drive,
-    pub contact: Arc<Contact>,
+    pub links: Arc<Links>,
+    pub heartbeat: Duration,
+    /// Set once a leader has shown that this server lost acknowledged entries. It then handles no more requests.
+    pub reverted: watch::Sender<Option<Reverted>>,
     /// No vote is granted before this time, because a lease granted before the restart may still be running.
     pub votes_from: Instant,
     pub next_incoming: AtomicU64,
+}
+
+/// The discovery that this server's log went back in time.
+#[derive(Clone, Debug)]
+pub(super) struct Reverted {
+    pub why: String,
+    /// Whether the data directory is marked, so that the next start quarantines it.
+    pub is_marked: bool,
 }
 
 /// A snapshot that is being received.
@@ -149,13 +143,16 @@ impl Service {
     ) -> Result<BoxFuture<'static, Reply>, ServeError> {
         let request = codec::decode::<Request<'_>>("request", &frame);
         let request = request.map_err(|error| ServeError::Protocol(error.to_string()))?;
+        if let Some(reverted) = &*self.reverted.borrow() {
+            return Err(ServeError::Refused(reverted.why.clone()));
+        }
         let service = self.clone();
         Ok(match request {
             Request::Hello { .. } => return Err(ServeError::Protocol("duplicate hello".to_owned())),
-            Request::Append { vote, previous, committed, entries } => {
+            Request::Append { vote, previous, committed, entries, is_acknowledged } => {
                 let request = wire::append_request(vote, previous, committed, entries, &frame)
                     .map_err(|error| ServeError::Protocol(error.to_string()))?;
-                async move { service.append(request).await }.boxed()
+                async move { service.append(request, is_acknowledged == Some(true)).await }.boxed()
             }
             Request::Vote(candidacy) => async move { service.vote(candidacy, true).await }.boxed(),
             Request::PreVote(candidacy) => async move { service.vote(candidacy, false).await }.boxed(),
@@ -189,17 +186,46 @@ impl Service {
         })
     }
 
-    async fn append(&self, request: AppendEntriesRequest<Types>) -> Reply {
-        match self.raft.append_entries(request).await {
-            Ok(response) => {
-                let reply = response.into();
-                if !matches!(reply, Reply::HigherVote(_)) {
-                    self.contact.touch();
+    async fn append(&self, request: AppendEntriesRequest<Types>, is_acknowledged: bool) -> Reply {
+        let (contact, timeouts) = (&self.links.contact, &self.links.timeouts);
+        let (leader, previous) = (request.vote, request.prev_log_id);
+        let waited = contact.waited_for(&leader);
+        let _handling = contact.handling();
+        match self.raft.append_entries(request).await.map(Reply::from) {
+            Ok(reply @ Reply::HigherVote(_)) => reply,
+            Ok(Reply::Conflict) if is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
+            Ok(reply) => {
+                contact.heard_from(leader);
+                // A longer silence was an outage, which no timeout should ride out.
+                if waited < timeouts.election() {
+                    timeouts.observe(waited.saturating_sub(self.heartbeat));
                 }
                 reply
             }
             Err(error) => failed(error),
         }
+    }
+
+    /// Takes this server out of Raft for good: what lost the acknowledged entry `index` may have lost a vote too.
+    fn revert(&self, index: u64) -> Reply {
+        let why = format!(
+            "this server acknowledged Raft entry {index} but no longer has it: its data directory was restored from an \
+             older copy, or its disk lost fsynced writes"
+        );
+        // Inside the channel's lock, so that concurrent requests mark the directory once.
+        self.reverted.send_if_modified(|reverted| {
+            if reverted.is_some() {
+                return false;
+            }
+            tracing::error!("{why}; it must not vote under its current ID again");
+            let marked = self.directory.mark_damaged(&why);
+            if let Err(error) = &marked {
+                tracing::error!(%error, "failed to mark the data directory; empty it before restarting this server");
+            }
+            *reverted = Some(Reverted { why: why.clone(), is_marked: marked.is_ok() });
+            true
+        });
+        failed(why)
     }
 
     /// Handles a vote request, or a pre-vote if `counts` is false.
@@ -208,7 +234,16 @@ impl Service {
             return failed("this server started a moment ago and does not vote yet");
         }
         let request = candidacy.into();
-        let voted = if counts { self.raft.vote(request).await } else { self.raft.pre_vote(request).await };
+        let voted = if counts {
+            let _handling = self.links.contact.handling();
+            let voted = self.raft.vote(request).await;
+            if voted.as_ref().is_ok_and(|response| response.vote_granted) {
+                self.links.contact.restart_timer();
+            }
+            voted
+        } else {
+            self.raft.pre_vote(request).await
+        };
         match voted {
             Ok(response) => response.into(),
             Err(error) => failed(error),
@@ -216,7 +251,7 @@ impl Service {
     }
 
     async fn read_index(&self) -> Reply {
-        match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        match self.raft.get_read_linearizer(self.links.read_index_option()).await {
             Ok(linearizer) => Reply::ReadIndex(linearizer.read_log_id().log_id().into()),
             Err(error) => match error.forward_to_leader() {
                 Some(forward) => Reply::NotLeader(forward.leader_id.map(|id| id.0.into())),
@@ -229,7 +264,8 @@ impl Service {
         let Some(mut current) = receiving.take() else {
             return failed("a part of a snapshot came before its beginning");
         };
-        self.contact.touch();
+        self.links.contact.heard_from(current.vote);
+        let _handling = self.links.contact.handling();
         if let Err(error) = current.file.push(bytes) {
             return failed(error);
         }

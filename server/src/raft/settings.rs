@@ -56,10 +56,9 @@ impl Default for Settings {
 const HEARTBEAT_MILLIS: u64 = 100;
 /// A follower grants no vote for this long after contact with its leader. The leader's read lease is 90% of it.
 const LEASE_MILLIS: u64 = 400;
-/// After the lease, a follower waits between this and a full lease before campaigning: 550 to 800 ms after the last
-/// leader contact, so split votes are rare.
+/// After the lease, a follower waits at least this long before campaigning.
 const CANDIDACY_MIN_MILLIS: u64 = 150;
-/// The RPC timeout, which includes the peer's fsync.
+/// The shortest RPC timeout, which includes the peer's fsync.
 const RPC_MILLIS: u64 = 1_000;
 
 impl Settings {
@@ -72,7 +71,17 @@ impl Settings {
         Duration::from_millis(self.scaled(LEASE_MILLIS))
     }
 
-    /// The longest time from the last leader contact until a follower campaigns.
+    /// The interval between heartbeats.
+    pub(super) fn heartbeat(&self) -> Duration {
+        Duration::from_millis(self.scaled(HEARTBEAT_MILLIS))
+    }
+
+    /// The shortest time from the last leader contact until a follower campaigns.
+    pub(super) fn shortest_election(&self) -> Duration {
+        Duration::from_millis(self.scaled(LEASE_MILLIS + CANDIDACY_MIN_MILLIS))
+    }
+
+    /// The longest time from the last leader contact until a follower campaigns, on healthy machines.
     pub(crate) fn longest_election(&self) -> Duration {
         self.lease() * 2
     }
@@ -83,12 +92,7 @@ impl Settings {
         self.lease() * 9 / 10
     }
 
-    /// The range of the election timeout's jitter, in milliseconds.
-    pub(super) fn candidacy_spread_millis(&self) -> u64 {
-        self.scaled(LEASE_MILLIS - CANDIDACY_MIN_MILLIS)
-    }
-
-    /// The timeout of one Raft message.
+    /// The timeout of one Raft message, on healthy machines.
     pub(super) fn rpc_deadline(&self) -> Duration {
         Duration::from_millis(self.scaled(RPC_MILLIS))
     }
@@ -98,13 +102,11 @@ impl Settings {
         Config {
             cluster_name: self.datacenter.clone(),
             heartbeat_interval: self.scaled(HEARTBEAT_MILLIS),
-            // The library counts these from the end of the lease, not from the last leader contact, and uses the
-            // maximum as the lease.
+            // `ElectionTimer` starts elections and checks the quorum. The library uses the maximum as the lease.
+            enable_elect: false,
             election_timeout_min: self.scaled(CANDIDACY_MIN_MILLIS),
             election_timeout_max: lease,
             enable_pre_vote: Some(true),
-            // Without it a leader that lost its quorum could keep the others from electing one that has it.
-            quorum_loss_probe_interval: Some(2 * lease),
             // A restarted leader runs a new election instead of resuming leadership.
             enable_leader_restore: Some(false),
             removed_leader_step_down: StepDownPolicy::After(self.scaled(HEARTBEAT_MILLIS)),

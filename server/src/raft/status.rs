@@ -9,6 +9,7 @@ use openraft::{Instant as _, Raft, RaftMetrics, ServerState};
 use tokio::sync::watch;
 
 use super::log::Log;
+use super::serve::Reverted;
 use super::state_machine::Applier;
 use super::types::{LogId, Payload, Server, ServerId, Types};
 use super::{Consensus, batch, codec};
@@ -122,13 +123,18 @@ impl Consensus {
                 let metrics = self.inner.metrics.borrow_watched();
                 answered_within(leader, &metrics, silence)
             }
-            Some(_) => self.inner.contact.age() < silence,
+            Some(_) => self.inner.links.contact.is_within(silence),
         }
     }
 
     /// Whether this server believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.inner.leader.borrow().as_ref().is_some_and(|leader| leader.id == self.inner.id)
+    }
+
+    /// Whether this server stopped because it lost acknowledged entries. Its next start quarantines the log.
+    pub fn is_reverted(&self) -> bool {
+        self.inner.service.reverted.borrow().as_ref().is_some_and(|it| it.is_marked)
     }
 
     /// The term that this server is in.
@@ -138,7 +144,7 @@ impl Consensus {
 
     /// The time since the last leader contact; zero on the leader.
     pub fn last_contact(&self) -> Duration {
-        if self.is_leader() { Duration::ZERO } else { self.inner.contact.age() }
+        if self.is_leader() { Duration::ZERO } else { self.inner.links.contact.age() }
     }
 
     /// The raft index up to which the log is applied here. It is not the index of the state.
@@ -188,7 +194,9 @@ impl Consensus {
             progress.entry(*id).or_default().term = term(matched);
         }
         for (id, heard) in metrics.heartbeat.iter().flatten() {
-            progress.entry(*id).or_default().contact = heard.as_ref().map(|at| at.elapsed());
+            // The library counts from when the request was sent, which would add the round trip to every silence.
+            let arrived = self.inner.links.followers.silence(*id).unwrap_or(Duration::MAX);
+            progress.entry(*id).or_default().contact = heard.as_ref().map(|at| at.elapsed().min(arrived));
         }
         let matched = metrics.replication.iter().flatten().map(|(id, matched)| (*id, index(matched))).collect();
         Status {
@@ -223,6 +231,7 @@ pub(super) fn answered_within(own: ServerId, metrics: &RaftMetrics<Types>, limit
 pub(super) async fn watch_leader(
     raft: Raft<Types, Applier>,
     log: Log,
+    mut reverted: watch::Receiver<Option<Reverted>>,
     leader: watch::Sender<Option<Leader>>,
     fatal: watch::Sender<Option<String>>,
     roles: RoleCounters,
@@ -250,6 +259,7 @@ pub(super) async fn watch_leader(
                 Ok(error) => error.as_ref().map(ToString::to_string),
                 Err(_) => None,
             },
+            found = reverted.wait_for(Option::is_some) => found.ok().and_then(|it| Some(it.as_ref()?.why.clone())),
             changed = metrics.changed() => match changed {
                 Ok(()) => continue,
                 Err(_) => match &raft.metrics().borrow_watched().running_state {

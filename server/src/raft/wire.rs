@@ -59,6 +59,9 @@ pub(super) enum Request<'b> {
         committed: Option<Position>,
         #[b(3)]
         entries: Vec<EntryForm<'b>>,
+        /// Whether the recipient has acknowledged `previous` to this leader. Release 0.1.0 neither sends nor reads it.
+        #[n(4)]
+        is_acknowledged: Option<bool>,
     },
     #[n(2)]
     Vote(#[n(0)] Candidacy),
@@ -137,12 +140,13 @@ pub(super) enum Reply {
     Refused(#[n(0)] String),
 }
 
-pub(super) fn append(request: &AppendEntriesRequest<Types>) -> Request<'_> {
+pub(super) fn append(request: &AppendEntriesRequest<Types>, is_acknowledged: bool) -> Request<'_> {
     Request::Append {
         vote: (&request.vote).into(),
         previous: request.prev_log_id.as_ref().map(Into::into),
         committed: request.leader_commit.as_ref().map(Into::into),
         entries: request.entries.iter().map(Into::into).collect(),
+        is_acknowledged: is_acknowledged.then_some(true),
     }
 }
 
@@ -239,13 +243,15 @@ mod tests {
                 Entry { log_id: log_id(8), payload: Payload::Blank },
             ],
         };
-        let frame = Bytes::from(codec::encode(&append(&sent)));
-        let Request::Append { vote, previous, committed, entries } = codec::decode("request", &frame).unwrap() else {
+        let frame = Bytes::from(codec::encode(&append(&sent, true)));
+        let Request::Append { vote, previous, committed, entries, is_acknowledged } =
+            codec::decode("request", &frame).unwrap()
+        else {
             panic!("another request");
         };
         let got = append_request(vote, previous, committed, entries, &frame).unwrap();
         assert_eq!((got.vote, got.prev_log_id, got.leader_commit), (sent.vote, sent.prev_log_id, sent.leader_commit));
-        assert_eq!(got.entries, sent.entries);
+        assert_eq!((got.entries, is_acknowledged), (sent.entries, Some(true)));
     }
 
     #[test]

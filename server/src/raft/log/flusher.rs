@@ -12,6 +12,7 @@ use lictor_runtime::fs::{File, Fs};
 
 use super::record::{BATCH, Batch, PAGE, Record, page_up, zero_sectors};
 use super::segment::{self, HEAD, Segment};
+use super::slow_syncs::SlowSyncs;
 use super::table::Location;
 use super::{Change, Completion, FULL_DISK_RETRY, LogError, MARK_DELAY, SYNC, Shared, io_error};
 
@@ -82,6 +83,7 @@ pub(in crate::raft) struct Flusher {
     /// The step before this one had something to write.
     was_busy: bool,
     written: Marks,
+    slow_syncs: SlowSyncs,
 }
 
 /// The last written vote, commit and purge marks. A new segment starts with them, so it does not depend on older
@@ -140,6 +142,7 @@ impl Flusher {
             waits: false,
             was_busy: false,
             written,
+            slow_syncs: SlowSyncs::default(),
         }
     }
 
@@ -288,7 +291,7 @@ impl Flusher {
         self.sequence += 1;
         if needs_sync && !Bug::AckBeforeFsync.is_injected() {
             // Never retry a failed fsync: the kernel may have dropped the dirty pages and marked them clean.
-            current.file.sync_data().map_err(|source| io_error(SYNC, &path, source))?;
+            self.slow_syncs.sync(&*current.file).map_err(|source| io_error(SYNC, &path, source))?;
             current.unsynced = false;
             self.synced = self.sequence;
         }

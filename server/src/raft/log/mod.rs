@@ -18,6 +18,7 @@ mod flusher;
 mod record;
 mod recovery;
 mod segment;
+mod slow_syncs;
 mod store;
 mod table;
 #[cfg(test)]

@@ -3,13 +3,16 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, RaftLogReader};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::{Completion, Log, LogError};
 use crate::raft::codec;
+use crate::raft::timeouts::Timeouts;
 use crate::raft::types::{Entry, LogId, Types, Vote};
 
 /// The approximate size limit of one replication read, so that it fits in a network frame.
@@ -19,11 +22,21 @@ const REPLICATION_BYTES: usize = 4 << 20;
 #[derive(Clone)]
 pub(in crate::raft) struct LogStore {
     log: Log,
+    timeouts: Arc<Timeouts>,
 }
 
 impl LogStore {
-    pub(in crate::raft) fn new(log: Log) -> Self {
-        Self { log }
+    pub(in crate::raft) fn new(log: Log, timeouts: Arc<Timeouts>) -> Self {
+        Self { log, timeouts }
+    }
+
+    /// Wraps `completion` to report the write's latency to the adaptive timeouts.
+    fn timed(&self, completion: Completion) -> Completion {
+        let (timeouts, begun) = (Arc::clone(&self.timeouts), Instant::now());
+        Box::new(move |outcome| {
+            timeouts.observe(begun.elapsed());
+            completion(outcome);
+        })
     }
 
     fn entries(&self, from: u64, to: u64, byte_limit: usize) -> Result<Vec<Entry>, io::Error> {
@@ -94,7 +107,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (completion, outcome) = awaited();
-        self.log.save_vote(codec::encode_vote(vote), completion)?;
+        self.log.save_vote(codec::encode_vote(vote), self.timed(completion))?;
         outcome.await
     }
 
@@ -117,7 +130,7 @@ impl RaftLogStorage<Types> for LogStore {
         let entries = entries.into_iter().map(|entry| (entry.log_id.index(), codec::encode_entry(&entry))).collect();
         self.log.room().await;
         let completion: Completion = Box::new(move |outcome| callback.io_completed(outcome.map_err(io::Error::from)));
-        self.log.append(entries, completion)?;
+        self.log.append(entries, self.timed(completion))?;
         Ok(())
     }
 

@@ -1,7 +1,8 @@
 //! Pipelined AppendEntries requests to one follower.
 //!
-//! Invariant
+//! Invariants
 //! - Raft never receives a reply that it would also attribute to a later request (`Sent::reported`).
+//! - Raft never receives a conflict for an acknowledged entry. A follower that lost one counts as unreachable.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendRe
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::{Connection, PeerClient, RpcError, broken, unreachable};
-use crate::raft::types::{LogId, Types};
+use crate::raft::types::{LogId, Types, Vote};
 use crate::raft::wire::{PIPELINE, Reply};
 
 /// How long a commit notification waits to piggyback on the next entry. A message costs the same with or without an
@@ -25,10 +26,8 @@ pub(super) fn replies<'s>(
     client: &'s mut PeerClient,
     input: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 's,
 ) -> BoxStream<'s, Result<StreamAppendResult<Types>, RpcError>> {
-    // Raft's suggested timeout is its heartbeat interval, which is less than one fsync may take on a slow disk.
-    let deadline = client.links.deadline;
     let inflight = VecDeque::with_capacity(PIPELINE);
-    let session = Session { client, input, input_open: true, inflight, held: None, deadline, over: false };
+    let session = Session { client, input, input_open: true, inflight, held: None, over: false };
     Box::pin(unfold(session, |mut session| async move {
         let next = session.next().await?;
         Some((next, session))
@@ -53,6 +52,10 @@ async fn receive(connection: &mut Option<Connection>, inflight: usize) -> Result
 /// An append request in flight.
 #[derive(Clone, Copy, Default)]
 struct Sent {
+    /// The leadership that sent it.
+    vote: Option<Vote>,
+    /// The follower had acknowledged `previous` before this request was sent.
+    is_acknowledged: bool,
     /// The entry that it follows.
     previous: Option<LogId>,
     /// The entry that it ends with.
@@ -87,7 +90,6 @@ struct Session<'s, S> {
     inflight: VecDeque<Sent>,
     /// A commit-only request, and the deadline until which a later request may replace it.
     held: Option<(AppendEntriesRequest<Types>, Instant)>,
-    deadline: Duration,
     over: bool,
 }
 
@@ -96,9 +98,10 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         while !self.over && (self.input_open || !self.inflight.is_empty()) {
             let may_send = self.input_open && self.inflight.len() < PIPELINE;
             let held_until = self.held.as_ref().map(|(_, until)| *until);
+            let deadline = self.client.links.timeouts.rpc();
             let due = tokio::select! {
                 biased;
-                reply = timeout(self.deadline, receive(&mut self.client.connection, self.inflight.len())),
+                reply = timeout(deadline, receive(&mut self.client.connection, self.inflight.len())),
                     if !self.inflight.is_empty() =>
                 {
                     let sent = self.inflight.pop_front().unwrap_or_default();
@@ -112,12 +115,14 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
                 () = held_no_longer(held_until) => self.held.take().map(|(request, _)| request),
             };
             let Some(request) = due else { continue };
-            let sent = timeout(self.deadline, self.send(&request)).await;
+            let (vote, previous) = (request.vote, request.prev_log_id);
+            let is_acknowledged = self.client.links.followers.has_acknowledged(vote, self.client.target, previous);
+            let sent = timeout(deadline, self.send(&request, is_acknowledged)).await;
             if let Err(error) = sent.unwrap_or_else(|_| Err(unreachable("the follower cannot be reached"))) {
                 return Some(self.take(Sent::default(), Err(error)));
             }
             let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-            self.inflight.push_back(Sent { previous: request.prev_log_id, last, is_overtaken: false });
+            self.inflight.push_back(Sent { vote: Some(vote), is_acknowledged, previous, last, is_overtaken: false });
         }
         None
     }
@@ -143,28 +148,39 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin> Session<'_, S
         None
     }
 
-    async fn send(&mut self, request: &AppendEntriesRequest<Types>) -> Result<(), RpcError> {
+    async fn send(&mut self, request: &AppendEntriesRequest<Types>, is_acknowledged: bool) -> Result<(), RpcError> {
+        let message = self.client.links.append(request, is_acknowledged);
         if self.inflight.is_empty() {
-            let message = self.client.links.append(request);
             self.client.connection().await?.send(&message).await
         } else if let Some(connection) = &mut self.client.connection {
             // Never reconnect here: the outstanding replies arrive on this stream.
-            connection.send(&self.client.links.append(request)).await
+            connection.send(&message).await
         } else {
             Err(broken("the stream ended"))
         }
     }
 
     fn take(&mut self, sent: Sent, reply: Result<Reply, RpcError>) -> Result<StreamAppendResult<Types>, RpcError> {
-        let Sent { previous, last, .. } = sent;
+        let Sent { vote, is_acknowledged, previous, last, .. } = sent;
         self.client.tried(reply.is_ok());
         let response = reply.and_then(|reply| match reply {
             Reply::Appended => Ok(AppendEntriesResponse::Success),
             Reply::AppendedPart(last) => Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into))),
+            // A follower of release 0.1.0 does not notice this itself.
+            Reply::Conflict if is_acknowledged => Err(unreachable(
+                "the server lost Raft entries that it had acknowledged: restart it with an empty data directory",
+            )),
             Reply::Conflict if previous.is_some() => Ok(AppendEntriesResponse::Conflict),
             Reply::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(vote.into())),
             _ => Err(broken("unexpected reply type")),
         });
+        let PeerClient { links, target, address, .. } = &*self.client;
+        match &response {
+            Ok(AppendEntriesResponse::Success) => links.followers.responded(vote, *target, address, last),
+            Ok(AppendEntriesResponse::HigherVote(_)) => {}
+            Ok(_) => links.followers.responded(vote, *target, address, None),
+            Err(error) => links.followers.failed(*target, address, error),
+        }
         match response {
             Ok(AppendEntriesResponse::Success) => {}
             // The requests after this one cannot succeed either, so their replies are skipped.

@@ -11,11 +11,13 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
 use super::world::Machine;
+use crate::raft::Settings;
 use crate::raft::data_directory::DataDirectory;
 use crate::raft::log::{Log, LogOptions, LogStore};
 use crate::raft::settings::Drive;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::state_machine::Applier;
+use crate::raft::timeouts::Timeouts;
 use crate::raft::types::{ServerId, Types};
 
 impl From<u64> for ServerId {
@@ -54,7 +56,7 @@ impl StoreBuilder<Types, LogStore, Applier, Stop> for Builder {
         let snapshots = SnapshotStore::open(fs, directory.snapshots()).unwrap();
         let machine = Arc::new(Machine::default());
         let applier = Applier::new(machine, snapshots, Drive::Tasks, watch::Sender::new(None));
-        Ok((Stop(tasks), LogStore::new(log), applier))
+        Ok((Stop(tasks), LogStore::new(log, Arc::new(Timeouts::new(&Settings::default()))), applier))
     }
 }
 
