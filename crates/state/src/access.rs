@@ -194,6 +194,10 @@ impl Authorizer {
     ) -> Result<Authorized<Command>, ApiError> {
         let needs = needs_of_command(store, rules, &command)?;
         needs.iter().try_for_each(|requirement| rules.require(requirement))?;
+        // The table decides what is encrypted. Checked only here and never at apply, where older servers would differ.
+        if crate::address_table::is_written_by(&command) {
+            rules.require(&Requirement::write(Resource::Mesh, ""))?;
+        }
         Ok(Authorized { value: Self::bound(rules, store, needs, command), rules: rules.clone() })
     }
 
@@ -274,6 +278,10 @@ impl Authorizer {
             && let Query::KvList(prefix) | Query::KvKeys(KeysQuery { prefix, .. }) = &query
         {
             rules.require(&Requirement { resource: Resource::Key, name: prefix.clone(), access: Access::List })?;
+        }
+        // A filtered table would make mesh addresses look external.
+        if matches!(query, Query::AddressTable(_)) && !rules.reads_every_instance() {
+            return Err(ApiError::permission_denied("the address table requires read on all services and nodes"));
         }
         if let Query::Selected(selection) = &query {
             crate::select::check(selection)?;

@@ -93,6 +93,8 @@ pub(crate) fn needs_of_query(query: &Query) -> Option<Requirement> {
         Query::Acl(it) => acl::needs_of_query(it),
         Query::ExportedServices => Some(Requirement::read(Resource::Mesh, "")),
         Query::AddressNames(_)
+        | Query::AddressTable(_)
+        | Query::PodAt(_)
         | Query::KvList(_)
         | Query::KvKeys(_)
         | Query::Nodes(_)

@@ -16,6 +16,7 @@
 
 pub mod access;
 mod acl;
+mod address_table;
 mod authorize;
 mod catalog;
 mod central_config;

@@ -83,6 +83,8 @@ impl Store {
             Query::HealthIngress(it) => self.health_ingress(filter, it),
             Query::VirtualAddress(service) => self.virtual_address(service),
             Query::VirtualAddresses => self.all_virtual_addresses(filter),
+            Query::AddressTable(cursor) => self.address_table(*cursor),
+            Query::PodAt(address) => self.pod_at(filter, *address),
             Query::AddressNames(address) => self.address_names(filter, address),
             Query::Completed(service) => {
                 let mut completed = service.clone();

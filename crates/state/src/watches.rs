@@ -170,6 +170,8 @@ fn watch_keys(query: &Query) -> Vec<WatchKey> {
             exact(Table::ConfigEntries, &config_key(ConfigKind::ServiceDefaults, it.service.as_str())),
             exact(Table::ConfigKinds, ConfigKind::ProxyDefaults.as_str()),
         ],
+        Query::AddressTable(_) => vec![under(Table::Kv, lictor_types::address_table::PREFIX)],
+        Query::PodAt(_) => vec![all(Table::NodeContents)],
         Query::AddressNames(_) => vec![all(Table::Nodes), all(Table::Services)],
         Query::VirtualAddress(service) => vec![exact(Table::VirtualAddresses, &service.key())],
         Query::VirtualAddresses => vec![all(Table::VirtualAddresses)],

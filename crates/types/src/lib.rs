@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod acl;
+pub mod address_table;
 pub mod archive;
 pub mod autopilot;
 pub mod ca;

@@ -1,10 +1,12 @@
 //! Queries against the replicated state, and their results.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use minicbor::{Decode, Encode};
 
 use crate::acl::{AclQuery, AclRow};
+use crate::address_table::{Cursor, MeshPod, Page};
 use crate::autopilot::AutopilotConfig;
 use crate::ca::CaSettings;
 use crate::config_entry::{ConfigEntry, ConfigEntryKey, ConfigKind};
@@ -150,6 +152,12 @@ pub enum Query {
     /// The virtual IPs of all services that have one, which are those reachable through the mesh.
     #[n(160)]
     VirtualAddresses,
+    /// The changes to the address table after a cursor; without one, the complete table.
+    #[n(166)]
+    AddressTable(#[n(0)] Option<Cursor>),
+    /// The pod whose sidecar has registered with this address.
+    #[n(167)]
+    PodAt(#[n(0)] IpAddr),
     /// The named node, or all nodes, with their services and checks.
     #[n(180)]
     Overview(#[n(0)] Option<NodeName>),
@@ -387,6 +395,12 @@ pub enum Answer {
     /// Response to `VirtualAddresses`.
     #[n(160)]
     VirtualAddresses(#[n(0)] Vec<VirtualAddress>),
+    /// Response to `AddressTable`; none until the operator has published a table.
+    #[n(166)]
+    AddressTable(#[n(0)] Option<Page>),
+    /// Response to `PodAt`.
+    #[n(167)]
+    Pod(#[n(0)] Option<MeshPod>),
     /// Response to `Overview`.
     #[n(180)]
     Overview(#[n(0)] Overview),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
+use lictor_types::address_table;
 use lictor_types::command::Effect;
 use lictor_types::command::{KvCommand, KvVerb};
 use lictor_types::{ApiError, Index, KvEntry, Timestamp};
@@ -68,6 +69,10 @@ impl StoredEntry {
         }
     }
 
+    pub(crate) fn value(&self) -> &[u8] {
+        &self.value
+    }
+
     /// The session that holds the lock; empty for none.
     pub(crate) fn holder(&self) -> &str {
         self.session.as_deref().unwrap_or_default()
@@ -84,6 +89,8 @@ pub(crate) struct Kv {
     /// The index of the last tombstone that was reaped.
     reaped: Index,
     blocks: Blocks,
+    /// The rows and tombstones of the address table, by the index of their last change.
+    address_changes: OrdSet<(Index, Key)>,
 }
 
 /// The contents of a write.
@@ -247,7 +254,9 @@ impl Kv {
     fn put(&mut self, key: Key, stored: StoredEntry) {
         self.set_tombstone(&key, None);
         let (session, index) = (stored.session.clone(), stored.modify_index);
-        let before = self.rows.insert(key.clone(), Arc::new(stored)).and_then(|old| old.session.clone());
+        let old = self.rows.insert(key.clone(), Arc::new(stored));
+        self.move_address_change(&key, old.as_ref().map(|old| old.modify_index), Some(index));
+        let before = old.and_then(|old| old.session.clone());
         self.update_block(&key, index);
         if before == session {
             return;
@@ -282,6 +291,7 @@ impl Kv {
             if let Some(session) = &stored.session {
                 self.held.remove(&(session.clone(), key.clone()));
             }
+            self.move_address_change(&key, Some(stored.modify_index), None);
             self.set_tombstone(&key, Some(Tombstone { index: commit.at, time: commit.now }));
             indexes.changed(commit, Table::Kv, key);
         }
@@ -308,10 +318,12 @@ impl Kv {
     fn set_tombstone(&mut self, key: &Key, tombstone: Option<Tombstone>) {
         if let Some(old) = self.tombstones.remove(key) {
             self.tombstones_by_index.remove(&(old.index, key.clone()));
+            self.move_address_change(key, Some(old.index), None);
         }
         if let Some(tombstone) = tombstone {
             self.tombstones.insert(key.clone(), tombstone);
             self.tombstones_by_index.insert((tombstone.index, key.clone()));
+            self.move_address_change(key, None, Some(tombstone.index));
             self.update_block(key, tombstone.index);
         }
     }
@@ -319,6 +331,25 @@ impl Kv {
     fn update_block(&mut self, key: &Key, index: Index) {
         let Self { rows, tombstones, blocks, .. } = self;
         blocks.changed(key, index, &|start, end| highest_index(rows, tombstones, "", start, end));
+    }
+
+    fn move_address_change(&mut self, key: &Key, from: Option<Index>, to: Option<Index>) {
+        if key.starts_with(address_table::PREFIX) {
+            if let Some(from) = from {
+                self.address_changes.remove(&(from, key.clone()));
+            }
+            self.address_changes.extend(to.map(|to| (to, key.clone())));
+        }
+    }
+
+    /// The keys of the address table that were written or deleted after `index`, oldest first.
+    pub(crate) fn address_changes_after(&self, index: Index) -> impl Iterator<Item = &(Index, Key)> {
+        self.address_changes.range((Index(index.0.saturating_add(1)), Key::default())..)
+    }
+
+    /// The index of the newest row or tombstone of the address table.
+    pub(crate) fn last_address_change(&self) -> Index {
+        self.address_changes.get_max().map(|(index, _)| *index).unwrap_or_default()
     }
 
     /// Reaps tombstones that exceed the age or count limit.

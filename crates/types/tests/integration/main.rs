@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "the whole file is a test; its names are legal or it fails")]
 
 mod access;
+mod address_table;
 mod addresses;
 mod archive;
 mod config_entries;

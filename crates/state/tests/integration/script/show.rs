@@ -81,6 +81,7 @@ fn rows(answer: &Answer) -> Vec<String> {
             it.create_index.0,
             it.modify_index.0
         )],
+        Answer::AddressTable(_) | Answer::Pod(_) => vec![format!("{answer:?}")],
         Answer::Intentions(intentions) => intentions.iter().map(intention).collect(),
         Answer::Intention(it) => it.iter().map(intention).collect(),
         Answer::IntentionCheck(it) => vec![format!("allowed: {it:?}")],
