@@ -41,6 +41,8 @@ pub(crate) enum Step {
     LoggingIn,
     /// Waiting for a leaf certificate.
     AwaitingCertificates,
+    /// Waiting for the address table, in transparent mode.
+    AwaitingAddressTable,
     /// Waiting for a service's intentions.
     AwaitingIntentions,
     /// Waiting for the catalog registration.
@@ -54,6 +56,7 @@ impl Step {
         match self {
             Self::LoggingIn => "logging in to the servers",
             Self::AwaitingCertificates => "waiting for the leaf certificate of each service",
+            Self::AwaitingAddressTable => "waiting for the address table, which the operator publishes",
             Self::AwaitingIntentions => "waiting for the intentions of each service",
             Self::Registering => "registering in the catalog",
             Self::Started => "started",

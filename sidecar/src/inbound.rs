@@ -14,13 +14,14 @@ use lictor_identity::{Credentials, SpiffeId, Tls, peer_spiffe_id};
 use lictor_runtime::{AcceptFailures, Tasks};
 use lictor_types::ServiceName;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::connections::Connections;
 use crate::copy::{self, End};
 use crate::drain::{Drain, Phase};
 use crate::intention::Intentions;
+use crate::mesh_ports::{MeshPorts, named_port, port_protocol};
 use crate::metrics::{Counters, count};
 use crate::socket;
 
@@ -41,6 +42,8 @@ pub(crate) struct Inbound {
     pub(crate) service: ServiceName,
     /// Where the application listens.
     pub(crate) application: SocketAddr,
+    /// Its other ports.
+    pub(crate) ports: MeshPorts,
     pub(crate) tls: Tls,
     pub(crate) credentials: Credentials,
     pub(crate) intentions: Intentions,
@@ -97,6 +100,9 @@ impl Inbound {
             tracing::info!(service = %self.service, %peer, %caller, reason, "inbound connection denied");
             return;
         }
+        if let Some(port) = stream.get_ref().1.alpn_protocol().and_then(named_port) {
+            self.application.set_port(port);
+        }
         let mut application = match socket::dial(self.application, APPLICATION_LIMIT).await {
             Ok(application) => application,
             Err(error) => {
@@ -137,9 +143,14 @@ impl Inbound {
         };
         let handshake = async {
             socket::prepare(&stream)?;
-            let config = self.tls.mesh_server(&credential).map_err(std::io::Error::other)?;
+            let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
+            let mut config = self.tls.mesh_server(&credential).map_err(std::io::Error::other)?;
+            let agreed = self.ports.agree(&start.client_hello());
+            if let Some(port) = agreed.await {
+                Arc::make_mut(&mut config).alpn_protocols = vec![port_protocol(port)];
+            }
             let limit_buffer = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-            let stream = TlsAcceptor::from(config).accept_with(stream, limit_buffer).await?;
+            let stream = start.into_stream_with(config, limit_buffer).await?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let peer = peer_spiffe_id(chain).map_err(std::io::Error::other)?;
             std::io::Result::Ok((stream, peer))

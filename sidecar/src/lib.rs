@@ -5,7 +5,8 @@
 //! - A server outage does not affect configured traffic: the last known intentions, endpoints and certificates stay
 //!   active until they are replaced or expire.
 //! - Private keys are generated locally and never leave the process.
-//! - Outside the pod, the sidecar dials only the servers' RPC port and other sidecars' inbound ports.
+//! - Outside the pod, the sidecar dials only the servers' RPC port and other sidecars' inbound ports. In transparent
+//!   mode it also dials what the application dialled.
 
 mod admin;
 mod balance;
@@ -16,15 +17,19 @@ mod copy;
 mod drain;
 mod inbound;
 mod intention;
+mod mesh_ports;
 mod metrics;
+mod on_demand;
 mod outbound;
 mod proxy;
+mod race;
 mod register;
 mod settings;
 mod sidecar;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod transparent;
 mod upstream;
 
 #[cfg(test)]

@@ -10,6 +10,8 @@ use crate::copy::Traffic;
 pub(crate) struct Counters {
     /// Connections proxied.
     pub(crate) carried: AtomicU64,
+    /// Connections proxied without mTLS, in transparent mode.
+    pub(crate) plaintext: AtomicU64,
     /// Connections rejected because the certificate or the intentions were not loaded.
     pub(crate) closed: AtomicU64,
     /// Connections rejected at the connection limit.
@@ -22,6 +24,8 @@ pub(crate) struct Counters {
     pub(crate) unreachable: AtomicU64,
     /// Bytes proxied.
     pub(crate) traffic: Traffic,
+    /// The size of the address table. Outbound in transparent mode only, and otherwise 0.
+    pub(crate) addresses: AtomicU64,
 }
 
 /// Increments `counter`.
@@ -32,9 +36,10 @@ pub(crate) fn count(counter: &AtomicU64) {
 impl Counters {
     /// Appends the counters in Prometheus text format, labelled with `direction`.
     pub(crate) fn render(&self, direction: &str, text: &mut String) {
-        let Self { carried, closed, full, handshake_failed, denied, unreachable, traffic } = self;
+        let Self { carried, plaintext, closed, full, handshake_failed, denied, unreachable, traffic, addresses } = self;
         for (outcome, counter) in [
             ("carried", carried),
+            ("plaintext", plaintext),
             ("closed", closed),
             ("full", full),
             ("handshake_failed", handshake_failed),
@@ -51,6 +56,9 @@ impl Counters {
         for (way, counter) in [("forth", &traffic.forth), ("back", &traffic.back)] {
             let value = counter.load(Ordering::Relaxed);
             let _ = writeln!(text, "lictor_sidecar_bytes_total{{direction=\"{direction}\",way=\"{way}\"}} {value}");
+        }
+        if let value @ 1.. = addresses.load(Ordering::Relaxed) {
+            let _ = writeln!(text, "lictor_sidecar_address_table_rows {value}");
         }
     }
 }

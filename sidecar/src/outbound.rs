@@ -2,19 +2,20 @@
 //!
 //! Invariants
 //! - No application data is sent before the peer has authenticated as the expected service.
-//! - A failed connect is retried on other instances, a bounded number of times. An established connection is never
-//!   retried, because the instance may have acted on its data.
+//! - A failed or slow connect is retried on other instances, a bounded number of times. An established connection is
+//!   never retried, because the instance may have acted on its data.
 //! - If no instance is reachable, the application's connection fails fast.
 
+use std::fmt::Display;
+use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use lictor_identity::{Credentials, PeerError, Tls, mesh_server_name};
+use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name};
 use lictor_runtime::{AcceptFailures, Resolver, Rng, Tasks};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -22,14 +23,12 @@ use crate::balance::{self, Endpoint, Load};
 use crate::connections::Connections;
 use crate::copy::{self, End};
 use crate::inbound::TLS_BUFFER;
+use crate::mesh_ports::port_protocol;
 use crate::metrics::{Counters, count};
+use crate::race::{Attempt, TRY_LIMIT, race};
 use crate::socket;
 use crate::upstream::Upstream;
 
-/// Maximum attempts per connection. Two consecutive failures happen during a rollout; three indicate an outage.
-const MAX_TRIES: usize = 3;
-/// Per-attempt timeout for the TCP connect and the mTLS handshake.
-const TRY_LIMIT: Duration = Duration::from_secs(3);
 /// Maximum open connections across all upstreams.
 pub(crate) const MAX_CONNECTIONS: usize = 8192;
 
@@ -45,6 +44,9 @@ pub(crate) enum CallError {
     /// The upstream has no endpoints.
     #[error("no healthy instances in the catalog")]
     NoInstance,
+    /// Transparent mode does not let the connection leave.
+    #[error("{0}")]
+    Refused(&'static str),
     /// Every attempt failed.
     #[error("failed to connect after {tries} attempts; last instance {address}: {source}")]
     Unreachable {
@@ -61,6 +63,12 @@ pub(crate) enum CallError {
 #[derive(Clone)]
 pub(crate) struct Outbound {
     pub(crate) upstream: Arc<Upstream>,
+    pub(crate) dialer: Dialer,
+}
+
+/// What all outbound connections share.
+#[derive(Clone)]
+pub(crate) struct Dialer {
     pub(crate) tls: Tls,
     /// The application's mesh identity.
     pub(crate) credentials: Credentials,
@@ -72,104 +80,135 @@ pub(crate) struct Outbound {
     pub(crate) tasks: Tasks,
 }
 
+/// The far end of an outbound connection.
+pub(crate) enum Remote {
+    /// An authenticated instance, and the load that the connection puts on it.
+    Mesh(Box<TlsStream<TcpStream>>, Option<Load>),
+    /// A destination outside the mesh.
+    Plain(TcpStream),
+}
+
 impl Outbound {
     /// Accepts connections from the application until cancelled.
     pub(crate) async fn serve(self, listener: TcpListener) {
         let mut failures = AcceptFailures::new(format!("a connection to {}", self.upstream.service()));
         loop {
             match listener.accept().await {
-                Ok((stream, application)) => {
-                    let outbound = self.clone();
+                Ok((stream, caller)) => {
+                    let Self { upstream, dialer } = self.clone();
                     // Not cancelled at shutdown: an interrupted connection must be reset, which only its own task can
                     // do.
-                    self.tasks.spawn_to_end(async move { outbound.carry(stream, application).await });
+                    self.dialer.tasks.spawn_to_end(async move {
+                        let connect = Box::pin(dialer.connect(|| upstream.endpoints(), upstream.expected(), None));
+                        dialer.carry(stream, caller, upstream.service(), connect).await;
+                    });
                 }
                 Err(error) => failures.rest(&error).await,
             }
         }
     }
+}
 
-    async fn carry(self, mut application: TcpStream, caller: SocketAddr) {
+impl Dialer {
+    /// Proxies the application's connection to the far end that `connect` yields. Box `connect`: it is large, and would
+    /// occupy memory for the connection's lifetime.
+    pub(crate) async fn carry(
+        &self,
+        mut application: TcpStream,
+        caller: SocketAddr,
+        service: &(dyn Display + Sync),
+        connect: impl Future<Output = Result<Remote, CallError>>,
+    ) {
         // A failure must not look like an empty response.
         socket::reset_on_drop(&application);
         let Some(_permit) = self.connections.enter() else {
             count(&self.counters.full);
-            tracing::warn!(service = %self.upstream.service(), "rejected connection: outbound limit reached");
+            tracing::warn!(%service, "rejected connection: outbound limit reached");
             return;
         };
+        // Keepalive on the application's socket is best-effort.
+        let _ = socket::prepare(&application);
         let connected = tokio::select! {
             biased;
             () = self.tasks.stopping() => return,
-            connected = Box::pin(self.connect(&application)) => connected,
+            connected = connect => connected,
         };
-        let (mut instance, _load) = match connected {
-            Ok(connected) => connected,
-            Err(error) => {
-                count(match error {
-                    CallError::NoCertificate => &self.counters.closed,
-                    _ => &self.counters.unreachable,
-                });
-                tracing::warn!(service = %self.upstream.service(), %caller, %error, "failed to connect to upstream");
-                return;
+        let mut remote = match connected {
+            Ok(remote) => remote,
+            Err(error) => return self.report(caller, service, &error),
+        };
+        let (traffic, stopping) = (&self.counters.traffic, self.tasks.stopping());
+        let (end, socket) = match &mut remote {
+            Remote::Mesh(stream, _load) => {
+                count(&self.counters.carried);
+                (copy::copy(&mut application, &mut **stream, traffic, stopping).await, stream.get_ref().0)
+            }
+            Remote::Plain(stream) => {
+                count(&self.counters.plaintext);
+                (copy::copy(&mut application, stream, traffic, stopping).await, &*stream)
             }
         };
-        count(&self.counters.carried);
-        match copy::copy(&mut application, &mut instance, &self.counters.traffic, self.tasks.stopping()).await {
+        match end {
             End::Finished => socket::end_on_drop(&application),
             End::Broken(error) => {
-                tracing::debug!(service = %self.upstream.service(), %error, "outbound connection failed");
-                socket::reset_on_drop(instance.get_ref().0);
+                tracing::debug!(%service, %error, "outbound connection failed");
+                socket::reset_on_drop(socket);
             }
-            End::Cancelled => socket::reset_on_drop(instance.get_ref().0),
+            End::Cancelled => socket::reset_on_drop(socket),
         }
     }
 
-    /// Connects to an instance, retrying on others.
-    async fn connect(&self, application: &TcpStream) -> Result<(TlsStream<TcpStream>, Load), CallError> {
-        // Keepalive on the application's socket is best-effort.
-        let _ = socket::prepare(application);
-        let mut tried: Vec<Arc<Endpoint>> = Vec::with_capacity(MAX_TRIES);
-        let mut last: Option<io::Error> = None;
-        while tried.len() < MAX_TRIES {
-            let endpoints = self.upstream.endpoints();
-            let Some(endpoint) = balance::choose(&endpoints, &tried, Instant::now(), &*self.rng) else { break };
-            let load = endpoint.take();
-            match timeout(TRY_LIMIT, self.handshake(endpoint)).await {
-                Ok(Ok(Ok(stream))) => {
-                    endpoint.succeeded();
-                    return Ok((stream, load));
-                }
-                Ok(Err(ours)) => return Err(ours),
-                Ok(Ok(Err(error))) => last = Some(error),
-                Err(_) => last = Some(io::ErrorKind::TimedOut.into()),
-            }
-            if let Some(error) = &last {
-                tracing::debug!(service = %self.upstream.service(), address = endpoint.address(), %error,
-                    "failed to connect to upstream instance");
-            }
-            endpoint.failed(Instant::now());
-            tried.push(Arc::clone(endpoint));
-        }
-        match (last, tried.last()) {
-            (Some(source), Some(endpoint)) => {
-                Err(CallError::Unreachable { tries: tried.len(), address: endpoint.address().into(), source })
-            }
-            _ => Err(CallError::NoInstance),
-        }
+    /// Counts and logs a connection that found no far end.
+    pub(crate) fn report(&self, caller: SocketAddr, service: &dyn Display, error: &CallError) {
+        count(match error {
+            CallError::NoCertificate => &self.counters.closed,
+            CallError::Refused(_) => &self.counters.denied,
+            _ => &self.counters.unreachable,
+        });
+        tracing::warn!(%service, %caller, %error, "failed to connect to upstream");
     }
 
-    /// One attempt. The outer error is local and not worth retrying; the inner one is specific to this endpoint.
-    async fn handshake(&self, endpoint: &Endpoint) -> Result<io::Result<TlsStream<TcpStream>>, CallError> {
+    /// Connects to one of `endpoints`, retrying on others.
+    pub(crate) async fn connect(
+        &self,
+        endpoints: impl Fn() -> Arc<Vec<Arc<Endpoint>>>,
+        expected: &SpiffeId,
+        port: Option<u16>,
+    ) -> Result<Remote, CallError> {
+        let (stream, load) = race(
+            |tried| balance::choose(&endpoints(), tried, Instant::now(), &*self.rng).cloned(),
+            |endpoint| async move { self.handshake(endpoint.address(), expected, port).await },
+        )
+        .await?;
+        Ok(Remote::Mesh(Box::new(stream), Some(load)))
+    }
+
+    /// One mTLS attempt. With `port`, the instance must agree to deliver to that port instead of its main one.
+    pub(crate) async fn handshake(
+        &self,
+        address: &str,
+        expected: &SpiffeId,
+        port: Option<u16>,
+    ) -> Attempt<TlsStream<TcpStream>> {
         let credential = self.credentials.current().ok_or(CallError::NoCertificate)?;
         // The trust domain may have changed since startup.
-        let expected = self.upstream.expected().clone().in_domain(credential.id().trust_domain());
-        let config = self.tls.mesh_client(&credential, &expected).map_err(PeerError::Untrusted)?;
+        let expected = expected.clone().in_domain(credential.id().trust_domain());
+        let mut config = self.tls.mesh_client(&credential, &expected).map_err(PeerError::Untrusted)?;
+        if let Some(port) = port {
+            Arc::make_mut(&mut config).alpn_protocols = vec![port_protocol(port)];
+        }
         let name = mesh_server_name(&expected)?;
         let connect = async {
-            let addresses = self.resolver.resolve(endpoint.address()).await?;
+            let addresses = self.resolver.resolve(address).await?;
             let stream = socket::dial(addresses[0], TRY_LIMIT).await?;
             let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-            TlsConnector::from(config).connect_with(name, stream, limit_buffer).await
+            let stream = TlsConnector::from(config).connect_with(name, stream, limit_buffer).await?;
+            match port {
+                Some(port) if stream.get_ref().1.alpn_protocol().is_none() => Err(io::Error::other(format!(
+                    "{port} is not a mesh port of the instance; only transparent pods serve every target port"
+                ))),
+                _ => Ok(stream),
+            }
         };
         Ok(connect.await)
     }

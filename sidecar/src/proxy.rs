@@ -19,7 +19,8 @@ use crate::connections::Connections;
 use crate::drain::Drain;
 use crate::inbound::{self, Inbound};
 use crate::intention::{self, Intentions};
-use crate::outbound::{self, Outbound};
+use crate::mesh_ports::MeshPorts;
+use crate::outbound::{self, Dialer, Outbound};
 use crate::settings::UpstreamSpec;
 use crate::sidecar::{StartError, bind};
 use crate::upstream::Upstream;
@@ -73,8 +74,7 @@ impl Proxy {
             for (port, spec) in calls {
                 let upstream = Arc::new(Upstream::new(spec.service.clone(), called_by(own.id(), &spec)?));
                 tasks.spawn(Arc::clone(&upstream).keep(watcher.of(spec.datacenter.as_deref())?));
-                let half = Outbound {
-                    upstream,
+                let dialer = Dialer {
                     tls: tls.clone(),
                     credentials: credentials.clone(),
                     resolver: resolver.clone(),
@@ -85,7 +85,7 @@ impl Proxy {
                 };
                 let (what, address) = (format!("the upstream {spec}"), port.address());
                 let listener = port.listen().map_err(|source| StartError::Bind { what, address, source })?;
-                tasks.spawn(half.serve(listener));
+                tasks.spawn(Outbound { upstream, dialer }.serve(listener));
             }
             if let Some((port, application)) = accepts {
                 let (publisher, intentions) = Intentions::closed();
@@ -93,6 +93,7 @@ impl Proxy {
                 let half = Inbound {
                     service: service.clone(),
                     application,
+                    ports: MeshPorts::default(),
                     tls,
                     credentials,
                     intentions,

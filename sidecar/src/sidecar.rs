@@ -23,6 +23,7 @@ use lictor_identity::{
     Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, SpiffeId, Tls,
     TlsTransport,
 };
+use lictor_redirect::RedirectConfig;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, Session};
 use lictor_rpc::forward::Forwarder;
@@ -40,11 +41,13 @@ use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
 use crate::inbound::{self, Inbound};
 use crate::intention::{self, Intentions};
+use crate::mesh_ports::MeshPorts;
 use crate::metrics::Counters;
-use crate::outbound::{self, Outbound};
+use crate::outbound::{self, Dialer, Outbound};
 use crate::register::Registrations;
 use crate::settings::{SettingsError, SidecarSettings};
 use crate::socket::BoundPort;
+use crate::transparent::Transparent;
 use crate::upstream::Upstream;
 
 /// The domain of the servers' names, as in `server.<datacenter>.consul`.
@@ -143,6 +146,7 @@ struct Ports {
     credentials: Vec<Credentials>,
     transport: SharedTransport,
     material: Arc<RpcMaterial>,
+    transparent: Option<Transparent>,
 }
 
 impl Sidecar {
@@ -151,7 +155,19 @@ impl Sidecar {
     ///
     /// # Errors
     /// The settings are invalid or a port cannot be bound. Neither is retryable.
-    pub fn start(mut settings: SidecarSettings, deps: ClientDeps) -> Boxed<'static, Result<Self, StartError>> {
+    pub fn start(settings: SidecarSettings, deps: ClientDeps) -> Boxed<'static, Result<Self, StartError>> {
+        Self::start_redirected(settings, None, deps)
+    }
+
+    /// Like [`Sidecar::start`], in transparent mode if there is a `redirect`. The caller has verified its rules.
+    ///
+    /// # Errors
+    /// As [`Sidecar::start`].
+    pub fn start_redirected(
+        mut settings: SidecarSettings,
+        redirect: Option<RedirectConfig>,
+        deps: ClientDeps,
+    ) -> Boxed<'static, Result<Self, StartError>> {
         Box::pin(async move {
             settings.validate().map_err(StartError::Settings)?;
             // Lowercase it as agents do: certificates are issued only for that spelling.
@@ -178,6 +194,7 @@ impl Sidecar {
             for (upstream, port) in settings.upstreams.iter_mut().zip(&upstreams) {
                 upstream.local = port.address();
             }
+            let transparent = redirect.map(|redirect| Transparent::bind(&redirect, &mut settings)).transpose()?;
             let health = settings.health_address.map(|address| listen("health", address)).transpose()?;
             let addresses = SidecarAddresses {
                 inbound: inbound.iter().map(BoundPort::address).collect(),
@@ -211,7 +228,7 @@ impl Sidecar {
                 health_tasks.spawn(shared.health(credentials.clone(), &health_tasks).serve(listener));
             }
             shared.upkeep_tasks.spawn(Arc::clone(&shared).leave());
-            let ports = Ports { inbound, upstreams, publishers, credentials, transport, material };
+            let ports = Ports { inbound, upstreams, publishers, credentials, transport, material, transparent };
             shared.upkeep_tasks.spawn(Arc::clone(&shared).boot(ports));
             Ok(Self { shared, addresses, health_tasks })
         })
@@ -352,7 +369,7 @@ impl Shared {
     }
 
     async fn try_boot(&self, ports: Ports) -> Result<(), BootError> {
-        let Ports { inbound, upstreams, publishers, credentials, transport, material } = ports;
+        let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent } = ports;
         let (session, granted) = self.login(Arc::clone(&transport), material).await;
         let trust_domain = granted.trust_domain.clone();
         let default_allow = granted.grant.default_intention_allow;
@@ -377,12 +394,24 @@ impl Shared {
             SpiffeId::service(&trust_domain, datacenter.unwrap_or(&self.settings.datacenter), service)
         };
         self.keep_leaves(&watcher, publishers, &identity)?;
-        let inbounds = self.keep_intentions(&watcher, &credentials, default_allow);
+        let inbounds = self.keep_intentions(&watcher, &credentials, default_allow, transparent.as_ref());
+        if let Some(transparent) = &transparent {
+            transparent.watch(&watcher, Arc::clone(&self.outbound_counters), &self.upkeep_tasks);
+        }
         self.open_upstreams(&watcher, upstreams, &credentials, &identity).await?;
 
         for own in &credentials {
             // The renewal task owns the publisher, so it is dropped only at shutdown.
             own.clone().ready().await;
+        }
+        let redirected = |source| BootError::Listen { what: "redirected traffic".into(), source };
+        if let (Some(transparent), Some(own), Some(first)) =
+            (&mut transparent, credentials.first(), self.settings.services.first())
+        {
+            self.step.send_replace(Step::AwaitingAddressTable);
+            transparent.loaded().await;
+            let id = identity(first.name.as_str(), None)?;
+            transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id).map_err(redirected)?;
         }
         self.step.send_replace(Step::AwaitingIntentions);
         for (half, port) in inbounds.into_iter().zip(inbound) {
@@ -393,6 +422,12 @@ impl Shared {
         }
         self.step.send_replace(Step::Registering);
         member.registrations.register(&member.agent.local, &watcher).await;
+        if let Some(transparent) = transparent {
+            let (connections, counters) = (self.inbound_connections.clone(), Arc::clone(&self.inbound_counters));
+            transparent
+                .open_plain(connections, counters, self.drain.clone(), &self.inbound_tasks)
+                .map_err(redirected)?;
+        }
         self.step.send_replace(Step::Started);
         tracing::info!(node = %self.settings.node, "started");
         Ok(())
@@ -469,8 +504,10 @@ impl Shared {
         watcher: &QueryWatcher,
         credentials: &[Credentials],
         default_allow: bool,
+        transparent: Option<&Transparent>,
     ) -> Vec<Inbound> {
         let handshakes = Connections::limited_to(inbound::MAX_HANDSHAKES);
+        let reserved = crate::mesh_ports::reserved(&self.settings);
         let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
             let (publisher, intentions) = Intentions::closed();
             let name = service.name.to_string();
@@ -478,6 +515,11 @@ impl Shared {
             Inbound {
                 service: service.name.clone(),
                 application: SocketAddr::new(self.settings.local_address, service.port),
+                ports: MeshPorts {
+                    declared: Arc::default(),
+                    published: transparent.map(|it| it.ports_of(&service.name)),
+                    reserved: Arc::clone(&reserved),
+                },
                 tls: self.tls.clone(),
                 credentials: own.clone(),
                 intentions,
@@ -519,18 +561,20 @@ impl Shared {
             }
             let what = format!("the upstream {}", upstream.service());
             let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
-            let half = Outbound {
-                upstream,
-                tls: self.tls.clone(),
-                credentials: own.clone(),
-                resolver: self.deps.resolver.clone(),
-                rng: Arc::clone(&self.deps.rng),
-                connections: self.outbound_connections.clone(),
-                counters: Arc::clone(&self.outbound_counters),
-                tasks: self.outbound_tasks.clone(),
-            };
-            self.outbound_tasks.spawn(half.serve(listener));
+            self.outbound_tasks.spawn(Outbound { upstream, dialer: self.dialer(own) }.serve(listener));
         }
         Ok(())
+    }
+
+    fn dialer(&self, own: &Credentials) -> Dialer {
+        Dialer {
+            tls: self.tls.clone(),
+            credentials: own.clone(),
+            resolver: self.deps.resolver.clone(),
+            rng: Arc::clone(&self.deps.rng),
+            connections: self.outbound_connections.clone(),
+            counters: Arc::clone(&self.outbound_counters),
+            tasks: self.outbound_tasks.clone(),
+        }
     }
 }

@@ -59,6 +59,20 @@ impl BoundPort {
     /// Binds `address`.
     pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        Self::bind_socket(socket, address)
+    }
+
+    /// Binds `address` for its own address family only, so that `0.0.0.0` and `::` can share a port.
+    pub(crate) fn bind_one_family(address: SocketAddr) -> io::Result<Self> {
+        if address.is_ipv4() {
+            return Self::bind(address);
+        }
+        let socket = TcpSocket::new_v6()?;
+        SockRef::from(&socket).set_only_v6(true)?;
+        Self::bind_socket(socket, address)
+    }
+
+    fn bind_socket(socket: TcpSocket, address: SocketAddr) -> io::Result<Self> {
         // Without it a restarted sidecar could not listen while old connections are in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;

@@ -94,6 +94,8 @@ struct FakeState {
     nodes: BTreeMap<String, NodeServices>,
     checks: BTreeMap<(String, String), HealthCheck>,
     operations: Vec<Operation>,
+    /// Responses that the test has set, newest last.
+    answers: Vec<(Query, Answer)>,
     signatures_to_refuse: usize,
 }
 
@@ -208,6 +210,10 @@ impl Servers {
         self.change(|known| drop(known.instances.insert(service.into(), rows)));
     }
 
+    pub(crate) fn set_answer(&self, query: Query, answer: Answer) {
+        self.change(|known| known.answers.push((query, answer)));
+    }
+
     /// Rotates the root CA.
     pub(crate) fn rotate(&self) {
         self.replace(|present| present.with_new_root(CaShape::default(), "dc1", self.clock.now(), &SystemRng));
@@ -258,6 +264,9 @@ impl Servers {
 
     fn answer(&self, query: &Query) -> Result<Answer, ApiError> {
         let known = self.known.lock();
+        if let Some((_, answer)) = known.answers.iter().rfind(|(set, _)| set == query) {
+            return Ok(answer.clone());
+        }
         Ok(match query {
             Query::IntentionMatch(_) => Answer::Intentions(known.intentions.clone()),
             Query::HealthService(asked) => Answer::CheckServiceNodes(known.healthy(asked.service.as_str()).into()),

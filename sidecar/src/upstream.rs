@@ -59,6 +59,12 @@ impl Upstream {
         let _ = self.known.subscribe().wait_for(|known| known.is_some_and(|count| count > 0)).await;
     }
 
+    /// Waits until `is_met` holds, which is evaluated again after each update.
+    pub(crate) async fn until(&self, is_met: impl Fn() -> bool) {
+        // As above.
+        let _ = self.known.subscribe().wait_for(|_| is_met()).await;
+    }
+
     /// Replaces the endpoints with those in `rows`.
     pub(crate) fn update(&self, rows: &[CheckServiceNode]) {
         let before = self.endpoints();

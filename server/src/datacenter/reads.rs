@@ -145,6 +145,8 @@ fn grows_with_the_state(query: &Query) -> bool {
             | Query::IntentionExact(_)
             | Query::ConfigEntry(_)
             | Query::VirtualAddress(_)
+            | Query::AddressTable(_)
+            | Query::PodAt(_)
             | Query::PreparedQuery(_)
     )
 }

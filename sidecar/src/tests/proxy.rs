@@ -23,8 +23,9 @@ use crate::drain::{Drain, Phase};
 use crate::inbound::Inbound;
 use crate::intention as intentions;
 use crate::intention::{Intentions, IntentionsPublisher, Rules};
+use crate::mesh_ports::MeshPorts;
 use crate::metrics::Counters;
-use crate::outbound::{self, Outbound};
+use crate::outbound::{self, Dialer, Outbound};
 use crate::socket::BoundPort;
 use crate::testing::{LIMIT, Servers, authority, certificate, instance, intention, spiffe_id, trust_domain};
 use crate::upstream::Upstream;
@@ -85,6 +86,7 @@ impl Web {
         let inbound = Inbound {
             service: "web".parse().unwrap(),
             application: application.address,
+            ports: MeshPorts::default(),
             tls: Tls::new(clock),
             credentials: credentials_read,
             intentions: intentions_read,
@@ -139,8 +141,7 @@ impl Caller {
     /// A caller with no endpoints yet, validating certificates against `clock`.
     fn with(credentials: Credentials, clock: Arc<dyn Clock>, tasks: &Tasks) -> Self {
         let upstream = Arc::new(Upstream::new("web".parse().unwrap(), spiffe_id("web")));
-        let outbound = Outbound {
-            upstream: Arc::clone(&upstream),
+        let dialer = Dialer {
             tls: Tls::new(clock),
             credentials,
             resolver: Resolver::from_system(),
@@ -151,8 +152,8 @@ impl Caller {
         };
         let listener = BoundPort::bind("127.0.0.1:0".parse().unwrap()).unwrap().listen().unwrap();
         let local = listener.local_addr().unwrap();
-        let counters = Arc::clone(&outbound.counters);
-        tasks.spawn(outbound.serve(listener));
+        let counters = Arc::clone(&dialer.counters);
+        tasks.spawn(Outbound { upstream: Arc::clone(&upstream), dialer }.serve(listener));
         Self { local, counters, upstream }
     }
 

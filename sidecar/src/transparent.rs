@@ -1,0 +1,171 @@
+//! Transparent mode: the listeners that the pod's redirection rules lead to.
+//!
+//! ```text
+//! application ─> 15001 ─ original destination ─> address table ─┬─> a mesh service or instance, by mTLS
+//!                                                               ├─> catalog: no pod there ─> as dialled
+//!                                                               └─> unknown ClusterIP: wait, then reset
+//! plain caller ─> 15006 ─ permissive? ─> the address that was dialled
+//! resolver ─> 8600 ─ `.consul`? ─> the agent, else the pod's name servers
+//! ```
+//!
+//! Invariants
+//! - Nothing leaves in plain text only because the address table is late: docs/explanation/address-table.md.
+//! - No listener accepts connections before the address table and the mesh's settings are loaded.
+
+mod catalog;
+mod dns;
+mod outbound;
+mod plain;
+mod policy;
+mod route;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use lictor_agent_core::Agent;
+use lictor_identity::SpiffeId;
+use lictor_redirect::RedirectConfig;
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_runtime::Tasks;
+use lictor_types::ServiceName;
+use socket2::SockRef;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+use crate::connections::Connections;
+use crate::drain::Drain;
+use crate::mesh_ports::PublishedPorts;
+use crate::metrics::Counters;
+use crate::outbound::Dialer;
+use crate::settings::SidecarSettings;
+use crate::sidecar::StartError;
+use crate::socket::BoundPort;
+use dns::DnsSockets;
+use outbound::Redirected;
+use plain::PlainInbound;
+use policy::Policy;
+pub(crate) use table::Table;
+
+const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+const WILDCARD: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+
+/// The ports and the state of transparent mode.
+pub(crate) struct Transparent {
+    outbound: Vec<BoundPort>,
+    plain: Vec<BoundPort>,
+    dns: Vec<DnsSockets>,
+    table: watch::Sender<Table>,
+    policy: watch::Sender<Policy>,
+    pod: IpAddr,
+    /// Each service with its main port.
+    services: Vec<(ServiceName, u16)>,
+}
+
+impl Transparent {
+    /// Binds the ports of `redirect`. The DNS relay takes the place of the agent's listener on the same port.
+    pub(crate) fn bind(redirect: &RedirectConfig, settings: &mut SidecarSettings) -> Result<Self, StartError> {
+        settings.dns_address.take_if(|address| Some(address.port()) == redirect.dns_port);
+        let dns = redirect.dns_port.map(|port| each_family("redirected DNS", LOOPBACK, port, DnsSockets::bind));
+        let plain_port = redirect.plain_inbound_port;
+        Ok(Self {
+            outbound: each_family("redirected calls", LOOPBACK, redirect.outbound_port, BoundPort::bind_one_family)?,
+            plain: each_family("plain inbound connections", WILDCARD, plain_port, BoundPort::bind_one_family)?,
+            dns: dns.transpose()?.unwrap_or_default(),
+            table: watch::Sender::default(),
+            policy: watch::Sender::default(),
+            pod: settings.address,
+            services: settings.services.iter().map(|service| (service.name.clone(), service.port)).collect(),
+        })
+    }
+
+    /// Starts watching the address table and the mesh's settings. `counters` are the outbound ones.
+    pub(crate) fn watch(&self, watcher: &QueryWatcher, counters: Arc<Counters>, tasks: &Tasks) {
+        tasks.spawn(table::keep(watcher.clone(), self.table.clone(), counters));
+        for key in Policy::keys(self.services.iter().map(|(name, _)| name)) {
+            tasks.spawn(policy::keep(watcher.clone(), key, self.policy.clone()));
+        }
+    }
+
+    /// Where the address table lists the ports of `service`.
+    pub(crate) fn ports_of(&self, service: &ServiceName) -> Arc<PublishedPorts> {
+        Arc::new(PublishedPorts { table: self.table.subscribe(), pod: self.pod, service: service.clone() })
+    }
+
+    /// Waits for what [`Transparent::watch`] loads.
+    pub(crate) async fn loaded(&self) {
+        let keys = Policy::keys(self.services.iter().map(|(name, _)| name));
+        // Neither can fail: `self` owns the senders.
+        let _ = self.table.subscribe().wait_for(Table::is_loaded).await;
+        let _ = self.policy.subscribe().wait_for(|policy| keys.iter().all(|key| policy.has(key))).await;
+    }
+
+    /// Opens the listeners for the application's connections and DNS queries. `own` is the application's identity.
+    pub(crate) fn open_outbound(
+        &mut self,
+        agent: &Arc<Agent>,
+        watcher: &QueryWatcher,
+        dialer: &Dialer,
+        own: SpiffeId,
+    ) -> io::Result<()> {
+        let redirected =
+            Redirected::start(dialer.clone(), watcher.clone(), own, self.table.subscribe(), self.policy.subscribe());
+        for port in self.outbound.drain(..) {
+            dialer.tasks.spawn(Arc::clone(&redirected).serve(port.listen()?));
+        }
+        dns::serve(std::mem::take(&mut self.dns), agent, &dialer.tasks)
+    }
+
+    /// Opens the listener for connections without mTLS. Call it after the registration: callers remember an address
+    /// that has accepted a connection, and that the catalog did not list, as outside the mesh.
+    pub(crate) fn open_plain(
+        self,
+        connections: Connections,
+        counters: Arc<Counters>,
+        drain: Drain,
+        tasks: &Tasks,
+    ) -> io::Result<()> {
+        let inbound = Arc::new(PlainInbound {
+            services: self.services,
+            policy: self.policy.subscribe(),
+            connections,
+            counters,
+            drain,
+            tasks: tasks.clone(),
+        });
+        for port in self.plain {
+            tasks.spawn(Arc::clone(&inbound).serve(port.listen()?));
+        }
+        Ok(())
+    }
+}
+
+/// Binds `port` on an IPv4 and an IPv6 address. Where the pod has no IPv6, the kernel resets what the rules redirect.
+fn each_family<T>(
+    what: &str,
+    addresses: [IpAddr; 2],
+    port: u16,
+    bind: fn(SocketAddr) -> io::Result<T>,
+) -> Result<Vec<T>, StartError> {
+    let mut bound = Vec::new();
+    for address in addresses.map(|ip| SocketAddr::new(ip, port)) {
+        match bind(address) {
+            Ok(socket) => bound.push(socket),
+            Err(error) if address.is_ipv6() && error.kind() != io::ErrorKind::AddrInUse => {
+                tracing::debug!(%address, %error, what, "not listening on IPv6");
+            }
+            Err(source) => return Err(StartError::Bind { what: what.into(), address, source }),
+        }
+    }
+    Ok(bound)
+}
+
+/// The address that the peer dialled, or `None` if no rule has redirected the connection.
+fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
+    let (local, socket) = (stream.local_addr().ok()?, SockRef::from(stream));
+    let original = if local.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
+    original.ok()?.as_socket().filter(|original| (original.ip(), original.port()) != (local.ip(), local.port()))
+}

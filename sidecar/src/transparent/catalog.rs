@@ -1,0 +1,125 @@
+//! What the catalog says about a dialled address: the pod that is registered there, or the owner of a virtual IP.
+//!
+//! A sidecar registers before its application starts, so the catalog lists a pod before anything can be sent to it. The
+//! address table cannot promise that: it follows Kubernetes with a lag, and stops with the operator.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_types::address_table::MeshPod;
+use lictor_types::{Answer, Consistency, Query, QueryOptions, ServiceName};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+
+/// Timeout of a lookup.
+const LOOKUP_LIMIT: Duration = Duration::from_millis(750);
+/// How long an address that accepted a plain connection counts as outside the mesh without a new lookup. To be wrong,
+/// its owner must exit, and a new pod get the address, register and start, all unseen by the address table.
+const OUTSIDE_FOR: Duration = Duration::from_secs(2);
+/// Maximum remembered addresses. Beyond it, the oldest is forgotten.
+const OUTSIDE_MAX: usize = 1024;
+/// During an outage, the interval between lookups that a connection waits for although it could do without.
+const OUTAGE_RETRY: Duration = Duration::from_secs(5);
+
+/// What is at an address.
+pub(super) enum Registered {
+    Pod(MeshPod),
+    /// No pod of the mesh, as of now.
+    Nothing,
+    /// No pod of the mesh when that was last known, which is recent enough or the best there is.
+    Remembered,
+    /// The servers did not respond.
+    Unknown,
+}
+
+pub(super) struct Catalog {
+    watcher: QueryWatcher,
+    /// Addresses outside the mesh, with the time at which that was confirmed.
+    outside: Mutex<BTreeMap<IpAddr, Instant>>,
+    /// During an outage, the time of the next lookup.
+    retry_at: Mutex<Option<Instant>>,
+    virtual_addresses: watch::Sender<BTreeMap<IpAddr, ServiceName>>,
+    virtual_address_dialled: Notify,
+}
+
+impl Catalog {
+    pub(super) fn new(watcher: QueryWatcher) -> Self {
+        Self {
+            watcher,
+            outside: Mutex::default(),
+            retry_at: Mutex::default(),
+            virtual_addresses: watch::Sender::default(),
+            virtual_address_dialled: Notify::new(),
+        }
+    }
+
+    /// Looks `address` up. During an outage this returns at once, unless the connection `depends` on the result.
+    pub(super) async fn at(&self, address: IpAddr, depends: bool) -> Registered {
+        let confirmed = self.outside.lock().get(&address).copied();
+        let without_servers = if confirmed.is_some() { Registered::Remembered } else { Registered::Unknown };
+        let is_recent = confirmed.is_some_and(|at| at.elapsed() < OUTSIDE_FOR);
+        if is_recent || (self.is_backing_off() && (confirmed.is_some() || !depends)) {
+            return without_servers;
+        }
+        let token = self.watcher.token();
+        let read = self.watcher.datacenter.read(&token, Query::PodAt(address), QueryOptions::default());
+        let answer = timeout(LOOKUP_LIMIT, read).await.ok().and_then(Result::ok).map(|read| read.answer);
+        let Some(Answer::Pod(pod)) = answer else {
+            tracing::debug!(%address, "failed to look up address in the catalog");
+            *self.retry_at.lock() = Some(Instant::now() + OUTAGE_RETRY);
+            return without_servers;
+        };
+        *self.retry_at.lock() = None;
+        if pod.is_some() {
+            self.outside.lock().remove(&address);
+        }
+        pod.map_or(Registered::Nothing, Registered::Pod)
+    }
+
+    /// Whether lookups are suspended. The first caller after the interval gets to try.
+    fn is_backing_off(&self) -> bool {
+        let now = Instant::now();
+        let mut retry_at = self.retry_at.lock();
+        let Some(at) = retry_at.as_mut() else { return false };
+        let is_early = now < *at;
+        if !is_early {
+            *at = now + OUTAGE_RETRY;
+        }
+        is_early
+    }
+
+    /// Records that `address` accepted a connection right after a lookup found [`Registered::Nothing`]. An address that
+    /// refused one may belong to a pod that is about to register.
+    pub(super) fn confirm_outside(&self, address: IpAddr) {
+        let mut outside = self.outside.lock();
+        outside.insert(address, Instant::now());
+        if outside.len() > OUTSIDE_MAX
+            && let Some(oldest) = outside.iter().min_by_key(|(_, at)| **at).map(|(address, _)| *address)
+        {
+            outside.remove(&oldest);
+        }
+    }
+
+    /// Waits until a service has the virtual IP `address`.
+    pub(super) async fn owner_of(&self, address: IpAddr) -> Option<ServiceName> {
+        self.virtual_address_dialled.notify_one();
+        let mut owners = self.virtual_addresses.subscribe();
+        owners.wait_for(|owners| owners.contains_key(&address)).await.ok()?.get(&address).cloned()
+    }
+
+    /// Watches the virtual IPs from the first call to one, until cancelled. Most applications never dial one.
+    pub(super) async fn keep_virtual_addresses(&self) {
+        self.virtual_address_dialled.notified().await;
+        let observe = |read: lictor_types::Read| match read.answer {
+            Answer::VirtualAddresses(rows) => {
+                let owners = rows.iter().filter_map(|row| Some((row.address().into(), row.service.parse().ok()?)));
+                self.virtual_addresses.send_replace(owners.collect());
+            }
+            _ => tracing::error!("unexpected response to virtual addresses query"),
+        };
+        self.watcher.follow("virtual addresses", Query::VirtualAddresses, Consistency::Default, observe).await;
+    }
+}

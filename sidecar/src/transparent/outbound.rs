@@ -1,0 +1,229 @@
+//! The outbound listener of transparent mode.
+//!
+//! Invariants
+//! - A ClusterIP is dialled as such only if the address table says that it cannot lead into the mesh.
+//! - Any other address is dialled in plain text only after the catalog was consulted about it.
+//! - After an mTLS attempt has started, no plain one does.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use lictor_identity::SpiffeId;
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_runtime::{AcceptFailures, shuffle};
+use lictor_types::address_table::{PodService, Row};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::catalog::{Catalog, Registered};
+use super::policy::Policy;
+use super::route::{Peer, Route, route};
+use super::{Table, original_destination};
+use crate::balance::Endpoint;
+use crate::connections::Connections;
+use crate::metrics::count;
+use crate::on_demand::{OnDemand, ServiceCall};
+use crate::outbound::{CallError, Dialer, Remote};
+use crate::race::{Attempt, MAX_ATTEMPTS, TRY_LIMIT, race};
+use crate::socket;
+
+/// How long a connection waits for its destination to appear in the address table: twice the table's usual worst lag.
+const HOLD_LIMIT: Duration = Duration::from_secs(2);
+/// Maximum connections that are being routed or held.
+const MAX_HELD: usize = 1024;
+/// Connect timeout outside the mesh. The application's own does not apply, because its connect has succeeded.
+const PLAIN_CONNECT_LIMIT: Duration = Duration::from_secs(15);
+
+const MESH_ONLY: &str = "the destination is outside the mesh, and the mesh config entry sets meshDestinationsOnly";
+
+/// Routes the application's redirected connections.
+pub(super) struct Redirected {
+    dialer: Dialer,
+    on_demand: OnDemand,
+    catalog: Catalog,
+    table: watch::Receiver<Table>,
+    policy: watch::Receiver<Policy>,
+    held: Connections,
+}
+
+/// How to reach one address.
+enum Way {
+    Mesh(PodService),
+    /// `is_confirmed` if the catalog has just listed no pod there.
+    Plain {
+        is_confirmed: bool,
+    },
+}
+
+impl Redirected {
+    pub(super) fn start(
+        dialer: Dialer,
+        watcher: QueryWatcher,
+        own: SpiffeId,
+        table: watch::Receiver<Table>,
+        policy: watch::Receiver<Policy>,
+    ) -> Arc<Self> {
+        let (on_demand, catalog) = (OnDemand::new(dialer.clone(), watcher.clone(), own), Catalog::new(watcher));
+        let held = Connections::limited_to(MAX_HELD);
+        let redirected = Arc::new(Self { dialer, on_demand, catalog, table, policy, held });
+        let upkeep = Arc::clone(&redirected);
+        redirected.dialer.tasks.spawn(async move {
+            tokio::join!(upkeep.on_demand.drop_idle(), upkeep.catalog.keep_virtual_addresses());
+        });
+        redirected
+    }
+
+    /// Accepts connections until cancelled.
+    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let mut failures = AcceptFailures::new("a redirected connection");
+        loop {
+            match listener.accept().await {
+                Ok((stream, caller)) => match original_destination(&stream) {
+                    // Not cancelled at shutdown: only its own task can reset an interrupted connection.
+                    Some(dialled) => self.dialer.tasks.spawn_to_end(Arc::clone(&self).carry(stream, caller, dialled)),
+                    None => {
+                        socket::reset_on_drop(&stream);
+                        tracing::debug!(%caller, "rejected connection that was addressed to the outbound listener");
+                    }
+                },
+                Err(error) => failures.rest(&error).await,
+            }
+        }
+    }
+
+    /// Proxies one connection that the application made to `dialled`.
+    pub(super) async fn carry(self: Arc<Self>, application: TcpStream, caller: SocketAddr, dialled: SocketAddr) {
+        socket::reset_on_drop(&application);
+        let Some(held) = self.held.enter() else {
+            count(&self.dialer.counters.full);
+            tracing::warn!(%dialled, "rejected connection: too many are waiting for the address table");
+            return;
+        };
+        let route = tokio::select! {
+            biased;
+            () = self.dialer.tasks.stopping() => return,
+            route = Box::pin(self.resolve(dialled)) => route,
+        };
+        drop(held);
+        match route {
+            Route::Service(call) => self.on_demand.carry(application, caller, call).await,
+            route => self.dialer.carry(application, caller, &dialled, Box::pin(self.connect(route, dialled))).await,
+        }
+    }
+
+    /// The route to `dialled`, after waiting for the table if it has none.
+    async fn resolve(&self, dialled: SocketAddr) -> Route {
+        let (mut table, deadline) = (self.table.clone(), Instant::now() + HOLD_LIMIT);
+        loop {
+            let route = route(&table.borrow_and_update(), dialled);
+            match route {
+                Route::Unknown(_) if matches!(timeout_at(deadline, table.changed()).await, Ok(Ok(()))) => {}
+                Route::Virtual => {
+                    let owner = timeout_at(deadline, self.catalog.owner_of(dialled.ip())).await.ok().flatten();
+                    return owner
+                        .map_or(route, |service| Route::Service(ServiceCall { service, port: None, selected: None }));
+                }
+                route => return route,
+            }
+        }
+    }
+
+    async fn connect(&self, route: Route, dialled: SocketAddr) -> Result<Remote, CallError> {
+        let way = match route {
+            Route::Endpoints(peers) => return self.connect_any(peers).await,
+            Route::Unknown(reason) => return Err(CallError::Refused(reason)),
+            Route::Virtual | Route::Service(_) => return Err(CallError::Refused("no service has this virtual IP")),
+            Route::PlainService => Way::Plain { is_confirmed: false },
+            Route::Direct => self.way_to(dialled).await?,
+        };
+        let limit = if matches!(way, Way::Mesh(_)) { TRY_LIMIT } else { PLAIN_CONNECT_LIMIT };
+        let attempt = timeout(limit, self.dial(dialled, way)).await;
+        let attempt = attempt.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))?;
+        attempt.map_err(|source| CallError::Unreachable { tries: 1, address: dialled.to_string(), source })
+    }
+
+    /// Connects to a random one of `peers`, retrying on others.
+    async fn connect_any(&self, mut peers: Vec<Peer>) -> Result<Remote, CallError> {
+        if self.policy.borrow().is_mesh_only() && peers.iter().any(|peer| peer.service.is_some()) {
+            peers.retain(|peer| peer.service.is_some());
+        }
+        shuffle(&mut peers, &*self.dialer.rng);
+        // Endpoints of the first one's kind come first, so that plain ones can be retried before mTLS begins.
+        let is_first_in_mesh = peers.first().is_some_and(|peer| peer.service.is_some());
+        peers.sort_by_key(|peer| peer.service.is_some() != is_first_in_mesh);
+        peers.truncate(MAX_ATTEMPTS);
+        let (peers, has_tried_mtls) = (&peers, &AtomicBool::new(false));
+        let is_tried = |peer: &Peer, endpoint: &Endpoint| endpoint.address() == peer.address.to_string();
+        let choose = |tried: &[Arc<Endpoint>]| {
+            let mut untried = peers.iter().filter(|peer| !tried.iter().any(|endpoint| is_tried(peer, endpoint)));
+            let peer = untried.find(|peer| peer.service.is_some() || !has_tried_mtls.load(Ordering::Relaxed))?;
+            Some(Arc::new(Endpoint::new(peer.address.to_string())))
+        };
+        let attempt = |endpoint: Arc<Endpoint>| async move {
+            let peer = peers.iter().find(|peer| is_tried(peer, &endpoint)).ok_or(CallError::NoInstance)?;
+            let way = match &peer.service {
+                Some(service) => Way::Mesh(service.clone()),
+                None => self.way_to(peer.address).await?,
+            };
+            has_tried_mtls.fetch_or(matches!(way, Way::Mesh(_)), Ordering::Relaxed);
+            self.dial(peer.address, way).await
+        };
+        race(choose, attempt).await.map(|(remote, _)| remote)
+    }
+
+    /// Decides between mTLS and plain text for an address that is not a ClusterIP.
+    async fn way_to(&self, dialled: SocketAddr) -> Result<Way, CallError> {
+        let (mut table, deadline) = (self.table.clone(), Instant::now() + HOLD_LIMIT);
+        loop {
+            let (row, is_in_pod_range) = {
+                let table = table.borrow_and_update();
+                (table.row(dialled.ip()).and_then(Result::ok), table.is_in_pod_range(dialled.ip()))
+            };
+            let listed = if let Some(Row::Pod(pod)) = &row { Some(pod) } else { None };
+            if let Some(service) = listed.and_then(|pod| pod.service_at(dialled.port())) {
+                return Ok(Way::Mesh(service.clone()));
+            }
+            let may_be_new_pod = row.is_none() && is_in_pod_range;
+            let reason = match self.catalog.at(dialled.ip(), may_be_new_pod).await {
+                Registered::Pod(pod) => match pod.service_at(dialled.port()) {
+                    Some(service) => return Ok(Way::Mesh(service.clone())),
+                    None if listed.is_some() => return Ok(Way::Plain { is_confirmed: false }),
+                    // Only the table knows a pod's further mesh ports.
+                    None => "the pod is in the mesh but not in the address table yet; check that the operator runs",
+                },
+                Registered::Nothing => return Ok(Way::Plain { is_confirmed: true }),
+                Registered::Unknown if may_be_new_pod => {
+                    "the pod is not in the address table, and no server responded whether it is in the mesh"
+                }
+                Registered::Remembered | Registered::Unknown => return Ok(Way::Plain { is_confirmed: false }),
+            };
+            if Instant::now() >= deadline || !matches!(timeout_at(deadline, table.changed()).await, Ok(Ok(()))) {
+                return Err(CallError::Refused(reason));
+            }
+        }
+    }
+
+    async fn dial(&self, address: SocketAddr, way: Way) -> Attempt<Remote> {
+        match way {
+            Way::Mesh(service) => {
+                let inbound = SocketAddr::new(address.ip(), service.inbound_port).to_string();
+                let expected = self.on_demand.identity_of(&service.name)?;
+                let port = Some(address.port()).filter(|port| *port != service.port);
+                let stream = self.dialer.handshake(&inbound, &expected, port).await?;
+                Ok(stream.map(|stream| Remote::Mesh(Box::new(stream), None)))
+            }
+            Way::Plain { .. } if self.policy.borrow().is_mesh_only() => Err(CallError::Refused(MESH_ONLY)),
+            Way::Plain { is_confirmed } => {
+                let stream = socket::dial(address, PLAIN_CONNECT_LIMIT).await;
+                if is_confirmed && stream.is_ok() {
+                    self.catalog.confirm_outside(address.ip());
+                }
+                Ok(stream.map(Remote::Plain))
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The listener for inbound connections without mTLS.
+//!
+//! Invariants
+//! - A connection is carried only while its service is permissive. Going strict closes it.
+//! - It reaches the pod's address that was dialled: never loopback, and never another host.
+
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_runtime::{AcceptFailures, Tasks};
+use lictor_types::ServiceName;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::original_destination;
+use super::policy::Policy;
+use crate::connections::Connections;
+use crate::copy::{self, End};
+use crate::drain::{Drain, Phase};
+use crate::metrics::{Counters, count};
+use crate::socket;
+
+/// Connect timeout for the local application.
+const APPLICATION_LIMIT: Duration = Duration::from_secs(5);
+/// Minimum interval between logged rejections, which any host can cause.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) struct PlainInbound {
+    /// Each service with its main port.
+    pub(super) services: Vec<(ServiceName, u16)>,
+    pub(super) policy: watch::Receiver<Policy>,
+    /// The limit and the counters of all inbound connections.
+    pub(super) connections: Connections,
+    pub(super) counters: Arc<Counters>,
+    pub(super) drain: Drain,
+    pub(super) tasks: Tasks,
+}
+
+impl PlainInbound {
+    /// Accepts until the drain has finished. Plain callers learn of a termination from kube-proxy, later than the mesh.
+    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let mut failures = AcceptFailures::new("a plain inbound connection");
+        let mut logged: Option<Instant> = None;
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                () = self.drain.reached(Phase::Drained) => return,
+                accepted = listener.accept() => accepted,
+            };
+            let (stream, caller) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    failures.rest(&error).await;
+                    continue;
+                }
+            };
+            socket::reset_on_drop(&stream);
+            let Some(dialled) = original_destination(&stream) else { continue };
+            if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
+                // Not cancelled at shutdown: only its own task can reset an interrupted connection.
+                self.tasks.spawn_to_end(Arc::clone(&self).carry(stream, dialled));
+                continue;
+            }
+            count(&self.counters.denied);
+            if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                logged = Some(Instant::now());
+                tracing::info!(%caller, %dialled,
+                    "rejected connection without mTLS; inject the caller, or set mutualTLSMode: permissive");
+            }
+        }
+    }
+
+    /// A service's main port follows that service. Any other port needs all of the pod's services to be permissive.
+    pub(super) fn allows(&self, policy: &Policy, port: u16) -> bool {
+        let is_main_port = self.services.iter().any(|(_, main)| *main == port);
+        let mut deciding = self.services.iter().filter(|(_, main)| !is_main_port || *main == port);
+        !self.services.is_empty() && deciding.all(|(service, _)| policy.is_permissive(service))
+    }
+
+    pub(super) async fn carry(self: Arc<Self>, mut stream: TcpStream, dialled: SocketAddr) {
+        socket::reset_on_drop(&stream);
+        let Some(_permit) = self.connections.enter() else { return count(&self.counters.full) };
+        // Keepalive is best-effort.
+        let _ = socket::prepare(&stream);
+        let mut application = match socket::dial(dialled, APPLICATION_LIMIT).await {
+            Ok(application) => application,
+            Err(error) => {
+                count(&self.counters.unreachable);
+                return tracing::debug!(%dialled, %error, "failed to connect to the application");
+            }
+        };
+        count(&self.counters.plaintext);
+        let mut policy = self.policy.clone();
+        let cut = async {
+            tokio::select! {
+                _ = policy.wait_for(|policy| !self.allows(policy, dialled.port())) => count(&self.counters.denied),
+                () = self.drain.reached(Phase::Drained) => {}
+                () = self.tasks.stopping() => {}
+            }
+        };
+        match copy::copy(&mut stream, &mut application, &self.counters.traffic, cut).await {
+            End::Finished => socket::end_on_drop(&stream),
+            End::Broken(_) | End::Cancelled => socket::reset_on_drop(&application),
+        }
+    }
+}
+
+/// Whether `address` is on one of the pod's interfaces, which is what a socket can be bound to.
+fn is_pod_address(address: IpAddr) -> bool {
+    !address.is_loopback() && !address.is_unspecified() && UdpSocket::bind((address, 0)).is_ok()
+}

@@ -1,0 +1,335 @@
+//! Tests of transparent mode behind the redirection, over loopback: the test names the dialled address itself.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lictor_identity::{Credentials, MeshCa, Tls};
+use lictor_runtime::{Resolver, SeededRng, SystemClock, Tasks};
+use lictor_types::address_table::{
+    Cursor, EndpointGroup, ExtraPort, Header, MeshPod, Page, PodService, Row, ServicePort,
+};
+use lictor_types::config_entry::ConfigEntryKey;
+use lictor_types::gateway::VirtualAddress;
+use lictor_types::{Action, Answer, ConfigEntry, ConfigKind, Index, Query, encoding};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::*;
+use crate::inbound::Inbound;
+use crate::intention::{Intentions, Rules};
+use crate::mesh_ports::MeshPorts;
+use crate::testing::{LIMIT, Servers, authority, certificate, intention, spiffe_id};
+
+/// Where the sidecar of `web` delivers. A response from here has come by mTLS.
+const BY_MTLS: &str = "127.0.0.1";
+/// The pod of `web`, inside the pod range. A response from here has come in plain text.
+const POD: &str = "127.0.1.2";
+/// A host outside the cluster.
+const EXTERNAL: &str = "127.0.2.2";
+const CLUSTER_IP: &str = "127.0.96.10";
+
+fn ip(address: &str) -> IpAddr {
+    address.parse().unwrap()
+}
+
+fn page(rows: Vec<(&str, Option<Row>)>) -> Page {
+    let header = Header { service_ranges: vec!["127.0.96.0/24".into()], pod_ranges: vec!["127.0.1.0/24".into()] };
+    Page {
+        is_reset: false,
+        header: Some(encoding::encode(&header).into()),
+        rows: rows.into_iter().map(|(at, row)| (ip(at), row.map(|row| encoding::encode(&row).into()))).collect(),
+        next: Cursor { epoch: Index(1), after: Index(1), as_of: Index(1) },
+        has_more: false,
+    }
+}
+
+fn set_entry(policy: &watch::Sender<Policy>, kind: ConfigKind, name: &str, mut body: Value) {
+    if kind != ConfigKind::Mesh {
+        body["Name"] = name.into();
+    }
+    let entry = Box::new(ConfigEntry::parse(kind, &body).unwrap());
+    policy.send_modify(|policy| policy.set(&ConfigEntryKey { kind, name: name.into() }, Some(entry)));
+}
+
+/// Starts an application on one port of every test address. It responds with the address at which it was reached, and
+/// keeps the connection open until its client closes it.
+async fn application(tasks: &Tasks) -> u16 {
+    let mut port = 0;
+    for address in [BY_MTLS, POD, EXTERNAL, CLUSTER_IP] {
+        let listener = TcpListener::bind((ip(address), port)).await.unwrap();
+        let (local, owner) = (listener.local_addr().unwrap(), tasks.clone());
+        port = local.port();
+        tasks.spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                owner.spawn(async move {
+                    let _ = stream.write_all(local.to_string().as_bytes()).await;
+                    let _ = stream.read(&mut [0]).await;
+                });
+            }
+        });
+    }
+    port
+}
+
+/// A connected pair: the application's end and the sidecar's.
+async fn connection() -> (TcpStream, TcpStream, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let (accepted, caller) = listener.accept().await.unwrap();
+    (client, accepted, caller)
+}
+
+async fn response(stream: &mut TcpStream) -> Option<String> {
+    let mut buffer = [0; 64];
+    let length = timeout(LIMIT, stream.read(&mut buffer)).await.expect("a call ends").ok()?;
+    Some(String::from_utf8_lossy(&buffer[..length]).into())
+}
+
+fn credentials(ca: &MeshCa, service: &str) -> Credentials {
+    let (publisher, credentials) = Credentials::closed();
+    publisher.publish(certificate(ca, service));
+    credentials
+}
+
+/// The transparent sidecar of `api`, and one pod of `web` with two ports.
+struct Mesh {
+    servers: Arc<Servers>,
+    table: watch::Sender<Table>,
+    policy: watch::Sender<Policy>,
+    redirected: Arc<Redirected>,
+    web: PodService,
+    extra_port: u16,
+    tasks: Tasks,
+}
+
+impl Mesh {
+    async fn start() -> Self {
+        let (servers, tasks, ca) = (Servers::new(), Tasks::new(), authority());
+        let (table, policy) = (watch::Sender::<Table>::default(), watch::Sender::<Policy>::default());
+        table.send_modify(|table| table.apply(page(Vec::new())));
+        let (port, extra_port) = (application(&tasks).await, application(&tasks).await);
+        let listener = TcpListener::bind((ip(POD), 0)).await.unwrap();
+        let web =
+            PodService { name: "web".parse().unwrap(), port, inbound_port: listener.local_addr().unwrap().port() };
+        servers.set_instances("web", &[listener.local_addr().unwrap().to_string()]);
+        for address in [POD, EXTERNAL] {
+            servers.set_answer(Query::PodAt(ip(address)), Answer::Pod(None));
+        }
+        let (publisher, intentions) = Intentions::closed();
+        let allowed = vec![intention("api", "web", Action::Allow)];
+        publisher.publish(Rules { destination: "web".into(), intentions: allowed, default_allow: false });
+        let published = PublishedPorts { table: table.subscribe(), pod: ip(POD), service: web.name.clone() };
+        let inbound = Inbound {
+            service: web.name.clone(),
+            application: SocketAddr::new(ip(BY_MTLS), port),
+            ports: MeshPorts { published: Some(Arc::new(published)), ..MeshPorts::default() },
+            tls: Tls::new(Arc::new(SystemClock)),
+            credentials: credentials(&ca, "web"),
+            intentions,
+            handshakes: Connections::limited_to(10),
+            connections: Connections::limited_to(10),
+            counters: Arc::default(),
+            drain: Drain::new(),
+            tasks: tasks.clone(),
+        };
+        tasks.spawn(async move {
+            let _publisher = publisher;
+            inbound.serve(listener).await;
+        });
+        let dialer = Dialer {
+            tls: Tls::new(Arc::new(SystemClock)),
+            credentials: credentials(&ca, "api"),
+            resolver: Resolver::from_system(),
+            rng: Arc::new(SeededRng::new(5)),
+            connections: Connections::limited_to(100),
+            counters: Arc::default(),
+            tasks: tasks.clone(),
+        };
+        let redirected =
+            Redirected::start(dialer, servers.watcher(), spiffe_id("api"), table.subscribe(), policy.subscribe());
+        Self { servers, table, policy, redirected, web, extra_port, tasks }
+    }
+
+    fn publish(&self, address: &str, row: Row) {
+        self.table.send_modify(|table| table.apply(page(vec![(address, Some(row))])));
+    }
+
+    fn publish_service(&self, groups: Vec<EndpointGroup>) {
+        self.publish(
+            CLUSTER_IP,
+            Row::Service(vec![ServicePort { port: self.web.port, groups, ignores_health: false }]),
+        );
+    }
+
+    /// The pod of `web`, ready, as a Service's endpoint.
+    fn group(&self, target_port: u16) -> EndpointGroup {
+        EndpointGroup { target_port, service: Some(self.web.clone()), ready: vec![ip(POD)], unready: Vec::new() }
+    }
+
+    fn pod(&self, extra_ports: &[u16]) -> MeshPod {
+        let extra_ports = extra_ports.iter().map(|port| ExtraPort { port: *port, service: self.web.name.clone() });
+        MeshPod { address: ip(POD), services: vec![self.web.clone()], extra_ports: extra_ports.collect() }
+    }
+
+    /// Where a call to `address` and `port` arrives; `None` if it is reset.
+    async fn call_port(&self, address: &str, port: u16) -> Option<String> {
+        let (mut client, accepted, caller) = connection().await;
+        self.tasks.spawn_to_end(Arc::clone(&self.redirected).carry(
+            accepted,
+            caller,
+            SocketAddr::new(ip(address), port),
+        ));
+        response(&mut client).await
+    }
+
+    /// The host at which a call to the main port arrives.
+    async fn call(&self, address: &str) -> Option<String> {
+        let reached = self.call_port(address, self.web.port).await?;
+        Some(reached.strip_suffix(&format!(":{}", self.web.port)).expect("the main port").to_owned())
+    }
+}
+
+#[tokio::test]
+async fn unknown_cluster_ip_is_held_for_the_table_and_never_dialled() {
+    let mesh = Mesh::start().await;
+    assert_eq!(mesh.call(CLUSTER_IP).await, None);
+    let publish_late = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        mesh.publish_service(vec![mesh.group(mesh.web.port)]);
+    };
+    assert_eq!(tokio::join!(mesh.call(CLUSTER_IP), publish_late).0.as_deref(), Some(BY_MTLS));
+    mesh.publish(CLUSTER_IP, Row::PlainService);
+    assert_eq!(mesh.call(CLUSTER_IP).await.as_deref(), Some(CLUSTER_IP));
+}
+
+#[tokio::test]
+async fn service_reaches_only_pods_that_it_selects() {
+    let mesh = Mesh::start().await;
+    let (group, other) = (mesh.group(mesh.web.port), vec![ip("127.0.1.99")]);
+    mesh.publish_service(vec![EndpointGroup { ready: other.clone(), ..group.clone() }]);
+    assert_eq!(mesh.call(CLUSTER_IP).await, None);
+    // In a rolling update the catalog is ahead of the table.
+    mesh.publish_service(vec![EndpointGroup { ready: other, unready: vec![ip(POD)], ..group }]);
+    assert_eq!(mesh.call(CLUSTER_IP).await.as_deref(), Some(BY_MTLS));
+}
+
+#[tokio::test]
+async fn registered_pod_gets_mtls_before_the_table_has_it() {
+    let mesh = Mesh::start().await;
+    mesh.servers.set_answer(Query::PodAt(ip(POD)), Answer::Pod(Some(mesh.pod(&[]))));
+    assert_eq!(mesh.call(POD).await.as_deref(), Some(BY_MTLS));
+    assert_eq!(mesh.call_port(POD, mesh.extra_port).await, None, "it may be a mesh port");
+    // The table still lists the address's previous owner.
+    mesh.publish(POD, Row::PlainPod);
+    mesh.publish_service(vec![EndpointGroup { service: None, ..mesh.group(mesh.web.port) }]);
+    assert_eq!(mesh.call(CLUSTER_IP).await.as_deref(), Some(BY_MTLS));
+    mesh.publish(POD, Row::Pod(mesh.pod(&[])));
+    assert_eq!(mesh.call_port(POD, mesh.extra_port).await, Some(format!("{POD}:{}", mesh.extra_port)));
+}
+
+#[tokio::test]
+async fn outage_keeps_known_destinations_and_refuses_unknown_pods() {
+    let mesh = Mesh::start().await;
+    mesh.servers.set_away(true);
+    mesh.publish_service(vec![mesh.group(mesh.web.port)]);
+    assert_eq!(mesh.call(CLUSTER_IP).await.as_deref(), Some(BY_MTLS), "though never called before");
+    assert_eq!(mesh.call(EXTERNAL).await.as_deref(), Some(EXTERNAL));
+    assert_eq!(mesh.call(POD).await, None);
+    mesh.publish(POD, Row::PlainPod);
+    assert_eq!(mesh.call(POD).await.as_deref(), Some(POD));
+}
+
+#[tokio::test]
+async fn other_port_needs_the_agreement_of_the_instance() {
+    let mesh = Mesh::start().await;
+    mesh.publish_service(vec![mesh.group(mesh.extra_port)]);
+    assert_eq!(mesh.call_port(CLUSTER_IP, mesh.web.port).await, None);
+    mesh.publish(POD, Row::Pod(mesh.pod(&[mesh.extra_port])));
+    let extra = Some(format!("{BY_MTLS}:{}", mesh.extra_port));
+    assert_eq!(mesh.call_port(CLUSTER_IP, mesh.web.port).await, extra);
+    assert_eq!(mesh.call_port(POD, mesh.extra_port).await, extra);
+}
+
+#[tokio::test]
+async fn mixed_service_uses_both_kinds_but_never_plain_after_failed_mtls() {
+    let mesh = Mesh::start().await;
+    let plain = EndpointGroup { service: None, ready: vec![ip(EXTERNAL)], ..mesh.group(mesh.web.port) };
+    let dead = EndpointGroup { ready: vec![ip("127.0.1.99")], ..mesh.group(mesh.web.port) };
+    for (in_mesh, other_outcome) in [(mesh.group(mesh.web.port), Some(BY_MTLS.to_owned())), (dead, None)] {
+        mesh.publish_service(vec![in_mesh, plain.clone()]);
+        let mut outcomes = std::collections::BTreeSet::new();
+        for _ in 0..12 {
+            outcomes.insert(mesh.call(CLUSTER_IP).await);
+        }
+        assert_eq!(outcomes, [other_outcome, Some(EXTERNAL.to_owned())].into());
+    }
+}
+
+#[tokio::test]
+async fn virtual_ip_reaches_the_main_port_and_mesh_only_closes_the_rest() {
+    let mesh = Mesh::start().await;
+    let (create_index, modify_index) = (Index(1), Index(1));
+    let address = VirtualAddress { service: "web".into(), place: 3, manual: Vec::new(), create_index, modify_index };
+    mesh.servers.set_answer(Query::VirtualAddresses, Answer::VirtualAddresses(vec![address]));
+    mesh.publish(CLUSTER_IP, Row::PlainService);
+    assert_eq!(mesh.call(EXTERNAL).await.as_deref(), Some(EXTERNAL));
+    set_entry(&mesh.policy, ConfigKind::Mesh, "mesh", json!({"TransparentProxy": {"MeshDestinationsOnly": true}}));
+    assert_eq!((mesh.call(EXTERNAL).await, mesh.call(CLUSTER_IP).await), (None, None));
+    assert_eq!(mesh.call_port("240.0.0.3", 1).await, Some(format!("{BY_MTLS}:{}", mesh.web.port)));
+}
+
+#[tokio::test]
+async fn permissive_follows_the_entries_and_going_strict_closes_connections() {
+    let (tasks, policy) = (Tasks::new(), watch::Sender::<Policy>::default());
+    let port = application(&tasks).await;
+    let inbound = Arc::new(PlainInbound {
+        services: vec![("web".parse().unwrap(), port), ("admin".parse().unwrap(), 1)],
+        policy: policy.subscribe(),
+        connections: Connections::limited_to(10),
+        counters: Arc::default(),
+        drain: Drain::new(),
+        tasks: tasks.clone(),
+    });
+    let allowed = || [port, 1, 2].map(|port| inbound.allows(&policy.borrow(), port));
+    let set = |kind, name, mode: &str| set_entry(&policy, kind, name, json!({ "MutualTLSMode": mode }));
+    assert_eq!(allowed(), [false; 3]);
+    set(ConfigKind::ProxyDefaults, "global", "permissive");
+    assert_eq!(allowed(), [true; 3]);
+    set(ConfigKind::ServiceDefaults, "admin", "strict");
+    assert_eq!(allowed(), [true, false, false]);
+
+    let (mut client, accepted, _) = connection().await;
+    tasks.spawn_to_end(Arc::clone(&inbound).carry(accepted, SocketAddr::new(ip(POD), port)));
+    assert_eq!(response(&mut client).await, Some(format!("{POD}:{port}")));
+    assert_eq!(inbound.counters.plaintext.load(Ordering::Relaxed), 1);
+    set(ConfigKind::ProxyDefaults, "global", "strict");
+    assert_eq!(response(&mut client).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn table_is_replaced_only_by_a_complete_one() {
+    let (servers, tasks, table) = (Servers::new(), Tasks::new(), watch::Sender::<Table>::default());
+    let cursor = |step| Cursor { epoch: Index(step), after: Index(1), as_of: Index(1) };
+    let offer = |from: Option<u64>, to, is_reset, has_more, address| {
+        let page = Page { is_reset, has_more, next: cursor(to), ..page(vec![(address, Some(Row::PlainPod))]) };
+        servers.set_answer(Query::AddressTable(from.map(cursor)), Answer::AddressTable(Some(page)));
+    };
+    let rows = async || {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        [POD, EXTERNAL, CLUSTER_IP].map(|address| table.borrow().row(ip(address)).is_some())
+    };
+    tasks.spawn(table::keep(servers.watcher(), table.clone(), Arc::default()));
+    offer(None, 1, true, false, POD);
+    assert_eq!(rows().await, [true, false, false]);
+    servers.set_answer(Query::AddressTable(Some(cursor(1))), Answer::AddressTable(None));
+    assert_eq!(rows().await, [true, false, false], "the servers have lost it");
+    offer(Some(1), 2, true, true, EXTERNAL);
+    assert_eq!(rows().await, [true, false, false], "the second page is missing");
+    offer(Some(2), 3, false, false, CLUSTER_IP);
+    assert_eq!(rows().await, [false, true, true]);
+}
