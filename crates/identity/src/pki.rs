@@ -4,15 +4,17 @@ use std::time::{Duration, SystemTime};
 
 use data_encoding::HEXLOWER;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, PublicKeyData,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
+use x509_parser::x509::X509Name;
 use zeroize::Zeroizing;
 
 use crate::ca_error::CaError;
@@ -131,6 +133,28 @@ pub(crate) fn uri_names<'a>(certificate: &'a X509Certificate<'_>) -> Option<Vec<
             })
             .collect(),
     )
+}
+
+/// Converts the subject for use as an issuer name. Returns `None` if it would not round-trip exactly.
+pub(crate) fn name_of(subject: &X509Name<'_>) -> Option<DistinguishedName> {
+    let mut name = DistinguishedName::new();
+    for part in subject.iter_rdn() {
+        let mut attributes = part.iter();
+        let (attribute, None) = (attributes.next()?, attributes.next()) else { return None };
+        let kind = DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<u64>>());
+        let text = attribute.as_str().ok()?;
+        let value = match attribute.attr_value().tag() {
+            Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
+            Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
+            Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
+            _ => return None,
+        };
+        if name.get(&kind).is_some() {
+            return None;
+        }
+        name.push(kind, value);
+    }
+    Some(name)
 }
 
 /// Parameters of a CA certificate with the given path length constraint.

@@ -8,7 +8,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-use rcgen::{GeneralSubtree, NameConstraints, SanType};
+use rcgen::{GeneralSubtree, KeyIdMethod, NameConstraints, SanType, SubjectPublicKeyInfo};
+use x509_parser::extensions::ParsedExtension;
 use zeroize::Zeroizing;
 
 use crate::ca_error::CaError;
@@ -163,6 +164,34 @@ impl ServerCa {
     /// The expiry of the CA certificate.
     pub fn not_after(&self) -> SystemTime {
         self.pair.not_after
+    }
+
+    /// Cross-signs the CA in `successor_pem`. A server that appends the result to a certificate of the successor is
+    /// also accepted by peers that trust only this CA.
+    ///
+    /// # Errors
+    /// The successor is unreadable or no CA, or this CA is not valid at `now`.
+    pub fn cross_sign(&self, successor_pem: &str, now: SystemTime) -> Result<String, CaError> {
+        let what = "next server CA";
+        let der = pki::certificate_from_pem(what, successor_pem)?;
+        let successor = pki::parse_certificate(what, &der)?;
+        if !successor.is_ca() {
+            return Err(CaError::NotAnAuthority { what });
+        }
+        let mut params = pki::authority_params("", 0);
+        // The successor may issue through intermediates of its own.
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.distinguished_name = pki::name_of(successor.subject()).ok_or_else(|| {
+            CaError::UnreadableCertificate { what, reason: "its subject has repeated or non-text attributes".into() }
+        })?;
+        for extension in successor.iter_extensions() {
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+                params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+            }
+        }
+        pki::set_validity(&mut params, now, SERVER_AUTHORITY_LIFETIME, Some(self.pair.not_after));
+        let key = SubjectPublicKeyInfo::from_der(successor.public_key().raw)?;
+        Ok(params.signed_by(&key, self.pair.issuer_at(now)?)?.pem())
     }
 
     /// Makes a key and signs a server certificate for it.
@@ -320,6 +349,21 @@ mod tests {
         );
         assert!(issued.key_pem.contains("PRIVATE KEY"));
         assert!(!format!("{issued:?}{authority:?}").contains("PRIVATE KEY"));
+    }
+
+    #[test]
+    fn cross_signed_chain_verifies_under_either_ca() {
+        let [old, new] = [(); 2].map(|()| ServerCa::create("dc1", "consul", now()).unwrap());
+        let issued = new.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now()).unwrap();
+        let crossed = format!("{}{}", issued.chain_pem, old.cross_sign(new.certificate_pem(), now()).unwrap());
+        let verifies = |ca: &ServerCa, chain: &str| {
+            let chain = crate::KeyedChain::from_pem(chain, &issued.key_pem).unwrap();
+            let roots = crate::Roots::from_pem(ca.certificate_pem()).unwrap();
+            roots.verify_client(chain.certificates(), crate::peers::unix_time(now())).is_ok()
+        };
+        assert!(verifies(&old, &crossed) && verifies(&new, &crossed));
+        assert!(!verifies(&old, &issued.chain_pem));
+        assert!(matches!(old.cross_sign(&issued.chain_pem, now()), Err(CaError::NotAnAuthority { .. })));
     }
 
     #[test]

@@ -7,13 +7,11 @@ use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lictor_runtime::Rng;
-use rcgen::{DistinguishedName, DnType, DnValue, KeyIdMethod};
+use rcgen::{DistinguishedName, KeyIdMethod};
 use rustls::pki_types::UnixTime;
 use time::OffsetDateTime;
-use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::x509::X509Name;
 
 use super::{CERTIFICATE_END, CaShape, MIN_LEAF_LIFETIME, Maker, MeshCa};
 use crate::ca_error::CaError;
@@ -57,7 +55,7 @@ impl RootPair {
                 "its key must be of an elliptic curve (P-256, P-384 or P-521), or RSA of 2048 to 8192 bits",
             ));
         }
-        let subject = name_of(certificate.subject()).ok_or_else(|| {
+        let subject = pki::name_of(certificate.subject()).ok_or_else(|| {
             unfit(
                 "its subject must have each attribute once, as UTF8String, PrintableString or IA5String, and no other",
             )
@@ -188,28 +186,6 @@ fn check_purpose(certificate: &X509Certificate<'_>) -> Result<(), CaError> {
         ));
     }
     Ok(())
-}
-
-/// Converts the subject for use as an issuer name. Returns `None` if it would not round-trip exactly.
-fn name_of(subject: &X509Name<'_>) -> Option<DistinguishedName> {
-    let mut name = DistinguishedName::new();
-    for part in subject.iter_rdn() {
-        let mut attributes = part.iter();
-        let (attribute, None) = (attributes.next()?, attributes.next()) else { return None };
-        let kind = DnType::from_oid(&attribute.attr_type().iter()?.collect::<Vec<u64>>());
-        let text = attribute.as_str().ok()?;
-        let value = match attribute.attr_value().tag() {
-            Tag::Utf8String => DnValue::Utf8String(text.to_owned()),
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().ok()?),
-            Tag::Ia5String => DnValue::Ia5String(text.try_into().ok()?),
-            _ => return None,
-        };
-        if name.get(&kind).is_some() {
-            return None;
-        }
-        name.push(kind, value);
-    }
-    Some(name)
 }
 
 #[cfg(test)]
