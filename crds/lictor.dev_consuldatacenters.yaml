@@ -44,6 +44,36 @@ spec:
               A datacenter of Lictor servers, and the workloads that may join its service
               mesh.
             properties:
+              acl:
+                default:
+                  anonymousRead: false
+                  defaultIntention: deny
+                  defaultPolicy: deny
+                description: What is allowed without an ACL rule or an intention.
+                properties:
+                  anonymousRead:
+                    default: false
+                    description: Lets requests without a token read services and nodes.
+                    type: boolean
+                  defaultIntention:
+                    default: deny
+                    description: |-
+                      The decision for a mesh connection that matches no intention. A sidecar reads it when it starts, so restart
+                      the meshed workloads after a change.
+                    enum:
+                    - deny
+                    - allow
+                    type: string
+                  defaultPolicy:
+                    default: deny
+                    description: |-
+                      The decision for an API request that matches no ACL rule. With `allow`, anyone who reaches the API can change
+                      everything except ACLs.
+                    enum:
+                    - deny
+                    - allow
+                    type: string
+                type: object
               config:
                 default: {}
                 description: >-
@@ -90,6 +120,29 @@ spec:
                 - Retain
                 - Delete
                 type: string
+              dns:
+                default:
+                  enabled: false
+                description: DNS for pods without a sidecar.
+                properties:
+                  clusterIP:
+                    description: >-
+                      A fixed address for that Service, so that a stub domain of the cluster's DNS
+                      stays valid.
+                    maxLength: 45
+                    minLength: 2
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.dns.clusterIP must be an IP address
+                      rule: isIP(self)
+                  enabled:
+                    default: false
+                    description: >-
+                      Creates the Service `NAME-dns`, which answers queries for `.consul` on port 53
+                      with a read-only token.
+                    type: boolean
+                type: object
               image:
                 description: |-
                   Container image of the servers and sidecars. Defaults to the operator's image, so an operator upgrade also
@@ -291,9 +344,9 @@ spec:
                       rule: self >= oldSelf
                   resources:
                     default: {}
-                    description: >-
-                      CPU and memory of each server. If unset, the server pods have the QoS class
-                      BestEffort.
+                    description: |-
+                      CPU and memory of each server. A resource with neither a request nor a limit gets the request `100m` or
+                      `128Mi`.
                     properties:
                       limits:
                         additionalProperties:
@@ -404,6 +457,10 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              dnsAddress:
+                description: Cluster IP of the Service `NAME-dns`, if `spec.dns.enabled` is set.
+                nullable: true
+                type: string
               leader:
                 description: Pod name of the raft leader.
                 nullable: true

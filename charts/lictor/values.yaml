@@ -14,6 +14,25 @@ image:
   # ServiceAccounts.
   pullSecrets: []
 
+datacenter:
+  # Name of a ConsulDatacenter to create in the release's namespace. If empty, the chart creates none. An uninstall
+  # keeps it.
+  name: ""
+  # The [spec](crd.md) of that ConsulDatacenter.
+  spec: {}
+
+# Namespaces that may hold a ConsulDatacenter. If set, the operator can access Secrets and write workloads only there,
+# and in the release's namespace if `datacenter.name` is set. The namespaces must exist. If empty, it can in all.
+datacenterNamespaces: []
+# Further namespaces in which the operator may write the Secret of a ConsulACLToken, if `datacenterNamespaces` is set.
+secretNamespaces: []
+
+# The cluster's DNS domain. If empty, the operator reads it from its pod's DNS search list.
+clusterDomain: ""
+# Whether admission assigns UIDs, so that pods must not set one. `auto` is true on OpenShift; `helm template` cannot
+# detect that.
+assignedUIDs: auto
+
 # Number of operator replicas. Every replica serves the webhook; only the elected leader reconciles.
 replicas: 2
 
@@ -28,6 +47,8 @@ resources:
 injector:
   # Namespaces whose pods never get a sidecar, in addition to `kube-system` and the release's namespace.
   excludedNamespaces: []
+  # Port of the webhook in the operator pods. The API server must be able to reach it.
+  port: 9443
   # Timeout of the admission webhook, in seconds.
   timeoutSeconds: 5
 

@@ -3,12 +3,14 @@
 
 #![allow(unreachable_pub, reason = "the schema derive generates an unreachable copy of each type")]
 
+mod access;
 mod config;
 mod inject;
 mod servers;
 mod spec;
 mod status;
 
+pub use access::{Acl, Decision, Dns};
 pub use config::{Config, Trust};
 pub use inject::{Binding, Inject, Naming, Redirect};
 pub use servers::{DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE, Servers, Storage};

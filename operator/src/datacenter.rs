@@ -1,34 +1,47 @@
 //! Reconciles one `ConsulDatacenter`.
 //!
-//! Only `fetch` and `rolling_update` read from Kubernetes, and only `apply`, `rolling_update` and `status` write. The
-//! steps between them are pure, so any state can be tested from a fixture. Reconciles are level-triggered.
+//! A reconcile fetches the Kubernetes objects, observes the servers, validates, builds and applies the desired objects,
+//! takes at most one step of each operation, and reports. Validating, building and deciding are pure. Reconciles are
+//! level-triggered: every step is derived from stored objects and from the servers, so the operator may stop anywhere.
 
+mod acl;
 mod apply;
 mod build;
+mod conditions;
 mod fetch;
 mod keys;
+mod memory;
 mod rolling_update;
+mod servers;
 mod status;
 mod validate;
+mod volumes;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::runtime::reflector::Store;
-use kube::{Client, ResourceExt};
+use kube::{Api, Client, Resource, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::error_chain::causes;
 use lictor_runtime::{Backoff, Clock, Rng};
+use sha2::{Digest, Sha256};
 
+pub(crate) use memory::Memory;
+
+use self::servers::{Observation, Servers};
+use self::status::Outcome;
+use crate::events::Events;
 use crate::names::Names;
 use crate::rbac;
-use crate::server_client::{Observation, ObserveServers};
+use crate::server_client::ServerApi;
 use crate::settings::OperatorSettings;
 
 /// Requeue interval of a ready datacenter.
@@ -47,113 +60,168 @@ pub(crate) struct Context {
     /// Cache of all `ConsulDatacenter` resources.
     pub known: Store<ConsulDatacenter>,
     /// Client for the Lictor servers.
-    pub servers: Arc<dyn ObserveServers>,
+    pub servers: Arc<dyn ServerApi>,
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// Randomness for generated keys and tokens.
     pub random: Arc<dyn Rng>,
-    /// Consecutive reconcile failures, for backoff.
-    pub seen: FailureCounts,
-}
-
-/// Consecutive reconcile failures, by datacenter UID.
-#[derive(Default)]
-pub(crate) struct FailureCounts(Mutex<BTreeMap<String, u32>>);
-
-impl FailureCounts {
-    fn failed(&self, datacenter: &ConsulDatacenter) -> u32 {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let count = failures.entry(datacenter.uid().unwrap_or_default()).or_default();
-        *count = count.saturating_add(1);
-        *count
-    }
-
-    fn forget(&self, datacenter: &ConsulDatacenter) {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        failures.remove(&datacenter.uid().unwrap_or_default());
-    }
+    /// Publishes Events.
+    pub events: Events,
+    /// Notes from earlier reconciles.
+    pub memory: Memory,
 }
 
 /// The reconcile step that failed. No step needs a rollback.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    /// Reading the current resources failed.
-    #[error("failed to read Kubernetes resources")]
-    Fetch(#[source] fetch::FetchError),
+    /// A call to the API server failed.
+    #[error(transparent)]
+    Api(#[from] ApiError),
     /// Loading or generating keys and certificates failed.
     #[error("failed to prepare keys and certificates")]
-    Keys(#[source] keys::KeysError),
-    /// Applying the desired resources failed.
-    #[error("failed to apply Kubernetes resources")]
-    Apply(#[source] apply::ApplyError),
-    /// Granting the servers access to the TokenReview API failed.
-    #[error(
-        "failed to update ClusterRoleBinding {binding}; check that the chart installed it and that the operator may patch it"
-    )]
-    Access {
-        /// Name of the binding.
-        binding: String,
-        /// The API error.
-        #[source]
-        source: Box<kube::Error>,
-    },
-    /// Updating the status failed.
-    #[error("failed to update the ConsulDatacenter status")]
-    Report(#[source] Box<kube::Error>),
+    Keys(#[from] keys::KeysError),
+}
+
+/// A call to the API server failed.
+#[derive(Debug, thiserror::Error)]
+#[error("failed to {operation}{hint}")]
+pub(crate) struct ApiError {
+    operation: String,
+    hint: &'static str,
+    #[source]
+    source: Box<kube::Error>,
+}
+
+impl ApiError {
+    /// For `map_err`: the error of `verb` on the object `name`.
+    fn of(verb: &str, name: &str) -> impl FnOnce(kube::Error) -> Self + use<> {
+        let operation = format!("{verb} {name}");
+        |source| {
+            let is_rbac = matches!(&source, kube::Error::Api(status) if status.code == 403)
+                && brief(&source).contains("in the namespace");
+            let hint = if is_rbac { " (is the namespace in the chart's datacenterNamespaces?)" } else { "" };
+            Self { operation, hint, source: Box::new(source) }
+        }
+    }
+}
+
+/// What one reconcile has read.
+struct Pass<'a> {
+    context: &'a Context,
+    datacenter: &'a ConsulDatacenter,
+    names: Names,
+    now: SystemTime,
+    found: fetch::Observed,
+    /// `None` until the Secrets with the credentials exist.
+    servers: Option<Servers<'a>>,
+    observation: Observation,
+}
+
+impl Pass<'_> {
+    /// The API for objects in the datacenter's namespace.
+    fn api<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(&self) -> Api<K> {
+        Api::namespaced(self.context.client.clone(), &self.names.namespace)
+    }
+
+    /// Whether the datacenter is an owner of this object.
+    fn owns(&self, object: &ObjectMeta) -> bool {
+        object.owner_references.iter().flatten().any(|owner| Some(&owner.uid) == self.datacenter.metadata.uid.as_ref())
+    }
+
+    /// Logs a step and publishes it as an Event.
+    async fn normal(&self, reason: &str, note: &str) {
+        tracing::info!(reason, note, "took a step");
+        self.context.events.normal(&self.datacenter.object_ref(&()), reason, note).await;
+    }
 }
 
 /// Drives one datacenter towards its spec.
-pub(crate) async fn reconcile(datacenter: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
-    if datacenter.metadata.deletion_timestamp.is_some() {
-        context.seen.forget(&datacenter);
+#[tracing::instrument(skip_all, fields(namespace = cached.namespace(), datacenter = cached.name_any()))]
+pub(crate) async fn reconcile(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
+    context.memory.prune(&context.known);
+    // The watch cache may lack `spec.paused`, or the status that the previous reconcile wrote.
+    let Names { namespace, name } = Names::of(&cached);
+    let datacenter = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &namespace).get_opt(&name).await;
+    let datacenter = datacenter.map_err(ApiError::of("read ConsulDatacenter", &name))?;
+    let Some(datacenter) = datacenter.filter(|datacenter| datacenter.metadata.deletion_timestamp.is_none()) else {
         return Ok(Action::await_change()); // Owner references do the rest.
-    }
+    };
     let passed = pass(&datacenter, &context).await;
     if let Some(why) = passed.as_ref().err().map(|error| chain(error)) {
         // Report the error in the status: the resource's author may be able to fix it, and does not read our log.
         let status = status::failed(&datacenter, why, context.clock.now());
-        if let Err(error) = status::report(&context.client, &datacenter, status).await {
+        if let Err(error) = status::report(&context, &datacenter, status).await {
             tracing::debug!(%error, "failed to record the reconcile error in the status");
         }
     }
     passed
 }
 
-async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
-    let found = fetch::fetch(&context.client, datacenter).await.map_err(Error::Fetch)?;
-    let now = context.clock.now();
-    let mut outcome = match validate::validate(datacenter, &found) {
-        Ok(()) => {
-            let keys = keys::complete(datacenter, &found.keys, context.random.as_ref(), now).map_err(Error::Keys)?;
-            let wanted = build::build(datacenter, &context.settings, &found, &keys);
-            rbac::bind_servers(&context.client, &context.settings, &context.known).await.map_err(|source| {
-                Error::Access { binding: context.settings.token_review_binding.clone(), source: Box::new(source) }
-            })?;
-            let applied = apply::apply(&context.client, &wanted).await.map_err(Error::Apply)?;
-            status::Outcome::Applied { applied: Box::new(applied), keys: Box::new(keys) }
-        }
-        Err(refusal) => status::Outcome::Untouched { refusal, found: Box::new(found) },
-    };
-    let observation = match outcome.access() {
-        Some(access) => {
-            context.servers.observe(&Names::of(datacenter), datacenter.spec.servers.replicas, &access).await
-        }
+/// Does all the reading of a reconcile.
+async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> Result<Pass<'a>, ApiError> {
+    let names = Names::of(datacenter);
+    let found = fetch::fetch(&context.client, datacenter).await?;
+    let servers =
+        keys::access(&found.keys).map(|access| Servers { api: context.servers.as_ref(), names: names.clone(), access });
+    let observation = match &servers {
+        Some(servers) => servers.observe(datacenter.spec.servers.replicas).await,
         None => Observation::default(),
     };
-    if let status::Outcome::Applied { applied, .. } = &mut outcome {
-        let stepped = rolling_update::step(&context.client, datacenter, &applied.stateful_set, &observation).await;
-        applied.update_refused = stepped.err().map(|error| brief(&error));
+    Ok(Pass { context, datacenter, names, now: context.clock.now(), found, servers, observation })
+}
+
+async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
+    let pass = observe(datacenter, context).await?;
+    let mut outcome = Outcome {
+        refusal: validate::validate(datacenter, &pass.found).err(),
+        stateful_set: pass.found.stateful_set.clone(),
+        status: datacenter.status.clone().unwrap_or_default(),
+        ..Outcome::default()
+    };
+    match outcome.refusal {
+        None => act(&pass, &mut outcome).await?,
+        Some(_) => outcome.rows.push(volumes::condition(&pass)),
     }
-    let status = status::status(datacenter, &outcome, &observation, now);
-    let ready = status::is_ready(&status);
-    status::report(&context.client, datacenter, status).await.map_err(|error| Error::Report(Box::new(error)))?;
-    context.seen.forget(datacenter);
-    Ok(Action::requeue(if ready { READY_INTERVAL } else { UNREADY_INTERVAL }))
+    let status = status::status(&pass, &outcome);
+    let is_settled = status::is_settled(&status);
+    status::report(context, datacenter, status)
+        .await
+        .map_err(ApiError::of("update the status of", &pass.names.name))?;
+    context.memory.with(datacenter, |notes| notes.failures = 0);
+    Ok(Action::requeue(if is_settled { READY_INTERVAL } else { UNREADY_INTERVAL }))
+}
+
+/// Does all the writing of a reconcile, except for the status.
+async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
+    let Pass { context, datacenter, found, .. } = pass;
+    let keys = keys::complete(datacenter, &found.keys, context.random.as_ref(), pass.now)?;
+    let wanted = build::build(datacenter, &context.settings, found, &keys);
+    let bound = rbac::bind_servers(&context.client, &context.settings, &context.known).await;
+    bound.map_err(ApiError::of("update the chart's ClusterRoleBinding", &context.settings.token_review_binding))?;
+    let applied = apply::apply(pass, &wanted).await?;
+    outcome.status.server_ca = keys::text(&keys.server_ca.data, "ca.crt");
+    outcome.status.dns_address = applied.dns_address;
+    outcome.rows.push(volumes::expand(pass).await);
+    if let Some((servers, leader)) = pass.servers.as_ref().zip(pass.observation.leader_ordinal()) {
+        let acls = acl::Acls { servers, leader };
+        let anonymous = acls.sync_anonymous_read(datacenter.spec.acl.anonymous_read).await;
+        if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
+            outcome.obstacle = Some(("AclSyncFailed", format!("failed to apply spec.acl and spec.dns: {error}")));
+        }
+    }
+    if let Err(error) = rolling_update::step(pass, &applied.stateful_set).await {
+        outcome.obstacle = Some(("UpdateRefused", brief(&error)));
+    }
+    outcome.stateful_set = Some(applied.stateful_set);
+    Ok(())
 }
 
 /// Treats every error as transient and requeues with exponential backoff.
 pub(crate) fn on_error(datacenter: Arc<ConsulDatacenter>, error: &Error, context: Arc<Context>) -> Action {
-    let failures = context.seen.failed(&datacenter);
+    let failures = context.memory.with(&datacenter, |notes| {
+        notes.failures = notes.failures.saturating_add(1);
+        notes.failures
+    });
     let wait = RETRY.delay(failures - 1);
     let cause = std::error::Error::source(error).map(chain).unwrap_or_default();
     let datacenter = datacenter.name_any();
@@ -180,6 +248,11 @@ fn describe(error: &(dyn std::error::Error + 'static)) -> String {
 
 fn as_kube_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a kube::Error> {
     error.downcast_ref::<kube::Error>().or_else(|| error.downcast_ref::<Box<kube::Error>>().map(|boxed| &**boxed))
+}
+
+/// A short, stable digest of `value`.
+fn digest(value: &serde_json::Value) -> String {
+    Sha256::digest(value.to_string()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Truncates to seconds, as Kubernetes does, so that a timestamp read back equals the one written.

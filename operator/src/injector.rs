@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::settings::OperatorSettings;
 
+pub(crate) use certificate::SECRET as CERTIFICATE_SECRET;
 pub use serve::InjectorError;
 
 /// Serves the webhook and renews its certificate until `shutdown`.

@@ -7,14 +7,17 @@
 //! ```
 //!
 //! Invariants
-//! - Reconciling is idempotent: an up-to-date datacenter causes no changes.
+//! - Reconciling is idempotent: an up-to-date datacenter causes no write.
 //! - Keys that protect data are created once and never overwritten. A lost key is reported, not regenerated.
 //! - Only the Lease holder writes. The exception is the injector's certificate, which any replica may update under
 //!   optimistic concurrency.
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
+mod api_client;
+mod cluster;
 mod container;
 mod datacenter;
+mod events;
 mod injector;
 mod leader_election;
 mod names;
@@ -24,6 +27,7 @@ mod server_client;
 mod settings;
 #[cfg(test)]
 mod testing;
+mod uninstall;
 
 use std::sync::Arc;
 
@@ -36,6 +40,7 @@ use lictor_runtime::transport::Boxed;
 use lictor_runtime::{SystemClock, SystemRng};
 use tokio_util::sync::CancellationToken;
 
+pub use cluster::{ClusterError, detect_cluster};
 pub use injector::InjectorError;
 pub use settings::{OperatorSettings, SettingsError};
 
@@ -75,14 +80,18 @@ pub enum OperatorError {
     Injector(#[source] InjectorError),
 }
 
-/// Runs the controller and the injector until `shutdown`, or until an error that requires a restart.
-pub fn run(settings: OperatorSettings, shutdown: CancellationToken) -> Boxed<'static, Result<(), OperatorError>> {
+/// Runs the controller and the injector until `shutdown`, or until an error that requires a restart. Call
+/// [`detect_cluster`] first, unless the cluster has IPv4 and the domain `cluster.local`.
+pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed<'static, Result<(), OperatorError>> {
     Box::pin(async move {
         let shutdown = shutdown.child_token();
         let config = kube::Config::infer().await.map_err(OperatorError::Configuration)?;
-        let client = Client::try_from(config).map_err(OperatorError::Client)?;
+        let client = api_client::connect(config).map_err(OperatorError::Client)?;
+        if settings.listen.ip().is_unspecified() && cluster::current().is_ipv6 {
+            settings.listen.set_ip(std::net::Ipv6Addr::UNSPECIFIED.into());
+        }
         let settings = Arc::new(settings);
-        tracing::info!(image = %settings.image, namespace = %settings.namespace, "starting operator");
+        tracing::info!(image = %settings.image, namespace = %settings.namespace, cluster = ?cluster::current(), "starting operator");
 
         let (known, writer) = reflector::store::<ConsulDatacenter>();
         let watching = watcher(Api::<ConsulDatacenter>::all(client.clone()), watcher::Config::default())
@@ -95,12 +104,14 @@ pub fn run(settings: OperatorSettings, shutdown: CancellationToken) -> Boxed<'st
             });
         let injecting = injector::run(client.clone(), settings.clone(), known, shutdown.clone());
         let injecting = async { injecting.await.map_err(OperatorError::Injector) };
+        let tenure = leader_election::Tenure::default();
         let leading = leader_election::while_leading(
             client.clone(),
+            tenure.clone(),
             &settings.namespace,
             &settings.pod_name,
             shutdown.clone(),
-            lead(client.clone(), settings.clone(), shutdown.clone()),
+            lead(tenure.fence(client.clone()), settings.clone(), shutdown.clone()),
         );
         tokio::select! {
             () = watching => Ok(()), // A watch with back-off does not end.
@@ -142,7 +153,8 @@ async fn lead(client: Client, settings: Arc<OperatorSettings>, shutdown: Cancell
         servers: servers.clone(),
         clock: Arc::new(SystemClock),
         random: Arc::new(SystemRng),
-        seen: datacenter::FailureCounts::default(),
+        events: events::Events::new(client.clone(), &settings.pod_name),
+        memory: datacenter::Memory::default(),
     });
     let reconciling = controller
         .graceful_shutdown_on(async move { shutdown.cancelled().await })
@@ -154,6 +166,7 @@ async fn lead(client: Client, settings: Arc<OperatorSettings>, shutdown: Cancell
         });
     tokio::select! {
         () = reconciling => {}
+        () = uninstall::keep(client.clone(), settings.namespace.clone()) => {}
         () = rbac::keep(client.clone(), settings, known.clone()) => {}
         () = node_gc::keep(client, known, servers) => {}
     }

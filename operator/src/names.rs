@@ -6,12 +6,16 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::{Resource, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
 
+use crate::cluster;
+
 /// The field manager of everything the operator applies.
 pub(crate) const FIELD_MANAGER: &str = "lictor-operator";
 /// Port of server RPC.
 pub(crate) const RPC_PORT: i32 = 8300;
 /// Port of HTTPS.
 pub(crate) const HTTPS_PORT: i32 = 8501;
+/// Port of DNS.
+pub(crate) const DNS_PORT: i32 = 8600;
 /// The domain of service DNS names.
 pub(crate) const DNS_DOMAIN: &str = "consul";
 /// Label selector for resources that the operator manages.
@@ -20,9 +24,6 @@ pub(crate) const MANAGED_SELECTOR: &str = "app.kubernetes.io/managed-by=lictor-o
 pub(crate) const INJECTED_LABEL: &str = "lictor.dev/injected";
 /// Annotation with the renewal time of the certificate in a Secret.
 pub(crate) const RENEW_AFTER: &str = "lictor.dev/renew-after";
-
-/// The cluster's DNS domain.
-const CLUSTER_DOMAIN: &str = "cluster.local";
 
 /// The names of everything that belongs to one `ConsulDatacenter`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,14 +80,29 @@ impl Names {
         format!("{}-bootstrap-token", self.name)
     }
 
+    /// Service for DNS queries.
+    pub(crate) fn dns(&self) -> String {
+        format!("{}-dns", self.name)
+    }
+
+    /// Secret with the token of DNS queries.
+    pub(crate) fn dns_token(&self) -> String {
+        format!("{}-dns-token", self.name)
+    }
+
     /// The server pod of this ordinal.
     pub(crate) fn pod(&self, ordinal: i32) -> String {
         format!("{}-server-{ordinal}", self.name)
     }
 
+    /// The PersistentVolumeClaim of the server of this ordinal.
+    pub(crate) fn claim(&self, ordinal: i32) -> String {
+        format!("data-{}", self.pod(ordinal))
+    }
+
     /// DNS name that resolves to all servers, ready or not.
     pub(crate) fn server_host(&self) -> String {
-        format!("{}.{}.svc.{CLUSTER_DOMAIN}", self.server(), self.namespace)
+        format!("{}.{}.svc.{}", self.server(), self.namespace, cluster::current().domain)
     }
 
     /// DNS name of one server pod.
@@ -99,7 +115,7 @@ impl Names {
         let mut names = vec!["localhost".to_owned()];
         for service in [self.server(), self.client()] {
             let in_namespace = format!("{service}.{}", self.namespace);
-            let host = format!("{in_namespace}.svc.{CLUSTER_DOMAIN}");
+            let host = format!("{in_namespace}.svc.{}", cluster::current().domain);
             names.extend([service, in_namespace.clone(), format!("{in_namespace}.svc"), host]);
         }
         names.push(format!("*.{}", self.server_host()));

@@ -45,6 +45,11 @@ pub(crate) async fn bind_servers(
         .map(|datacenter| Names::of(datacenter))
         .map(|names| (names.namespace.clone(), names.server()))
         .collect();
+    let bindings = Api::<ClusterRoleBinding>::all(client.clone());
+    let bound = bindings.get(&settings.token_review_binding).await?.subjects.unwrap_or_default();
+    if bound.into_iter().map(|subject| (subject.namespace.unwrap_or_default(), subject.name)).eq(accounts.clone()) {
+        return Ok(());
+    }
     let subjects: Vec<_> = accounts
         .into_iter()
         .map(|(namespace, name)| json!({ "kind": "ServiceAccount", "namespace": namespace, "name": name }))
@@ -56,7 +61,6 @@ pub(crate) async fn bind_servers(
         "metadata": { "name": settings.token_review_binding },
         "subjects": subjects,
     });
-    let bindings = Api::<ClusterRoleBinding>::all(client.clone());
     let params = PatchParams::apply(FIELD_MANAGER).force();
     bindings.patch(&settings.token_review_binding, &params, &Patch::Apply(&patch)).await.map(drop)
 }

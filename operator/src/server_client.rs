@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use http::Method;
 use lictor_client::{Client, ClientError, ClientSettings};
 use lictor_runtime::transport::Boxed;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::names::{HTTPS_PORT, Names, RPC_PORT};
+use crate::names::{HTTPS_PORT, Names};
 
 /// Request timeout, including the connect.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,28 +23,6 @@ pub(crate) struct Access {
     pub ca_pem: String,
     /// Management token.
     pub token: String,
-}
-
-/// The observed state of a datacenter's servers.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Observation {
-    /// One entry per desired server.
-    pub servers: Vec<ServerAnswer>,
-    /// Names of the voters, as reported by one server that knows a leader.
-    pub voters: Vec<String>,
-}
-
-/// The observed state of one server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ServerAnswer {
-    /// Server name, equal to the pod name.
-    pub name: String,
-    /// The server's RPC address.
-    pub address: String,
-    /// Whether the server responded, even with an error.
-    pub answered: bool,
-    /// Name of the leader that it reports.
-    pub leader: Option<String>,
 }
 
 /// A catalog node that represents a pod.
@@ -70,7 +47,7 @@ pub(crate) enum CallError {
 
 impl CallError {
     /// The HTTP status, if there was a response.
-    fn status(&self) -> Option<u16> {
+    pub(crate) fn status(&self) -> Option<u16> {
         match self {
             Self::Client(ClientError::Status { status, .. }) => Some(*status),
             _ => None,
@@ -78,21 +55,23 @@ impl CallError {
     }
 }
 
-/// Observes a datacenter's servers. Tests use a fake.
-pub(crate) trait ObserveServers: Send + Sync {
-    /// Queries every desired server. Never fails: an unreachable server is part of the observation.
-    fn observe<'a>(&'a self, names: &'a Names, replicas: i32, access: &'a Access) -> Boxed<'a, Observation>;
+/// One request to the HTTP API of one server.
+pub(crate) struct Call<'a> {
+    pub ordinal: i32,
+    pub method: Method,
+    pub path: &'a str,
+    pub query: &'a [(&'a str, &'a str)],
+    pub body: Value,
+}
+
+/// The HTTP API of a datacenter's servers. Tests use a fake.
+pub(crate) trait ServerApi: Send + Sync {
+    /// Sends `call` and returns the JSON response, which is `null` if the body is empty.
+    fn send<'a>(&'a self, names: &'a Names, access: &'a Access, call: Call<'a>) -> Boxed<'a, Result<Value, CallError>>;
 }
 
 /// Queries real servers over HTTPS.
 pub(crate) struct HttpsServers;
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct AgentMember {
-    name: String,
-    addr: String,
-}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -102,32 +81,24 @@ struct CatalogNode {
     meta: Option<BTreeMap<String, String>>,
 }
 
-impl ObserveServers for HttpsServers {
-    fn observe<'a>(&'a self, names: &'a Names, replicas: i32, access: &'a Access) -> Boxed<'a, Observation> {
-        Box::pin(async move {
-            let mut observation = Observation {
-                servers: join_all((0..replicas).map(|ordinal| query_leader(names, ordinal, access))).await,
-                voters: Vec::new(),
+impl ServerApi for HttpsServers {
+    fn send<'a>(&'a self, names: &'a Names, access: &'a Access, call: Call<'a>) -> Boxed<'a, Result<Value, CallError>> {
+        let Call { ordinal, method, path, query, body } = call;
+        Box::pin(within(async move {
+            let client = client(&names.pod_host(ordinal), access)?;
+            let bytes = match method {
+                Method::PUT => return client.put_json(path, query, &body).await,
+                Method::POST => client.post_json(path, query, &body).await?,
+                Method::DELETE if body.is_null() => client.delete(path, query).await?,
+                Method::DELETE => client.delete_json(path, query, &body).await?,
+                _ => client.get_bytes(path, query).await?.0,
             };
-            let Some(knowing) = observation.servers.iter().position(|server| server.leader.is_some()) else {
-                return observation;
-            };
-            let host = names.pod_host(i32::try_from(knowing).unwrap_or_default());
-            let members = get::<Vec<AgentMember>>(&host, "/v1/agent/members", access).await.unwrap_or_default();
-            for server in &mut observation.servers {
-                server.leader = server.leader.take().map(|address| name_of(&address, names, replicas, &members));
+            if bytes.is_empty() {
+                return Ok(Value::Null);
             }
-            match get::<Vec<String>>(&host, "/v1/status/peers", access).await {
-                Ok(peers) => {
-                    let mut voters: Vec<_> =
-                        peers.iter().map(|address| name_of(address, names, replicas, &members)).collect();
-                    voters.sort();
-                    observation.voters = voters;
-                }
-                Err(error) => tracing::debug!(%error, host, "failed to list Raft peers"),
-            }
-            observation
-        })
+            serde_json::from_slice(&bytes)
+                .map_err(|error| ClientError::Reply { path: path.to_owned(), reason: error.to_string() })
+        }))
     }
 }
 
@@ -168,26 +139,6 @@ impl HttpsServers {
     }
 }
 
-async fn query_leader(names: &Names, ordinal: i32, access: &Access) -> ServerAnswer {
-    let host = names.pod_host(ordinal);
-    let answer = get::<String>(&host, "/v1/status/leader", access).await;
-    if let Err(error) = &answer {
-        tracing::debug!(%error, host, "failed to query server for its leader");
-    }
-    ServerAnswer {
-        name: names.pod(ordinal),
-        address: format!("{host}:{RPC_PORT}"),
-        // An error status still shows that the server is up.
-        answered: answer.as_ref().map_or_else(|error| error.status().is_some(), |_| true),
-        leader: answer.ok().filter(|leader| !leader.is_empty()),
-    }
-}
-
-async fn get<T: DeserializeOwned>(host: &str, path: &str, access: &Access) -> Result<T, CallError> {
-    let client = client(host, access)?;
-    within(async { client.get_json(path, &[]).await.map(|(value, _)| value) }).await
-}
-
 /// Tries each server in order until one succeeds or returns a 4xx status.
 async fn try_servers<T, Asking>(
     names: &Names,
@@ -220,29 +171,4 @@ fn client(host: &str, access: &Access) -> Result<Client, ClientError> {
         token: Some(access.token.clone()),
         ..ClientSettings::default()
     })
-}
-
-/// Resolves `address` to a server name by pod DNS name, then by the member list. Falls back to the address.
-fn name_of(address: &str, names: &Names, replicas: i32, members: &[AgentMember]) -> String {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let by_name = (0..replicas).find(|ordinal| names.pod_host(*ordinal) == host).map(|ordinal| names.pod(ordinal));
-    let by_member = || members.iter().find(|member| member.addr == host).map(|member| member.name.clone());
-    by_name.or_else(by_member).unwrap_or_else(|| address.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn server_name_resolves_by_dns_name_or_member_address() {
-        let names = Names { namespace: "consul".to_owned(), name: "dc1".to_owned() };
-        let members = [AgentMember { name: "dc1-server-2".to_owned(), addr: "10.1.0.7".to_owned() }];
-        assert_eq!(
-            name_of("dc1-server-1.dc1-server.consul.svc.cluster.local:8300", &names, 3, &members),
-            "dc1-server-1"
-        );
-        assert_eq!(name_of("10.1.0.7:8300", &names, 3, &members), "dc1-server-2");
-        assert_eq!(name_of("10.9.9.9:8300", &names, 3, &members), "10.9.9.9:8300");
-    }
 }

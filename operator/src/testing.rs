@@ -1,7 +1,7 @@
-//! A minimal fake Kubernetes API server that stores applied objects and counts changes.
+//! A fake Kubernetes API server: stores objects by path, and records writes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
@@ -16,9 +16,12 @@ pub(crate) struct FakeApi(Arc<Mutex<Stored>>);
 #[derive(Default)]
 struct Stored {
     objects: BTreeMap<String, Value>,
+    /// The last server-side apply, by path and query, which holds the field manager.
+    applied: BTreeMap<(String, String), Value>,
     changes: u64,
     writes: Vec<String>,
     refused: BTreeMap<String, String>,
+    hanging: Option<String>,
 }
 
 impl FakeApi {
@@ -29,9 +32,13 @@ impl FakeApi {
             let api = api.clone();
             async move {
                 let (parts, body) = request.into_parts();
+                let hangs = api.stored().hanging.as_ref().is_some_and(|part| parts.uri.path().contains(part));
+                if hangs {
+                    std::future::pending::<()>().await;
+                }
                 let bytes = body.collect().await.expect("a whole body").to_bytes();
                 let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };
-                let (code, answer) = api.answer(&parts.method, parts.uri.path(), body);
+                let (code, answer) = api.stored().answer(&parts, body);
                 let answer = Response::builder().status(code).body(Body::from(answer.to_string().into_bytes()));
                 Ok::<_, std::convert::Infallible>(answer.expect("a legal response"))
             }
@@ -41,79 +48,131 @@ impl FakeApi {
 
     /// Seeds `object` at `path` without recording a write.
     pub(crate) fn hold(&self, path: &str, object: Value) {
-        self.0.lock().expect("not poisoned").objects.insert(path.to_owned(), object);
+        let mut stored = self.stored();
+        if stored.objects.get(path) != Some(&object) {
+            stored.store(path.to_owned(), object);
+        }
     }
 
-    /// Rejects further patches of `path` with the given message.
+    /// Rejects further writes to `path` with the given message.
     pub(crate) fn refuse(&self, path: &str, words: &str) {
-        self.0.lock().expect("not poisoned").refused.insert(path.to_owned(), words.to_owned());
+        self.stored().refused.insert(path.to_owned(), words.to_owned());
+    }
+
+    /// Never responds to requests whose path contains `part`.
+    pub(crate) fn hang(&self, part: &str) {
+        self.stored().hanging = Some(part.to_owned());
     }
 
     /// Deletes the object at `path`.
     pub(crate) fn lose(&self, path: &str) {
-        self.0.lock().expect("not poisoned").objects.remove(path).expect("it was there");
+        self.stored().objects.remove(path).expect("it was there");
     }
 
     /// The object at `path`.
     pub(crate) fn object(&self, path: &str) -> Option<Value> {
-        self.0.lock().expect("not poisoned").objects.get(path).cloned()
+        self.stored().objects.get(path).cloned()
     }
 
     /// All objects. Each change bumps an object's `resourceVersion`.
     pub(crate) fn objects(&self) -> BTreeMap<String, Value> {
-        self.0.lock().expect("not poisoned").objects.clone()
+        self.stored().objects.clone()
     }
 
     /// Write requests since the last call, in order.
     pub(crate) fn take_writes(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().expect("not poisoned").writes)
+        std::mem::take(&mut self.stored().writes)
     }
 
-    fn answer(&self, method: &Method, path: &str, body: Value) -> (u16, Value) {
-        let mut stored = self.0.lock().expect("not poisoned");
-        let path = path.strip_suffix("/status").unwrap_or(path).to_owned();
-        match *method {
-            Method::GET => match stored.objects.get(&path) {
-                Some(object) => (200, object.clone()),
-                None if path.ends_with("/persistentvolumeclaims") || path.ends_with("/pods") => {
-                    let inside = format!("{path}/");
-                    let items: Vec<_> =
-                        stored.objects.iter().filter(|(at, _)| at.starts_with(&inside)).map(|(_, it)| it).collect();
-                    (200, json!({ "apiVersion": "v1", "kind": "List", "metadata": {}, "items": items }))
-                }
-                None => refusal(404, "NotFound"),
-            },
-            Method::POST if path.ends_with("/eviction") => {
-                let gone = stored.objects.remove(path.trim_end_matches("/eviction"));
-                gone.map_or_else(|| refusal(404, "NotFound"), |_| (201, json!({ "status": "Success" })))
-            }
-            Method::POST => {
-                let at = format!("{path}/{}", body["metadata"]["name"].as_str().expect("a name"));
-                stored.writes.push(format!("POST {at}"));
-                if stored.objects.contains_key(&at) {
-                    return refusal(409, "AlreadyExists");
-                }
-                (201, stored.store(at, body))
-            }
-            Method::PATCH => {
-                stored.writes.push(format!("PATCH {path}"));
-                if let Some(words) = stored.refused.get(&path) {
-                    return refusal(422, words);
-                }
-                let before = stored.objects.get(&path).cloned().unwrap_or_else(|| json!({}));
-                let mut after = before.clone();
-                merge(&mut after, body);
-                if after == before { (200, after) } else { (200, stored.store(path, after)) }
-            }
-            _ => refusal(405, "MethodNotAllowed"),
-        }
+    fn stored(&self) -> MutexGuard<'_, Stored> {
+        self.0.lock().expect("not poisoned")
     }
 }
 
 impl Stored {
+    fn answer(&mut self, request: &http::request::Parts, body: Value) -> (u16, Value) {
+        let (method, query) = (&request.method, request.uri.query().unwrap_or_default());
+        let path = request.uri.path();
+        let mut path = path.strip_suffix("/status").unwrap_or(path).to_owned();
+        if method == Method::GET {
+            return match self.objects.get(&path) {
+                Some(object) => (200, object.clone()),
+                None => self.list(&path, query).unwrap_or_else(|| refusal(404, "NotFound")),
+            };
+        }
+        if method == Method::POST && !path.ends_with("/eviction") {
+            path = format!("{path}/{}", body["metadata"]["name"].as_str().expect("a name"));
+        }
+        self.writes.push(format!("{method} {path}"));
+        if let Some(words) = self.refused.get(&path) {
+            return refusal(422, words);
+        }
+        let before = self.objects.get(&path);
+        let version = &body["metadata"]["resourceVersion"];
+        if version.is_string() && before.is_some_and(|before| before["metadata"]["resourceVersion"] != *version) {
+            return refusal(409, "Conflict");
+        }
+        match *method {
+            Method::POST if path.ends_with("/eviction") => {
+                self.delete(path.trim_end_matches("/eviction"), &body["deleteOptions"])
+            }
+            Method::DELETE => self.delete(&path, &body),
+            Method::POST if before.is_some() => refusal(409, "AlreadyExists"),
+            Method::POST => (201, self.store(path, body)),
+            Method::PUT if before.is_none() => refusal(404, "NotFound"),
+            Method::PUT => (200, self.store(path, body)),
+            Method::PATCH => {
+                let is_apply = request.headers[http::header::CONTENT_TYPE] == "application/apply-patch+yaml";
+                self.patch(path, is_apply.then_some(query), body)
+            }
+            _ => refusal(405, "MethodNotAllowed"),
+        }
+    }
+
+    /// Lists the collection at `path`, if it is one. Understands selectors of the form `key=value`.
+    fn list(&self, path: &str, query: &str) -> Option<(u16, Value)> {
+        let segments: Vec<&str> = path.split('/').skip(if path.starts_with("/apis/") { 4 } else { 3 }).collect();
+        let ([plural] | ["namespaces", _, plural]) = segments[..] else { return None };
+        let selector = query.split('&').find_map(|pair| pair.strip_prefix("labelSelector=")).unwrap_or_default();
+        let selector = selector.replace("%2F", "/");
+        let is_listed = |(at, object): &(&String, &Value)| {
+            let parent = at.rsplit_once('/').map_or("", |(parent, _)| parent);
+            let mut wanted = selector.split("%2C").filter_map(|pair| pair.split_once("%3D"));
+            (parent == path || segments.len() == 1 && parent.ends_with(&format!("/{plural}")))
+                && wanted.all(|(key, value)| object["metadata"]["labels"][key] == value)
+        };
+        let items: Vec<_> = self.objects.iter().filter(is_listed).map(|(_, object)| object).collect();
+        Some((200, json!({ "apiVersion": "v1", "kind": "List", "metadata": {}, "items": items })))
+    }
+
+    fn delete(&mut self, path: &str, options: &Value) -> (u16, Value) {
+        let Some(object) = self.objects.get(path) else { return refusal(404, "NotFound") };
+        let uid = &options["preconditions"]["uid"];
+        if uid.is_string() && *uid != object["metadata"]["uid"] {
+            return refusal(409, "Conflict");
+        }
+        (200, self.objects.remove(path).expect("it is there"))
+    }
+
+    /// A merge patch. An apply by `manager` also removes the fields that only its previous apply had.
+    fn patch(&mut self, path: String, manager: Option<&str>, body: Value) -> (u16, Value) {
+        let before = self.objects.get(&path).cloned();
+        let mut after = before.clone().unwrap_or_else(|| json!({}));
+        if let Some(manager) = manager
+            && let Some(previous) = self.applied.insert((path.clone(), manager.to_owned()), body.clone())
+        {
+            retract(&mut after, &previous, &body);
+        }
+        json_patch::merge(&mut after, &body);
+        if before.as_ref() == Some(&after) { (200, after) } else { (200, self.store(path, after)) }
+    }
+
     fn store(&mut self, path: String, mut object: Value) -> Value {
         self.changes += 1;
         object["metadata"]["resourceVersion"] = json!(self.changes.to_string());
+        if object["metadata"]["uid"].is_null() {
+            object["metadata"]["uid"] = json!(format!("uid-{}", self.changes));
+        }
         self.objects.insert(path, object.clone());
         object
     }
@@ -126,13 +185,12 @@ fn refusal(code: u16, reason: &str) -> (u16, Value) {
     )
 }
 
-fn merge(into: &mut Value, from: Value) {
-    match (into, from) {
-        (Value::Object(into), Value::Object(from)) => {
-            for (key, value) in from {
-                merge(into.entry(key).or_insert(Value::Null), value);
-            }
+fn retract(object: &mut Value, previous: &Value, now: &Value) {
+    let (Some(object), Some(previous)) = (object.as_object_mut(), previous.as_object()) else { return };
+    for (key, previous) in previous {
+        match (object.get_mut(key), now.get(key)) {
+            (Some(value), Some(now)) => retract(value, previous, now),
+            _ => drop(object.remove(key)),
         }
-        (into, from) => *into = from,
     }
 }

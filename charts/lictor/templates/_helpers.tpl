@@ -14,11 +14,16 @@ app.kubernetes.io/name: lictor-operator
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* Flux appends build metadata to a chart's version, and a label value cannot contain "+". */}}
+{{- define "lictor.labelValue" -}}
+{{ . | replace "+" "_" | trunc 63 | trimAll "-_." | quote }}
+{{- end }}
+
 {{- define "lictor.labels" -}}
 {{ include "lictor.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/version: {{ include "lictor.labelValue" .Chart.AppVersion }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | include "lictor.labelValue" }}
 {{- with .Values.commonLabels }}
 {{ toYaml . }}
 {{- end }}
@@ -27,4 +32,24 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{- define "lictor.image" -}}
 {{- if .Values.image.digest }}{{ printf "%s@%s" .Values.image.repository .Values.image.digest }}
 {{- else }}{{ printf "%s:%s" .Values.image.repository (default .Chart.AppVersion .Values.image.tag) }}{{ end }}
+{{- end }}
+
+{{/* "true" if admission assigns UIDs, otherwise "false". */}}
+{{- define "lictor.assignedUIDs" -}}
+{{- $value := toString (default "auto" (toString .Values.assignedUIDs | replace "<nil>" "")) }}
+{{- if eq $value "auto" }}{{ .Capabilities.APIVersions.Has "security.openshift.io/v1" }}{{ else }}{{ $value }}{{ end }}
+{{- end }}
+
+{{- define "lictor.podSecurityContext" -}}
+runAsNonRoot: true
+{{- if ne (include "lictor.assignedUIDs" .) "true" }}
+runAsUser: 65532
+runAsGroup: 65532
+{{- end }}
+seccompProfile:
+  type: RuntimeDefault
+{{- end }}
+
+{{- define "lictor.nodeSelector" -}}
+{{ merge (dict) (default (dict) .Values.nodeSelector) (dict "kubernetes.io/os" "linux") | toYaml }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- $port := default 9443 .Values.injector.port | int }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -27,9 +28,7 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      nodeSelector: {{- include "lictor.nodeSelector" . | nindent 8 }}
       {{- with .Values.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -39,12 +38,7 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{- include "lictor.selector" . | nindent 14 }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        seccompProfile:
-          type: RuntimeDefault
+      securityContext: {{- include "lictor.podSecurityContext" . | nindent 8 }}
       containers:
         - name: operator
           image: {{ include "lictor.image" . | quote }}
@@ -60,6 +54,20 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.namespace
+            - name: POD_IP
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
+            - name: LICTOR_LISTEN
+              value: "0.0.0.0:{{ $port }}"
+            {{- with .Values.clusterDomain }}
+            - name: LICTOR_CLUSTER_DOMAIN
+              value: {{ . | quote }}
+            {{- end }}
+            - name: LICTOR_ASSIGNED_UIDS
+              value: {{ include "lictor.assignedUIDs" . | quote }}
+            - name: LICTOR_DEPLOYMENT
+              value: {{ include "lictor.name" . }}-operator
             - name: LICTOR_IMAGE
               value: {{ include "lictor.image" . | quote }}
             - name: LICTOR_WEBHOOK_SERVICE
@@ -70,7 +78,7 @@ spec:
               value: {{ include "lictor.clusterName" . }}-tokenreview
           ports:
             - name: webhook
-              containerPort: 9443
+              containerPort: {{ $port }}
               protocol: TCP
           # The webhook listens only after it has loaded its certificate and listed the datacenters.
           readinessProbe:

@@ -5,7 +5,7 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{- include "lictor.labels" . | nindent 4 }}
 ---
-# Cluster-wide, because a ConsulDatacenter can be in any namespace. Secrets are accessed by name and never listed.
+# What the operator needs in all namespaces. rbac-datacenters.yaml has what it needs in those of datacenters.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -20,29 +20,13 @@ rules:
     verbs: [patch]
   - apiGroups: [apps]
     resources: [statefulsets]
-    verbs: [get, list, watch, create, patch]
-  - apiGroups: [""]
-    resources: [secrets]
-    verbs: [get, create, patch]
-  - apiGroups: [""]
-    resources: [services, configmaps, serviceaccounts]
-    verbs: [create, patch]
-  - apiGroups: [policy]
-    resources: [poddisruptionbudgets]
-    verbs: [create, patch]
-  - apiGroups: [networking.k8s.io]
-    resources: [networkpolicies]
-    verbs: [create, patch]
-  - apiGroups: [""]
-    resources: [persistentvolumeclaims]
-    verbs: [list, patch]
+    verbs: [list, watch]
+  - apiGroups: [events.k8s.io]
+    resources: [events]
+    verbs: [create]
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch]
-  # Rolling updates evict one server at a time, subject to the PodDisruptionBudget.
-  - apiGroups: [""]
-    resources: [pods/eviction]
-    verbs: [create]
   # The operator sets one field in each of these two cluster-scoped objects. It cannot create or delete them.
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
@@ -51,7 +35,7 @@ rules:
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterrolebindings]
     resourceNames: [{{ include "lictor.clusterName" . }}-tokenreview]
-    verbs: [patch]
+    verbs: [get, patch]
   - apiGroups: [rbac.authorization.k8s.io]
     resources: [clusterroles]
     resourceNames: [{{ include "lictor.clusterName" . }}-tokenreview]
@@ -82,14 +66,23 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [create]
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [create]
+  # The operator makes its Deployment the owner of both objects. With OwnerReferencesPermissionEnforcement, changing
+  # an owner needs delete.
+  - apiGroups: [apps]
+    resources: [deployments]
+    resourceNames: [{{ include "lictor.name" . }}-operator]
+    verbs: [get]
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames: [lictor-operator]
-    verbs: [get, patch, update]
+    verbs: [get, patch, delete]
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [lictor-injector-tls]
-    verbs: [update]
+    verbs: [get, update, patch, delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

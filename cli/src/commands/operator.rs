@@ -64,6 +64,7 @@ pub(super) fn run(flags: OperatorFlags) -> Result<Output, Failure> {
         let elsewhere = "For Raft, Autopilot and other subcommands, see `lictor operator -help`";
         Failure::new(format!("Error starting the Kubernetes operator: {error}\n{elsewhere}"))
     })?;
+    lictor_operator::detect_cluster().map_err(|error| Failure::of(&error))?;
     logging::begin(flags.log_level, flags.log_json)?;
     run_on_threads(Some(WORKERS), AGENT_BLOCKING_THREADS, serve(settings))
 }

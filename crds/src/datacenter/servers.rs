@@ -29,7 +29,8 @@ pub struct Servers {
     #[serde(default)]
     pub storage: Storage,
 
-    /// CPU and memory of each server. If unset, the server pods have the QoS class BestEffort.
+    /// CPU and memory of each server. A resource with neither a request nor a limit gets the request `100m` or
+    /// `128Mi`.
     #[serde(default)]
     pub resources: Resources,
 }

@@ -7,6 +7,7 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::access::{Acl, Dns};
 use super::config::{Config, Trust};
 use super::inject::{Inject, Naming};
 use super::servers::Servers;
@@ -75,6 +76,14 @@ pub struct ConsulDatacenterSpec {
     /// Replicas, storage and resources of the servers.
     #[serde(default)]
     pub servers: Servers,
+
+    /// What is allowed without an ACL rule or an intention.
+    #[serde(default)]
+    pub acl: Acl,
+
+    /// DNS for pods without a sidecar.
+    #[serde(default)]
+    pub dns: Dns,
 
     /// Which pods may get a sidecar, and which service identities their ServiceAccounts may use.
     #[serde(default)]

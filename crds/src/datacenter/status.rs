@@ -47,6 +47,10 @@ pub struct ConsulDatacenterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_ca: Option<String>,
 
+    /// Cluster IP of the Service `NAME-dns`, if `spec.dns.enabled` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_address: Option<String>,
+
     /// Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`
     /// and `Paused`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -9,7 +9,7 @@ const INTRODUCTION: &str = "\
 # Helm values
 
 The chart `charts/lictor` installs the operator and its sidecar injector. The servers are configured by a
-[ConsulDatacenter](crd.md), not by these values. Helm rejects a value that is not listed here.
+[ConsulDatacenter](crd.md), which `datacenter` can create. Helm rejects a value that is not listed here.
 
 ";
 

@@ -1,17 +1,14 @@
-//! Writes the desired resources with server-side apply, which is a no-op for unchanged fields. Requires a client.
+//! Writes the desired resources with server-side apply. Requires a client.
+//!
+//! An object is read first, and not written if neither it nor its desired state changed since the last apply.
 
-use std::fmt::Debug;
-
-use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
-use kube::api::{Patch, PatchParams, PostParams};
-use kube::{Api, Client, Resource, ResourceExt};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::json;
+use k8s_openapi::api::core::v1::{Secret, Service};
+use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::{Api, ResourceExt};
 
-use super::build::{Desired, RetainedSecret, VolumeGrowth};
+use super::build::{Desired, Object, RetainedSecret};
+use super::{ApiError, Pass, digest};
 use crate::names::FIELD_MANAGER;
 
 /// Field manager for the data of create-once Secrets. It differs from the manager that applies, so applying such a
@@ -20,65 +17,37 @@ const KEY_MAKER: &str = "lictor-operator-keys";
 
 /// The result of applying the desired resources.
 #[derive(Clone, Debug)]
-pub(crate) struct Applied {
+pub(super) struct Applied {
     /// The StatefulSet, with its status.
     pub stateful_set: StatefulSet,
-    /// Why volume expansion failed, if it did.
-    pub growth_refused: Option<String>,
-    /// Why the rolling update failed to evict a server, if it did.
-    pub update_refused: Option<String>,
-}
-
-/// A resource could not be applied.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to apply {kind} {name}")]
-pub(crate) struct ApplyError {
-    kind: String,
-    name: String,
-    #[source]
-    source: kube::Error,
+    /// Cluster IP of the DNS Service.
+    pub dns_address: Option<String>,
 }
 
 /// Applies all resources, Secrets first: a server must not start before its permanent keys are stored.
-pub(crate) async fn apply(client: &Client, wanted: &Desired) -> Result<Applied, ApplyError> {
-    let Desired {
-        retained_secrets,
-        server_tls,
-        service_account,
-        config_maps,
-        services,
-        disruption_budget,
-        network_policy,
-        stateful_set,
-        volume_growth,
-    } = wanted;
+pub(super) async fn apply(pass: &Pass<'_>, wanted: &Desired) -> Result<Applied, ApiError> {
+    let Desired { retained_secrets, objects, services, stateful_set } = wanted;
     for secret in retained_secrets {
-        create_once(client, secret).await?;
+        create_once(pass, secret).await?;
     }
-    put(client, server_tls).await?;
-    put(client, service_account).await?;
-    for config_map in config_maps {
-        put(client, config_map).await?;
+    for object in objects {
+        put(pass, object).await?;
     }
+    prune_services(pass, services).await?;
+    let mut dns_address = None;
     for service in services {
-        put(client, service).await?;
-    }
-    put(client, disruption_budget).await?;
-    put(client, network_policy).await?;
-    let stateful_set = put(client, stateful_set).await?;
-    let mut growth_refused = None;
-    for growth in volume_growth {
-        if let Err(error) = grow(client, growth).await {
-            // A StorageClass without volume expansion must not block the reconcile, so report it as a condition.
-            let reason = super::brief(&error);
-            growth_refused = Some(format!("failed to expand volume {} to {}: {reason}", growth.claim, growth.size));
+        let applied = put(pass, &Object::of(service)).await?;
+        if service.name_any() == pass.names.dns() {
+            dns_address = applied.data["spec"]["clusterIP"].as_str().map(str::to_owned);
         }
     }
-    Ok(Applied { stateful_set, growth_refused, update_refused: None })
+    let stateful_set = serde_json::from_value(serde_json::json!(put(pass, stateful_set).await?))
+        .map_err(|error| ApiError::of("decode StatefulSet", &stateful_set.name)(kube::Error::SerdeError(error)))?;
+    Ok(Applied { stateful_set, dns_address })
 }
 
 /// Creates the Secret if its data was just generated. Existing data is never overwritten.
-async fn create_once(client: &Client, RetainedSecret { metadata, data }: &RetainedSecret) -> Result<(), ApplyError> {
+async fn create_once(pass: &Pass<'_>, RetainedSecret { metadata, data }: &RetainedSecret) -> Result<(), ApiError> {
     let name = metadata.name.clone().unwrap_or_default();
     if let Some(data) = data {
         let mut secret = Secret { data: Some(data.clone()), ..Secret::default() };
@@ -86,34 +55,47 @@ async fn create_once(client: &Client, RetainedSecret { metadata, data }: &Retain
         secret.metadata.namespace.clone_from(&metadata.namespace);
         let params = PostParams { field_manager: Some(KEY_MAKER.to_owned()), ..PostParams::default() };
         // If the Secret was created concurrently, this fails and the next reconcile uses the existing one.
-        Api::<Secret>::namespaced(client.clone(), metadata.namespace.as_deref().unwrap_or_default())
-            .create(&params, &secret)
-            .await
-            .map_err(|source| ApplyError { kind: "Secret".to_owned(), name, source })?;
+        pass.api::<Secret>().create(&params, &secret).await.map_err(ApiError::of("create Secret", &name))?;
     }
-    put(client, &Secret { metadata: metadata.clone(), ..Secret::default() }).await.map(drop)
+    put(pass, &Object::of(&Secret { metadata: metadata.clone(), ..Secret::default() })).await.map(drop)
 }
 
-async fn put<K>(client: &Client, object: &K) -> Result<K, ApplyError>
-where
-    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned,
-{
-    let name = object.name_any();
-    let objects = Api::<K>::namespaced(client.clone(), &object.namespace().unwrap_or_default());
-    objects
-        .patch(&name, &PatchParams::apply(FIELD_MANAGER).force(), &Patch::Apply(object))
-        .await
-        .map_err(|source| ApplyError { kind: K::kind(&()).into_owned(), name, source })
+/// Applies `object` unless it is up to date, and returns it as stored.
+pub(super) async fn put(pass: &Pass<'_>, Object { resource, name, body }: &Object) -> Result<DynamicObject, ApiError> {
+    let objects = Api::<DynamicObject>::namespaced_with(pass.context.client.clone(), &pass.names.namespace, resource);
+    let (key, digest) = (format!("{} {name}", resource.kind), digest(body));
+    let last = pass.context.memory.with(pass.datacenter, |notes| notes.applied.get(&key).cloned());
+    if let Some((_, version)) = last.filter(|(applied, _)| *applied == digest)
+        && let Some(stored) = objects.get_opt(name).await.map_err(ApiError::of("read", &key))?
+        && stored.resource_version() == version
+    {
+        return Ok(stored);
+    }
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    let stored = objects.patch(name, &params, &Patch::Apply(body)).await.map_err(ApiError::of("apply", &key))?;
+    pass.context.memory.with(pass.datacenter, |notes| notes.applied.insert(key, (digest, stored.resource_version())));
+    Ok(stored)
 }
 
-async fn grow(client: &Client, VolumeGrowth { namespace, claim, size }: &VolumeGrowth) -> Result<(), kube::Error> {
-    let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
-    Api::<PersistentVolumeClaim>::namespaced(client.clone(), namespace)
-        .patch(
-            claim,
-            &PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() },
-            &Patch::Merge(&patch),
-        )
-        .await
-        .map(drop)
+/// Deletes the datacenter's Services that are no longer wanted, or that need another cluster IP, which is immutable.
+async fn prune_services(pass: &Pass<'_>, wanted: &[Service]) -> Result<(), ApiError> {
+    let services = pass.api::<Service>();
+    let stored = services.list(&ListParams::default().labels(&pass.names.selector_text())).await;
+    let address = |service: &Service| service.spec.as_ref().and_then(|spec| spec.cluster_ip.clone());
+    for service in stored.map_err(ApiError::of("list the Services of", &pass.names.name))? {
+        let name = service.name_any();
+        let fits = |wanted: &Service| {
+            wanted.name_any() == name && address(wanted).is_none_or(|fixed| Some(fixed) == address(&service))
+        };
+        if pass.owns(&service.metadata) && !wanted.iter().any(fits) {
+            let deleted = services.delete(&name, &same_uid(service.uid())).await;
+            deleted.map_err(ApiError::of("delete Service", &name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Parameters that delete only the object with this UID, not a successor with its name.
+pub(super) fn same_uid(uid: Option<String>) -> DeleteParams {
+    DeleteParams::background().preconditions(Preconditions { uid, resource_version: None })
 }

@@ -3,86 +3,85 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
 
-use crate::names::{Names, RENEW_AFTER};
+use super::ApiError;
+use crate::names::Names;
 
-/// Upper bound on claims per datacenter: five servers, plus headroom for leftover claims.
-const CLAIMS_MAX: u32 = 50;
+/// Upper bound on claims and pods per datacenter: five servers, plus headroom for leftovers.
+const OBJECTS_MAX: u32 = 50;
 
 /// The current resources of a datacenter.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Observed {
+pub(super) struct Observed {
     /// The Secrets with keys.
     pub keys: FoundKeys,
     /// The StatefulSet of the servers.
     pub stateful_set: Option<StatefulSet>,
+    /// The server pods.
+    pub pods: Vec<Pod>,
     /// Claims of the servers' volumes.
     pub claims: Vec<PersistentVolumeClaim>,
 }
 
-/// The data of each Secret that exists.
+/// Each Secret that exists.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FoundKeys {
-    pub server_ca: Option<SecretData>,
-    pub server_tls: Option<FoundCertificate>,
-    pub seal_key: Option<SecretData>,
-    pub bootstrap_token: Option<SecretData>,
+pub(super) struct FoundKeys {
+    pub server_ca: Option<FoundSecret>,
+    pub server_tls: Option<FoundSecret>,
+    pub seal_key: Option<FoundSecret>,
+    pub bootstrap_token: Option<FoundSecret>,
+    pub dns_token: Option<FoundSecret>,
 }
 
 /// A Secret's data, by key.
-pub(crate) type SecretData = BTreeMap<String, Vec<u8>>;
+pub(super) type SecretData = BTreeMap<String, Vec<u8>>;
 
-/// The server certificate and its renewal time.
-#[derive(Clone, Debug)]
-pub(crate) struct FoundCertificate {
+/// The parts of a Secret that a reconcile uses.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FoundSecret {
     pub data: SecretData,
-    pub renew_after: Option<String>,
+    pub annotations: BTreeMap<String, String>,
 }
 
-/// A resource could not be read.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to read {kind} {name}")]
-pub(crate) struct FetchError {
-    kind: &'static str,
-    name: String,
-    #[source]
-    source: kube::Error,
+impl Observed {
+    pub(super) fn claim(&self, name: &str) -> Option<&PersistentVolumeClaim> {
+        self.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name))
+    }
 }
 
 /// Reads the current resources of `datacenter`.
-pub(crate) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Result<Observed, FetchError> {
+pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Result<Observed, ApiError> {
     let names = Names::of(datacenter);
     let secrets = Api::<Secret>::namespaced(client.clone(), &names.namespace);
-    let data = |secret: Option<Secret>| secret.map(|secret| secret_data(&secret));
     let keys = FoundKeys {
-        server_ca: data(secret(&secrets, names.server_ca()).await?),
-        server_tls: secret(&secrets, names.server_tls()).await?.map(|secret| FoundCertificate {
-            data: secret_data(&secret),
-            renew_after: secret.annotations().get(RENEW_AFTER).cloned(),
-        }),
-        seal_key: data(secret(&secrets, names.seal_key()).await?),
-        bootstrap_token: data(secret(&secrets, names.bootstrap_token()).await?),
+        server_ca: secret(&secrets, Some(names.server_ca())).await?,
+        server_tls: secret(&secrets, Some(names.server_tls())).await?,
+        seal_key: secret(&secrets, Some(names.seal_key())).await?,
+        bootstrap_token: secret(&secrets, Some(names.bootstrap_token())).await?,
+        dns_token: secret(&secrets, datacenter.spec.dns.enabled.then(|| names.dns_token())).await?,
     };
     let stateful_set = Api::<StatefulSet>::namespaced(client.clone(), &names.namespace)
         .get_opt(&names.server())
         .await
-        .map_err(|source| FetchError { kind: "StatefulSet", name: names.server(), source })?;
-    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &names.namespace)
-        .list(&ListParams::default().labels(&names.selector_text()).limit(CLAIMS_MAX))
-        .await
-        .map_err(|source| FetchError { kind: "PersistentVolumeClaims of", name: names.server(), source })?
-        .items;
-    Ok(Observed { keys, stateful_set, claims })
+        .map_err(ApiError::of("read StatefulSet", &names.server()))?;
+    let selected = ListParams::default().labels(&names.selector_text()).limit(OBJECTS_MAX);
+    let pods = Api::<Pod>::namespaced(client.clone(), &names.namespace).list(&selected).await;
+    let pods = pods.map_err(ApiError::of("list the pods of", &names.server()))?.items;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &names.namespace).list(&selected).await;
+    let claims = claims.map_err(ApiError::of("list the PersistentVolumeClaims of", &names.server()))?.items;
+    Ok(Observed { keys, stateful_set, pods, claims })
 }
 
-async fn secret(secrets: &Api<Secret>, name: String) -> Result<Option<Secret>, FetchError> {
-    secrets.get_opt(&name).await.map_err(|source| FetchError { kind: "Secret", name, source })
-}
-
-fn secret_data(secret: &Secret) -> SecretData {
-    secret.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect()
+/// Reads the Secret, unless the spec does not use it and `name` is `None`.
+async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<FoundSecret>, ApiError> {
+    let Some(name) = name else { return Ok(None) };
+    let secret = secrets.get_opt(&name).await.map_err(ApiError::of("read Secret", &name))?;
+    Ok(secret.map(|secret| FoundSecret {
+        annotations: secret.annotations().clone(),
+        data: secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect(),
+    }))
 }

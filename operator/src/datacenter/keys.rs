@@ -13,9 +13,10 @@ use lictor_identity::{CaError, ServerCa, ServerCertificateRequest};
 use lictor_runtime::Rng;
 use serde_json::json;
 
-use super::fetch::{FoundCertificate, FoundKeys, SecretData};
+use super::fetch::{FoundKeys, FoundSecret, SecretData};
 use super::whole_second;
-use crate::names::{DNS_DOMAIN, Names};
+use crate::names::{DNS_DOMAIN, Names, RENEW_AFTER};
+use crate::server_client::Access;
 
 /// Lifetime of the server certificate.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -37,6 +38,8 @@ pub(crate) struct Keys {
     pub seal_key: RetainedData,
     /// `token`, `acl.json`.
     pub bootstrap_token: RetainedData,
+    /// The token of DNS queries, if `spec.dns.enabled` is set.
+    pub dns_token: Option<String>,
 }
 
 /// The data of a create-once Secret.
@@ -70,16 +73,10 @@ pub(crate) enum KeysError {
     },
 }
 
-impl Keys {
-    /// Certificate of the server CA, as PEM.
-    pub(crate) fn ca_pem(&self) -> Option<String> {
-        text(&self.server_ca.data, "ca.crt")
-    }
-
-    /// The initial management token.
-    pub(crate) fn token(&self) -> Option<String> {
-        text(&self.bootstrap_token.data, "token")
-    }
+/// Credentials for querying the servers, if the Secrets exist.
+pub(super) fn access(found: &FoundKeys) -> Option<Access> {
+    let ca_pem = text(&found.server_ca.as_ref()?.data, "ca.crt")?;
+    Some(Access { ca_pem, token: text(&found.bootstrap_token.as_ref()?.data, "token")? })
 }
 
 /// The trimmed UTF-8 value of `key`, if it is not empty.
@@ -89,7 +86,7 @@ pub(crate) fn text(data: &SecretData, key: &str) -> Option<String> {
 }
 
 /// Reuses the keys in `found` and generates the missing ones.
-pub(crate) fn complete(
+pub(super) fn complete(
     datacenter: &ConsulDatacenter,
     found: &FoundKeys,
     random: &dyn Rng,
@@ -98,7 +95,7 @@ pub(crate) fn complete(
     let names = Names::of(datacenter);
     let in_authority = |source| KeysError::Authority { secret: names.server_ca(), source };
     let (authority, server_ca) = match &found.server_ca {
-        Some(data) => {
+        Some(FoundSecret { data, .. }) => {
             let part = |key: &'static str| {
                 // Normalize trailing whitespace, which a restore may change: certificates are compared as strings.
                 let text = text(data, key).map(|text| text + "\n");
@@ -118,10 +115,10 @@ pub(crate) fn complete(
         None => issue(datacenter, &names, &authority, now).map_err(in_authority)?,
     };
     let seal_key = match &found.seal_key {
-        Some(data) if text(data, "seal.key").is_none() => {
+        Some(FoundSecret { data, .. }) if text(data, "seal.key").is_none() => {
             return Err(KeysError::Incomplete { secret: names.seal_key(), key: "seal.key" });
         }
-        Some(data) => RetainedData { data: data.clone(), fresh: false },
+        Some(FoundSecret { data, .. }) => RetainedData { data: data.clone(), fresh: false },
         None => {
             let mut bytes = [0; KEY_BYTES];
             random.fill(&mut bytes);
@@ -129,10 +126,10 @@ pub(crate) fn complete(
         }
     };
     let bootstrap_token = match &found.bootstrap_token {
-        Some(data) if text(data, "token").is_none() => {
+        Some(FoundSecret { data, .. }) if text(data, "token").is_none() => {
             return Err(KeysError::Incomplete { secret: names.bootstrap_token(), key: "token" });
         }
-        Some(data) => RetainedData { data: data.clone(), fresh: false },
+        Some(FoundSecret { data, .. }) => RetainedData { data: data.clone(), fresh: false },
         None => {
             let token = random.uuid();
             let configuration = json!({ "acl": { "tokens": { "initial_management": token } } }).to_string();
@@ -142,17 +139,20 @@ pub(crate) fn complete(
             }
         }
     };
-    Ok(Keys { server_ca, server_tls, renew_after, seal_key, bootstrap_token })
+    let dns_token = datacenter.spec.dns.enabled.then(|| {
+        found.dns_token.as_ref().and_then(|secret| text(&secret.data, "token")).unwrap_or_else(|| random.uuid())
+    });
+    Ok(Keys { server_ca, server_tls, renew_after, seal_key, bootstrap_token, dns_token })
 }
 
 /// The existing certificate, if this CA issued it and it is not due for renewal.
 fn usable_certificate(
-    found: Option<&FoundCertificate>,
+    found: Option<&FoundSecret>,
     authority: &ServerCa,
     now: SystemTime,
 ) -> Option<(SecretData, String)> {
-    let FoundCertificate { data, renew_after } = found?;
-    let renew_after = renew_after.as_ref()?;
+    let FoundSecret { data, annotations, .. } = found?;
+    let renew_after = annotations.get(RENEW_AFTER)?;
     let due: Timestamp = renew_after.parse().ok()?;
     let whole = ["tls.crt", "tls.key"].into_iter().all(|key| text(data, key).is_some());
     let ours = text(data, "ca.crt")? == authority.certificate_pem().trim();
@@ -185,6 +185,6 @@ pub(crate) fn renewal_time(now: SystemTime, lifetime: Duration, authority_ends: 
     whole_second(due).to_string()
 }
 
-fn secret<const N: usize>(entries: [(&str, &str); N]) -> SecretData {
+pub(super) fn secret<const N: usize>(entries: [(&str, &str); N]) -> SecretData {
     BTreeMap::from(entries.map(|(key, value)| (key.to_owned(), value.as_bytes().to_vec())))
 }

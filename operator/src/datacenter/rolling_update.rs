@@ -5,34 +5,36 @@
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
-use kube::api::{EvictParams, ListParams};
-use kube::{Api, Client, ResourceExt};
-use lictor_crds::datacenter::ConsulDatacenter;
+use kube::ResourceExt;
+use kube::api::PostParams;
+use serde_json::{Value, json};
 
-use super::status;
-use crate::names::Names;
-use crate::server_client::Observation;
+use super::Pass;
+use super::servers::Observation;
 
 /// Label with the revision of a pod's template.
 const REVISION: &str = "controller-revision-hash";
-/// Eviction status when the disruption budget is exhausted, because another server is being evicted.
-const TOO_MANY_REQUESTS: u16 = 429;
+/// Eviction statuses that the next reconcile resolves: the pod is gone or replaced, or the disruption budget is
+/// exhausted because another server is being evicted.
+const RETRY_LATER: [u16; 3] = [404, 409, 429];
 
 /// Evicts one outdated server, if that is safe now.
-pub(super) async fn step(
-    client: &Client,
-    datacenter: &ConsulDatacenter,
-    stateful_set: &StatefulSet,
-    observation: &Observation,
-) -> Result<(), kube::Error> {
+pub(super) async fn step(pass: &Pass<'_>, stateful_set: &StatefulSet) -> Result<(), kube::Error> {
     let Some(revision) = awaited(stateful_set) else { return Ok(()) };
-    let names = Names::of(datacenter);
-    let pods = Api::<Pod>::namespaced(client.clone(), &names.namespace);
-    let there = pods.list(&ListParams::default().labels(&names.selector_text())).await?.items;
-    let Some(pod) = next(&there, revision, datacenter.spec.servers.replicas, observation) else { return Ok(()) };
-    match pods.evict(&pod, &EvictParams::default()).await {
-        Ok(_) => tracing::info!(pod, revision, "evicted outdated server pod"),
-        Err(kube::Error::Api(status)) if status.code == TOO_MANY_REQUESTS => {}
+    let Some(pod) = next(&pass.found.pods, revision, &pass.observation) else { return Ok(()) };
+    let name = pod.name_any();
+    // Not `Api::evict`: it misspells `deleteOptions`, so the API server would ignore the precondition.
+    let eviction = json!({
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": { "name": name },
+        "deleteOptions": { "preconditions": { "uid": pod.uid() } },
+    });
+    let evicted: Result<Value, _> =
+        pass.api::<Pod>().create_subresource("eviction", &name, &PostParams::default(), &eviction).await;
+    match evicted {
+        Ok(_) => pass.normal("ReplacingServer", &format!("evicted {name} to update it to revision {revision}")).await,
+        Err(kube::Error::Api(status)) if RETRY_LATER.contains(&status.code) => {}
         Err(error) => return Err(error),
     }
     Ok(())
@@ -47,24 +49,22 @@ fn awaited(stateful_set: &StatefulSet) -> Option<&str> {
 
 /// Picks the pod to replace: an unhealthy one first, then, while all servers are healthy voters, the followers, and
 /// the leader last.
-fn next(pods: &[Pod], revision: &str, replicas: i32, observation: &Observation) -> Option<String> {
-    let is_whole = i32::try_from(pods.len()) == Ok(replicas);
-    if !is_whole || pods.iter().any(|pod| pod.metadata.deletion_timestamp.is_some()) {
+fn next<'a>(pods: &'a [Pod], revision: &str, observation: &Observation) -> Option<&'a Pod> {
+    if pods.len() != observation.servers.len() || pods.iter().any(|pod| pod.metadata.deletion_timestamp.is_some()) {
         return None; // The previous pod has not been replaced yet.
     }
     let is_outdated = |pod: &&Pod| pod.labels().get(REVISION).is_none_or(|of| of != revision);
     let unready = pods.iter().filter(|pod| !is_ready(pod)).count();
     // A server that fails its probe may still vote, and quorum may need it while another server is down.
-    let is_of_no_use = |pod: &&Pod| !is_ready(pod) && (unready == 1 || !status::follows(observation, &pod.name_any()));
+    let is_of_no_use = |pod: &&Pod| !is_ready(pod) && (unready == 1 || !observation.follows(&pod.name_any()));
     if let Some(pod) = pods.iter().filter(is_outdated).find(is_of_no_use) {
-        return Some(pod.name_any());
+        return Some(pod);
     }
-    if !pods.iter().all(is_ready) || !status::all_vote(replicas, observation) {
+    if !pods.iter().all(is_ready) || !observation.all_vote() {
         return None;
     }
-    let leader = status::leader(observation);
-    let outdated = pods.iter().filter(is_outdated).map(ResourceExt::name_any);
-    outdated.max_by_key(|name| (leader.as_ref() != Some(name), name.clone()))
+    let is_follower = |name: &str| observation.leader() != Some(name);
+    pods.iter().filter(is_outdated).max_by_key(|pod| (is_follower(&pod.name_any()), pod.name_any()))
 }
 
 fn is_ready(pod: &Pod) -> bool {
@@ -74,10 +74,12 @@ fn is_ready(pod: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
-    use crate::server_client::ServerAnswer;
+    use crate::datacenter::servers::{Peer, ServerState};
+
+    fn next(pods: &[Pod], revision: &str, observation: &Observation) -> Option<String> {
+        super::next(pods, revision, observation).map(ResourceExt::name_any)
+    }
 
     fn pod(ordinal: i32, revision: &str, ready: &str) -> Pod {
         let pod = json!({
@@ -90,44 +92,40 @@ mod tests {
     /// Three healthy voters. The last one is the leader.
     fn all_well() -> Observation {
         let name = |ordinal: i32| format!("dc1-server-{ordinal}");
-        let server = |ordinal| ServerAnswer {
-            name: name(ordinal),
-            answered: true,
-            leader: Some(name(2)),
-            ..ServerAnswer::default()
-        };
-        Observation { servers: (0..3).map(server).collect(), voters: (0..3).map(name).collect() }
+        let server = |ordinal| ServerState { name: name(ordinal), has_leader: true, ..ServerState::default() };
+        let peer = |ordinal| Peer { node: name(ordinal), leader: ordinal == 2, voter: true, ..Peer::default() };
+        Observation { servers: (0..3).map(server).collect(), peers: (0..3).map(peer).collect() }
     }
 
     #[test]
     fn replaces_followers_then_leader_one_at_a_time() {
         let mut pods = [pod(0, "old", "True"), pod(1, "old", "True"), pod(2, "old", "True")];
         for ordinal in [1, 0, 2] {
-            assert_eq!(next(&pods, "new", 3, &all_well()), Some(format!("dc1-server-{ordinal}")));
+            assert_eq!(next(&pods, "new", &all_well()), Some(format!("dc1-server-{ordinal}")));
             let index = usize::try_from(ordinal).expect("small");
             let others: Vec<Pod> = pods.iter().filter(|pod| **pod != pods[index]).cloned().collect();
-            assert_eq!(next(&others, "new", 3, &all_well()), None, "it is gone");
+            assert_eq!(next(&others, "new", &all_well()), None, "it is gone");
             pods[index] = pod(ordinal, "new", "False");
-            assert_eq!(next(&pods, "new", 3, &all_well()), None, "it is not ready yet");
+            assert_eq!(next(&pods, "new", &all_well()), None, "it is not ready yet");
             pods[index] = pod(ordinal, "new", "True");
         }
-        assert_eq!(next(&pods, "new", 3, &all_well()), None, "all are new");
+        assert_eq!(next(&pods, "new", &all_well()), None, "all are new");
     }
 
     #[test]
     fn keeps_healthy_servers_while_another_is_down() {
         let mut pods = [pod(0, "old", "False"), pod(1, "old", "True"), pod(2, "old", "True")];
-        assert_eq!(next(&pods, "new", 3, &all_well()), Some("dc1-server-0".to_owned()), "the new template may heal it");
+        assert_eq!(next(&pods, "new", &all_well()), Some("dc1-server-0".to_owned()), "the new template may heal it");
         pods[0] = pod(0, "new", "False");
-        assert_eq!(next(&pods, "new", 3, &all_well()), None);
+        assert_eq!(next(&pods, "new", &all_well()), None);
         pods[0] = pod(0, "new", "True");
         let mut learning = all_well();
-        learning.voters.remove(0);
-        assert_eq!(next(&pods, "new", 3, &learning), None, "it does not vote yet");
+        learning.peers[0].voter = false;
+        assert_eq!(next(&pods, "new", &learning), None, "it does not vote yet");
         pods = [pod(0, "new", "False"), pod(1, "old", "False"), pod(2, "old", "True")];
-        assert_eq!(next(&pods, "new", 3, &all_well()), None, "it votes, if slowly, and the quorum needs it");
+        assert_eq!(next(&pods, "new", &all_well()), None, "it votes, if slowly, and the quorum needs it");
         let mut down = all_well();
-        down.servers[1].answered = false;
-        assert_eq!(next(&pods, "new", 3, &down), Some("dc1-server-1".to_owned()), "the new template may heal it");
+        down.servers[1].has_leader = false;
+        assert_eq!(next(&pods, "new", &down), Some("dc1-server-1".to_owned()), "the new template may heal it");
     }
 }

@@ -1,127 +1,41 @@
 //! Reconcile tests against a fake API server and fake Lictor servers.
 
-use std::sync::Mutex;
+mod access;
+mod fake_servers;
+mod platforms;
+mod rollout;
+mod world;
 
-use kube::runtime::reflector;
-use kube::runtime::watcher::Event;
-use lictor_runtime::SeededRng;
-use lictor_runtime::transport::Boxed;
 use serde_json::{Value, json};
 
+use self::world::{BINDING, CORE, RESOURCE, STATEFUL_SET, World, claim};
 use super::*;
-use crate::server_client::{Access, ServerAnswer};
-use crate::testing::FakeApi;
 
 const SECRETS: &str = "/api/v1/namespaces/consul/secrets";
-const STATEFUL_SET: &str = "/apis/apps/v1/namespaces/consul/statefulsets/dc1-server";
-const RESOURCE: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
-const BINDING: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/lictor-tokenreview";
+const DAY: Duration = Duration::from_secs(86_400);
 
-#[derive(Default)]
-struct FakeServers(Mutex<Observation>);
-
-impl ObserveServers for FakeServers {
-    fn observe<'a>(&'a self, _: &'a Names, _: i32, access: &'a Access) -> Boxed<'a, Observation> {
-        assert!(access.ca_pem.contains("BEGIN CERTIFICATE") && access.token.len() == 36);
-        Box::pin(async { self.0.lock().expect("not poisoned").clone() })
+#[tokio::test]
+async fn unchanged_datacenter_causes_no_write() {
+    let world = World::ready(json!({ "dns": { "enabled": true }, "acl": { "anonymousRead": true } })).await;
+    world.step().await;
+    world.api.take_writes();
+    world.servers().writes.clear();
+    for _ in 0..3 {
+        world.step().await;
     }
-}
-
-struct FixedClock(SystemTime);
-
-impl Clock for FixedClock {
-    fn now(&self) -> SystemTime {
-        self.0
-    }
-}
-
-struct World {
-    api: FakeApi,
-    says: Arc<FakeServers>,
-    resource: Value,
-}
-
-impl World {
-    fn new(spec: Value) -> Self {
-        let resource = json!({
-            "apiVersion": "lictor.dev/v1alpha1",
-            "kind": "ConsulDatacenter",
-            "metadata": { "name": "dc1", "namespace": "consul", "uid": "7d0c", "generation": 1 },
-            "spec": spec,
-        });
-        let api = FakeApi::default();
-        api.hold(RESOURCE, resource.clone());
-        api.hold(BINDING, json!({
-            "apiVersion": "rbac.authorization.k8s.io/v1",
-            "kind": "ClusterRoleBinding",
-            "metadata": { "name": "lictor-tokenreview" },
-            "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "lictor-tokenreview" },
-        }));
-        Self { api, says: Arc::default(), resource }
-    }
-
-    /// Reconciles the stored resource once, with the test's spec.
-    async fn pass_at(&self, now: SystemTime) -> Result<Action, Error> {
-        let mut resource = self.api.object(RESOURCE).expect("stored");
-        resource["spec"] = self.resource["spec"].clone();
-        let datacenter: ConsulDatacenter = serde_json::from_value(resource).expect("a legal resource");
-        let (known, mut writer) = reflector::store();
-        writer.apply_watcher_event(&Event::Apply(datacenter.clone()));
-        let settings = OperatorSettings::from_environment(|name| match name {
-            "LICTOR_LISTEN" | "LICTOR_TOKEN_REVIEW_BINDING" => None,
-            _ => Some("registry.example/lictor:1".to_owned()),
-        });
-        let context = Context {
-            client: self.api.client(),
-            settings: Arc::new(settings.expect("legal")),
-            known,
-            servers: self.says.clone(),
-            clock: Arc::new(FixedClock(now)),
-            random: Arc::new(SeededRng::new(7)),
-            seen: FailureCounts::default(),
-        };
-        reconcile(Arc::new(datacenter), Arc::new(context)).await
-    }
-
-    async fn pass(&self) -> Result<Action, Error> {
-        self.pass_at(start()).await
-    }
-
-    /// Makes all servers healthy, with `dc1-server-0` as the leader.
-    fn all_well(&self) {
-        let server = |ordinal: i32| ServerAnswer {
-            name: format!("dc1-server-{ordinal}"),
-            address: format!("dc1-server-{ordinal}.dc1-server.consul.svc.cluster.local:8300"),
-            answered: true,
-            leader: Some("dc1-server-0".to_owned()),
-        };
-        let servers: Vec<_> = (0..3).map(server).collect();
-        let voters = servers.iter().map(|server| server.name.clone()).collect();
-        *self.says.0.lock().expect("not poisoned") = Observation { servers, voters };
-        let mut set = self.api.object(STATEFUL_SET).expect("applied");
-        set["status"] = json!({ "replicas": 3, "readyReplicas": 3, "updatedReplicas": 3, "updateRevision": "a" });
-        self.api.hold(STATEFUL_SET, set);
-    }
-
-    fn condition(&self, type_: &str) -> Value {
-        let resource = self.api.object(RESOURCE).expect("stored");
-        let conditions = resource["status"]["conditions"].as_array().expect("conditions").clone();
-        conditions.into_iter().find(|condition| condition["type"] == type_).expect("this condition is always there")
-    }
-}
-
-fn start() -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000)
+    assert_eq!(world.api.take_writes(), [""; 0]);
+    assert_eq!(world.servers().writes, [""; 0]);
 }
 
 #[tokio::test]
-async fn reconcile_is_idempotent() {
-    let world = World::new(json!({}));
-    world.pass().await.expect("first pass");
-    let settled = world.api.objects();
-    assert!(settled.len() >= 14, "{:?}", settled.keys());
-    world.pass().await.expect("second pass");
-    assert_eq!(world.api.objects(), settled);
+async fn changed_or_deleted_object_is_restored() {
+    let world = World::ready(json!({})).await;
+    let config = world.core("configmaps/dc1-server-config")["data"].clone();
+    world.patch(&format!("{CORE}/configmaps/dc1-server-config"), json!({ "data": { "server.json": "{}" } }));
+    world.api.lose(&format!("{CORE}/services/dc1-client"));
+    world.step().await;
+    assert_eq!(world.core("configmaps/dc1-server-config")["data"], config);
+    assert!(world.core("services/dc1-client").is_object());
 }
 
 #[tokio::test]
@@ -134,7 +48,7 @@ async fn keys_are_created_once_before_servers() {
     let first_server = writes.iter().position(|write| write.ends_with(STATEFUL_SET)).expect("applied");
     let last_key = writes.iter().rposition(|write| write.starts_with("POST")).expect("created");
     assert!(last_key < first_server);
-    world.pass_at(start() + Duration::from_secs(60)).await.expect("second pass");
+    world.pass().await.expect("second pass");
     assert!(world.api.take_writes().iter().all(|write| !write.starts_with("POST")));
 }
 
@@ -144,9 +58,11 @@ async fn certificate_is_renewed_when_due_by_same_ca() {
     world.pass().await.expect("first pass");
     let of = |key: &str| world.api.object(&format!("{SECRETS}/dc1-server-tls")).expect("applied")["data"][key].clone();
     let (authority, first) = (of("ca.crt"), of("tls.crt"));
-    world.pass_at(start() + Duration::from_secs(200 * 86_400)).await.expect("too early");
+    world.advance(200 * DAY);
+    world.pass().await.expect("too early");
     assert_eq!(of("tls.crt"), first);
-    world.pass_at(start() + Duration::from_secs(230 * 86_400)).await.expect("due");
+    world.advance(30 * DAY);
+    world.pass().await.expect("due");
     assert_ne!(of("tls.crt"), first);
     assert_eq!(of("ca.crt"), authority);
 }
@@ -157,7 +73,7 @@ async fn ready_once_all_servers_vote_and_report_leader() {
     world.pass().await.expect("first pass");
     assert_eq!(world.condition("Ready")["status"], "False");
     assert_eq!(world.condition("QuorumHealthy")["reason"], "Starting");
-    world.all_well();
+    world.tick();
     world.pass().await.expect("second pass");
     let status = world.api.object(RESOURCE).expect("stored")["status"].clone();
     assert_eq!(world.condition("Ready")["status"], "True", "{status:#}");
@@ -168,41 +84,17 @@ async fn ready_once_all_servers_vote_and_report_leader() {
 }
 
 #[tokio::test]
-async fn rolling_update_evicts_one_server_and_reports_not_ready() {
-    let world = World::new(json!({}));
-    world.pass().await.expect("first pass");
-    world.all_well();
-    let path = |ordinal: i32| format!("/api/v1/namespaces/consul/pods/dc1-server-{ordinal}");
-    for ordinal in 0..3 {
-        let pod = json!({
-            "apiVersion": "v1", "kind": "Pod",
-            "metadata": { "name": format!("dc1-server-{ordinal}"), "labels": { "controller-revision-hash": "a" } },
-            "status": { "conditions": [{ "type": "Ready", "status": "True" }] },
-        });
-        world.api.hold(&path(ordinal), pod);
-    }
-    let mut set = world.api.object(STATEFUL_SET).expect("applied");
-    assert_eq!(set["spec"]["updateStrategy"]["type"], "OnDelete");
-    set["status"] = json!({ "replicas": 3, "readyReplicas": 3, "updateRevision": "b" });
-    world.api.hold(STATEFUL_SET, set);
-    for _ in 0..2 {
-        world.pass().await.expect("a pass");
-        let left: Vec<i32> = (0..3).filter(|ordinal| world.api.object(&path(*ordinal)).is_some()).collect();
-        assert_eq!(left, [0, 1], "one at a time");
-        assert_eq!(world.condition("Ready")["status"], "False");
-    }
-}
-
-#[tokio::test]
 async fn lost_quorum_is_not_reported_as_starting() {
     let world = World::new(json!({}));
     world.pass().await.expect("first pass");
-    world.all_well();
+    world.tick();
     world.pass().await.expect("second pass");
-    world.says.0.lock().expect("not poisoned").servers.iter_mut().for_each(|server| server.leader = None);
+    world.servers().down.extend([1, 2]);
+    world.tick();
     world.pass().await.expect("third pass");
     assert_eq!(world.condition("QuorumHealthy")["reason"], "Lost");
     assert_eq!(world.condition("LeaderElected")["status"], "False");
+    assert_eq!(world.events("QuorumLost").len(), 1);
     assert_eq!(world.api.object(RESOURCE).expect("stored")["status"]["bootstrapped"], true);
 }
 
@@ -211,7 +103,7 @@ async fn lost_key_is_reported_and_not_regenerated() {
     for secret in ["dc1-seal-key", "dc1-server-ca", "dc1-bootstrap-token"] {
         let world = World::new(json!({}));
         world.pass().await.expect("first pass");
-        world.all_well();
+        world.tick();
         world.pass().await.expect("second pass");
         world.api.lose(&format!("{SECRETS}/{secret}"));
         world.pass().await.expect("third pass");
@@ -244,7 +136,7 @@ async fn keys_are_not_regenerated_for_existing_volumes() {
     let world = World::new(json!({}));
     let claim = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-        "metadata": { "name": "data-dc1-server-0", "namespace": "consul" },
+        "metadata": { "name": "data-dc1-server-0", "labels": Names { namespace: "consul".into(), name: "dc1".into() }.selector() },
     });
     world.api.hold("/api/v1/namespaces/consul/persistentvolumeclaims/data-dc1-server-0", claim);
     world.pass().await.expect("a pass");
@@ -254,35 +146,28 @@ async fn keys_are_not_regenerated_for_existing_volumes() {
 
 #[tokio::test]
 async fn paused_datacenter_only_updates_status() {
-    let mut world = World::new(json!({}));
+    let world = World::new(json!({}));
     world.pass().await.expect("first pass");
     world.api.take_writes();
-    world.resource["spec"] = json!({ "paused": true, "image": "other:2" });
+    world.edit(json!({ "paused": true, "image": "other:2" }));
     world.pass().await.expect("second pass");
     assert_eq!(world.api.take_writes(), [format!("PATCH {RESOURCE}")]);
     assert_eq!(world.condition("Paused")["status"], "True");
 }
 
 #[tokio::test]
-async fn bound_volumes_expand_without_changing_claim_template() {
-    let mut world = World::new(json!({}));
-    world.pass().await.expect("first pass");
-    let path = |ordinal: i32| format!("/api/v1/namespaces/consul/persistentvolumeclaims/data-dc1-server-{ordinal}");
-    for (ordinal, phase) in [(0, "Bound"), (1, "Pending")] {
-        let claim = json!({
-            "apiVersion": "v1", "kind": "PersistentVolumeClaim",
-            "metadata": { "name": format!("data-dc1-server-{ordinal}"), "namespace": "consul" },
-            "spec": { "resources": { "requests": { "storage": "10Gi" } } },
-            "status": { "phase": phase },
-        });
-        world.api.hold(&path(ordinal), claim);
-    }
-    world.resource["spec"] = json!({ "servers": { "storage": { "size": "20Gi" } } });
-    world.pass().await.expect("second pass");
-    let size = |ordinal: i32| {
-        world.api.object(&path(ordinal)).expect("held")["spec"]["resources"]["requests"]["storage"].clone()
-    };
-    assert_eq!((size(0), size(1)), (json!("20Gi"), json!("10Gi")));
+async fn only_bound_and_smaller_volumes_expand() {
+    let world = World::ready(json!({})).await;
+    assert_eq!(world.condition("StorageReady")["status"], "True");
+    world.patch(&claim(1), json!({ "status": { "phase": "Pending" } }));
+    world.patch(&claim(2), json!({ "spec": { "resources": { "requests": { "storage": "1Ti" } } } }));
+    world.edit(json!({ "servers": { "storage": { "size": "20Gi" } } }));
+    world.step().await;
+    let size =
+        |ordinal| world.api.object(&claim(ordinal)).expect("held")["spec"]["resources"]["requests"]["storage"].take();
+    assert_eq!([size(0), size(1), size(2)], ["20Gi", "10Gi", "1Ti"]);
+    let storage = world.condition("StorageReady");
+    assert_eq!([&storage["reason"], &storage["message"]], ["ClaimsPending", "not bound: data-dc1-server-1"]);
     let set = world.api.object(STATEFUL_SET).expect("applied");
     assert_eq!(set["spec"]["volumeClaimTemplates"][0]["spec"]["resources"]["requests"]["storage"], "10Gi");
 }
@@ -327,6 +212,18 @@ async fn network_policy_allows_rpc_and_gossip_between_servers() {
 }
 
 #[tokio::test]
+async fn servers_request_what_the_spec_leaves_open() {
+    for (resources, requests) in [
+        (json!({}), json!({ "cpu": "100m", "memory": "128Mi" })),
+        (json!({ "requests": { "cpu": "2" }, "limits": { "memory": "64Mi" } }), json!({ "cpu": "2" })),
+    ] {
+        let world = World::new(json!({ "servers": { "resources": resources } }));
+        world.step().await;
+        assert_eq!(world.pod_spec()["containers"][0]["resources"]["requests"], requests);
+    }
+}
+
+#[tokio::test]
 async fn containers_meet_restricted_pod_security() {
     let world = World::new(json!({}));
     world.pass().await.expect("a pass");
@@ -352,16 +249,11 @@ async fn config_maps_reflect_spec() {
         },
     }));
     world.pass().await.expect("a pass");
-    let config = "/api/v1/namespaces/consul/configmaps";
-    let file = |name: &str, file: &str| -> Value {
-        let object = world.api.object(&format!("{config}/{name}")).expect("applied");
-        serde_json::from_str(object["data"][file].as_str().expect("text")).expect("JSON")
-    };
-    let server = file("dc1-server-config", "server.json");
+    let server = world.file("dc1-server-config", "server.json");
     assert_eq!(server["datacenter"], "east");
     assert_eq!(server["bootstrap_expect"], 3);
     assert_eq!(server["server_addresses"][2], "dc1-server-2.dc1-server.consul.svc.cluster.local:8300");
-    let login = file("dc1-login", "kubernetes-login.json");
+    let login = world.file("dc1-login", "kubernetes-login.json");
     assert_eq!(login["audience"], "lictor://consul/dc1");
     assert_eq!(login["bindings"][0]["service_account"], "web");
 }

@@ -36,7 +36,7 @@ impl ValidationError {
 }
 
 /// Checks that the datacenter is not paused and has not lost a key.
-pub(crate) fn validate(datacenter: &ConsulDatacenter, found: &Observed) -> Result<(), ValidationError> {
+pub(super) fn validate(datacenter: &ConsulDatacenter, found: &Observed) -> Result<(), ValidationError> {
     if datacenter.spec.paused {
         return Err(ValidationError::Paused);
     }

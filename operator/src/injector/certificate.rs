@@ -26,7 +26,7 @@ use crate::names::{FIELD_MANAGER, RENEW_AFTER};
 use crate::settings::OperatorSettings;
 
 /// Name of the Secret, in the operator's namespace.
-const SECRET: &str = "lictor-injector-tls";
+pub(crate) const SECRET: &str = "lictor-injector-tls";
 /// Certificate lifetime. Each certificate has its own CA, which signs nothing else.
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// Age at which the certificate is renewed.
@@ -120,6 +120,7 @@ async fn look(
             let previous = found.data.as_ref().and_then(|data| data.get("ca.crt").cloned());
             let mut renewed = make(settings, previous, now)?;
             renewed.metadata.resource_version = found.resource_version();
+            renewed.metadata.owner_references = found.metadata.owner_references;
             secrets.replace(SECRET, &params, &renewed).await
         }
         None => secrets.create(&params, &make(settings, None, now)?).await,
@@ -154,7 +155,7 @@ fn make(
     let service = &settings.webhook_service;
     request.dns_names = vec![
         format!("{service}.{}.svc", settings.namespace),
-        format!("{service}.{}.svc.cluster.local", settings.namespace),
+        format!("{service}.{}.svc.{}", settings.namespace, crate::cluster::current().domain),
     ];
     request.valid_for = LIFETIME;
     let issued = authority.sign_server(&request, now)?;

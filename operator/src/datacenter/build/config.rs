@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::ConfigMap;
-use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_crds::datacenter::{ConsulDatacenter, Decision};
 use serde_json::{Value, json};
 
-use crate::names::{HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::cluster;
+use crate::datacenter::keys::Keys;
+use crate::names::{DNS_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 
 /// Mount paths in the server container. They cannot be under `/lictor`, which is the binary.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/lictor/config";
 pub(super) const SECRET_CONFIG_DIRECTORY: &str = "/etc/lictor/secret-config";
+pub(super) const DNS_CONFIG_DIRECTORY: &str = "/etc/lictor/dns-config";
 pub(super) const LOGIN_DIRECTORY: &str = "/etc/lictor/login";
 pub(super) const TLS_DIRECTORY: &str = "/etc/lictor/tls";
 pub(super) const SEAL_DIRECTORY: &str = "/etc/lictor/seal";
@@ -25,28 +28,47 @@ pub(super) fn server(datacenter: &ConsulDatacenter) -> ConfigMap {
     let names = Names::of(datacenter);
     let replicas = datacenter.spec.servers.replicas;
     let addresses: Vec<_> = (0..replicas).map(|ordinal| format!("{}:{RPC_PORT}", names.pod_host(ordinal))).collect();
-    let content = json!({
+    let mut content = settings(datacenter);
+    content["bootstrap_expect"] = json!(replicas);
+    content["server_addresses"] = json!(addresses);
+    config_map(datacenter, names.server_config(), "server.json", &content)
+}
+
+/// A digest of everything that a server reads only at startup. It is part of the pod template, so a change starts a
+/// rolling update. It omits the list of servers: a member of a cluster learns that from Raft.
+pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys) -> String {
+    crate::datacenter::digest(&json!([settings(datacenter), keys.dns_token]))
+}
+
+fn settings(datacenter: &ConsulDatacenter) -> Value {
+    let (spec, any) = (&datacenter.spec, cluster::current().any_address());
+    let mut settings = json!({
         "server": true,
-        "datacenter": datacenter.spec.datacenter,
-        "bootstrap_expect": replicas,
-        "bind_addr": "0.0.0.0",
+        "datacenter": spec.datacenter,
+        "bind_addr": any,
         "client_addr": "127.0.0.1",
-        "addresses": { "https": "0.0.0.0" },
-        "ports": { "http": 8500, "https": HTTPS_PORT, "dns": 8600, "server": RPC_PORT },
-        "server_addresses": addresses,
+        "addresses": { "https": any },
+        "ports": { "http": 8500, "https": HTTPS_PORT, "dns": DNS_PORT, "server": RPC_PORT },
         "tls": { "defaults": {
             "ca_file": format!("{TLS_DIRECTORY}/ca.crt"),
             "cert_file": format!("{TLS_DIRECTORY}/tls.crt"),
             "key_file": format!("{TLS_DIRECTORY}/tls.key"),
         } },
         "seal_key_file": format!("{SEAL_DIRECTORY}/seal.key"),
-        "acl": { "enabled": true, "default_policy": "deny" },
+        "acl": { "enabled": true, "default_policy": spec.acl.default_policy },
         "login": { "kubernetes": { "config_file": format!("{LOGIN_DIRECTORY}/{LOGIN_FILE}") } },
         // Only the leader changes Raft membership, and a restarted pod is the same member.
         "autopilot": { "cleanup_dead_servers": false },
         "leave_on_terminate": false,
     });
-    config_map(datacenter, names.server_config(), "server.json", &content)
+    // Without this key, intentions default to the ACL policy.
+    if (spec.acl.default_policy, spec.acl.default_intention) != (Decision::Deny, Decision::Deny) {
+        settings["default_intention_policy"] = json!(spec.acl.default_intention);
+    }
+    if spec.dns.enabled {
+        settings["addresses"]["dns"] = json!(any);
+    }
+    settings
 }
 
 /// The login rules, which map ServiceAccounts to service identities.
@@ -65,7 +87,7 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
         })
         .collect();
     let content = json!({
-        "api_server": "https://kubernetes.default.svc.cluster.local",
+        "api_server": format!("https://kubernetes.default.svc.{}", cluster::current().domain),
         "ca_file": format!("{ACCOUNT_DIRECTORY}/ca.crt"),
         "token_file": format!("{ACCOUNT_DIRECTORY}/token"),
         "audience": names.audience(),

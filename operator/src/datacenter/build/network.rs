@@ -1,4 +1,4 @@
-//! The servers' two Services: a headless one for per-pod DNS names, and a ClusterIP for clients.
+//! The servers' Services: a headless one for per-pod DNS names, one for API clients, and an optional one for DNS.
 
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -6,8 +6,15 @@ use lictor_crds::datacenter::ConsulDatacenter;
 
 use crate::names::{HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 
+/// All Services of `datacenter`.
+pub(super) fn services(datacenter: &ConsulDatacenter) -> Vec<Service> {
+    let mut services = vec![headless(datacenter), client(datacenter)];
+    services.extend(datacenter.spec.dns.enabled.then(|| dns(datacenter)));
+    services
+}
+
 /// Gives each server pod a DNS name. Unready pods are included, because servers must find each other to become ready.
-pub(super) fn headless(datacenter: &ConsulDatacenter) -> Service {
+fn headless(datacenter: &ConsulDatacenter) -> Service {
     let names = Names::of(datacenter);
     Service {
         metadata: owned_metadata(datacenter, names.server()),
@@ -23,13 +30,29 @@ pub(super) fn headless(datacenter: &ConsulDatacenter) -> Service {
 }
 
 /// The ClusterIP Service for HTTP API clients. It routes only to ready servers.
-pub(super) fn client(datacenter: &ConsulDatacenter) -> Service {
+fn client(datacenter: &ConsulDatacenter) -> Service {
     let names = Names::of(datacenter);
     Service {
         metadata: owned_metadata(datacenter, names.client()),
         spec: Some(ServiceSpec {
             selector: Some(names.selector()),
             ports: Some(vec![port("https", HTTPS_PORT)]),
+            ..ServiceSpec::default()
+        }),
+        ..Service::default()
+    }
+}
+
+/// The ports are named, so a server that has not yet restarted with the DNS listener is not an endpoint.
+fn dns(datacenter: &ConsulDatacenter) -> Service {
+    let names = Names::of(datacenter);
+    let udp = ServicePort { protocol: Some("UDP".to_owned()), ..port("dns-udp", 53) };
+    Service {
+        metadata: owned_metadata(datacenter, names.dns()),
+        spec: Some(ServiceSpec {
+            cluster_ip: datacenter.spec.dns.cluster_ip.clone(),
+            selector: Some(names.selector()),
+            ports: Some(vec![port("dns-tcp", 53), udp]),
             ..ServiceSpec::default()
         }),
         ..Service::default()

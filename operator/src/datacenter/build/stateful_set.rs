@@ -9,9 +9,10 @@ use k8s_openapi::api::apps::v1::{
     StatefulSet, StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec, StatefulSetUpdateStrategy,
 };
 use k8s_openapi::api::core::v1::{
-    ConfigMapVolumeSource, Container, HTTPGetAction, KeyToPath, PersistentVolumeClaim, PersistentVolumeClaimSpec,
-    PodSecurityContext, PodSpec, PodTemplateSpec, Probe, ResourceRequirements, SeccompProfile, SecretVolumeSource,
-    TCPSocketAction, TopologySpreadConstraint, Volume, VolumeMount, VolumeResourceRequirements,
+    ConfigMapVolumeSource, Container, ContainerPort, HTTPGetAction, KeyToPath, Lifecycle, LifecycleHandler,
+    PersistentVolumeClaim, PersistentVolumeClaimSpec, PodSecurityContext, PodSpec, PodTemplateSpec, Probe,
+    ResourceRequirements, SeccompProfile, SecretVolumeSource, SleepAction, TCPSocketAction, TopologySpreadConstraint,
+    Volume, VolumeMount, VolumeResourceRequirements,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
@@ -19,22 +20,31 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy};
 
 use super::config::{
-    CONFIG_DIRECTORY, DATA_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY, SECRET_CONFIG_DIRECTORY, TLS_DIRECTORY,
+    CONFIG_DIRECTORY, DATA_DIRECTORY, DNS_CONFIG_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY, SECRET_CONFIG_DIRECTORY,
+    TLS_DIRECTORY,
 };
+use crate::cluster;
 use crate::container::{BINARY, USER_ID, confined, field, port};
-use crate::names::{HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::names::{DNS_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 use crate::settings::OperatorSettings;
 
 /// File mode of mounted Secrets: readable only by the owner and the servers' group.
 const SECRET_MODE: i32 = 0o440;
 /// Time for a server to hand over leadership and close its log.
 const GRACE_SECONDS: i64 = 30;
+/// How long a terminating server keeps serving, until every node has removed it from the Services.
+const DRAIN_SECONDS: i64 = 5;
+/// Annotation with the digest of the servers' configuration.
+const CONFIG_DIGEST: &str = "lictor.dev/config-digest";
+/// Requests for the resources that the spec does not mention. A BestEffort leader on a busy node misses heartbeats.
+const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
 
 /// Builds the servers' StatefulSet. `existing` supplies the immutable claim size.
 pub(super) fn stateful_set(
     datacenter: &ConsulDatacenter,
     settings: &OperatorSettings,
     existing: Option<&StatefulSet>,
+    config_digest: String,
 ) -> StatefulSet {
     let names = Names::of(datacenter);
     let when_deleted = match datacenter.spec.deletion_policy {
@@ -53,7 +63,11 @@ pub(super) fn stateful_set(
             }),
             selector: LabelSelector { match_labels: Some(names.selector()), ..LabelSelector::default() },
             template: PodTemplateSpec {
-                metadata: Some(ObjectMeta { labels: Some(names.labels()), ..ObjectMeta::default() }),
+                metadata: Some(ObjectMeta {
+                    labels: Some(names.labels()),
+                    annotations: Some(BTreeMap::from([(CONFIG_DIGEST.to_owned(), config_digest)])),
+                    ..ObjectMeta::default()
+                }),
                 spec: Some(pod(datacenter, settings, &names)),
             },
             volume_claim_templates: Some(vec![claim(datacenter, &names, existing)]),
@@ -91,14 +105,16 @@ fn claim(datacenter: &ConsulDatacenter, names: &Names, existing: Option<&Statefu
 }
 
 fn pod(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: &Names) -> PodSpec {
+    let user = (!cluster::current().assigns_uids).then_some(USER_ID);
     PodSpec {
+        node_selector: Some(BTreeMap::from([("kubernetes.io/os".to_owned(), "linux".to_owned())])),
         service_account_name: Some(names.server()),
         termination_grace_period_seconds: Some(GRACE_SECONDS),
         security_context: Some(PodSecurityContext {
             run_as_non_root: Some(true),
-            run_as_user: Some(USER_ID),
-            run_as_group: Some(USER_ID),
-            fs_group: Some(USER_ID),
+            run_as_user: user,
+            run_as_group: user,
+            fs_group: user,
             fs_group_change_policy: Some("OnRootMismatch".to_owned()),
             seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), ..SeccompProfile::default() }),
             ..PodSecurityContext::default()
@@ -108,7 +124,7 @@ fn pod(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: &Names
             spread(names, "topology.kubernetes.io/zone"),
         ]),
         containers: vec![container(datacenter, settings, names)],
-        volumes: Some(volumes(names)),
+        volumes: Some(volumes(datacenter, names)),
         ..PodSpec::default()
     }
 }
@@ -125,9 +141,8 @@ fn spread(names: &Names, topology_key: &str) -> TopologySpreadConstraint {
 }
 
 fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: &Names) -> Container {
-    let resources = &datacenter.spec.servers.resources;
-    let some = |map: &BTreeMap<String, Quantity>| (!map.is_empty()).then(|| map.clone());
-    Container {
+    let drain = LifecycleHandler { sleep: Some(SleepAction { seconds: DRAIN_SECONDS }), ..LifecycleHandler::default() };
+    let mut container = Container {
         name: "server".to_owned(),
         image: Some(datacenter.spec.image.clone().unwrap_or_else(|| settings.image.clone())),
         image_pull_policy: datacenter.spec.image_pull_policy.map(ImagePullPolicy::as_str).map(str::to_owned),
@@ -161,11 +176,8 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
             failure_threshold: Some(3),
             ..Probe::default()
         }),
-        resources: Some(ResourceRequirements {
-            requests: some(&resources.requests),
-            limits: some(&resources.limits),
-            ..ResourceRequirements::default()
-        }),
+        lifecycle: Some(Lifecycle { pre_stop: Some(drain), ..Lifecycle::default() }),
+        resources: Some(resources(datacenter)),
         security_context: Some(confined()),
         volume_mounts: Some(vec![
             mount("data", DATA_DIRECTORY, false),
@@ -176,6 +188,28 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
             mount("seal", SEAL_DIRECTORY, true),
         ]),
         ..Container::default()
+    };
+    if datacenter.spec.dns.enabled {
+        container.args.get_or_insert_default().push(format!("-config-dir={DNS_CONFIG_DIRECTORY}"));
+        container.volume_mounts.get_or_insert_default().push(mount("dns-config", DNS_CONFIG_DIRECTORY, true));
+        let udp = ContainerPort { protocol: Some("UDP".to_owned()), ..port("dns-udp", DNS_PORT) };
+        container.ports.get_or_insert_default().extend([port("dns-tcp", DNS_PORT), udp]);
+    }
+    container
+}
+
+fn resources(datacenter: &ConsulDatacenter) -> ResourceRequirements {
+    let resources = &datacenter.spec.servers.resources;
+    let mut requests = resources.requests.clone();
+    // Kubernetes defaults a request to its limit.
+    for (name, amount) in DEFAULT_REQUESTS.into_iter().filter(|(name, _)| !resources.limits.contains_key(*name)) {
+        requests.entry(name.to_owned()).or_insert_with(|| Quantity(amount.to_owned()));
+    }
+    let some = |map: BTreeMap<String, Quantity>| (!map.is_empty()).then_some(map);
+    ResourceRequirements {
+        requests: some(requests),
+        limits: some(resources.limits.clone()),
+        ..ResourceRequirements::default()
     }
 }
 
@@ -184,7 +218,7 @@ fn listening() -> Probe {
     Probe { tcp_socket, timeout_seconds: Some(2), ..Probe::default() }
 }
 
-fn volumes(names: &Names) -> Vec<Volume> {
+fn volumes(datacenter: &ConsulDatacenter, names: &Names) -> Vec<Volume> {
     let config = |name: &str, config_map: String| Volume {
         name: name.to_owned(),
         config_map: Some(ConfigMapVolumeSource { name: config_map, ..ConfigMapVolumeSource::default() }),
@@ -205,14 +239,16 @@ fn volumes(names: &Names) -> Vec<Volume> {
         }),
         ..Volume::default()
     };
-    vec![
+    let mut volumes = vec![
         config("config", names.server_config()),
         config("login", names.login()),
         // Mount only `acl.json`: the configuration directory must not contain the bare token file.
         secret("secret-config", names.bootstrap_token(), &["acl.json"]),
         secret("tls", names.server_tls(), &["ca.crt", "tls.crt", "tls.key"]),
         secret("seal", names.seal_key(), &["seal.key"]),
-    ]
+    ];
+    volumes.extend(datacenter.spec.dns.enabled.then(|| secret("dns-config", names.dns_token(), &["dns.json"])));
+    volumes
 }
 
 fn mount(name: &str, path: &str, read_only: bool) -> VolumeMount {

@@ -1,0 +1,72 @@
+{{- $name := printf "%s-datacenters" (include "lictor.clusterName" .) }}
+{{- $secrets := printf "%s-secrets" (include "lictor.clusterName" .) }}
+# What the operator needs in the namespace of a datacenter. Whoever may create a StatefulSet can mount any Secret of its
+# namespace, so datacenterNamespaces confines these rules together with those for Secrets.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name }}
+  labels: {{- include "lictor.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [apps]
+    resources: [statefulsets]
+    verbs: [get, create, patch]
+  - apiGroups: [""]
+    resources: [configmaps, serviceaccounts]
+    verbs: [get, create, patch]
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [get, list, create, patch, delete]
+  - apiGroups: [policy]
+    resources: [poddisruptionbudgets]
+    verbs: [get, create, patch]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [get, create, patch]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [list, patch]
+  # Rolling updates evict one server at a time, subject to the PodDisruptionBudget.
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+---
+# Secrets are accessed by name and never listed. With OwnerReferencesPermissionEnforcement, applying a deletionPolicy
+# needs delete.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $secrets }}
+  labels: {{- include "lictor.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [get, create, patch, delete]
+{{- /* The namespaces in which each role is bound; "" stands for all. */}}
+{{- $bound := dict $name (list "") $secrets (list "") }}
+{{- with .Values.datacenterNamespaces }}
+{{- $namespaces := . }}
+{{- if (default (dict) $.Values.datacenter).name }}{{ $namespaces = append $namespaces $.Release.Namespace }}{{ end }}
+{{- $bound = dict $name $namespaces $secrets (concat $namespaces (default (list) $.Values.secretNamespaces)) }}
+{{- end }}
+{{- range $role, $namespaces := $bound }}
+{{- range uniq $namespaces }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ if . }}RoleBinding{{ else }}ClusterRoleBinding{{ end }}
+metadata:
+  name: {{ $role }}
+  {{- with . }}
+  namespace: {{ . | quote }}
+  {{- end }}
+  labels: {{- include "lictor.labels" $ | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ $role }}
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "lictor.name" $ }}-operator
+    namespace: {{ $.Release.Namespace }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,157 @@
+//! What differs between Kubernetes clusters: the DNS domain, the primary IP family, and who assigns UIDs.
+//!
+//! These are properties of the process's environment, so they are detected once at startup and then read anywhere.
+
+use std::net::IpAddr;
+use std::sync::OnceLock;
+
+/// The domain of a cluster that does not say otherwise.
+const DEFAULT_DOMAIN: &str = "cluster.local";
+
+static CURRENT: OnceLock<Cluster> = OnceLock::new();
+
+#[cfg(test)]
+thread_local! {
+    /// Overrides [`current`] for the test on this thread.
+    pub(crate) static OF_TEST: std::cell::Cell<Option<&'static Cluster>> = const { std::cell::Cell::new(None) };
+}
+
+/// The cluster that the operator runs in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Cluster {
+    /// The DNS domain of Services, without a trailing dot.
+    pub domain: String,
+    /// Whether a pod's first address, `status.podIP`, is IPv6.
+    pub is_ipv6: bool,
+    /// Whether admission assigns UIDs and rejects fixed ones, as OpenShift does.
+    pub assigns_uids: bool,
+}
+
+/// An environment variable that describes the cluster is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid {name} {value:?}: expected {expected}")]
+pub struct ClusterError {
+    name: &'static str,
+    value: String,
+    expected: &'static str,
+}
+
+/// Detects the cluster's DNS domain and IP family from this pod, and reads the chart's overrides from the environment.
+///
+/// # Errors
+/// An environment variable is invalid.
+pub fn detect_cluster() -> Result<(), ClusterError> {
+    // Outside a pod there may be no such file, and the default domain applies.
+    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let cluster = Cluster::detect(|name| std::env::var(name).ok(), &resolv_conf)?;
+    CURRENT.get_or_init(|| cluster);
+    Ok(())
+}
+
+/// The detected cluster, or the default one if none was detected.
+pub(crate) fn current() -> &'static Cluster {
+    #[cfg(test)]
+    if let Some(cluster) = OF_TEST.get() {
+        return cluster;
+    }
+    CURRENT.get_or_init(Cluster::default)
+}
+
+impl Default for Cluster {
+    fn default() -> Self {
+        Self { domain: DEFAULT_DOMAIN.to_owned(), is_ipv6: false, assigns_uids: false }
+    }
+}
+
+impl Cluster {
+    /// Reads `LICTOR_CLUSTER_DOMAIN`, `LICTOR_ASSIGNED_UIDS` and `POD_IP`. Without the first, the domain comes from the
+    /// search list that the kubelet wrote to `resolv_conf`.
+    fn detect(read: impl Fn(&str) -> Option<String>, resolv_conf: &str) -> Result<Self, ClusterError> {
+        let read = |name: &str| read(name).filter(|value| !value.is_empty());
+        let domain = match read("LICTOR_CLUSTER_DOMAIN") {
+            Some(value) => normalized(&value).ok_or(ClusterError {
+                name: "LICTOR_CLUSTER_DOMAIN",
+                value,
+                expected: "a DNS name such as cluster.local",
+            })?,
+            None => searched_domain(resolv_conf).unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),
+        };
+        let assigns_uids = match read("LICTOR_ASSIGNED_UIDS") {
+            Some(value) => value.parse().map_err(|_| ClusterError {
+                name: "LICTOR_ASSIGNED_UIDS",
+                value,
+                expected: "true or false",
+            })?,
+            None => false,
+        };
+        let is_ipv6 = match read("POD_IP") {
+            Some(value) => value
+                .parse::<IpAddr>()
+                .map_err(|_| ClusterError { name: "POD_IP", value, expected: "an IP address, from status.podIP" })?
+                .is_ipv6(),
+            None => false,
+        };
+        Ok(Self { domain, is_ipv6, assigns_uids })
+    }
+
+    /// The address that listens on all interfaces of a pod.
+    pub(crate) fn any_address(&self) -> &'static str {
+        if self.is_ipv6 { "::" } else { "0.0.0.0" }
+    }
+}
+
+/// The kubelet writes `NAMESPACE.svc.DOMAIN svc.DOMAIN DOMAIN`, followed by the node's own search domains.
+fn searched_domain(resolv_conf: &str) -> Option<String> {
+    let line = resolv_conf.lines().rev().find_map(|line| line.trim().strip_prefix("search"))?;
+    let entries: Vec<String> = line.split_whitespace().filter_map(normalized).collect();
+    // The last match, because a namespace may itself be called `svc`.
+    let pair = entries.windows(2).take(2).rfind(|pair| pair[0].strip_prefix("svc.") == Some(pair[1].as_str()))?;
+    Some(pair[1].clone())
+}
+
+fn normalized(domain: &str) -> Option<String> {
+    let domain = domain.strip_suffix('.').unwrap_or(domain).to_ascii_lowercase();
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len()) && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    };
+    domain.split('.').all(is_label).then_some(domain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn detect(variables: &[(&str, &str)], resolv_conf: &str) -> Result<Cluster, ClusterError> {
+        let read = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
+        Cluster::detect(read, resolv_conf)
+    }
+
+    #[test]
+    fn domain_comes_from_search_list() {
+        for (search, domain) in [
+            ("search lictor.svc.corp.example svc.corp.example corp.example ec2.internal", "corp.example"),
+            ("search svc.svc.k8s. svc.k8s. k8s.", "k8s"),
+            ("search home.arpa", "cluster.local"),
+            ("", "cluster.local"),
+        ] {
+            let cluster = detect(&[], &format!("nameserver 10.96.0.10\n{search}\noptions ndots:5\n")).expect("valid");
+            assert_eq!(cluster.domain, domain, "{search}");
+        }
+    }
+
+    #[test]
+    fn variables_override_detection() {
+        let variables =
+            [("LICTOR_CLUSTER_DOMAIN", "K8s.Example."), ("LICTOR_ASSIGNED_UIDS", "true"), ("POD_IP", "fd::7")];
+        let cluster = detect(&variables, "search a.svc.b svc.b b").expect("valid");
+        assert_eq!(cluster, Cluster { domain: "k8s.example".to_owned(), is_ipv6: true, assigns_uids: true });
+    }
+
+    #[test]
+    fn invalid_variable_is_named() {
+        for name in ["LICTOR_CLUSTER_DOMAIN", "LICTOR_ASSIGNED_UIDS", "POD_IP"] {
+            let error = detect(&[(name, "not valid")], "").expect_err("invalid");
+            assert!(error.to_string().starts_with(&format!("invalid {name}")), "{error}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Keeps the ACL objects behind `spec.acl.anonymousRead` and `spec.dns` in the servers' state.
+//!
+//! Each is read first and written only if it differs, so a snapshot restore or a manual change is repaired.
+
+use http::Method;
+use serde_json::{Value, json};
+
+use super::servers::Servers;
+use crate::server_client::CallError;
+
+const ANONYMOUS_TOKEN: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";
+/// The accessor of the DNS token. It is fixed, so that the token can be found without its secret.
+const DNS_ACCESSOR: &str = "6c696374-6f72-4000-8000-000000000053";
+
+const ANONYMOUS_READ: Policy = Policy {
+    name: "lictor-anonymous-read",
+    rules: "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n",
+};
+const DNS: Policy = Policy {
+    name: "lictor-dns",
+    rules: "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n\
+            query_prefix \"\" { policy = \"read\" }\n",
+};
+
+struct Policy {
+    name: &'static str,
+    rules: &'static str,
+}
+
+/// The ACL API of the leader.
+pub(super) struct Acls<'a> {
+    pub servers: &'a Servers<'a>,
+    pub leader: i32,
+}
+
+impl Acls<'_> {
+    /// Attaches or detaches the read policy of the anonymous token. Its other policies stay.
+    pub(super) async fn sync_anonymous_read(&self, is_wanted: bool) -> Result<(), CallError> {
+        if is_wanted {
+            self.sync_policy(&ANONYMOUS_READ).await?;
+        }
+        let mut token = self.servers.get(self.leader, ANONYMOUS_TOKEN).await?;
+        if links(&token, &ANONYMOUS_READ) == is_wanted {
+            return Ok(());
+        }
+        let mut policies = token["Policies"].as_array().cloned().unwrap_or_default();
+        policies.retain(|link| link["Name"] != ANONYMOUS_READ.name);
+        policies.extend(is_wanted.then(|| json!({ "Name": ANONYMOUS_READ.name })));
+        token["Policies"] = policies.into();
+        self.put(ANONYMOUS_TOKEN, token).await
+    }
+
+    /// Creates the DNS token with `secret`, or revokes it if there is none.
+    pub(super) async fn sync_dns_token(&self, secret: Option<&str>) -> Result<(), CallError> {
+        if secret.is_some() {
+            self.sync_policy(&DNS).await?;
+        }
+        let path = format!("/v1/acl/token/{DNS_ACCESSOR}");
+        if let Some(token) = self.find(&path).await? {
+            if token["SecretID"].as_str() == secret && links(&token, &DNS) {
+                return Ok(());
+            }
+            self.servers.send(self.leader, Method::DELETE, &path, Value::Null).await?;
+        }
+        let Some(secret) = secret else { return Ok(()) };
+        let token = json!({
+            "AccessorID": DNS_ACCESSOR,
+            "SecretID": secret,
+            "Description": "DNS queries to the servers; managed by the Lictor operator",
+            "Policies": [{ "Name": DNS.name }],
+        });
+        self.put("/v1/acl/token", token).await
+    }
+
+    async fn sync_policy(&self, Policy { name, rules }: &Policy) -> Result<(), CallError> {
+        let path = match self.find(&format!("/v1/acl/policy/name/{name}")).await? {
+            Some(found) if found["Rules"] == *rules => return Ok(()),
+            Some(found) => format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default()),
+            None => "/v1/acl/policy".to_owned(),
+        };
+        self.put(&path, json!({ "Name": name, "Description": "Managed by the Lictor operator", "Rules": rules })).await
+    }
+
+    /// As in Consul, a missing token is a 403 and a missing policy a 404.
+    async fn find(&self, path: &str) -> Result<Option<Value>, CallError> {
+        match self.servers.get(self.leader, path).await {
+            Err(error) if error.to_string().contains("ACL not found") => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    async fn put(&self, path: &str, body: Value) -> Result<(), CallError> {
+        self.servers.send(self.leader, Method::PUT, path, body).await.map(drop)
+    }
+}
+
+fn links(token: &Value, policy: &Policy) -> bool {
+    token["Policies"].as_array().is_some_and(|links| links.iter().any(|link| link["Name"] == policy.name))
+}

@@ -1,0 +1,104 @@
+//! The conditions of a datacenter's status. Pure.
+
+use std::time::SystemTime;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus};
+
+use super::status::Outcome;
+use super::validate::ValidationError;
+use super::whole_second;
+
+/// A condition without its timestamps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Row {
+    pub type_: &'static str,
+    /// `None` is `Unknown`.
+    pub holds: Option<bool>,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Row {
+    pub(super) fn new(type_: &'static str, holds: bool, reason: &'static str, message: impl Into<String>) -> Self {
+        Self { type_, holds: Some(holds), reason, message: message.into() }
+    }
+
+    /// Builds the condition, keeping the previous transition time if its status is unchanged.
+    pub(super) fn stamped(self, datacenter: &ConsulDatacenter, now: SystemTime) -> Condition {
+        let status = self.holds.map_or("Unknown", |holds| if holds { "True" } else { "False" });
+        Condition {
+            last_transition_time: previous(datacenter, self.type_)
+                .filter(|before| before.status == status)
+                .map_or_else(|| Time(whole_second(now)), |before| before.last_transition_time.clone()),
+            message: self.message,
+            observed_generation: datacenter.metadata.generation,
+            reason: self.reason.to_owned(),
+            status: status.to_owned(),
+            type_: self.type_.to_owned(),
+        }
+    }
+}
+
+/// The condition of this type in the stored status.
+pub(super) fn previous<'a>(datacenter: &'a ConsulDatacenter, type_: &str) -> Option<&'a Condition> {
+    datacenter.status.as_ref()?.conditions.iter().find(|condition| condition.type_ == type_)
+}
+
+/// The conditions that summarize the datacenter. Those of single operations come from their modules.
+pub(super) fn summary(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Vec<Row> {
+    let stall = outcome.refusal.as_ref().filter(|refusal| **refusal != ValidationError::Paused);
+    let ready = match stall {
+        Some(refusal) => Row::new("Ready", false, refusal.reason(), refusal.to_string()),
+        None => ready(datacenter, status, outcome),
+    };
+    let reconciling = match (&outcome.refusal, &outcome.obstacle) {
+        (Some(refusal), _) => Row::new("Reconciling", false, refusal.reason(), refusal.to_string()),
+        (None, Some((reason, message))) => Row::new("Reconciling", true, reason, message),
+        (None, None) if ready.holds == Some(true) => {
+            Row::new("Reconciling", false, "Settled", "all resources are up to date")
+        }
+        (None, None) => Row::new("Reconciling", true, "Progressing", counted(datacenter, status)),
+    };
+    let stalled = match stall {
+        Some(refusal) => Row::new("Stalled", true, refusal.reason(), refusal.to_string()),
+        None => Row::new("Stalled", false, "NotStalled", ""),
+    };
+    let leader = match &status.leader {
+        Some(leader) => Row::new("LeaderElected", true, "Elected", format!("{leader} is the leader")),
+        None => Row::new("LeaderElected", false, "NoLeader", "no server reports a leader"),
+    };
+    let paused = datacenter.spec.paused;
+    let paused = Row::new("Paused", paused, if paused { "Asked" } else { "NotAsked" }, "");
+    vec![ready, reconciling, stalled, quorum(status), leader, paused]
+}
+
+fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Row {
+    let (desired, counted) = (datacenter.spec.servers.replicas, counted(datacenter, status));
+    let quorum = status.quorum.clone().unwrap_or_default();
+    if status.leader.is_none() {
+        return Row::new("Ready", false, "NoLeader", format!("{counted}; no leader elected"));
+    }
+    if !outcome.is_rolled_out() || quorum.voters != desired || quorum.healthy != desired {
+        let message = format!("{counted}; {} of {desired} are healthy voters", quorum.healthy);
+        return Row::new("Ready", false, "ServersMissing", message);
+    }
+    Row::new("Ready", true, "AllServersVote", format!("{counted} and voting"))
+}
+
+fn counted(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> String {
+    format!("{} of {} servers are ready", status.ready_replicas, datacenter.spec.servers.replicas)
+}
+
+fn quorum(status: &ConsulDatacenterStatus) -> Row {
+    let quorum = status.quorum.clone().unwrap_or_default();
+    let message =
+        format!("{} of {} voters are healthy; quorum requires {}", quorum.healthy, quorum.voters, quorum.needed);
+    let (holds, reason) = match quorum.healthy {
+        healthy if healthy == quorum.voters => (Some(true), "Healthy"),
+        healthy if healthy >= quorum.needed => (Some(true), "Degraded"),
+        0 if !status.bootstrapped => (None, "Starting"),
+        _ => (Some(false), "Lost"),
+    };
+    Row { type_: "QuorumHealthy", holds, reason, message }
+}

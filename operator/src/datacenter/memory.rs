@@ -1,0 +1,36 @@
+//! What the operator remembers between reconciles. It only saves work: a restart loses nothing that matters.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use kube::ResourceExt;
+use kube::runtime::reflector::Store;
+use lictor_crds::datacenter::ConsulDatacenter;
+
+/// The notes of all datacenters, by UID.
+#[derive(Default)]
+pub(crate) struct Memory(Mutex<BTreeMap<String, Notes>>);
+
+/// The notes of one datacenter.
+#[derive(Default)]
+pub(super) struct Notes {
+    /// Consecutive reconcile failures, for backoff.
+    pub failures: u32,
+    /// The digest that each object was last applied with, and the resource version that resulted, by kind and name.
+    pub applied: BTreeMap<String, (String, Option<String>)>,
+}
+
+impl Memory {
+    /// Reads or changes the notes of `datacenter`.
+    pub(super) fn with<T>(&self, datacenter: &ConsulDatacenter, access: impl FnOnce(&mut Notes) -> T) -> T {
+        let mut notes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        access(notes.entry(datacenter.uid().unwrap_or_default()).or_default())
+    }
+
+    /// Drops the notes of deleted datacenters.
+    pub(super) fn prune(&self, known: &Store<ConsulDatacenter>) {
+        let known = known.state();
+        let mut notes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        notes.retain(|uid, _| known.iter().any(|datacenter| datacenter.metadata.uid.as_ref() == Some(uid)));
+    }
+}
