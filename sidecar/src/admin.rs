@@ -2,10 +2,13 @@
 //!
 //! Serves `GET /started` (startup probe), `GET /ready`, `GET` or `POST /drain` (the `preStop` hook, called by
 //! `lictor sidecar drain`; responds once the drain completes) and `GET /metrics` (Prometheus text format). It handles
-//! one request per connection, reads no bodies and exposes no mesh data.
+//! one request per connection, reads no bodies and exposes no mesh data. In a pod it also serves the endpoints of
+//! [`pod`], some on listeners of their own.
 //!
 //! Invariants
 //! - `/drain` accepts only loopback clients, so it cannot be triggered from outside the pod.
+
+pub(crate) mod pod;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -27,8 +30,12 @@ use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
 use crate::metrics::Counters;
 
-/// Maximum concurrent requests.
-const MAX_REQUESTS: usize = 32;
+/// Maximum concurrent requests: enough for the probes and hooks of a pod with many containers.
+const MAX_REQUESTS: usize = 128;
+/// Maximum concurrent requests on the metrics listener, each of which buffers the application's metrics.
+const MAX_SCRAPES: usize = 4;
+/// Timeout of an exchange on the metrics listener, whose responses can exceed the socket buffer.
+const SCRAPE_EXCHANGE_LIMIT: Duration = Duration::from_secs(20);
 /// Maximum size of a request's headers, in bytes.
 const MAX_HEAD: usize = 8 * 1024;
 /// Timeout for reading a request. Responses fit in the socket buffer, so writes never block.
@@ -64,6 +71,17 @@ impl Step {
     }
 }
 
+/// A listener of the admin server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listener {
+    /// Probes, hooks and the sidecar's metrics.
+    Health,
+    /// The pod's metrics for Prometheus.
+    Metrics,
+    /// consul-k8s' lifecycle endpoints.
+    Graceful,
+}
+
 /// State of the admin handlers.
 #[derive(Clone)]
 pub(crate) struct Health {
@@ -76,6 +94,7 @@ pub(crate) struct Health {
     pub(crate) open_inbound: Connections,
     pub(crate) open_outbound: Connections,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) pod: Arc<pod::PodEndpoints>,
     pub(crate) tasks: Tasks,
 }
 
@@ -84,10 +103,18 @@ struct Reply {
     text: String,
 }
 
+impl Reply {
+    /// A reply whose body only repeats the status.
+    fn of(status: StatusCode) -> Self {
+        Self { status, text: format!("{status}\n") }
+    }
+}
+
 impl Health {
     /// Serves until cancelled.
-    pub(crate) async fn serve(self, listener: TcpListener) {
-        let requests = Connections::limited_to(MAX_REQUESTS);
+    pub(crate) async fn serve(self, listener: TcpListener, kind: Listener) {
+        let is_metrics = kind == Listener::Metrics;
+        let requests = Connections::limited_to(if is_metrics { MAX_SCRAPES } else { MAX_REQUESTS });
         let mut failures = AcceptFailures::new("a health request");
         loop {
             match listener.accept().await {
@@ -96,8 +123,11 @@ impl Health {
                     let health = self.clone();
                     self.tasks.spawn(async move {
                         let _permit = permit;
-                        if let Err(error) = health.exchange(stream, from.ip()).await {
-                            tracing::debug!(%error, "health request failed");
+                        tokio::select! {
+                            ended = health.exchange(stream, from.ip(), kind) => if let Err(error) = ended {
+                                tracing::debug!(%error, "health request failed");
+                            },
+                            () = tokio::time::sleep(SCRAPE_EXCHANGE_LIMIT), if is_metrics => {}
                         }
                     });
                 }
@@ -106,9 +136,14 @@ impl Health {
         }
     }
 
-    async fn exchange(&self, stream: TcpStream, from: IpAddr) -> hyper::Result<()> {
+    async fn exchange(&self, stream: TcpStream, from: IpAddr, kind: Listener) -> hyper::Result<()> {
         let service = service_fn(|request: Request<Incoming>| async move {
-            let Reply { status, text } = self.answer(request.method().as_str(), request.uri().path(), from).await;
+            let (method, path) = (request.method().as_str(), request.uri().path());
+            let Reply { status, text } = match kind {
+                Listener::Health => self.answer(method, path, from).await,
+                Listener::Metrics => self.answer_scrape(path).await,
+                Listener::Graceful => self.answer_graceful(path).await,
+            };
             let mut response = Response::new(text);
             *response.status_mut() = status;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
@@ -121,6 +156,11 @@ impl Health {
     }
 
     async fn answer(&self, method: &str, path: &str, from: IpAddr) -> Reply {
+        if method == "GET"
+            && let Some(reply) = self.answer_kubelet(path).await
+        {
+            return reply;
+        }
         match (method, path) {
             ("GET", "/started") => verdict(self.started()),
             ("GET", "/ready") => verdict(self.ready()),
@@ -205,6 +245,7 @@ mod tests {
         let (step, steps) = watch::channel(Step::LoggingIn);
         let tasks = Tasks::new();
         let drain = Drain::new();
+        let here = IpAddr::from([127, 0, 0, 1]);
         let health = Health {
             step: steps,
             drain: drain.clone(),
@@ -214,11 +255,17 @@ mod tests {
             open_inbound: Connections::limited_to(1),
             open_outbound: Connections::limited_to(1),
             clock: Arc::new(SystemClock),
+            pod: Arc::new(pod::PodEndpoints {
+                config: lictor_pod::PodConfig::default(),
+                prober: crate::probe::Prober { address: here, resolver: lictor_runtime::Resolver::from_system() },
+                local_address: here,
+                hold_limit: LIMIT,
+            }),
             tasks: tasks.clone(),
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        tasks.spawn(health.clone().serve(listener));
+        tasks.spawn(health.clone().serve(listener, Listener::Health));
 
         let stranger = health.answer("POST", "/drain", "10.1.2.3".parse().unwrap()).await;
         assert_eq!((stranger.status, drain.phase()), (StatusCode::FORBIDDEN, Phase::Serving));

@@ -15,14 +15,18 @@ mod client_agent;
 mod connections;
 mod copy;
 mod drain;
+mod handover;
 mod inbound;
 mod intention;
 mod mesh_ports;
 mod metrics;
 mod on_demand;
 mod outbound;
+mod pod;
+mod probe;
 mod proxy;
 mod race;
+mod readiness;
 mod register;
 mod settings;
 mod sidecar;
@@ -35,6 +39,7 @@ mod upstream;
 #[cfg(test)]
 mod testing;
 
+pub use pod::PodSettings;
 pub use proxy::{Proxy, ProxySettings};
 pub use settings::{DEFAULT_DRAIN_LIMIT, ServiceCheck, ServiceSpec, SettingsError, SidecarSettings, UpstreamSpec};
 pub use sidecar::{Sidecar, SidecarAddresses, StartError};

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_pod::PodConfig;
 use lictor_redirect::{DNS_PORT, OUTBOUND_PORT, PLAIN_INBOUND_PORT};
 use lictor_types::ServiceName;
 use lictor_types::address_table::Row;
@@ -33,12 +34,13 @@ pub(crate) fn named_port(protocol: &[u8]) -> Option<u16> {
 
 /// The ports that no caller may name: the sidecar's listeners, and the services' main ports, each of which has an
 /// inbound port and intentions of its own.
-pub(crate) fn reserved(settings: &SidecarSettings) -> Arc<[u16]> {
+pub(crate) fn reserved(settings: &SidecarSettings, pod: &PodConfig) -> Arc<[u16]> {
     let services = settings.services.iter().flat_map(|service| [service.port, service.inbound_address.port()]);
     let upstreams = settings.upstreams.iter().map(|upstream| upstream.local);
     let own = [settings.health_address, settings.http_address, settings.dns_address].into_iter().flatten();
     let listeners = upstreams.chain(own).map(|address| address.port());
-    services.chain(listeners).chain([DNS_PORT, OUTBOUND_PORT, PLAIN_INBOUND_PORT]).collect()
+    let optional = pod.metrics.iter().map(|it| it.port).chain(pod.graceful.iter().map(|it| it.port));
+    services.chain(listeners).chain(optional).chain([DNS_PORT, OUTBOUND_PORT, PLAIN_INBOUND_PORT]).collect()
 }
 
 /// The ports of one service besides its main port. The default has none.

@@ -3,6 +3,7 @@
 //! Invariants
 //! - A service is registered only while its inbound port is open, and is deregistered before that port closes.
 //! - Registration counts as complete only after it has been read back from the servers.
+//! - A service without a port has no proxy instance, so no caller selects it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,11 +13,14 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lictor_agent_core::local::Local;
 use lictor_config::{CheckDefinition, ServiceDefinition};
+use lictor_pod::READINESS_CHECK;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::error::ErrorKind;
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, Upstream as CatalogUpstream};
-use lictor_types::{Answer, ApiError, Credential, NodeName, Query, QueryOptions, ServiceId};
+use lictor_types::{Answer, ApiError, CheckId, Credential, NodeName, Query, QueryOptions, ServiceId};
 
+use crate::pod::PodSettings;
+use crate::readiness::{CHECK_TTL, is_ready_at_once};
 use crate::settings::{ServiceCheck, ServiceSpec, UpstreamSpec};
 
 /// Health check interval. It determines how soon a dead application stops receiving traffic.
@@ -36,6 +40,7 @@ pub(crate) struct Registrations {
     /// Each service with its inbound port.
     pub(crate) services: Vec<(ServiceSpec, u16)>,
     pub(crate) upstreams: Vec<UpstreamSpec>,
+    pub(crate) pod: PodSettings,
 }
 
 impl Registrations {
@@ -99,9 +104,42 @@ impl Registrations {
         join_all(withdrawn).await;
     }
 
+    /// The IDs of the checks that follow the pod's readiness.
+    pub(crate) fn readiness_checks(&self) -> Vec<CheckId> {
+        let checks = self.definitions().into_iter().flat_map(|definition| definition.checks);
+        // Registration has validated every ID.
+        checks.filter_map(|check| check.id.parse().ok()).collect()
+    }
+
     /// Each service, followed by its proxy.
     fn definitions(&self) -> Vec<ServiceDefinition> {
-        self.services.iter().flat_map(|(spec, port)| [self.service(spec), self.proxy(spec, *port)]).collect()
+        let pair = |(spec, port): &(ServiceSpec, u16)| {
+            [Some(self.service(spec)), (spec.port != 0).then(|| self.proxy(spec, *port))]
+        };
+        self.services.iter().flat_map(pair).flatten().map(|definition| self.of_pod(definition)).collect()
+    }
+
+    /// Adds the pod's tags, meta, locality and readiness check.
+    fn of_pod(&self, mut definition: ServiceDefinition) -> ServiceDefinition {
+        let config = &self.pod.config;
+        if let Some(check) = &mut definition.check {
+            // The default ID would get a suffix beside a second check.
+            check.id = format!("service:{}", definition.id);
+        }
+        let checks = config.readiness.iter().map(|readiness| CheckDefinition {
+            id: format!("{READINESS_CHECK}:{}", definition.id),
+            name: READINESS_CHECK.to_owned(),
+            status: if is_ready_at_once(readiness) { "passing" } else { "critical" }.to_owned(),
+            ttl: Some(CHECK_TTL),
+            ..CheckDefinition::default()
+        });
+        ServiceDefinition {
+            checks: checks.collect(),
+            tags: config.tags.clone(),
+            meta: config.meta.clone(),
+            locality: self.pod.locality.clone(),
+            ..definition
+        }
     }
 
     fn service(&self, spec: &ServiceSpec) -> ServiceDefinition {
@@ -110,7 +148,7 @@ impl Registrations {
             name: spec.name.to_string(),
             address: self.address.to_string(),
             port: spec.port,
-            check: Some(self.check(spec, "application")),
+            check: (spec.port != 0).then(|| self.check(spec, "application")),
             ..ServiceDefinition::default()
         }
     }
@@ -232,6 +270,7 @@ mod tests {
                 local_address: settings.local_address,
                 services: settings.services.into_iter().map(|service| (service, 20000)).collect(),
                 upstreams: settings.upstreams,
+                pod: PodSettings::default(),
             };
             for definition in registrations.definitions() {
                 // The drain begins, so the caller drops the pending registration.

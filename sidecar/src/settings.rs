@@ -56,7 +56,7 @@ pub struct SidecarSettings {
 pub struct ServiceSpec {
     /// Its name.
     pub name: ServiceName,
-    /// The port that the application listens on.
+    /// The port that the application listens on; 0 for a pure client, which accepts no connections.
     pub port: u16,
     /// Listen address for inbound mTLS.
     pub inbound_address: SocketAddr,

@@ -3,7 +3,8 @@
 //! ```text
 //! start   bind ports ─ serve health ─> log in ─> agent, HTTP, DNS ─> certificates, intentions, endpoints
 //!         ─> upstream listeners ─> inbound listeners ─> register ─> started
-//! stop    deregister ─> grace ─> close inbound ─> drain connections ─> outbound ─> leave ─> HTTP, DNS ─> health
+//! stop    handover ─> deregister ─> grace ─> close inbound ─> drain connections ─> outbound ─> leave
+//!         ─> HTTP, DNS ─> health
 //! ```
 //!
 //! Ports are bound first, so a conflict fails immediately and not after login. The HTTP API starts as early as
@@ -11,7 +12,7 @@
 //! requests also makes them. An inbound port is never advertised before it is open.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -23,7 +24,6 @@ use lictor_identity::{
     Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, SpiffeId, Tls,
     TlsTransport,
 };
-use lictor_redirect::RedirectConfig;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, Session};
 use lictor_rpc::forward::Forwarder;
@@ -34,16 +34,21 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::admin::{Health, Step};
+use crate::admin::pod::PodEndpoints;
+use crate::admin::{Health, Listener, Step};
 use crate::certificate::{Leaf, keep_roots};
 use crate::client_agent::{self, AgentError};
 use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
+use crate::handover::{self, HANDOVER_LIMIT};
 use crate::inbound::{self, Inbound};
 use crate::intention::{self, Intentions};
 use crate::mesh_ports::MeshPorts;
 use crate::metrics::Counters;
 use crate::outbound::{self, Dialer, Outbound};
+use crate::pod::PodSettings;
+use crate::probe::Prober;
+use crate::readiness;
 use crate::register::Registrations;
 use crate::settings::{SettingsError, SidecarSettings};
 use crate::socket::BoundPort;
@@ -54,6 +59,9 @@ use crate::upstream::Upstream;
 const DOMAIN: &str = "consul";
 /// How long startup waits for the upstreams' first endpoint lists. A pod may start before its upstreams.
 const FIRST_INSTANCES: Duration = Duration::from_secs(5);
+/// How much longer a pod accepts connections if its application is held. It also covers callers outside the mesh,
+/// which follow the Service's endpoints.
+const HELD_GRACE: Duration = Duration::from_millis(1500);
 /// Timeout for each group of tasks to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
@@ -108,6 +116,7 @@ pub struct Sidecar {
 /// What all parts of one sidecar share.
 struct Shared {
     settings: SidecarSettings,
+    pod: PodSettings,
     node_id: String,
     deps: ClientDeps,
     tls: Tls,
@@ -156,19 +165,20 @@ impl Sidecar {
     /// # Errors
     /// The settings are invalid or a port cannot be bound. Neither is retryable.
     pub fn start(settings: SidecarSettings, deps: ClientDeps) -> Boxed<'static, Result<Self, StartError>> {
-        Self::start_redirected(settings, None, deps)
+        Self::start_in_pod(settings, PodSettings::default(), deps)
     }
 
-    /// Like [`Sidecar::start`], in transparent mode if there is a `redirect`. The caller has verified its rules.
+    /// Like [`Sidecar::start`], for a sidecar in a Kubernetes pod. The caller has verified its redirection rules.
     ///
     /// # Errors
-    /// As [`Sidecar::start`].
-    pub fn start_redirected(
+    /// As for [`Sidecar::start`].
+    pub fn start_in_pod(
         mut settings: SidecarSettings,
-        redirect: Option<RedirectConfig>,
+        pod: PodSettings,
         deps: ClientDeps,
     ) -> Boxed<'static, Result<Self, StartError>> {
         Box::pin(async move {
+            pod.apply(&mut settings);
             settings.validate().map_err(StartError::Settings)?;
             // Lowercase it as agents do: certificates are issued only for that spelling.
             settings.datacenter.make_ascii_lowercase();
@@ -194,12 +204,12 @@ impl Sidecar {
             for (upstream, port) in settings.upstreams.iter_mut().zip(&upstreams) {
                 upstream.local = port.address();
             }
-            let transparent = redirect.map(|redirect| Transparent::bind(&redirect, &mut settings)).transpose()?;
-            let health = settings.health_address.map(|address| listen("health", address)).transpose()?;
+            let transparent = pod.redirect.as_ref().map(|rules| Transparent::bind(rules, &mut settings)).transpose()?;
+            let admin = listen_admin(&settings, &pod)?;
             let addresses = SidecarAddresses {
                 inbound: inbound.iter().map(BoundPort::address).collect(),
                 upstreams: upstreams.iter().map(BoundPort::address).collect(),
-                health: health.as_ref().map(|(address, _)| *address),
+                health: admin.iter().find(|(kind, ..)| *kind == Listener::Health).map(|(_, address, _)| *address),
             };
             let (publishers, credentials): (Vec<_>, Vec<_>) =
                 settings.services.iter().map(|_| Credentials::closed()).unzip();
@@ -207,6 +217,7 @@ impl Sidecar {
             let shared = Arc::new(Shared {
                 node_id: client_agent::node_id(&settings, &*deps.rng),
                 settings,
+                pod,
                 deps,
                 tls,
                 drain: Drain::new(),
@@ -224,8 +235,9 @@ impl Sidecar {
                 broken: watch::Sender::new(None),
             });
             let health_tasks = Tasks::new();
-            if let Some((_, listener)) = health {
-                health_tasks.spawn(shared.health(credentials.clone(), &health_tasks).serve(listener));
+            let health = shared.health(credentials.clone(), &health_tasks);
+            for (kind, _, listener) in admin {
+                health_tasks.spawn(health.clone().serve(listener, kind));
             }
             shared.upkeep_tasks.spawn(Arc::clone(&shared).leave());
             let ports = Ports { inbound, upstreams, publishers, credentials, transport, material, transparent };
@@ -310,6 +322,27 @@ pub(crate) fn bind(what: &str, address: SocketAddr) -> Result<BoundPort, StartEr
     BoundPort::bind(address).map_err(|source| StartError::Bind { what: what.into(), address, source })
 }
 
+/// Opens the admin server's listeners.
+fn listen_admin(
+    settings: &SidecarSettings,
+    pod: &PodSettings,
+) -> Result<Vec<(Listener, SocketAddr, TcpListener)>, StartError> {
+    let metrics = pod.config.metrics.as_ref().zip(settings.health_address);
+    let metrics = metrics.map(|(metrics, health)| SocketAddr::new(health.ip(), metrics.port));
+    let graceful = pod.config.graceful.as_ref().map(|graceful| SocketAddr::from((Ipv4Addr::LOCALHOST, graceful.port)));
+    let mut opened = Vec::new();
+    for (kind, what, address) in [
+        (Listener::Health, "health", settings.health_address),
+        (Listener::Metrics, "metrics", metrics),
+        (Listener::Graceful, "the graceful endpoints", graceful),
+    ] {
+        let Some(address) = address else { continue };
+        let (address, listener) = listen(what, address)?;
+        opened.push((kind, address, listener));
+    }
+    Ok(opened)
+}
+
 fn listen(what: &str, address: SocketAddr) -> Result<(SocketAddr, TcpListener), StartError> {
     let port = bind(what, address)?;
     let bound = port.address();
@@ -341,18 +374,43 @@ impl Shared {
             open_inbound: self.inbound_connections.clone(),
             open_outbound: self.outbound_connections.clone(),
             clock: Arc::clone(&self.deps.clock),
+            pod: Arc::new(PodEndpoints {
+                config: self.pod.config.clone(),
+                prober: self.prober(),
+                local_address: self.settings.local_address,
+                hold_limit: self.settings.drain_limit / 2,
+            }),
             tasks: tasks.clone(),
         }
     }
 
+    fn prober(&self) -> Prober {
+        Prober { address: self.settings.address, resolver: self.deps.resolver.clone() }
+    }
+
     /// Runs the drain once it is requested.
     async fn leave(self: Arc<Self>) {
+        self.drain.reached(Phase::Leaving).await;
+        let (began, limit, is_held) = (Instant::now(), self.settings.drain_limit, self.pod.config.holds_application);
+        let member = self.member.get();
+        // Only a pod has a controller that starts a successor.
+        if let Some(member) = member.filter(|_| self.pod.config.readiness.is_some()) {
+            let deadline = began + HANDOVER_LIMIT.min(limit / 5);
+            for service in self.settings.services.iter().filter(|service| service.port != 0) {
+                let successor = handover::wait(&member.watcher, &service.name, &self.settings.node, is_held);
+                if timeout_at(deadline, successor).await.is_err() {
+                    tracing::info!(service = %service.name, "no newer instance is healthy; deregistering anyway");
+                }
+            }
+        }
         let withdraw = async {
-            if let Some(member) = self.member.get() {
+            let earliest = Instant::now() + if is_held { HELD_GRACE.min(limit / 10) } else { Duration::ZERO };
+            if let Some(member) = member {
                 member.registrations.withdraw(&member.agent.local).await;
             }
+            tokio::time::sleep_until(earliest).await;
         };
-        self.drain.clone().run(withdraw, self.inbound_connections.clone(), self.settings.drain_limit).await;
+        self.drain.clone().run(withdraw, self.inbound_connections.clone(), limit.saturating_sub(began.elapsed())).await;
     }
 
     /// Runs the startup steps that need the servers. Aborts if the drain begins.
@@ -414,7 +472,7 @@ impl Shared {
             transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id).map_err(redirected)?;
         }
         self.step.send_replace(Step::AwaitingIntentions);
-        for (half, port) in inbounds.into_iter().zip(inbound) {
+        for (half, port) in inbounds.into_iter().zip(inbound).filter(|(half, _)| half.application.port() != 0) {
             half.ready().await;
             let what = format!("the service {}", half.service);
             let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
@@ -427,6 +485,10 @@ impl Shared {
             transparent
                 .open_plain(connections, counters, self.drain.clone(), &self.inbound_tasks)
                 .map_err(redirected)?;
+        }
+        if let Some(readiness) = self.pod.config.readiness.clone() {
+            let (local, checks) = (Arc::clone(&member.agent.local), member.registrations.readiness_checks());
+            self.upkeep_tasks.spawn(readiness::keep(readiness, self.prober(), local, checks));
         }
         self.step.send_replace(Step::Started);
         tracing::info!(node = %self.settings.node, "started");
@@ -473,6 +535,7 @@ impl Shared {
             local_address: self.settings.local_address,
             services: services.zip(inbound.iter().map(|port| port.address().port())).collect(),
             upstreams: self.settings.upstreams.clone(),
+            pod: self.pod.clone(),
         };
         Ok(self.member.get_or_init(|| Member { agent, forwarder, watcher, registrations }))
     }
@@ -507,16 +570,16 @@ impl Shared {
         transparent: Option<&Transparent>,
     ) -> Vec<Inbound> {
         let handshakes = Connections::limited_to(inbound::MAX_HANDSHAKES);
-        let reserved = crate::mesh_ports::reserved(&self.settings);
+        let reserved = crate::mesh_ports::reserved(&self.settings, &self.pod.config);
         let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
             let (publisher, intentions) = Intentions::closed();
-            let name = service.name.to_string();
+            let (name, is_first) = (service.name.to_string(), self.settings.services.first() == Some(service));
             self.upkeep_tasks.spawn(intention::keep(watcher.clone(), name, default_allow, publisher));
             Inbound {
                 service: service.name.clone(),
                 application: SocketAddr::new(self.settings.local_address, service.port),
                 ports: MeshPorts {
-                    declared: Arc::default(),
+                    declared: if is_first { self.pod.config.mesh_ports.as_slice().into() } else { Arc::default() },
                     published: transparent.map(|it| it.ports_of(&service.name)),
                     reserved: Arc::clone(&reserved),
                 },

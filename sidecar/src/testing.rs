@@ -258,6 +258,17 @@ impl Servers {
         self.known.lock().nodes.values().flat_map(|node| node.services.keys().cloned()).collect()
     }
 
+    /// The number of healthy proxies of `service`.
+    pub(crate) fn healthy_count(&self, service: &str) -> usize {
+        self.known.lock().healthy(service).len()
+    }
+
+    /// The ids of the passing checks of all nodes.
+    pub(crate) fn passing_checks(&self) -> Vec<String> {
+        let known = self.known.lock();
+        known.checks.iter().filter(|(_, it)| it.status == CheckStatus::Passing).map(|((_, id), _)| id.clone()).collect()
+    }
+
     pub(crate) fn operations(&self) -> Vec<Operation> {
         self.known.lock().operations.clone()
     }

@@ -3,4 +3,6 @@
 #[cfg(test)]
 mod lifecycle;
 #[cfg(test)]
+mod pod;
+#[cfg(test)]
 mod proxy;

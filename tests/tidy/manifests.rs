@@ -16,6 +16,7 @@ fn crates_depend_in_one_direction_only() {
         ("crates/identity", &["types", "runtime"]),
         ("crates/gossip", &["runtime"]),
         ("crates/client", &["runtime", "identity"]),
+        ("crates/pod", &[]),
         ("crates/redirect", &["runtime"]),
         ("crates/rpc", &["types", "runtime", "identity"]),
         ("crates/config", &["types", "runtime", "identity", "gossip"]),
@@ -40,12 +41,13 @@ fn crates_depend_in_one_direction_only() {
                 "agent-core",
                 "dns",
                 "agent",
+                "pod",
                 "redirect",
             ],
         ),
         ("crds", &[]),
         ("fuzz", &["runtime"]),
-        ("operator", &["crds", "client", "identity", "runtime", "redirect"]),
+        ("operator", &["crds", "client", "identity", "runtime", "pod", "redirect"]),
     ];
     for (manifest, _) in files("crates", &["toml"]) {
         let is_listed = allowed.iter().any(|(directory, _)| manifest == format!("{directory}/Cargo.toml"));

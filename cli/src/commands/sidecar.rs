@@ -1,8 +1,10 @@
 //! `lictor sidecar`: runs the agent and mTLS proxy next to an application.
 
+mod pod;
+
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use lictor_config::{Host, derived_node_id};
 use lictor_rpc::enrollment::Proof;
 use lictor_runtime::fs::RealFs;
 use lictor_runtime::{Resolver, SystemClock, SystemRng};
-use lictor_sidecar::{DEFAULT_DRAIN_LIMIT, ServiceSpec, Sidecar, SidecarSettings, UpstreamSpec};
+use lictor_sidecar::{DEFAULT_DRAIN_LIMIT, PodSettings, ServiceSpec, Sidecar, SidecarSettings, UpstreamSpec};
 use lictor_types::NodeName;
 
 use super::key_value;
@@ -185,15 +187,17 @@ pub(super) fn run(flags: SidecarFlags) -> Result<Output, Failure> {
     }
     let (level, json, workers) = (flags.log_level, flags.log_json, flags.worker_threads);
     let settings = settings(flags, &variable, &Host::of_this_machine())?;
+    let pod = pod::settings(&variable)?;
+    pod::verify_redirection(&pod)?;
     logging::begin(level, json)?;
-    run_on_threads(Some(workers), SIDECAR_BLOCKING_THREADS, serve(settings))
+    run_on_threads(Some(workers), SIDECAR_BLOCKING_THREADS, serve(settings, pod))
 }
 
-async fn serve(settings: SidecarSettings) -> Result<Output, Failure> {
+async fn serve(settings: SidecarSettings, pod: PodSettings) -> Result<Output, Failure> {
     let mut signals = Signals::take()?;
     let stop_limit = settings.drain_limit + STOP_SLACK;
     let deps = ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
-    let sidecar = Sidecar::start(settings, deps).await.map_err(|error| Failure::of(&error))?;
+    let sidecar = Sidecar::start_in_pod(settings, pod, deps).await.map_err(|error| Failure::of(&error))?;
     let result = tokio::select! {
         stop = signals.stop() => {
             tracing::info!(signal = stop.name(), "shutting down sidecar");
@@ -245,7 +249,11 @@ fn settings(
         }
         (None, None) => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
-    let of_pod = [("k8s-node", variable("NODE_NAME")), ("pod-uid", variable("POD_UID"))];
+    for service in &mut services {
+        service.inbound_address = in_family_of(address, service.inbound_address);
+    }
+    let zone = variable("POD_ZONE").filter(|zone| !zone.is_empty());
+    let of_pod = [("k8s-node", variable("NODE_NAME")), ("pod-uid", variable("POD_UID")), ("zone", zone)];
     let mut node_meta: BTreeMap<String, String> =
         of_pod.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
     node_meta.extend(flags.node_meta);
@@ -263,11 +271,17 @@ fn settings(
         services,
         upstreams,
         local_address: flags.local_address,
-        health_address: flags.health_address.0,
+        health_address: flags.health_address.0.map(|health| in_family_of(address, health)),
         http_address: flags.http_address.0,
         dns_address: flags.dns_address.0,
         drain_limit: Duration::from_secs(flags.drain_seconds),
     })
+}
+
+/// Widens `0.0.0.0` to `::`, which accepts both families, if the advertised address is IPv6.
+fn in_family_of(advertised: IpAddr, listener: SocketAddr) -> SocketAddr {
+    let is_widened = advertised.is_ipv6() && listener.ip().is_unspecified();
+    if is_widened { SocketAddr::from((Ipv6Addr::UNSPECIFIED, listener.port())) } else { listener }
 }
 
 fn read_ca(path: &Path) -> Result<String, Failure> {
@@ -328,6 +342,14 @@ mod tests {
         let inbound: Vec<_> = settings.services.iter().map(|service| service.inbound_address.port()).collect();
         assert_eq!(inbound, [20000, 20002]);
         assert_eq!(settings.health_address, "0.0.0.0:20001".parse().ok());
+        assert_eq!(settings.http_address, "127.0.0.1:8500".parse().ok());
+    }
+
+    #[test]
+    fn ipv6_pod_listens_on_ipv6() {
+        let settings = read(&[SERVER, "--service=web:8080"], &[("POD_IP", "fd00::7")]).unwrap();
+        assert_eq!(settings.services[0].inbound_address.to_string(), "[::]:20000");
+        assert_eq!(settings.health_address, "[::]:20001".parse().ok());
         assert_eq!(settings.http_address, "127.0.0.1:8500".parse().ok());
     }
 

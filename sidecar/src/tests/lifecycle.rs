@@ -48,13 +48,13 @@ impl Handler for Servers {
 }
 
 /// The fake RPC listener.
-struct FakeServer {
+pub(super) struct FakeServer {
     address: String,
     ca_pem: String,
 }
 
 impl FakeServer {
-    async fn open(servers: &Arc<Servers>, tasks: &Tasks) -> Self {
+    pub(super) async fn open(servers: &Arc<Servers>, tasks: &Tasks) -> Self {
         let now = SystemClock.now();
         let authority = ServerCa::create("dc1", "consul", now).unwrap();
         let own = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
@@ -105,12 +105,12 @@ async fn grant(servers: &Servers, mut stream: Stream) {
     login::write_frame(&mut stream, &reply).await.unwrap();
 }
 
-fn any_port() -> SocketAddr {
+pub(super) fn any_port() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, 0))
 }
 
 /// A sidecar of `service`, whose application listens on `port`.
-fn settings(server: &FakeServer, service: &str, port: u16) -> SidecarSettings {
+pub(super) fn settings(server: &FakeServer, service: &str, port: u16) -> SidecarSettings {
     SidecarSettings {
         node: format!("{service}-1.apps").parse().unwrap(),
         node_id: None,
@@ -130,7 +130,7 @@ fn settings(server: &FakeServer, service: &str, port: u16) -> SidecarSettings {
     }
 }
 
-fn parts() -> ClientDeps {
+pub(super) fn parts() -> ClientDeps {
     ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() }
 }
 
@@ -160,7 +160,7 @@ async fn call(address: SocketAddr) -> std::io::Result<String> {
     Ok(answer)
 }
 
-async fn probe(address: SocketAddr, path: &str) -> String {
+pub(super) async fn probe(address: SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: pod\r\n\r\n").as_bytes()).await.unwrap();
     let mut reply = String::new();

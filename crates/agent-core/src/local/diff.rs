@@ -10,6 +10,9 @@ use lictor_types::{CheckId, HealthCheck, Index, Node, NodeService, ServiceId};
 
 use super::state::LocalState;
 
+/// The node check that the Kubernetes operator adds while a pod is not Ready. Only the operator removes it.
+const POD_READY_CHECK: &str = "kubernetes-pod-ready";
+
 /// This node's entries in the catalog.
 pub(super) struct Remote {
     /// The node, if it is there.
@@ -76,7 +79,7 @@ pub(super) fn difference(own: &Node, rows: &LocalState, remote: &Remote) -> Diff
     });
     difference.unknown_checks = unknown
         .filter_map(|check| check.check_id.clone())
-        .filter(|id| id.as_str() != SERF_HEALTH && !rows.checks.contains_key(id))
+        .filter(|id| ![SERF_HEALTH, POD_READY_CHECK].contains(&id.as_str()) && !rows.checks.contains_key(id))
         .collect();
     difference
 }
@@ -205,6 +208,7 @@ mod tests {
             ..HealthCheck::new(id.parse().unwrap(), id, CheckStatus::Passing, "")
         };
         remote.checks.extend([check("serfHealth", ""), check("service:old", "old"), check("disk", "")]);
+        remote.checks.push(check("kubernetes-pod-ready", ""));
         let found = difference(&own(), &rows, &remote);
         assert_eq!(found.unknown_services, ["old".parse().unwrap()]);
         assert_eq!(found.unknown_checks, ["disk".parse().unwrap()]);

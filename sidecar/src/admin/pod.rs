@@ -1,0 +1,104 @@
+//! The endpoints of a sidecar in a pod: relayed probes, the application's `preStop` hook, merged metrics, and
+//! consul-k8s' graceful endpoints.
+//!
+//! Invariants
+//! - Only probes that the pod declares can be requested, and only their status is returned.
+//! - No request here starts the drain.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use hyper::StatusCode;
+use lictor_pod::{HOLD_PATH, HttpGet, PodConfig};
+use tokio::time::timeout;
+
+use super::{Health, Reply, Step};
+use crate::drain::Phase;
+use crate::probe::{self, ProbeError, Prober};
+
+/// How long the hook waits for the drain to begin. It never does if only the container is restarted.
+const BEGIN_LIMIT: Duration = Duration::from_secs(5);
+/// How long the hook waits for open connections. Idle ones may only close once the application is signalled.
+const OPEN_CONNECTIONS_LIMIT: Duration = Duration::from_secs(5);
+/// Timeout for reading the application's metrics, below Prometheus' default of 10 s.
+const SCRAPE_LIMIT: Duration = Duration::from_secs(8);
+/// Maximum size of the application's metrics.
+const SCRAPE_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// What the pod's endpoints need.
+pub(crate) struct PodEndpoints {
+    pub(crate) config: PodConfig,
+    pub(crate) prober: Prober,
+    /// Where the application listens.
+    pub(crate) local_address: IpAddr,
+    /// The longest delay of the application's SIGTERM. The rest of the grace period is the application's.
+    pub(crate) hold_limit: Duration,
+}
+
+impl Health {
+    /// Serves a GET on the health port, if `path` is the hook's or a relayed probe's.
+    pub(super) async fn answer_kubelet(&self, path: &str) -> Option<Reply> {
+        if path == HOLD_PATH {
+            // At the limit, the application is signalled with connections still open.
+            let _ = timeout(self.pod.hold_limit, self.hold()).await;
+            return Some(Reply::of(StatusCode::OK));
+        }
+        let result = self.pod.prober.run(self.pod.config.app_health.get(path)?).await;
+        if let Err(error) = &result {
+            tracing::info!(path, %error, "application probe failed");
+        }
+        Some(Reply::of(match result {
+            Ok(()) => StatusCode::OK,
+            Err(ProbeError::Status(status)) if status.as_u16() >= 400 => status,
+            Err(_) => StatusCode::SERVICE_UNAVAILABLE,
+        }))
+    }
+
+    /// Serves the metrics listener.
+    pub(super) async fn answer_scrape(&self, path: &str) -> Reply {
+        let Some(metrics) = self.pod.config.metrics.as_ref().filter(|metrics| metrics.path == path) else {
+            return Reply::of(StatusCode::NOT_FOUND);
+        };
+        let mut text = self.metrics();
+        if let Some((port, path)) = &metrics.application {
+            match scrape(SocketAddr::new(self.pod.local_address, *port), path).await {
+                Ok(application) => text.push_str(&application),
+                Err(error) => tracing::warn!(port, path, %error, "failed to read the application's metrics"),
+            }
+        }
+        Reply { status: StatusCode::OK, text }
+    }
+
+    /// Serves the graceful endpoints. The kubelet stops a native sidecar, so the shutdown request needs no action.
+    pub(super) async fn answer_graceful(&self, path: &str) -> Reply {
+        match &self.pod.config.graceful {
+            Some(graceful) if path == graceful.startup_path => {
+                let has_started = self.step.clone().wait_for(|step| *step == Step::Started).await.is_ok();
+                Reply::of(if has_started { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
+            }
+            Some(graceful) if path == graceful.shutdown_path => Reply::of(StatusCode::OK),
+            _ => Reply::of(StatusCode::NOT_FOUND),
+        }
+    }
+
+    /// Waits until callers have left. The kubelet runs the sidecar's own hook, which begins the drain, in parallel.
+    async fn hold(&self) {
+        if timeout(BEGIN_LIMIT, self.drain.reached(Phase::Leaving)).await.is_ok() {
+            self.drain.reached(Phase::Refusing).await;
+            // As in `answer_kubelet`.
+            let _ = timeout(OPEN_CONNECTIONS_LIMIT, self.drain.reached(Phase::Drained)).await;
+        }
+    }
+}
+
+async fn scrape(target: SocketAddr, path: &str) -> Result<String, ProbeError> {
+    let headers = [("accept", "text/plain;version=0.0.4"), ("user-agent", "lictor-sidecar")];
+    let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let request = HttpGet { path: path.to_owned(), is_https: false, headers };
+    let response = timeout(SCRAPE_LIMIT, probe::get(target, &request, Some(SCRAPE_BYTES_MAX))).await;
+    let response = response.map_err(|elapsed| ProbeError::Other(elapsed.to_string()))??;
+    if !response.status().is_success() {
+        return Err(ProbeError::Status(response.status()));
+    }
+    Ok(String::from_utf8_lossy(response.body()).into_owned())
+}

@@ -1,0 +1,172 @@
+//! Tests of a sidecar in a pod: readiness, relayed probes, shutdown order and pure clients.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use lictor_runtime::Tasks;
+use lictor_types::Action;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+
+use super::lifecycle::{FakeServer, any_port, parts, probe, settings};
+use crate::testing::{LIMIT, Servers, intention};
+use crate::{PodSettings, Sidecar, SidecarSettings, UpstreamSpec};
+
+/// An HTTP application. `/moved` redirects to `/ready`, `/ready` returns the status in `ready`, others return 200.
+struct Application {
+    port: u16,
+    ready: Arc<AtomicU16>,
+}
+
+impl Application {
+    async fn start(tasks: &Tasks, ready: u16) -> Self {
+        let listener = TcpListener::bind(any_port()).await.unwrap();
+        let (port, ready) = (listener.local_addr().unwrap().port(), Arc::new(AtomicU16::new(ready)));
+        let (owner, shared) = (tasks.clone(), Arc::clone(&ready));
+        tasks.spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let ready = Arc::clone(&shared);
+                owner.spawn(async move {
+                    let mut head = [0; 1024];
+                    let length = stream.read(&mut head).await.unwrap_or_default();
+                    let status = match String::from_utf8_lossy(&head[..length]).split(' ').nth(1) {
+                        Some("/moved") => 302,
+                        Some("/ready") => ready.load(Ordering::SeqCst),
+                        _ => 200,
+                    };
+                    let reply =
+                        format!("HTTP/1.1 {status} -\r\nLocation: /ready\r\nContent-Length: 9\r\n\r\norders 7\n");
+                    // TCP checks disconnect immediately.
+                    let _ = stream.write_all(reply.as_bytes()).await;
+                });
+            }
+        });
+        Self { port, ready }
+    }
+
+    fn probe(&self, action: Value) -> Value {
+        json!({
+            "port": self.port, "action": action, "timeoutSeconds": 20, "initialDelaySeconds": 0, "periodSeconds": 1,
+            "successThreshold": 1, "failureThreshold": 1,
+        })
+    }
+}
+
+async fn start(settings: SidecarSettings, config: Value) -> Sidecar {
+    let pod = PodSettings { config: serde_json::from_value(config).unwrap(), ..PodSettings::default() };
+    let sidecar = Sidecar::start_in_pod(settings, pod, parts()).await.unwrap();
+    timeout(LIMIT, sidecar.started()).await.expect("it starts in time").unwrap();
+    sidecar
+}
+
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let waiting = async {
+        while !condition() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(LIMIT, waiting).await.expect(what);
+}
+
+#[tokio::test]
+async fn instance_is_healthy_only_while_its_readiness_probe_passes() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 503).await);
+    let readiness = application.probe(json!({ "http": { "path": "/ready" } }));
+    let config = json!({ "readiness": { "containers": [{ "name": "main", "readiness": readiness }] } });
+    let web = start(settings(&server, "web", application.port), config).await;
+    eventually("the TCP check passes", || servers.passing_checks().contains(&"service:web-sidecar-proxy".into())).await;
+    assert_eq!(servers.healthy_count("web"), 0, "the port is open, but the application is warming up");
+    for (status, healthy) in [(200, 1), (500, 0)] {
+        application.ready.store(status, Ordering::SeqCst);
+        eventually("health follows the probe", || servers.healthy_count("web") == healthy).await;
+    }
+    web.stop(LIMIT).await;
+    assert!(tasks.stop(LIMIT).await);
+}
+
+#[tokio::test]
+async fn relayed_probe_returns_only_the_status_of_a_declared_target() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 418).await);
+    let get = |path: &str| application.probe(json!({ "http": { "path": path } }));
+    let mut closed = application.probe(json!("tcp"));
+    let unused = crate::socket::BoundPort::bind(any_port()).unwrap();
+    closed["port"] = unused.address().port().into();
+    let targets = json!({
+        "/ok": get("/"), "/failing": get("/ready"), "/redirected": get("/moved"),
+        "/open": application.probe(json!("tcp")), "/closed": closed,
+    });
+    let web = start(settings(&server, "web", application.port), json!({ "appHealth": targets })).await;
+    for (path, status) in
+        [("/ok", 200), ("/failing", 418), ("/redirected", 418), ("/open", 200), ("/closed", 503), ("/moved", 404)]
+    {
+        let reply = probe(web.addresses().health.unwrap(), path).await;
+        assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")) && !reply.contains("orders"), "{path}: {reply}");
+    }
+    web.stop(LIMIT).await;
+    assert!(tasks.stop(LIMIT).await);
+}
+
+#[tokio::test]
+async fn metrics_are_merged_and_graceful_endpoints_respond() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
+    // Bound but not listening: the sidecar can share these ports, and the kernel gives them to nobody else.
+    let reserved = [(); 2].map(|()| crate::socket::BoundPort::bind(any_port()).unwrap());
+    let [metrics, graceful]: [SocketAddr; 2] = [reserved[0].address(), reserved[1].address()];
+    let config = json!({
+        "metrics": { "port": metrics.port(), "path": "/stats", "application": [application.port, "/metrics"] },
+        "graceful": { "port": graceful.port(), "startupPath": "/up", "shutdownPath": "/down" },
+    });
+    let web = start(settings(&server, "web", application.port), config).await;
+    let merged = probe(metrics, "/stats").await;
+    assert!(merged.contains("lictor_sidecar_connections_open") && merged.ends_with("\norders 7\n"), "{merged}");
+    for (address, path, status) in [(graceful, "/up", 200), (graceful, "/down", 200), (metrics, "/drain", 404)] {
+        assert!(probe(address, path).await.starts_with(&format!("HTTP/1.1 {status} ")), "{path}");
+    }
+    assert_eq!(servers.registered(), ["web", "web-sidecar-proxy"]);
+    web.stop(LIMIT).await;
+    assert!(tasks.stop(LIMIT).await);
+}
+
+#[tokio::test]
+async fn hook_holds_the_application_until_a_pure_clients_call_has_ended() {
+    let (servers, tasks) = (Servers::new(), Tasks::new());
+    servers.set_intentions(vec![intention("batch", "web", Action::Allow)]);
+    let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
+    let web = start(settings(&server, "web", application.port), json!({ "holdsApplication": true })).await;
+    let upstreams = vec![UpstreamSpec { service: "web".parse().unwrap(), datacenter: None, local: any_port() }];
+    let batch = SidecarSettings { upstreams, ..settings(&server, "batch", 9) };
+    let batch = start(batch, json!({ "isClientOnly": true })).await;
+    assert_eq!(servers.registered(), ["batch", "web", "web-sidecar-proxy"]);
+    assert!(TcpStream::connect(batch.addresses().inbound[0]).await.is_err(), "a pure client accepts nothing");
+
+    timeout(LIMIT, batch.reachable()).await.unwrap();
+    let mut call = TcpStream::connect(batch.addresses().upstreams[0]).await.unwrap();
+    let health = web.addresses().health.unwrap();
+    let open = async { while !probe(health, "/metrics").await.contains("open{direction=\"inbound\"} 1") {} };
+    timeout(LIMIT, open).await.unwrap();
+    let mut hook = std::pin::pin!(probe(health, lictor_pod::HOLD_PATH));
+    let calling = async {
+        assert!(web.drain().now_or_never().is_none());
+        eventually("web deregisters", || servers.registered() == ["batch"]).await;
+        call.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+        let mut reply = String::new();
+        call.read_to_string(&mut reply).await.unwrap();
+        assert!(reply.ends_with("orders 7\n"), "{reply}");
+    };
+    tokio::select! {
+        _ = &mut hook => panic!("the application would be signalled during a call"),
+        () = calling => drop(call),
+    }
+    assert!(hook.await.starts_with("HTTP/1.1 200 "));
+    assert!(TcpStream::connect(web.addresses().inbound[0]).await.is_err(), "no call can arrive after the signal");
+    tokio::join!(web.stop(LIMIT), batch.stop(LIMIT));
+    assert!(tasks.stop(LIMIT).await);
+}
