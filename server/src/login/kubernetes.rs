@@ -2,6 +2,9 @@
 //!
 //! The identity is the pod's ServiceAccount, never an annotation. A service is named like the ServiceAccount unless a
 //! binding gives others; it belongs to one namespace; the `default` account never gets one.
+//!
+//! The exception is `service_naming`, under which the namespace is the boundary of trust. A pod then gets exactly the
+//! services in its token's audience, which is fixed when the pod is created.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,6 +16,7 @@ use lictor_types::{ApiError, ServiceName};
 use serde::{Deserialize, Serialize};
 
 use super::review;
+use super::selector::Selector;
 
 /// A ServiceAccount token is a JWT: three parts with dots between. A join token's secret has none.
 pub(crate) fn looks_like_token(proof: &str) -> bool {
@@ -56,6 +60,16 @@ pub struct Binding {
     pub services: Vec<String>,
 }
 
+/// The keys of the configuration file that [`KubernetesLoginConfig`] lacks.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Extensions {
+    /// Adds namespaces to `namespaces` by their labels.
+    namespace_selector: Option<Selector>,
+    /// Whether pods of those namespaces may get the services in their token's audience.
+    service_naming: bool,
+}
+
 /// Verifies ServiceAccount tokens.
 pub struct KubernetesLogin {
     config_file: PathBuf,
@@ -76,13 +90,48 @@ impl KubernetesLogin {
     /// not authorized.
     pub(crate) async fn review(&self, login: &Login) -> Result<Vec<ServiceClaim>, ApiError> {
         let text = read_small(&self.config_file)?;
-        let config: KubernetesLoginConfig = serde_json::from_str(&text)
-            .map_err(|error| ApiError::failed(format!("{}: {error}", self.config_file.display())))?;
-        let pod = tokio::time::timeout(REVIEW_LIMIT, review::ask(&self.resolver, &config, &login.proof))
+        let (config, extensions) =
+            parse(&text).map_err(|error| ApiError::failed(format!("{}: {error}", self.config_file.display())))?;
+        tokio::time::timeout(REVIEW_LIMIT, self.authorize(config, extensions, login))
             .await
-            .map_err(|_| ApiError::failed(format!("the Kubernetes API server took longer than {REVIEW_LIMIT:?}")))??;
-        decide(&config, &pod, login)
+            .map_err(|_| ApiError::failed(format!("the Kubernetes API server took longer than {REVIEW_LIMIT:?}")))?
     }
+
+    async fn authorize(
+        &self,
+        mut config: KubernetesLoginConfig,
+        extensions: Extensions,
+        login: &Login,
+    ) -> Result<Vec<ServiceClaim>, ApiError> {
+        let named = extensions.service_naming.then(|| named_audience(&config.audience, &login.services));
+        let audiences: Vec<&str> = std::iter::once(config.audience.as_str()).chain(named.as_deref()).collect();
+        let (pod, confirmed) = review::ask(&self.resolver, &config, &login.proof, &audiences).await?;
+        // The labels are read at each login, so a new namespace does not wait for the kubelet to refresh the file.
+        if let Some(selector) = extensions.namespace_selector.filter(|_| !config.namespaces.contains(&pod.namespace))
+            && selector.matches(&review::namespace_labels(&self.resolver, &config, &pod.namespace).await?)
+        {
+            config.namespaces.push(pod.namespace.clone());
+        }
+        if named.is_some_and(|named| confirmed.contains(&named)) {
+            decide_named(&config, &pod, login)
+        } else {
+            decide(&config, &pod, login)
+        }
+    }
+}
+
+fn parse(text: &str) -> Result<(KubernetesLoginConfig, Extensions), serde_json::Error> {
+    let mut keys: serde_json::Map<String, serde_json::Value> = serde_json::from_str(text)?;
+    let extensions = ["namespace_selector", "service_naming"].into_iter().filter_map(|key| keys.remove_entry(key));
+    let extensions = serde_json::from_value(serde_json::Value::Object(extensions.collect()))?;
+    Ok((serde_json::from_value(keys.into())?, extensions))
+}
+
+/// The audience of a token that is valid for exactly these services.
+fn named_audience(audience: &str, services: &[ServiceName]) -> String {
+    let mut names: Vec<&str> = services.iter().map(ServiceName::as_str).collect();
+    names.sort_unstable();
+    format!("{audience}/services/{}", names.join(","))
 }
 
 /// The pod that a token belongs to, according to the API server.
@@ -107,16 +156,26 @@ fn read_small(path: &std::path::Path) -> Result<String, ApiError> {
     std::fs::read_to_string(path).map_err(|error| wrong(&error))
 }
 
-/// Authorizes `pod` for the requested node name and services. Performs no I/O.
-fn decide(config: &KubernetesLoginConfig, pod: &Pod, login: &Login) -> Result<Vec<ServiceClaim>, ApiError> {
-    let Pod { namespace, service_account, name, .. } = pod;
-    let node = format!("{name}.{namespace}");
-    if login.node.as_str() != node {
+/// Authorizes `pod`, whose token's audience names the requested services. Performs no I/O.
+fn decide_named(config: &KubernetesLoginConfig, pod: &Pod, login: &Login) -> Result<Vec<ServiceClaim>, ApiError> {
+    check_node(pod, login)?;
+    if !config.namespaces.contains(&pod.namespace) {
         return Err(ApiError::permission_denied(format!(
-            "this token belongs to the pod {node:?}, which cannot be the node {:?}",
-            login.node.as_str()
+            "the namespace {:?} may not join: add it to spec.inject.namespaces of the ConsulDatacenter",
+            pod.namespace
         )));
     }
+    // The one service "a,b" would have the same audience as the two services "a" and "b".
+    if login.services.iter().any(|service| service.as_str().contains(',')) {
+        return Err(ApiError::permission_denied("a service name in a token's audience cannot contain a comma"));
+    }
+    claims(pod, login)
+}
+
+/// Authorizes `pod` for the requested node name and services by its ServiceAccount. Performs no I/O.
+fn decide(config: &KubernetesLoginConfig, pod: &Pod, login: &Login) -> Result<Vec<ServiceClaim>, ApiError> {
+    let Pod { namespace, service_account, .. } = pod;
+    check_node(pod, login)?;
     if service_account == "default" {
         return Err(ApiError::permission_denied(format!(
             "the ServiceAccount \"default\" of namespace {namespace:?} gets no identity: give the pod a ServiceAccount of \
@@ -140,6 +199,21 @@ fn decide(config: &KubernetesLoginConfig, pod: &Pod, login: &Login) -> Result<Ve
             )));
         }
     }
+    claims(pod, login)
+}
+
+fn check_node(pod: &Pod, login: &Login) -> Result<(), ApiError> {
+    let node = format!("{}.{}", pod.name, pod.namespace);
+    if login.node.as_str() != node {
+        return Err(ApiError::permission_denied(format!(
+            "this token belongs to the pod {node:?}, which cannot be the node {:?}",
+            login.node.as_str()
+        )));
+    }
+    Ok(())
+}
+
+fn claims(Pod { namespace, .. }: &Pod, login: &Login) -> Result<Vec<ServiceClaim>, ApiError> {
     if login.services.is_empty() {
         return Err(ApiError::bad_request("a pod that logs in must name at least one service"));
     }
@@ -214,5 +288,28 @@ mod tests {
         let mut stolen = login("apps", &["web"]);
         stolen.node = "pod-2.apps".parse().unwrap();
         assert!(decide(&config(), &pod("apps", "web"), &stolen).unwrap_err().text.contains("belongs to the pod"));
+    }
+
+    #[test]
+    fn audience_grants_services_to_any_account_of_a_selected_namespace() {
+        let request = login("apps", &["web", "admin"]);
+        assert_eq!(named_audience("lictor://ns/dc1", &request.services), "lictor://ns/dc1/services/admin,web");
+        assert_eq!(decide_named(&config(), &pod("apps", "default"), &request).unwrap().len(), 2);
+        let only_bound = decide_named(&config(), &pod("other", "runner"), &login("other", &["web"])).unwrap_err();
+        assert!(only_bound.text.contains("may not join"), "{only_bound}");
+        let other_node = decide_named(&config(), &pod("apps", "default"), &login("other", &["web"])).unwrap_err();
+        assert!(other_node.text.contains("belongs to the pod"), "{other_node}");
+    }
+
+    #[test]
+    fn file_may_have_the_newer_keys_but_no_unknown_ones() {
+        let mut file = serde_json::to_value(config()).unwrap();
+        let (_, extensions) = parse(&file.to_string()).unwrap();
+        assert!(!extensions.service_naming && extensions.namespace_selector.is_none());
+        (file["service_naming"], file["namespace_selector"]) = (true.into(), serde_json::json!({}));
+        let (_, extensions) = parse(&file.to_string()).unwrap();
+        assert!(extensions.service_naming && extensions.namespace_selector.is_some());
+        file["namespace"] = "apps".into();
+        assert!(parse(&file.to_string()).unwrap_err().to_string().contains("unknown field `namespace`"));
     }
 }

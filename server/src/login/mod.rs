@@ -13,6 +13,7 @@
 
 pub mod kubernetes;
 pub(crate) mod review;
+mod selector;
 
 use lictor_rpc::login::{self, LOGIN_LIMIT};
 use lictor_runtime::{Resolver, Stream};

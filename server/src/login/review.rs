@@ -1,4 +1,6 @@
-//! The Kubernetes TokenReview request.
+//! The requests to the Kubernetes API server: the TokenReview, and a namespace's labels.
+
+use std::collections::BTreeMap;
 
 use http::Method;
 use lictor_agent_core::kubernetes::ApiServer;
@@ -28,7 +30,7 @@ pub(crate) struct Status {
 pub(crate) struct User {
     username: String,
     pub(crate) uid: String,
-    extra: std::collections::BTreeMap<String, Vec<String>>,
+    extra: BTreeMap<String, Vec<String>>,
 }
 
 impl Status {
@@ -50,37 +52,81 @@ impl User {
     }
 }
 
-/// Resolves `token` to its pod through the API server.
-pub(crate) async fn ask(resolver: &Resolver, config: &KubernetesLoginConfig, token: &str) -> Result<Pod, ApiError> {
+#[derive(Deserialize)]
+struct Namespace {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+}
+
+/// Resolves `token` to its pod through the API server. Also returns which of `audiences` the token is for.
+pub(crate) async fn ask(
+    resolver: &Resolver,
+    config: &KubernetesLoginConfig,
+    token: &str,
+    audiences: &[&str],
+) -> Result<(Pod, Vec<String>), ApiError> {
     let body = serde_json::json!({
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenReview",
-        "spec": {"token": token, "audiences": [config.audience]},
+        "spec": {"token": token, "audiences": audiences},
     });
+    let path = "/apis/authentication.k8s.io/v1/tokenreviews";
+    let reply = request(resolver, config, "a TokenReview", Method::POST, path, body.to_string()).await?;
+    let review: TokenReview = serde_json::from_slice(&reply)
+        .map_err(|error| ApiError::failed(format!("failed to decode the API server's TokenReview: {error}")))?;
+    let confirmed = review.status.audiences.clone();
+    Ok((interpret(audiences, review.status)?, confirmed))
+}
+
+/// Reads the labels of a namespace whose name came from the API server.
+pub(super) async fn namespace_labels(
+    resolver: &Resolver,
+    config: &KubernetesLoginConfig,
+    namespace: &str,
+) -> Result<BTreeMap<String, String>, ApiError> {
+    let path = format!("/api/v1/namespaces/{namespace}");
+    let reply = request(resolver, config, "a namespace", Method::GET, &path, String::new()).await?;
+    let namespace: Namespace = serde_json::from_slice(&reply)
+        .map_err(|error| ApiError::failed(format!("failed to decode the API server's namespace: {error}")))?;
+    Ok(namespace.metadata.labels)
+}
+
+async fn request(
+    resolver: &Resolver,
+    config: &KubernetesLoginConfig,
+    what: &str,
+    method: Method,
+    path: &str,
+    body: String,
+) -> Result<Vec<u8>, ApiError> {
     let server = ApiServer {
         url: config.api_server.clone(),
         ca_file: config.ca_file.clone(),
         token_file: config.token_file.clone(),
     };
-    let answered = server.ask(resolver, Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", body.to_string());
-    let (status, reply) = answered.await.map_err(ApiError::failed)?;
+    let (status, reply) = server.ask(resolver, method, path, body).await.map_err(ApiError::failed)?;
     if !(200..300).contains(&status) {
         return Err(ApiError::failed(format!(
-            "the Kubernetes API server returned status {status} for a TokenReview: {}",
+            "the Kubernetes API server returned status {status} for {what}: {}",
             String::from_utf8_lossy(&reply[..reply.len().min(300)])
         )));
     }
-    let review: TokenReview = serde_json::from_slice(&reply)
-        .map_err(|error| ApiError::failed(format!("failed to decode the API server's TokenReview: {error}")))?;
-    interpret(&config.audience, review.status)
+    Ok(reply.into())
 }
 
-fn interpret(audience: &str, status: Status) -> Result<Pod, ApiError> {
+fn interpret(audiences: &[&str], status: Status) -> Result<Pod, ApiError> {
     status.check()?;
     // An API server without audience support omits them, and the token could then be for any audience.
-    if !status.audiences.iter().any(|it| it == audience) {
+    if !status.audiences.iter().any(|it| audiences.contains(&it.as_str())) {
+        let quoted: Vec<String> = audiences.iter().map(|audience| format!("{audience:?}")).collect();
         return Err(ApiError::permission_denied(format!(
-            "this ServiceAccount token is not for the audience {audience:?}"
+            "this ServiceAccount token is not for the audience {}",
+            quoted.join(" or ")
         )));
     }
     let (namespace, service_account) = status.user.account()?;
@@ -111,17 +157,20 @@ mod tests {
 
     #[test]
     fn a_good_review_names_the_pod() {
-        let pod = interpret("lictor://ns/dc1", status(GOOD)).unwrap();
+        let pod = interpret(&["lictor://ns/dc1"], status(GOOD)).unwrap();
         assert_eq!((pod.namespace.as_str(), pod.service_account.as_str(), pod.name.as_str()), ("apps", "web", "web-1"));
     }
 
     #[test]
     fn a_wrong_audience_or_an_unbound_token_is_refused() {
-        assert!(interpret("lictor://ns/dc2", status(GOOD)).unwrap_err().text.contains("not for the audience"));
+        assert!(interpret(&["lictor://ns/dc2"], status(GOOD)).unwrap_err().text.contains("not for the audience"));
         assert!(
-            interpret("lictor://ns/dc1", status(&GOOD.replace("pod-uid", "x"))).unwrap_err().text.contains("not bound")
+            interpret(&["lictor://ns/dc1"], status(&GOOD.replace("pod-uid", "x")))
+                .unwrap_err()
+                .text
+                .contains("not bound")
         );
         let refused = status(r#"{"authenticated":false,"error":"pod is gone"}"#);
-        assert!(interpret("lictor://ns/dc1", refused).unwrap_err().text.contains("pod is gone"));
+        assert!(interpret(&["lictor://ns/dc1"], refused).unwrap_err().text.contains("pod is gone"));
     }
 }
