@@ -3,6 +3,7 @@
 //! ```text
 //! ConsulDatacenter ─watch─> fetch ─> validate ─> build ─> apply ─> rolling update ─> status
 //! pod created ─webhook─> decide ─> patch        (every replica)
+//! pod changed ─watch─> readiness, Events        (leader only)
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```
 //!
@@ -14,6 +15,7 @@
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
 mod api_client;
+mod cache;
 mod cluster;
 mod container;
 mod datacenter;
@@ -22,7 +24,9 @@ mod injector;
 mod leader_election;
 mod names;
 mod node_gc;
+mod pod_events;
 mod rbac;
+mod readiness;
 mod server_client;
 mod settings;
 #[cfg(test)]
@@ -45,6 +49,12 @@ pub use injector::InjectorError;
 pub use settings::{OperatorSettings, SettingsError};
 
 use futures_util::StreamExt;
+
+/// The injector's decision, for tools that check manifests without a cluster.
+pub mod admission {
+    pub use crate::cache::{CachedNamespace, CachedService, CachedServicePort, TargetPort};
+    pub use crate::injector::{Review, Surroundings, Verdict, review};
+}
 
 /// Maximum concurrent reconciles.
 const CONCURRENT_DATACENTERS: u16 = 4;
@@ -102,7 +112,8 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
                     tracing::warn!(%error, "ConsulDatacenter watch failed; retrying");
                 }
             });
-        let injecting = injector::run(client.clone(), settings.clone(), known, shutdown.clone());
+        let caches = cache::Caches::default();
+        let injecting = injector::run(client.clone(), settings.clone(), known, caches.clone(), shutdown.clone());
         let injecting = async { injecting.await.map_err(OperatorError::Injector) };
         let tenure = leader_election::Tenure::default();
         let leading = leader_election::while_leading(
@@ -111,10 +122,11 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             &settings.namespace,
             &settings.pod_name,
             shutdown.clone(),
-            lead(tenure.fence(client.clone()), settings.clone(), shutdown.clone()),
+            lead(tenure.fence(client.clone()), settings.clone(), caches.clone(), shutdown.clone()),
         );
         tokio::select! {
             () = watching => Ok(()), // A watch with back-off does not end.
+            () = caches.watch_for_admission(client.clone()) => Ok(()),
             ended = both(&shutdown, injecting, leading) => ended,
         }
     })
@@ -140,11 +152,12 @@ async fn both<E>(
 }
 
 /// Runs the leader-only tasks.
-async fn lead(client: Client, settings: Arc<OperatorSettings>, shutdown: CancellationToken) {
+async fn lead(client: Client, settings: Arc<OperatorSettings>, caches: cache::Caches, shutdown: CancellationToken) {
     let controller = Controller::new(Api::<ConsulDatacenter>::all(client.clone()), watcher::Config::default())
         .owns(Api::<StatefulSet>::all(client.clone()), watcher::Config::default().labels(names::MANAGED_SELECTOR))
         .with_config(controller::Config::default().concurrency(CONCURRENT_DATACENTERS));
     let known = controller.store();
+    let events = events::Events::new(client.clone(), &settings.pod_name);
     let servers = Arc::new(server_client::HttpsServers);
     let context = Arc::new(datacenter::Context {
         client: client.clone(),
@@ -153,7 +166,7 @@ async fn lead(client: Client, settings: Arc<OperatorSettings>, shutdown: Cancell
         servers: servers.clone(),
         clock: Arc::new(SystemClock),
         random: Arc::new(SystemRng),
-        events: events::Events::new(client.clone(), &settings.pod_name),
+        events: events.clone(),
         memory: datacenter::Memory::default(),
     });
     let reconciling = controller
@@ -167,8 +180,11 @@ async fn lead(client: Client, settings: Arc<OperatorSettings>, shutdown: Cancell
     tokio::select! {
         () = reconciling => {}
         () = uninstall::keep(client.clone(), settings.namespace.clone()) => {}
-        () = rbac::keep(client.clone(), settings, known.clone()) => {}
-        () = node_gc::keep(client, known, servers) => {}
+        () = caches.watch_pods(client.clone()) => {}
+        () = readiness::keep(client.clone(), known.clone(), caches.pods.clone()) => {}
+        () = pod_events::keep(client.clone(), events, caches.clone()) => {}
+        () = rbac::keep(client.clone(), settings.clone(), known.clone()) => {}
+        () = node_gc::keep(client.clone(), known.clone(), caches.pods.clone(), servers) => {}
     }
 }
 

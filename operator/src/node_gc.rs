@@ -4,21 +4,16 @@
 //! the watch cache nor the API server, so a lagging watch cannot deregister a live pod. Terminated pods (finished
 //! Jobs, evicted pods) count as deleted, although Kubernetes retains them for inspection.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{Pod, Secret};
-use kube::api::ObjectMeta;
-use kube::core::PartialObjectMeta;
-use kube::runtime::WatchStreamExt;
-use kube::runtime::reflector::{self, Store};
-use kube::runtime::watcher;
-use kube::runtime::watcher::Event;
+use kube::runtime::reflector::Store;
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
-use tokio::sync::Notify;
 
+use crate::cache::{Cache, CachedPod};
 use crate::names::{INJECTED_LABEL, Names};
 use crate::server_client::{Access, HttpsServers, PodNode};
 
@@ -29,87 +24,81 @@ const GATHER: Duration = Duration::from_millis(300);
 /// Maximum nodes checked against the API server per comparison. The rest wait for the next one.
 const EXAMINED_MAX: usize = 200;
 
-/// Field selector that excludes terminated pods, so the watch reports termination as a deletion.
-const NOT_ENDED: &str = "status.phase!=Succeeded,status.phase!=Failed";
-
-type PodMeta = PartialObjectMeta<Pod>;
-
 /// Compares the catalog with the pods while this replica is the leader.
-pub(crate) async fn keep(client: Client, known: Store<ConsulDatacenter>, servers: Arc<HttpsServers>) {
-    let deleted = Arc::new(Notify::new());
-    let hint = deleted.clone();
-    let (pods, writer) = reflector::store::<PodMeta>();
-    let labelled = watcher::Config::default().labels(&format!("{INJECTED_LABEL}=true")).fields(NOT_ENDED);
-    let watched = watcher(Api::<PodMeta>::all(client.clone()), labelled).default_backoff().modify(keep_identity);
-    let watching = watched.reflect(writer).for_each(|event| {
-        match event {
-            // A relist may have missed deletions.
-            Ok(Event::Delete(_) | Event::InitDone) => hint.notify_one(),
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "pod watch failed; retrying"),
-        }
-        std::future::ready(())
-    });
-    let comparing = async {
-        if pods.wait_until_ready().await.is_err() || known.wait_until_ready().await.is_err() {
-            return;
-        }
-        loop {
-            for datacenter in known.state() {
-                if let Err(error) = compare(&client, &servers, &pods, &datacenter).await {
-                    let datacenter = datacenter.name_any();
-                    tracing::debug!(%error, datacenter, "failed to compare catalog nodes with pods");
-                }
-            }
-            tokio::select! {
-                () = deleted.notified() => tokio::time::sleep(GATHER).await,
-                () = tokio::time::sleep(FULL_PASS_INTERVAL) => {}
+pub(crate) async fn keep(
+    client: Client,
+    known: Store<ConsulDatacenter>,
+    pods: Cache<CachedPod>,
+    servers: Arc<HttpsServers>,
+) {
+    pods.synced().await;
+    if known.wait_until_ready().await.is_err() {
+        return;
+    }
+    loop {
+        let seen = uids(&pods);
+        for datacenter in known.state() {
+            if let Err(error) = compare(&client, &servers, &pods, &datacenter).await {
+                let datacenter = datacenter.name_any();
+                tracing::debug!(%error, datacenter, "failed to compare catalog nodes with pods");
             }
         }
-    };
-    tokio::select! {
-        () = watching => {}
-        () = comparing => {}
+        // Either outcome starts the next comparison.
+        let _ = tokio::time::timeout(FULL_PASS_INTERVAL, deletion(&pods, seen)).await;
     }
 }
 
-/// Retains only name, namespace and UID. Full metadata would cost tens of kilobytes per cached pod.
-fn keep_identity(pod: &mut PodMeta) {
-    let ObjectMeta { name, namespace, uid, .. } = std::mem::take(&mut pod.metadata);
-    pod.metadata = ObjectMeta { name, namespace, uid, ..ObjectMeta::default() };
+/// Waits until a pod of `seen`, or a later one, has left the cache.
+async fn deletion(pods: &Cache<CachedPod>, mut seen: BTreeSet<String>) {
+    let mut changes = pods.changes();
+    loop {
+        tokio::time::sleep(GATHER).await;
+        let present = uids(pods);
+        if !seen.is_subset(&present) {
+            return;
+        }
+        seen = present;
+        changes.next().await;
+    }
 }
 
+fn uids(pods: &Cache<CachedPod>) -> BTreeSet<String> {
+    pods.all().iter().map(|pod| pod.uid.clone()).collect()
+}
+
+/// Why the catalog could not be compared with the pods.
 #[derive(Debug, thiserror::Error)]
-enum CompareError {
+pub(crate) enum CompareError {
     #[error("failed to read from the Kubernetes API")]
     Kubernetes(#[from] kube::Error),
     #[error("failed to query the servers")]
     Servers(#[from] crate::server_client::CallError),
 }
 
-async fn compare(
-    client: &Client,
-    servers: &HttpsServers,
-    pods: &Store<PodMeta>,
-    datacenter: &ConsulDatacenter,
-) -> Result<(), CompareError> {
-    let Some(status) = datacenter.status.as_ref().filter(|status| status.bootstrapped && status.leader.is_some())
-    else {
-        return Ok(());
-    };
-    if datacenter.spec.paused || datacenter.metadata.deletion_timestamp.is_some() {
-        return Ok(());
-    }
-    let Some(ca_pem) = status.server_ca.clone() else { return Ok(()) };
+/// The credentials for the datacenter's catalog, or `None` while the operator cannot or may not write it.
+pub(crate) async fn access(client: &Client, datacenter: &ConsulDatacenter) -> Result<Option<Access>, kube::Error> {
+    let is_managed = !datacenter.spec.paused && datacenter.metadata.deletion_timestamp.is_none();
+    let status =
+        datacenter.status.as_ref().filter(|status| is_managed && status.bootstrapped && status.leader.is_some());
+    let Some(ca_pem) = status.and_then(|status| status.server_ca.clone()) else { return Ok(None) };
     let names = Names::of(datacenter);
     let secret = Api::<Secret>::namespaced(client.clone(), &names.namespace).get_opt(&names.bootstrap_token()).await?;
     let token = secret.and_then(|secret| secret.data).and_then(|data| data.get("token").cloned());
-    let Some(token) = token.and_then(|token| String::from_utf8(token.0).ok()) else { return Ok(()) };
-    let access = Access { ca_pem, token: token.trim().to_owned() };
-    let replicas = datacenter.spec.servers.replicas;
+    let token = token.and_then(|token| String::from_utf8(token.0).ok());
+    Ok(token.map(|token| Access { ca_pem, token: token.trim().to_owned() }))
+}
+
+async fn compare(
+    client: &Client,
+    servers: &HttpsServers,
+    pods: &Cache<CachedPod>,
+    datacenter: &ConsulDatacenter,
+) -> Result<(), CompareError> {
+    let Some(access) = access(client, datacenter).await? else { return Ok(()) };
+    let (names, replicas) = (Names::of(datacenter), datacenter.spec.servers.replicas);
 
     let nodes = servers.pod_nodes(&names, replicas, &access).await?;
-    for node in unseen(&nodes, &pods.state()).into_iter().take(EXAMINED_MAX) {
+    for node in unseen(&nodes, &pods.all()).into_iter().take(EXAMINED_MAX) {
         let Some((pod, namespace)) = node.node.rsplit_once('.') else {
             tracing::warn!(node = node.node, "skipping node that has a pod-uid but is not named <pod>.<namespace>");
             continue;
@@ -124,8 +113,8 @@ async fn compare(
 }
 
 /// Nodes whose pod is not in the watch cache.
-fn unseen<'a>(nodes: &'a [PodNode], pods: &[Arc<PodMeta>]) -> Vec<&'a PodNode> {
-    let alive: std::collections::BTreeSet<&str> = pods.iter().filter_map(|pod| pod.metadata.uid.as_deref()).collect();
+fn unseen<'a>(nodes: &'a [PodNode], pods: &[Arc<CachedPod>]) -> Vec<&'a PodNode> {
+    let alive: BTreeSet<&str> = pods.iter().map(|pod| pod.uid.as_str()).collect();
     nodes.iter().filter(|node| !alive.contains(node.pod_uid.as_str())).collect()
 }
 
@@ -135,7 +124,7 @@ fn unseen<'a>(nodes: &'a [PodNode], pods: &[Arc<PodMeta>]) -> Vec<&'a PodNode> {
 fn is_gone(node: &PodNode, present: Option<&Pod>) -> bool {
     let Some(present) = present.filter(|pod| !has_ended(pod)) else { return true };
     let same = present.metadata.uid.as_deref() == Some(node.pod_uid.as_str());
-    let successor = present.labels().contains_key(INJECTED_LABEL);
+    let successor = present.labels().get(INJECTED_LABEL).is_some_and(|value| value == "true");
     !same && !successor
 }
 
@@ -150,6 +139,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use k8s_openapi::api::core::v1::PodStatus;
+    use kube::api::ObjectMeta;
 
     use super::*;
 
@@ -169,20 +159,8 @@ mod tests {
     #[test]
     fn only_nodes_without_cached_pod_are_examined() {
         let nodes = [node("alive"), node("gone")];
-        let alive = PodMeta { metadata: metadata("alive", true), ..PodMeta::default() };
+        let alive = CachedPod::from(&pod("alive", true));
         assert_eq!(unseen(&nodes, &[Arc::new(alive)]), [&nodes[1]]);
-    }
-
-    #[test]
-    fn cached_pod_retains_only_identity() {
-        let text = |text: &str| Some(text.to_owned());
-        let identity =
-            ObjectMeta { name: text("web-0"), namespace: text("apps"), uid: text("a"), ..ObjectMeta::default() };
-        let annotations = Some(BTreeMap::from([("long".to_owned(), "text".repeat(1000))]));
-        let metadata = ObjectMeta { annotations, managed_fields: Some(Vec::new()), ..identity.clone() };
-        let mut pod = PodMeta { metadata, ..PodMeta::default() };
-        keep_identity(&mut pod);
-        assert_eq!(pod.metadata, identity);
     }
 
     #[test]

@@ -140,7 +140,7 @@ impl HttpsServers {
 }
 
 /// Tries each server in order until one succeeds or returns a 4xx status.
-async fn try_servers<T, Asking>(
+pub(crate) async fn try_servers<T, Asking>(
     names: &Names,
     replicas: i32,
     access: &Access,

@@ -144,7 +144,6 @@ pub(crate) fn invalid_pods_are_rejected(scene: &mut Scene) -> Outcome {
             Workload { service_account: "default", annotations: &[asked], ..base() },
             &["default", "serviceAccountName"],
         ),
-        ("no port", Workload { with_port: false, annotations: &[asked], ..base() }, &["lictor.dev/services"]),
     ];
     for (what, workload, words) in cases {
         let file = harness.write("manifest.yaml", &workload.pod())?;

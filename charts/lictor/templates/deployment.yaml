@@ -70,6 +70,8 @@ spec:
               value: {{ include "lictor.name" . }}-operator
             - name: LICTOR_IMAGE
               value: {{ include "lictor.image" . | quote }}
+            - name: LICTOR_CNI
+              value: {{ (.Values.cni).enabled | default false | quote }}
             - name: LICTOR_WEBHOOK_SERVICE
               value: {{ include "lictor.name" . }}-injector
             - name: LICTOR_WEBHOOK_CONFIGURATION

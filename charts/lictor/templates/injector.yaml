@@ -12,7 +12,8 @@ spec:
       targetPort: webhook
       protocol: TCP
 ---
-# The API server sends only pods with an inject annotation, so the webhook cannot reject or delay any other pod.
+# The API server sends only pods that have an inject annotation or are in a labelled namespace, so the webhooks cannot
+# reject or delay any other pod.
 # caBundle is omitted: the operator issues the certificate and owns that field, and helm upgrade preserves it.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
@@ -20,17 +21,18 @@ metadata:
   name: {{ include "lictor.clusterName" . }}-injector
   labels: {{- include "lictor.labels" . | nindent 4 }}
 webhooks:
-  - name: injector.lictor.dev
+{{- range $byLabel := list false true }}
+  - name: {{ if $byLabel }}namespace.{{ end }}injector.lictor.dev
     admissionReviewVersions: [v1]
     sideEffects: None
     failurePolicy: Fail
     reinvocationPolicy: IfNeeded
-    timeoutSeconds: {{ .Values.injector.timeoutSeconds }}
+    timeoutSeconds: {{ $.Values.injector.timeoutSeconds }}
     clientConfig:
       service:
-        name: {{ include "lictor.name" . }}-injector
-        namespace: {{ .Release.Namespace }}
-        path: /inject
+        name: {{ include "lictor.name" $ }}-injector
+        namespace: {{ $.Release.Namespace }}
+        path: /inject{{ if $byLabel }}/namespace{{ end }}
         port: 443
     rules:
       - apiGroups: [""]
@@ -42,12 +44,19 @@ webhooks:
       matchExpressions:
         - key: kubernetes.io/metadata.name
           operator: NotIn
-          values: {{- concat (list "kube-system" .Release.Namespace) .Values.injector.excludedNamespaces | uniq | toYaml | nindent 12 }}
+          values: {{- concat (list "kube-system" $.Release.Namespace) $.Values.injector.excludedNamespaces | uniq | toYaml | nindent 12 }}
+        - key: lictor.dev/inject
+          operator: {{ if $byLabel }}In{{ else }}NotIn{{ end }}
+          values: [enabled]
     matchConditions:
-      - name: asks-by-annotation
+      # Any value but false is sent, so that the injector can warn about one that is not a boolean.
+      - name: {{ if $byLabel }}has-not-opted-out{{ else }}asks-by-annotation{{ end }}
         expression: >-
+          {{- $keys := "['lictor.dev/inject', 'lictor.dev/connect-inject', 'consul.hashicorp.com/connect-inject']" }}
+          {{- if $byLabel }}
+          !has(object.metadata.annotations) || !{{ $keys }}.exists(key, key in object.metadata.annotations) ||
+          {{- end }}
           has(object.metadata.annotations) &&
-          (('lictor.dev/inject' in object.metadata.annotations &&
-          object.metadata.annotations['lictor.dev/inject'] == 'true') ||
-          ('consul.hashicorp.com/connect-inject' in object.metadata.annotations &&
-          object.metadata.annotations['consul.hashicorp.com/connect-inject'] == 'true'))
+          {{ $keys }}.exists(key, key in object.metadata.annotations &&
+          !(object.metadata.annotations[key] in ['0', 'f', 'F', 'false', 'FALSE', 'False']))
+{{- end }}

@@ -27,6 +27,19 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [get, list, watch]
+  # Injection depends on a pod's namespace, the Services that select it, and quotas on CPU limits.
+  - apiGroups: [""]
+    resources: [namespaces, services]
+    verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [resourcequotas]
+    verbs: [list]
+  {{- if (.Values.cni).enabled }}
+  # A pod that started before the CNI plugin is replaced.
+  - apiGroups: [""]
+    resources: [pods/eviction]
+    verbs: [create]
+  {{- end }}
   # The operator sets one field in each of these two cluster-scoped objects. It cannot create or delete them.
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]
@@ -110,6 +123,10 @@ rules:
   - apiGroups: [authentication.k8s.io]
     resources: [tokenreviews]
     verbs: [create]
+  # For spec.inject.namespaceSelector.
+  - apiGroups: [""]
+    resources: [namespaces]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -1,240 +1,164 @@
-//! Parses a pod's injection annotations: Lictor's own, and their consul-k8s equivalents.
+//! Reads a pod's annotations: Lictor's own, and consul-k8s' under either prefix.
+//!
+//! Invariants
+//! - No annotation is ignored silently: the reader records each key that was used, and warns about all others.
+//! - Under the profile `Lictor`, a key that release 0.1.0 ignored never rejects a pod. It causes a warning instead.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
-use k8s_openapi::api::core::v1::{ContainerPort, Pod};
-use kube::ResourceExt;
+use super::error::AdmissionError;
+use super::keys;
 
-/// Enables injection.
-pub(crate) const INJECT: &str = "lictor.dev/inject";
+/// Prefix of Lictor's annotations. It takes precedence over [`CONSUL`].
+pub(super) const LICTOR: &str = "lictor.dev/";
+/// Prefix of consul-k8s' annotations.
+pub(super) const CONSUL: &str = "consul.hashicorp.com/";
+/// Enables injection: `"true"` as a pod's annotation, `enabled` as a namespace's label.
+pub(super) const INJECT: &str = "lictor.dev/inject";
 /// `web:8080,admin:9090`: the pod's services and their ports.
-pub(crate) const SERVICES: &str = "lictor.dev/services";
+pub(super) const SERVICES: &str = "lictor.dev/services";
 /// `api:9090`, or `api:9090:dc2` for a remote datacenter: upstreams and their local ports on 127.0.0.1.
-pub(crate) const UPSTREAMS: &str = "lictor.dev/upstreams";
+pub(super) const UPSTREAMS: &str = "lictor.dev/upstreams";
 /// `name` or `namespace/name` of the ConsulDatacenter.
-pub(crate) const DATACENTER: &str = "lictor.dev/datacenter";
+pub(super) const DATACENTER: &str = "lictor.dev/datacenter";
 
-const CONSUL_INJECT: &str = "consul.hashicorp.com/connect-inject";
-const CONSUL_SERVICE: &str = "consul.hashicorp.com/connect-service";
-const CONSUL_PORT: &str = "consul.hashicorp.com/connect-service-port";
-const CONSUL_UPSTREAMS: &str = "consul.hashicorp.com/connect-service-upstreams";
+/// Maximum warnings per pod. The API server truncates a longer list.
+const WARNINGS_MAX: usize = 32;
 
-/// Ports reserved for the sidecar: an even inbound port per service, and the health port between them.
-const SIDECAR_PORTS: std::ops::RangeInclusive<u16> = 20_000..=20_127;
-/// Ports of the sidecar's HTTP and DNS.
-const AGENT_PORTS: [u16; 2] = [8500, 8600];
-/// Maximum services per pod.
-const SERVICES_MAX: usize = 16;
-/// Maximum upstreams per pod.
-const UPSTREAMS_MAX: usize = 64;
-
-/// A service, or an upstream, and its port.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NamedPort {
-    /// Name of the service.
-    pub name: String,
-    /// The port.
-    pub port: u16,
-    /// The datacenter that an upstream is in, if it names one.
-    pub datacenter: Option<String>,
+/// One annotation.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Annotation<'a> {
+    /// The key, with its prefix.
+    pub key: &'a str,
+    /// The value, trimmed.
+    pub value: &'a str,
 }
 
-impl fmt::Display for NamedPort {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}:{}", self.name, self.port)?;
-        self.datacenter.iter().try_for_each(|datacenter| write!(formatter, ":{datacenter}"))
+/// A pod's annotations, and the warnings about them.
+pub(super) struct Annotations<'a> {
+    all: &'a BTreeMap<String, String>,
+    used: BTreeSet<&'a str>,
+    warnings: Vec<String>,
+    /// Whether an invalid value rejects the pod, as under the profile `ConsulK8s`.
+    pub is_strict: bool,
+}
+
+impl<'a> Annotation<'a> {
+    /// The entries of a comma-separated list.
+    pub(super) fn entries(self) -> impl Iterator<Item = &'a str> {
+        self.value.split(',').map(str::trim).filter(|entry| !entry.is_empty())
+    }
+
+    /// An error about this annotation.
+    pub(super) fn error(self, problem: impl Into<String>) -> AdmissionError {
+        AdmissionError::annotation(self.key, problem)
     }
 }
 
-/// A pod's parsed injection annotations.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct InjectRequest {
-    /// The services that the pod provides.
-    pub services: Vec<NamedPort>,
-    /// The services that the pod calls.
-    pub upstreams: Vec<NamedPort>,
-    /// The ConsulDatacenter to join, if the pod names one.
-    pub datacenter: Option<String>,
-}
-
-/// An invalid annotation.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AnnotationError {
-    #[error(
-        "pod has no container port for service {service:?}: add the annotation {SERVICES}: \"{service}:PORT\", or a containerPort"
-    )]
-    NoPort { service: String },
-    #[error("annotation {annotation}: invalid entry {entry:?}: expected NAME:PORT, for example \"web:8080\"")]
-    Entry { annotation: &'static str, entry: String },
-    #[error(
-        "annotation {annotation}: invalid service name {name:?}: use up to 63 lowercase letters, digits and dashes"
-    )]
-    Name { annotation: &'static str, name: String },
-    #[error(
-        "annotation {annotation}: invalid port {port:?}: expected a number from 1 to 65535 or the name of a container port"
-    )]
-    Port { annotation: &'static str, port: String },
-    #[error(
-        "annotation {annotation}: port {port} is reserved for the sidecar (8500, 8600, 20000 to 20127): choose another"
-    )]
-    Taken { annotation: &'static str, port: u16 },
-    #[error("annotation {annotation}: {what} is used twice: names and ports must be unique")]
-    Twice { annotation: &'static str, what: String },
-    #[error("annotation {annotation} has more than {limit} entries")]
-    TooMany { annotation: &'static str, limit: usize },
-    #[error(
-        "annotations {CONSUL_SERVICE} and {CONSUL_PORT} have {services} and {ports} entries: give one port for each service"
-    )]
-    Uneven { services: usize, ports: usize },
-    #[error("annotation {annotation}: invalid datacenter name {name:?}: expected an entry such as \"api:9090:dc2\"")]
-    Datacenter { annotation: &'static str, name: String },
-}
-
-/// Whether the pod requests injection.
-pub(crate) fn requests_injection(annotations: &BTreeMap<String, String>) -> bool {
-    [INJECT, CONSUL_INJECT].iter().any(|name| annotations.get(*name).is_some_and(|value| value == "true"))
-}
-
-/// Parses the pod's annotations. The service name defaults to `default_service`.
-pub(crate) fn read(pod: &Pod, default_service: &str) -> Result<InjectRequest, AnnotationError> {
-    let annotations = pod.annotations();
-    let services = services(pod, annotations, default_service)?;
-    let upstreams = upstreams(annotations)?;
-    let served: BTreeSet<u16> = services.iter().map(|service| service.port).collect();
-    if let Some(clash) = upstreams.iter().find(|upstream| served.contains(&upstream.port)) {
-        let what = format!("port {}, which is also a service port,", clash.port);
-        return Err(AnnotationError::Twice { annotation: UPSTREAMS, what });
+impl<'a> Annotations<'a> {
+    pub(super) fn new(all: &'a BTreeMap<String, String>) -> Self {
+        Self { all, used: BTreeSet::new(), warnings: Vec::new(), is_strict: false }
     }
-    Ok(InjectRequest {
-        services,
-        upstreams,
-        datacenter: annotations.get(DATACENTER).map(|name| name.trim().to_owned()),
-    })
-}
 
-fn services(
-    pod: &Pod,
-    annotations: &BTreeMap<String, String>,
-    default_service: &str,
-) -> Result<Vec<NamedPort>, AnnotationError> {
-    let found = if let Some(text) = annotations.get(SERVICES) {
-        entries(text).map(|entry| service(pod, SERVICES, entry)).collect::<Result<Vec<_>, _>>()?
-    } else {
-        let names: Vec<&str> = annotations.get(CONSUL_SERVICE).map(|text| entries(text).collect()).unwrap_or_default();
-        let names = if names.is_empty() { vec![default_service] } else { names };
-        let ports: Vec<&str> = annotations.get(CONSUL_PORT).map(|text| entries(text).collect()).unwrap_or_default();
-        if ports.is_empty() && names.len() == 1 {
-            vec![service(pod, CONSUL_SERVICE, names[0])?]
-        } else if ports.len() == names.len() {
-            let pair = |(name, port): (&&str, &&str)| {
-                let (name, port) = (checked(CONSUL_SERVICE, name)?, port_of(pod, CONSUL_PORT, port)?);
-                Ok(NamedPort { name, port, datacenter: None })
-            };
-            names.iter().zip(&ports).map(pair).collect::<Result<Vec<_>, _>>()?
-        } else {
-            return Err(AnnotationError::Uneven { services: names.len(), ports: ports.len() });
-        }
-    };
-    unique(SERVICES, &found, SERVICES_MAX)?;
-    Ok(found)
-}
-
-/// `web:8080`, `web:http` with a named port, or `web` for the first container port.
-fn service(pod: &Pod, annotation: &'static str, entry: &str) -> Result<NamedPort, AnnotationError> {
-    let (name, port) = match entry.split_once(':') {
-        Some((name, port)) => (name, Some(port)),
-        None => (entry, None),
-    };
-    let name = checked(annotation, name)?;
-    let port = match port {
-        Some(port) => port_of(pod, annotation, port)?,
-        None => {
-            let first = container_ports(pod).next().and_then(|port| u16::try_from(port.container_port).ok());
-            first.ok_or_else(|| AnnotationError::NoPort { service: name.clone() })?
-        }
-    };
-    Ok(NamedPort { name, port, datacenter: None })
-}
-
-/// `api:9090` and `api:9090:dc2`; consul-k8s also writes `api.svc:9090` and `api.svc.dc2.dc:9090`.
-fn upstreams(annotations: &BTreeMap<String, String>) -> Result<Vec<NamedPort>, AnnotationError> {
-    let (annotation, text) = match (annotations.get(UPSTREAMS), annotations.get(CONSUL_UPSTREAMS)) {
-        (Some(text), _) => (UPSTREAMS, text.as_str()),
-        (None, Some(text)) => (CONSUL_UPSTREAMS, text.as_str()),
-        (None, None) => return Ok(Vec::new()),
-    };
-    let read = |entry: &str| {
-        let wrong = || AnnotationError::Entry { annotation, entry: entry.to_owned() };
-        let (name, port) = entry.split_once(':').ok_or_else(wrong)?;
-        let (port, datacenter) = port.split_once(':').map_or((port, None), |(port, name)| (port, Some(name)));
-        let (name, datacenter) = match name.strip_suffix(".dc").and_then(|labelled| labelled.split_once(".svc.")) {
-            Some((name, datacenter)) if annotation == CONSUL_UPSTREAMS => (name, Some(datacenter)),
-            _ => (name, datacenter),
-        };
-        let name = if annotation == CONSUL_UPSTREAMS { name.strip_suffix(".svc").unwrap_or(name) } else { name };
-        if let Some(name) = datacenter.filter(|name| !is_datacenter(name)) {
-            return Err(AnnotationError::Datacenter { annotation, name: name.to_owned() });
-        }
-        let port = port.parse().ok().filter(|port| *port > 0).ok_or_else(wrong)?;
-        Ok(NamedPort { name: checked(annotation, name)?, port, datacenter: datacenter.map(ToOwned::to_owned) })
-    };
-    let found = entries(text).map(read).collect::<Result<Vec<_>, _>>()?;
-    unique(annotation, &found, UPSTREAMS_MAX)?;
-    Ok(found)
-}
-
-fn entries(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
-}
-
-fn unique(annotation: &'static str, found: &[NamedPort], limit: usize) -> Result<(), AnnotationError> {
-    if found.len() > limit {
-        return Err(AnnotationError::TooMany { annotation, limit });
+    /// Uses the annotation with exactly this key.
+    pub(super) fn exact(&mut self, key: &str) -> Option<Annotation<'a>> {
+        let (key, value) = self.all.get_key_value(key)?;
+        self.used.insert(key);
+        Some(Annotation { key, value: value.trim() })
     }
-    let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    for entry in found {
-        if AGENT_PORTS.contains(&entry.port) || SIDECAR_PORTS.contains(&entry.port) {
-            return Err(AnnotationError::Taken { annotation, port: entry.port });
+
+    /// Uses the annotation `name` under either prefix.
+    pub(super) fn get(&mut self, name: &str) -> Option<Annotation<'a>> {
+        let (ours, theirs) = (self.exact(&format!("{LICTOR}{name}")), self.exact(&format!("{CONSUL}{name}")));
+        ours.or(theirs)
+    }
+
+    /// Uses every annotation whose name starts with `stem`. Returns them by the rest of their names.
+    pub(super) fn starting_with(&mut self, stem: &str) -> BTreeMap<&'a str, Annotation<'a>> {
+        let (all, mut found) = (self.all, BTreeMap::new());
+        for prefix in [CONSUL, LICTOR] {
+            for key in all.keys() {
+                if let Some(rest) = key.strip_prefix(prefix).and_then(|name| name.strip_prefix(stem)) {
+                    found.extend(self.exact(key).map(|annotation| (rest, annotation)));
+                }
+            }
         }
-        if !names.insert((&entry.name, &entry.datacenter)) {
-            return Err(AnnotationError::Twice { annotation, what: format!("service {:?}", entry.name) });
+        found
+    }
+
+    /// Uses the boolean `name`. Any other value causes a warning.
+    pub(super) fn flag(&mut self, name: &str) -> Option<bool> {
+        let annotation = self.get(name)?;
+        self.boolean("annotation", annotation)
+    }
+
+    /// Parses a boolean, or warns. `what` is the kind of key.
+    pub(super) fn boolean(&mut self, what: &str, Annotation { key, value }: Annotation<'_>) -> Option<bool> {
+        let parsed = parse_bool(value);
+        if parsed.is_none() {
+            self.warn(format!("{what} {key} is ignored: {value:?} is neither \"true\" nor \"false\""));
         }
-        if !ports.insert(entry.port) {
-            return Err(AnnotationError::Twice { annotation, what: format!("port {}", entry.port) });
+        parsed
+    }
+
+    /// Uses and parses the annotation `name`. `expected` describes a valid value.
+    pub(super) fn parse<T>(
+        &mut self,
+        name: &str,
+        expected: &str,
+        parse: impl FnOnce(&'a str) -> Option<T>,
+    ) -> Result<Option<T>, AdmissionError> {
+        let Some(annotation) = self.get(name) else { return Ok(None) };
+        let parsed = parse(annotation.value);
+        if parsed.is_none() {
+            self.reject(annotation.key, format!("invalid value {:?}: expected {expected}", annotation.value))?;
+        }
+        Ok(parsed)
+    }
+
+    /// Rejects the pod if the reader is strict. Otherwise warns, and the caller ignores the annotation.
+    pub(super) fn reject(&mut self, key: &str, problem: String) -> Result<(), AdmissionError> {
+        if self.is_strict {
+            return Err(AdmissionError::annotation(key, problem));
+        }
+        self.warn(format!("annotation {key} is ignored: {problem}"));
+        Ok(())
+    }
+
+    /// Adds a warning.
+    pub(super) fn warn(&mut self, warning: String) {
+        self.warnings.push(warning);
+    }
+
+    /// Adds a warning for each annotation of either prefix that was not used.
+    pub(super) fn warn_about_unused(&mut self) {
+        let all = self.all;
+        for key in all.keys().filter(|key| !self.used.contains(key.as_str())) {
+            let reason = keys::why_unused(key);
+            self.warnings.extend(reason.map(|reason| format!("annotation {key} has no effect: {reason}")));
         }
     }
-    Ok(())
-}
 
-fn checked(annotation: &'static str, name: &str) -> Result<String, AnnotationError> {
-    let legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    let whole = (1..=63).contains(&name.len()) && name.bytes().all(legal);
-    if !whole || name.starts_with('-') || name.ends_with('-') {
-        return Err(AnnotationError::Name { annotation, name: name.to_owned() });
+    /// The warnings so far.
+    pub(super) fn into_warnings(mut self) -> Vec<String> {
+        if self.warnings.len() > WARNINGS_MAX {
+            let omitted = self.warnings.drain(WARNINGS_MAX - 1..).count();
+            self.warnings.push(format!("{omitted} more warnings are omitted"));
+        }
+        self.warnings
     }
-    Ok(name.to_owned())
 }
 
-/// Applies the agent's rule for datacenter names.
-fn is_datacenter(name: &str) -> bool {
-    let legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
-    (1..=63).contains(&name.len()) && name.bytes().all(legal)
-}
-
-fn port_of(pod: &Pod, annotation: &'static str, port: &str) -> Result<u16, AnnotationError> {
-    if let Some(number) = port.parse().ok().filter(|number| *number > 0) {
-        return Ok(number);
+/// Parses a boolean as Go's `strconv.ParseBool` does.
+pub(crate) fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
     }
-    container_ports(pod)
-        .find(|candidate| candidate.name.as_deref() == Some(port))
-        .and_then(|found| u16::try_from(found.container_port).ok())
-        .ok_or_else(|| AnnotationError::Port { annotation, port: port.to_owned() })
 }
 
-/// TCP ports of the containers, first to last.
-fn container_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"))
+/// Parses a port number from 1 to 65535.
+pub(super) fn parse_port(text: &str) -> Option<u16> {
+    text.parse().ok().filter(|port| *port > 0)
 }

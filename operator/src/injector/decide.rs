@@ -1,203 +1,297 @@
-//! The admission decision for a pod. Pure.
+//! The admission decision for a pod. Pure, so it also runs on manifests without a cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use json_patch::Patch;
+use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceRequirements};
 use kube::ResourceExt;
-use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_crds::datacenter::{ConsulDatacenter, Naming, Profile};
+use lictor_pod::PodConfig;
+use lictor_redirect::RedirectConfig;
 
-use super::annotations::{self, AnnotationError, DATACENTER, InjectRequest, NamedPort, SERVICES};
-use super::patch::SIDECAR;
-use crate::names::Names;
+use super::annotations::{Annotations, DATACENTER, INJECT};
+use super::error::AdmissionError;
+use super::keys::GATEWAY_KEYS;
+use super::marks::{HEALTH_PORT, SIDECAR, inbound_ports};
+use super::membership::{choose_datacenter, full_name, permit};
+use super::services::{self, Services, Sources};
+use super::spec::{all_containers, service_account, tcp_ports};
+use super::upstreams::{self, Upstream};
+use super::{listeners, patch, probes, resources, transparent};
+use crate::cache::{CachedNamespace, CachedService};
+use crate::container::USER_ID;
 
-/// The admission decision.
+/// Name of consul-k8s' sidecar, and prefix of its sidecars in a pod with several services.
+const CONSUL_SIDECAR: &str = "consul-dataplane";
+/// Maximum worker threads that a pod may request for its sidecar.
+const WORKERS_MAX: u8 = 64;
+
+/// Everything that the decision depends on, besides the pod.
+#[derive(Clone, Copy, Debug)]
+pub struct Surroundings<'a> {
+    /// All datacenters of the cluster.
+    pub datacenters: &'a [Arc<ConsulDatacenter>],
+    /// The pod's namespace.
+    pub namespace: &'a CachedNamespace,
+    /// The Services of that namespace.
+    pub services: &'a [Arc<CachedService>],
+    /// The sidecar's image, unless the datacenter names one.
+    pub image: &'a str,
+    /// Whether the CNI plugin is installed.
+    pub has_cni: bool,
+    /// Whether a ResourceQuota of the namespace limits `limits.cpu`.
+    pub has_cpu_quota: bool,
+}
+
+/// The result of admission.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Review {
+    /// What happens to the pod.
+    pub verdict: Verdict,
+    /// Settings of the pod that have no effect.
+    pub warnings: Vec<String>,
+    /// The changes to the pod, which include the warnings.
+    pub patch: Patch,
+    /// Whether no Service selects the pod, and one that is about to be created would change the result.
+    pub awaits_service: bool,
+}
+
+/// What happens to a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Decision {
-    /// Admit unchanged: the pod does not request injection, or is already injected.
+pub enum Verdict {
+    /// It starts without a new sidecar.
     Leave,
-    /// Admit with a sidecar.
-    Inject(Box<Injection>),
-    /// Reject the pod.
-    Refuse(AdmissionError),
+    /// It gets a sidecar.
+    Inject {
+        /// The names of its services.
+        services: Vec<String>,
+        /// Whether its traffic is redirected.
+        is_transparent: bool,
+    },
+    /// It is rejected with this message.
+    Refuse(String),
 }
 
 /// The inputs of the patch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Injection {
-    /// The datacenter's name, as clients see it.
-    pub datacenter: String,
-    /// Names of the datacenter's resources.
-    pub names: Names,
-    /// Certificate of the server CA.
-    pub server_ca: String,
-    /// Image of the sidecar, if the datacenter names one.
-    pub image: Option<String>,
-    /// Pull policy of the sidecar image.
-    pub image_pull_policy: Option<&'static str>,
-    /// The pod's services.
-    pub services: Vec<NamedPort>,
-    /// The pod's upstreams.
-    pub upstreams: Vec<NamedPort>,
+pub(super) struct Injection<'a> {
+    pub datacenter: &'a ConsulDatacenter,
+    pub image: &'a str,
+    pub server_ca: &'a str,
+    /// The audience of the pod's token.
+    pub audience: String,
+    pub services: Services,
+    pub upstreams: Vec<Upstream>,
+    pub config: PodConfig,
+    /// The rules of a transparent pod.
+    pub redirect: Option<RedirectConfig>,
+    pub resources: ResourceRequirements,
+    /// The sidecar's user.
+    pub uid: i64,
+    pub workers: Option<u8>,
+    /// Whether application containers get the `preStop` hook that waits for the drain.
+    pub holds_shutdown: bool,
+    /// The containers that mount `/consul/connect-inject`.
+    pub mounting: Vec<&'a str>,
 }
 
-/// Why a pod is rejected.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AdmissionError {
-    #[error(transparent)]
-    Annotation(#[from] AnnotationError),
-    #[error(
-        "ServiceAccount 'default' has no identity in the mesh, because unrelated pods share it: create a ServiceAccount for this service and set spec.serviceAccountName"
-    )]
-    DefaultAccount,
-    #[error(
-        "pod uses hostNetwork, which would expose the sidecar's ports on the node: set spec.hostNetwork to false, or remove the inject annotation"
-    )]
-    HostNetwork,
-    #[error("no ConsulDatacenter found: create one (see 'kubectl explain consuldatacenter.spec')")]
-    NoDatacenter,
-    #[error("ConsulDatacenter {wanted:?} not found: set the annotation {DATACENTER} to one of: {there}")]
-    UnknownDatacenter { wanted: String, there: String },
-    #[error("multiple ConsulDatacenters match: set the annotation {DATACENTER} to one of: {there}")]
-    Ambiguous { there: String },
-    #[error("ConsulDatacenter {datacenter} is not ready: it has no server CA yet; the pod's controller will retry")]
-    NotReady { datacenter: String },
-    #[error(
-        "namespace {namespace:?} may not join ConsulDatacenter {datacenter}: add it to spec.inject.namespaces, or add {binding} to spec.inject.bindings"
-    )]
-    Namespace { namespace: String, datacenter: String, binding: String },
-    #[error(
-        "ServiceAccount {account:?} in namespace {namespace:?} is not bound to service {service:?} in ConsulDatacenter {datacenter}: add {binding} to its spec.inject.bindings, or set the annotation {SERVICES}"
-    )]
-    Service { service: String, account: String, namespace: String, datacenter: String, binding: String },
+/// Decides on a pod that is being created.
+pub fn review(pod: &Pod, surroundings: &Surroundings<'_>) -> Review {
+    let mut annotations = Annotations::new(pod.annotations());
+    let injection = match &pod.spec {
+        Some(spec) if !has_sidecar(spec) => decide(pod, spec, &mut annotations, surroundings),
+        _ => Ok(None),
+    };
+    let warnings = annotations.into_warnings();
+    let (verdict, patch, awaits_service) = match injection {
+        Err(error) => (Verdict::Refuse(error.to_string()), Patch::default(), false),
+        Ok(None) => (Verdict::Leave, patch::warnings_only(pod, &warnings), false),
+        Ok(Some(injection)) => {
+            let services = injection.services.list.iter().map(|service| service.name.clone()).collect();
+            let verdict = Verdict::Inject { services, is_transparent: injection.redirect.is_some() };
+            let is_job = pod.owner_references().iter().any(|owner| owner.kind == "Job");
+            (verdict, patch::inject(pod, &injection, &warnings), injection.services.awaits_service && !is_job)
+        }
+    };
+    Review { verdict, warnings, patch, awaits_service }
 }
 
-/// Decides on `pod`, which is being created in `namespace`.
-pub(crate) fn decide(pod: &Pod, namespace: &str, known: &[Arc<ConsulDatacenter>]) -> Decision {
-    if !annotations::requests_injection(pod.annotations()) || has_sidecar(pod) {
-        return Decision::Leave;
+fn has_sidecar(spec: &PodSpec) -> bool {
+    all_containers(spec).any(|container| container.name == SIDECAR || container.name.starts_with(CONSUL_SIDECAR))
+}
+
+fn decide<'a>(
+    pod: &'a Pod,
+    spec: &'a PodSpec,
+    annotations: &mut Annotations<'a>,
+    surroundings: &Surroundings<'a>,
+) -> Result<Option<Injection<'a>>, AdmissionError> {
+    if !is_selected(spec, annotations, surroundings.namespace)? {
+        return Ok(None);
     }
-    match injection(pod, namespace, known) {
-        Ok(injection) => Decision::Inject(Box::new(injection)),
-        Err(refusal) => Decision::Refuse(refusal),
+    let wanted = annotations.exact(DATACENTER).map(|annotation| annotation.value);
+    let datacenter = choose_datacenter(wanted, surroundings.namespace, surroundings.datacenters)?;
+    annotations.is_strict = datacenter.spec.profile == Profile::ConsulK8s;
+    for name in GATEWAY_KEYS {
+        if let Some(annotation) = annotations.get(name) {
+            annotations.reject(annotation.key, "the operator does not run gateways".to_owned())?;
+        }
     }
+    let mut injection = identify(pod, spec, annotations, surroundings, datacenter)?;
+    configure_network(&mut injection, spec, annotations, surroundings)?;
+    configure_sidecar(&mut injection, spec, annotations, surroundings)?;
+    annotations.warn_about_unused();
+    Ok(Some(injection))
 }
 
-fn has_sidecar(pod: &Pod) -> bool {
-    let init_containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-    init_containers.into_iter().any(|container| container.name == SIDECAR)
-}
-
-fn injection(pod: &Pod, namespace: &str, known: &[Arc<ConsulDatacenter>]) -> Result<Injection, AdmissionError> {
-    let spec = pod.spec.as_ref();
-    if spec.and_then(|spec| spec.host_network) == Some(true) {
+/// Whether the pod's annotations or its namespace's label request a sidecar.
+fn is_selected(
+    spec: &PodSpec,
+    annotations: &mut Annotations<'_>,
+    namespace: &CachedNamespace,
+) -> Result<bool, AdmissionError> {
+    let ours = annotations.exact(INJECT).and_then(|annotation| annotations.boolean("annotation", annotation));
+    let requests = [ours, annotations.flag("connect-inject")];
+    let (is_requested, is_declined) = (requests.contains(&Some(true)), requests.contains(&Some(false)));
+    let is_labelled = namespace.labels.get(INJECT).is_some_and(|value| value == "enabled");
+    if is_requested && is_declined {
+        annotations.warn(format!("annotations {INJECT} and connect-inject disagree; the pod gets a sidecar"));
+    }
+    let is_selected = is_requested || is_labelled && !is_declined;
+    if !is_selected || spec.host_network != Some(true) {
+        return Ok(is_selected);
+    }
+    if is_requested {
         return Err(AdmissionError::HostNetwork);
     }
-    let account = spec.and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
-    if account == "default" {
+    annotations.warn(format!("the pod gets no sidecar, because it uses hostNetwork; set {INJECT}: \"false\""));
+    Ok(false)
+}
+
+/// Determines the pod's services and upstreams, and checks that it may provide the former.
+fn identify<'a>(
+    pod: &'a Pod,
+    spec: &'a PodSpec,
+    annotations: &mut Annotations<'a>,
+    surroundings: &Surroundings<'a>,
+    datacenter: &'a ConsulDatacenter,
+) -> Result<Injection<'a>, AdmissionError> {
+    let (account, naming, namespace) = (service_account(spec), datacenter.spec.naming(), surroundings.namespace);
+    if account == "default" && naming == Naming::ServiceAccount {
         return Err(AdmissionError::DefaultAccount);
     }
-    let request = annotations::read(pod, account)?;
-    let datacenter = choose(&request, namespace, known)?;
-    permit(&request, account, namespace, datacenter)?;
-    let server_ca = datacenter
-        .status
-        .as_ref()
-        .and_then(|status| status.server_ca.clone())
-        .ok_or_else(|| AdmissionError::NotReady { datacenter: full_name(datacenter) })?;
+    let upstreams = upstreams::read(annotations, spec)?;
+    let sources =
+        Sources { spec, labels: pod.labels(), naming, services: surroundings.services, upstreams: &upstreams };
+    let services = services::read(annotations, &sources)?;
+    let names: Vec<&str> = services.list.iter().map(|service| service.name.as_str()).collect();
+    let audience = permit(&names, account, namespace, datacenter)?;
+    let server_ca = datacenter.status.as_ref().and_then(|status| status.server_ca.as_deref());
+
+    let mut config = PodConfig::default();
+    config.is_client_only = services.list.iter().all(|service| service.port.is_none());
+    config.upstream_addresses = upstreams.iter().filter_map(|it| Some((it.port, it.address?))).collect();
+    config.tags = services::tags(annotations);
+    config.meta = services::meta(annotations)?;
+    if datacenter.spec.profile == Profile::ConsulK8s {
+        let of_pod = [("pod-name", "$POD_NAME"), ("pod-uid", "$POD_UID"), ("k8s-namespace", namespace.name.as_str())];
+        let of_service = services.kubernetes_service.as_deref().map(|name| ("k8s-service-name", name));
+        config.meta.extend(of_pod.into_iter().chain(of_service).map(|(key, value)| (key.to_owned(), value.to_owned())));
+    }
     Ok(Injection {
-        datacenter: datacenter.spec.datacenter.clone(),
-        names: Names::of(datacenter),
-        server_ca,
-        image: datacenter.spec.image.clone(),
-        image_pull_policy: datacenter.spec.image_pull_policy.map(lictor_crds::datacenter::ImagePullPolicy::as_str),
-        services: request.services,
-        upstreams: request.upstreams,
+        datacenter,
+        image: datacenter.spec.image.as_deref().unwrap_or(surroundings.image),
+        server_ca: server_ca.ok_or_else(|| AdmissionError::NotReady { datacenter: full_name(datacenter) })?,
+        audience,
+        services,
+        upstreams,
+        config,
+        redirect: None,
+        resources: ResourceRequirements::default(),
+        uid: transparent::assigned_uid(namespace).map_or(USER_ID, i64::from),
+        workers: None,
+        holds_shutdown: false,
+        mounting: Vec::new(),
     })
 }
 
-/// Selects the datacenter that the pod names, else the only one that allows its namespace, else the only one.
-fn choose<'a>(
-    request: &InjectRequest,
-    namespace: &str,
-    known: &'a [Arc<ConsulDatacenter>],
-) -> Result<&'a ConsulDatacenter, AdmissionError> {
-    let live: Vec<&ConsulDatacenter> =
-        known.iter().map(AsRef::as_ref).filter(|datacenter| datacenter.metadata.deletion_timestamp.is_none()).collect();
-    let list = |datacenters: &[&ConsulDatacenter]| {
-        let mut there: Vec<_> = datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
-        there.sort();
-        there.join(", ")
-    };
-    if live.is_empty() {
-        return Err(AdmissionError::NoDatacenter);
-    }
-    if let Some(wanted) = &request.datacenter {
-        let named =
-            |datacenter: &&ConsulDatacenter| full_name(datacenter) == *wanted || datacenter.name_any() == *wanted;
-        let matching: Vec<&ConsulDatacenter> = live.iter().copied().filter(named).collect();
-        return match matching[..] {
-            [one] => Ok(one),
-            [] => Err(AdmissionError::UnknownDatacenter { wanted: wanted.clone(), there: list(&live) }),
-            _ => Err(AdmissionError::Ambiguous { there: list(&matching) }),
-        };
-    }
-    let takes: Vec<&ConsulDatacenter> =
-        live.iter().copied().filter(|datacenter| knows_namespace(datacenter, namespace)).collect();
-    match (&takes[..], &live[..]) {
-        ([one], _) | ([], [one]) => Ok(one),
-        ([], _) => Err(AdmissionError::Ambiguous { there: list(&live) }),
-        _ => Err(AdmissionError::Ambiguous { there: list(&takes) }),
-    }
-}
-
-fn knows_namespace(datacenter: &ConsulDatacenter, namespace: &str) -> bool {
-    let inject = &datacenter.spec.inject;
-    inject.namespaces.iter().any(|known| known == namespace)
-        || inject.bindings.iter().any(|binding| binding.namespace == namespace)
-}
-
-/// Mirrors the servers' login check, so that the user sees the error at admission time.
-fn permit(
-    request: &InjectRequest,
-    account: &str,
-    namespace: &str,
-    datacenter: &ConsulDatacenter,
+/// Adds redirection and the optional listeners.
+fn configure_network(
+    injection: &mut Injection<'_>,
+    spec: &PodSpec,
+    annotations: &mut Annotations<'_>,
+    surroundings: &Surroundings<'_>,
 ) -> Result<(), AdmissionError> {
-    let inject = &datacenter.spec.inject;
-    let by_name = inject.namespaces.iter().any(|known| known == namespace);
-    let bound = |service: &str| {
-        inject.bindings.iter().any(|binding| {
-            binding.namespace == namespace
-                && binding.service_account == account
-                && binding.services.iter().any(|allowed| allowed == service)
-        })
-    };
-    let binding = |services: &[&str]| {
-        let services = services.join(", ");
-        format!("{{namespace: {namespace}, serviceAccount: {account}, services: [{services}]}}")
-    };
-    let names: Vec<&str> = request.services.iter().map(|service| service.name.as_str()).collect();
-    if !knows_namespace(datacenter, namespace) {
-        let (datacenter, binding) = (full_name(datacenter), binding(&names));
-        return Err(AdmissionError::Namespace { namespace: namespace.to_owned(), datacenter, binding });
+    let Injection { datacenter, services, upstreams, config, redirect, uid, .. } = injection;
+    let main_ports: Vec<u16> = services.list.iter().filter_map(|service| service.port).collect();
+    let mut mesh_ports = services.extra_ports.clone();
+    let mut taken: BTreeSet<u16> = tcp_ports(spec).chain(upstreams.iter().map(|upstream| upstream.port)).collect();
+    taken.extend(main_ports.iter().chain(&mesh_ports));
+
+    let is_transparent = transparent::switch(annotations, surroundings.namespace, "transparent-proxy");
+    if is_transparent.unwrap_or(datacenter.spec.transparent()) {
+        let method = datacenter.spec.inject.redirect;
+        *redirect = Some(transparent::rules(annotations, spec, surroundings, method, &mut taken)?);
     }
-    match names.iter().find(|name| !(bound(name) || by_name && **name == account)) {
-        None => Ok(()),
-        Some(service) => Err(AdmissionError::Service {
-            service: (*service).to_owned(),
-            account: account.to_owned(),
-            namespace: namespace.to_owned(),
-            datacenter: full_name(datacenter),
-            binding: binding(&[service]),
-        }),
+    let (is_default_on, main_port) = (datacenter.spec.inject.metrics, main_ports.first().copied());
+    config.metrics = listeners::metrics(annotations, spec, is_default_on, main_port, &mut taken)?;
+    if datacenter.spec.profile == Profile::ConsulK8s {
+        config.graceful = listeners::graceful(annotations, &mut taken)?;
     }
+    if let Some(rules) = redirect {
+        *uid = rules.proxy_uid.into();
+        let metrics_port = config.metrics.as_ref().map(|metrics| metrics.port);
+        rules.sidecar_ports = inbound_ports(services.list.len()).chain([HEALTH_PORT]).chain(metrics_port).collect();
+        // A caller must never reach a listener of the sidecar: an upstream's port would lend it this pod's identity.
+        let own = [metrics_port, config.graceful.as_ref().map(|it| it.port)].into_iter().flatten();
+        let own = own.chain([rules.outbound_port, rules.plain_inbound_port]);
+        let own: Vec<u16> = own.chain(upstreams.iter().map(|upstream| upstream.port)).collect();
+        mesh_ports
+            .extend(services.target_ports.iter().filter(|port| !own.contains(port) && !main_ports.contains(port)));
+        config.app_health = probes::relayed(spec);
+        if annotations.flag("transparent-proxy-overwrite-probes") == Some(false) {
+            let probes = std::mem::take(&mut config.app_health);
+            if let Some(probe) = probes.values().find(|probe| !rules.exclude_inbound_ports.contains(&probe.port)) {
+                let (port, fix) = (probe.port, "add it to transparent-proxy-exclude-inbound-ports");
+                annotations.warn(format!("probes are not rewritten, so the kubelet cannot reach port {port}; {fix}"));
+            }
+        }
+    }
+    config.mesh_ports = mesh_ports.into_iter().collect();
+    Ok(())
 }
 
-fn full_name(datacenter: &ConsulDatacenter) -> String {
-    let names = Names::of(datacenter);
-    format!("{}/{}", names.namespace, names.name)
+/// Adds the sidecar's resources, and its part in the pod's readiness and shutdown.
+fn configure_sidecar<'a>(
+    injection: &mut Injection<'a>,
+    spec: &PodSpec,
+    annotations: &mut Annotations<'a>,
+    surroundings: &Surroundings<'_>,
+) -> Result<(), AdmissionError> {
+    let configured = injection.datacenter.spec.inject.resources.as_ref();
+    injection.resources = resources::read(annotations, spec, configured, surroundings.has_cpu_quota)?;
+    let workers = |text: &str| text.parse().ok().filter(|count| *count <= WORKERS_MAX);
+    let expected = format!("a number from 1 to {WORKERS_MAX}");
+    injection.workers = annotations.parse("consul-envoy-proxy-concurrency", &expected, workers)?;
+    if injection.workers.take_if(|count| *count == 0).is_some() {
+        annotations.warn(format!("annotation consul-envoy-proxy-concurrency is ignored: expected {expected}"));
+    }
+
+    let config = &mut injection.config;
+    config.readiness = Some(probes::readiness(spec));
+    injection.holds_shutdown = annotations.flag("hold-shutdown").unwrap_or(!config.is_client_only);
+    config.holds_application = injection.holds_shutdown && !spec.containers.iter().any(probes::has_pre_stop);
+
+    let Some(listed) = annotations.get("connect-inject-mount-volume") else { return Ok(()) };
+    for name in listed.entries() {
+        if all_containers(spec).any(|container| container.name == name) {
+            injection.mounting.push(name);
+        } else {
+            annotations.warn(format!("annotation {}: the pod has no container {name:?}", listed.key));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
-#[path = "decide_tests.rs"]
 mod tests;

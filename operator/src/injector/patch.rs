@@ -1,164 +1,160 @@
-//! The patch that adds the sidecar to a pod. Pure.
+//! The JSON patch that adds the sidecar to a pod. Pure.
 //!
-//! The sidecar is a native sidecar: an init container with `restartPolicy: Always`. It comes first, so the pod's own
-//! init containers can use the mesh, and the application starts only once `/started` reports the pod as registered.
+//! The sidecar is a native sidecar. It comes before the pod's own init containers, so they can use the mesh, and the
+//! application starts only once `/started` reports the pod as registered.
+//!
+//! Invariants
+//! - The patch leaves fields alone that this version's Pod type does not know. It is the difference to an edited copy,
+//!   in which lists only grow at their end, followed by the insertion of our init containers.
 
 use json_patch::{AddOperation, Patch, PatchOperation, jsonptr::PointerBuf};
 use k8s_openapi::api::core::v1::{
-    Container, ContainerPort, EnvVar, ExecAction, HTTPGetAction, Lifecycle, LifecycleHandler, Pod, Probe,
-    ProjectedVolumeSource, ResourceRequirements, SeccompProfile, SecurityContext, ServiceAccountTokenProjection,
-    Volume, VolumeMount, VolumeProjection,
+    Container, DownwardAPIVolumeFile, DownwardAPIVolumeSource, ObjectFieldSelector, Pod, ProjectedVolumeSource,
+    ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::{Value, json};
+use kube::ResourceExt;
+use lictor_crds::datacenter::{Profile, Redirect};
+use serde_json::json;
 
+use super::containers::{self, read_only_mount, variable};
 use super::decide::Injection;
-use crate::container::{BINARY, USER_ID, confined, field, port};
-use crate::names::{INJECTED_LABEL, RPC_PORT};
+use super::marks::{DERIVED_NAME, IDENTITY_VOLUME, READINESS, STATUS, WARNINGS};
+use super::probes;
+use crate::names::INJECTED_LABEL;
 
-/// Name of the sidecar's container.
-pub(crate) const SIDECAR: &str = "lictor-sidecar";
-/// Annotation that marks an injected pod.
-const STATUS: &str = "lictor.dev/status";
-/// Name of the volume with the pod's token.
-const IDENTITY: &str = "lictor-identity";
-const IDENTITY_DIRECTORY: &str = "/var/run/lictor/identity";
-/// Inbound mTLS port of the first service. Service n listens on this port plus 2n.
-const INBOUND_PORT: i32 = 20_000;
-/// Port for kubelet probes.
-const HEALTH_PORT: i32 = 20_001;
 /// Lifetime of the projected token. The kubelet rotates it before it expires.
 const TOKEN_SECONDS: i64 = 3600;
-/// Startup timeout, after which the kubelet restarts the sidecar.
-const START_LIMIT_SECONDS: i32 = 120;
+/// Label and annotation that make consul-k8s' injector skip a pod.
+const CONSUL_STATUS: &str = "consul.hashicorp.com/connect-inject-status";
+/// The volume that `connect-inject-mount-volume` mounts, and its path.
+const CONNECT_VOLUME: (&str, &str) = ("lictor-connect-inject", "/consul/connect-inject");
+/// Its files come from these annotations.
+const PROXY_ID: &str = "lictor.dev/proxy-id";
+const SERVER_CA: &str = "lictor.dev/server-ca";
 
-/// The patch for `pod`.
-pub(crate) fn patch(pod: &Pod, injection: &Injection, default_image: &str) -> Patch {
-    let spec = pod.spec.as_ref();
-    let mut operations = Vec::new();
-    let mut entry = |has_map: bool, map: &str, key: &str, value: &str| {
-        if !has_map {
-            operations.push(add(["metadata", map], json!({})));
+/// The patch that injects the sidecar.
+pub(super) fn inject(pod: &Pod, injection: &Injection<'_>, warnings: &[String]) -> Patch {
+    let mut edited = pod.clone();
+    mark(&mut edited, injection, warnings);
+    let spec = edited.spec.get_or_insert_default();
+    for container in spec.containers.iter_mut().chain(spec.init_containers.get_or_insert_default()) {
+        edit(container, injection);
+    }
+    if injection.holds_shutdown {
+        spec.containers.iter_mut().for_each(probes::hold);
+    }
+    let volumes = spec.volumes.get_or_insert_default();
+    volumes.push(identity_volume(&injection.audience));
+    if !injection.mounting.is_empty() {
+        volumes.push(connect_volume());
+    }
+    let rules = injection.redirect.as_ref().filter(|_| injection.datacenter.spec.inject.redirect != Redirect::Cni);
+    let ours = rules.map(|rules| containers::net(injection, rules)).into_iter();
+    let ours = ours.chain([containers::sidecar(injection, spec)]);
+
+    let mut patch = json_patch::diff(&json!(pod), &json!(edited));
+    patch.0.extend(ours.enumerate().map(|(position, container)| {
+        let path = PointerBuf::from_tokens(["spec", "initContainers", position.to_string().as_str()]);
+        PatchOperation::Add(AddOperation { path, value: json!(container) })
+    }));
+    patch
+}
+
+/// The patch for a pod that gets no sidecar. With warnings, the label makes the operator publish them as an Event.
+pub(super) fn warnings_only(pod: &Pod, warnings: &[String]) -> Patch {
+    if warnings.is_empty() {
+        return Patch::default();
+    }
+    let mut edited = pod.clone();
+    edited.labels_mut().insert(INJECTED_LABEL.to_owned(), "false".to_owned());
+    edited.annotations_mut().insert(WARNINGS.to_owned(), warnings.join("\n"));
+    json_patch::diff(&json!(pod), &json!(edited))
+}
+
+/// Sets the labels and annotations. Those of ours that do not apply are removed, in case the pod is a copy.
+fn mark(pod: &mut Pod, injection: &Injection<'_>, warnings: &[String]) {
+    let Injection { datacenter, services, config, redirect, mounting, .. } = injection;
+    let name = &services.list[0].name;
+    let needs_operator = config.readiness.as_ref().is_none_or(|readiness| readiness.needs_operator);
+    let for_cni = redirect.as_ref().filter(|_| datacenter.spec.inject.redirect == Redirect::Cni);
+    let is_mounted = !mounting.is_empty();
+    for (key, value) in [
+        (STATUS, Some("injected".to_owned())),
+        (READINESS, Some(if needs_operator { "operator" } else { "sidecar" }.to_owned())),
+        (WARNINGS, (!warnings.is_empty()).then(|| warnings.join("\n"))),
+        (DERIVED_NAME, services.is_name_derived.then(|| name.clone())),
+        (lictor_redirect::CONFIG_ANNOTATION, for_cni.map(|rules| json!(rules).to_string())),
+        (PROXY_ID, is_mounted.then(|| format!("{name}-sidecar-proxy"))),
+        (SERVER_CA, is_mounted.then(|| injection.server_ca.to_owned())),
+    ] {
+        match value {
+            Some(value) => pod.annotations_mut().insert(key.to_owned(), value),
+            None => pod.annotations_mut().remove(key),
+        };
+    }
+    if let Some(metrics) = &config.metrics {
+        let scrape =
+            [("scrape", "true".to_owned()), ("port", metrics.port.to_string()), ("path", metrics.path.clone())];
+        pod.annotations_mut().extend(scrape.map(|(key, value)| (format!("prometheus.io/{key}"), value)));
+    }
+    pod.labels_mut().insert(INJECTED_LABEL.to_owned(), "true".to_owned());
+    if datacenter.spec.profile == Profile::ConsulK8s {
+        pod.labels_mut().insert(CONSUL_STATUS.to_owned(), "injected".to_owned());
+        pod.annotations_mut().insert(CONSUL_STATUS.to_owned(), "injected".to_owned());
+    }
+}
+
+/// Edits one of the pod's own containers.
+fn edit(container: &mut Container, injection: &Injection<'_>) {
+    probes::rewrite(container, &injection.config.app_health);
+    if injection.mounting.contains(&container.name.as_str()) {
+        container.volume_mounts.get_or_insert_default().push(read_only_mount(CONNECT_VOLUME.0, CONNECT_VOLUME.1));
+    }
+    if injection.datacenter.spec.profile != Profile::ConsulK8s {
+        return;
+    }
+    for upstream in &injection.upstreams {
+        let stem = upstream.name.to_ascii_uppercase().replace('-', "_");
+        let host = upstream.address.map_or_else(|| "127.0.0.1".to_owned(), |address| address.to_string());
+        for (part, value) in [("HOST", host), ("PORT", upstream.port.to_string())] {
+            let (name, env) = (format!("{stem}_CONNECT_SERVICE_{part}"), container.env.get_or_insert_default());
+            // Before Kubernetes 1.32, a name that starts with a digit is invalid.
+            if !name.starts_with(|first: char| first.is_ascii_digit()) && env.iter().all(|it| it.name != name) {
+                env.push(variable(&name, &value));
+            }
         }
-        operations.push(add(["metadata", map, key], json!(value)));
+    }
+}
+
+/// The projected ServiceAccount token. Only the sidecar mounts it.
+fn identity_volume(audience: &str) -> Volume {
+    let token = ServiceAccountTokenProjection {
+        audience: Some(audience.to_owned()),
+        expiration_seconds: Some(TOKEN_SECONDS),
+        path: "token".to_owned(),
     };
-    entry(pod.metadata.annotations.is_some(), "annotations", STATUS, "injected");
-    entry(pod.metadata.labels.is_some(), "labels", INJECTED_LABEL, "true");
-    if spec.is_none_or(|spec| spec.volumes.is_none()) {
-        operations.push(add(["spec", "volumes"], json!([])));
-    }
-    operations.push(add(["spec", "volumes", "-"], json!(identity_volume(injection))));
-    if spec.is_none_or(|spec| spec.init_containers.is_none()) {
-        operations.push(add(["spec", "initContainers"], json!([])));
-    }
-    operations.push(add(["spec", "initContainers", "0"], json!(sidecar(injection, default_image))));
-    Patch(operations)
-}
-
-fn add<const N: usize>(path: [&str; N], value: Value) -> PatchOperation {
-    PatchOperation::Add(AddOperation { path: PointerBuf::from_tokens(path), value })
-}
-
-/// The projected ServiceAccount token, with this datacenter as its audience. Only the sidecar mounts it.
-fn identity_volume(injection: &Injection) -> Volume {
+    let sources = vec![VolumeProjection { service_account_token: Some(token), ..VolumeProjection::default() }];
     Volume {
-        name: IDENTITY.to_owned(),
-        projected: Some(ProjectedVolumeSource {
-            sources: Some(vec![VolumeProjection {
-                service_account_token: Some(ServiceAccountTokenProjection {
-                    audience: Some(injection.names.audience()),
-                    expiration_seconds: Some(TOKEN_SECONDS),
-                    path: "token".to_owned(),
-                }),
-                ..VolumeProjection::default()
-            }]),
-            default_mode: Some(0o444),
-        }),
+        name: IDENTITY_VOLUME.to_owned(),
+        projected: Some(ProjectedVolumeSource { sources: Some(sources), default_mode: Some(0o444) }),
         ..Volume::default()
     }
 }
 
-fn sidecar(injection: &Injection, default_image: &str) -> Container {
-    let mut args = vec![
-        "sidecar".to_owned(),
-        format!("-datacenter={}", injection.datacenter),
-        format!("-server-address={}:{RPC_PORT}", injection.names.server_host()),
-        format!("-login-token-file={IDENTITY_DIRECTORY}/token"),
-    ];
-    args.extend(injection.services.iter().map(|service| format!("-service={service}")));
-    args.extend(injection.upstreams.iter().map(|upstream| format!("-upstream={upstream}")));
-    Container {
-        name: SIDECAR.to_owned(),
-        image: Some(injection.image.clone().unwrap_or_else(|| default_image.to_owned())),
-        image_pull_policy: injection.image_pull_policy.map(str::to_owned),
-        restart_policy: Some("Always".to_owned()),
-        command: Some(vec![BINARY.to_owned()]),
-        args: Some(args),
-        env: Some(vec![
-            EnvVar { name: "LICTOR_CA_PEM".to_owned(), value: Some(injection.server_ca.clone()), ..EnvVar::default() },
-            field("POD_NAME", "metadata.name"),
-            field("POD_NAMESPACE", "metadata.namespace"),
-            field("POD_IP", "status.podIP"),
-            field("POD_UID", "metadata.uid"),
-            field("NODE_NAME", "spec.nodeName"),
-        ]),
-        ports: Some(ports(injection.services.len())),
-        startup_probe: Some(Probe {
-            period_seconds: Some(1),
-            failure_threshold: Some(START_LIMIT_SECONDS),
-            ..http_probe("/started")
+/// The files that consul-k8s' init container writes for applications.
+fn connect_volume() -> Volume {
+    let file = |(path, annotation): (&str, &str)| DownwardAPIVolumeFile {
+        path: path.to_owned(),
+        field_ref: Some(ObjectFieldSelector {
+            field_path: format!("metadata.annotations['{annotation}']"),
+            ..ObjectFieldSelector::default()
         }),
-        readiness_probe: Some(Probe { period_seconds: Some(3), ..http_probe("/ready") }),
-        lifecycle: Some(Lifecycle {
-            // An exec hook, because `/drain` accepts only loopback requests. The image has no shell.
-            pre_stop: Some(LifecycleHandler { exec: Some(drain()), ..LifecycleHandler::default() }),
-            ..Lifecycle::default()
-        }),
-        resources: Some(resources()),
-        security_context: Some(SecurityContext {
-            run_as_non_root: Some(true),
-            run_as_user: Some(USER_ID),
-            run_as_group: Some(USER_ID),
-            seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), ..SeccompProfile::default() }),
-            ..confined()
-        }),
-        volume_mounts: Some(vec![VolumeMount {
-            name: IDENTITY.to_owned(),
-            mount_path: IDENTITY_DIRECTORY.to_owned(),
-            read_only: Some(true),
-            ..VolumeMount::default()
-        }]),
-        ..Container::default()
-    }
-}
-
-fn ports(services: usize) -> Vec<ContainerPort> {
-    let mut ports: Vec<_> = (0..services.max(1))
-        .map(|index| port(&format!("lictor-mesh-{index}"), INBOUND_PORT + 2 * i32::try_from(index).unwrap_or_default()))
-        .collect();
-    ports.push(port("lictor-health", HEALTH_PORT));
-    ports
-}
-
-fn http_probe(path: &str) -> Probe {
-    Probe { http_get: Some(health(path)), timeout_seconds: Some(2), failure_threshold: Some(3), ..Probe::default() }
-}
-
-fn drain() -> ExecAction {
-    let line = [BINARY.to_owned(), "sidecar".to_owned(), "drain".to_owned()];
-    ExecAction { command: Some([&line[..], &[format!("-health-address=127.0.0.1:{HEALTH_PORT}")]].concat()) }
-}
-
-fn health(path: &str) -> HTTPGetAction {
-    HTTPGetAction { path: Some(path.to_owned()), port: IntOrString::Int(HEALTH_PORT), ..HTTPGetAction::default() }
-}
-
-fn resources() -> ResourceRequirements {
-    let quantity = |name: &str, value: &str| (name.to_owned(), Quantity(value.to_owned()));
-    ResourceRequirements {
-        requests: Some([quantity("cpu", "20m"), quantity("memory", "32Mi")].into()),
-        limits: Some([quantity("memory", "128Mi")].into()),
-        ..ResourceRequirements::default()
+        ..DownwardAPIVolumeFile::default()
+    };
+    let items = Some([("proxyid", PROXY_ID), ("consul-ca.pem", SERVER_CA)].map(file).into());
+    Volume {
+        name: CONNECT_VOLUME.0.to_owned(),
+        downward_api: Some(DownwardAPIVolumeSource { items, default_mode: None }),
+        ..Volume::default()
     }
 }

@@ -1,21 +1,15 @@
-//! The webhook's HTTPS server. Admission logic is in `decide`.
+//! The webhook's HTTPS server. The handlers are in `webhook`.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{DefaultBodyLimit, State};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use k8s_openapi::api::core::v1::Pod;
-use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
-use kube::runtime::reflector::Store;
-use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -23,8 +17,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::certificate::Credential;
-use super::decide::{Decision, decide};
-use super::patch::patch;
+use super::webhook::{self, Webhook};
 use crate::settings::OperatorSettings;
 
 /// Timeout for draining connections at shutdown.
@@ -52,15 +45,10 @@ pub enum InjectorError {
     },
 }
 
-struct WebhookState {
-    settings: Arc<OperatorSettings>,
-    known: Store<ConsulDatacenter>,
-}
-
 /// Waits for a certificate, then serves until `shutdown`.
 pub(super) async fn serve(
     settings: Arc<OperatorSettings>,
-    known: Store<ConsulDatacenter>,
+    webhook: Webhook,
     mut credential: watch::Receiver<Credential>,
     tasks: Tasks,
     shutdown: CancellationToken,
@@ -69,15 +57,18 @@ pub(super) async fn serve(
         () = shutdown.cancelled() => return Ok(()),
         there = credential.wait_for(Option::is_some) => if there.is_err() { return Ok(()) },
     }
-    // Wait for the datacenter cache to sync, or valid pods would be rejected.
+    // Wait for the caches to sync, or valid pods would be rejected or misnamed.
+    let Webhook { known, caches, .. } = &webhook;
+    let synced =
+        async { tokio::join!(known.wait_until_ready(), caches.namespaces.synced(), caches.services.synced()).0 };
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
-        ready = known.wait_until_ready() => if ready.is_err() { return Ok(()) },
+        ready = synced => if ready.is_err() { return Ok(()) },
     }
     let address = settings.listen;
     let listener = TcpListener::bind(address).await.map_err(|source| InjectorError::Listen { address, source })?;
     tracing::info!(%address, "injector listening");
-    let service = TowerToHyperService::new(router(settings, known));
+    let service = TowerToHyperService::new(router(webhook));
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut failures = AcceptFailures::new("a connection to the injector");
     loop {
@@ -126,47 +117,6 @@ async fn answer(
     }
 }
 
-fn router(settings: Arc<OperatorSettings>, known: Store<ConsulDatacenter>) -> Router {
-    Router::new()
-        .route("/inject", post(inject))
-        .route("/healthz", get(|| async { "ok\n" }))
-        .layer(DefaultBodyLimit::max(REVIEW_BYTES_MAX))
-        .with_state(Arc::new(WebhookState { settings, known }))
-}
-
-async fn inject(State(webhook): State<Arc<WebhookState>>, Json(review): Json<AdmissionReview<Pod>>) -> Response {
-    let request: AdmissionRequest<Pod> = match review.try_into() {
-        Ok(request) => request,
-        Err(error) => {
-            let review = AdmissionResponse::invalid(format!("invalid AdmissionReview: {error}")).into_review();
-            return (StatusCode::BAD_REQUEST, Json(review)).into_response();
-        }
-    };
-    Json(review_pod(&request, &webhook.known.state(), &webhook.settings.image).into_review()).into_response()
-}
-
-fn review_pod(
-    request: &AdmissionRequest<Pod>,
-    known: &[Arc<ConsulDatacenter>],
-    default_image: &str,
-) -> AdmissionResponse {
-    let response = AdmissionResponse::from(request);
-    let Some(pod) = &request.object else { return response };
-    let namespace = request.namespace.as_deref().unwrap_or_default();
-    match decide(pod, namespace, known) {
-        Decision::Leave => response,
-        Decision::Refuse(error) => {
-            tracing::info!(namespace, %error, "rejected pod");
-            let mut response = response.deny(&error);
-            response.result.code = StatusCode::FORBIDDEN.as_u16();
-            response
-        }
-        Decision::Inject(injection) => {
-            let denied = response.clone();
-            match response.with_patch(patch(pod, &injection, default_image)) {
-                Ok(response) => response,
-                Err(error) => denied.deny(format!("failed to serialize the sidecar patch: {error}")),
-            }
-        }
-    }
+fn router(webhook: Webhook) -> Router {
+    webhook::router(webhook).route("/healthz", get(|| async { "ok\n" })).layer(DefaultBodyLimit::max(REVIEW_BYTES_MAX))
 }

@@ -86,7 +86,7 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
             })
         })
         .collect();
-    let content = json!({
+    let mut content = json!({
         "api_server": format!("https://kubernetes.default.svc.{}", cluster::current().domain),
         "ca_file": format!("{ACCOUNT_DIRECTORY}/ca.crt"),
         "token_file": format!("{ACCOUNT_DIRECTORY}/token"),
@@ -94,6 +94,13 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
         "namespaces": inject.namespaces,
         "bindings": bindings,
     });
+    // Servers of release 0.1.0 reject unknown keys, so these appear only when they are used.
+    if let Some(selector) = &inject.namespace_selector {
+        content["namespace_selector"] = json!(selector);
+    }
+    if datacenter.spec.naming() == lictor_crds::datacenter::Naming::Service {
+        content["service_naming"] = json!(true);
+    }
     config_map(datacenter, names.login(), LOGIN_FILE, &content)
 }
 

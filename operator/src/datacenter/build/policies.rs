@@ -47,6 +47,10 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
         )]))),
         ..NetworkPolicyPeer::default()
     });
+    let selected = inject.namespace_selector.clone();
+    let selected =
+        selected.map(|it| NetworkPolicyPeer { namespace_selector: Some(it), ..NetworkPolicyPeer::default() });
+    let sidecars = sidecars.chain(selected);
     let port = |number: i32, protocol: &str| NetworkPolicyPort {
         port: Some(IntOrString::Int(number)),
         protocol: Some(protocol.to_owned()),

@@ -1,0 +1,61 @@
+//! Readiness and shutdown.
+
+use super::*;
+
+#[test]
+fn container_without_pre_stop_waits_for_the_drain() {
+    let held = Case::new().admit();
+    assert_eq!(
+        held.application()["lifecycle"]["preStop"],
+        json!({ "httpGet": { "path": "/await-drain", "port": 20001 } })
+    );
+    assert_eq!(held.config()["holdsApplication"], true);
+
+    let own = json!({ "preStop": { "sleep": { "seconds": 9 } } });
+    for (case, expected) in [
+        (Case::new().container(json!({ "lifecycle": own })), own.clone()),
+        (Case::new().annotations(json!({ "lictor.dev/hold-shutdown": "false" })), Value::Null),
+    ] {
+        let admitted = case.admit();
+        assert_eq!(
+            (&admitted.application()["lifecycle"], &admitted.config()["holdsApplication"]),
+            (&expected, &Value::Null)
+        );
+    }
+}
+
+#[test]
+fn drain_follows_the_grace_period() {
+    for (grace, expected) in [(30, vec![]), (600, vec!["595"]), (10, vec!["8"]), (0, vec!["0"])] {
+        let admitted = Case::new().spec(json!({ "terminationGracePeriodSeconds": grace })).admit();
+        assert_eq!(admitted.flags("-drain-seconds"), expected);
+    }
+}
+
+#[test]
+fn readiness_needs_the_operator_where_the_sidecar_cannot_determine_it() {
+    let probed = |probe: Value| Case::new().container(json!({ "readinessProbe": probe }));
+    let http = probed(json!({ "httpGet": { "port": "admin", "path": "ready" }, "periodSeconds": 2 }));
+    let probe = &http.admit().config()["readiness"]["containers"][0]["readiness"];
+    assert_eq!(
+        (&probe["port"], &probe["periodSeconds"], &probe["failureThreshold"]),
+        (&json!(9090), &json!(2), &json!(3))
+    );
+    assert_eq!(probe["action"], json!({ "http": { "path": "/ready" } }));
+    assert_eq!(http.admit().application()["readinessProbe"]["httpGet"]["port"], "admin", "not transparent");
+
+    for (case, expected) in [
+        (Case::new(), "sidecar"),
+        (http.clone(), "sidecar"),
+        (probed(json!({ "grpc": { "port": 1 } })), "sidecar"),
+        (probed(json!({ "tcpSocket": { "port": 1 } })), "sidecar"),
+        (probed(json!({ "tcpSocket": { "port": 1 }, "initialDelaySeconds": 20 })), "operator"),
+        (probed(json!({ "exec": { "command": ["true"] } })), "operator"),
+        (probed(json!({ "httpGet": { "port": 1, "host": "db" } })), "operator"),
+        (http.clone().spec(json!({ "readinessGates": [{ "conditionType": "lb" }] })), "operator"),
+        (http.spec(json!({ "initContainers": [{ "name": "cache", "restartPolicy": "Always" }] })), "operator"),
+    ] {
+        let source = &case.admit().pod["metadata"]["annotations"]["lictor.dev/readiness-source"];
+        assert_eq!(source, expected, "{}", case.pod);
+    }
+}

@@ -1,0 +1,49 @@
+//! Why the injector rejects a pod. Each message names the fix.
+
+use super::annotations::{DATACENTER, SERVICES};
+
+/// Why a pod is rejected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AdmissionError {
+    #[error("annotation {annotation}: {problem}")]
+    Annotation { annotation: String, problem: String },
+    #[error(
+        "pod has no container port for service {service:?}: add the annotation {SERVICES}: \"{service}:PORT\", or a containerPort"
+    )]
+    NoPort { service: String },
+    #[error(
+        "ServiceAccount 'default' has no identity in the mesh, because unrelated pods share it: create a ServiceAccount for this service and set spec.serviceAccountName"
+    )]
+    DefaultAccount,
+    #[error(
+        "pod uses hostNetwork, which would expose the sidecar's ports on the node: set spec.hostNetwork to false, or remove the inject annotation"
+    )]
+    HostNetwork,
+    #[error("no ConsulDatacenter found: create one (see 'kubectl explain consuldatacenter.spec')")]
+    NoDatacenter,
+    #[error("ConsulDatacenter {wanted:?} not found: set the annotation {DATACENTER} to one of: {there}")]
+    UnknownDatacenter { wanted: String, there: String },
+    #[error("multiple ConsulDatacenters match: set the annotation {DATACENTER} to one of: {there}")]
+    Ambiguous { there: String },
+    #[error("ConsulDatacenter {datacenter} is not ready: it has no server CA yet; the pod's controller will retry")]
+    NotReady { datacenter: String },
+    #[error(
+        "namespace {namespace:?} may not join ConsulDatacenter {datacenter}: add it to spec.inject.namespaces, select it with spec.inject.namespaceSelector, or add {binding} to spec.inject.bindings"
+    )]
+    Namespace { namespace: String, datacenter: String, binding: String },
+    #[error(
+        "ServiceAccount {account:?} in namespace {namespace:?} is not bound to service {service:?} in ConsulDatacenter {datacenter}: add {binding} to its spec.inject.bindings, or set the annotation {SERVICES}"
+    )]
+    Service { service: String, account: String, namespace: String, datacenter: String, binding: String },
+    #[error(
+        "cannot redirect the pod's traffic: {problem}, or set the annotation lictor.dev/transparent-proxy: \"false\""
+    )]
+    Redirection { problem: String },
+}
+
+impl AdmissionError {
+    /// An invalid annotation.
+    pub(super) fn annotation(annotation: &str, problem: impl Into<String>) -> Self {
+        Self::Annotation { annotation: annotation.to_owned(), problem: problem.into() }
+    }
+}

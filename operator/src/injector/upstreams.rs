@@ -1,0 +1,147 @@
+//! Parses a pod's explicit upstreams.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::PodSpec;
+
+use super::annotations::{Annotation, Annotations, UPSTREAMS, parse_port};
+use super::error::AdmissionError;
+use super::services::{check_unreserved, service_name, used_twice};
+use super::spec::resolve_port;
+
+/// Maximum upstreams per pod.
+const UPSTREAMS_MAX: usize = 64;
+
+/// A service that the application calls through a local port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Upstream {
+    pub name: String,
+    pub port: u16,
+    /// Whether the entry names a container port, which is then not a port of the application.
+    pub has_named_port: bool,
+    pub datacenter: Option<String>,
+    /// The listen address, unless it is 127.0.0.1.
+    pub address: Option<IpAddr>,
+}
+
+impl fmt::Display for Upstream {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}:{}", self.name, self.port)?;
+        self.datacenter.iter().try_for_each(|datacenter| write!(formatter, ":{datacenter}"))
+    }
+}
+
+/// Reads `lictor.dev/upstreams`, else `connect-service-upstreams`.
+pub(super) fn read(annotations: &mut Annotations<'_>, spec: &PodSpec) -> Result<Vec<Upstream>, AdmissionError> {
+    let (ours, theirs) = (annotations.exact(UPSTREAMS), annotations.get("connect-service-upstreams"));
+    if let (Some(_), Some(theirs)) = (ours, theirs) {
+        annotations.warn(format!("annotation {} has no effect: {UPSTREAMS} takes precedence", theirs.key));
+    }
+    let Some(listed) = ours.or(theirs) else { return Ok(Vec::new()) };
+    let found: Vec<Upstream> =
+        listed.entries().map(|entry| parse(annotations, listed, entry, spec)).collect::<Result<_, _>>()?;
+    if found.len() > UPSTREAMS_MAX {
+        return Err(listed.error(format!("a pod may have at most {UPSTREAMS_MAX} upstreams")));
+    }
+    let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    for upstream in &found {
+        check_unreserved(listed.key, upstream.port)?;
+        if !names.insert((&upstream.name, &upstream.datacenter)) {
+            return Err(used_twice(listed.key, &format!("service {:?}", upstream.name)));
+        }
+        if !ports.insert(upstream.port) {
+            return Err(used_twice(listed.key, &format!("port {}", upstream.port)));
+        }
+    }
+    Ok(found)
+}
+
+/// Parses `TARGET:PORT[:DATACENTER][:OPTION=VALUE]...`.
+fn parse(
+    annotations: &mut Annotations<'_>,
+    listed: Annotation<'_>,
+    entry: &str,
+    spec: &PodSpec,
+) -> Result<Upstream, AdmissionError> {
+    let invalid = |problem: &str| listed.error(format!("invalid entry {entry:?}: {problem}"));
+    let malformed = || invalid("expected NAME:PORT, for example \"web:8080\"");
+    let mut parts = fields(entry).into_iter();
+    let (Some(target), Some(port)) = (parts.next(), parts.next()) else { return Err(malformed()) };
+    if target == "prepared_query" {
+        return Err(invalid("prepared queries are not supported as upstreams; use a ServiceResolver with failover"));
+    }
+    let (name, datacenter) = parse_target(target).map_err(invalid)?;
+    let mut upstream = Upstream {
+        name: service_name(listed.key, name)?,
+        port: resolve_port(spec, port).ok_or_else(malformed)?,
+        has_named_port: parse_port(port).is_none(),
+        datacenter: datacenter.map(str::to_owned),
+        address: None,
+    };
+    for part in parts {
+        match part.split_once('=') {
+            None => upstream.datacenter = upstream.datacenter.or_else(|| Some(part.to_owned())),
+            Some(("local_bind_address", address)) => {
+                let address = address.trim_matches(['[', ']']).parse().ok().filter(IpAddr::is_loopback);
+                let problem = "local_bind_address must be on loopback: any client of the port acts as this pod";
+                upstream.address = Some(address.ok_or_else(|| invalid(problem))?);
+            }
+            Some(("mesh_gateway_mode", "none")) => {}
+            Some(("mesh_gateway_mode", "local" | "remote")) => annotations.warn(format!(
+                "annotation {}: mesh_gateway_mode of {name:?} has no effect: the sidecar dials instances directly",
+                listed.key
+            )),
+            Some(("destination_port", _)) => {
+                return Err(invalid("destination_port is not supported; dial the Service's port in transparent mode"));
+            }
+            Some(_) => return Err(invalid("the options are local_bind_address and mesh_gateway_mode")),
+        }
+    }
+    if let Some(name) = upstream.datacenter.as_deref().filter(|name| !is_datacenter(name)) {
+        return Err(
+            listed.error(format!("invalid datacenter name {name:?}: expected an entry such as \"api:9090:dc2\""))
+        );
+    }
+    Ok(upstream)
+}
+
+/// Splits at colons and semicolons, except inside the brackets of an IPv6 address.
+fn fields(entry: &str) -> Vec<&str> {
+    let mut is_bracketed = false;
+    let is_separator = |letter: char| {
+        is_bracketed = letter == '[' || is_bracketed && letter != ']';
+        !is_bracketed && matches!(letter, ':' | ';')
+    };
+    entry.split(is_separator).map(str::trim).collect()
+}
+
+/// Parses `api`, `api.NAMESPACE.PARTITION` or `api.svc.NAMESPACE.ns.dc2.dc` into service and datacenter.
+fn parse_target(target: &str) -> Result<(&str, Option<&str>), &'static str> {
+    const ENTERPRISE: &str = "Consul namespaces and partitions other than \"default\" are not supported";
+    let labels: Vec<&str> = target.split('.').collect();
+    match labels[..] {
+        [name, "svc", ref rest @ ..] => {
+            let mut datacenter = None;
+            for pair in rest.chunks(2) {
+                match *pair {
+                    [name, "dc"] => datacenter = Some(name),
+                    ["default", "ns" | "ap"] => {}
+                    [_, "ns" | "ap"] => return Err(ENTERPRISE),
+                    [_, "peer"] => return Err("cluster peering is not supported"),
+                    _ => return Err("expected NAME.svc or NAME.svc.DATACENTER.dc"),
+                }
+            }
+            Ok((name, datacenter))
+        }
+        [name] | [name, "default"] | [name, "default", "default"] => Ok((name, None)),
+        _ => Err(ENTERPRISE),
+    }
+}
+
+/// Applies the agent's rule for datacenter names.
+fn is_datacenter(name: &str) -> bool {
+    let is_legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
+    (1..=63).contains(&name.len()) && name.bytes().all(is_legal)
+}
