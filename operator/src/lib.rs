@@ -4,6 +4,7 @@
 //! ConsulDatacenter ─watch─> fetch ─> validate ─> build ─> apply ─> rolling update ─> status
 //! pod created ─webhook─> decide ─> patch        (every replica)
 //! pod changed ─watch─> readiness, Events        (leader only)
+//! endpoints changed ─watch─> address table      (leader only)
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```
 //!
@@ -14,6 +15,7 @@
 //!   optimistic concurrency.
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
+mod address_table;
 mod api_client;
 mod cache;
 mod cluster;
@@ -181,6 +183,7 @@ async fn lead(client: Client, settings: Arc<OperatorSettings>, caches: cache::Ca
         () = reconciling => {}
         () = uninstall::keep(client.clone(), settings.namespace.clone()) => {}
         () = caches.watch_pods(client.clone()) => {}
+        () = address_table::keep(client.clone(), known.clone(), caches.clone()) => {}
         () = readiness::keep(client.clone(), known.clone(), caches.pods.clone()) => {}
         () = pod_events::keep(client.clone(), events, caches.clone()) => {}
         () = rbac::keep(client.clone(), settings.clone(), known.clone()) => {}

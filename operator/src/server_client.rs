@@ -164,7 +164,7 @@ async fn within<T>(asking: impl Future<Output = Result<T, ClientError>>) -> Resu
     Ok(tokio::time::timeout(CALL_TIMEOUT, asking).await.map_err(|_| CallError::TimedOut)??)
 }
 
-fn client(host: &str, access: &Access) -> Result<Client, ClientError> {
+pub(crate) fn client(host: &str, access: &Access) -> Result<Client, ClientError> {
     Client::new(ClientSettings {
         address: format!("https://{host}:{HTTPS_PORT}"),
         ca_pem: Some(access.ca_pem.clone()),

@@ -40,6 +40,16 @@ rules:
     resources: [pods/eviction]
     verbs: [create]
   {{- end }}
+  # The address table of transparent mode: endpoints, and the cluster's Service and pod ranges.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [servicecidrs]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
   # The operator sets one field in each of these two cluster-scoped objects. It cannot create or delete them.
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]

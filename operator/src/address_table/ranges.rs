@@ -1,0 +1,101 @@
+//! Discovers the cluster's Service and pod address ranges.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::api::{ListParams, ObjectMeta, PostParams};
+use kube::{Api, Client};
+use lictor_runtime::Cidr;
+use lictor_types::address_table::Header;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Interval between two discoveries. Ranges change when a node joins.
+const INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const DISCOVERY_LIMIT: Duration = Duration::from_secs(60);
+/// Nodes per page of the list. A node object has tens of kilobytes.
+const PAGE_SIZE: u32 = 50;
+/// One reserved address per family, which is in no Service range. It is only named in a dry run, never dialled.
+const OUTSIDE_ADDRESSES: [(&str, &str); 2] = [("IPv4", "192.0.2.1"), ("IPv6", "100::1")];
+
+#[derive(Debug, thiserror::Error)]
+enum DiscoveryError {
+    #[error("{0}")]
+    Kubernetes(#[from] kube::Error),
+    #[error("the API server lists no ServiceCIDR, and names no range when it rejects a ClusterIP: {0}")]
+    NoServiceRange(String),
+    #[error("timed out after {DISCOVERY_LIMIT:?}")]
+    TimedOut,
+}
+
+/// Keeps `header` current. `namespace` is one in which the operator may create Services. Never returns.
+pub(super) async fn keep(client: &Client, namespace: &str, header: &watch::Sender<Option<Header>>) {
+    loop {
+        let discover = async {
+            let service_ranges = service_ranges(client, namespace).await?;
+            Ok(Header { service_ranges, pod_ranges: pod_ranges(client).await? })
+        };
+        match timeout(DISCOVERY_LIMIT, discover).await.unwrap_or(Err(DiscoveryError::TimedOut)) {
+            Ok(found) => {
+                header.send_if_modified(|header| header.replace(found.clone()) != Some(found));
+                sleep(INTERVAL).await;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to discover the cluster's address ranges, which transparent pods need");
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+async fn service_ranges(client: &Client, namespace: &str) -> Result<Vec<String>, DiscoveryError> {
+    let listed = match Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await {
+        Ok(list) => list.items,
+        // Before Kubernetes 1.33.
+        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
+    let mut ranges: Vec<String> = listed.into_iter().filter_map(|it| it.spec?.cidrs).flatten().collect();
+    if !ranges.is_empty() {
+        return Ok(ranges);
+    }
+    let (services, mut messages) = (Api::<Service>::namespaced(client.clone(), namespace), Vec::new());
+    for (family, address) in OUTSIDE_ADDRESSES {
+        let spec = ServiceSpec {
+            cluster_ip: Some(address.into()),
+            ip_families: Some(vec![family.into()]),
+            ports: Some(vec![ServicePort { port: 1, ..ServicePort::default() }]),
+            ..ServiceSpec::default()
+        };
+        let metadata = ObjectMeta { name: Some("lictor-range-probe".into()), ..ObjectMeta::default() };
+        let probe = Service { metadata, spec: Some(spec), status: None };
+        match services.create(&PostParams { dry_run: true, ..PostParams::default() }, &probe).await {
+            Err(kube::Error::Api(status)) => messages.push(status.message.clone()),
+            Err(error) => return Err(error.into()),
+            Ok(_) => {}
+        }
+    }
+    ranges.extend(messages.iter().filter_map(|message| range_in(message)));
+    if ranges.is_empty() { Err(DiscoveryError::NoServiceRange(messages.join("; "))) } else { Ok(ranges) }
+}
+
+/// The Service range that the API server names when it rejects a ClusterIP outside it.
+pub(super) fn range_in(message: &str) -> Option<String> {
+    let range = message.split_once("The range of valid IPs is ")?.1.split_whitespace().next()?;
+    range.parse::<Cidr>().is_ok().then(|| range.to_owned())
+}
+
+async fn pod_ranges(client: &Client) -> Result<Vec<String>, kube::Error> {
+    let (nodes, mut params) = (Api::<Node>::all(client.clone()), ListParams::default().limit(PAGE_SIZE));
+    let mut ranges = Vec::new();
+    loop {
+        let page = nodes.list(&params).await?;
+        ranges.extend(page.items.into_iter().filter_map(|node| node.spec?.pod_cidrs).flatten());
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(ranges);
+        }
+    }
+}
