@@ -32,15 +32,19 @@ impl Process {
         address: &str,
         arguments: &[String],
     ) -> anyhow::Result<Self> {
+        Self::of(Command::new(lictor).args(arguments), directory, name, address)
+    }
+
+    /// Starts `command`, logging to a file in `directory`.
+    pub(crate) fn of(command: &mut Command, directory: &Path, name: &str, address: &str) -> anyhow::Result<Self> {
         let log = File::create(directory.join(format!("{name}.log")))?;
-        let child = Command::new(lictor)
-            .args(arguments)
+        let child = command
             .env("XDG_STATE_HOME", directory.join("state"))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .with_context(|| format!("starting {}", lictor.display()))?;
+            .with_context(|| format!("failed to start {name}"))?;
         Ok(Self { name: name.to_owned(), address: address.to_owned(), child })
     }
 

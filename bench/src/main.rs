@@ -8,6 +8,7 @@
 //! - Every run is bounded in time and kills only the processes that it started.
 //! - Servers are durable: their data directories are on the disk whose fsync latency the report shows.
 
+mod address_table;
 mod agents;
 mod compare;
 mod connection;
@@ -52,6 +53,8 @@ enum Bench {
     Growth(growth::Flags),
     /// Private memory, RSS and PSS of an idle server, client agent and sidecar
     Idle(Common),
+    /// Memory, CPU and lag of the address table with thousands of Services; needs root
+    AddressTable(address_table::Flags),
     /// Time from exec to the first response of `agent -dev`
     Start(start::Flags),
 }
@@ -94,6 +97,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Failover(flags) => failover::run(&flags),
         Bench::Growth(flags) => growth::run(&flags),
         Bench::Idle(common) => idle::run(&common),
+        Bench::AddressTable(flags) => address_table::run(&flags),
         Bench::Start(flags) => start::run(&flags),
     }
 }
