@@ -362,7 +362,7 @@ fn read_proof(proof: &Proof) -> Result<String, AttemptError> {
             "file size of {length} bytes exceeds the limit of {PROOF_BYTES_MAX}"
         ))));
     }
-    let proof = std::fs::read_to_string(path).map_err(wrong)?.trim().to_owned();
+    let proof = lictor_runtime::text::read(path).map_err(wrong)?.trim().to_owned();
     if proof.is_empty() {
         return Err(wrong(io::Error::other("the file is empty")));
     }

@@ -21,6 +21,7 @@ pub mod metrics;
 pub mod random;
 pub mod resolver;
 pub mod tasks;
+pub mod text;
 pub mod transport;
 
 pub use backoff::Backoff;
