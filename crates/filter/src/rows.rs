@@ -1,6 +1,6 @@
 //! Filterable fields of each row type, named as in Consul's JSON. Raft indexes are not filterable.
 
-use lictor_types::intention::{Action, id_of};
+use lictor_types::intention::Action;
 use lictor_types::json::Opaque;
 use lictor_types::member::Member;
 use lictor_types::service::{ConnectProxy, ServiceAddress, ServiceConnect, Upstream, Weights};
@@ -92,7 +92,7 @@ pub fn check(of: &mut Fields<'_, HealthCheck>) {
 
 /// Fields of `connect/intentions`.
 pub fn intention(of: &mut Fields<'_, Intention>) {
-    of.made_text("ID", |it| id_of(&it.source.name, &it.destination))
+    of.made_text("ID", Intention::id)
         .text("Description", |it| &it.source.description)
         .text("SourcePeer", |_| "")
         .text("SourceSamenessGroup", |_| "")

@@ -36,6 +36,7 @@ pub(crate) fn needs_of_set(set: &AclSet) -> Result<Vec<Requirement>, ApiError> {
 /// The permissions needed to delete a row. A token cannot delete itself.
 pub(crate) fn needs_of_delete(rules: &Rules, delete: &AclDelete) -> Result<Vec<Requirement>, ApiError> {
     if delete.kind == AclKind::Token && rules.accessor_id() == Some(&delete.id) {
+        rules.require(&Requirement::write(Resource::Acl, ""))?;
         return Err(ApiError::failed("Deletion of the request's authorization token is not permitted"));
     }
     Ok(vec![Requirement::write(Resource::Acl, "")])

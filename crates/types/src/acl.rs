@@ -358,13 +358,20 @@ pub struct TemplatedPolicy {
 }
 
 /// Variables substituted into a template.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Deserialize)]
 #[cbor(map)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TemplateVariables {
     /// For `${name}`.
     #[n(0)]
     pub name: String,
+}
+
+/// Writes the variable under both spellings: Consul returns `name`, and release 0.1.0 returned `Name`.
+impl Serialize for TemplateVariables {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([("Name", &self.name), ("name", &self.name)])
+    }
 }
 
 /// An auth method: verifies the credentials of workloads that log in.

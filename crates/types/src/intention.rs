@@ -325,7 +325,17 @@ pub struct Intention {
     pub meta: BTreeMap<String, String>,
 }
 
-/// The ID for legacy clients. It is derived from the two names, so it is stable and need not be stored.
+/// The key of `own_meta` that holds an intention's ID if it is not the derived one, as after a change of its source.
+pub const ID_META_KEY: &str = "lictor-id";
+
+impl Intention {
+    /// The ID for legacy clients.
+    pub fn id(&self) -> String {
+        self.source.own_meta.get(ID_META_KEY).cloned().unwrap_or_else(|| id_of(&self.source.name, &self.destination))
+    }
+}
+
+/// The default ID for legacy clients. It is derived from the two names, so it is stable and need not be stored.
 pub fn id_of(source: &str, destination: &str) -> String {
     // 128-bit FNV-1a. Names cannot contain the NUL separator.
     let pair = source.bytes().chain([0]).chain(destination.bytes()).map(|byte| byte.to_ascii_lowercase());
@@ -359,7 +369,7 @@ impl Serialize for Intention {
             permissions: &'a Vec<IntentionPermission>,
             precedence: u32,
             #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-            meta: &'a BTreeMap<String, String>,
+            meta: BTreeMap<&'a String, &'a String>,
             created_at: String,
             updated_at: String,
             create_index: Index,
@@ -367,7 +377,7 @@ impl Serialize for Intention {
         }
         let Self { destination, source, create_index, modify_index, meta } = self;
         Json {
-            id: id_of(&source.name, destination),
+            id: self.id(),
             description: &source.description,
             source_ns: "default",
             source_name: &source.name,
@@ -377,7 +387,7 @@ impl Serialize for Intention {
             action: source.action_of_all(),
             permissions: &source.permissions,
             precedence: source.precedence,
-            meta,
+            meta: meta.iter().filter(|(key, _)| *key != ID_META_KEY).collect(),
             created_at: source.created_at.to_rfc3339(),
             updated_at: source.updated_at.to_rfc3339(),
             create_index: *create_index,

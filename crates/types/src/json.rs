@@ -16,12 +16,13 @@ pub mod base64_or_null {
         if bytes.is_empty() { serializer.serialize_none() } else { serializer.serialize_str(&STANDARD.encode(bytes)) }
     }
 
-    /// Reads base64 or null.
+    /// Reads base64 or null. As in Go, line breaks are skipped.
     ///
     /// # Errors
     /// The text is not base64.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
-        let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
+        let mut text = Option::<String>::deserialize(deserializer)?.unwrap_or_default().into_bytes();
+        text.retain(|byte| !matches!(byte, b'\r' | b'\n'));
         STANDARD.decode(text).map_err(serde::de::Error::custom)
     }
 }
