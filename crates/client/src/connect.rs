@@ -49,9 +49,6 @@ impl Connector {
             Some("http") => None,
             Some("https") => {
                 let ca = settings.ca_pem.as_deref();
-                if ca.is_none() && !settings.is_unverified {
-                    return Err(format!("{base} uses HTTPS: specify its CA certificate with -ca-file"));
-                }
                 let name = settings.server_name.clone().unwrap_or(host);
                 let name = ServerName::try_from(name.clone()).map_err(|error| format!("{name:?}: {error}"))?;
                 let config = tls::config(ca, settings.is_unverified, settings.certificate.as_ref())?;
@@ -65,8 +62,8 @@ impl Connector {
 
     /// A connector for the Unix socket at `path`.
     pub(crate) fn unix(path: &str) -> Result<Self, String> {
-        if !path.starts_with('/') {
-            return Err(format!("\"unix://{path}\" must name a socket by its absolute path: unix:///path/to/socket"));
+        if path.is_empty() {
+            return Err("\"unix://\" names no socket: use unix:///path/to/socket".into());
         }
         Ok(Self { far: Target::Socket(Path::new(path).into()), resolver: Resolver::from_system(), tls: None })
     }

@@ -8,6 +8,8 @@ mod connect;
 pub mod stream;
 mod tls;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
@@ -17,8 +19,9 @@ use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use lictor_identity::trust;
+use lictor_runtime::Within;
 use lictor_runtime::transport::Boxed;
-use lictor_runtime::{Within, error_chain};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -39,7 +42,7 @@ const IDLE_LIMIT: Duration = Duration::from_secs(30);
 pub struct ClientSettings {
     /// `http://host:port` or `https://host:port`; without a scheme it is `http`.
     pub address: String,
-    /// The PEM CA that signed the server's certificate. Required for HTTPS unless `is_unverified` is set.
+    /// The PEM CA that signed the server's certificate. Defaults to the system's CAs.
     pub ca_pem: Option<String>,
     /// Skips server certificate verification, which allows man-in-the-middle attacks.
     pub is_unverified: bool,
@@ -116,6 +119,8 @@ pub struct Client {
     /// The complete `Authorization` header value.
     basic_auth: Option<String>,
     datacenter: Option<String>,
+    /// See [`Client::may_have_hidden_results`].
+    may_have_hidden: Arc<AtomicBool>,
 }
 
 impl Client {
@@ -126,6 +131,10 @@ impl Client {
     pub fn new(mut settings: ClientSettings) -> Result<Self, ClientError> {
         if !settings.address.contains("://") {
             settings.address.insert_str(0, "http://");
+        }
+        // As in Go, `:8500` means this machine.
+        if let Some((scheme, port)) = settings.address.split_once("://:") {
+            settings.address = format!("{scheme}://localhost:{port}");
         }
         let (base, connector) = match settings.address.strip_prefix("unix://") {
             Some(path) => (BASE_WITHOUT_HOST.to_owned(), Connector::unix(path)),
@@ -151,7 +160,7 @@ impl Client {
             .build(connector);
         let ClientSettings { address, token, datacenter, basic_auth, .. } = settings;
         let basic_auth = basic_auth.map(|text| format!("Basic {}", STANDARD.encode(text)));
-        Self { pool, streams, base, address, token, basic_auth, datacenter }
+        Self { pool, streams, base, address, token, basic_auth, datacenter, may_have_hidden: Arc::default() }
     }
 
     /// A client that queries another datacenter through the same agent.
@@ -171,6 +180,12 @@ impl Client {
     /// The ACL token's secret, for callers that reach the same agent over another protocol.
     pub fn token(&self) -> Option<&str> {
         self.token.as_deref()
+    }
+
+    /// Whether the last response was empty, for a request without a token, from an agent whose ACLs deny by default.
+    /// Agents do not report to such callers that they filtered a result.
+    pub fn may_have_hidden_results(&self) -> bool {
+        self.may_have_hidden.load(Ordering::Relaxed)
     }
 
     /// Sends a GET and decodes the JSON response.
@@ -320,8 +335,7 @@ impl Client {
                 .map_err(|error| ClientError::Settings(format!("failed to build the request for {path:?}: {error}")))?;
             let unreachable = |reason: String| ClientError::Unreachable { address: self.address.clone(), reason };
             let exchange = async {
-                let response =
-                    self.pool.request(request).await.map_err(|error| unreachable(error_chain::format(&error)))?;
+                let response = self.pool.request(request).await.map_err(|error| unreachable(trust::explain(&error)))?;
                 let (head, body) = response.into_parts();
                 let index = head.headers.get("x-consul-index").and_then(|it| it.to_str().ok()?.parse().ok());
                 let bytes = Limited::new(body, REPLY_BYTES_MAX)
@@ -329,6 +343,10 @@ impl Client {
                     .await
                     .map_err(|error| unreachable(error.to_string()))?
                     .to_bytes();
+                let may_have_hidden = self.token.is_none()
+                    && matches!(bytes.trim_ascii(), b"" | b"[]" | b"{}" | b"null")
+                    && head.headers.get("x-consul-default-acl-policy").is_some_and(|policy| policy == "deny");
+                self.may_have_hidden.store(may_have_hidden, Ordering::Relaxed);
                 Ok((head.status, bytes, ResponseMeta { index: index.unwrap_or_default() }))
             };
             tokio::time::timeout(REQUEST_LIMIT, exchange)
@@ -370,6 +388,12 @@ pub fn encode_path(name: &str) -> String {
     path
 }
 
+/// Like [`encode_path`], for the ID of a service or check, in which a leading slash is significant.
+pub fn encode_id(id: &str) -> String {
+    let rest = id.trim_start_matches('/');
+    "%2F".repeat(id.len() - rest.len()) + &encode_path(rest)
+}
+
 fn encode_query(value: &str) -> String {
     percent_encoding::utf8_percent_encode(value, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
@@ -401,5 +425,16 @@ mod tests {
         ] {
             assert_eq!(encode_path(name), path, "{name}");
         }
+    }
+
+    #[test]
+    fn id_keeps_its_leading_slashes() {
+        assert_eq!(["/a/b", "//a", "a/../b"].map(encode_id), ["%2Fa/b", "%2F%2Fa", "a/%2E%2E/b"]);
+    }
+
+    #[test]
+    fn address_without_host_means_localhost() {
+        let client = Client::new(ClientSettings { address: ":8500".into(), ..ClientSettings::default() }).unwrap();
+        assert_eq!(client.url("/v1", &[]), "http://localhost:8500/v1");
     }
 }

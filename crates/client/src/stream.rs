@@ -70,7 +70,7 @@ impl Reply {
                 Some(Err(error)) => {
                     return Err(ClientError::Unreachable {
                         address: self.address.clone(),
-                        reason: error_chain::format(&error),
+                        reason: lictor_identity::trust::explain(&error),
                     });
                 }
             }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use lictor_identity::insecure::anybody;
+use lictor_identity::{KeyedChain, trust};
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
 /// A client certificate and its key.
@@ -18,7 +19,7 @@ pub struct ClientCertificate {
     pub key_pem: Zeroizing<String>,
 }
 
-/// Builds a configuration that trusts `ca_pem`, or skips verification if `is_unverified`.
+/// Builds a configuration that trusts `ca_pem` or else the system's CAs, or skips verification if `is_unverified`.
 pub(crate) fn config(
     ca_pem: Option<&str>,
     is_unverified: bool,
@@ -27,21 +28,16 @@ pub(crate) fn config(
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = if is_unverified {
-        builder.dangerous().with_custom_certificate_verifier(anybody())
-    } else {
-        builder.with_root_certificates(roots(ca_pem.unwrap_or_default())?)
+    let verifier = match ca_pem {
+        _ if is_unverified => anybody(),
+        Some(pem) => trust::verifier(roots(pem)?)?,
+        None => trust::verifier(trust::system_roots().map_err(|error| format!("{error}: specify -ca-file"))?)?,
     };
+    let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let Some(own) = own else { return Ok(builder.with_no_client_auth()) };
-    let chain = CertificateDer::pem_slice_iter(own.chain_pem.as_bytes())
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| format!("failed to parse the client certificate: {error}"))?;
-    if chain.is_empty() {
-        return Err("the client certificate file contains no certificate".into());
-    }
-    let key = PrivateKeyDer::from_pem_slice(own.key_pem.as_bytes())
-        .map_err(|error| format!("failed to parse the client key: {error}"))?;
-    builder.with_client_auth_cert(chain, key).map_err(|error| format!("invalid client certificate or key: {error}"))
+    let chain = KeyedChain::from_pem(&own.chain_pem, &own.key_pem)
+        .map_err(|error| format!("invalid client certificate or key: {error}"))?;
+    Ok(builder.with_client_cert_resolver(chain.as_client_certificate()))
 }
 
 fn roots(ca_pem: &str) -> Result<RootCertStore, String> {

@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use lictor_runtime::text;
 use zeroize::Zeroizing;
 
 use crate::material::{KeyedChain, MaterialError, Roots};
@@ -119,7 +120,13 @@ pub fn read_roots(path: &Path) -> Result<Roots, FileError> {
 /// # Errors
 /// The file is missing, unreadable or holds something else.
 pub fn read_seal_key(path: &Path) -> Result<SealKey, FileError> {
-    SealKey::from_bytes(&read(path)?).map_err(|source| FileError::SealKey { path: path.to_owned(), source })
+    let content = read(path)?;
+    // Raw bytes come first, because decoding would change them.
+    let key = SealKey::from_bytes(&content).or_else(|error| match text::decode(&content).map(Zeroizing::new) {
+        Ok(text) => SealKey::from_bytes(text.as_bytes()),
+        Err(_) => Err(error),
+    });
+    key.map_err(|source| FileError::SealKey { path: path.to_owned(), source })
 }
 
 fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
@@ -135,10 +142,8 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, FileError> {
 
 /// The text of a small file, wiped when dropped.
 pub(crate) fn read_text(path: &Path) -> Result<Zeroizing<String>, FileError> {
-    let content = read(path)?;
-    let text = std::str::from_utf8(&content)
-        .map_err(|_| FileError::NotPem { path: path.to_owned(), reason: "it is not text" })?;
-    Ok(Zeroizing::new(text.to_owned()))
+    let text = text::decode(&read(path)?).map(Zeroizing::new);
+    text.map_err(|_| FileError::NotPem { path: path.to_owned(), reason: "it is not text" })
 }
 
 #[cfg(test)]
@@ -197,5 +202,22 @@ mod tests {
         assert!(error.contains("b.pem") && error.contains("no certificate"), "{error}");
         let error = read_seal_key(&certificate).unwrap_err().to_string();
         assert!(error.contains("tls.crt") && error.contains("32 bytes"), "{error}");
+    }
+
+    #[test]
+    fn files_saved_as_utf_16_are_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str| {
+            let path = directory.path().join(name);
+            let bytes: Vec<u8> = format!("\u{feff}{text}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            fs::write(&path, bytes).unwrap();
+            path
+        };
+        let authority = ServerCa::create("dc1", "consul", now()).unwrap();
+        let chain =
+            read_keyed_chain(&file("crt", authority.certificate_pem()), &file("key", authority.key_pem()), now());
+        assert_eq!(chain.unwrap().not_after(), authority.not_after());
+        let seal = SealKey::from_bytes(&[7; 32]).unwrap();
+        assert_eq!(read_seal_key(&file("seal", &seal.to_base64())).unwrap().id(), seal.id());
     }
 }

@@ -26,6 +26,8 @@ pub mod server_ca;
 pub mod spiffe;
 pub mod tls;
 pub mod transport;
+pub mod trust;
+pub mod well_known;
 
 mod pki;
 

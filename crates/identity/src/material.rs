@@ -9,11 +9,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use lictor_runtime::Bug;
+use rustls::client::ResolvesClientCert;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{Error as TlsError, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use time::OffsetDateTime;
@@ -86,10 +87,10 @@ impl KeyedChain {
     /// Either is missing or unreadable, or they do not belong together.
     pub fn from_pem(chain_pem: &str, key_pem: &str) -> Result<Self, MaterialError> {
         let chain = certificates(chain_pem)?;
-        let (not_before, not_after) = {
+        let ((not_before, not_after), public_key) = {
             let first = pki::parse_certificate("own", &chain[0])
                 .map_err(|error| MaterialError::UnreadableCertificate(error.to_string()))?;
-            pki::validity_of(&first)
+            (pki::validity_of(&first), first.public_key().raw.to_vec())
         };
         if key_pem.len() > pki::MAX_PEM_BYTES {
             return Err(MaterialError::TooLong);
@@ -98,11 +99,14 @@ impl KeyedChain {
             rustls_pki_types::pem::Error::NoItemsFound => MaterialError::NoKey,
             other => MaterialError::UnreadableKey(other.to_string()),
         })?;
-        let certified = CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
-            TlsError::InconsistentKeys(_) => MaterialError::KeyMismatch,
-            other => MaterialError::UnreadableKey(other.to_string()),
+        let key = provider().key_provider.load_private_key(key).map_err(|_| {
+            MaterialError::UnreadableKey("use an RSA key of 2048 to 8192 bits, or an ECDSA or Ed25519 key".into())
         })?;
-        Ok(Self { certified: Arc::new(certified), not_before, not_after })
+        // rustls has its own comparison, but that rejects X.509 version 1 certificates.
+        if key.public_key().is_some_and(|own| *own != *public_key) {
+            return Err(MaterialError::KeyMismatch);
+        }
+        Ok(Self { certified: Arc::new(CertifiedKey::new(chain, key)), not_before, not_after })
     }
 
     /// Refuses a certificate that is not valid at `now`.
@@ -132,6 +136,11 @@ impl KeyedChain {
     /// The chain's certificates, leaf first.
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
         &self.certified.cert
+    }
+
+    /// Presents this chain to servers that request a client certificate.
+    pub fn as_client_certificate(&self) -> Arc<dyn ResolvesClientCert> {
+        Arc::new(SingleCertAndKey::from(self.certified()))
     }
 
     pub(crate) fn certified(&self) -> Arc<CertifiedKey> {

@@ -4,6 +4,7 @@
 
 mod foreign_ca;
 mod mesh_handshakes;
+mod old_certificates;
 mod rpc_handshakes;
 mod transport;
 mod world;
