@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use lictor_identity::TrustDomain;
 use lictor_types::ca::CaSettings;
 use lictor_types::session::{TTL_MAX, TTL_MIN};
 use serde_json::{Map, Value};
@@ -10,6 +11,7 @@ use crate::addresses::{addresses, ports, rendered_texts, unix_sockets};
 use crate::definitions::{check_settings, config_entries, definitions, watches};
 use crate::dns::dns;
 use crate::gossip::gossip;
+use crate::initial_tokens::initial_tokens;
 use crate::limits::{http_config, limits, performance};
 use crate::log::log;
 use crate::merged::Keys;
@@ -46,7 +48,8 @@ pub(crate) fn build(
     let server = keys.flag("server").unwrap_or(dev);
     let ports = ports(&mut keys, server, dev);
     let addresses = addresses(&mut keys, dev, &ports, host);
-    let is_trial = dev || addresses.as_ref().is_none_or(|addresses| addresses.bind.is_loopback());
+    let insecure = keys.flag("insecure").unwrap_or(false);
+    let is_trial = dev || insecure || addresses.as_ref().is_none_or(|addresses| addresses.bind.is_loopback());
     let acl = acl(&mut keys, is_trial);
     let default_intention_allow = keys.policy("default_intention_policy").unwrap_or(acl.default_allow);
     let rpc_tls = tls(&mut keys, "internal_rpc");
@@ -63,9 +66,10 @@ pub(crate) fn build(
     let node_id = node_id(&mut keys);
     let host_node_id = host_node_id(&mut keys, server, &datacenter, node_name.as_ref(), host);
     let mesh_authority = mesh_authority(&mut keys, primary_datacenter.as_deref());
-    let config = Config {
+    let mut config = Config {
         server,
         dev,
+        insecure,
         bootstrap_expect: bootstrap_expect(&mut keys, server, dev),
         read_replica: read_replica(&mut keys, server),
         datacenter,
@@ -93,6 +97,9 @@ pub(crate) fn build(
         watches: watches(&mut keys),
         config_entries: config_entries(&mut keys),
         mesh_authority,
+        mesh_cluster_id: mesh_cluster_id(&mut keys),
+        mesh_enabled: keys.flag("connect.enabled").unwrap_or(true),
+        initial_tokens: initial_tokens(&mut keys),
         check_settings: check_settings(&mut keys),
         log: log(&mut keys, dev),
         performance: performance(&mut keys),
@@ -114,7 +121,7 @@ pub(crate) fn build(
         warnings: Vec::new(),
         ignored: Vec::new(),
     };
-    safety(&mut keys, &config);
+    safety(&mut keys, &mut config);
     Some(config)
 }
 
@@ -166,6 +173,16 @@ fn mesh_authority(keys: &mut Keys<'_>, primary: Option<&str>) -> Option<CaSettin
          primary datacenter {primary}"
     ));
     Some(CaSettings { root: None, ..settings })
+}
+
+fn mesh_cluster_id(keys: &mut Keys<'_>) -> Option<String> {
+    let is_it = |key: &str| key.replace('_', "").eq_ignore_ascii_case("clusterid");
+    let (_, id) = keys.get("connect.ca_config")?.as_object()?.iter().find(|(key, _)| is_it(key))?;
+    let id = id.as_str().filter(|id| !id.is_empty())?.to_ascii_lowercase();
+    if let Err(error) = format!("{id}.consul").parse::<TrustDomain>() {
+        keys.invalid(format!("connect.ca_config.cluster_id {id:?} must be a UUID: {error}"));
+    }
+    Some(id)
 }
 
 /// Reads the autopilot settings, with Consul's defaults.
@@ -225,6 +242,7 @@ fn join_config(keys: &mut Keys<'_>, server_port: u16, host: &Host) -> Join {
         }
     }
     let retry_join = rendered_texts(keys, "retry_join", host);
+    let retry_join = join::without_unsupported(keys, "retry_join", retry_join, !servers.is_empty());
     for entry in &retry_join {
         match join::server_address(entry, server_port) {
             Ok(address) if servers.contains(&address) => {}

@@ -10,8 +10,8 @@ use std::fmt;
 use lictor_types::ApiError;
 use serde::de::value::StringDeserializer;
 use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer, MapAccess, SeqAccess,
-    Visitor,
+    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer, MapAccess,
+    SeqAccess, Visitor,
 };
 use serde_json::{Map, Value};
 
@@ -54,12 +54,34 @@ pub fn decode<T: DeserializeOwned>(body: &[u8], names: Names) -> Result<T, ApiEr
     from_value(parse(body)?, names)
 }
 
-/// Parses a request body as JSON.
+/// Parses a request body as JSON. As in Go, invalid UTF-8 and unpaired surrogates become U+FFFD, and whatever follows
+/// the first value is ignored. A file's byte order mark or UTF-16 is accepted too.
 ///
 /// # Errors
 /// 400: it is not JSON.
 pub fn parse(body: &[u8]) -> Result<Value, ApiError> {
-    serde_json::from_slice(body).map_err(|error| refused(&error))
+    serde_json::from_slice(body).or_else(|_| {
+        let text = lictor_runtime::text::decode(body).unwrap_or_else(|_| String::from_utf8_lossy(body).into_owned());
+        let text = without_unpaired_surrogates(&text);
+        Value::deserialize(&mut serde_json::Deserializer::from_str(&text)).map_err(|error| refused(&error))
+    })
+}
+
+fn without_unpaired_surrogates(text: &str) -> String {
+    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
+    let (mut repaired, mut rest) = (String::with_capacity(text.len()), text);
+    while let Some(at) = rest.find('\\') {
+        let (before, escape) = rest.split_at(at);
+        repaired.push_str(before);
+        let (length, is_valid) = match (unit(escape), escape.get(6..).and_then(unit)) {
+            (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => (12, true),
+            (Some(0xd800..0xe000), _) => (6, false),
+            _ => (if escape.starts_with("\\\\") { 2 } else { 1 }, true),
+        };
+        repaired.push_str(if is_valid { &escape[..length] } else { "\u{fffd}" });
+        rest = &escape[length..];
+    }
+    repaired + rest
 }
 
 /// Decodes `value` as a `T`.
@@ -67,7 +89,17 @@ pub fn parse(body: &[u8]) -> Result<Value, ApiError> {
 /// # Errors
 /// As [`decode`].
 pub fn from_value<T: DeserializeOwned>(value: Value, names: Names) -> Result<T, ApiError> {
+    let names = Matching { spelling: names, skips_unknown: false };
     T::deserialize(Loose { value, names }).map_err(|error| refused(&error))
+}
+
+/// Decodes `value` as a `T`, ignoring case and skipping unknown fields.
+///
+/// # Errors
+/// A field has the wrong type. The message starts with its path.
+pub fn known_fields<T: DeserializeOwned>(value: Value) -> Result<T, String> {
+    let names = Matching { spelling: Names::SnakeToo, skips_unknown: true };
+    T::deserialize(Loose { value, names }).map_err(|error| error.0)
 }
 
 /// Returns the string field `name` of the object `value`, or an empty string.
@@ -124,9 +156,16 @@ fn absent(field: &str) -> Option<&'static str> {
     }
 }
 
+/// How an object's keys are matched with a struct's fields.
+#[derive(Clone, Copy)]
+struct Matching {
+    spelling: Names,
+    skips_unknown: bool,
+}
+
 struct Loose {
     value: Value,
-    names: Names,
+    names: Matching,
 }
 
 macro_rules! plain {
@@ -137,15 +176,39 @@ macro_rules! plain {
     };
 }
 
+/// As in Go, null in a list or map is the zero value.
+macro_rules! zero_if_null {
+    ($zero:expr => $($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+            Ok(if self.value.is_null() { Value::from($zero) } else { self.value }.$method(visitor)?)
+        })*
+    };
+}
+
+impl Loose {
+    /// Returns the value as an object if it can be read as one: null, or the list in which HCL 1 puts blocks.
+    fn into_object(self) -> Value {
+        match self.value {
+            Value::Null => Map::new().into(),
+            Value::Array(blocks) if !blocks.is_empty() && blocks.iter().all(Value::is_object) => {
+                let fields = |block| if let Value::Object(fields) = block { fields } else { Map::new() };
+                Value::Object(blocks.into_iter().flat_map(fields).collect())
+            }
+            other => other,
+        }
+    }
+}
+
 impl<'de> Deserializer<'de> for Loose {
     type Error = DecodeError;
 
     plain! {
         deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8
-        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32 deserialize_f64 deserialize_char deserialize_str
-        deserialize_string deserialize_bytes deserialize_byte_buf deserialize_unit deserialize_identifier
-        deserialize_ignored_any
+        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32 deserialize_char deserialize_bytes
+        deserialize_byte_buf deserialize_unit deserialize_identifier deserialize_ignored_any
     }
+    zero_if_null!("" => deserialize_str deserialize_string);
+    zero_if_null!(0.0 => deserialize_f64);
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
@@ -160,7 +223,7 @@ impl<'de> Deserializer<'de> for Loose {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value {
+        match if self.value.is_null() { Value::Array(Vec::new()) } else { self.value } {
             Value::Array(items) => visitor.visit_seq(Items { items: items.into_iter(), names: self.names, at: 0 }),
             other => match other.deserialize_seq(ExpectedType(&visitor))? {},
         }
@@ -180,8 +243,9 @@ impl<'de> Deserializer<'de> for Loose {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match self.value {
-            Value::Object(entries) => visitor.visit_map(Entries::new(entries.into_iter().collect(), self.names)),
+        let names = self.names;
+        match self.into_object() {
+            Value::Object(entries) => visitor.visit_map(Entries::new(entries.into_iter().collect(), names)),
             other => match other.deserialize_map(ExpectedType(&visitor))? {},
         }
     }
@@ -192,7 +256,7 @@ impl<'de> Deserializer<'de> for Loose {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
-        match self.value {
+        match if self.value.is_null() { Map::new().into() } else { self.value } {
             Value::Object(entries) => {
                 visitor.visit_map(Entries::new(known_entries(entries, name, fields, self.names)?, self.names))
             }
@@ -230,12 +294,14 @@ fn known_entries(
     entries: Map<String, Value>,
     name: &str,
     fields: &'static [&'static str],
-    names: Names,
+    Matching { spelling: names, skips_unknown }: Matching,
 ) -> Result<Vec<(String, Value)>, DecodeError> {
-    let mut known = Vec::with_capacity(entries.len());
+    let mut known: Vec<(String, Value)> = Vec::with_capacity(entries.len());
     for (key, value) in entries {
         if let Some(field) = spelled(&key, fields, names) {
             if !value.is_null() {
+                // Two spellings of one field are no error in Go.
+                known.retain(|(other, _)| other != field);
                 known.push((field.to_owned(), value));
             }
             continue;
@@ -245,7 +311,7 @@ fn known_entries(
             continue;
         }
         let unused = UNUSED.iter().find(|(owner, _)| *owner == name).map_or(&[][..], |(_, unused)| unused);
-        if !LENIENT.contains(&name) && spelled(&key, unused, names).is_none() {
+        if !skips_unknown && !LENIENT.contains(&name) && spelled(&key, unused, names).is_none() {
             return Err(DecodeError::unknown_field(&key, fields));
         }
     }
@@ -263,7 +329,7 @@ fn spelled(key: &str, fields: &[&'static str], names: Names) -> Option<&'static 
 
 struct Items {
     items: std::vec::IntoIter<Value>,
-    names: Names,
+    names: Matching,
     at: usize,
 }
 
@@ -280,12 +346,12 @@ impl<'de> SeqAccess<'de> for Items {
 
 struct Entries {
     entries: std::vec::IntoIter<(String, Value)>,
-    names: Names,
+    names: Matching,
     value: Option<(String, Value)>,
 }
 
 impl Entries {
-    fn new(entries: Vec<(String, Value)>, names: Names) -> Self {
+    fn new(entries: Vec<(String, Value)>, names: Matching) -> Self {
         Self { entries: entries.into_iter(), names, value: None }
     }
 }
@@ -379,5 +445,14 @@ mod tests {
     fn echoed_read_only_fields_are_ignored() {
         let body = br#"{"Node":"n","Service":{"Service":"web","ContentHash":"x","Proxy":{"AccessLogs":{}}}}"#;
         assert!(decode::<Registration>(body, Names::AnyCase).is_ok());
+    }
+
+    #[test]
+    fn bodies_that_go_accepts_are_decoded() {
+        let body = b"\xef\xbb\xbf{\"Node\":\"n\",\"node\":\"n\",\"NodeMeta\":{\"a\":null},\"Service\":{\"Service\":\"web\",\"Tags\":[null]}}}";
+        let registration: Registration = decode(body, Names::AnyCase).unwrap();
+        assert_eq!(registration.service.unwrap().tags, [""]);
+        let strings = parse(b"[\"caf\xe9\", \"\\ud83d\", \"\\ud83d\\ude00\", \"\\\\ud83d\"]").unwrap();
+        assert_eq!(strings, serde_json::json!(["caf\u{fffd}", "\u{fffd}", "😀", "\\ud83d"]));
     }
 }

@@ -102,11 +102,10 @@ pub(crate) fn scripts(keys: &mut Keys<'_>, config: &Config) {
     let beyond = |listener: &&SocketAddr| !listener.ip().is_loopback();
     let listeners = config.addresses.http.iter().chain(&config.addresses.https);
     if !config.acl.enabled && listeners.clone().any(|listener| beyond(&listener)) {
-        keys.invalid(
-            "enable_script_checks without ACLs allows remote code execution through the HTTP API: set acl.enabled \
-             = true, or use enable_local_script_checks, which allows scripts only in configuration files"
-                .into(),
-        );
+        let risk = "enable_script_checks without ACLs allows remote code execution through the HTTP API: set \
+                    acl.enabled = true, or use enable_local_script_checks, which allows scripts only in configuration \
+                    files";
+        if config.insecure { keys.warnings.push(risk.into()) } else { keys.invalid(risk.into()) }
     } else if !config.acl.enabled {
         keys.warnings.push(
             "enable_script_checks without ACLs lets any local process run commands through the agent; \
@@ -123,11 +122,11 @@ mod tests {
     #[test]
     fn errors_name_the_field() {
         for (fragment, complaint) in [
-            ("service { name = \"a\" port = \"80\" }", "services[0] (a): port: invalid type: string \"80\""),
+            ("service { name = \"a\" port = \"80\" }", "services[0] (a): Port: invalid type: string \"80\""),
             ("service { name = \"a\" prot = 80 }", "services[0] (a): json: unknown field \"prot\""),
             ("service { port = 80 }", "services[0] (unnamed): Missing service name"),
             ("node_meta { a = 1 }", "node_meta.a must be a string, not 1"),
-            ("check { name = \"c\" ttl = \"1s\" header { a = \"b\" } }", "checks[0] (c): header: invalid type"),
+            ("check { name = \"c\" ttl = \"1s\" header { a = \"b\" } }", "checks[0] (c): Header: a: invalid type"),
         ] {
             let base = "bind_addr = \"127.0.0.1\"\ndata_dir = \"/data\"".to_owned();
             let flags = Flags { fragments: vec![base, fragment.to_owned()], ..Flags::default() };

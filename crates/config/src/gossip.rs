@@ -122,6 +122,8 @@ pub(crate) fn gossip(
         Some(PoolConfig { bind: SocketAddr::new(bind, port), advertise: SocketAddr::new(advertise, port), timing })
     };
     let retry_join_wan = rendered_texts(keys, "retry_join_wan", host);
+    // Clients do not use the list, and may share their file with the servers.
+    let retry_join_wan = join::without_unsupported(keys, "retry_join_wan", retry_join_wan, !server);
     for entry in &retry_join_wan {
         if let Err(problem) = join::gossip_address("retry_join_wan", entry, ports.serf_wan.unwrap_or_default()) {
             keys.invalid(problem);

@@ -21,6 +21,7 @@ const DEPTH_MAX: usize = 32;
 /// # Errors
 /// A syntax error, with its line number and the expected token.
 pub fn parse(text: &str) -> Result<Value, String> {
+    let text = &*lictor_runtime::text::normalize(text);
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(text).map_err(|error| error.to_string());
     }
@@ -287,6 +288,8 @@ mod tests {
             ),
             ("a = 1.5 b = 0x10", json!({"a": 1.5, "b": 16})),
             ("\n {\"a\": [1, null], \"b\": {}}\n", json!({"a": [1, null], "b": {}})),
+            ("# note\ra = 1 // note\rb = 2\r", json!({"a": 1, "b": 2})),
+            ("\u{feff}{\"a\": 1}", json!({"a": 1})),
             ("", json!({})),
         ] {
             assert_eq!(parse(text), Ok(value), "{text}");

@@ -6,7 +6,8 @@ use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 
-use crate::sockaddr::{self, HostAddress};
+use crate::sockaddr::HostAddress;
+use crate::template;
 
 /// The properties of the host that defaults depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,15 +48,7 @@ impl Host {
     /// # Errors
     /// A template is unsupported or matches no address.
     pub(crate) fn render(&self, text: &str) -> Result<String, String> {
-        let mut rendered = String::new();
-        let mut rest = text;
-        while let Some((before, after)) = rest.split_once("{{") {
-            let (template, after) = after.split_once("}}").ok_or_else(|| format!("{text:?}: unterminated template"))?;
-            rendered += before;
-            rendered += &sockaddr::evaluate(template.trim(), &self.addresses)?;
-            rest = after;
-        }
-        Ok(rendered + rest)
+        template::render(text, &self.addresses)
     }
 }
 

@@ -44,6 +44,8 @@ const BY_LOGIN: &str = "clients obtain certificates by logging in, which every s
 
 const WITHOUT_GATEWAYS: &str = "datacenters connect directly; WAN federation through mesh gateways is not supported";
 
+const FIXED_TIMEOUTS: &str = "the HTTP timeouts are fixed, and never end a blocking query";
+
 const NOT_CACHED: &str =
     "the agent queries a server for every request and uses its cached result only when no server responds";
 
@@ -70,18 +72,26 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     quiet("cloud", "HCP integration is not supported"),
     warn("connect.enable_mesh_gateway_wan_federation", WITHOUT_GATEWAYS).unless("false"),
     quiet("connect.enable_serverless_plugin", "the serverless plugin is not supported"),
-    warn("connect.enabled", "the service mesh is always enabled").unless("true"),
     quiet("connect.test_ca_leaf_root_change_spread", "only Consul's own tests use it"),
+    warn("connect.virtual_ip_cidr_v4", "virtual IPs are always in 240.0.0.0/4").unless("\"240.0.0.0/4\""),
+    warn("connect.virtual_ip_cidr_v6", "virtual IPs are always IPv4"),
     quiet("disable_anonymous_signature", "Lictor sends no usage data"),
+    quiet("disable_kv_key_validation", "keys may contain any character").unless("true"),
     quiet("disable_remote_exec", "remote execution is not supported").unless("true"),
     quiet("disable_update_check", "Lictor never checks for updates"),
     quiet("dns_config.prefer_namespace", "namespaces are not supported"),
     quiet("enable_central_service_config", "central service configuration is always merged for requests that need it"),
     quiet("enable_debug", "profiling endpoints are not supported").unless("false"),
     quiet("experiments", "Lictor has no experimental features"),
+    quiet("federation_state_anti_entropy_sync_interval", WITHOUT_GATEWAYS),
+    warn("http_config.idle_timeout", FIXED_TIMEOUTS),
+    warn("http_config.read_header_timeout", FIXED_TIMEOUTS),
+    warn("http_config.read_timeout", FIXED_TIMEOUTS),
+    warn("http_config.write_timeout", FIXED_TIMEOUTS),
     quiet("license_path", "Lictor needs no license file"),
     quiet("partition", "this is a Consul Enterprise setting"),
     quiet("peering", "cluster peering is not supported yet"),
+    quiet("performance.enable_xds_load_balancing", "xDS streams are never rebalanced").unless("false"),
     quiet("performance.grpc_keepalive_interval", "idle gRPC connections are closed after a fixed timeout"),
     quiet("performance.grpc_keepalive_timeout", "idle gRPC connections are closed after a fixed timeout"),
     warn("primary_gateways", WITHOUT_GATEWAYS).unless("[]"),

@@ -3,6 +3,35 @@
 use lictor_runtime::resolver::is_query;
 
 use crate::PodQuery;
+use crate::merged::Keys;
+
+/// Removes the entries for unsupported cloud providers. Each is a warning if another entry remains or `has_others` is
+/// set, and otherwise an error. Messages name only the provider, because such entries often hold credentials.
+pub(crate) fn without_unsupported(
+    keys: &mut Keys<'_>,
+    key: &str,
+    entries: Vec<String>,
+    has_others: bool,
+) -> Vec<String> {
+    let (unsupported, usable): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(|entry| provider(entry).is_some_and(|name| name != "k8s"));
+    for name in unsupported.iter().filter_map(|entry| provider(entry)) {
+        let problem = format!("{key}: cloud auto-join is not supported for the provider {name:?}");
+        if has_others || !usable.is_empty() {
+            keys.warnings.push(format!("{problem}; skipping that entry"));
+        } else {
+            keys.invalid(format!(
+                "{problem}: list the servers' names or addresses, or use one DNS name that resolves to all of them"
+            ));
+        }
+    }
+    usable
+}
+
+/// The value of `provider=`, wherever it is in the entry.
+fn provider(entry: &str) -> Option<&str> {
+    entry.split_whitespace().find_map(|pair| pair.strip_prefix("provider=")).map(|name| name.trim_matches('"'))
+}
 
 /// Returns the RPC address for a `retry_join` entry. In Consul an entry's port is the LAN gossip port, so only the host
 /// is used, with `server_port`.

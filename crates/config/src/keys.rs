@@ -110,7 +110,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("checks", Definitions),
     ("client_addr", Text),
     ("config_entries", Object(&[("bootstrap", Definitions)])),
-    ("connect", Object(&[("ca_config", Map), ("ca_provider", Text)])),
+    ("connect", Object(&[("ca_config", Map), ("ca_provider", Text), ("enabled", Flag)])),
     ("data_dir", Text),
     ("datacenter", Text),
     ("default_intention_policy", Text),
@@ -161,6 +161,8 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
             ("use_cache", Flag),
         ]),
     ),
+    ("initial_tokens", Object(&[("agent", TextMap), ("dns", Text), ("join", TextMap)])),
+    ("insecure", Flag),
     ("leave_on_terminate", Flag),
     (
         "limits",

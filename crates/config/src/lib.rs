@@ -1,13 +1,13 @@
 //! Agent configuration: merges files, fragments and flags into one validated [`Config`].
 //!
 //! Key names are Consul's. Lictor adds `server_addresses`, `advertise_server_address`, `seal_key_file`, `login`,
-//! `login_token_file`, `limits.dns_max_queries_per_client`, `limits.dns_max_amplification`, `programs`, and `encrypt =
-//! "off"`. Later sources win: scalars are replaced, lists are appended, maps are merged.
+//! `login_token_file`, `limits.dns_max_queries_per_client`, `limits.dns_max_amplification`, `programs`, `insecure`,
+//! `initial_tokens` and `encrypt = "off"`. Later sources win: scalars are replaced, lists are appended, maps are merged.
 //!
 //! Invariants
 //! - All errors in all sources are reported together, each with its file and key.
 //! - No key is silently ignored: it has an effect, is listed in [`WITHOUT_EFFECT`] with a reason, or is an error.
-//! - Defaults depend on `bind_addr`: Consul's defaults apply on loopback and with `-dev`, secure defaults otherwise.
+//! - Defaults depend on `bind_addr`: Consul's apply on loopback, with `-dev` and with `insecure`, secure ones otherwise.
 
 mod addresses;
 mod build;
@@ -25,6 +25,7 @@ pub mod hcl;
 mod host;
 mod http;
 mod ignored_keys;
+mod initial_tokens;
 mod join;
 mod keys;
 mod limits;
@@ -40,6 +41,7 @@ mod security;
 mod sockaddr;
 mod source;
 mod telemetry;
+mod template;
 mod tls;
 mod watch;
 
@@ -68,12 +70,14 @@ pub use gossip::{GossipConfig, GossipEncryption, GossipKey, PoolConfig};
 pub use host::Host;
 pub use http::{Cidr, HttpConfig, UiConfig};
 pub use ignored_keys::{IgnoredKeyRule, Notice, WITHOUT_EFFECT};
+pub use initial_tokens::InitialTokens;
 pub use join::gossip_address;
 pub use log::{LogConfig, LogFile};
 pub use node_id::{derived_node_id, uuid_of};
 pub use pod_query::PodQuery;
 pub use registration::sidecar::SidecarPorts;
 pub use registration::{CheckDefinition, ConnectDefinition, ServiceDefinition};
+pub use security::START_COMMAND;
 pub use sockaddr::HostAddress;
 pub use telemetry::Telemetry;
 pub use watch::{HttpHandler, WatchDefinition, WatchTarget};
@@ -85,6 +89,8 @@ pub struct Config {
     pub server: bool,
     /// Whether this is the single in-memory agent of `-dev`.
     pub dev: bool,
+    /// Whether agents trust each other through public keys, as Consul agents without TLS trust anyone.
+    pub insecure: bool,
     /// Number of servers needed to bootstrap the cluster; 0 for a server that only joins.
     pub bootstrap_expect: u32,
     /// A server that receives the log and never votes.
@@ -139,6 +145,12 @@ pub struct Config {
     pub config_entries: Vec<Command>,
     /// Initial settings of the mesh CA; `None` for the defaults.
     pub mesh_authority: Option<CaSettings>,
+    /// The first label of a new mesh's trust domain (`connect.ca_config.cluster_id`); `None` for the cluster's own id.
+    pub mesh_cluster_id: Option<String>,
+    /// Whether a server serves the service mesh (`connect.enabled`).
+    pub mesh_enabled: bool,
+    /// Tokens that a new cluster starts with.
+    pub initial_tokens: InitialTokens,
     /// Health check settings.
     pub check_settings: CheckSettings,
     /// Logging.
@@ -598,9 +610,9 @@ impl Config {
         }
     }
 
-    /// Whether the agent runs on loopback or with `-dev`. Consul's defaults then apply, and missing certificates and
-    /// keys are generated and shared by all such agents of this user.
+    /// Whether the agent runs on loopback, with `-dev` or with `insecure`. Consul's defaults then apply, and missing
+    /// certificates and keys are generated.
     pub fn is_trial(&self) -> bool {
-        self.dev || self.addresses.bind.is_loopback()
+        self.dev || self.insecure || self.addresses.bind.is_loopback()
     }
 }

@@ -162,6 +162,14 @@ impl Checker<'_> {
 
     /// Coerces `value` to `kind`. Returns false if that is impossible.
     fn value(&mut self, path: &str, value: &mut Value, kind: Kind) -> bool {
+        // Templates write null for an unset variable. As in Consul, it is an empty string in a map.
+        match (kind, &mut *value) {
+            (Kind::TextMap, Value::Object(texts)) => {
+                texts.values_mut().filter(|text| text.is_null()).for_each(|text| *text = "".into());
+            }
+            (Kind::Texts | Kind::Definitions, Value::Array(items)) => items.retain(|item| !item.is_null()),
+            _ => {}
+        }
         match (kind, &mut *value) {
             (Kind::Text, Value::String(_)) | (Kind::Flag, Value::Bool(_)) | (Kind::Map, Value::Object(_)) => true,
             (Kind::Flag, Value::String(text)) if text == "true" || text == "false" => {

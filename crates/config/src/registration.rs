@@ -17,6 +17,8 @@ use lictor_types::{
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
+use crate::decode::known_fields;
+
 /// The definition of a service instance.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
@@ -103,7 +105,7 @@ pub struct CheckDefinition {
     pub method: String,
     /// Body of the request.
     pub body: String,
-    /// `true`: a redirect is a failure; `false`: redirects are followed. Defaults to `true`.
+    /// `true`: a redirect is a failure; `false`: all redirects are followed. If unset, those to the same host are.
     pub disable_redirects: Option<bool>,
     /// `host:port` of a TCP check.
     #[serde(rename = "TCP")]
@@ -186,7 +188,7 @@ impl ServiceDefinition {
                 }
             }
         }
-        let definition: Self = serde_json::from_value(written).map_err(|error| error.to_string())?;
+        let definition: Self = known_fields(written)?;
         definition.validate().map_err(|refusal| refusal.text)?;
         Ok(definition)
     }
@@ -196,7 +198,7 @@ impl ServiceDefinition {
     /// # Errors
     /// A field is unknown or has the wrong type.
     pub fn parse(value: &Value) -> Result<Self, String> {
-        serde_json::from_value(canonical::service(value)?).map_err(|error| error.to_string())
+        known_fields(canonical::service(value)?)
     }
 
     /// Returns the id, which defaults to the name.
@@ -286,7 +288,7 @@ impl CheckDefinition {
     /// # Errors
     /// A field is unknown or has the wrong type.
     pub fn parse(value: &Value) -> Result<Self, String> {
-        serde_json::from_value(canonical::check(value)?).map_err(|error| error.to_string())
+        known_fields(canonical::check(value)?)
     }
 
     /// Returns the id, which defaults to the name.
@@ -558,5 +560,38 @@ mod tests {
         let text = serde_json::to_value(&service).unwrap();
         assert_eq!(ServiceDefinition::parse(&text).unwrap(), service);
         assert!(!format!("{service:?}").contains("secret"));
+    }
+
+    #[test]
+    fn nulls_are_zero_values_and_errors_name_the_field() {
+        let written = json!({
+            "Name": "web", "Meta": {"zone": null}, "Tags": [null], "TaggedAddresses": {"wan": null},
+            "Checks": [null, {"TTL": "1s", "Header": {"A": null}, "SuccessBeforePassing": -1}],
+            "Proxy": {"Upstreams": [{"DestinationName": "db"}]},
+        });
+        let service = ServiceDefinition::parse(&written).unwrap();
+        assert_eq!((service.meta["zone"].as_str(), service.tags[0].as_str(), service.checks.len()), ("", "", 1));
+        assert_eq!(service.proxy.upstreams[0].destination_type, "service", "agents fill it in, the catalog does not");
+        for (written, expected) in [
+            (json!({"Weights": {"Passing": -1}}), "Invalid Weights: Passing must be greater than 0"),
+            (json!({"Weights": {"Warning": -1}}), "Invalid Weights: Warning must be greater or equal than 0"),
+            (json!({"Port": 70000}), "Port: invalid value: integer `70000`"),
+            (json!({"Meta": {"zone": 1}}), "Meta: zone: invalid type"),
+        ] {
+            let error = ServiceDefinition::parse(&written).unwrap_err();
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn sidecar_inherits_the_address_or_socket_of_its_service() {
+        let sidecar = |mut written: Value| {
+            written["connect"] = json!({"sidecar_service": {}});
+            ServiceDefinition::from_json(&written).unwrap().sidecar().unwrap()
+        };
+        let on_port = sidecar(json!({"name": "web", "address": "10.0.0.7", "port": 80}));
+        assert_eq!((on_port.address.as_str(), on_port.proxy.local_service_address.as_str()), ("10.0.0.7", "127.0.0.1"));
+        let on_socket = sidecar(json!({"name": "web", "socket_path": "/run/web"})).proxy;
+        assert_eq!(on_socket.local_service_socket_path.as_deref(), Some("/run/web"));
     }
 }

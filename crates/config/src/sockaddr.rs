@@ -1,4 +1,4 @@
-//! go-sockaddr templates: a source of host addresses followed by a pipeline of filters.
+//! The functions of go-sockaddr templates: a source of host addresses followed by a pipeline of filters.
 //!
 //! ```text
 //! {{ GetPrivateInterfaces | include "network" "10.0.0.0/8" | limit 1 | attr "address" }}
@@ -111,6 +111,22 @@ impl HostAddress {
         }
     }
 
+    /// Adds `offset` to the `address` or the `network`. A negative network offset counts from the network's end.
+    fn plus(&self, operand: &str, offset: i64) -> Result<IpAddr, String> {
+        let bits = |address| match address {
+            IpAddr::V4(four) => u128::from(u32::from(four)),
+            IpAddr::V6(six) => u128::from(six),
+        };
+        // Sign extension makes the wrapping addition subtract.
+        let offset = i128::from(offset).cast_unsigned();
+        let sum = match operand {
+            "address" => bits(self.address).wrapping_add(offset),
+            "network" => bits(self.network()) | (offset & u128::MAX.checked_shr(128 - self.host_bits()).unwrap_or(0)),
+            _ => return Err(format!("math {operand:?} is not supported: use address or network")),
+        };
+        Ok(if self.address.is_ipv4() { (sum as u32).to_be_bytes().into() } else { sum.to_be_bytes().into() })
+    }
+
     /// How many addresses its network has.
     fn network_size(&self) -> String {
         let size = 1_u128.checked_shl(self.host_bits()).map(|size| size.to_string());
@@ -157,59 +173,22 @@ const RFCS: &[(&str, &[&str])] = &[
 ];
 
 /// The output of a pipeline step.
-enum Value {
+#[derive(Clone)]
+pub(crate) enum Value {
     Addresses(Vec<HostAddress>),
     Text(String),
 }
 
-/// Evaluates `template`, given without its braces, against the host addresses `all`.
+/// Calls the function and arguments in `step` on the previous step's output, for a host with the addresses `all`.
 ///
 /// # Errors
-/// The template is unsupported or matches no address.
-pub(crate) fn evaluate(template: &str, all: &[HostAddress]) -> Result<String, String> {
-    let wrong = |problem: String| format!("{{{{ {template} }}}}: {problem}");
-    let mut steps = steps(template).map_err(wrong)?.into_iter();
-    let first = steps.next().unwrap_or_default();
-    let mut value = source(&first, all).map_err(wrong)?;
-    for step in steps {
-        value = match value {
-            Value::Addresses(addresses) => applied(addresses, &step).map_err(wrong)?,
-            Value::Text(_) => return Err(wrong("attr or join must be the last step".into())),
-        };
+/// The function or an argument is unsupported.
+pub(crate) fn call(step: &[String], input: Option<Value>, all: &[HostAddress]) -> Result<Value, String> {
+    match input {
+        None => source(step, all),
+        Some(Value::Addresses(addresses)) => applied(addresses, step),
+        Some(Value::Text(_)) => Err("attr or join must be the last step".into()),
     }
-    match value {
-        Value::Text(text) if text.is_empty() => Err(wrong("this machine has no such address".into())),
-        Value::Text(text) => Ok(text),
-        Value::Addresses(_) => Err(wrong("it must end in an attribute, for example `| attr \"address\"`".into())),
-    }
-}
-
-/// Splits a template into steps and each step into words. Quoted words may contain any character.
-fn steps(template: &str) -> Result<Vec<Vec<String>>, String> {
-    let mut steps = vec![Vec::new()];
-    let mut rest = template.trim_start();
-    while let Some(first) = rest.chars().next() {
-        let (word, after) = match first {
-            '|' => {
-                steps.push(Vec::new());
-                rest = rest[1..].trim_start();
-                continue;
-            }
-            '"' | '`' => {
-                let (word, after) = rest[1..].split_once(first).ok_or("a quote is not closed")?;
-                (word, after)
-            }
-            _ => {
-                let end = rest.find(|sign: char| sign.is_whitespace() || sign == '|').unwrap_or(rest.len());
-                rest.split_at(end)
-            }
-        };
-        if let Some(step) = steps.last_mut() {
-            step.push(word.to_owned());
-        }
-        rest = after.trim_start();
-    }
-    Ok(steps)
 }
 
 fn source(step: &[String], all: &[HostAddress]) -> Result<Value, String> {
@@ -235,6 +214,11 @@ fn source(step: &[String], all: &[HostAddress]) -> Result<Value, String> {
         [name @ ("GetPublicIP" | "GetPublicIPs")] => text(routed(false), name.ends_with('s')),
         [name @ ("GetInterfaceIP" | "GetInterfaceIPs"), interface] => {
             let mut of_it: Vec<HostAddress> = all.iter().filter(|it| it.interface == *interface).cloned().collect();
+            // The name is a regular expression. An exact match wins, so that `eth1` never selects `eth10`.
+            if of_it.is_empty() {
+                let pattern = Regex::new(interface).map_err(|error| format!("{interface:?}: {error}"))?;
+                of_it.extend(all.iter().filter(|it| it.is_forwardable() && pattern.is_match(&it.interface)).cloned());
+            }
             of_it.sort_by(|one, other| by("type", one, other).then(by("size", one, other)));
             text(of_it, name.ends_with('s'))
         }
@@ -292,6 +276,11 @@ fn applied(mut addresses: Vec<HostAddress>, step: &[String]) -> Result<Value, St
                 !seen[..place - 1].contains(&seen[place - 1])
             });
         }
+        ["math", operand, offset] => {
+            for address in &mut addresses {
+                address.address = address.plus(operand, number(offset)?)?;
+            }
+        }
         ["attr", attribute] => {
             return Ok(Value::Text(
                 addresses.first().map(|it| it.attribute(attribute)).transpose()?.unwrap_or_default(),
@@ -303,8 +292,8 @@ fn applied(mut addresses: Vec<HostAddress>, step: &[String]) -> Result<Value, St
         }
         _ => {
             return Err(format!(
-                "{:?} is not supported: use include, exclude, sort, limit, offset, unique, attr or join, each \
-                 with its arguments",
+                "{:?} is not supported: use include, exclude, sort, limit, offset, unique, math, attr or join, \
+                 each with its arguments",
                 words.join(" ")
             ));
         }
@@ -332,19 +321,22 @@ fn is_selected(address: &HostAddress, selector: &str, argument: &str) -> Result<
     let matches = |text: &str| {
         Regex::new(argument).map(|pattern| pattern.is_match(text)).map_err(|error| format!("{argument:?}: {error}"))
     };
+    let any = |holds: &dyn Fn(&str) -> Result<bool, String>| {
+        argument.split('|').try_fold(false, |any, one| Ok(holds(one.trim())? || any))
+    };
     match selector.to_ascii_lowercase().as_str() {
         "address" => matches(&address.address.to_string()),
         "name" => matches(&address.interface),
         "flag" | "flags" => argument.split('|').try_fold(true, |all, flag| Ok(address.has(flag.trim())? && all)),
-        "network" => Ok(argument.parse::<Cidr>()?.holds(address.address)),
-        "rfc" => argument.split('|').try_fold(false, |any, rfc| Ok(address.is_of(rfc.trim())? || any)),
-        "size" => Ok(argument.trim_start_matches('/') == address.prefix.to_string()),
-        "type" => match argument.to_ascii_lowercase().as_str() {
+        "network" => any(&|network| Ok(network.parse::<Cidr>()?.holds(address.address))),
+        "rfc" => any(&|rfc| address.is_of(rfc)),
+        "size" => any(&|size| Ok(size.trim_start_matches('/') == address.prefix.to_string())),
+        "type" => any(&|kind| match kind.to_ascii_lowercase().as_str() {
             "ip" => Ok(true),
             "ipv4" => Ok(address.address.is_ipv4()),
             "ipv6" => Ok(address.address.is_ipv6()),
             _ => Err(format!("unknown type {argument:?}: use ip, ipv4 or ipv6")),
-        },
+        }),
         _ => Err(format!("unknown selector {selector:?}: use address, name, flags, network, rfc, size or type")),
     }
 }
@@ -362,6 +354,10 @@ mod tests {
             is_up: interface != "down0",
             is_default,
         }
+    }
+
+    fn evaluate(template: &str, all: &[HostAddress]) -> Result<String, String> {
+        crate::template::render(&format!("{{{{ {template} }}}}"), all)
     }
 
     fn machine() -> Vec<HostAddress> {
@@ -385,6 +381,17 @@ mod tests {
             ("GetPublicIP", "8.8.4.4"),
             ("GetInterfaceIP \"eth1\"", "10.2.0.1"),
             ("GetInterfaceIP `eth0`", "10.1.2.3"),
+            (r#"GetInterfaceIP "^ens|^eth\\d$""#, "10.1.2.3"),
+            (r#"attr "address" (GetAllInterfaces | include "network" "10.7.0.0/16|8.8.0.0/16")"#, "8.8.4.4"),
+            (r#"GetPrivateInterfaces | math "network" "+2" | attr "address""#, "10.1.0.2"),
+            (r#"GetPrivateInterfaces | math "network" "-2" | attr "address""#, "10.1.255.254"),
+            (r#"GetPrivateInterfaces | math "address" "-4" | attr "address""#, "10.1.1.255"),
+            (r#"range GetPrivateInterfaces | include "type" "IPv4" }}{{ . | attr "name" }} {{ end"#, "eth0 eth1"),
+            (
+                r#"with $all := GetPublicInterfaces -}} {{- range $all }}{{ attr "address" . }}{{ end }}{{ end"#,
+                "8.8.4.4",
+            ),
+            (r#"$own := GetPrivateIP }}{{/* note */}}{{ $own }}:{{ $own"#, "10.1.2.3:10.1.2.3"),
             ("GetInterfaceIP \"lo\"", "127.0.0.1"),
             ("GetPrivateInterfaces | include \"network\" \"10.2.0.0/16\" | attr \"address\"", "10.2.0.1"),
             ("GetPrivateInterfaces | include \"type\" \"IPv6\" | attr \"address\"", "fd00::3"),
@@ -414,7 +421,11 @@ mod tests {
             ("GetInterfaceIP \"eth9\"", "no such address"),
             ("GetAllInterfaces | include \"name\" \"eth9\" | attr \"address\"", "no such address"),
             ("GetAllInterfaces", "must end in an attribute"),
-            ("GetAllInterfaces | math \"address\" \"+5\"", "is not supported"),
+            ("GetAllInterfaces | math \"mask\" \"+5\"", "is not supported"),
+            ("range GetAllInterfaces", "{{ end }} is missing"),
+            ("attr \"address\" (GetAllInterfaces", "is not closed"),
+            ("(((((GetPrivateIP)))))", "nested too deeply"),
+            ("$none", "is not defined"),
             ("GetAllInterfaces | include \"rfc\" \"9999\" | attr \"address\"", "RFC 9999"),
             ("GetAllInterfaces | include \"colour\" \"red\" | attr \"address\"", "unknown selector"),
             ("GetAllInterfaces | include \"name\" \"(\" | attr \"address\"", "\"(\""),

@@ -9,6 +9,8 @@ use crate::{ConfigProblem, Flags};
 
 /// Maximum size of a configuration file.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// At the start of a string, stands for the directory of the file.
+const CONFIG_DIR: &str = "${config_dir}/";
 
 /// A parsed source that is not validated yet.
 pub(crate) struct Source {
@@ -114,12 +116,31 @@ fn read(path: &Path, forced: Option<Format>, problems: &mut Vec<ConfigProblem>) 
         problems.push(ConfigProblem::Unreadable { file, reason });
         return None;
     }
-    match std::fs::read_to_string(path) {
-        Ok(text) => parse(file, &text, format, problems),
+    match lictor_runtime::text::read(path) {
+        Ok(text) => {
+            let mut source = parse(file, &text, format, problems)?;
+            let directory = path.parent().unwrap_or(path);
+            source.root.values_mut().for_each(|value| expand_config_dir(value, directory));
+            Some(source)
+        }
         Err(error) => {
             problems.push(unreadable(path, &error));
             None
         }
+    }
+}
+
+/// Replaces a leading [`CONFIG_DIR`] in every string, so that a directory of configuration and keys can be moved.
+fn expand_config_dir(value: &mut Value, directory: &Path) {
+    match value {
+        Value::String(text) => {
+            if let Some(relative) = text.strip_prefix(CONFIG_DIR) {
+                *text = directory.join(relative).display().to_string();
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| expand_config_dir(item, directory)),
+        Value::Object(fields) => fields.values_mut().for_each(|field| expand_config_dir(field, directory)),
+        _ => {}
     }
 }
 

@@ -1,5 +1,6 @@
 //! End-to-end tests of configuration loading, from files and flags to a result or errors.
 
+mod field_inputs;
 mod lists;
 mod mesh_ca;
 mod vocabulary;
@@ -60,13 +61,6 @@ fn non_loopback_uses_secure_defaults() {
 }
 
 #[test]
-fn missing_server_certificates_and_seal_key_errors_name_the_commands() {
-    let text = complaints(&["data_dir = \"/data\"\nserver = true\nbootstrap_expect = 3"]);
-    assert!(text.contains("lictor tls ca create") && text.contains("seal_key_file"), "{text}");
-    assert!(text.contains("lictor seal-key create"), "{text}");
-}
-
-#[test]
 fn insecure_settings_must_be_explicit_and_cause_warnings() {
     let config = load(&[r#"
         data_dir = "/data"
@@ -80,7 +74,7 @@ fn insecure_settings_must_be_explicit_and_cause_warnings() {
     assert!(config.warnings.iter().any(|warning| warning.contains("plain HTTP")), "{:?}", config.warnings);
     assert!(config.warnings.iter().any(|warning| warning.contains("default_policy")), "{:?}", config.warnings);
     let text = complaints(&["bind_addr = \"127.0.0.1\"\ndata_dir = \"/data\"\nclient_addr = \"0.0.0.0\""]);
-    assert!(text.contains("acl.enabled = true"), "{text}");
+    assert!(text.contains("default_policy = \"deny\"") && text.contains("FLAGS -insecure"), "{text}");
 }
 
 #[test]
@@ -193,14 +187,9 @@ fn grpc_tls_is_default_on_servers_and_opt_in_on_clients() {
     let ports = |text| load(&[LOOPBACK, text]).map(|config| (config.ports.grpc, config.ports.grpc_tls)).unwrap();
     assert_eq!((ports("server = true"), ports("")), ((None, Some(8503)), (None, None)));
     assert_eq!(ports("server = true\nports { grpc_tls = -1 }"), (None, None));
-    let client = load(&[LOOPBACK, "ports { grpc_tls = 9503 }\naddresses { grpc_tls = \"127.0.0.2\" }"]).unwrap();
+    let files = "tls { grpc { cert_file = \"/cert\" key_file = \"/key\" } }";
+    let client = load(&[LOOPBACK, files, "ports { grpc_tls = 9503 }\naddresses { grpc_tls = \"127.0.0.2\" }"]).unwrap();
     assert_eq!(client.addresses.grpc_tls, ["127.0.0.2:9503".parse().unwrap()]);
-    let beyond = "data_dir = \"/data\" login_token_file = \"/token\" tls { defaults { ca_file = \"/ca\" } }";
-    let text = complaints(&[beyond, "ports { grpc_tls = 8503 }"]);
-    assert!(
-        text.contains("ports.grpc_tls is enabled: set cert_file and key_file in tls.grpc or tls.defaults"),
-        "{text}"
-    );
 }
 
 #[test]
@@ -250,7 +239,7 @@ fn script_checks_require_opt_in() {
     assert!(config.warnings.iter().any(|warning| warning.contains("enable_script_checks")), "{:?}", config.warnings);
     let text = complaints(&[
         LOOPBACK,
-        "enable_script_checks = true\naddresses { https = \"0.0.0.0\" }\nports { https = 8501 }",
+        "server = true\nenable_script_checks = true\naddresses { https = \"0.0.0.0\" }\nports { https = 8501 }",
     ]);
     assert!(text.contains("enable_local_script_checks"), "{text}");
 }
@@ -313,6 +302,7 @@ fn server_pod_configuration_loads() {
 fn listener_may_use_unix_socket_and_address() {
     let config = load(&[
         LOOPBACK,
+        "server = true",
         "addresses { http = \"127.0.0.1 unix:///run/lictor.sock\" https = \"unix:///run/tls.sock\" }",
         "ports { https = 8501 }\nunix_sockets { mode = \"0660\" user = \"root\" group = \"7\" }",
     ])
@@ -590,10 +580,11 @@ fn gossip_keys_are_parsed_and_validated() {
         "gossip_lan.gossip_nodes",
         "at least 8 hours",
         "cloud auto-join",
-        "only servers join the WAN pool",
     ] {
         assert!(text.contains(words), "{words}: {text}");
     }
+    let without_pool = complaints(&[LOOPBACK, r#"server = true ports { serf_wan = -1 } retry_join_wan = ["a"]"#]);
+    assert!(without_pool.contains("only servers join the WAN pool"), "{without_pool}");
     assert!(!text.contains("c2hvcnQ="), "{text}");
     let client = load(&[LOOPBACK, "retry_join_wan = [\"other\"]"]).unwrap();
     assert!(client.warnings.iter().any(|it| it.contains("retry_join_wan")), "{:?}", client.warnings);

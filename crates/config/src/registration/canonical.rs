@@ -8,6 +8,12 @@ use serde_json::{Map, Value, json};
 enum Shape {
     /// A value that is copied unchanged.
     Leaf,
+    /// A count, for which Consul treats a negative value as 0.
+    Count,
+    /// A weight, with Consul's error for a negative value.
+    Weight(&'static str),
+    /// A string with this default.
+    Or(&'static str),
     /// Accepted and ignored.
     Dropped,
     /// An alias of another field.
@@ -26,7 +32,7 @@ enum Shape {
     Object(&'static [(&'static str, Shape)]),
 }
 
-use Shape::{As, Dropped, Enterprise, Leaf, List, Object, Setting};
+use Shape::{As, Count, Dropped, Enterprise, Leaf, List, Object, Or, Setting, Weight};
 
 type Fields = &'static [(&'static str, Shape)];
 
@@ -35,6 +41,11 @@ const NAMESPACE: Shape = Enterprise("Namespaces are a Consul Enterprise feature"
 const PARTITION: Shape = Enterprise("Partitions are a Consul Enterprise feature");
 
 const ADDRESS: Fields = &[("Address", Leaf), ("Port", Leaf)];
+
+const WEIGHTS: Fields = &[
+    ("Passing", Weight("Passing must be greater than 0")),
+    ("Warning", Weight("Warning must be greater or equal than 0")),
+];
 
 const CHECK: Fields = &[
     ("CheckID", Leaf),
@@ -54,9 +65,9 @@ const CHECK: Fields = &[
     ("Interval", Leaf),
     ("Timeout", Leaf),
     ("TTL", Leaf),
-    ("SuccessBeforePassing", Leaf),
-    ("FailuresBeforeWarning", Leaf),
-    ("FailuresBeforeCritical", Leaf),
+    ("SuccessBeforePassing", Count),
+    ("FailuresBeforeWarning", Count),
+    ("FailuresBeforeCritical", Count),
     ("DeregisterCriticalServiceAfter", Leaf),
     ("OutputMaxSize", Leaf),
     ("Token", Leaf),
@@ -81,7 +92,7 @@ const CHECK: Fields = &[
 ];
 
 const UPSTREAM: Fields = &[
-    ("DestinationType", Leaf),
+    ("DestinationType", Or("service")),
     ("DestinationName", Leaf),
     ("Datacenter", Leaf),
     ("LocalBindAddress", Leaf),
@@ -126,7 +137,7 @@ const SERVICE: Fields = &[
     ("Port", Leaf),
     ("Ports", List(&[("Name", Leaf), ("Port", Leaf), ("Default", Leaf)])),
     ("SocketPath", Leaf),
-    ("Weights", Object(&[("Passing", Leaf), ("Warning", Leaf)])),
+    ("Weights", Object(WEIGHTS)),
     ("EnableTagOverride", Leaf),
     ("Check", Object(CHECK)),
     ("Checks", List(CHECK)),
@@ -155,6 +166,7 @@ fn fold(name: &str) -> String {
 fn object(value: &Value, fields: Fields) -> Result<Value, String> {
     let written = match value {
         Value::Object(written) => written,
+        Value::Null => &Map::new(),
         // HCL 1, and files made from it, put a lone block in a list.
         Value::Array(blocks) if blocks.len() == 1 => return object(&blocks[0], fields),
         other => return Err(format!("expected an object, found {}", kind_of(other))),
@@ -168,8 +180,12 @@ fn object(value: &Value, fields: Fields) -> Result<Value, String> {
         if value.is_null() {
             continue;
         }
+        let is_negative = value.as_i64().is_some_and(i64::is_negative);
         let (name, value) = match shape {
-            Leaf => (*canonical, value.clone()),
+            Count if is_negative => continue,
+            Weight(problem) if is_negative => return Err(format!("Invalid Weights: {problem}")),
+            Or(_) if value == "" => continue,
+            Leaf | Count | Weight(_) | Or(_) => (*canonical, value.clone()),
             As(name) => (*name, value.clone()),
             Dropped => continue,
             Enterprise(_) if matches!(value.as_str(), Some("" | "default")) => continue,
@@ -184,7 +200,14 @@ fn object(value: &Value, fields: Fields) -> Result<Value, String> {
             List(fields) if value.is_object() => (*canonical, Value::Array(vec![object(value, fields)?])),
             List(fields) => {
                 let items = value.as_array().ok_or_else(|| format!("{name} must be a list, not {}", kind_of(value)))?;
-                (*canonical, items.iter().map(|item| object(item, fields)).collect::<Result<_, _>>()?)
+                (
+                    *canonical,
+                    items
+                        .iter()
+                        .filter(|item| !item.is_null())
+                        .map(|item| object(item, fields))
+                        .collect::<Result<_, _>>()?,
+                )
             }
             Shape::Map(fields) => {
                 let entries =
@@ -196,6 +219,11 @@ fn object(value: &Value, fields: Fields) -> Result<Value, String> {
         // `ID` and `CheckID` may both be there: an empty one does not hide the other.
         if result.get(name).is_none_or(|there: &Value| there.as_str() == Some("")) {
             result.insert(name.into(), value);
+        }
+    }
+    for (name, shape) in fields {
+        if let Or(default) = shape {
+            result.entry(*name).or_insert_with(|| (*default).into());
         }
     }
     Ok(Value::Object(result))

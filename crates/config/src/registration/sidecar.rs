@@ -33,6 +33,7 @@ impl ServiceDefinition {
         };
         or(&mut sidecar.name, &format!("{}{SUFFIX}", self.name));
         or(&mut sidecar.kind, KIND_CONNECT_PROXY);
+        or(&mut sidecar.address, &self.address);
         if sidecar.meta.is_empty() {
             sidecar.meta.clone_from(&self.meta);
         }

@@ -5,10 +5,13 @@ use std::net::IpAddr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Uri};
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 /// The default host of a target.
 const HERE: &str = "localhost";
+
+/// Characters that people leave unencoded in a path or query, but that a request line cannot carry.
+const UNENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// The target of an HTTP check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,13 +56,17 @@ impl HttpTarget {
     pub fn parse(url: &str) -> Result<Self, String> {
         let (url, user) = without_user(url);
         let wrong = |reason: &str| format!("HTTP {url:?} {reason}: use http://host:port/path or https://...");
-        let uri: Uri = url.parse().map_err(|_| wrong("is not a URL"))?;
+        let uri: Uri =
+            utf8_percent_encode(url.trim(), UNENCODED).to_string().parse().map_err(|_| wrong("is not a URL"))?;
         let tls = match uri.scheme_str() {
             Some("http") => false,
             Some("https") => true,
             _ => return Err(wrong("has an unsupported scheme")),
         };
         let authority = uri.authority().ok_or_else(|| wrong("has no host"))?;
+        if authority.host().contains('%') && !authority.host().starts_with('[') {
+            return Err(wrong("has an invalid host"));
+        }
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let port = match authority.as_str().trim_start_matches(authority.host()).trim_start_matches(':') {
             "" if tls => 443,
@@ -93,18 +100,34 @@ pub fn split_host_port(kind: &str, address: &str) -> Result<(String, u16), Strin
 impl HttpTarget {
     /// Resolves a `Location` header relative to this target.
     pub fn redirected(&self, location: &str) -> Result<Self, String> {
-        if location.starts_with("http://") || location.starts_with("https://") {
+        let is_scheme = |scheme: &str| scheme.bytes().all(|byte| byte.is_ascii_alphabetic());
+        if location.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme)) {
             return Self::parse(location);
         }
         let scheme = if self.tls { "https" } else { "http" };
         if let Some(rest) = location.strip_prefix("//") {
             return Self::parse(&format!("{scheme}://{rest}"));
         }
-        let directory = self.path.split('?').next().and_then(|path| path.rsplit_once('/')).map_or("", |(it, _)| it);
-        let path = if location.starts_with('/') { location.to_owned() } else { format!("{directory}/{location}") };
+        let own = self.path.split('?').next().unwrap_or_default();
+        let path = match location.chars().next() {
+            Some('/') => location.to_owned(),
+            Some('?') | None => format!("{own}{location}"),
+            Some(_) => {
+                let (mut directory, mut rest) = (parent(own), location.trim_start_matches("./"));
+                while let Some(below) = rest.strip_prefix("../") {
+                    (directory, rest) = (parent(directory), below);
+                }
+                format!("{directory}/{rest}")
+            }
+        };
         let target = Self::parse(&format!("{scheme}://{}{path}", self.authority))?;
         Ok(Self { authorization: self.authorization.clone(), ..target })
     }
+}
+
+/// Returns `path` without its last segment.
+fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
 /// Returns why checks must not connect to `address`, if so. Cloud metadata services use link-local addresses.
@@ -131,7 +154,16 @@ mod tests {
         let target = HttpTarget::parse("https://[::1]/x?y=1").unwrap();
         assert_eq!((target.tls, target.host.as_str(), target.port, target.path.as_str()), (true, "::1", 443, "/x?y=1"));
         assert_eq!(HttpTarget::parse("http://web:8080").unwrap().path, "/");
-        for url in ["file:///etc/passwd", "web:80", "/health", "http://", "", "http://web:80800/", "http://web:http/"] {
+        for url in [
+            "file:///etc/passwd",
+            "web:80",
+            "/health",
+            "http://",
+            "",
+            "http://web:80800/",
+            "http://web:http/",
+            "http://a b/",
+        ] {
             assert!(HttpTarget::parse(url).is_err(), "{url}");
         }
     }
@@ -155,6 +187,10 @@ mod tests {
         for (location, found) in [
             ("/x?y", "web:8080 /x?y"),
             ("x", "web:8080 /a/x"),
+            ("./../x", "web:8080 /x"),
+            ("?d=2", "web:8080 /a/b?d=2"),
+            ("/ü x?q=\"<a>\" {b}|%41", "web:8080 /%C3%BC%20x?q=%22%3Ca%3E%22%20{b}|%41"),
+            ("HTTP://other/", "other /"),
             ("//other/x", "other /x"),
             ("https://other:1/", "other:1 /"),
         ] {

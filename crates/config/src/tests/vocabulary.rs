@@ -90,7 +90,7 @@ fn ignored_key_matching_actual_behaviour_is_not_reported() {
         let config = load(&[LOOPBACK, fragment]).unwrap();
         (config.ignored.len(), config.warnings.iter().filter(|it| it.contains("has no effect")).count())
     };
-    assert_eq!((told("connect { enabled = true }"), told("connect { enabled = false }")), ((0, 0), (1, 1)));
+    assert_eq!((told("auto_encrypt { tls = false }"), told("auto_encrypt { tls = true }")), ((0, 0), (1, 1)));
     let verified = told("tls { internal_rpc { verify_incoming = true verify_server_hostname = true } }");
     assert_eq!((verified, told("tls { internal_rpc { verify_outgoing = false } }")), ((0, 0), (1, 0)));
     assert_eq!((told("primary_gateways = []"), told("primary_gateways = [\"a\"]")), ((0, 0), (1, 1)));

@@ -1,0 +1,95 @@
+//! Tests with configurations as Consul's users write them.
+
+use super::*;
+
+const PLAIN: &str = r#"data_dir = "/data" bind_addr = "10.0.0.7" client_addr = "0.0.0.0""#;
+
+#[test]
+fn start_beyond_loopback_offers_init_and_insecure() {
+    for (fragment, missing, init) in [
+        ("server = true bootstrap_expect = 1", "seal_key_file", "-server=10.0.0.7 && "),
+        (
+            r#"server = true bootstrap_expect = 3 retry_join = ["10.0.0.8:8301", "10.0.0.7"]"#,
+            "cert_file",
+            "-server=10.0.0.7 -server=10.0.0.8 -server=HOST && ",
+        ),
+        (r#"node_name = "web" retry_join = ["s1"]"#, "login_token_file", "-server=s1 -client=web && "),
+    ] {
+        let text = complaints(&[PLAIN, fragment]);
+        let init = format!("\n  lictor init -datacenter=dc1 {init}lictor agent FLAGS -config-dir=lictor-config/");
+        assert!(text.contains(missing) && text.contains(&init), "{text}");
+        assert!(text.ends_with("\n  lictor agent FLAGS -insecure"), "{text}");
+
+        let config = load(&[PLAIN, fragment, "insecure = true"]).unwrap();
+        assert!(config.is_trial() && !config.acl.enabled && !config.gossip.is_encrypted(), "{fragment}");
+        assert!(config.warnings.iter().any(|it| it.contains("running with -insecure")), "{:?}", config.warnings);
+    }
+}
+
+#[test]
+fn insecure_mode_keeps_explicit_acls_gossip_key_and_https_files() {
+    let more = r#"insecure = true acl { enabled = true default_policy = "deny" } encrypt = "Y29uZmlndXJlZCAxNmJ5dA=="
+        tls { defaults { ca_file = "/ca" cert_file = "/cert" key_file = "/key" } }"#;
+    let config = load(&[PLAIN, more]).unwrap();
+    assert!(config.acl.enabled && !config.acl.default_allow && config.gossip.is_encrypted());
+    assert_eq!((config.https_tls.cert_file, config.rpc_tls), (Some("/cert".into()), TlsFiles::default()));
+}
+
+#[test]
+fn insecure_dev_agent_joins_instead_of_bootstrapping() {
+    let expected = |fragment: &str| {
+        let flags = Flags { dev: true, fragments: vec![PLAIN.into(), fragment.into()], ..Flags::default() };
+        Config::load(&flags, &host()).unwrap().bootstrap_expect
+    };
+    assert_eq!(expected(r#"insecure = true retry_join = ["10.0.0.8"]"#), 0);
+    assert_eq!(expected(r#"insecure = true retry_join = ["10.0.0.7"]"#), 1);
+    assert_eq!(expected(r#"retry_join = ["10.0.0.8"]"#), 1);
+}
+
+#[test]
+fn client_without_certificate_starts_with_its_tls_ports_closed() {
+    let config = load(&[LOOPBACK, "ports { https = 8501 grpc_tls = 8503 }"]).unwrap();
+    assert_eq!((config.ports.https, config.ports.grpc_tls), (None, None));
+    assert!(config.addresses.https.is_empty() && config.addresses.grpc_tls.is_empty());
+    assert_eq!(config.warnings.iter().filter(|it| it.contains("stays closed without a certificate")).count(), 2);
+}
+
+#[test]
+fn unsupported_cloud_provider_is_skipped_if_another_entry_remains() {
+    let cloud = r#""secret_access_key=hidden provider=aws""#;
+    for key in ["retry_join", "retry_join_wan"] {
+        let config = load(&[LOOPBACK, &format!(r#"server = true {key} = [{cloud}, "a"]"#)]).unwrap();
+        assert_eq!([config.join.retry_join, config.gossip.retry_join_wan].concat(), ["a"]);
+        let warnings = config.warnings.join("\n");
+        let error = complaints(&[LOOPBACK, &format!("server = true {key} = [{cloud}]")]);
+        for text in [warnings, error] {
+            assert!(text.contains("provider \"aws\"") && !text.contains("hidden"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn files_are_read_in_every_encoding_and_can_name_their_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let hcl = "\u{feff}# note\rbind_addr = \"127.0.0.1\"\rdata_dir = \"${config_dir}/data\"\r";
+    let json = "\u{feff}{\"node_meta\": {\"zone\": null}, \"recursors\": [null]}";
+    std::fs::write(directory.path().join("a.hcl"), hcl.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
+        .unwrap();
+    std::fs::write(directory.path().join("b.json"), json).unwrap();
+    let flags = Flags { config_paths: vec![directory.path().into()], ..Flags::default() };
+    let config = Config::load(&flags, &host()).unwrap();
+    assert_eq!((config.data_dir, config.node_meta["zone"].as_str()), (Some(directory.path().join("data")), ""));
+}
+
+#[test]
+fn keys_of_consul_1_22_are_accepted() {
+    let keys = r#"disable_kv_key_validation = false http_config { read_timeout = "30s" write_timeout = "30s" }
+        performance { enable_xds_load_balancing = true }"#;
+    assert_eq!(load(&[LOOPBACK, keys]).unwrap().ignored.len(), 4);
+}
+
+#[test]
+fn weak_initial_token_is_rejected_without_showing_it() {
+    let text = complaints(&[LOOPBACK, r#"initial_tokens { join { web = "hunter2" } }"#]);
+    assert!(text.contains("at least 16 characters") && !text.contains("hunter2"), "{text}");
+}
