@@ -9,6 +9,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use lictor_identity::files::authority_files;
+use lictor_identity::trust;
 use lictor_runtime::Resolver;
 use lictor_runtime::transport::Stream;
 use rustls::RootCertStore;
@@ -20,13 +21,6 @@ use tokio_rustls::client::TlsStream;
 
 /// Maximum response size, enough for several hundred pods.
 const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Locations of the system CA bundle. The first that exists is used.
-const BUNDLES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// An outgoing request.
 pub struct HttpsRequest<'a> {
@@ -59,23 +53,14 @@ pub fn roots_of(pem: &str) -> Result<RootCertStore, String> {
 /// # Errors
 /// There are none.
 pub fn machine_roots() -> Result<RootCertStore, String> {
-    let bundle = BUNDLES.iter().find(|path| std::fs::exists(path).unwrap_or(false));
-    let roots = bundle.map_or_else(|| Ok(RootCertStore::empty()), |bundle| roots_in(Path::new(bundle)))?;
-    if roots.is_empty() {
-        return Err("this machine has no CA certificates to verify with (/etc/ssl/certs/ca-certificates.crt); \
-                    set TLSSkipVerify or check over plain HTTP"
-            .into());
-    }
-    Ok(roots)
+    trust::system_roots()
 }
 
 /// Loads CA certificates from a file or a directory of files.
 pub(crate) fn roots_in(path: &Path) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for file in authority_files(path).map_err(|error| error.to_string())? {
-        let found = CertificateDer::pem_file_iter(&file).map_err(|error| format!("{}: {error}", file.display()))?;
-        // Skip certificates that rustls cannot parse; the rest of the bundle is still usable.
-        roots.add_parsable_certificates(found.flatten());
+        trust::add_file(&mut roots, &file).map_err(|error| format!("{}: {error}", file.display()))?;
     }
     Ok(roots)
 }
@@ -85,11 +70,12 @@ async fn secured(tcp: TcpStream, host: &str, roots: RootCertStore) -> Result<Tls
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(trust::verifier(roots)?)
         .with_no_client_auth();
     let name = host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-    TlsConnector::from(Arc::new(tls)).connect(name, tcp).await.map_err(|error| error.to_string())
+    TlsConnector::from(Arc::new(tls)).connect(name, tcp).await.map_err(|error| trust::explain(&error))
 }
 
 /// Sends one request on a new connection and returns the status and body. The caller must apply a timeout.

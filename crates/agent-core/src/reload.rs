@@ -27,7 +27,7 @@ pub struct Reloaded {
 type Fixed = (&'static str, fn(&Config) -> String);
 
 /// Every setting of [`Config`] that [`taken_over`] does not reload.
-const FIXED: [Fixed; 37] = [
+const FIXED: [Fixed; 39] = [
     ("server", |it| it.server.to_string()),
     ("bootstrap_expect", |it| it.bootstrap_expect.to_string()),
     ("read_replica", |it| it.read_replica.to_string()),
@@ -71,6 +71,8 @@ const FIXED: [Fixed; 37] = [
     ("login.kubernetes.config_file", |it| format!("{:?}", it.kubernetes_login_file)),
     ("login_token_file", |it| format!("{:?}", it.login_token_file)),
     ("dev", |it| it.dev.to_string()),
+    ("insecure", |it| it.insecure.to_string()),
+    ("connect.enabled", |it| it.mesh_enabled.to_string()),
     ("acl.tokens.initial_management", |it| {
         it.acl.initial_management.as_ref().map(|token| token.secret.clone()).unwrap_or_default()
     }),
@@ -107,7 +109,7 @@ fn taken_over(old: &Config, new: Config) -> Config {
     config.check_settings.scripts_of_api = fixed.scripts_of_api;
     config.telemetry = Telemetry { listeners: old.telemetry.listeners.clone(), ..new.telemetry };
     if named(&old.rpc_tls) == named(&new.rpc_tls) {
-        config.check_tls = old.check_tls.as_ref().map(|_| new.rpc_tls.clone());
+        config.check_tls = old.check_tls.as_ref().map(|_| new.check_tls.unwrap_or_else(|| new.rpc_tls.clone()));
         config.rpc_tls = new.rpc_tls;
     }
     config.https_tls = new.https_tls;
@@ -151,7 +153,7 @@ impl Agent {
         self.tokens.set(&config);
         self.local.set_node(NodeFacts::new(&config));
         self.local.set_settings(config.check_settings);
-        self.local.set_tls_files(&config.rpc_tls);
+        self.local.set_tls_files(config.check_tls.as_ref().unwrap_or(&config.rpc_tls));
         let log_level = config.log.level.clone();
         config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         self.config.store(Arc::new(config));

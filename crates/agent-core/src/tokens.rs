@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
@@ -9,6 +10,10 @@ use lictor_config::Config;
 use lictor_types::Credential;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Minimum interval between warnings that ACLs hide DNS results, which some clusters intend.
+const DNS_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The agent's own tokens.
 #[derive(Debug, Default)]
@@ -18,6 +23,8 @@ pub struct AgentTokens {
     /// Tokens set through the API and persisted. They override any later configuration reload.
     kept: Mutex<BTreeMap<TokenKind, Credential>>,
     replaced: watch::Sender<()>,
+    /// When the agent last warned that ACLs hide DNS results.
+    dns_warned_at: Mutex<Option<Instant>>,
 }
 
 /// One of the agent's own tokens.
@@ -153,6 +160,19 @@ impl AgentTokens {
     /// For DNS.
     pub fn dns(&self) -> Credential {
         self.or_default(TokenKind::Dns)
+    }
+
+    /// Logs that ACLs removed results from a DNS response, which the resolver sees only as NXDOMAIN.
+    pub fn report_dns_denial(&self) {
+        let mut warned_at = self.dns_warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= DNS_WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(
+                has_token = !self.dns().is_anonymous(),
+                "ACLs hide results from DNS queries, which then return NXDOMAIN: set acl.tokens.dns to a token from \
+                 `lictor acl token create -templated-policy builtin/dns`"
+            );
+        }
     }
 
     fn of_kind(&self, kind: TokenKind) -> Credential {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Asked, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
@@ -195,7 +196,14 @@ impl<'a> QueryContext<'a> {
 
     async fn read(&self, query: Query) -> Result<Read, ApiError> {
         let datacenter = self.elsewhere.as_ref().unwrap_or(&self.agent.datacenter);
-        let asked = |consistency, query| datacenter.read(&self.token, query, QueryOptions { consistency, block: None });
+        let asked = |consistency, query| {
+            let read = datacenter.read(&self.token, query, QueryOptions { consistency, block: None });
+            read.inspect_ok(|read| {
+                if read.filtered_by_acls {
+                    self.agent.tokens.report_dns_denial();
+                }
+            })
+        };
         if !self.settings().allow_stale {
             return asked(Consistency::Default, query).await;
         }

@@ -6,13 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lictor_config::TlsFiles;
-use lictor_identity::insecure;
+use lictor_identity::material::provider;
+use lictor_identity::{KeyedChain, insecure, trust};
+use lictor_runtime::text;
 use parking_lot::Mutex;
-use rustls::crypto::aws_lc_rs;
-use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::ClientConfig;
 use tokio::time::Instant;
+use zeroize::Zeroizing;
 
 use crate::http_client::{machine_roots, roots_in};
 
@@ -53,14 +53,15 @@ impl Trust {
         let place = usize::from(skip_verify) + 2 * usize::from(http2);
         let Some(agent) = &self.0 else {
             static MADE: [OnceLock<Result<Arc<ClientConfig>, String>>; 4] = [const { OnceLock::new() }; 4];
-            return MADE[place].get_or_init(|| of_machine(skip_verify).map(|it| with_protocol(it, http2))).clone();
+            let of_machine = || build(&TlsFiles::default(), skip_verify).map(|it| with_protocol(it, http2));
+            return MADE[place].get_or_init(of_machine).clone();
         };
         let AgentTls { files, made } = &mut *agent.lock();
         let made = &mut made[place];
         if let Some((_, config)) = made.as_ref().filter(|(when, _)| when.elapsed() < FILES_AGE_MAX) {
             return Ok(Arc::clone(config));
         }
-        let config = of_agent(files, skip_verify).map(|it| with_protocol(it, http2))?;
+        let config = build(files, skip_verify).map(|it| with_protocol(it, http2))?;
         *made = Some((Instant::now(), Arc::clone(&config)));
         Ok(config)
     }
@@ -73,35 +74,22 @@ fn with_protocol(mut config: ClientConfig, http2: bool) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-fn of_machine(skip_verify: bool) -> Result<ClientConfig, String> {
-    if skip_verify {
-        return insecure::client().map_err(|error| error.to_string());
-    }
-    Ok(builder()?.with_root_certificates(machine_roots()?).with_no_client_auth())
-}
-
-/// As in Consul, trusts the agent's CA instead of the system's and presents the agent's certificate on request.
-fn of_agent(files: &TlsFiles, skip_verify: bool) -> Result<ClientConfig, String> {
-    let builder = if skip_verify {
-        builder()?.dangerous().with_custom_certificate_verifier(insecure::anybody())
+/// As in Consul, trusts the CA in `files` instead of the system's, and presents their certificate on request.
+fn build(files: &TlsFiles, skip_verify: bool) -> Result<ClientConfig, String> {
+    let verifier = if skip_verify {
+        insecure::anybody()
     } else {
-        let roots = files.ca.as_deref().map_or_else(machine_roots, roots_in)?;
-        builder()?.with_root_certificates(roots)
+        trust::verifier(files.ca.as_deref().map_or_else(machine_roots, roots_in)?)?
     };
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
     let (Some(certificate), Some(key)) = (&files.cert_file, &files.key_file) else {
         return Ok(builder.with_no_client_auth());
     };
-    let of = |file: &Path, error: &dyn std::fmt::Display| {
+    let failed = |file: &Path, error: &dyn std::fmt::Display| {
         format!("failed to load the agent's TLS file {}: {error}", file.display())
     };
-    let chain: Vec<_> = CertificateDer::pem_file_iter(certificate)
-        .and_then(Iterator::collect)
-        .map_err(|error| of(certificate, &error))?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| of(key, &error))?;
-    builder.with_client_auth_cert(chain, private).map_err(|error| of(certificate, &error))
-}
-
-fn builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, String> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())
+    let read = |file: &Path| text::read(file).map(Zeroizing::new).map_err(|error| failed(file, &error));
+    let chain = KeyedChain::from_pem(&read(certificate)?, &read(key)?).map_err(|error| failed(certificate, &error))?;
+    Ok(builder.with_client_cert_resolver(chain.as_client_certificate()))
 }

@@ -21,6 +21,9 @@ use crate::agent::Agent;
 
 /// Initial backoff after a failed join.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// Without `retry_join`, a client warns after this many failed joins, and then once per [`WARN_EVERY`].
+const WARN_AFTER: u32 = 2;
+const WARN_EVERY: u32 = 20;
 /// Interval between checks for whether this member is alone.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
 /// Server-reported members to try per attempt. Any one of them knows the entire pool.
@@ -69,6 +72,14 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
                 // An agent with no join addresses and no known members is the first member.
                 if join.retry_join.is_empty() {
                     pools.joined.send_replace(true);
+                    // The first attempts may only have come before the servers were up.
+                    if !agent.identity.server && !join.servers.is_empty() && failures % WARN_EVERY == WARN_AFTER {
+                        tracing::warn!(
+                            %error,
+                            "failed to join the LAN gossip pool through server_addresses, retrying: check that the \
+                             gossip key (encrypt) matches the servers' key and that their gossip port is reachable"
+                        );
+                    }
                 } else {
                     tracing::warn!(
                         %error,
@@ -109,7 +120,10 @@ async fn look_for_others(pools: &Pools, agent: &Agent, join: &Join) -> Result<us
         return joined;
     }
     let told = reported_addresses(agent).await;
-    if told.is_empty() { attempted } else { attempt(pools, &told).await }
+    if !told.is_empty() {
+        return attempt(pools, &told).await;
+    }
+    if join.retry_join.is_empty() { joined } else { attempted }
 }
 
 async fn attempt(pools: &Pools, addresses: &[String]) -> Result<usize, GossipError> {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use lictor_config::registration::target::forbidden;
+use lictor_identity::trust::explain;
 use lictor_runtime::{Resolver, Stream};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -68,8 +69,8 @@ async fn handshake(stream: TcpStream, tls: &Tls, host: &str, http2: bool, trust:
     let name = if tls.server_name.is_empty() { host } else { &tls.server_name };
     let name = ServerName::try_from(name.to_owned()).map_err(|error| format!("TLS name {name:?}: {error}"))?;
     let connector = TlsConnector::from(trust.config(tls.skip_verify, http2)?);
-    let stream = connector.connect(name, stream).await.map_err(|error| format!("TLS handshake: {error}"))?;
-    Ok(Box::new(stream))
+    let stream = connector.connect(name, stream).await;
+    Ok(Box::new(stream.map_err(|error| format!("TLS handshake: {}", explain(&error)))?))
 }
 
 /// The host and port at which a proxy exposes a check.

@@ -17,13 +17,16 @@ use tokio::time::Instant;
 
 use super::Finding;
 use super::connect::{Dialler, ProxyPort, Tls, reach, reach_proxy};
+use super::header_case::HeaderCase;
 
 /// The `User-Agent` header.
 const AGENT: &str = "Consul Health Check";
 /// The `Accept` header.
 const ACCEPTED: &str = "text/plain, text/*, */*";
-/// Maximum redirects, if following them is enabled.
+/// Maximum redirects per run.
 const REDIRECTS_MAX: usize = 10;
+/// Maximum headers in a response. hyper's default is 100, and Go has no such limit.
+const HEADERS_MAX: usize = 2000;
 
 /// An HTTP check.
 #[derive(Clone)]
@@ -34,7 +37,8 @@ pub(in crate::local) struct HttpProbe {
     headers: BTreeMap<String, Vec<String>>,
     body: Bytes,
     tls: Tls,
-    follows: bool,
+    /// `DisableRedirects`. If unset, only redirects to the same host are followed.
+    disable_redirects: Option<bool>,
     pub(super) proxy: Option<ProxyPort>,
 }
 
@@ -55,7 +59,7 @@ impl HttpProbe {
             headers: definition.header.clone(),
             body: Bytes::from(definition.body.clone()),
             tls,
-            follows: definition.disable_redirects == Some(false),
+            disable_redirects: definition.disable_redirects,
             proxy: None,
         })
     }
@@ -70,12 +74,18 @@ impl HttpProbe {
         let until = Instant::now() + (limit - limit / 10);
         let failed = |problem: String| format!("{}: {problem}", self.name());
         let (mut target, mut method, mut redirects) = (self.target.clone(), self.method.clone(), 0);
-        let heard = loop {
+        let (heard, note) = loop {
             let heard = self.ask(&target, &method, dialler, kept, until).await.map_err(failed)?;
-            let Some(location) = heard.location.as_ref().filter(|_| self.follows && heard.status.is_redirection())
-            else {
-                break heard;
+            let Some(location) = heard.location.as_ref().filter(|_| heard.status.is_redirection()) else {
+                break (heard, "");
             };
+            if self.disable_redirects == Some(true) {
+                break (heard, " (redirect not followed: DisableRedirects is true)");
+            }
+            let next = target.redirected(location).map_err(failed)?;
+            if self.disable_redirects.is_none() && !next.host.eq_ignore_ascii_case(&self.target.host) {
+                break (heard, " (redirect to another host not followed: set DisableRedirects to false to follow it)");
+            }
             if redirects == REDIRECTS_MAX {
                 return Err(failed(format!("stopped after {REDIRECTS_MAX} redirects")));
             }
@@ -86,11 +96,11 @@ impl HttpProbe {
             {
                 method = Method::GET;
             }
-            target = target.redirected(location).map_err(failed)?;
+            target = next;
         };
         let reason = heard.status.canonical_reason().unwrap_or_default();
         let code = heard.status.as_u16();
-        let output = format!("HTTP {} {}: {code} {reason} Output: {}", self.method, self.url, heard.body);
+        let output = format!("HTTP {} {}: {code} {reason}{note} Output: {}", self.method, self.url, heard.body);
         Ok((health_of(heard.status), output))
     }
 
@@ -110,12 +120,21 @@ impl HttpProbe {
             None => reach(&target.host, target.port, tls, false, dialler).await?,
         };
         let request = self.request(target, method)?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| innermost(&error))?;
+        let stream = TokioIo::new(HeaderCase::new(stream, self.headers.keys().cloned().collect()));
+        // Only the status counts, so unusual headers must not fail a check.
+        let handshake = hyper::client::conn::http1::Builder::new()
+            .title_case_headers(true)
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .ignore_invalid_headers_in_responses(true)
+            .max_headers(HEADERS_MAX)
+            .handshake(stream);
+        let (mut sender, connection) = handshake.await.map_err(|error| innermost(&error))?;
         let exchange = async {
             let response = sender.send_request(request).await.map_err(|error| innermost(&error))?;
             let status = response.status();
-            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
+            let location =
+                response.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into());
             Ok::<_, String>(Heard { status, location, body: read_capped(response.into_body(), kept, until).await })
         };
         // Drive the connection in this task, so that no task is leaked.
@@ -138,10 +157,12 @@ impl HttpProbe {
             headers.insert(HOST, host);
             headers.insert(USER_AGENT, HeaderValue::from_static(AGENT));
             headers.insert(ACCEPT, HeaderValue::from_static(ACCEPTED));
-            headers.extend(target.authorization.clone().map(|value| (AUTHORIZATION, value)));
-            // Custom headers may hold credentials, so send them only to the configured host.
-            let own = self.headers.iter().filter(|_| target.authority == self.target.authority);
-            for (name, values) in own {
+            // Custom headers may hold credentials, so send them only to the configured endpoint or its HTTPS upgrade.
+            let is_own = target.host.eq_ignore_ascii_case(&self.target.host)
+                && if target.tls == self.target.tls { target.port == self.target.port } else { target.tls };
+            let authorization = target.authorization.as_ref().or(self.target.authorization.as_ref().filter(|_| is_own));
+            headers.extend(authorization.map(|value| (AUTHORIZATION, value.clone())));
+            for (name, values) in self.headers.iter().filter(|_| is_own) {
                 let name = HeaderName::from_bytes(name.as_bytes()).map_err(|error| error.to_string())?;
                 headers.remove(&name);
                 for value in values {
@@ -212,7 +233,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let definition = CheckDefinition {
             http: format!("http://{}/health?x=1", listener.local_addr().unwrap()),
-            header: BTreeMap::from([("X-One".into(), vec!["a".into(), "b".into()])]),
+            header: BTreeMap::from([("x-API-key".into(), vec!["a".into(), "b".into()])]),
             ..CheckDefinition::default()
         };
         tokio::join!(run(&definition), answer(&listener, response))
@@ -224,20 +245,54 @@ mod tests {
         assert_eq!(status, CheckStatus::Passing);
         assert!(output.ends_with("/health?x=1: 200 OK Output: fine"), "{output}");
         assert!(request.starts_with("GET /health?x=1 HTTP/1.1\r\n"), "{request}");
-        let request = request.to_ascii_lowercase();
-        for header in ["user-agent: consul health check", "accept: text/plain, text/*, */*", "x-one: a", "x-one: b"] {
+        for header in
+            ["User-Agent: Consul Health Check", "Accept: text/plain, text/*, */*", "x-API-key: a", "x-API-key: b"]
+        {
             assert!(request.contains(header), "{request}");
         }
     }
 
     #[tokio::test]
-    async fn too_many_requests_warn_and_a_redirect_is_a_failure() {
+    async fn too_many_requests_warn() {
         let ((status, _), _) = probe("HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n").await;
         assert_eq!(status, CheckStatus::Warning);
-        let ((status, output), _) =
-            probe("HTTP/1.1 302 Found\r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n").await;
-        assert_eq!(status, CheckStatus::Critical);
-        assert!(output.contains("302 Found"), "{output}");
+    }
+
+    #[tokio::test]
+    async fn unusual_response_headers_do_not_fail_the_check() {
+        let many = "Set-Cookie: a=b\r\n".repeat(300);
+        for headers in [many.as_str(), "Name : value\r\n", "Folded: a\r\n b\r\n", "Two Words: a\r\n"] {
+            let ((status, output), _) = probe(&format!("HTTP/1.1 200 OK\r\n{headers}content-length: 0\r\n\r\n")).await;
+            assert_eq!(status, CheckStatus::Passing, "{output}");
+        }
+    }
+
+    #[tokio::test]
+    async fn default_follows_redirects_only_on_the_same_host() {
+        let (first, second) =
+            (TcpListener::bind("127.0.0.1:0").await.unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let (address, port) = (first.local_addr().unwrap(), second.local_addr().unwrap().port());
+        let header = BTreeMap::from([("X-Secret".into(), vec!["a".into()])]);
+        let definition =
+            CheckDefinition { http: format!("http://{address}/a b"), header, ..CheckDefinition::default() };
+        let moved = |to: &str| format!("HTTP/1.1 301 Moved Permanently\r\nlocation: {to}\r\ncontent-length: 0\r\n\r\n");
+        let far_end = async {
+            answer(&first, &moved("/a b/")).await;
+            let same_port = answer(&first, &moved(&format!("http://127.0.0.1:{port}/"))).await;
+            (same_port, answer(&second, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await)
+        };
+        let ((status, output), (same_port, other_port)) = tokio::join!(run(&definition), far_end);
+        assert_eq!(status, CheckStatus::Passing, "{output}");
+        assert!(same_port.starts_with("GET /a%20b/ ") && same_port.contains("X-Secret"), "{same_port}");
+        assert!(!other_port.contains("X-Secret"), "{other_port}");
+        for (disable_redirects, to, note) in [
+            (None, format!("http://localhost:{port}/"), "set DisableRedirects to false"),
+            (Some(true), "/a b/".to_owned(), "DisableRedirects is true"),
+        ] {
+            let (definition, response) = (CheckDefinition { disable_redirects, ..definition.clone() }, moved(&to));
+            let ((status, output), _) = tokio::join!(run(&definition), answer(&first, &response));
+            assert!(status == CheckStatus::Critical && output.contains("301") && output.contains(note), "{output}");
+        }
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@
 mod connect;
 mod docker;
 mod grpc;
+mod header_case;
 mod http;
 mod process;
 mod script;
