@@ -25,6 +25,7 @@ use lictor_types::{Answer, ApiError, Command, Credential, Index, Query, Report, 
 use crate::datacenter::ServerDatacenter;
 
 pub(crate) use login::KeySets;
+pub use rules::warnings as acl_rule_warnings;
 
 /// Seal context for token secrets.
 const SEAL_CONTEXT_TOKEN: &[u8] = b"acl-token";
@@ -56,7 +57,12 @@ impl ServerDatacenter {
         match &mut set.row {
             AclRow::Token(token) => self.prepare_token(token, set.create, lifetime)?,
             AclRow::BindingRule(rule) => check_binding(&self.published.load(), rule)?,
-            AclRow::Policy(_) | AclRow::Role(_) | AclRow::AuthMethod(_) => {}
+            AclRow::Policy(policy) => {
+                if let Some(first) = rules::warnings(&policy.rules).map_err(ApiError::failed)?.first() {
+                    tracing::warn!(policy = %policy.name, first, "ACL policy has words without effect");
+                }
+            }
+            AclRow::Role(_) | AclRow::AuthMethod(_) => {}
         }
         Ok(set)
     }
@@ -141,7 +147,8 @@ impl ServerDatacenter {
         };
         self.prepare_token(&mut token, true, None)?;
         let file = self.settings.acl_reset_file.as_deref();
-        let reset = file.and_then(|file| std::fs::read_to_string(file).ok()).and_then(|text| text.trim().parse().ok());
+        let reset =
+            file.and_then(|file| lictor_runtime::text::read(file).ok()).and_then(|text| text.trim().parse().ok());
         let accessor_id = token.accessor_id.clone();
         let bootstrap = AclBootstrap { token, reset: reset.map(Index) };
         self.carry_out(LeaderTask::Login, Command::AclBootstrap(Box::new(bootstrap))).await?;

@@ -37,6 +37,7 @@ use crate::datacenter::ServerSettings;
 use crate::leader::Founding;
 use crate::login::{KubernetesLogin, LoginMethods};
 use crate::material::{self, MaterialError, ServerMaterial};
+use crate::options::ServerOptions;
 use crate::quarantine;
 use crate::raft::{self, DataDirectory, DataDirectoryError, LogOptions, ServerId};
 use crate::recover::{self, RecoveryError};
@@ -306,8 +307,9 @@ async fn start(config: Config, deps: ServerDeps, tasks: &Tasks) -> Result<Server
     // Raft does not depend on gossip: it dials peers by address.
     let keys = pools.own_keys(Some(&material.seal.gossip_key()))?;
     pools.start(&keys.unwrap_or_default()).await?;
-    let core = Core::start(
+    let core = Core::start_with(
         settings,
+        ServerOptions::of(&config),
         CoreDeps {
             clock: Arc::clone(&clock),
             rng: Arc::clone(&rng),

@@ -34,6 +34,7 @@ use crate::leader::{self, Founding};
 use crate::login::LoginMethods;
 use crate::metrics::{self, ServerMetrics};
 use crate::monotonic_time::MonotonicTime;
+use crate::options::ServerOptions;
 use crate::raft::{self, Consensus, DataDirectory};
 use crate::replication::Replication;
 use crate::state_hash::StateHasher;
@@ -107,6 +108,14 @@ impl Core {
     /// # Errors
     /// The data directory cannot be used.
     pub fn start(settings: CoreSettings, deps: CoreDeps) -> Boxed<'static, Result<Self, raft::StartError>> {
+        Self::start_with(settings, ServerOptions::default(), deps)
+    }
+
+    pub(crate) fn start_with(
+        settings: CoreSettings,
+        options: ServerOptions,
+        deps: CoreDeps,
+    ) -> Boxed<'static, Result<Self, raft::StartError>> {
         Box::pin(async move {
             let tasks = Tasks::new();
             let (rpc, presence) = (tasks.child(), tasks.child());
@@ -162,6 +171,7 @@ impl Core {
                 rng: deps.rng,
                 logins: deps.logins,
                 settings: settings.server,
+                options,
                 signatures: SignatureLimit::default(),
                 probe: probe_seen,
                 archives,

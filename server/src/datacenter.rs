@@ -90,6 +90,7 @@ pub struct ServerDatacenter {
     pub(crate) rng: Arc<dyn Rng>,
     pub(crate) logins: LoginMethods,
     pub(crate) settings: ServerSettings,
+    pub(crate) options: crate::options::ServerOptions,
     pub(crate) signatures: SignatureLimit,
     pub(crate) probe: tokio::sync::watch::Receiver<lictor_types::rpc::Probe>,
     pub(crate) archives: crate::archive::Archives,
@@ -167,6 +168,7 @@ impl ServerDatacenter {
         request_id: RequestId,
         command: Command,
     ) -> Result<Outcome, ApiError> {
+        self.options.admit_command(&command)?;
         let (waiting, places) = self.consensus.queue();
         let limit = places_for(&command, places);
         if waiting >= limit {

@@ -8,7 +8,7 @@ use lictor_agent_core::serf::{as_member, as_user_event};
 use lictor_gossip::{Change, Event, Gossip, GossipError, KeyOperation, KeyReport};
 use lictor_types::keyring::{KeyringAnswer, KeyringOperation, KeyringRequest};
 use lictor_types::rpc::Report;
-use lictor_types::{ApiError, Credential, Requirement, Resource};
+use lictor_types::{ApiError, Credential, MemberStatus, Requirement, Resource};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
@@ -127,7 +127,13 @@ impl ServerDatacenter {
         let members = pool.members().await.unwrap_or_default();
         let gone = members.iter().filter_map(as_member).find(|it| it.name.as_str().eq_ignore_ascii_case(node));
         let Some(gone) = gone else { return };
-        if let Err(error) = pool.remove(gone.name.as_str(), prune).await {
+        let removed = if gone.status == MemberStatus::Alive {
+            // Waiting for the broadcast would outlast the refutation, and the caller would never see it as leaving.
+            pool.with_core(move |core, now| core.remove(now, gone.name.as_str(), prune)).await.map(drop)
+        } else {
+            pool.remove(gone.name.as_str(), prune).await
+        };
+        if let Err(error) = removed {
             tracing::warn!(node, %error, "failed to remove the member from the gossip pool");
         }
     }

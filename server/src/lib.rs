@@ -30,6 +30,7 @@ pub mod material;
 pub mod metrics;
 mod monotonic_time;
 mod operations;
+mod options;
 mod prepared_query;
 mod quarantine;
 pub mod raft;
@@ -46,6 +47,7 @@ mod testing;
 pub mod wan;
 mod watchdog;
 
+pub use acl::acl_rule_warnings;
 pub use boot::{RunningAgent, Server, StartError, run_agent};
 
 #[doc(hidden)]

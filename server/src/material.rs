@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use lictor_config::{Config, TlsFiles};
 use lictor_identity::files::{FileError, read_keyed_chain, read_roots, read_seal_key};
 use lictor_identity::loopback::{LoopbackError, LoopbackMaterial};
-use lictor_identity::{KeyedChain, Roots, SealKey};
+use lictor_identity::{KeyedChain, Roots, SealKey, well_known};
 use lictor_runtime::Rng;
 
 /// Why a server's certificates or keys cannot be loaded.
@@ -28,11 +28,8 @@ pub enum MaterialError {
     },
     /// A server generates its own certificates only on loopback.
     #[error(
-        "a server on {bind} needs a certificate of the server CA and a seal key, and none are configured. Make them once \
-         per datacenter:\n  lictor tls ca create\n  lictor tls cert create -server -dc {datacenter}\n  lictor seal-key \
-         create\nand name them in the configuration:\n  tls {{ defaults {{ ca_file = \"consul-agent-ca.pem\" cert_file = \
-         \"{datacenter}-server-consul-0.pem\" key_file = \"{datacenter}-server-consul-0-key.pem\" }} }}\n  seal_key_file = \
-         \"seal.key\""
+        "a server of {datacenter} on {bind} needs a certificate of the server CA and a seal key: create them with \
+         `lictor init`, or start with -insecure"
     )]
     Missing {
         /// The address it would listen on.
@@ -107,7 +104,7 @@ impl ServerMaterial {
     }
 }
 
-/// Opens the certificates and keys that loopback agents share.
+/// Opens the certificates and keys that loopback agents share, or with `insecure` creates the public ones.
 ///
 /// # Errors
 /// There is no directory for it, or it cannot be used.
@@ -117,8 +114,11 @@ pub fn loopback(
     now: SystemTime,
     rng: &dyn Rng,
 ) -> Result<LoopbackMaterial, MaterialError> {
-    let base = state_base.ok_or(MaterialError::NoStateDirectory)?;
     let domain = config.dns.domain.trim_end_matches('.');
+    if config.insecure {
+        return Ok(well_known::material(&config.datacenter, domain, now)?);
+    }
+    let base = state_base.ok_or(MaterialError::NoStateDirectory)?;
     Ok(LoopbackMaterial::open(base, &config.datacenter, domain, now, rng)?)
 }
 

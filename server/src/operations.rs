@@ -288,6 +288,7 @@ impl ServerDatacenter {
     }
 
     async fn sign_leaf(&self, credential: &Credential, request: &SignLeaf) -> Result<LeafCertificate, ApiError> {
+        self.options.require_mesh()?;
         self.fresh().await?;
         self.require(credential, &[Requirement::write(Resource::Service, request.service.as_str())])?;
         self.sign_for_service(&request.service, &request.csr)

@@ -29,11 +29,43 @@ const SINGLE: [(&str, Resource); 4] = [
 const ELSEWHERE: [&str; 7] =
     ["peering", "identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"];
 
-/// Parses the rules in `text`.
+/// The fields of a rule's block.
+const FIELDS: [&str; 2] = ["policy", "intentions"];
+
+/// A word in a policy that has no effect.
+struct StrayWord {
+    word: String,
+    /// Whether the word may be a misspelled rule that denies something.
+    hides_deny: bool,
+}
+
+#[derive(Default)]
+struct Parsed {
+    rules: Vec<Rule>,
+    strays: Vec<StrayWord>,
+}
+
+/// Parses the rules in `text`. As in Consul, keywords ignore case and unknown words are skipped.
 ///
 /// # Errors
 /// Describes the invalid rule and the expected form.
 pub(crate) fn parse(text: &str) -> Result<Vec<Rule>, String> {
+    Ok(read(text)?.rules)
+}
+
+/// Returns one warning for each word in the rules `text` that has no effect.
+///
+/// # Errors
+/// The rules are invalid, or skipping a word could drop a `deny`.
+pub fn warnings(text: &str) -> Result<Vec<String>, String> {
+    let strays = read(text)?.strays;
+    if let Some(StrayWord { word, .. }) = strays.iter().find(|stray| stray.hides_deny) {
+        return Err(format!("Failed to parse ACL rules: unknown word {word:?} holds a \"deny\": {}", words()));
+    }
+    Ok(strays.iter().map(|stray| format!("{:?} in the ACL rules has no effect", stray.word)).collect())
+}
+
+fn read(text: &str) -> Result<Parsed, String> {
     let wrong = |error: &dyn std::fmt::Display| format!("Failed to parse ACL rules: {error}");
     if text.len() > RULES_BYTES_MAX {
         return Err(wrong(&format_args!("{} bytes exceed the limit of {RULES_BYTES_MAX}", text.len())));
@@ -41,23 +73,33 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Rule>, String> {
     let Value::Object(items) = hcl::parse(text).map_err(|error| wrong(&error))? else {
         return Err(wrong(&"expected blocks such as key \"a\" { policy = \"read\" }"));
     };
-    let mut rules = Vec::new();
-    for (word, value) in &items {
-        if let Some((_, resource)) = SINGLE.iter().find(|(known, _)| known == word) {
-            rules.push(Rule::exact(*resource, "", level(word, "", value, false)?));
-        } else if ELSEWHERE.contains(&word.as_str()) {
-            continue;
-        } else {
-            let (stem, is_prefix) = word.strip_suffix("_prefix").map_or((word.as_str(), false), |stem| (stem, true));
-            let Some((_, resource)) = NAMED.iter().find(|(known, _)| *known == stem) else {
-                return Err(wrong(&format_args!("unknown resource {word:?}: {}", words())));
-            };
-            for (name, body) in bodies(word, value)? {
-                add(&mut rules, *resource, (word, name, is_prefix), body)?;
+    let mut parsed = Parsed::default();
+    for (written, value) in &items {
+        let word = written.to_ascii_lowercase();
+        let (stem, is_prefix) = word.strip_suffix("_prefix").map_or((word.as_str(), false), |stem| (stem, true));
+        if let Some((_, resource)) = SINGLE.iter().find(|(known, _)| *known == word) {
+            if value != "" {
+                parsed.rules.push(Rule::exact(*resource, "", level(&word, "", value, false)?));
             }
+        } else if let Some((_, resource)) = NAMED.iter().find(|(known, _)| *known == stem) {
+            for (name, body) in bodies(&word, value)? {
+                add(&mut parsed, *resource, (&word, name, is_prefix), body)?;
+            }
+        } else {
+            let hides_deny = !ELSEWHERE.contains(&word.as_str()) && holds_deny(value);
+            parsed.strays.push(StrayWord { word: written.clone(), hides_deny });
         }
     }
-    Ok(rules)
+    Ok(parsed)
+}
+
+fn holds_deny(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.trim().eq_ignore_ascii_case("deny"),
+        Value::Array(items) => items.iter().any(holds_deny),
+        Value::Object(fields) => fields.values().any(holds_deny),
+        _ => false,
+    }
 }
 
 fn words() -> String {
@@ -92,18 +134,23 @@ fn objects(value: &Value) -> Option<Vec<&Body>> {
 }
 
 fn add(
-    rules: &mut Vec<Rule>,
+    Parsed { rules, strays }: &mut Parsed,
     resource: Resource,
     (word, name, is_prefix): (&str, &str, bool),
     body: &Body,
 ) -> Result<(), String> {
     let rule = |resource, level| Rule { resource, name: name.to_owned(), is_prefix, level };
-    let policy = body.get("policy").unwrap_or(&Value::Null);
+    let keys = FIELDS.map(|field| body.keys().rev().find(|key| key.eq_ignore_ascii_case(field)));
+    let [policy, intentions] = keys.map(|key| body.get(key?));
+    let is_read = |key: &String| Some(key) == keys[0] || (resource == Resource::Service && Some(key) == keys[1]);
+    let unread = body.iter().filter(|(key, _)| !is_read(key));
+    strays.extend(unread.map(|(key, value)| StrayWord { word: key.clone(), hides_deny: holds_deny(value) }));
+    let policy = policy.unwrap_or(&Value::Null);
     let granted = level(word, name, policy, resource == Resource::Key)?;
     rules.push(rule(resource, granted));
     if resource == Resource::Service {
         // As in Consul, read or write access to a service implies read access to its intentions.
-        let intentions = match body.get("intentions") {
+        let intentions = match intentions.filter(|value| *value != "") {
             None | Some(Value::Null) if granted == Level::Deny => Level::Deny,
             None | Some(Value::Null) => Level::Read,
             Some(value) => level("service intentions", name, value, false)?,
@@ -114,7 +161,7 @@ fn add(
 }
 
 fn level(word: &str, name: &str, value: &Value, may_list: bool) -> Result<Level, String> {
-    Ok(match value.as_str() {
+    Ok(match value.as_str().map(str::to_ascii_lowercase).as_deref() {
         Some("read") => Level::Read,
         Some("write") => Level::Write,
         Some("deny") => Level::Deny,
@@ -166,12 +213,32 @@ mod tests {
             ("service \"a\" { policy = \"list\" }", "Invalid service policy"),
             ("key \"a\" { ", "Failed to parse ACL rules: line 1"),
             ("key = \"read\"", "takes a name and a block"),
-            ("keyprefix \"a\" { policy = \"read\" }", "key, key_prefix"),
             ("operator = \"all\"", "Invalid operator policy: \"all\""),
             ("{\"key\": ", "Failed to parse ACL rules"),
         ] {
             let problem = parse(text).unwrap_err();
             assert!(problem.contains(words), "{text}: {problem}");
+        }
+    }
+
+    #[test]
+    fn keywords_ignore_case_and_a_stray_word_is_a_warning() {
+        let text = r#"Key "a" { Policy = "DENY" note = "x" } agents_prefix "" { policy = "read" } acl = """#;
+        assert_eq!(parse(text).unwrap(), [Rule::exact(Resource::Key, "a", Level::Deny)]);
+        let expected = ["note", "agents_prefix"].map(|word| format!("{word:?} in the ACL rules has no effect"));
+        assert_eq!(warnings(text).unwrap(), expected);
+    }
+
+    #[test]
+    fn stray_word_that_could_drop_a_deny_is_an_error() {
+        for (text, word) in [
+            (r#"keyprefix "a" { policy = "deny" }"#, "keyprefix"),
+            (r#"stray key "a" { policy = "Deny" }"#, "stray"),
+            (r#"service "a" { policy = "read" intention = "deny" }"#, "intention"),
+            (r#"key "a" { policy = "read" Policy = "deny" }"#, "Policy"),
+        ] {
+            let error = warnings(text).unwrap_err();
+            assert!(error.contains(&format!("unknown word {word:?} holds a \"deny\"")), "{error}");
         }
     }
 }

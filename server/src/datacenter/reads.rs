@@ -61,6 +61,7 @@ impl ServerDatacenter {
         freshness: QueryOptions,
     ) -> Result<Read, ApiError> {
         self.admission.read()?;
+        self.options.admit_query(&query)?;
         // Boxed, like everything that completes before the query blocks, to keep the waiting future small.
         Box::pin(self.barrier(freshness.consistency)).await?;
         if grows_with_the_state(&query) {

@@ -237,7 +237,8 @@ fn under(seal: &SealKey, signed: &SignedIntermediate, key_pem: Zeroizing<String>
 pub(crate) fn first(datacenter: &ServerDatacenter, settings: Option<CaSettings>) -> Result<CaRecord, ApiError> {
     let store = datacenter.published.load();
     let cluster = store.cluster().ok_or_else(|| ApiError::failed("the cluster has no id yet"))?;
-    let trust_domain: TrustDomain = format!("{}.consul", cluster.cluster_id).parse().map_err(|error| failed(&error))?;
+    let id = datacenter.options.mesh_cluster_id.as_ref().unwrap_or(&cluster.cluster_id);
+    let trust_domain: TrustDomain = format!("{id}.consul").parse().map_err(|error| failed(&error))?;
     let (now, place) = (datacenter.clock.now(), &datacenter.settings.datacenter);
     let (seal, shape) = (&datacenter.seal, shape(&settings.clone().unwrap_or_default()));
     let Some(given) = settings.as_ref().and_then(|it| it.root.as_ref()) else {

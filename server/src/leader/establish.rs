@@ -1,5 +1,6 @@
 //! Creates a cluster's initial state. The first leader does this, and later leaders find it in place.
 
+use lictor_identity::well_known;
 use lictor_state::access::LeaderTask;
 use lictor_types::acl::{AclRow, AclSet, GLOBAL_MANAGEMENT, Link};
 use lictor_types::ca::{CaRecord, CaSettings};
@@ -10,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::acl::seal_secret;
 use crate::datacenter::ServerDatacenter;
-use crate::leader::{RETRY_INTERVAL, ca, raft_peers};
+use crate::leader::{RETRY_INTERVAL, ca, initial_tokens, raft_peers};
 
 /// The initial state from the configuration.
 pub struct Founding {
@@ -98,6 +99,8 @@ async fn establish(
         }
     }
     if datacenter.published.load().token_of(ANONYMOUS_ACCESSOR).is_none() {
+        // The anonymous token cannot be deleted, so this happens only in a new cluster.
+        initial_tokens::create(datacenter).await?;
         let token = Token {
             accessor_id: ANONYMOUS_ACCESSOR.into(),
             lookup: datacenter.seal.token_lookup(ANONYMOUS_SECRET),
@@ -119,6 +122,15 @@ async fn establish(
         // Older servers stored this token without services.
         if datacenter.published.load().join_token(&token.lookup) != Some(&token) {
             datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(token)).await?;
+        }
+    }
+    // A cluster that ran with `insecure` must not keep accepting the public join token.
+    if founding.loopback_join_token.as_deref() != Some(well_known::JOIN_TOKEN) {
+        let public =
+            datacenter.published.load().join_token(&datacenter.seal.token_lookup(well_known::JOIN_TOKEN)).cloned();
+        if let Some(token) = public {
+            let ended = JoinToken { expiration_time: Timestamp::default(), ..token };
+            datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(ended)).await?;
         }
     }
     if is_primary { write_config_entries(datacenter, config_entries).await } else { Ok(()) }
@@ -181,5 +193,19 @@ mod tests {
         timeout(Duration::from_secs(1), watch.changed()).await.expect("a reader sleeps through a new token");
         let lookup = datacenter.seal.token_lookup("secret");
         assert!(datacenter.published.load().token(&lookup).is_some_and(Token::is_management));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn public_join_token_ends_when_the_leader_is_not_insecure() {
+        let server = testing::server().await;
+        let datacenter = &server.datacenter;
+        let lookup = datacenter.seal.token_lookup(well_known::JOIN_TOKEN);
+        for secret in [Some(well_known::JOIN_TOKEN), None] {
+            let founding = Founding { loopback_join_token: secret.map(str::to_owned), ..Founding::default() };
+            establish(datacenter, &founding, &[]).await.unwrap();
+            datacenter.fresh().await.unwrap();
+            let until = datacenter.published.load().join_token(&lookup).map(|token| token.expiration_time);
+            assert_eq!(until.is_some_and(|until| until > datacenter.now()), secret.is_some());
+        }
     }
 }

@@ -18,6 +18,7 @@ pub(crate) mod ca;
 mod catalog;
 pub mod coordinates;
 pub mod establish;
+mod initial_tokens;
 mod mass_failure;
 pub mod members;
 pub mod raft_peers;

@@ -153,7 +153,7 @@ fn read_small(path: &std::path::Path) -> Result<String, ApiError> {
     if size > FILE_BYTES_MAX {
         return Err(wrong(&format!("it has {size} bytes; the limit is {FILE_BYTES_MAX}")));
     }
-    std::fs::read_to_string(path).map_err(|error| wrong(&error))
+    lictor_runtime::text::read(path).map_err(|error| wrong(&error))
 }
 
 /// Authorizes `pod`, whose token's audience names the requested services. Performs no I/O.

@@ -1,0 +1,58 @@
+//! Optional server settings, which default to the behavior of a server without them.
+
+use lictor_config::{Config, InitialTokens};
+use lictor_types::{ApiError, Command, Query};
+
+/// Settings beside [`crate::core::CoreSettings`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServerOptions {
+    /// The tokens that a new cluster starts with.
+    pub(crate) initial_tokens: InitialTokens,
+    /// The first label of a new mesh's trust domain, instead of the cluster id.
+    pub(crate) mesh_cluster_id: Option<String>,
+    /// `connect.enabled = false`. The mesh CA still exists, because it signs client agents.
+    pub(crate) is_mesh_disabled: bool,
+}
+
+impl ServerOptions {
+    pub(crate) fn of(config: &Config) -> Self {
+        Self {
+            initial_tokens: config.initial_tokens.clone(),
+            mesh_cluster_id: config.mesh_cluster_id.clone(),
+            is_mesh_disabled: !config.mesh_enabled,
+        }
+    }
+
+    /// Fails with Consul's error if the mesh is disabled.
+    pub(crate) fn require_mesh(&self) -> Result<(), ApiError> {
+        if self.is_mesh_disabled {
+            return Err(ApiError::failed("Connect must be enabled in order to use this endpoint"));
+        }
+        Ok(())
+    }
+
+    /// Rejects a query of the mesh if it is disabled. As in Consul, config entries stay available.
+    pub(crate) fn admit_query(&self, query: &Query) -> Result<(), ApiError> {
+        match query {
+            Query::Selected(selected) => self.admit_query(&selected.query),
+            Query::CaRoots
+            | Query::AuthoritySettings
+            | Query::Intentions
+            | Query::IntentionExact(_)
+            | Query::IntentionMatch(_)
+            | Query::IntentionCheck(_)
+            | Query::DiscoveryChain(_) => self.require_mesh(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Like [`Self::admit_query`], for a command.
+    pub(crate) fn admit_command(&self, command: &Command) -> Result<(), ApiError> {
+        match command {
+            Command::IntentionUpsert(_) | Command::IntentionDelete(_) | Command::AuthorityConfigure(_) => {
+                self.require_mesh()
+            }
+            _ => Ok(()),
+        }
+    }
+}
