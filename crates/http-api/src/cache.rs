@@ -1,7 +1,8 @@
 //! Response cache for `?cached` service discovery reads, for clients that prefer a stale response to an error.
 //!
 //! Every read goes to a server, so responses are never needlessly stale. The cached response is returned only when no
-//! server responds, or when it satisfies the client's `Cache-Control: max-age`.
+//! server responds, or when it satisfies the client's `Cache-Control: max-age`. A response that the server
+//! confirms as unchanged is reported as a hit of age 0.
 //!
 //! Invariants
 //! - A response is returned only to the token that fetched it, and never after a server has rejected that query.
@@ -173,6 +174,7 @@ impl Cache {
         if at.elapsed() >= tolerance.unasked && in_time.available_permits() > 0 {
             match timeout(SERVER_TIMEOUT, &mut asked).await {
                 Ok(Err(error)) if is_transient(&error) => {}
+                Ok(Ok(fresh)) if fresh.index == read.index => return Ok((fresh, Cached::Hit(Duration::ZERO))),
                 Ok(answered) => return answered.map(miss),
                 Err(_) => {
                     if let Ok(late) = in_time.try_acquire_owned() {
@@ -251,6 +253,7 @@ mod tests {
     async fn cached_response_is_served_on_outage_or_within_max_age() {
         let api = Tested::answering(instances(1));
         assert_eq!(got(&api, instances(1), WEB, "").await, "200 1 MISS");
+        assert_eq!(got(&api, instances(1), WEB, "").await, "200 1 HIT 0");
         assert_eq!(got(&api, instances(2), WEB, "").await, "200 2 MISS");
         sleep(Duration::from_secs(20)).await;
         assert_eq!(got(&api, instances(3), WEB, "Max-Age=30").await, "200 2 HIT 20");

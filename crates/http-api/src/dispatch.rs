@@ -1,4 +1,4 @@
-//! The request pipeline: clean the path, apply the guards, call the handler, add the common response headers.
+//! The request pipeline: redirect an unclean path, apply the guards, call the handler, add the common response headers.
 //!
 //! This is one function, not a stack of tower services. A stack is cloned per request, which costs more than the read
 //! itself.
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 use lictor_agent_core::Agent;
 use lictor_rpc::limits::fair_queue;
@@ -20,7 +20,7 @@ use tower::ServiceExt;
 use tower_http::compression::Compression;
 use tower_http::compression::predicate::{NotForContentType, Predicate, SizeAbove};
 
-use crate::error::HandlerResult;
+use crate::error::{HandlerResult, text};
 use crate::routes::Routes;
 use crate::server::Answers;
 use crate::{HttpState, guard};
@@ -57,12 +57,12 @@ impl Api {
 
     /// Moves the request into its handler immediately, so the returned future, which may block for minutes, holds no
     /// copy of it.
-    fn answer(self: Arc<Self>, request: Request) -> impl Future<Output = Response> {
+    fn answer(self: Arc<Self>, mut request: Request) -> impl Future<Output = Response> {
         let begin = Instant::now();
-        let request = clean_path(request);
+        let redirect = clean_path(&mut request);
         let (is_get, is_head) = (request.method() == Method::GET, request.method() == Method::HEAD);
         let encodings: Vec<HeaderValue> = request.headers().get_all(header::ACCEPT_ENCODING).iter().cloned().collect();
-        let refused = guard::refused(&self.agent.config.load().http, &request);
+        let refused = guard::refused(&self.agent.config.load().http, &request).or(redirect);
         let answered = match refused {
             Some(refused) => Box::pin(ready(refused)),
             None => self.routes.answer(request, &self.state),
@@ -133,21 +133,33 @@ pub(crate) async fn counted(response: Response) -> HandlerResult {
     Ok(Response::from_parts(parts, fair_queue::hold_until_written(whole.to_bytes())?.into()))
 }
 
-/// Cleans the path like Go's mux: collapses `//` and resolves `.` and `..`. Percent-encoded bytes are left alone.
-fn clean_path(mut request: Request) -> Request {
-    if let Some(path) = cleaned(request.uri().path()) {
-        let path_and_query = match request.uri().query() {
-            Some(query) => format!("{path}?{query}"),
-            None => path,
-        };
-        let mut parts = request.uri().clone().into_parts();
-        // Segments of a valid path form a valid path. Otherwise the original path stays and matches no route.
-        parts.path_and_query = path_and_query.parse().ok().or(parts.path_and_query);
-        if let Ok(uri) = Uri::from_parts(parts) {
-            *request.uri_mut() = uri;
-        }
+/// Redirects a path with `//`, `.` or `..` to its clean form, as Go's mux does, so that a reverse proxy never sees one
+/// endpoint while the agent serves another. Only `//` within a KV key is collapsed in place, because scripts produce it.
+fn clean_path(request: &mut Request) -> Option<Response> {
+    let written = request.uri().path();
+    let path = cleaned(written).filter(|clean| clean != written)?;
+    let is_within_key = written.starts_with("/v1/kv/") && !written.split('/').any(|part| part == "." || part == "..");
+    let path_and_query = match request.uri().query() {
+        Some(query) => format!("{path}?{query}"),
+        None => path,
+    };
+    if !is_within_key {
+        // After a 301, clients repeat a write as GET and take its response for success.
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        let status = if is_read { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
+        let mut response = text(status, "the path contains //, . or ..; request the path in the Location header");
+        // Browsers read `/\host` as another host.
+        let location = HeaderValue::try_from(path_and_query.replace('\\', "%5C"));
+        response.headers_mut().extend(location.ok().map(|location| (header::LOCATION, location)));
+        return Some(response);
     }
-    request
+    let mut parts = request.uri().clone().into_parts();
+    // Segments of a valid path form a valid path.
+    parts.path_and_query = path_and_query.parse().ok().or(parts.path_and_query);
+    if let Ok(uri) = Uri::from_parts(parts) {
+        *request.uri_mut() = uri;
+    }
+    None
 }
 
 fn cleaned(path: &str) -> Option<String> {
@@ -185,5 +197,22 @@ mod tests {
         ] {
             assert_eq!(cleaned(path).as_deref(), clean, "{path}");
         }
+    }
+
+    #[tokio::test]
+    async fn path_that_leaves_its_endpoint_is_redirected_and_not_served() {
+        let api =
+            crate::testing::Tested::answering(lictor_rpc::testing::at(1, lictor_types::Answer::Keys(vec!["a".into()])));
+        for (method, path, status, location) in [
+            ("GET", "/v1/kv/../agent/self?pretty", 301, "/v1/agent/self?pretty"),
+            ("GET", "/v1//agent/self", 301, "/v1/agent/self"),
+            ("GET", "//\\other.example", 301, "/%5Cother.example"),
+            ("PUT", "/v1/kv/open/../secret", 308, "/v1/kv/secret"),
+            ("GET", "/v1/kv//a/.b?keys", 200, ""),
+        ] {
+            let got = api.call(method, path, "").await;
+            assert_eq!((got.status.as_u16(), got.header("location")), (status, location), "{path}");
+        }
+        assert!(api.fake.asked.lock().writes.is_empty());
     }
 }

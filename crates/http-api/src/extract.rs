@@ -27,10 +27,12 @@ use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::transaction::TransactionOutcome;
 use lictor_types::{
-    Answer, ApiError, Command, Consistency, Credential, Index, Near, Query, QueryOptions, Read, Requirement, Rows,
+    Answer, ApiError, Block, Command, Consistency, Credential, Index, Near, Query, QueryOptions, Read, Requirement,
+    Rows,
 };
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::cache::{self, Cached, Question, Tolerance};
 use crate::endpoints::catalog::known_datacenters;
@@ -303,7 +305,23 @@ impl ReadContext {
         }))
     }
 
-    async fn read_once(&self, query: Query, freshness: QueryOptions) -> Result<(Meta, Answer), HttpError> {
+    /// A server returns at once for an index beyond its state, so that agents notice a rebuilt cluster. HTTP clients
+    /// expect to wait, as with Consul, so the read then blocks from the current index for the remaining time.
+    async fn read_once(&self, mut query: Query, mut freshness: QueryOptions) -> Result<(Meta, Answer), HttpError> {
+        let begun = Instant::now();
+        let mut retry = freshness.block.map(|block| Box::new((block, query.clone())));
+        loop {
+            let (meta, answer) = self.read_through_cache(query, freshness).await?;
+            let Some((block, again)) = retry.take().map(|retry| *retry) else { return Ok((meta, answer)) };
+            let (after, left) = (meta.index.max(Index(1)), block.wait().saturating_sub(begun.elapsed()));
+            if after >= block.after || left.is_zero() {
+                return Ok((meta, answer));
+            }
+            (query, freshness.block) = (again, Some(Block { after, wait_millis: left.as_millis() as u64 }));
+        }
+    }
+
+    async fn read_through_cache(&self, query: Query, freshness: QueryOptions) -> Result<(Meta, Answer), HttpError> {
         let is_cacheable = freshness.consistency != Consistency::Consistent && cache::is_cacheable(&query);
         let Some(tolerance) = self.tolerance.filter(|_| is_cacheable) else {
             let read = self.datacenter().read(&self.credential, query, freshness).await?;

@@ -1,8 +1,8 @@
-//! Rejects requests before routing: `http_config` restrictions and unprintable paths.
+//! Rejects requests before routing: `http_config` restrictions, transfer codings and unprintable paths.
 
 use axum::extract::Request;
 use axum::response::Response;
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode, header};
 use lictor_agent_core::client_address::ClientAddress;
 use lictor_config::HttpConfig;
 use percent_encoding::percent_decode_str;
@@ -18,6 +18,15 @@ pub(crate) fn refused(config: &HttpConfig, request: &Request) -> Option<Response
             config.head_bytes_max
         );
         return Some(text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, words));
+    }
+    let mut codings = request.headers().get_all(header::TRANSFER_ENCODING).iter();
+    if codings.next().is_some_and(|first| !first.as_bytes().eq_ignore_ascii_case(b"chunked"))
+        || codings.next().is_some()
+    {
+        // A proxy in front may frame this body differently, so the connection must not be reused.
+        let mut response = text(StatusCode::NOT_IMPLEMENTED, "Unsupported transfer encoding: only chunked is accepted");
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        return Some(response);
     }
     // Match on the decoded path, as handlers do: `%73` must not bypass a rule for `s`.
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
@@ -131,7 +140,7 @@ mod tests {
             (StatusCode::FORBIDDEN, "Endpoint is blocked by agent configuration")
         );
         assert_eq!(api.get("/v1/kv/?keys").await.status, StatusCode::OK);
-        for path in ["/v1/kv/secret/a?keys", "/v1/kv/%73ecret/a?keys", "/v1//kv/secret?keys"] {
+        for path in ["/v1/kv/secret/a?keys", "/v1/kv/%73ecret/a?keys", "/v1/kv//secret?keys"] {
             assert_eq!(api.get(path).await.status, StatusCode::FORBIDDEN, "{path}");
         }
         for (client, status) in [("10.1.2.3", StatusCode::OK), ("192.168.0.1", StatusCode::FORBIDDEN)] {
@@ -139,6 +148,18 @@ mod tests {
             request.extensions_mut().insert(ClientAddress(client.parse().unwrap()));
             let got = api.send(request).await;
             assert_eq!(got.status, status, "{client}: {}", got.body);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_one_chunked_transfer_coding_is_accepted() {
+        let api = api("");
+        for (codings, status) in
+            [(&["Chunked"][..], 200), (&["gzip, chunked, chunked"], 501), (&["chunked", "chunked"], 501)]
+        {
+            let request =
+                codings.iter().fold(Request::put("/v1/kv/a"), |it, coding| it.header("transfer-encoding", *coding));
+            assert_eq!(api.send(request.body(Body::from("1")).unwrap()).await.status, status, "{codings:?}");
         }
     }
 }

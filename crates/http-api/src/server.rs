@@ -36,13 +36,14 @@ use lictor_runtime::transport::{Boxed, Duplex};
 use lictor_runtime::{AcceptFailures, Stream, Tasks, Within};
 use parking_lot::Mutex;
 use socket2::SockRef;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 
 use read_ahead::ReadAhead;
-use timeouts::{IDLE_LIMIT, Timeouts};
+use timeouts::{IDLE_LIMIT, Timeouts, WriteTimeout};
 
 /// Read buffer size as a multiple of the header limit, so that oversized headers can get a proper error.
 const HEADS_BUFFERED: usize = 2;
@@ -193,7 +194,7 @@ async fn accept(listener: HttpListener, answers: Answers, clients: Arc<Clients>,
 /// Writes a rejection to a connection over the limit, without blocking.
 pub(crate) fn refuse(stream: io::Result<impl io::Write>, error: &str) {
     // A new socket's send buffer is empty, so this fits or the client is gone; either way the connection ends.
-    if let Err(error) = stream.and_then(|mut stream| stream.write_all(error.as_bytes())) {
+    if let Err(error) = stream.and_then(|mut stream| io::Write::write_all(&mut stream, error.as_bytes())) {
         tracing::debug!(%error, "failed to send connection limit response");
     }
 }
@@ -250,7 +251,15 @@ pub(crate) async fn connection(stream: Stream, client: Client, answers: Answers,
             let mut http1 = http1::Builder::new();
             // `ReadAhead` detects a client's half-close, so hyper need not.
             http1.half_close(true).timer(timeouts).header_read_timeout(IDLE_LIMIT).max_buf_size(buffer);
-            drive(pin!(http1.serve_connection(stream, service)), tasks).await
+            let mut served = http1.serve_connection(stream, service);
+            let pinned = Pin::new(&mut served);
+            let ended = drive(pinned, tasks).await;
+            if let Some(error) = ended.as_ref().err().filter(|error| error.is_parse()) {
+                // Box the rare path, to keep the future of a long-lived connection small.
+                let rejection = Box::pin(reject(served.into_parts().io.into_inner(), error));
+                rejection.await.unwrap_or_else(|error| tracing::debug!(%error, "failed to reject a malformed request"));
+            }
+            ended
         }
         Ok(true) => {
             let mut http2 = http2::Builder::new(tasks.executor_to_end());
@@ -274,6 +283,13 @@ pub(crate) async fn connection(stream: Stream, client: Client, answers: Answers,
     if let Err(error) = ended {
         tracing::debug!(%error, "HTTP connection closed with an error");
     }
+}
+
+/// Sends the response to a malformed request, with its cause.
+async fn reject(mut stream: WriteTimeout<ReadAhead<Stream>>, error: &hyper::Error) -> io::Result<()> {
+    let Some(response) = stream.stream_mut().take_rejection(error) else { return Ok(()) };
+    stream.write_all(response.as_bytes()).await?;
+    timeout(DRAIN_LIMIT, stream.shutdown()).await?
 }
 
 /// A connection of either protocol.
@@ -361,7 +377,7 @@ pub(crate) fn hello() -> Answers {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
     use tokio::net::TcpStream;
 
     use super::*;

@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod config;
 #[cfg(test)]
+mod field_inputs;
 mod operator;
 
 use std::time::Duration;
@@ -237,7 +238,7 @@ async fn unknown_paths_and_methods_get_consul_errors() {
     let options = api.call("OPTIONS", "/v1/catalog/nodes", "").await;
     assert_eq!((options.status, options.header("allow"), options.body.as_str()), (StatusCode::OK, "OPTIONS,GET", ""));
     assert!(api.fake.asked.lock().reads.is_empty());
-    api.get("//v1/kv//a/./b").await;
+    api.get("/v1/kv//a//b").await;
     assert_eq!(api.fake.asked.lock().reads[0].1, Query::KvGet("a/b".into()));
 }
 

@@ -26,7 +26,7 @@ use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::extract::{Caller, Meta, PathSuffix, ReadContext, WriteContext};
 
 /// Characters of a UUID.
-const UUID_LENGTH: usize = 36;
+pub(super) const UUID_LENGTH: usize = 36;
 /// Maximum number of authorizations in one request.
 const AUTHORIZATIONS_MAX: usize = 64;
 

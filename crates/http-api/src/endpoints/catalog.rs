@@ -11,6 +11,7 @@ use lictor_types::{
     Registration, ServiceId, ServiceName,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError, unexpected};
@@ -19,13 +20,16 @@ use crate::params::Params;
 
 /// `PUT /v1/catalog/register`.
 pub(crate) async fn register(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let value = decode::parse(&body.0)?;
+    let mut value = decode::parse(&body.0)?;
     if decode::text_field(&value, "Node").is_empty() {
         return Err(ApiError::failed("Must provide node").into());
     }
     if decode::field(&value, "Service").is_some_and(|it| it.is_object() && decode::text_field(it, "Service").is_empty())
     {
         return Err(ApiError::failed("Must provide service name (Service.Service) when service ID is provided").into());
+    }
+    if let Some(service) = field_mut(&mut value, "Service") {
+        keep_upstream_types_empty(service);
     }
     let mut registration: Registration = decode::from_value(value, Names::AnyCase)?;
     let ctx = ctx.toward(&registration.datacenter)?;
@@ -41,6 +45,20 @@ pub(crate) async fn register(ctx: WriteContext, body: JsonBody) -> HandlerResult
     }
     let applied = ctx.write(Command::Register(Box::new(registration))).await?;
     ctx.json(&applied)
+}
+
+/// Makes an omitted `DestinationType` explicit. Agents fill in `service`; the catalog stores what it was given.
+pub(crate) fn keep_upstream_types_empty(service: &mut Value) {
+    let upstreams = field_mut(service, "Proxy").and_then(|proxy| field_mut(proxy, "Upstreams"));
+    for upstream in upstreams.and_then(Value::as_array_mut).into_iter().flatten() {
+        if upstream.is_object() && decode::field(upstream, "DestinationType").is_none() {
+            upstream["DestinationType"] = "".into();
+        }
+    }
+}
+
+fn field_mut<'a>(object: &'a mut Value, name: &str) -> Option<&'a mut Value> {
+    object.as_object_mut()?.iter_mut().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 /// Validates an instance and fills in its defaults before it reaches the Raft log. Shared by catalog registration and

@@ -77,7 +77,7 @@ pub(crate) struct IntentionBody {
     source_type: String,
     action: Action,
     permissions: Vec<IntentionPermission>,
-    meta: BTreeMap<String, String>,
+    pub(crate) meta: BTreeMap<String, String>,
 }
 
 impl IntentionBody {

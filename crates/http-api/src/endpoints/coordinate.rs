@@ -20,10 +20,19 @@ fn check_enabled(caller: &Caller) -> Result<(), HttpError> {
     Ok(())
 }
 
-/// `GET /v1/coordinate/datacenters`: the servers by datacenter, named as in the WAN pool.
+/// `GET /v1/coordinate/datacenters`: the servers by datacenter, with their node names.
 pub(crate) async fn datacenters(caller: Caller) -> HandlerResult {
     check_enabled(&caller)?;
-    caller.json(&known_datacenters(&caller).await?)
+    let mut maps = known_datacenters(&caller).await?;
+    for map in &mut maps {
+        let suffix = format!(".{}", map.datacenter);
+        for row in &mut map.coordinates {
+            if let Some(node) = row.node.as_str().strip_suffix(&suffix).and_then(|name| name.parse().ok()) {
+                row.node = node;
+            }
+        }
+    }
+    caller.json(&maps)
 }
 
 /// `GET /v1/coordinate/nodes`.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use lictor_agent_core::agent::{Agent, CONSUL_VERSION};
+use lictor_config::{Config, TlsFiles};
 use lictor_types::duration;
 use serde_json::{Value, json};
 
@@ -21,7 +22,7 @@ pub(crate) fn of(agent: &Agent) -> Value {
         ("BootstrapExpect", json!(identity.bootstrap_expect)),
         ("CheckOutputMaxSize", json!(config.check_settings.output_max_size)),
         ("CheckUpdateInterval", json!(duration::format(config.check_settings.update_interval))),
-        ("ConnectEnabled", json!(true)),
+        ("ConnectEnabled", json!(config.mesh_enabled)),
         ("DNSAddrs", json!(endpoints(&config.addresses.dns, &["tcp", "udp"]))),
         ("DNSDomain", json!(identity.domain)),
         ("DNSPort", json!(port(identity.dns_port))),
@@ -60,8 +61,73 @@ pub(crate) fn of(agent: &Agent) -> Value {
         ("Version", json!(CONSUL_VERSION)),
     ]
     .into_iter()
+    .chain(network(&config))
+    .chain(behavior(&config))
     .map(|(key, value)| (key.to_owned(), value))
     .collect()
+}
+
+/// Addresses, gossip and TLS. Programs that start a proxy or join a cluster read these.
+fn network(config: &Config) -> Vec<(&'static str, Value)> {
+    let (addresses, gossip) = (&config.addresses, &config.gossip);
+    let tcp = |address: SocketAddr| format!("tcp://{address}");
+    let mut clients: Vec<String> = addresses.http.iter().chain(&addresses.dns).map(|it| it.ip().to_string()).collect();
+    clients.sort();
+    clients.dedup();
+    let tls = |files: &TlsFiles, verifies: bool| {
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|it| it.display().to_string()).unwrap_or_default();
+        json!({ "CAFile": path(&files.ca), "CertFile": path(&files.cert_file), "VerifyIncoming": verifies })
+    };
+    let tls = json!({
+        "GRPC": tls(&config.grpc_tls, config.grpc_tls.verify_incoming),
+        "HTTPS": tls(&config.https_tls, config.https_tls.verify_incoming),
+        "InternalRPC": tls(&config.rpc_tls, !config.insecure),
+    });
+    vec![
+        ("ClientAddrs", json!(clients)),
+        ("ConnectSidecarMaxPort", json!(config.ports.sidecars.map_or(0, |(_, last)| last))),
+        ("ConnectSidecarMinPort", json!(config.ports.sidecars.map_or(0, |(first, _)| first))),
+        ("GRPCAddrs", json!(with_sockets(&addresses.grpc, &addresses.sockets.grpc))),
+        ("GRPCTLSAddrs", json!(with_sockets(&addresses.grpc_tls, &addresses.sockets.grpc_tls))),
+        ("RPCAdvertiseAddr", json!(tcp(SocketAddr::new(addresses.advertise, config.ports.server)))),
+        ("RPCBindAddr", json!(tcp(SocketAddr::new(addresses.bind, config.ports.server)))),
+        ("RetryJoinWAN", json!(gossip.retry_join_wan)),
+        ("SerfAdvertiseAddrLAN", json!(gossip.lan.map(|pool| tcp(pool.advertise)))),
+        ("SerfAdvertiseAddrWAN", json!(gossip.wan.map(|pool| tcp(pool.advertise)))),
+        ("SerfBindAddrLAN", json!(gossip.lan.map(|pool| tcp(pool.bind)))),
+        ("SerfBindAddrWAN", json!(gossip.wan.map(|pool| tcp(pool.bind)))),
+        ("SerfPortWAN", json!(port(config.ports.serf_wan))),
+        ("TLS", tls),
+        ("TranslateWANAddrs", json!(config.translate_wan_addresses)),
+    ]
+}
+
+/// Policies, limits and timers.
+fn behavior(config: &Config) -> Vec<(&'static str, Value)> {
+    let policy = |allows: bool| if allows { "allow" } else { "deny" };
+    let resolver = json!({
+        "ACLDefaultPolicy": policy(config.acl.default_allow),
+        "ACLDownPolicy": config.acl.down_policy.as_str(),
+        "ACLsEnabled": config.acl.enabled,
+        "Datacenter": config.datacenter,
+        "NodeName": config.node_name,
+    });
+    vec![
+        ("ACLEnableKeyListPolicy", json!(config.acl.key_list_policy)),
+        ("ACLResolverSettings", resolver),
+        ("DNSAltDomain", json!(config.dns.alt_domain.as_deref().unwrap_or_default())),
+        ("DNSEnableTruncate", json!(config.dns.enable_truncate)),
+        ("DNSNodeTTL", json!(duration::format(config.dns.node_ttl))),
+        ("DefaultQueryTime", json!(duration::format(config.limits.default_query_time))),
+        ("DisableCoordinates", json!(config.disable_coordinates)),
+        ("HTTPMaxConnsPerClient", json!(config.limits.http_max_conns_per_client)),
+        ("MaxQueryTime", json!(duration::format(config.limits.max_query_time))),
+        ("NodeMeta", json!(config.node_meta)),
+        ("ReadReplica", json!(config.read_replica)),
+        ("SessionTTLMin", json!(duration::format(config.session_ttl_min))),
+        ("TxnMaxReqLen", json!(config.limits.txn_max_req_len)),
+        ("UIConfig", json!({ "Enabled": config.http.ui.is_some() })),
+    ]
 }
 
 /// Formats listeners as `network://address`, once per network, as Consul does.

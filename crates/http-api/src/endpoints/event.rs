@@ -69,11 +69,13 @@ async fn readable(caller: &Caller, mut events: Vec<UserEvent>) -> Result<(Vec<Us
         let Some(text) = caller.params.text(what) else { continue };
         let wanted = events::filter(what, text)?;
         events.retain(|event| {
-            wanted.is_match(match what {
+            let fired_for = match what {
                 "node" => &event.node_filter,
                 "service" => &event.service_filter,
                 _ => &event.tag_filter,
-            })
+            };
+            // An event without a filter is for everyone.
+            fired_for.is_empty() || wanted.is_match(fired_for)
         });
     }
     caller.visible(events, |event| Requirement::read(Resource::Event, event.name.as_str())).await

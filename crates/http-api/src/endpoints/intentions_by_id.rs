@@ -1,12 +1,15 @@
 //! `/v1/connect/intentions/ID`: the legacy intentions API, from before Consul 1.9.
 //!
 //! The ID is derived from source and destination ([`id_of`]), so every intention has one, however it was created.
+//! An intention whose source was changed stores its former ID.
 
 use lictor_types::command::IntentionDelete;
-use lictor_types::intention::id_of;
+use lictor_types::intention::{ID_META_KEY, id_of};
+use lictor_types::query::IntentionQuery;
 use lictor_types::{Answer, ApiError, Command, Intention, Query, QueryOptions};
 use serde::Serialize;
 
+use super::acl::UUID_LENGTH;
 use super::connect::{IntentionBody, service_name, set_intention};
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError, unexpected};
@@ -20,7 +23,7 @@ struct CreatedId {
 
 /// `POST /v1/connect/intentions`: creates an intention; fails if it exists.
 pub(crate) async fn create(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let body = IntentionBody::read(&body)?;
+    let mut body = IntentionBody::read(&body)?;
     if !body.id.is_empty() {
         return Err(ApiError::failed("ID must be empty when creating a new intention").into());
     }
@@ -28,20 +31,30 @@ pub(crate) async fn create(ctx: WriteContext, body: JsonBody) -> HandlerResult {
         return Err(ApiError::failed("SourceName and DestinationName must be set").into());
     }
     let (source, destination) = (service_name(&body.source_name)?, service_name(&body.destination_name)?);
+    refuse_duplicate(&ctx, &source, &destination).await?;
     let id = id_of(&source, &destination);
-    let is_it = |it: &Intention| {
-        it.source.name.eq_ignore_ascii_case(&source) && it.destination.eq_ignore_ascii_case(&destination)
-    };
-    if all(&ctx).await?.iter().any(is_it) {
-        let words = format!("duplicate intention found: {source} => {destination} (ID: {id})");
-        return Err(ApiError::failed(words).into());
-    }
+    body.meta.remove(ID_META_KEY);
     set_intention(&ctx, source, destination, body).await?;
     ctx.json(&CreatedId { id })
 }
 
+async fn refuse_duplicate(caller: &Caller, source: &str, destination: &str) -> Result<(), HttpError> {
+    let query = Query::IntentionExact(IntentionQuery { source: source.into(), destination: destination.into() });
+    match caller.datacenter().read(&caller.credential, query, QueryOptions::default()).await?.answer {
+        Answer::Intention(None) => Ok(()),
+        Answer::Intention(Some(there)) => {
+            let words = format!("duplicate intention found: {source} => {destination} (ID: {})", there.id());
+            Err(ApiError::failed(words).into())
+        }
+        _ => unexpected(),
+    }
+}
+
 /// `GET /v1/connect/intentions/ID`.
 pub(crate) async fn get(ctx: ReadContext, PathSuffix(id): PathSuffix) -> HandlerResult {
+    if id.len() != UUID_LENGTH {
+        return Err(HttpError::bad_request("failed intention lookup: index error: UUID must be 36 characters"));
+    }
     let (meta, Answer::Intentions(intentions)) = ctx.read(Query::Intentions).await? else { return unexpected() };
     match with_id(intentions, &id)? {
         Some(intention) => ctx.answer(meta, &intention),
@@ -49,18 +62,29 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(id): PathSuffix) -> Handler
     }
 }
 
-/// `PUT /v1/connect/intentions/ID`: updates an intention; its source and destination are immutable.
+/// `PUT /v1/connect/intentions/ID`: updates an intention. As in Consul, its source can change and its destination cannot.
 pub(crate) async fn update(ctx: WriteContext, PathSuffix(id): PathSuffix, body: JsonBody) -> HandlerResult {
-    let body = IntentionBody::read(&body)?;
+    let mut body = IntentionBody::read(&body)?;
     let there = existing(&ctx, &id).await?;
-    for (name, kept) in [(&body.source_name, &there.source.name), (&body.destination_name, &there.destination)] {
-        if !name.is_empty() && !name.eq_ignore_ascii_case(kept) {
-            let words =
-                format!("cannot change an intention's service from {kept:?} to {name:?}; create a new intention");
-            return Err(ApiError::failed(words).into());
-        }
+    if !body.destination_name.is_empty() && !body.destination_name.eq_ignore_ascii_case(&there.destination) {
+        let words = "Cannot modify Destination partition/namespace/name for an intention once it exists.";
+        return Err(ApiError::failed(words).into());
     }
-    set_intention(&ctx, there.source.name, there.destination, body).await?;
+    let moves = !body.source_name.is_empty() && !body.source_name.eq_ignore_ascii_case(&there.source.name);
+    let source = if moves { service_name(&body.source_name)? } else { there.source.name.clone() };
+    if moves {
+        refuse_duplicate(&ctx, &source, &there.destination).await?;
+    }
+    body.meta.remove(ID_META_KEY);
+    if there.id() != id_of(&source, &there.destination) {
+        body.meta.insert(ID_META_KEY.into(), there.id());
+    }
+    // These are two writes. If the second fails, the caller gets its error and both intentions exist.
+    set_intention(&ctx, source, there.destination.clone(), body).await?;
+    if moves {
+        let former = IntentionDelete { destination: there.destination, source: there.source.name };
+        ctx.write(Command::IntentionDelete(former)).await?;
+    }
     ctx.json(&CreatedId { id })
 }
 
@@ -85,10 +109,10 @@ async fn all(caller: &Caller) -> Result<Vec<Intention>, HttpError> {
     }
 }
 
-/// Finds an intention by ID. Names can be crafted to collide, so an ambiguous ID is an error.
+/// Finds an intention by ID. Names can be crafted to collide, and a former source can be used again, so
+/// an ambiguous ID is an error.
 fn with_id(intentions: Vec<Intention>, id: &str) -> Result<Option<Intention>, ApiError> {
-    let mut found =
-        intentions.into_iter().filter(|it| id_of(&it.source.name, &it.destination).eq_ignore_ascii_case(id));
+    let mut found = intentions.into_iter().filter(|it| it.id().eq_ignore_ascii_case(id));
     match (found.next(), found.next()) {
         (Some(_), Some(_)) => {
             Err(ApiError::failed("several intentions have this ID: look it up by source and destination"))
@@ -112,10 +136,25 @@ mod tests {
         Intention { destination: destination.into(), source, create_index, modify_index, meta: Default::default() }
     }
 
+    /// The API of a datacenter with these intentions.
+    fn holding(all: Vec<Intention>) -> Tested {
+        let tested = Tested::answering(at(7, Answer::Intentions(Vec::new())));
+        *tested.fake.told.lock() = Some(Box::new(move |query| match query {
+            Query::IntentionExact(asked) => {
+                let is_it = |it: &&Intention| {
+                    it.source.name.eq_ignore_ascii_case(&asked.source) && it.destination == asked.destination
+                };
+                at(7, Answer::Intention(all.iter().find(is_it).cloned()))
+            }
+            _ => at(7, Answer::Intentions(all.clone())),
+        }));
+        tested
+    }
+
     #[tokio::test]
     async fn legacy_api_uses_stable_ids() {
         let there = vec![intention("web", "db"), intention("web", "api")];
-        let tested = Tested::answering(at(7, Answer::Intentions(there)));
+        let tested = holding(there);
         let id = id_of("web", "api");
         assert_eq!(id, "8b97023e-864f-878d-862d-916ee7566169", "it never changes");
         let path = format!("/v1/connect/intentions/{id}");
@@ -126,7 +165,8 @@ mod tests {
             "{}",
             got.body
         );
-        assert_eq!(tested.get("/v1/connect/intentions/other").await.status, 404);
+        assert_eq!(tested.get(&format!("/v1/connect/intentions/{}", id_of("a", "b"))).await.status, 404);
+        assert_eq!(tested.get("/v1/connect/intentions/other").await.status, 400);
         let made = tested.call("POST", "/v1/connect/intentions", BODY).await;
         assert_eq!((made.status.as_u16(), made.body), (200, format!("{{\"ID\":\"{}\"}}", id_of("new", "api"))));
         let twice = tested.call("POST", "/v1/connect/intentions", &BODY.replace("new", "Web")).await;
@@ -136,7 +176,7 @@ mod tests {
             twice.body
         );
         assert_eq!(tested.call("PUT", &path, "{\"Action\": \"deny\"}").await.status, 200);
-        assert_eq!(tested.call("PUT", &path, BODY).await.status, 500, "it is of other services");
+        assert_eq!(tested.call("PUT", &path, &BODY.replace("api", "db")).await.status, 500, "another destination");
         assert_eq!(tested.call("DELETE", &path, "").await.body, "true");
         let gone = tested.call("DELETE", "/v1/connect/intentions/other", "").await;
         assert_eq!(gone.body, "Cannot modify non-existent intention: 'other'");
@@ -144,13 +184,29 @@ mod tests {
 
     #[tokio::test]
     async fn legacy_intention_has_its_own_meta() {
-        let tested = Tested::answering(at(7, Answer::Intentions(Vec::new())));
+        let tested = holding(Vec::new());
         let body = BODY.replace('{', r#"{"Meta": {"why": "test"}, "#);
         assert_eq!(tested.call("POST", "/v1/connect/intentions", &body).await.status, 200);
         let Command::IntentionUpsert(made) = tested.fake.asked.lock().writes.remove(0).1 else {
             panic!("no intention")
         };
         assert_eq!(made.source.own_meta["why"], "test");
+    }
+
+    #[tokio::test]
+    async fn changed_source_keeps_the_id() {
+        let tested = holding(vec![intention("web", "api")]);
+        let path = format!("/v1/connect/intentions/{}", id_of("web", "api"));
+        assert_eq!(tested.call("PUT", &path, BODY).await.status, 200);
+        let writes: Vec<Command> = tested.fake.asked.lock().writes.drain(..).map(|(_, command)| command).collect();
+        let [Command::IntentionUpsert(made), Command::IntentionDelete(gone)] = &writes[..] else {
+            panic!("{writes:?}")
+        };
+        assert_eq!((made.source.name.as_str(), gone.source.as_str()), ("new", "web"));
+        let stored =
+            Intention { source: made.source.clone(), meta: made.source.own_meta.clone(), ..intention("", "api") };
+        let got = holding(vec![stored]).get(&path).await.body;
+        assert!(got.contains(r#""SourceName":"new""#) && !got.contains("Meta"), "{got}");
     }
 
     const BODY: &str = r#"{"SourceName": "new", "DestinationName": "api", "SourceType": "consul", "Action": "allow"}"#;

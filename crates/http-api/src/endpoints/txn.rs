@@ -17,12 +17,13 @@ use lictor_types::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::catalog::settle;
+use super::catalog::{keep_upstream_types_empty, settle};
 use super::kv::check_key_length;
 use crate::body::TransactionBody;
 use crate::dispatch::counted;
 use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::extract::{ReadContext, WriteContext};
+use crate::query_meta::QueryMeta;
 
 /// One operation in the request body. The first field that is set applies.
 #[derive(Deserialize, Default)]
@@ -109,6 +110,9 @@ struct SessionRow {
 struct Shown {
     results: Option<Vec<TransactionResult>>,
     errors: Option<Vec<TransactionError>>,
+    /// Only in the response to a read-only transaction.
+    #[serde(flatten)]
+    meta: Option<QueryMeta>,
 }
 
 /// `PUT /v1/txn`. A read-only transaction bypasses the Raft log and honors the request's consistency mode.
@@ -138,24 +142,28 @@ pub(crate) async fn put(read_ctx: ReadContext, write_ctx: WriteContext, body: Tr
         }
     }
     if !errors.is_empty() {
-        return shown(&write_ctx, TransactionOutcome { results: Vec::new(), errors });
+        return shown(&write_ctx, TransactionOutcome { results: Vec::new(), errors }, None);
     }
     if operations.iter().all(TransactionOperation::is_read) {
         let (meta, Answer::Transaction(outcome)) = read_ctx.read_now(Query::Transaction(operations)).await? else {
             return unexpected();
         };
-        return counted(meta.onto_without_index(shown(&write_ctx, outcome)?)).await;
+        return counted(meta.onto_without_index(shown(&write_ctx, outcome, Some(QueryMeta::of(&meta)))?)).await;
     }
     let outcome = write_ctx.transact(Command::Transaction(Transaction::new(operations))).await?;
-    shown(&write_ctx, outcome)
+    shown(&write_ctx, outcome, None)
 }
 
-fn shown(write_ctx: &WriteContext, outcome: TransactionOutcome) -> Result<Response, HttpError> {
+fn shown(
+    write_ctx: &WriteContext,
+    outcome: TransactionOutcome,
+    meta: Option<QueryMeta>,
+) -> Result<Response, HttpError> {
     let TransactionOutcome { results, errors } = outcome;
     if errors.is_empty() {
-        write_ctx.json_with(StatusCode::OK, &Shown { results: Some(results), errors: None })
+        write_ctx.json_with(StatusCode::OK, &Shown { results: Some(results), errors: None, meta })
     } else {
-        write_ctx.json_with(StatusCode::CONFLICT, &Shown { results: None, errors: Some(errors) })
+        write_ctx.json_with(StatusCode::CONFLICT, &Shown { results: None, errors: Some(errors), meta })
     }
 }
 
@@ -230,6 +238,7 @@ fn service(it: ServiceBody) -> Result<Result<TransactionOperation, String>, ApiE
         Err(what) => return Ok(Err(what)),
     };
     let mut row = it.service;
+    keep_upstream_types_empty(&mut row);
     let id = decode::text_field(&row, "ID").to_owned();
     if decode::text_field(&row, "Service").is_empty() {
         // Reads and deletes identify the service by ID and ignore the name.

@@ -1,6 +1,6 @@
 //! A stream wrapper that reads ahead more cheaply than hyper, to detect the protocol and to notice a client that
 //! disconnects while its request is handled. It also percent-encodes hand-typed URLs, which hyper rejects without
-//! explanation, and adds a message to hyper's 431 response.
+//! explanation, and replaces hyper's empty responses to malformed requests.
 //!
 //! hyper reads ahead into a buffer of 8 to 16 KiB that each request allocates and that a blocking query holds for
 //! minutes. This wrapper needs a few bytes.
@@ -17,6 +17,8 @@ use super::closing_response;
 const PIECE_BYTES: usize = 512;
 /// The start of hyper's own response to oversized or too many headers.
 const TOO_LARGE: &[u8] = b"HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\n";
+/// The other statuses with which hyper rejects a request.
+const MALFORMED: [&str; 2] = ["400 Bad Request", "414 URI Too Long"];
 /// hyper's default header limit. Any other value makes it allocate on every request.
 const HEADERS_MAX: usize = 100;
 
@@ -35,12 +37,28 @@ pub(crate) struct ReadAhead<S> {
     head_bytes: usize,
     /// Unwritten bytes of the response that replaces hyper's.
     instead: Vec<u8>,
+    /// The status of a rejection that is withheld, because hyper reports its cause only when the connection ends.
+    withheld: Option<&'static str>,
 }
 
 impl<S: AsyncRead + Unpin> ReadAhead<S> {
     pub(crate) fn new(stream: S, head_bytes: usize) -> Self {
         let (early, instead) = (Vec::new(), Vec::new());
-        Self { stream, early, is_first_line: true, is_awaited: false, is_flushed: true, head_bytes, instead }
+        Self {
+            stream,
+            early,
+            is_first_line: true,
+            is_awaited: false,
+            is_flushed: true,
+            head_bytes,
+            instead,
+            withheld: None,
+        }
+    }
+
+    /// Returns the response to a request that hyper rejected with `error`, if one is still to be written.
+    pub(crate) fn take_rejection(&mut self, error: &hyper::Error) -> Option<String> {
+        Some(closing_response(self.withheld.take()?, "", &format!("malformed HTTP request: {error}")))
     }
 
     /// Whether the stream starts with `expected`.
@@ -73,9 +91,16 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
         }
     }
 
-    /// Whether `bytes` is hyper's 431 response. If so, queues a replacement that names the limits.
+    /// Whether `bytes` is one of hyper's own responses. For a 431, queues a replacement that names the limits.
     fn replaces(&mut self, bytes: &[u8]) -> bool {
-        let is_refusal = std::mem::take(&mut self.is_flushed) && bytes.starts_with(TOO_LARGE);
+        if !std::mem::take(&mut self.is_flushed) {
+            return false;
+        }
+        let Some(rest) = bytes.strip_prefix(b"HTTP/1.1 ").filter(|rest| rest.starts_with(b"4")) else { return false };
+        // The handlers' responses start with other headers.
+        let is_empty = |rest: &[u8]| rest.starts_with(b"\r\nconnection: close\r\ncontent-length: 0\r\n");
+        self.withheld = MALFORMED.into_iter().find(|status| rest.strip_prefix(status.as_bytes()).is_some_and(is_empty));
+        let is_refusal = bytes.starts_with(TOO_LARGE);
         if is_refusal {
             let words = format!(
                 "request headers too large: at most {HEADERS_MAX} headers and {} bytes are allowed \
@@ -84,12 +109,12 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
             );
             self.instead = closing_response("431 Request Header Fields Too Large", "", &words).into_bytes();
         }
-        is_refusal
+        is_refusal || self.withheld.is_some()
     }
 
     /// Checks that the peer is still connected, and wakes the task when it sends data or disconnects.
     fn look(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        if self.is_awaited || !self.early.is_empty() {
+        if self.is_awaited || !self.early.is_empty() || self.withheld.is_some() {
             return Ok(());
         }
         let mut byte = [0];
@@ -175,6 +200,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ReadAhead<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.withheld.is_some() {
+            return Poll::Ready(Ok(()));
+        }
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
@@ -278,5 +306,27 @@ mod tests {
         read.unwrap();
         assert_eq!(answers.matches("HTTP/1.1 200 OK").count(), 41);
         assert_eq!(answers.matches("hi").count(), 20);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn malformed_request_gets_the_cause() {
+        let tasks = Tasks::new();
+        for (request, status, cause) in [
+            ("G\x01T / HTTP/1.1\r\n\r\n".to_owned(), 400, "method"),
+            ("GET / HTTP/1.1\r\nTwo Words: a\r\n\r\n".into(), 400, "header"),
+            ("GET / HTTP/1.1\r\n\r\nPUT / HTTP/1.1\r\nContent-Length: x\r\n\r\n".into(), 400, "content-length"),
+            (format!("GET /{} HTTP/1.1\r\n\r\n", "a".repeat(70_000)), 414, "URI too long"),
+        ] {
+            let (mut ours, theirs) = tokio::io::duplex(1 << 17);
+            let client =
+                Client { address: IpAddr::from([127, 0, 0, 1]), source: Source::default(), head_bytes: 1 << 20 };
+            ours.write_all(request.as_bytes()).await.unwrap();
+            connection(Box::new(theirs), client, hello(), &tasks).await;
+            let mut answer = String::new();
+            ours.read_to_string(&mut answer).await.unwrap();
+            let (head, body) = answer.rsplit_once("\r\n\r\n").unwrap();
+            assert!(head.contains(&format!("HTTP/1.1 {status} ")), "{answer}");
+            assert!(body.starts_with("malformed HTTP request: ") && body.contains(cause), "{answer}");
+        }
     }
 }
