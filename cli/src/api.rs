@@ -13,6 +13,10 @@ use crate::output::Failure;
 
 /// Default address of the agent's HTTP API.
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8500";
+/// The advice for a command that failed or found nothing because it had no token.
+pub(crate) const HOW_TO_SEND_A_TOKEN: &str = "set CONSUL_HTTP_TOKEN_FILE or CONSUL_HTTP_TOKEN. `lictor init` writes the \
+                                              first token to management.token; other clusters create it with `lictor \
+                                              acl bootstrap`.";
 /// Size limit of a CA or token file.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -90,7 +94,9 @@ impl Api {
 
     /// Sends a GET request and decodes the JSON response.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T, ClientError> {
-        Ok(self.client.get_json(path, &self.query(query)).await?.0)
+        let (found, _) = self.client.get_json(path, &self.query(query)).await?;
+        self.explain_empty_result().await;
+        Ok(found)
     }
 
     /// Like `get`, but returns `None` on 404.
@@ -99,7 +105,24 @@ impl Api {
         path: &str,
         query: &[(&str, &str)],
     ) -> Result<Option<T>, ClientError> {
-        Ok(self.client.find_json(path, &self.query(query)).await?.0)
+        let (found, _) = self.client.find_json(path, &self.query(query)).await?;
+        self.explain_empty_result().await;
+        Ok(found)
+    }
+
+    /// Prints a note if the last result was empty and the request ran as the anonymous token.
+    async fn explain_empty_result(&self) {
+        if !self.client.may_have_hidden_results() {
+            return;
+        }
+        // The agent may have used its default token instead.
+        let is_anonymous = match self.client.get_json::<serde_json::Value>("/v1/acl/token/self", &[]).await {
+            Ok((token, _)) => token["AccessorID"] == lictor_types::token::ANONYMOUS_ACCESSOR,
+            Err(error) => matches!(error, ClientError::Status { status: 403, .. }),
+        };
+        if is_anonymous {
+            eprintln!("ACLs hide results from requests without a token: {HOW_TO_SEND_A_TOKEN}");
+        }
     }
 
     /// Returns the query parameters of a read, with `stale` added if requested.
@@ -225,7 +248,7 @@ fn read(path: &Path) -> Result<Zeroizing<String>, Failure> {
     if length > FILE_BYTES_MAX {
         return Err(unreadable(format!("file size {length} exceeds the limit of {FILE_BYTES_MAX} bytes")));
     }
-    std::fs::read_to_string(path).map(Zeroizing::new).map_err(|error| unreadable(error.to_string()))
+    lictor_runtime::text::read(path).map(Zeroizing::new).map_err(|error| unreadable(error.to_string()))
 }
 
 #[cfg(test)]
@@ -251,7 +274,8 @@ mod tests {
     fn token_precedence_matches_consul() {
         let directory = tempfile::tempdir().unwrap();
         let (first, third) = (directory.path().join("first"), directory.path().join("third"));
-        std::fs::write(&first, "first\n").unwrap();
+        // As PowerShell saves it.
+        std::fs::write(&first, b"\xff\xfef\0i\0r\0s\0t\0\r\0\n\0").unwrap();
         std::fs::write(&third, " third ").unwrap();
         let variables = [("CONSUL_HTTP_TOKEN_FILE", third.to_str().unwrap()), ("CONSUL_HTTP_TOKEN", "fourth")];
         let mut flags = ApiFlags { token: Some("second".into()), token_file: Some(first), ..ApiFlags::default() };
@@ -342,7 +366,7 @@ mod tests {
         let nobody = Api::connect(&ApiFlags::at(&format!("{address}.gone"))).unwrap();
         let error = nobody.get::<String>("/v1/status/leader", &[]).await.unwrap_err().to_string();
         assert!(error.contains("http.sock.gone"), "{error}");
-        assert!(Api::connect(&ApiFlags::at("unix://relative")).is_err());
+        assert!(Api::connect(&ApiFlags::at("unix://")).is_err());
     }
 
     #[test]

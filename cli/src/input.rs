@@ -3,6 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
+use lictor_config::decode;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::output::Failure;
@@ -42,6 +44,14 @@ pub(crate) fn given(data: &str) -> Result<Vec<u8>, Failure> {
     }
 }
 
+/// Decodes the content of `source` as text, in any encoding that [`lictor_runtime::text`] reads.
+///
+/// # Errors
+/// It is not text.
+pub(crate) fn text(source: &str, content: &[u8]) -> Result<String, Failure> {
+    lictor_runtime::text::decode(content).map_err(Failure::because(source))
+}
+
 /// Reads an environment variable, treating an empty value as unset.
 pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -61,8 +71,7 @@ fn limited(reader: impl Read) -> Result<Vec<u8>, String> {
 /// # Errors
 /// The input cannot be read or parsed.
 pub(crate) fn structured(source: &str) -> Result<Value, Failure> {
-    let text = String::from_utf8(named(source)?).map_err(|_| Failure::new(format!("{source} is not UTF-8 text")))?;
-    parse(&text).map_err(|reason| Failure::new(format!("{source}: {reason}")))
+    parse(&text(source, &named(source)?)?).map_err(|reason| Failure::new(format!("{source}: {reason}")))
 }
 
 fn parse(text: &str) -> Result<Value, String> {
@@ -71,6 +80,14 @@ fn parse(text: &str) -> Result<Value, String> {
     } else {
         lictor_config::hcl::parse(text).map_err(|error| format!("invalid HCL: {error}"))
     }
+}
+
+/// Decodes an object from a file as Go does: names ignore case, and nulls and unknown fields are skipped.
+///
+/// # Errors
+/// A field has the wrong type.
+pub(crate) fn record<T: DeserializeOwned>(value: Value) -> Result<T, String> {
+    decode::known_fields(value)
 }
 
 /// Looks up a key case-insensitively.

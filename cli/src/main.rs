@@ -10,6 +10,7 @@
 //!
 //! Invariants
 //! - Results go to stdout and errors to stderr. The exit code is 0 or 1, and 2 only where Consul uses it.
+//! - Output holds no control characters from other users, except in the values that `kv get` prints.
 //! - A secret passed as input is never printed.
 
 mod allocator;
@@ -25,6 +26,7 @@ mod output;
 mod reference;
 mod runtime;
 mod table;
+mod terminal;
 
 use std::process::ExitCode;
 

@@ -4,6 +4,9 @@ use std::fmt::Display;
 use std::io::Write;
 use std::process::ExitCode;
 
+use crate::api::HOW_TO_SEND_A_TOKEN;
+use crate::terminal;
+
 /// The result of a command that ran to completion.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Output {
@@ -18,9 +21,7 @@ pub(crate) struct Output {
 impl Output {
     /// One line.
     pub(crate) fn line(text: impl Into<String>) -> Self {
-        let mut bytes = text.into().into_bytes();
-        bytes.push(b'\n');
-        Self { bytes, ..Self::default() }
+        Self::lines([text.into()])
     }
 
     /// One line per item. No items give empty output.
@@ -32,9 +33,15 @@ impl Output {
         output
     }
 
-    /// Appends a line of raw bytes.
+    /// Appends a line, with its control characters escaped.
     pub(crate) fn push_line(&mut self, line: &[u8]) {
-        self.bytes.extend_from_slice(line);
+        self.push_value(&terminal::text(&String::from_utf8_lossy(line)), b"");
+    }
+
+    /// Appends a line that ends in a KV value. Both parts are printed exactly.
+    pub(crate) fn push_value(&mut self, label: &str, value: &[u8]) {
+        self.bytes.extend_from_slice(label.as_bytes());
+        self.bytes.extend_from_slice(value);
         self.bytes.push(b'\n');
     }
 
@@ -66,8 +73,7 @@ impl Output {
         value
             .serialize(&mut serde_json::Serializer::with_formatter(&mut bytes, formatter))
             .map_err(Failure::because("Error printing JSON"))?;
-        bytes.push(b'\n');
-        Ok(Self { bytes, ..Self::default() })
+        Ok(Self::line(String::from_utf8_lossy(&bytes)))
     }
 }
 
@@ -105,7 +111,7 @@ impl Failure {
 pub(crate) fn report(result: Result<Output, Failure>) -> ExitCode {
     match result {
         Ok(Output { bytes, remark, code }) => {
-            eprint!("{remark}");
+            eprint!("{}", terminal::text(&remark));
             let mut out = std::io::stdout().lock();
             match out.write_all(&bytes).and_then(|()| out.flush()) {
                 Ok(()) => ExitCode::from(code),
@@ -118,7 +124,10 @@ pub(crate) fn report(result: Result<Output, Failure>) -> ExitCode {
             }
         }
         Err(failure) => {
-            eprintln!("{failure}");
+            eprintln!("{}", terminal::text(&failure.text));
+            if failure.text.contains("Permission denied: anonymous token") {
+                eprintln!("This command needs an ACL token: {HOW_TO_SEND_A_TOKEN}");
+            }
             ExitCode::from(failure.code)
         }
     }

@@ -1,5 +1,7 @@
 //! Formats tables in Consul's column layout.
 
+use crate::terminal;
+
 /// Spaces between the columns of lists.
 pub(crate) const LIST_GAP: usize = 2;
 /// Spaces between the columns of details.
@@ -7,8 +9,9 @@ pub(crate) const DETAIL_GAP: usize = 6;
 
 /// Pads each column to its widest cell plus `gap` spaces. Lines have no trailing spaces.
 pub(crate) fn columns<const N: usize>(rows: &[[String; N]], gap: usize) -> Vec<String> {
+    let rows: Vec<[String; N]> = rows.iter().map(|row| row.each_ref().map(|cell| terminal::field(cell))).collect();
     let mut widths = [0; N];
-    for row in rows {
+    for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }

@@ -13,6 +13,7 @@ mod dns;
 mod durability;
 mod events;
 mod failover;
+mod first_start;
 mod full_disk;
 mod half_open;
 mod https;

@@ -420,7 +420,9 @@ impl Table {
         let lines = (self.lines)(row, is_listed).map_err(Failure::because(UNREADABLE))?;
         let head: Head = Deserialize::deserialize(row).map_err(Failure::because(UNREADABLE))?;
         let meta = if flags.meta { head.meta(self.width) } else { Vec::new() };
-        Ok(Output::lines(lines.into_iter().chain(meta)))
+        // Rules and configurations may span lines, but a description must not forge further fields.
+        let shown = |line: String| if line.starts_with("Description:") { crate::terminal::field(&line) } else { line };
+        Ok(Output::lines(lines.into_iter().chain(meta).map(shown)))
     }
 }
 
@@ -474,7 +476,7 @@ impl Grants {
 
 /// Reads a string argument: a literal, `@FILE`, or `-` for stdin.
 fn text_of(source: &str) -> Result<String, Failure> {
-    String::from_utf8(input::given(source)?).map_err(|_| Failure::new(format!("{source} is not UTF-8 text")))
+    input::text(source, &input::given(source)?)
 }
 
 pub(super) async fn run(command: AclCommand) -> Result<Output, Failure> {

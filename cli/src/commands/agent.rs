@@ -17,7 +17,7 @@ use lictor_agent_core::control::{ControlRequest, Done};
 use lictor_agent_core::kubernetes::Pods;
 use lictor_agent_core::reload;
 use lictor_agent_core::tls_reload::{Followed, LOOK_INTERVAL, stamps};
-use lictor_config::{Config, Environment, Flags, Host};
+use lictor_config::{Config, ConfigErrors, Environment, Flags, Host, START_COMMAND};
 use lictor_runtime::metrics::Gauge;
 use lictor_runtime::{Resolver, SystemClock, SystemRng};
 use lictor_server::boot::{self, RunningAgent, ServerDeps};
@@ -257,11 +257,37 @@ fn port(text: &str) -> Result<i64, String> {
     port.ok_or_else(|| "expected a port from 1 to 65535, or -1 to disable".into())
 }
 
-pub(super) fn run(flags: AgentFlags) -> Result<Output, Failure> {
+/// Returns the `-insecure` flag, or else the value of `LICTOR_INSECURE`.
+pub(super) fn insecure(flag: Option<bool>) -> Result<Option<bool>, Failure> {
+    let variable = crate::input::variable("LICTOR_INSECURE").filter(|_| flag.is_none());
+    Ok(flag.or(variable.as_deref().map(go_bool).transpose().map_err(Failure::because("LICTOR_INSECURE"))?))
+}
+
+/// Returns the command line for a shell, unless it may hold a secret or need quoting.
+fn command_line(arguments: &[String]) -> Option<String> {
+    let is_plain = |argument: &String| {
+        !["encrypt", "hcl", "provider="].iter().any(|word| argument.trim_start_matches('-').starts_with(word))
+            && !argument.is_empty()
+            && argument.chars().all(|c| c.is_ascii_alphanumeric() || "-_=.,:/@+".contains(c))
+    };
+    arguments.iter().all(is_plain).then(|| arguments.join(" "))
+}
+
+fn invalid_configuration(errors: &ConfigErrors) -> Failure {
+    let arguments: Vec<String> = std::env::args_os().map(|argument| argument.to_string_lossy().into()).collect();
+    let text = errors.to_string();
+    let Some(line) = command_line(&arguments) else { return Failure::new(text) };
+    // The binary may not be in the PATH.
+    let init = format!("  {} init ", arguments.first().map_or("lictor", String::as_str));
+    Failure::new(text.replace(START_COMMAND, &line).replace("  lictor init ", &init))
+}
+
+pub(super) fn run(mut flags: AgentFlags) -> Result<Output, Failure> {
+    flags.extra.insecure = insecure(flags.extra.insecure)?;
     let workers = flags.worker_threads;
     let environment = Environment::read(|name| std::env::var(name).ok(), std::path::Path::is_dir);
     let flags = Flags { environment, ..flags.into_flags() };
-    let config = Config::load(&flags, &Host::of_this_machine()).map_err(|error| Failure::of(&error))?;
+    let config = Config::load(&flags, &Host::of_this_machine()).map_err(|errors| invalid_configuration(&errors))?;
     let log = logging::begin_with_sinks(&config.log)?;
     println!("==> Starting Consul agent...");
     let pid_file = config.pid_file.clone().map(PidFile::write).transpose()?;
@@ -460,7 +486,10 @@ fn banner(config: &Config, identity: &AgentIdentity, listeners: &Listeners) -> V
     let (lan, wan) = (gossip(config.ports.serf_lan), gossip(config.ports.serf_wan));
     let segment = if config.server { "<all>" } else { "" };
     let policy = if config.acl.default_allow { "allow" } else { "deny" };
-    let verified = "Verify Incoming: true, Verify Outgoing: true (Verify Hostname: true), Min Version: TLSv1_3";
+    let verifies = !config.insecure;
+    let verified = format!(
+        "Verify Incoming: {verifies}, Verify Outgoing: {verifies} (Verify Hostname: {verifies}), Min Version: TLSv1_3"
+    );
     let lines = [
         ("Version", format!("'{CONSUL_VERSION}' (Lictor '{LICTOR_VERSION}')")),
         ("Build Date", format!("'{BUILD_MOMENT}'")),
@@ -485,7 +514,7 @@ fn banner(config: &Config, identity: &AgentIdentity, listeners: &Listeners) -> V
         ("ACL Default Policy", policy.to_owned()),
         ("HTTPS TLS", format!("Verify Incoming: {}", config.https_tls.verify_incoming)),
         ("gRPC TLS", format!("Verify Incoming: {}", config.grpc_tls.verify_incoming)),
-        ("Internal RPC TLS", verified.to_owned()),
+        ("Internal RPC TLS", verified),
     ];
     let mut shown: Vec<String> =
         lines.into_iter().map(|(name, value)| format!("{name:>BANNER_WIDTH$}: {value}")).collect();
@@ -602,10 +631,19 @@ mod tests {
     #[test]
     fn pid_file_is_written_and_removed_on_drop() {
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("pid");
+        let path = directory.path().join("not-yet/pid");
         let file = PidFile::write(path.clone()).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), std::process::id().to_string());
         drop(file);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn command_line_with_a_possible_secret_is_not_repeated() {
+        let line = |text: &str| command_line(&text.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        assert_eq!(line("lictor agent -config-file=a.hcl").as_deref(), Some("lictor agent -config-file=a.hcl"));
+        for text in ["lictor agent -encrypt KEY", "lictor agent --hcl=a", "lictor agent -bind={{GetPrivateIP}}"] {
+            assert_eq!(line(text), None, "{text}");
+        }
     }
 }

@@ -188,7 +188,7 @@ async fn services(api: &Api, flags: &ServicesFlags) -> Result<Output, Failure> {
         return Ok(Output::remark("No services match the given query - try expanding your search."));
     }
     if !flags.tags {
-        return Ok(Output::lines(services.keys()));
+        return Ok(Output::lines(services.keys().map(|name| crate::terminal::field(name))));
     }
     let rows: Vec<_> = services
         .into_iter()

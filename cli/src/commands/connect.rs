@@ -81,12 +81,8 @@ async fn authority(command: CaCommand) -> Result<Output, Failure> {
         CaCommand::GetConfig(flags) => get_config(&Api::connect(&flags)?).await,
         CaCommand::SetConfig(flags) => {
             let named = flags.config_file.display().to_string();
-            let text = if named == "-" {
-                std::io::read_to_string(std::io::stdin())
-            } else {
-                std::fs::read_to_string(&flags.config_file)
-            };
-            let text = text.map_err(Failure::because(format!("-config-file {named}")))?;
+            let content = crate::input::named(&named).map_err(Failure::because("-config-file"))?;
+            let text = crate::input::text(&named, &content)?;
             let mut wanted: Value =
                 serde_json::from_str(&text).map_err(Failure::because(format!("-config-file {named}")))?;
             if let (true, Some(fields)) = (flags.force_without_cross_signing, wanted.as_object_mut()) {

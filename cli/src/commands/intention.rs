@@ -260,7 +260,7 @@ fn rows_of(flags: &CreateFlags) -> Result<Vec<Row>, Failure> {
         return flags
             .names
             .iter()
-            .map(|name| serde_json::from_slice(&input::named(name)?).map_err(Failure::because(name)))
+            .map(|name| input::record(input::structured(name)?).map_err(Failure::because(name)))
             .collect();
     }
     let [source, destination] = flags.names.as_slice() else {

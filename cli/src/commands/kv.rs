@@ -14,6 +14,7 @@ use crate::api::{Api, ApiFlags};
 use crate::input;
 use crate::output::{Failure, Output};
 use crate::table::{DETAIL_GAP, columns};
+use crate::terminal;
 
 /// Subcommands of `lictor kv`.
 #[derive(Subcommand)]
@@ -147,7 +148,7 @@ async fn get(api: &Api, flags: &GetFlags) -> Result<Output, Failure> {
         if flags.view.format == Format::Json {
             return Output::json(&keys.unwrap_or_default(), 2);
         }
-        return Ok(Output::lines(keys.unwrap_or_default()));
+        return Ok(Output::lines(keys.iter().flatten().map(|key| terminal::field(key))));
     }
     if flags.recurse {
         let entries: Option<Vec<KvEntry>> = api.find(&path_of(key), &[("recurse", "")]).await.map_err(failed())?;
@@ -170,7 +171,7 @@ async fn get(api: &Api, flags: &GetFlags) -> Result<Output, Failure> {
     } else if flags.detailed {
         details(&mut output, &entry, flags);
     } else {
-        output.push_line(&shown(&entry, flags.base64));
+        output.push_value("", &shown(&entry, flags.base64));
     }
     Ok(output)
 }
@@ -184,7 +185,7 @@ fn tree(entries: &[KvEntry], flags: &GetFlags) -> Output {
             }
             details(&mut output, entry, flags);
         } else {
-            output.push_line(&[entry.key.as_bytes(), b":", &shown(entry, flags.base64)].concat());
+            output.push_value(&format!("{}:", terminal::field(&entry.key)), &shown(entry, flags.base64));
         }
     }
     output
@@ -212,7 +213,7 @@ fn details(output: &mut Output, entry: &KvEntry, flags: &GetFlags) {
     }
     // The value may be binary, so it is printed outside the table, aligned to the widest label, "ModifyIndex".
     let name = format!("{:width$}", "Value", width = "ModifyIndex".len() + DETAIL_GAP);
-    output.push_line(&[name.as_bytes(), &shown(entry, flags.base64)].concat());
+    output.push_value(&name, &shown(entry, flags.base64));
 }
 
 async fn put(api: &Api, flags: &PutFlags) -> Result<Output, Failure> {
@@ -223,7 +224,9 @@ async fn put(api: &Api, flags: &PutFlags) -> Result<Output, Failure> {
     let data = flags.data.as_deref().unwrap_or_default();
     let mut value = input::given(data).map_err(|error| Failure::new(format!("Error! {error}")))?;
     if flags.base64 {
-        value = STANDARD.decode(value.trim_ascii()).map_err(Failure::because("Error! Cannot base 64 decode data"))?;
+        value = input::text("the data", &value)?.into_bytes();
+        value.retain(|byte| !byte.is_ascii_whitespace());
+        value = STANDARD.decode(&value).map_err(Failure::because("Error! Cannot base 64 decode data"))?;
     }
     let (index, number) = (flags.modify_index.to_string(), flags.flags.to_string());
     let mut query = Vec::new();

@@ -1,7 +1,7 @@
 //! `lictor maint`: controls maintenance mode of a node or service.
 
 use clap::Args;
-use lictor_client::encode_path;
+use lictor_client::encode_id;
 use serde_json::Value;
 
 use super::{Format, ViewFlags};
@@ -52,7 +52,7 @@ async fn maintain(api: &Api, flags: &MaintFlags) -> Result<Output, Failure> {
     query.extend(flags.reason.as_deref().map(|reason| ("reason", reason)));
     let (path, what, line) = match &flags.service {
         Some(id) => (
-            format!("/v1/agent/service/maintenance/{}", encode_path(id)),
+            format!("/v1/agent/service/maintenance/{}", encode_id(id)),
             "service",
             format!("Service maintenance is now {done} for {id:?}"),
         ),
@@ -88,7 +88,7 @@ async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
         };
         lines.extend([what.to_owned(), name, format!("  Reason: {reason}"), String::new()]);
     }
-    Ok(Output::lines(lines))
+    Ok(Output::lines(lines.iter().map(|line| crate::terminal::field(line))))
 }
 
 #[cfg(test)]

@@ -63,6 +63,8 @@ impl Row {
 
     fn address(&self) -> String {
         match self.addr.parse::<IpAddr>() {
+            // A member that does not gossip has no port.
+            _ if self.port == 0 => self.addr.clone(),
             Ok(address) => SocketAddr::new(address, self.port).to_string(),
             Err(_) => format!("{}:{}", self.addr, self.port),
         }
@@ -228,5 +230,11 @@ mod tests {
         let shown: Value = serde_json::from_str(&text(listed(flags).await.unwrap())).unwrap();
         assert_eq!(shown[0]["Name"], "s1");
         assert_eq!(shown[1]["Tags"]["build"], "1.21.4:abc");
+    }
+
+    #[test]
+    fn member_without_gossip_is_listed_without_port() {
+        let row = serde_json::json!({"Name": "a", "Addr": "127.0.0.1", "Port": 0, "Status": 1});
+        assert_eq!(Row::deserialize(&row).unwrap().address(), "127.0.0.1");
     }
 }

@@ -10,6 +10,7 @@ mod connect;
 mod debug;
 mod event;
 mod info;
+mod init;
 mod intention;
 mod join_token;
 mod keygen;
@@ -75,6 +76,8 @@ pub(crate) enum Command {
     ForceLeave(membership::ForceLeaveFlags),
     /// Print an agent's runtime statistics
     Info(ViewFlags),
+    /// Write keys, certificates, tokens and configuration for a secure cluster on machines
+    Init(init::InitFlags),
     /// Manage intentions, which allow or deny service-to-service traffic
     #[command(subcommand)]
     Intention(intention::IntentionCommand),
@@ -163,6 +166,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Exec(_) => Err(Failure::new(unsupported::EXEC)),
         Command::ForceLeave(flags) => run_here(membership::force_leave(flags)),
         Command::Info(flags) => run_here(info::run(flags)),
+        Command::Init(flags) => init::run(&flags),
         Command::Intention(command) => run_here(intention::run(command)),
         Command::Join(flags) => run_here(membership::join(flags)),
         Command::JoinToken(command) => run_here(join_token::run(command)),

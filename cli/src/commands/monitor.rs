@@ -6,6 +6,7 @@ use clap::Args;
 
 use crate::api::{Api, ApiFlags};
 use crate::output::{Failure, Output};
+use crate::terminal;
 
 /// Flags of `lictor monitor`.
 #[derive(Args)]
@@ -35,7 +36,10 @@ pub(super) async fn run(flags: MonitorFlags) -> Result<Output, Failure> {
             _ = tokio::signal::ctrl_c() => return Ok(Output::default()),
         };
         match next {
-            Ok(Some(bytes)) => match out.write_all(&bytes).and_then(|()| out.flush()) {
+            Ok(Some(bytes)) => match out
+                .write_all(terminal::text(&String::from_utf8_lossy(&bytes)).as_bytes())
+                .and_then(|()| out.flush())
+            {
                 // The reader closed the pipe.
                 Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(Output::default()),
                 written => written.map_err(Failure::because("Error writing the log"))?,

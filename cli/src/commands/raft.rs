@@ -296,7 +296,7 @@ async fn state(api: &Api, format: Format) -> Result<Output, Failure> {
             }
         }
     }
-    Ok(Output { bytes: text.into_bytes(), ..Output::default() })
+    Ok(Output { bytes: crate::terminal::text(&text).into_bytes(), ..Output::default() })
 }
 
 #[cfg(test)]

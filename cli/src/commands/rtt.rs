@@ -29,6 +29,8 @@ pub(crate) struct RttFlags {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Datacenter {
+    #[serde(default)]
+    datacenter: String,
     coordinates: Vec<WanCoordinate>,
 }
 
@@ -52,8 +54,12 @@ async fn estimate(api: &Api, flags: &RttFlags) -> Result<Output, Failure> {
         let failed = Failure::because("Error getting coordinates");
         let datacenters: Vec<Datacenter> = api.get("/v1/coordinate/datacenters", &[]).await.map_err(failed)?;
         let place = |name: &str| {
-            let mut all = datacenters.iter().flat_map(|it| &it.coordinates);
-            all.find(|it| it.node.eq_ignore_ascii_case(name)).map(|it| it.coord.clone())
+            let mut all = datacenters.iter().flat_map(|map| map.coordinates.iter().map(move |row| (map, row)));
+            // Agents of release 0.1.0 report the name with its datacenter.
+            let found = all.find(|(map, row)| {
+                [&format!("{}.{}", row.node, map.datacenter), &row.node].iter().any(|it| it.eq_ignore_ascii_case(name))
+            });
+            found.map(|(_, row)| row.coord.clone())
         };
         (place(&flags.one), place(&other), "WAN")
     } else {

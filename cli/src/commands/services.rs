@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
-use lictor_client::encode_path;
+use lictor_client::encode_id;
 use lictor_types::service::ServiceAddress;
 use serde_json::{Map, Value, json};
 
@@ -30,7 +30,7 @@ pub(crate) enum ServicesCommand {
 /// Flags of `lictor services register`.
 #[derive(Args, Default)]
 pub(crate) struct RegisterFlags {
-    /// HCL or JSON files with `service` or `services` definitions, or `-` for stdin.
+    /// HCL or JSON files or directories with `service` or `services` definitions, or `-` for stdin.
     #[arg(value_name = "FILE", required_unless_present = "name", conflicts_with = "name")]
     files: Vec<String>,
     /// Name of the service.
@@ -67,7 +67,7 @@ pub(crate) struct RegisterFlags {
 /// Flags of `lictor services deregister`.
 #[derive(Args, Default)]
 pub(crate) struct DeregisterFlags {
-    /// HCL or JSON files with `service` or `services` definitions, or `-` for stdin.
+    /// HCL or JSON files or directories with `service` or `services` definitions, or `-` for stdin.
     #[arg(value_name = "FILE", required_unless_present = "id", conflicts_with = "id")]
     files: Vec<String>,
     /// ID of the instance to deregister.
@@ -111,7 +111,7 @@ async fn deregister(api: &Api, flags: &DeregisterFlags) -> Result<Output, Failur
     let mut lines = Vec::new();
     for id in ids {
         api.client()
-            .put_bytes(&format!("/v1/agent/service/deregister/{}", encode_path(&id)), &[], bytes::Bytes::new())
+            .put_bytes(&format!("/v1/agent/service/deregister/{}", encode_id(&id)), &[], bytes::Bytes::new())
             .await
             .map_err(Failure::because(format!("Error deregistering service {id:?}")))?;
         lines.push(format!("Deregistered service: {id}"));
@@ -123,7 +123,11 @@ async fn deregister(api: &Api, flags: &DeregisterFlags) -> Result<Output, Failur
 fn tagged_address(text: &str) -> Result<(String, ServiceAddress), String> {
     let wrong = || "expected NAME=ADDRESS:PORT, with an IPv6 address in brackets".to_owned();
     let (name, place) = key_value(text).map_err(|_| wrong())?;
-    let (address, port) = place.rsplit_once(':').ok_or_else(wrong)?;
+    // As in Consul, the port is optional.
+    let has_port = !place.ends_with(']') && place.parse::<std::net::IpAddr>().is_err();
+    let Some((address, port)) = place.rsplit_once(':').filter(|_| has_port) else {
+        return Ok((name, ServiceAddress { address: place.trim_matches(['[', ']']).to_owned(), port: 0 }));
+    };
     let port = port.parse().map_err(|_| wrong())?;
     let bare = address.trim_start_matches('[').trim_end_matches(']');
     if bare.contains(':') && !address.starts_with('[') {
@@ -158,26 +162,32 @@ fn of_flags(flags: &RegisterFlags) -> Value {
     Value::Object(service)
 }
 
-/// Reads the `service` blocks and `services` lists of the files.
-fn of_files(files: &[String]) -> Result<Vec<Value>, Failure> {
+/// Reads the `service` blocks and `services` lists of files, and of the configuration files in directories.
+fn of_files(paths: &[String]) -> Result<Vec<Value>, Failure> {
     let mut services = Vec::new();
-    for file in files {
+    for path in paths {
         let before = services.len();
-        let content = input::structured(file).map_err(Failure::because("Error"))?;
-        for key in ["service", "services"] {
-            match input::field(&content, key) {
-                Some(Value::Array(several)) => services.extend(several.iter().cloned()),
-                Some(one @ Value::Object(_)) => services.push(one.clone()),
-                Some(_) => {
-                    return Err(Failure::new(format!("Error: {file}: {key} must be an object or a list of them")));
-                }
-                None => {}
-            }
+        for file in (lictor_config::Flags { config_paths: vec![path.into()], ..Default::default() }).files() {
+            services.extend(of_file(&file.display().to_string())?);
         }
         if services.len() == before {
             return Err(Failure::new(format!(
-                "Error: {file} defines no service: expected a block such as service {{ name = \"web\" }}"
+                "Error: {path} defines no service: expected a block such as service {{ name = \"web\" }}"
             )));
+        }
+    }
+    Ok(services)
+}
+
+fn of_file(file: &str) -> Result<Vec<Value>, Failure> {
+    let content = input::structured(file).map_err(Failure::because("Error"))?;
+    let mut services = Vec::new();
+    for key in ["service", "services"] {
+        match input::field(&content, key) {
+            Some(Value::Array(several)) => services.extend(several.iter().cloned()),
+            Some(one @ Value::Object(_)) => services.push(one.clone()),
+            None | Some(Value::Null) => {}
+            Some(_) => return Err(Failure::new(format!("Error: {file}: {key} must be an object or a list of them"))),
         }
     }
     Ok(services)
@@ -239,7 +249,11 @@ mod tests {
             of_flags(&flags),
             json!({"Name": "web", "SocketPath": "/run/web", "TaggedAddresses": addresses, "Tags": [], "Meta": {}})
         );
-        for wrong in ["10.0.0.1:80", "lan=10.0.0.1", "lan=10.0.0.1:http", "lan=fd00::1"] {
+        for address in ["10.0.0.1", "fd00::1", "db.example"] {
+            let parsed = tagged_address(&format!("lan={address}")).unwrap().1;
+            assert_eq!(parsed, ServiceAddress { address: address.into(), port: 0 });
+        }
+        for wrong in ["10.0.0.1:80", "lan=10.0.0.1:http"] {
             assert!(tagged_address(wrong).is_err(), "{wrong}");
         }
     }
@@ -253,5 +267,21 @@ mod tests {
         std::fs::write(&file, "{}").unwrap();
         let error = of_files(&[file.to_str().unwrap().to_owned()]).unwrap_err().to_string();
         assert!(error.contains("defines no service"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn directory_is_read_and_an_id_may_start_with_a_slash() {
+        let fake = Fake::answering(&[("PUT /v1/agent/service/deregister/%2Fa/b", 200, "")]).await;
+        let directory = tempfile::tempdir().unwrap();
+        for (name, text) in [
+            ("a.json", "\u{feff}{\"service\": {\"id\": \"/a/b\"}}"),
+            ("agent.hcl", "server = false"),
+            ("notes.txt", "?"),
+        ] {
+            std::fs::write(directory.path().join(name), text).unwrap();
+        }
+        let flags =
+            DeregisterFlags { files: vec![directory.path().display().to_string()], ..DeregisterFlags::default() };
+        assert_eq!(text(deregister(&fake.api(), &flags).await.unwrap()), "Deregistered service: /a/b\n");
     }
 }

@@ -285,7 +285,7 @@ fn in_family_of(advertised: IpAddr, listener: SocketAddr) -> SocketAddr {
 }
 
 fn read_ca(path: &Path) -> Result<String, Failure> {
-    std::fs::read_to_string(path).map_err(Failure::because(format!("-ca-file {}", path.display())))
+    lictor_runtime::text::read(path).map_err(Failure::because(format!("-ca-file {}", path.display())))
 }
 
 #[cfg(test)]

@@ -151,7 +151,7 @@ fn create_certificate(flags: &CertFlags) -> Result<Output, Failure> {
     let ca_file = flags.ca.clone().unwrap_or_else(|| format!("{}-agent-ca.pem", flags.domain).into());
     let key_file = flags.key.clone().unwrap_or_else(|| format!("{}-agent-ca-key.pem", flags.domain).into());
     let read = |path: &Path, what: &str| {
-        std::fs::read_to_string(flags.directory.join(path))
+        lictor_runtime::text::read(&flags.directory.join(path))
             .map_err(Failure::because(format!("Error reading {what} {}", path.display())))
             .map(zeroize::Zeroizing::new)
     };

@@ -19,11 +19,15 @@ pub(crate) struct ValidateFlags {
     /// Print only warnings and errors.
     #[arg(long)]
     quiet: bool,
+    /// Validate as for `lictor agent -insecure`. Can also be set with LICTOR_INSECURE.
+    #[arg(long)]
+    insecure: bool,
 }
 
 pub(super) fn run(flags: ValidateFlags) -> Result<Output, Failure> {
-    let ValidateFlags { paths: config_paths, config_format, quiet } = flags;
-    let sources = Flags { config_paths, config_format, ..Flags::default() };
+    let ValidateFlags { paths: config_paths, config_format, quiet, insecure } = flags;
+    let more = super::agent::insecure(insecure.then_some(true))?.map(|value| ("insecure", value.into()));
+    let sources = Flags { config_paths, config_format, more: more.into_iter().collect(), ..Flags::default() };
     let config = Config::load(&sources, &Host::of_this_machine())
         .map_err(|problems| Failure::new(format!("Config validation failed: {problems}")))?;
     let mut output = if quiet { Output::default() } else { Output::line("Configuration is valid!") };
@@ -44,7 +48,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("agent.hcl");
         std::fs::write(&file, text).unwrap();
-        run(ValidateFlags { paths: vec![file], config_format: None, quiet: false })
+        run(ValidateFlags { paths: vec![file], config_format: None, quiet: false, insecure: false })
     }
 
     #[test]

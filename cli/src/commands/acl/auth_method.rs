@@ -406,8 +406,7 @@ pub(crate) struct LoginFlags {
 
 /// Exchanges a bearer token for an ACL token.
 pub(crate) async fn log_in(flags: LoginFlags) -> Result<Output, Failure> {
-    let bearer_token = String::from_utf8(input::file(&flags.bearer_token_file)?);
-    let bearer_token = bearer_token.map_err(|_| Failure::new("The bearer token is not valid UTF-8"))?;
+    let bearer_token = input::text("The bearer token", &input::file(&flags.bearer_token_file)?)?;
     if bearer_token.trim().is_empty() {
         return Err(Failure::new(format!("No bearer token found in {}", flags.bearer_token_file.display())));
     }

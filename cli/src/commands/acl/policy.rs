@@ -120,7 +120,7 @@ pub(super) async fn run(command: PolicyCommand) -> Result<Output, Failure> {
 async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
     let mut policy = Policy { name: flags.name.clone(), ..Policy::default() };
     flags.write.onto(&mut policy)?;
-    TABLE.create(api, &policy, &flags.show).await
+    Ok(with_warnings(TABLE.create(api, &policy, &flags.show).await?, &policy))
 }
 
 async fn update(api: &Api, flags: &UpdateFlags) -> Result<Output, Failure> {
@@ -133,7 +133,14 @@ async fn update(api: &Api, flags: &UpdateFlags) -> Result<Output, Failure> {
         policy.name.clone_from(name);
     }
     flags.write.onto(&mut policy)?;
-    TABLE.update(api, &policy.id, &policy, &flags.show).await
+    Ok(with_warnings(TABLE.update(api, &policy.id, &policy, &flags.show).await?, &policy))
+}
+
+/// Adds a warning for each word without effect in a policy that the servers accepted.
+fn with_warnings(mut output: Output, policy: &Policy) -> Output {
+    let warnings = lictor_server::acl_rule_warnings(&policy.rules).unwrap_or_else(|problem| vec![problem]);
+    output.remark.extend(warnings.iter().map(|warning| format!("WARNING: {warning}\n")));
+    output
 }
 
 /// Subcommands of `lictor acl templated-policy`.

@@ -8,6 +8,10 @@ use crate::arguments::go_bool;
 /// Less common agent flags.
 #[derive(Args, Default)]
 pub(super) struct ExtraFlags {
+    /// Run without certificates, keys and ACLs on any address, as Consul does by default (Lictor extension). All agents
+    /// of a cluster need it. Can also be set with LICTOR_INSECURE.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = go_bool)]
+    pub(super) insecure: Option<bool>,
     /// Allow HTTP writes only from this network. May be specified multiple times.
     #[arg(long, value_name = "CIDR")]
     allow_write_http_from: Vec<String>,
@@ -81,6 +85,7 @@ impl ExtraFlags {
     pub(super) fn into_keys(self) -> Vec<(&'static str, Value)> {
         let texts = |values: Vec<String>| (!values.is_empty()).then(|| Value::from(values));
         let keys = [
+            ("insecure", self.insecure.map(Value::from)),
             ("http_config.allow_write_http_from", texts(self.allow_write_http_from)),
             ("serf_lan_allowed_cidrs", texts(self.serf_lan_allowed_cidrs)),
             ("serf_wan_allowed_cidrs", texts(self.serf_wan_allowed_cidrs)),

@@ -9,7 +9,10 @@ pub(super) struct PidFile(PathBuf);
 
 impl PidFile {
     pub(super) fn write(path: PathBuf) -> Result<Self, Failure> {
-        std::fs::write(&path, std::process::id().to_string())
+        // The directory is often one that the agent would create later, on the way to its data directory.
+        let created = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        created
+            .and_then(|()| std::fs::write(&path, std::process::id().to_string()))
             .map_err(Failure::because(format!("cannot write the pid file {}", path.display())))?;
         Ok(Self(path))
     }

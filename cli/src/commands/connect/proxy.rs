@@ -250,7 +250,7 @@ fn of_registration(service: &NodeService) -> Result<ProxySettings, Failure> {
         SocketAddr::new(address(&proxy.local_service_address, Ipv4Addr::LOCALHOST)?, proxy.local_service_port);
     let upstreams = proxy.upstreams.iter().map(|upstream| {
         let named = || format!("upstream {:?}", upstream.destination_name);
-        if upstream.destination_type != "service" {
+        if !matches!(upstream.destination_type.as_str(), "" | "service") {
             return Err(Failure::new(format!(
                 "{}: the built-in proxy does not support prepared query upstreams; use `lictor connect envoy`",
                 named()

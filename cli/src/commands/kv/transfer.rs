@@ -63,7 +63,9 @@ pub(super) async fn export(flags: &ExportFlags) -> Result<Output, Failure> {
 
 pub(super) async fn import(flags: &ImportFlags) -> Result<Output, Failure> {
     let data = input::given(&flags.data).map_err(|error| Failure::new(format!("Error! {error}")))?;
-    let entries: Vec<Exported> = serde_json::from_slice(&data).map_err(Failure::because("Cannot unmarshal data"))?;
+    const INVALID: &str = "Cannot unmarshal data";
+    let entries = serde_json::from_str(&input::text(INVALID, &data)?).map_err(Failure::because(INVALID))?;
+    let entries: Vec<Exported> = input::record(entries).map_err(Failure::because(INVALID))?;
     let api = Api::connect(&flags.api)?;
     let mut output = Output::default();
     for Exported { key, flags: number, value } in entries {
@@ -108,5 +110,13 @@ mod tests {
         let failed = import(&flags(r#"[{"key":"b","flags":0,"value":""}]"#)).await.unwrap_err();
         assert!(failed.to_string().starts_with("Error! Failed writing data for key p/b"), "{failed}");
         assert!(import(&flags("x")).await.unwrap_err().to_string().starts_with("Cannot unmarshal data"));
+    }
+
+    #[tokio::test]
+    async fn import_reads_api_responses_and_wrapped_base64() {
+        let fake = Fake::answering(&[("PUT /v1/kv/a?flags=0", 200, "true")]).await;
+        let data = "\u{feff}[{\"LockIndex\": 0, \"Key\": \"a\", \"Flags\": null, \"Value\": \"eHl6\\r\\neHl6\\n\"}]";
+        let done = import(&ImportFlags { data: data.into(), prefix: String::new(), api: fake.flags() }).await.unwrap();
+        assert_eq!((done.bytes, fake.last_body()), (b"Imported: a\n".to_vec(), "xyzxyz".to_owned()));
     }
 }
