@@ -191,7 +191,7 @@ fn check_purpose(certificate: &X509Certificate<'_>) -> Result<(), CaError> {
 #[cfg(test)]
 mod tests {
     use lictor_runtime::SystemRng;
-    use rcgen::{CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose, RsaKeySize, SanType};
+    use rcgen::{CertificateParams, DnType, DnValue, IsCa, Issuer, KeyPair, KeyUsagePurpose, RsaKeySize, SanType};
 
     use super::super::{INTERMEDIATE_LIFETIME, LEAF_LIFETIME};
     use super::*;
