@@ -533,6 +533,7 @@ fn needs_leader(operation: &Operation) -> bool {
         | Operation::JoinTokens
         | Operation::JudgeExpiry(_)
         | Operation::DeleteJoinToken(_)
+        | Operation::ReleaseService(..)
         | Operation::JoinServer(_)
         | Operation::RemoveServer(_)
         | Operation::ReadIndex
@@ -567,6 +568,7 @@ fn needs_leader(operation: &Operation) -> bool {
         | Operation::SnapshotOpen(_)
         | Operation::SnapshotRead(_)
         | Operation::Usage
+        | Operation::ServiceClaims
         | Operation::FollowEvents(_)
         | Operation::CompareState(_)
         | Operation::Keyring(_)

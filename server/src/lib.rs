@@ -17,6 +17,7 @@ pub mod archive;
 pub mod boot;
 pub mod bootstrap;
 mod cert_expiry;
+mod claims;
 mod compat;
 pub mod core;
 mod csr_rate_limit;

@@ -63,6 +63,8 @@ impl ServerDatacenter {
             Operation::CreateJoinToken(request) => self.create_join_token(credential, &request).await,
             Operation::JoinTokens => self.join_tokens(credential).await.map(Report::JoinTokens),
             Operation::DeleteJoinToken(id) => self.delete_join_token(credential, &id).await,
+            Operation::ServiceClaims => self.service_claims(credential).await.map(Report::ServiceClaims),
+            Operation::ReleaseService(service, owner) => self.release_service(credential, &service, owner).await,
             Operation::JoinServer(server) => self.join_server(&server).await,
             Operation::Probe => Ok(Report::Probe(self.current_probe())),
             Operation::RemoveServer(id) => self.remove_server(credential, &id).await,

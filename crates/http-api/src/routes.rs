@@ -16,7 +16,7 @@ use crate::endpoints::{
     acl, acl_tokens, agent, agent_checks, agent_health, agent_membership, agent_services, agent_tokens, authorize,
     ca_configuration, catalog, config_entries, connect, coordinate, discovery_chain, event, gateways, health,
     intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, operator, operator_raft, peering,
-    prepared_query, session, snapshot, status, txn, ui, usage,
+    prepared_query, service_claims, session, snapshot, status, txn, ui, usage,
 };
 use crate::error::text;
 
@@ -280,6 +280,8 @@ fn mesh_and_cluster() -> Table {
         ("/v1/status/peers", endpoint().get(status::peers)),
         ("/v1/operator/join-token", endpoint().get(operator::join_tokens).put(operator::create_join_token)),
         ("/v1/operator/join-token/{*name}", endpoint().delete(operator::delete_join_token)),
+        ("/v1/operator/service-claims", endpoint().get(service_claims::list)),
+        ("/v1/operator/service-claims/{*name}", endpoint().delete(service_claims::release)),
     ]
 }
 

@@ -362,6 +362,11 @@ impl Store {
         self.binding_rules.rows().filter(move |rule| rule.auth_method == method)
     }
 
+    /// The ID of the role of this name.
+    pub fn role_id(&self, name: &str) -> Option<&str> {
+        self.roles.named(name).map(|role| role.id.as_str())
+    }
+
     /// Whether there is a role of this name.
     pub fn has_role(&self, name: &str) -> bool {
         self.roles.named(name).is_some()

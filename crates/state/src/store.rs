@@ -179,6 +179,7 @@ impl Store {
             Command::ClusterInitialize(it) => Ok(self.cluster.initialize(it)),
             Command::AuthorityInitialize(it) => Ok(self.cluster.initialize_authority(commit, indexes, it)),
             Command::ServiceClaim(it) => self.cluster.claim(it),
+            Command::ServiceRelease(it) => Ok(self.cluster.release(it)),
             Command::CoordinatesSet(rows) => Ok(self.set_coordinates(commit, rows)),
             Command::ServerRemoved(id) => Ok(self.cluster.remember_removed(id)),
             Command::NodeLogin(it) => self.node_login(commit, it),
@@ -226,6 +227,11 @@ impl Store {
     /// The join token whose secret has this HMAC. It may have expired since the last command.
     pub fn join_token(&self, lookup: &[u8; 32]) -> Option<&JoinToken> {
         self.tokens.join_token(lookup).map(|token| &**token)
+    }
+
+    /// Each claimed service name, in lower case, with its Kubernetes namespace.
+    pub fn service_claims(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.cluster.claims.iter().map(|(service, namespace)| (&**service, &**namespace))
     }
 
     /// All join tokens. Some may have expired since the last command.

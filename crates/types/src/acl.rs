@@ -150,6 +150,12 @@ impl Link {
     }
 }
 
+/// The name of the role that the pods of a Kubernetes ServiceAccount get at login, if such a role exists.
+pub fn service_account_role(datacenter: &str, namespace: &str, service_account: &str) -> String {
+    // Role names cannot contain `.`, and Kubernetes names cannot contain `_`.
+    format!("kubernetes_{datacenter}_{namespace}_{}", service_account.replace('.', "_"))
+}
+
 /// A named set of ACL rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[cbor(map)]

@@ -100,6 +100,9 @@ pub enum Command {
     /// callers with limited permissions. Clients never send it.
     #[n(15)]
     RegisterWithin(#[n(0)] Box<BoundedRegistration>),
+    /// Releases a claim, unless another namespace has it. Release 0.1.0 cannot apply this.
+    #[n(16)]
+    ServiceRelease(#[n(0)] ServiceClaim),
     /// Admits a node: atomically consumes its join token and stores its login token. Rejected if another node owns the
     /// name.
     #[n(60)]

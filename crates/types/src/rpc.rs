@@ -256,6 +256,12 @@ pub enum Operation {
     /// Revoke the join token with this ID.
     #[n(62)]
     DeleteJoinToken(#[n(0)] String),
+    /// Lists the service names that Kubernetes namespaces have claimed.
+    #[n(63)]
+    ServiceClaims,
+    /// Releases a claimed service name; with a namespace, only if that namespace has it.
+    #[n(64)]
+    ReleaseService(#[n(0)] String, #[n(1)] Option<String>),
     /// Reset the TTL of the session with this ID.
     #[n(20)]
     RenewSession(#[n(0)] String),
@@ -469,6 +475,9 @@ pub enum Report {
     /// Response to `JoinTokens`.
     #[n(60)]
     JoinTokens(#[n(0)] Vec<JoinToken>),
+    /// Response to `ServiceClaims`.
+    #[n(61)]
+    ServiceClaims(#[n(0)] Vec<crate::command::ServiceClaim>),
     /// Response to `RenewSession`: none when there is no such session.
     #[n(20)]
     Session(#[n(0)] Option<Box<Session>>),

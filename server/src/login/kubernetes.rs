@@ -82,13 +82,13 @@ impl KubernetesLogin {
         Self { config_file, resolver }
     }
 
-    /// Verifies the token and authorizes its ServiceAccount for the requested services. Returns the claims that bind
-    /// each service to the pod's namespace.
+    /// Verifies the token and authorizes its ServiceAccount for the requested services. Returns the pod, and the
+    /// claims that bind each service to the pod's namespace.
     ///
     /// # Errors
     /// The configuration is unreadable, the API server does not respond, the token is invalid, or the ServiceAccount is
     /// not authorized.
-    pub(crate) async fn review(&self, login: &Login) -> Result<Vec<ServiceClaim>, ApiError> {
+    pub(crate) async fn review(&self, login: &Login) -> Result<(Pod, Vec<ServiceClaim>), ApiError> {
         let text = read_small(&self.config_file)?;
         let (config, extensions) =
             parse(&text).map_err(|error| ApiError::failed(format!("{}: {error}", self.config_file.display())))?;
@@ -102,7 +102,7 @@ impl KubernetesLogin {
         mut config: KubernetesLoginConfig,
         extensions: Extensions,
         login: &Login,
-    ) -> Result<Vec<ServiceClaim>, ApiError> {
+    ) -> Result<(Pod, Vec<ServiceClaim>), ApiError> {
         let named = extensions.service_naming.then(|| named_audience(&config.audience, &login.services));
         let audiences: Vec<&str> = std::iter::once(config.audience.as_str()).chain(named.as_deref()).collect();
         let (pod, confirmed) = review::ask(&self.resolver, &config, &login.proof, &audiences).await?;
@@ -112,11 +112,12 @@ impl KubernetesLogin {
         {
             config.namespaces.push(pod.namespace.clone());
         }
-        if named.is_some_and(|named| confirmed.contains(&named)) {
+        let claims = if named.is_some_and(|named| confirmed.contains(&named)) {
             decide_named(&config, &pod, login)
         } else {
             decide(&config, &pod, login)
-        }
+        }?;
+        Ok((pod, claims))
     }
 }
 

@@ -18,6 +18,7 @@ mod selector;
 use lictor_rpc::login::{self, LOGIN_LIMIT};
 use lictor_runtime::{Resolver, Stream};
 use lictor_state::access::LeaderTask;
+use lictor_types::acl::{Link, service_account_role};
 use lictor_types::command::{LoginRenewal, NameRight, NodeLogin};
 use lictor_types::rpc::{Credential, Login, LoginGrant, LoginHello, LoginReply, Operation, Report};
 use lictor_types::{ApiError, Command, NodeName, Requirement, Resource, Timestamp, Token};
@@ -73,16 +74,21 @@ struct Judged {
     right: NameRight,
     /// HMAC of the join token that the login consumes.
     join_token: Option<[u8; 32]>,
+    /// The ACL role of the pod's ServiceAccount, if it has one.
+    role: Option<Link>,
 }
 
 /// Verifies and grants a login. Leader only.
 pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Result<LoginGrant, ApiError> {
     let judged = match &datacenter.logins.kubernetes {
         Some(kubernetes) if kubernetes::looks_like_token(&request.proof) => {
-            for claim in kubernetes.review(request).await? {
+            let (pod, claims) = kubernetes.review(request).await?;
+            for claim in claims {
                 datacenter.carry_out(LeaderTask::Login, Command::ServiceClaim(claim)).await?;
             }
-            Judged { right: NameRight::Proven, join_token: None }
+            let role = service_account_role(&datacenter.settings.datacenter, &pod.namespace, &pod.service_account);
+            let role = datacenter.published.load().role_id(&role).map(Link::to);
+            Judged { right: NameRight::Proven, join_token: None, role }
         }
         _ => judge_join_token(datacenter, request).await?,
     };
@@ -177,7 +183,7 @@ async fn judge_join_token(datacenter: &ServerDatacenter, request: &Login) -> Res
             FAILED_AFTER.as_secs()
         )));
     }
-    Ok(Judged { right, join_token: Some(lookup) })
+    Ok(Judged { right, join_token: Some(lookup), role: None })
 }
 
 /// Creates the login's ACL token. Fails if another node owns the name or the join token was used in the meantime.
@@ -195,6 +201,7 @@ async fn let_in(
         description: format!("token created via login of {}", request.node),
         service_identities: request.services.iter().map(|service| service.as_str().into()).collect(),
         node_identities: vec![request.node.as_str().into()],
+        roles: judged.role.into_iter().collect(),
         create_time: datacenter.now(),
         // The token expires with the certificate, and every renewal extends it.
         expiration_time: Some(until),

@@ -168,6 +168,10 @@ impl Datacenter for FakeDatacenter {
                 ..Token::default()
             })),
             Operation::CreateJoinToken(_) => Report::JoinToken(Credential::new("join-secret"), Some("join-id".into())),
+            Operation::ServiceClaims => Report::ServiceClaims(vec![lictor_types::command::ServiceClaim {
+                service: "web".into(),
+                namespace: "shop".into(),
+            }]),
             Operation::JoinTokens => Report::JoinTokens(vec![JoinToken {
                 lookup: [4; 32],
                 services: vec!["web".into()],

@@ -128,6 +128,15 @@ impl Cluster {
         }
     }
 
+    pub(crate) fn release(&mut self, claim: &ServiceClaim) -> Effect {
+        let service = Key::from(claim.service.to_ascii_lowercase());
+        if self.claims.get(&service).is_none_or(|owner| **owner != *claim.namespace) {
+            return Effect::NotApplied;
+        }
+        self.claims.remove(&service);
+        Effect::Applied
+    }
+
     pub(crate) fn set_autopilot(&mut self, commit: &mut Commit, indexes: &mut Indexes, set: &AutopilotSet) -> Effect {
         let stored = self.autopilot.as_ref();
         if set.cas.is_some_and(|cas| cas != stored.map_or(Index(0), |it| it.modify_index)) {

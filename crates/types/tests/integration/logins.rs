@@ -49,6 +49,11 @@ fn login_encoding_is_stable() {
     check("command-join-token-set-named", Command::JoinTokenSet(join_token.clone()));
     check("report-join-tokens", Report::JoinTokens(vec![join_token]));
     check("report-join-token-with-id", Report::JoinToken(Credential::new("s"), Some("0404".into())));
+    let claim = lictor_types::command::ServiceClaim { service: "web".into(), namespace: "apps".into() };
+    check("command-service-release", Command::ServiceRelease(claim.clone()));
+    check("report-service-claims", Report::ServiceClaims(vec![claim]));
+    check("operation-service-claims", Operation::ServiceClaims);
+    check("operation-release-service", Operation::ReleaseService("web".into(), Some("apps".into())));
     check("operation-join-tokens", Operation::JoinTokens);
     check("operation-delete-join-token", Operation::DeleteJoinToken("0404".into()));
     let create = CreateJoinToken { services: vec!["web".into()], valid_seconds: 60, node: None, reusable: false };

@@ -333,6 +333,9 @@ fn command_of(line: &str) -> Command {
             coord: at(arguments.word(2).parse::<f64>().unwrap() / 1000.0),
         }]),
         "claim" => Command::ServiceClaim(ServiceClaim { service: first.into(), namespace: arguments.word(3).into() }),
+        "release-claim" => {
+            Command::ServiceRelease(ServiceClaim { service: first.into(), namespace: arguments.word(3).into() })
+        }
         "set-autopilot" => Command::AutopilotSet(AutopilotSet {
             config: AutopilotConfig {
                 cleanup_dead_servers: !arguments.has("keep-dead"),

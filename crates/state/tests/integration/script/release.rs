@@ -24,7 +24,8 @@ type Written = (Vec<ByteVec>, Store);
 type Folder = (&'static str, fn() -> Written);
 
 /// All golden folders.
-const FOLDERS: [Folder; 2] = [("release-0.1.0", write), ("release-0.1.0-access", write_access)];
+const FOLDERS: [Folder; 3] =
+    [("release-0.1.0", write), ("release-0.1.0-access", write_access), ("service-release", write_service_release)];
 
 /// An upper bound on command and section numbers.
 const NUMBERS: u32 = 1_000;
@@ -200,6 +201,13 @@ fn write() -> Written {
 fn write_access() -> Written {
     let mut runner = Runner::default();
     let said = lines(&mut runner, ACCESS);
+    written(runner, &said)
+}
+
+/// The one command that is newer than release 0.1.0.
+fn write_service_release() -> Written {
+    let mut runner = Runner::default();
+    let said = lines(&mut runner, "claim web for shop\nclaim db for shop\nrelease-claim web for shop");
     written(runner, &said)
 }
 
