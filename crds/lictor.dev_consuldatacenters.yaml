@@ -91,6 +91,13 @@ spec:
                     maxItems: 256
                     type: array
                     x-kubernetes-list-type: set
+                  mode:
+                    description: Whether the operator syncs consul-k8s' resources.
+                    enum:
+                    - Ignore
+                    - Manage
+                    nullable: true
+                    type: string
                   trust:
                     description: Which config entries a member namespace may write.
                     enum:

@@ -11,7 +11,7 @@ mod spec;
 mod status;
 
 pub use access::{Acl, Decision, Dns};
-pub use config::{Config, Trust};
+pub use config::{Config, Mode, Trust};
 pub use inject::{Binding, Inject, Naming, Redirect};
 pub use servers::{DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE, Servers, Storage};
 pub use spec::{

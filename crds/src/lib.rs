@@ -1,12 +1,13 @@
 //! Lictor's custom resources: the Rust types and the CRD YAML generated from them.
 //!
 //! Invariants
-//! - The committed YAML file equals the output of [`yaml`]; a test compares them.
+//! - The committed YAML files equal the output of [`files`]; a test compares them.
 //! - Defaults live in the schema only: the operator never writes a default back into a spec.
-//! - Every list has `maxItems`, so that the API server can bound the cost of CEL rules.
+//! - Every list of a `ConsulDatacenter` has `maxItems`, so that the API server can bound the cost of CEL rules.
 
 mod compat;
 pub mod datacenter;
+pub mod policy;
 
 use kube::CustomResourceExt;
 
@@ -16,10 +17,25 @@ pub use compat::*;
 /// The name of the file in this crate's directory that holds the output of [`yaml`].
 pub const YAML_FILE: &str = "lictor.dev_consuldatacenters.yaml";
 
-/// Returns the CRD as YAML, for `kubectl apply --server-side -f -`.
+/// The directories that hold the output of [`files`], relative to the repository.
+pub const DIRECTORIES: [&str; 2] = ["crds", "charts/lictor/crds"];
+
+/// Returns the `ConsulDatacenter` CRD as YAML, for `kubectl apply --server-side -f -`.
 pub fn yaml() -> String {
-    let definition = serde_json::to_value(datacenter::ConsulDatacenter::crd()).expect("the CRD serializes to JSON");
-    let text = serde_saphyr::to_string(&definition).expect("JSON serializes to YAML");
+    render(&serde_json::to_value(datacenter::ConsulDatacenter::crd()).expect("the CRD serializes to JSON"))
+}
+
+/// Returns the file name and the YAML of every CRD.
+pub fn files() -> Vec<(String, String)> {
+    let mut files = vec![(YAML_FILE.to_owned(), yaml())];
+    for kind in policy::Kind::ALL {
+        files.push((format!("{}_{}.yaml", kind.group(), kind.plural()), render(&kind.definition())));
+    }
+    files
+}
+
+fn render(definition: &serde_json::Value) -> String {
+    let text = serde_saphyr::to_string(definition).expect("JSON serializes to YAML");
     format!(
         "# Generated from the types of crate lictor-crds by `cargo run -p lictor-crds --example write`. Do not edit.\n\
          ---\n{text}"
@@ -28,14 +44,21 @@ pub fn yaml() -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::datacenter::*;
-    use super::{CustomResourceExt, YAML_FILE, yaml};
+    use super::{CustomResourceExt, DIRECTORIES, files, yaml};
 
     #[test]
     fn committed_yaml_matches_the_types() {
-        let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(YAML_FILE);
-        let committed = std::fs::read_to_string(&path).expect("the generated file is committed");
-        assert!(committed == yaml(), "{YAML_FILE} is stale: run `cargo run -p lictor-crds --example write`");
+        let expected: BTreeMap<_, _> = files().into_iter().collect();
+        for directory in DIRECTORIES {
+            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(directory);
+            let names = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
+            let read = |name: String| (name.clone(), std::fs::read_to_string(path.join(name)).unwrap());
+            let committed: BTreeMap<_, _> = names.filter(|name| name.ends_with(".yaml")).map(read).collect();
+            assert!(committed == expected, "{directory} is stale: run `cargo run -p lictor-crds --example write`");
+        }
     }
 
     #[test]

@@ -52,7 +52,8 @@ enum OperatorCommand {
 pub(super) fn run(flags: OperatorFlags) -> Result<Output, Failure> {
     match flags.command {
         Some(OperatorCommand::Crds) => {
-            return Ok(Output { bytes: lictor_crds::yaml().into_bytes(), ..Output::default() });
+            let bytes = lictor_crds::files().into_iter().flat_map(|(_, yaml)| yaml.into_bytes()).collect();
+            return Ok(Output { bytes, ..Output::default() });
         }
         Some(OperatorCommand::Usage(command)) => return run_here(super::usage::run(command)),
         Some(OperatorCommand::Raft(command)) => return run_here(raft::run_raft(command)),
@@ -93,7 +94,8 @@ mod tests {
     #[test]
     fn crds_command_prints_generated_yaml() {
         let flags = OperatorFlags { command: Some(OperatorCommand::Crds), log_level: Level::Info, log_json: false };
-        assert_eq!(run(flags).unwrap().bytes, lictor_crds::yaml().into_bytes());
+        let printed = String::from_utf8(run(flags).unwrap().bytes).unwrap();
+        assert!(printed.starts_with(&lictor_crds::yaml()) && printed.contains("\n    kind: ServiceIntentions\n"));
     }
 
     /// Consul users run `consul operator` without arguments to list its subcommands.

@@ -18,6 +18,12 @@ pub struct Config {
     #[schemars(length(max = 256), inner(length(min = 1, max = 63)))]
     #[x_kube(merge_strategy = ListMerge::Set)]
     pub admin_namespaces: Vec<String>,
+
+    /// Whether the operator syncs resources of the group `consul.hashicorp.com`. By default it does so for the kinds
+    /// whose CRD is Lictor's, and ignores those whose CRD consul-k8s installed. `Manage` syncs all, and removes
+    /// consul-k8s' finalizers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mode: Option<Mode>,
 }
 
 /// Which config entries a member namespace may write.
@@ -27,4 +33,13 @@ pub enum Trust {
     Owner,
     /// All.
     Any,
+}
+
+/// Whether the operator syncs consul-k8s' resources.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum Mode {
+    /// It touches neither the resources nor their entries.
+    Ignore,
+    /// It syncs them.
+    Manage,
 }

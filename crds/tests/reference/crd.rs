@@ -8,7 +8,7 @@ use crate::{code, properties, type_of};
 const INTRODUCTION: &str = "\
 # ConsulDatacenter
 
-API version `lictor.dev/v1alpha1`, namespaced, short name `cdc`. It is Lictor's only custom resource.
+API version `lictor.dev/v1alpha1`, namespaced, short name `cdc`.
 `spec: {}` is valid and selects every default. `kubectl explain consuldatacenter.spec` shows the same descriptions.
 
 [Install](../how-to/kubernetes/install.md) has an example and lists the objects that the operator creates.

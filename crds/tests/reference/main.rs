@@ -4,6 +4,7 @@
 
 mod crd;
 mod helm_values;
+mod policy;
 
 use lictor_reference::Page;
 use serde_json::Value;
@@ -24,6 +25,11 @@ const CONSTRAINTS: [(&str, &str); 9] = [
 #[test]
 fn crd_page_is_current() {
     check("docs/reference/crd.md", "crds/src", &crd::page());
+}
+
+#[test]
+fn policy_page_is_current() {
+    check("docs/reference/policy-fields.md", "crds/src/policy", &policy::page());
 }
 
 #[test]

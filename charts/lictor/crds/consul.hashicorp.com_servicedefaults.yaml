@@ -1,0 +1,390 @@
+# Generated from the types of crate lictor-crds by `cargo run -p lictor-crds --example write`. Do not edit.
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    lictor.dev/crd-revision: "1"
+  name: servicedefaults.consul.hashicorp.com
+spec:
+  group: consul.hashicorp.com
+  names:
+    categories:
+    - lictor
+    kind: ServiceDefaults
+    listKind: ServiceDefaultsList
+    plural: servicedefaults
+    shortNames:
+    - service-defaults
+    singular: servicedefaults
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .status.conditions[?(@.type=="Synced")].status
+      name: Synced
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Enforced")].status
+      name: Enforced
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Synced")].reason
+      name: Reason
+      type: string
+    - jsonPath: .status.lastSyncedTime
+      name: Last Synced
+      type: date
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    - jsonPath: .status.conditions[?(@.type=="Synced")].message
+      name: Message
+      priority: 1
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: Protocol and proxy settings of the service with this name.
+        properties:
+          spec:
+            properties:
+              balanceInboundConnections:
+                description: "`exact_balance` spreads connections evenly over the proxy's threads."
+                type: string
+              destination:
+                description: >-
+                  An address outside the catalog, reached through a terminating gateway. Admin
+                  namespaces only.
+                properties:
+                  addresses:
+                    description: Host names or IP addresses.
+                    items:
+                      type: string
+                    type: array
+                  port:
+                    description: TCP port.
+                    type: integer
+                type: object
+              envoyExtensions:
+                description: >-
+                  Extensions for Envoy proxies on machines. Stored, but sidecars do not act on
+                  it. Admin namespaces only.
+                items:
+                  properties:
+                    arguments:
+                      description: Arguments of the extension.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    name:
+                      description: Name of the extension.
+                      type: string
+                    required:
+                      description: Fails the configuration if the extension cannot be applied.
+                      type: boolean
+                  type: object
+                type: array
+              expose:
+                description: HTTP paths that are served without mTLS.
+                properties:
+                  checks:
+                    description: Exposes the paths of the service's HTTP and gRPC checks.
+                    type: boolean
+                  paths:
+                    description: Paths to expose.
+                    items:
+                      properties:
+                        listenerPort:
+                          description: Port on which the proxy listens.
+                          type: integer
+                        localPathPort:
+                          description: Port of the application.
+                          type: integer
+                        path:
+                          description: The path.
+                          type: string
+                        protocol:
+                          description: "`http` or `http2`."
+                          type: string
+                      type: object
+                    type: array
+                type: object
+              externalSNI:
+                description: TLS server name of a service outside the mesh.
+                type: string
+              localConnectTimeoutMs:
+                description: Timeout for connecting to the application.
+                type: integer
+              localRequestTimeoutMs:
+                description: Timeout for the application's response.
+                type: integer
+              maxInboundConnections:
+                description: Maximum concurrent inbound connections of each instance.
+                type: integer
+              maxRequestHeadersKB:
+                description: Maximum size of a request's headers. Not implemented.
+                type: integer
+              meshGateway:
+                description: Use of mesh gateways between datacenters.
+                properties:
+                  mode:
+                    description: Which datacenter's gateway a caller dials. One of `none`, `local`, `remote`.
+                    type: string
+                type: object
+              mode:
+                description: "Proxy mode. Rejected: use the pod annotation consul.hashicorp.com/transparent-proxy, or inject.transparent of the ConsulDatacenter."
+                type: string
+              mutualTLSMode:
+                description: "`permissive` also accepts plain connections, if the Mesh sets `allowEnablingPermissiveMutualTLS`. One of `strict`, `permissive`."
+                type: string
+              protocol:
+                description: >-
+                  Protocol of the service. Routing needs HTTP. One of `tcp`, `http`, `http2`,
+                  `grpc`.
+                type: string
+              rateLimits:
+                description: Inbound rate limits. Stored, but sidecars do not act on it.
+                properties:
+                  instanceLevel:
+                    description: Limits of each instance.
+                    properties:
+                      requestsMaxBurst:
+                        description: Largest burst.
+                        type: integer
+                      requestsPerSecond:
+                        description: Average rate.
+                        type: integer
+                      routes:
+                        description: Limits for single paths.
+                        items:
+                          properties:
+                            pathExact:
+                              description: Matches this path.
+                              type: string
+                            pathPrefix:
+                              description: Matches paths that start with this string.
+                              type: string
+                            pathRegex:
+                              description: Matches paths that this RE2 expression matches entirely.
+                              type: string
+                            requestsMaxBurst:
+                              description: Largest burst.
+                              type: integer
+                            requestsPerSecond:
+                              description: Average rate.
+                              type: integer
+                          type: object
+                        type: array
+                    type: object
+                type: object
+              transparentProxy:
+                description: Settings of transparent mode.
+                properties:
+                  dialedDirectly:
+                    description: Lets Envoy callers dial single instances. Sidecars always allow that.
+                    type: boolean
+                  outboundListenerPort:
+                    description: "Port for redirected traffic. Rejected: the injector sets the port."
+                    type: integer
+                type: object
+              upstreamConfig:
+                description: How this service calls other services.
+                properties:
+                  defaults:
+                    description: Settings for all upstreams.
+                    properties:
+                      connectTimeoutMs:
+                        description: Timeout for connecting to an instance.
+                        type: integer
+                      envoyClusterJSON:
+                        description: >-
+                          Replaces Envoy's cluster. Stored, but sidecars do not act on it. Admin
+                          namespaces only.
+                        type: string
+                      envoyListenerJSON:
+                        description: >-
+                          Replaces Envoy's listener. Stored, but sidecars do not act on it. Admin
+                          namespaces only.
+                        type: string
+                      limits:
+                        description: Limits of each caller.
+                        properties:
+                          maxConcurrentRequests:
+                            description: Maximum requests in flight.
+                            type: integer
+                          maxConnections:
+                            description: Maximum open connections.
+                            type: integer
+                          maxPendingRequests:
+                            description: Maximum requests awaiting a connection.
+                            type: integer
+                        type: object
+                      meshGateway:
+                        description: Use of mesh gateways between datacenters.
+                        properties:
+                          mode:
+                            description: Which datacenter's gateway a caller dials. One of `none`, `local`, `remote`.
+                            type: string
+                        type: object
+                      name:
+                        description: The upstream service. Only in `overrides`.
+                        type: string
+                      namespace:
+                        description: Consul Enterprise namespace. Only `default` and `*` are accepted.
+                        type: string
+                      partition:
+                        description: Consul Enterprise partition. Only `default` and `*` are accepted.
+                        type: string
+                      passiveHealthCheck:
+                        description: "Outlier detection: ejects failing instances from load balancing."
+                        properties:
+                          baseEjectionTime:
+                            description: Duration of the first ejection. Defaults to `30s`.
+                            type: string
+                          consecutive5xx:
+                            description: Consecutive 5xx responses that eject an instance. Not implemented.
+                            type: integer
+                          consecutiveGatewayFailure:
+                            description: Consecutive gateway errors that eject an instance. Not implemented.
+                            type: integer
+                          enforcingConsecutive5xx:
+                            description: Probability in percent that those failures eject it.
+                            type: integer
+                          enforcingConsecutiveGatewayFailure:
+                            description: Probability in percent that those errors eject it. Not implemented.
+                            type: integer
+                          interval:
+                            description: Time between reviews of the ejections.
+                            type: string
+                          maxEjectionPercent:
+                            description: Largest share of the instances that may be ejected.
+                            type: integer
+                          maxFailures:
+                            description: Consecutive failures that eject an instance.
+                            type: integer
+                        type: object
+                      peer:
+                        description: Cluster peer of the upstream. Stored, but sidecars do not act on it.
+                        type: string
+                      protocol:
+                        description: Overrides the upstream's protocol.
+                        type: string
+                    type: object
+                  overrides:
+                    description: Settings for single upstreams.
+                    items:
+                      properties:
+                        connectTimeoutMs:
+                          description: Timeout for connecting to an instance.
+                          type: integer
+                        envoyClusterJSON:
+                          description: >-
+                            Replaces Envoy's cluster. Stored, but sidecars do not act on it. Admin
+                            namespaces only.
+                          type: string
+                        envoyListenerJSON:
+                          description: >-
+                            Replaces Envoy's listener. Stored, but sidecars do not act on it. Admin
+                            namespaces only.
+                          type: string
+                        limits:
+                          description: Limits of each caller.
+                          properties:
+                            maxConcurrentRequests:
+                              description: Maximum requests in flight.
+                              type: integer
+                            maxConnections:
+                              description: Maximum open connections.
+                              type: integer
+                            maxPendingRequests:
+                              description: Maximum requests awaiting a connection.
+                              type: integer
+                          type: object
+                        meshGateway:
+                          description: Use of mesh gateways between datacenters.
+                          properties:
+                            mode:
+                              description: Which datacenter's gateway a caller dials. One of `none`, `local`, `remote`.
+                              type: string
+                          type: object
+                        name:
+                          description: The upstream service. Only in `overrides`.
+                          type: string
+                        namespace:
+                          description: Consul Enterprise namespace. Only `default` and `*` are accepted.
+                          type: string
+                        partition:
+                          description: Consul Enterprise partition. Only `default` and `*` are accepted.
+                          type: string
+                        passiveHealthCheck:
+                          description: "Outlier detection: ejects failing instances from load balancing."
+                          properties:
+                            baseEjectionTime:
+                              description: Duration of the first ejection. Defaults to `30s`.
+                              type: string
+                            consecutive5xx:
+                              description: Consecutive 5xx responses that eject an instance. Not implemented.
+                              type: integer
+                            consecutiveGatewayFailure:
+                              description: Consecutive gateway errors that eject an instance. Not implemented.
+                              type: integer
+                            enforcingConsecutive5xx:
+                              description: Probability in percent that those failures eject it.
+                              type: integer
+                            enforcingConsecutiveGatewayFailure:
+                              description: Probability in percent that those errors eject it. Not implemented.
+                              type: integer
+                            interval:
+                              description: Time between reviews of the ejections.
+                              type: string
+                            maxEjectionPercent:
+                              description: Largest share of the instances that may be ejected.
+                              type: integer
+                            maxFailures:
+                              description: Consecutive failures that eject an instance.
+                              type: integer
+                          type: object
+                        peer:
+                          description: Cluster peer of the upstream. Stored, but sidecars do not act on it.
+                          type: string
+                        protocol:
+                          description: Overrides the upstream's protocol.
+                          type: string
+                      type: object
+                    type: array
+                type: object
+            type: object
+          status:
+            properties:
+              conditions:
+                description: "`Synced`: the servers have this spec. `Enforced`: the sidecars act on all of it."
+                items:
+                  properties:
+                    lastTransitionTime:
+                      format: date-time
+                      type: string
+                    message:
+                      type: string
+                    observedGeneration:
+                      type: integer
+                    reason:
+                      type: string
+                    status:
+                      type: string
+                    type:
+                      type: string
+                  required:
+                  - type
+                  - status
+                  type: object
+                type: array
+              lastSyncedTime:
+                description: When a change last synced.
+                format: date-time
+                type: string
+              observedGeneration:
+                description: The generation that this status describes.
+                type: integer
+            type: object
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}

@@ -1,0 +1,123 @@
+# Generated from the types of crate lictor-crds by `cargo run -p lictor-crds --example write`. Do not edit.
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
+  annotations:
+    lictor.dev/crd-revision: "1"
+  name: terminatinggateways.consul.hashicorp.com
+spec:
+  group: consul.hashicorp.com
+  names:
+    categories:
+    - lictor
+    kind: TerminatingGateway
+    listKind: TerminatingGatewayList
+    plural: terminatinggateways
+    shortNames:
+    - terminating-gateway
+    singular: terminatinggateway
+  scope: Namespaced
+  versions:
+  - additionalPrinterColumns:
+    - jsonPath: .status.conditions[?(@.type=="Synced")].status
+      name: Synced
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Enforced")].status
+      name: Enforced
+      type: string
+    - jsonPath: .status.conditions[?(@.type=="Synced")].reason
+      name: Reason
+      type: string
+    - jsonPath: .status.lastSyncedTime
+      name: Last Synced
+      type: date
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    - jsonPath: .status.conditions[?(@.type=="Synced")].message
+      name: Message
+      priority: 1
+      type: string
+    name: v1alpha1
+    schema:
+      openAPIV3Schema:
+        description: >-
+          Services behind the terminating gateway with this name. The operator runs no
+          gateway.
+        properties:
+          spec:
+            properties:
+              deployment:
+                description: A Deployment that runs the gateway. Not implemented.
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+              services:
+                description: The services behind the gateway.
+                items:
+                  properties:
+                    caFile:
+                      description: The gateway's file with the CA that verifies the service.
+                      type: string
+                    certFile:
+                      description: The gateway's file with its client certificate.
+                      type: string
+                    disableAutoHostRewrite:
+                      description: Keeps the request's `Host` header.
+                      type: boolean
+                    keyFile:
+                      description: The gateway's file with that certificate's key.
+                      type: string
+                    name:
+                      description: The service, or `*` for all.
+                      type: string
+                    namespace:
+                      description: Consul Enterprise namespace. Only `default` and `*` are accepted.
+                      type: string
+                    secretRef:
+                      description: A Secret with the certificates. Not implemented.
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    sni:
+                      description: TLS server name of the service.
+                      type: string
+                  type: object
+                type: array
+            type: object
+          status:
+            properties:
+              conditions:
+                description: "`Synced`: the servers have this spec. `Enforced`: the sidecars act on all of it."
+                items:
+                  properties:
+                    lastTransitionTime:
+                      format: date-time
+                      type: string
+                    message:
+                      type: string
+                    observedGeneration:
+                      type: integer
+                    reason:
+                      type: string
+                    status:
+                      type: string
+                    type:
+                      type: string
+                  required:
+                  - type
+                  - status
+                  type: object
+                type: array
+              lastSyncedTime:
+                description: When a change last synced.
+                format: date-time
+                type: string
+              observedGeneration:
+                description: The generation that this status describes.
+                type: integer
+            type: object
+        type: object
+    served: true
+    storage: true
+    subresources:
+      status: {}

@@ -1,0 +1,136 @@
+//! Builds the CustomResourceDefinition of a kind from its fields.
+//!
+//! The schema checks types and required fields. The operator checks values, so that the result is the same with
+//! consul-k8s' CRDs.
+
+use serde_json::{Map, Value, json};
+
+use super::{CONSUL_GROUP, Fields, Kind, Shape, VERSION};
+
+/// The annotation that distinguishes Lictor's CRDs from consul-k8s' CRDs of the same names.
+pub const REVISION_ANNOTATION: &str = "lictor.dev/crd-revision";
+
+impl Kind {
+    /// The CustomResourceDefinition.
+    pub fn definition(self) -> Value {
+        let mut names = json!({
+            "kind": self.name(),
+            "listKind": format!("{}List", self.name()),
+            "plural": self.plural(),
+            "singular": self.name().to_ascii_lowercase(),
+            "categories": ["lictor"],
+        });
+        if let Some(short) = self.entry_kind().filter(|_| !matches!(self, Self::Mesh | Self::JwtProvider)) {
+            names["shortNames"] = json!([short]);
+        }
+        json!({
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": { "name": self.definition_name(), "annotations": { REVISION_ANNOTATION: "1" } },
+            "spec": {
+                "group": self.group(),
+                "names": names,
+                "scope": if self.is_namespaced() { "Namespaced" } else { "Cluster" },
+                "versions": [{
+                    "name": VERSION,
+                    "served": true,
+                    "storage": true,
+                    "subresources": { "status": {} },
+                    "additionalPrinterColumns": self.columns(),
+                    "schema": { "openAPIV3Schema": self.schema() },
+                }],
+            },
+        })
+    }
+
+    fn columns(self) -> Vec<Value> {
+        let column = |name: &str, kind: &str, path: &str| json!({ "name": name, "type": kind, "jsonPath": path });
+        let condition = |name: &str, field: &str| format!(".status.conditions[?(@.type==\"{name}\")].{field}");
+        let mut columns = vec![column("Synced", "string", &condition("Synced", "status"))];
+        if self.entry_kind().is_some() {
+            columns.push(column("Enforced", "string", &condition("Enforced", "status")));
+        }
+        columns.push(column("Reason", "string", &condition("Synced", "reason")));
+        columns.push(column("Last Synced", "date", ".status.lastSyncedTime"));
+        columns.push(column("Age", "date", ".metadata.creationTimestamp"));
+        let mut message = column("Message", "string", &condition("Synced", "message"));
+        message["priority"] = json!(1);
+        columns.push(message);
+        columns
+    }
+
+    fn schema(self) -> Value {
+        let mut spec = object(self.fields());
+        if self == Self::ServiceIntentions {
+            spec["properties"]["destination"]["properties"]["name"]["x-kubernetes-validations"] = json!([{
+                "rule": "self == oldSelf",
+                "message": "the destination is immutable: create another ServiceIntentions",
+            }]);
+        }
+        let mut schema = json!({
+            "type": "object",
+            "description": self.description(),
+            "properties": { "spec": spec, "status": status() },
+        });
+        // consul-k8s accepts a resource without a spec, such as an empty ServiceDefaults.
+        if self.group() != CONSUL_GROUP {
+            schema["required"] = json!(["spec"]);
+        }
+        schema
+    }
+}
+
+fn object(fields: Fields) -> Value {
+    let mut properties = Map::new();
+    for field in fields {
+        let mut property = schema(field.shape);
+        property["description"] = field.documentation().into();
+        properties.insert(field.name.to_owned(), property);
+    }
+    let mut object = json!({ "type": "object", "properties": properties });
+    let required: Vec<_> = fields.iter().filter(|field| field.is_required).map(|field| field.name).collect();
+    if !required.is_empty() {
+        object["required"] = json!(required);
+    }
+    object
+}
+
+fn schema(shape: Shape) -> Value {
+    match shape {
+        Shape::Text | Shape::OneOf(_) | Shape::Duration => json!({ "type": "string" }),
+        Shape::Integer => json!({ "type": "integer" }),
+        Shape::Number => json!({ "type": "number" }),
+        Shape::Boolean => json!({ "type": "boolean" }),
+        Shape::Free => json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true }),
+        Shape::Object(fields) => object(fields),
+        Shape::List(item) => json!({ "type": "array", "items": schema(*item) }),
+        Shape::Map(value) => json!({ "type": "object", "additionalProperties": schema(*value) }),
+    }
+}
+
+fn status() -> Value {
+    let text = json!({ "type": "string" });
+    json!({
+        "type": "object",
+        "properties": {
+            "observedGeneration": { "type": "integer", "description": "The generation that this status describes." },
+            "lastSyncedTime": { "type": "string", "format": "date-time", "description": "When a change last synced." },
+            "conditions": {
+                "type": "array",
+                "description": "`Synced`: the servers have this spec. `Enforced`: the sidecars act on all of it.",
+                "items": {
+                    "type": "object",
+                    "required": ["type", "status"],
+                    "properties": {
+                        "type": text,
+                        "status": text,
+                        "reason": text,
+                        "message": text,
+                        "observedGeneration": { "type": "integer" },
+                        "lastTransitionTime": { "type": "string", "format": "date-time" },
+                    },
+                },
+            },
+        },
+    })
+}

@@ -1,0 +1,51 @@
+//! `docs/reference/policy-fields.md`, from the tables of fields.
+
+use lictor_crds::policy::{Kind, Shape};
+use lictor_reference::{header, row};
+
+const INTRODUCTION: &str = "\
+# Fields of policy resources
+
+The fields of `spec`, as `kubectl explain` shows them. `[]` stands for the items of a list and `*` for the keys of a map.
+[Policy resources](policy-resources.md) describes conditions, ownership and which namespace may write what.
+";
+
+pub(crate) fn page() -> String {
+    let mut page = INTRODUCTION.to_owned();
+    for kind in Kind::ALL {
+        page.push_str(&format!("\n## {}\n\n`{}`. {}\n\n", kind.name(), kind.api_version(), kind.description()));
+        page.push_str(&header(&["field", "type", "description"]));
+        rows(&mut page, "", Shape::Object(kind.fields()));
+    }
+    page
+}
+
+/// Appends the fields below `path`, depth first.
+fn rows(page: &mut String, path: &str, shape: Shape) {
+    match shape {
+        Shape::List(item) => rows(page, &format!("{path}[]"), *item),
+        Shape::Map(value) => rows(page, &format!("{path}.*"), *value),
+        Shape::Object(fields) => {
+            for field in fields {
+                let path = if path.is_empty() { field.name.to_owned() } else { format!("{path}.{}", field.name) };
+                let kind = format!("{}{}", type_of(field.shape), if field.is_required { ", required" } else { "" });
+                page.push_str(&row(&[&format!("`{path}`"), &kind, &field.documentation()]));
+                rows(page, &path, field.shape);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn type_of(shape: Shape) -> String {
+    match shape {
+        Shape::Text | Shape::OneOf(_) => "string".to_owned(),
+        Shape::Duration => "duration".to_owned(),
+        Shape::Integer => "integer".to_owned(),
+        Shape::Number => "number".to_owned(),
+        Shape::Boolean => "boolean".to_owned(),
+        Shape::Free | Shape::Object(_) => "object".to_owned(),
+        Shape::List(item) => format!("list of {}", type_of(*item)),
+        Shape::Map(value) => format!("map of {}", type_of(*value)),
+    }
+}
