@@ -94,17 +94,28 @@ impl<T: PartialEq> Cache<T> {
         self.0.borrow().iter().flat_map(BTreeMap::values).cloned().collect()
     }
 
+    /// All objects like [`Self::all`], or `None` before the first complete list.
+    pub(crate) fn listed(&self) -> Option<Vec<Arc<T>>> {
+        Some(self.0.borrow().as_ref()?.values().cloned().collect())
+    }
+
+    /// Forgets the list, after its watch was stopped.
+    pub(crate) fn clear(&self) {
+        self.0.send_replace(None);
+    }
+
     /// Fills the cache from a watch, with the objects for which `trim` returns a value. Never returns.
     pub(crate) async fn follow<K>(&self, api: Api<K>, config: watcher::Config, trim: fn(&K) -> Option<T>)
     where
-        K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
+        K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
     {
+        let resource = api.resource_url().to_owned();
         let mut events = watcher::watcher(api, config.page_size(PAGE_SIZE)).default_backoff().boxed();
         let mut listed = Objects::new();
         while let Some(event) = events.next().await {
             match event {
                 Ok(event) => self.apply(event, &mut listed, trim),
-                Err(error) => tracing::warn!(kind = %K::kind(&()), %error, "watch failed; retrying"),
+                Err(error) => tracing::warn!(resource, %error, "watch failed; retrying"),
             }
         }
     }

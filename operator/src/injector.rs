@@ -52,12 +52,14 @@ pub(crate) async fn run(
     settings: Arc<OperatorSettings>,
     known: Store<ConsulDatacenter>,
     caches: Caches,
+    policy: crate::config::Watches,
     shutdown: CancellationToken,
 ) -> Result<(), InjectorError> {
     let (published, credential) = watch::channel(None);
     let tasks = Tasks::new();
     let has_cni = std::env::var(CNI_VARIABLE).is_ok_and(|value| value == "true");
-    let webhook = webhook::Webhook { client: client.clone(), known, caches, image: settings.image.clone(), has_cni };
+    let webhook =
+        webhook::Webhook { client: client.clone(), known, caches, policy, image: settings.image.clone(), has_cni };
     let keeping = certificate::keep(client, settings.clone(), Arc::new(SystemClock), published);
     let serving = serve::serve(settings, webhook, credential, tasks.clone(), shutdown);
     let ended = tokio::select! {

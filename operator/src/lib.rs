@@ -5,6 +5,7 @@
 //! pod created ─webhook─> decide ─> patch        (every replica)
 //! pod changed ─watch─> readiness, Events        (leader only)
 //! endpoints changed ─watch─> address table      (leader only)
+//! policy resource ─watch─> config entries, ACLs (leader only)
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```
 //!
@@ -15,10 +16,12 @@
 //!   optimistic concurrency.
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
+mod acl;
 mod address_table;
 mod api_client;
 mod cache;
 mod cluster;
+mod config;
 mod container;
 mod datacenter;
 mod events;
@@ -115,7 +118,9 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
                 }
             });
         let caches = cache::Caches::default();
-        let injecting = injector::run(client.clone(), settings.clone(), known, caches.clone(), shutdown.clone());
+        let policy = config::Watches::new(known.clone(), caches.namespaces.clone());
+        let injecting =
+            injector::run(client.clone(), settings.clone(), known, caches.clone(), policy.clone(), shutdown.clone());
         let injecting = async { injecting.await.map_err(OperatorError::Injector) };
         let tenure = leader_election::Tenure::default();
         let leading = leader_election::while_leading(
@@ -124,11 +129,12 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             &settings.namespace,
             &settings.pod_name,
             shutdown.clone(),
-            lead(tenure.fence(client.clone()), settings.clone(), caches.clone(), shutdown.clone()),
+            lead(tenure.fence(client.clone()), settings.clone(), caches.clone(), policy.clone(), shutdown.clone()),
         );
         tokio::select! {
             () = watching => Ok(()), // A watch with back-off does not end.
             () = caches.watch_for_admission(client.clone()) => Ok(()),
+            () = policy.watch(client.clone()) => Ok(()),
             ended = both(&shutdown, injecting, leading) => ended,
         }
     })
@@ -154,7 +160,13 @@ async fn both<E>(
 }
 
 /// Runs the leader-only tasks.
-async fn lead(client: Client, settings: Arc<OperatorSettings>, caches: cache::Caches, shutdown: CancellationToken) {
+async fn lead(
+    client: Client,
+    settings: Arc<OperatorSettings>,
+    caches: cache::Caches,
+    policy: config::Watches,
+    shutdown: CancellationToken,
+) {
     let controller = Controller::new(Api::<ConsulDatacenter>::all(client.clone()), watcher::Config::default())
         .owns(Api::<StatefulSet>::all(client.clone()), watcher::Config::default().labels(names::MANAGED_SELECTOR))
         .with_config(controller::Config::default().concurrency(CONCURRENT_DATACENTERS));
@@ -185,6 +197,7 @@ async fn lead(client: Client, settings: Arc<OperatorSettings>, caches: cache::Ca
         () = caches.watch_pods(client.clone()) => {}
         () = address_table::keep(client.clone(), known.clone(), caches.clone()) => {}
         () = readiness::keep(client.clone(), known.clone(), caches.pods.clone()) => {}
+        () = config::keep(client.clone(), policy, events.clone()) => {}
         () = pod_events::keep(client.clone(), events, caches.clone()) => {}
         () = rbac::keep(client.clone(), settings.clone(), known.clone()) => {}
         () = node_gc::keep(client.clone(), known.clone(), caches.pods.clone(), servers) => {}

@@ -164,6 +164,7 @@ async fn within<T>(asking: impl Future<Output = Result<T, ClientError>>) -> Resu
     Ok(tokio::time::timeout(CALL_TIMEOUT, asking).await.map_err(|_| CallError::TimedOut)??)
 }
 
+/// A client of one server.
 pub(crate) fn client(host: &str, access: &Access) -> Result<Client, ClientError> {
     Client::new(ClientSettings {
         address: format!("https://{host}:{HTTPS_PORT}"),

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use k8s_openapi::ByteString;
-use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
 use lictor_identity::{CaError, ServerCa, ServerCertificateRequest};
 use lictor_runtime::Clock;
@@ -190,27 +190,35 @@ async fn trust(
     data: &BTreeMap<String, ByteString>,
 ) -> Result<(), CertificateError> {
     let bundle = data.get("bundle.crt").ok_or(CertificateError::Unusable)?;
-    let configurations = Api::<MutatingWebhookConfiguration>::all(client.clone());
     let name = &settings.webhook_configuration;
+    // The validating webhook is optional, so its failure must not hold back the injector's certificate.
+    if let Err(error) =
+        set_bundle(client, ApiResource::erase::<ValidatingWebhookConfiguration>(&()), name, bundle).await
+    {
+        warn("failed to update the caBundle of the validating webhook", &error);
+    }
+    set_bundle(client, ApiResource::erase::<MutatingWebhookConfiguration>(&()), name, bundle).await
+}
+
+async fn set_bundle(
+    client: &Client,
+    kind: ApiResource,
+    name: &str,
+    bundle: &ByteString,
+) -> Result<(), CertificateError> {
+    let configurations = Api::<DynamicObject>::all_with(client.clone(), &kind);
     let found = configurations.get(name).await?;
-    let webhooks = found.webhooks.unwrap_or_default();
-    if webhooks.iter().all(|webhook| webhook.client_config.ca_bundle.as_ref() == Some(bundle)) {
+    let (webhooks, bundle) = (found.data["webhooks"].as_array().into_iter().flatten(), json!(bundle));
+    if webhooks.clone().all(|webhook| webhook["clientConfig"]["caBundle"] == bundle) {
         return Ok(());
     }
     // Apply only the list key and our field, so that the chart keeps ownership of the rest.
-    let webhooks: Vec<_> = webhooks
-        .iter()
-        .map(|webhook| json!({ "name": webhook.name, "clientConfig": { "caBundle": bundle } }))
-        .collect();
-    let patch = json!({
-        "apiVersion": "admissionregistration.k8s.io/v1",
-        "kind": "MutatingWebhookConfiguration",
-        "metadata": { "name": name },
-        "webhooks": webhooks,
-    });
+    let webhooks: Vec<_> =
+        webhooks.map(|webhook| json!({ "name": webhook["name"], "clientConfig": { "caBundle": bundle } })).collect();
+    let patch = json!({ "apiVersion": kind.api_version, "kind": kind.kind, "metadata": { "name": name }, "webhooks": webhooks });
     let params = PatchParams::apply(FIELD_MANAGER).force();
     configurations.patch(name, &params, &Patch::Apply(&patch)).await?;
-    tracing::info!(configuration = name, "updated webhook caBundle");
+    tracing::info!(kind = kind.kind, configuration = name, "updated webhook caBundle");
     Ok(())
 }
 

@@ -31,17 +31,19 @@ pub(crate) struct Webhook {
     pub client: Client,
     pub known: Store<ConsulDatacenter>,
     pub caches: Caches,
+    pub policy: crate::config::Watches,
     /// The sidecar's image, unless a datacenter names one.
     pub image: String,
     /// Whether the chart installs the CNI plugin.
     pub has_cni: bool,
 }
 
-/// The routes for pods that have an inject annotation, and for pods of labelled namespaces.
+/// The routes for pods that have an inject annotation, for pods of labelled namespaces, and for policy resources.
 pub(super) fn router(webhook: Webhook) -> Router {
     type Shared = State<Arc<Webhook>>;
     type Body = Json<AdmissionReview<Pod>>;
     Router::new()
+        .route("/validate", crate::config::admission::route(webhook.client.clone(), webhook.policy.clone()))
         .route("/inject", post(|State(it): Shared, Json(body): Body| async move { it.admit(body, false).await }))
         .route(
             "/inject/namespace",

@@ -1,0 +1,75 @@
+{{- $configResources := list "meshes" "proxydefaults" "servicedefaults" "serviceintentions" "serviceresolvers" "servicesplitters" "servicerouters" "ingressgateways" "terminatinggateways" "exportedservices" "jwtproviders" "registrations" }}
+# What the operator needs to sync policy resources.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ include "lictor.clusterName" . }}-policy
+  labels: {{- include "lictor.labels" . | nindent 4 }}
+rules:
+  # A kind is synced only while its CRD exists, and by default only if that CRD is Lictor's.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [get, list, watch]
+  # patch removes the finalizers of consul-k8s.
+  - apiGroups: [consul.hashicorp.com]
+    resources: {{- toYaml $configResources | nindent 6 }}
+    verbs: [get, list, watch, patch]
+  - apiGroups: [consul.hashicorp.com]
+    resources:
+      {{- range $configResources }}
+      - {{ . }}/status
+      {{- end }}
+    verbs: [patch]
+  - apiGroups: [lictor.dev]
+    resources: [consulaclpolicies, consulacltokens]
+    verbs: [get, list, watch]
+  - apiGroups: [lictor.dev]
+    resources: [consulaclpolicies/status, consulacltokens/status]
+    verbs: [patch]
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [validatingwebhookconfigurations]
+    resourceNames: [{{ include "lictor.clusterName" . }}-injector]
+    verbs: [get, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ include "lictor.clusterName" . }}-policy
+  labels: {{- include "lictor.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: {{ include "lictor.clusterName" . }}-policy
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "lictor.name" . }}-operator
+    namespace: {{ .Release.Namespace }}
+---
+# Rejects a bad resource at once. While the operator is down, resources are admitted and get their verdict as a status
+# later. It shares its name, Service and certificate with the injector, and the operator sets caBundle.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata:
+  name: {{ include "lictor.clusterName" . }}-injector
+  labels: {{- include "lictor.labels" . | nindent 4 }}
+webhooks:
+  - name: policy.lictor.dev
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    failurePolicy: Ignore
+    timeoutSeconds: 3
+    clientConfig:
+      service:
+        name: {{ include "lictor.name" . }}-injector
+        namespace: {{ .Release.Namespace }}
+        path: /validate
+        port: 443
+    rules:
+      - apiGroups: [consul.hashicorp.com]
+        apiVersions: [v1alpha1]
+        operations: [CREATE, UPDATE]
+        resources: {{- toYaml $configResources | nindent 10 }}
+      - apiGroups: [lictor.dev]
+        apiVersions: [v1alpha1]
+        operations: [CREATE, UPDATE]
+        resources: [consulaclpolicies, consulacltokens]

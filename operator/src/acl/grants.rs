@@ -1,0 +1,144 @@
+//! `grantTo`: gives policies to the sidecars of a ServiceAccount.
+//!
+//! Each ServiceAccount with a grant has one ACL role. The servers link it to a pod's token at login, and the operator
+//! links it to the tokens of pods that logged in earlier. Changing the role therefore reaches all pods at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use lictor_types::acl::service_account_role;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Row, spec};
+use crate::config::pass::{Pass, PassError, refusal};
+use crate::config::resource::{Problem, Reason};
+use crate::config::servers::CallError;
+use crate::config::status::Outcome;
+use crate::names::INJECTED_LABEL;
+
+/// A login token's description is this, followed by its node.
+const LOGIN_PREFIX: &str = "token created via login of ";
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct GrantSpec {
+    grant_to: Vec<Grantee>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Grantee {
+    namespace: String,
+    service_account: String,
+}
+
+/// A role as it should be.
+#[derive(Default)]
+struct Role {
+    /// `None` if the role only retains the grants of resources with a bad update.
+    grantee: Option<Grantee>,
+    policies: BTreeSet<String>,
+}
+
+/// Syncs the roles with the policy resources in `outcomes`, and records failures there. `existing` names all policies.
+pub(super) async fn sync(
+    pass: &Pass<'_>,
+    outcomes: &mut [Outcome<'_>],
+    existing: &BTreeSet<String>,
+    tokens: &[Row],
+) -> Result<(), PassError> {
+    let datacenter = &pass.datacenter.spec.datacenter;
+    let description = format!("Grants of ConsulACLPolicy resources in {datacenter}");
+    let stored: Vec<Row> = pass.servers.get("/v1/acl/roles", &[]).await?;
+    let mut roles: BTreeMap<String, Role> = BTreeMap::new();
+    let mut synced = BTreeSet::new();
+    for resource in outcomes.iter().filter(|outcome| outcome.synced.is_ok()).map(|outcome| outcome.resource) {
+        synced.insert(resource.name.as_str());
+        for grantee in spec::<GrantSpec>(resource).grant_to {
+            let name = service_account_role(datacenter, &grantee.namespace, &grantee.service_account);
+            let role = roles.entry(name).or_default();
+            role.policies.insert(resource.name.clone());
+            role.grantee = Some(grantee);
+        }
+    }
+    // A resource that is not synced keeps its last good grants.
+    let listed = &pass.world.kinds[&lictor_crds::policy::Kind::AclPolicy].resources;
+    let is_retained = |policy: &String| {
+        existing.contains(policy) && !synced.contains(policy.as_str()) && listed.iter().any(|it| it.name == *policy)
+    };
+    for role in stored.iter().filter(|role| role.description == description) {
+        let retained: Vec<_> = role.policies.iter().map(|link| link.name.clone()).filter(is_retained).collect();
+        if retained.is_empty() && !roles.contains_key(&role.name) {
+            pass.servers.delete(&format!("/v1/acl/role/{}", role.id), &[]).await?;
+        } else {
+            roles.entry(role.name.clone()).or_default().policies.extend(retained);
+        }
+    }
+    for (name, role) in &roles {
+        match (write(pass, name, role, &description, stored.iter().find(|it| it.name == *name)).await?, &role.grantee) {
+            (Ok(()), Some(grantee)) => link_running_pods(pass, name, grantee, tokens).await?,
+            (Ok(()), None) => {}
+            (Err(problem), _) => {
+                let affected = outcomes.iter_mut().filter(|it| role.policies.contains(&it.resource.name));
+                affected.filter(|it| it.synced.is_ok()).for_each(|outcome| outcome.synced = Err(problem.clone()));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn write(
+    pass: &Pass<'_>,
+    name: &str,
+    role: &Role,
+    description: &str,
+    stored: Option<&Row>,
+) -> Result<Result<(), Problem>, CallError> {
+    let path = match stored {
+        None => "/v1/acl/role".to_owned(),
+        Some(stored) if stored.description != description => {
+            let message =
+                format!("spec.grantTo: the ACL role {name:?} was not created by the operator: delete it first");
+            return Ok(Err(Problem::new(Reason::Conflict, message)));
+        }
+        Some(stored) if stored.policies.iter().map(|it| it.name.clone()).collect::<BTreeSet<_>>() == role.policies => {
+            return Ok(Ok(()));
+        }
+        Some(stored) => format!("/v1/acl/role/{}", stored.id),
+    };
+    let policies: Vec<_> = role.policies.iter().map(|policy| json!({ "Name": policy })).collect();
+    let request = json!({ "Name": name, "Description": description, "Policies": policies });
+    Ok(refusal(pass.servers.put(&path, &[], &request).await)?.map(drop))
+}
+
+async fn link_running_pods(pass: &Pass<'_>, role: &str, grantee: &Grantee, tokens: &[Row]) -> Result<(), PassError> {
+    let Grantee { namespace, service_account } = grantee;
+    let selector =
+        ListParams::default().labels(INJECTED_LABEL).fields(&format!("spec.serviceAccountName={service_account}"));
+    let pods = Api::<Pod>::namespaced(pass.reporter.client.clone(), namespace).list_metadata(&selector).await?;
+    let logins: BTreeSet<_> = pods.iter().map(|pod| format!("{LOGIN_PREFIX}{}.{namespace}", pod.name_any())).collect();
+    for token in tokens {
+        if !logins.contains(&token.description) || token.roles.iter().any(|link| link.name == role) {
+            continue;
+        }
+        // Refused if the pod has left since the list. Its successor gets the role at login or in the next pass.
+        if let Err(error @ CallError::Unavailable(_)) = link(pass, token, role).await {
+            return Err(error.into());
+        }
+    }
+    Ok(())
+}
+
+async fn link(pass: &Pass<'_>, token: &Row, role: &str) -> Result<(), CallError> {
+    let path = format!("/v1/acl/token/{}", token.accessor_id);
+    let mut request: Value = pass.servers.get(&path, &[]).await?;
+    let mut roles = request["Roles"].as_array().cloned().unwrap_or_default();
+    roles.push(json!({ "Name": role }));
+    request["Roles"] = roles.into();
+    // An update keeps the stored expiration, which the response shows rounded.
+    request["ExpirationTime"] = Value::Null;
+    pass.servers.put(&path, &[], &request).await.map(drop)
+}

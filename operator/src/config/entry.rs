@@ -1,0 +1,129 @@
+//! Normalizes config entries with the servers' own rules, so that a resource and a stored entry compare as strings.
+
+use std::cmp::Reverse;
+
+use lictor_crds::policy::Kind;
+use lictor_types::intention::{WILDCARD, precedence};
+use lictor_types::{ConfigEntry, ConfigKind, SourceIntention};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::resource::{Desired, Problem};
+use super::translate::WITHHELD;
+
+/// The only `envoy_*` key of a proxy's configuration that sidecars read too.
+const METRICS_ADDRESS: &str = "envoy_prometheus_bind_addr";
+
+/// Validates the translated spec of the resource `name`, and completes `desired`.
+pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: Desired) -> Result<Desired, Problem> {
+    if let Some(fixed) = kind.fixed_name().filter(|fixed| *fixed != name) {
+        return Err(Problem::invalid(format!("metadata.name: must be {fixed:?} for a {}", kind.name())));
+    }
+    if kind == Kind::ServiceIntentions {
+        return intentions(body, desired);
+    }
+    if kind == Kind::ProxyDefaults {
+        let keys = body["Config"].as_object().into_iter().flat_map(|config| config.keys());
+        let envoy = keys.filter(|key| key.starts_with("envoy_") && *key != METRICS_ADDRESS);
+        desired.unenforced.extend(envoy.map(|key| format!("spec.config.{key}")));
+    }
+    desired.http_field = match kind {
+        Kind::ServiceRouter => Some("spec.routes".to_owned()),
+        Kind::ServiceSplitter => Some("spec.splits".to_owned()),
+        Kind::ServiceResolver => Some("spec".to_owned()),
+        _ => None,
+    };
+    body["Name"] = name.into();
+    let entry = parse(kind, &body).and_then(|entry| entry.admit().map(|()| entry));
+    let entry = entry.map_err(|problem| Problem::invalid(format!("spec: {}", problem.trim())))?;
+    Ok(Desired { body: Some(text_of(&entry)), ..desired })
+}
+
+/// The normalized form of an entry that the servers returned, or `None` if this release cannot parse it.
+pub(super) fn normalize_stored(kind: Kind, stored: &Value) -> Option<String> {
+    if kind != Kind::ServiceIntentions {
+        return parse(kind, stored).ok().map(|entry| text_of(&entry));
+    }
+    let sources = Vec::<SourceIntention>::deserialize(&stored["Sources"]).ok()?;
+    Some(intentions_text(stored["Name"].as_str()?, sources))
+}
+
+fn parse(kind: Kind, written: &Value) -> Result<ConfigEntry, String> {
+    ConfigEntry::parse(kind.entry_kind().unwrap_or_default().parse::<ConfigKind>()?, written)
+}
+
+fn text_of(entry: &ConfigEntry) -> String {
+    let mut body = json!(entry.body);
+    body["Name"] = entry.name.as_str().into();
+    body.to_string()
+}
+
+fn intentions_text(destination: &str, mut sources: Vec<SourceIntention>) -> String {
+    for source in &mut sources {
+        source.precedence = precedence(&source.name, destination);
+    }
+    sources.sort_by_cached_key(|source| (Reverse(source.precedence), source.name.to_ascii_lowercase()));
+    json!({ "Name": destination, "Sources": sources }).to_string()
+}
+
+/// Conditions that sidecars cannot check fail closed: a source of a peer is left out, and one that needs a JWT denies.
+fn intentions(mut body: Value, mut desired: Desired) -> Result<Desired, Problem> {
+    let destination = body["Destination"]["Name"].as_str().unwrap_or_default().to_owned();
+    check_wildcard(&destination, "spec.destination.name")?;
+    let needs_jwt = body.get(WITHHELD).is_some();
+    let mut sources: Vec<SourceIntention> = Vec::new();
+    let mut names = std::collections::BTreeSet::new();
+    for (at, written) in body["Sources"].as_array_mut().into_iter().flatten().enumerate() {
+        if written.get(WITHHELD).is_some() {
+            continue;
+        }
+        let path = format!("spec.sources[{at}]");
+        let source = source(written, &path, needs_jwt)?;
+        if !names.insert(source.name.to_ascii_lowercase()) {
+            return Err(Problem::invalid(format!("{path}.name: {:?} is listed twice", source.name)));
+        }
+        if !source.permissions.is_empty() {
+            if destination == WILDCARD {
+                return Err(Problem::invalid(format!("{path}.permissions: not allowed with the destination \"*\"")));
+            }
+            desired.http_field.get_or_insert(format!("{path}.permissions"));
+        }
+        sources.push(source);
+    }
+    let body = (!sources.is_empty()).then(|| intentions_text(&destination, sources));
+    Ok(Desired { body, ..desired })
+}
+
+fn source(written: &mut Value, path: &str, mut is_denied: bool) -> Result<SourceIntention, Problem> {
+    check_wildcard(written["Name"].as_str().unwrap_or_default(), &format!("{path}.name"))?;
+    let has_action = written["Action"].as_str().is_some_and(|action| !action.is_empty());
+    if has_action == written["Permissions"].as_array().is_some_and(|permissions| !permissions.is_empty()) {
+        return Err(Problem::invalid(format!("{path}: set either action (allow or deny) or permissions")));
+    }
+    for permission in written.get_mut("Permissions").and_then(Value::as_array_mut).into_iter().flatten() {
+        if permission.as_object_mut().and_then(|fields| fields.remove(WITHHELD)).is_some() {
+            permission["Action"] = "deny".into();
+            // Without conditions it matches every request, which a permission cannot express.
+            is_denied |= permission.get("HTTP").is_none();
+        }
+    }
+    if is_denied {
+        written["Permissions"] = Value::Null;
+    }
+    if is_denied || !has_action {
+        written["Action"] = "deny".into();
+    }
+    let mut source =
+        SourceIntention::deserialize(&*written).map_err(|error| Problem::invalid(format!("{path}: {error}")))?;
+    for (at, permission) in source.permissions.iter_mut().enumerate() {
+        permission.normalize().map_err(|problem| Problem::invalid(format!("{path}.permissions[{at}]: {problem}")))?;
+    }
+    Ok(source)
+}
+
+fn check_wildcard(name: &str, path: &str) -> Result<(), Problem> {
+    if name != WILDCARD && name.contains('*') {
+        return Err(Problem::invalid(format!("{path}: \"*\" must stand alone, unlike in {name:?}")));
+    }
+    Ok(())
+}
