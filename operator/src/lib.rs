@@ -27,6 +27,7 @@ mod datacenter;
 mod events;
 mod injector;
 mod leader_election;
+pub mod migrate;
 mod names;
 mod node_gc;
 mod pod_events;

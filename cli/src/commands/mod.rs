@@ -20,6 +20,7 @@ mod lock;
 mod maint;
 mod members;
 mod membership;
+mod migrate;
 mod monitor;
 mod operator;
 mod raft;
@@ -107,6 +108,9 @@ pub(crate) enum Command {
     Maint(maint::MaintFlags),
     /// List the members of the cluster
     Members(members::MembersFlags),
+    /// Prepare a migration from consul-k8s
+    #[command(subcommand)]
+    Migrate(migrate::MigrateCommand),
     /// Stream logs from an agent
     Monitor(monitor::MonitorFlags),
     /// Run the Kubernetes operator, or manage Raft and Autopilot
@@ -180,6 +184,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Logout(flags) => run_here(acl::log_out(flags)),
         Command::Maint(flags) => run_here(maint::run(flags)),
         Command::Members(flags) => run_here(members::run(flags)),
+        Command::Migrate(command) => migrate::run(command),
         Command::Monitor(flags) => run_here(monitor::run(flags)),
         Command::Operator(flags) => operator::run(flags),
         Command::Peering(_) => Err(Failure::new(unsupported::PEERING)),

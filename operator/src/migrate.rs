@@ -1,0 +1,96 @@
+//! `lictor migrate check`: reports what Lictor would do with manifests that were written for consul-k8s.
+//!
+//! It runs the injector's and the controller's own decisions, and changes nothing.
+
+mod check;
+mod sources;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+
+use serde::Serialize;
+use serde_json::Value;
+
+pub use check::check;
+pub use sources::{parse, read_cluster, read_files};
+
+/// One Kubernetes object, or a file that could not be parsed.
+#[derive(Clone, Debug)]
+pub struct Manifest {
+    /// The file that it came from; empty for an object of the cluster.
+    source: String,
+    object: Result<Value, String>,
+}
+
+/// The result of a check.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Report {
+    /// Whether the input had no `ConsulDatacenter`, so that one with the profile `ConsulK8s` for all namespaces was
+    /// assumed.
+    pub assumes_datacenter: bool,
+    /// The objects that concern the mesh, the worst first.
+    pub findings: Vec<Finding>,
+    /// The number of other objects.
+    pub unaffected: usize,
+}
+
+/// What would happen to one object.
+#[derive(Clone, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// The worst of its results.
+    pub result: Outcome,
+    /// Its kind, or `File`.
+    pub kind: String,
+    /// Its namespace; empty if it has none.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// The file that it came from.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub source: String,
+    /// What happens, and how to fix it.
+    pub messages: Vec<String>,
+}
+
+/// How well an object carries over, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Outcome {
+    /// It works unchanged.
+    Works,
+    /// It is accepted, but some of it has no effect.
+    Warning,
+    /// It needs a feature that Lictor lacks.
+    Unsupported,
+    /// It is rejected, or could not be read.
+    Refused,
+}
+
+/// The input could not be read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReadError {
+    /// A path could not be read.
+    #[error("failed to read {}", path.display())]
+    File {
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        source: std::io::Error,
+    },
+    /// There is no usable kubeconfig.
+    #[error("failed to connect to a cluster: set KUBECONFIG, or name manifests with -f")]
+    Client(#[source] Box<kube::Error>),
+    /// A request to the API server failed.
+    #[error("failed to list {resource} in all namespaces: {cause}")]
+    List {
+        /// The plural of the kind.
+        resource: String,
+        /// The cause.
+        cause: String,
+    },
+}
