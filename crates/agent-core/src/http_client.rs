@@ -1,10 +1,11 @@
 //! One-shot HTTP client for external services, such as the Kubernetes API server and JWKS endpoints. A request that
 //! carries a secret must use HTTPS.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use http::{Method, Request, Uri};
+use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
@@ -21,6 +22,8 @@ use tokio_rustls::client::TlsStream;
 
 /// Maximum response size, enough for several hundred pods.
 const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The most redirects that [`get`] follows.
+const REDIRECTS_MAX: usize = 10;
 
 /// An outgoing request.
 pub struct HttpsRequest<'a> {
@@ -82,11 +85,67 @@ async fn secured(tcp: TcpStream, host: &str, roots: RootCertStore) -> Result<Tls
 ///
 /// # Errors
 /// No response was received. The message names the step that failed.
-pub async fn ask(
+pub async fn ask(resolver: &Resolver, roots: RootCertStore, request: HttpsRequest<'_>) -> Result<(u16, Bytes), String> {
+    let response = send(resolver, roots, request, false).await?;
+    Ok((response.status().as_u16(), response.into_body()))
+}
+
+/// Fetches a public document. It follows redirects, but never from HTTPS to HTTP or to a link-local address. `roots` is
+/// called for HTTPS only. The caller must apply a timeout.
+///
+/// # Errors
+/// A request failed, a redirect was refused, or the final status is not 200.
+pub async fn get(
+    resolver: &Resolver,
+    roots: &(dyn Fn() -> Result<RootCertStore, String> + Sync),
+    url: &str,
+) -> Result<Bytes, String> {
+    let mut url = url.to_owned();
+    for redirects in 0..=REDIRECTS_MAX {
+        let roots = if url.starts_with("http://") { RootCertStore::empty() } else { roots()? };
+        let request = HttpsRequest { url: url.clone(), method: Method::GET, bearer: "", body: String::new() };
+        let response = send(resolver, roots, request, redirects > 0).await?;
+        let location = response.headers().get(http::header::LOCATION).and_then(|it| it.to_str().ok());
+        match (response.status().as_u16(), location) {
+            (200, _) => return Ok(response.into_body()),
+            (301..=303 | 307 | 308, Some(location)) => url = redirected(&url, location)?,
+            (status, _) => return Err(format!("{url} returned status {status}")),
+        }
+    }
+    Err(format!("{url}: more than {REDIRECTS_MAX} redirects"))
+}
+
+/// Resolves a `Location` header against the URL that returned it.
+fn redirected(url: &str, location: &str) -> Result<String, String> {
+    let base: Uri = url.parse().map_err(|error| format!("{url}: {error}"))?;
+    let (scheme, authority) = (base.scheme_str().unwrap_or_default(), base.authority().map_or("", |it| it.as_str()));
+    let is_absolute = location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':'));
+    let next = match location.as_bytes() {
+        _ if is_absolute => location.to_owned(),
+        [b'/', b'/', ..] => format!("{scheme}:{location}"),
+        [b'/', ..] => format!("{scheme}://{authority}{location}"),
+        _ => format!("{scheme}://{authority}{}/{location}", base.path().rsplit_once('/').unwrap_or_default().0),
+    };
+    if scheme == "https" && !next.starts_with("https://") {
+        return Err(format!("{url}: refusing a redirect from HTTPS to {next}"));
+    }
+    Ok(next)
+}
+
+/// Cloud metadata services listen on such addresses.
+fn is_link_local(address: &SocketAddr) -> bool {
+    match address.ip().to_canonical() {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
+}
+
+async fn send(
     resolver: &Resolver,
     roots: RootCertStore,
     HttpsRequest { url, method, bearer, body }: HttpsRequest<'_>,
-) -> Result<(u16, Bytes), String> {
+    is_redirected: bool,
+) -> Result<Response<Bytes>, String> {
     let failed = |what: &str, error: &dyn std::fmt::Display| format!("{url}: {what}: {error}");
     let uri: Uri = url.parse().map_err(|error| failed("invalid URL", &error))?;
     let is_plain = uri.scheme_str() == Some("http") && bearer.is_empty() && body.is_empty();
@@ -94,8 +153,10 @@ pub async fn ask(
     let host = host.ok_or_else(|| failed("invalid URL", &"must begin with https:// and a host"))?;
     let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
     let addresses = resolver.resolve(&address).await.map_err(|error| failed("DNS lookup", &error))?;
-    let first = addresses.first().ok_or_else(|| failed("DNS lookup", &"no address"))?;
-    let tcp = TcpStream::connect(first).await.map_err(|error| failed("connecting", &error))?;
+    if is_redirected && addresses.iter().any(is_link_local) {
+        return Err(failed("refusing a redirect", &"the address is link-local"));
+    }
+    let tcp = TcpStream::connect(&addresses[..]).await.map_err(|error| failed("connecting", &error))?;
     let stream: Stream = if is_plain {
         Box::new(tcp)
     } else {
@@ -115,9 +176,9 @@ pub async fn ask(
     let request = request.body(Full::new(Bytes::from(body))).map_err(|error| failed("HTTP", &error))?;
     let exchange = async {
         let response = sender.send_request(request).await.map_err(|error| failed("HTTP", &error))?;
-        let status = response.status().as_u16();
-        let body = Limited::new(response.into_body(), REPLY_BYTES_MAX).collect().await;
-        Ok((status, body.map_err(|error| failed("reading the response", &error))?.to_bytes()))
+        let (head, body) = response.into_parts();
+        let body = Limited::new(body, REPLY_BYTES_MAX).collect().await;
+        Ok(Response::from_parts(head, body.map_err(|error| failed("reading the response", &error))?.to_bytes()))
     };
     // The connection lives no longer than the exchange.
     let mut exchange = std::pin::pin!(exchange);
@@ -141,5 +202,19 @@ mod tests {
         let request = HttpsRequest { url, method: Method::GET, bearer: "secret", body };
         let refused = ask(&Resolver::from_system(), RootCertStore::empty(), request).await.unwrap_err();
         assert!(refused.contains("must begin with https://"), "{refused}");
+    }
+
+    #[test]
+    fn redirects_resolve_against_their_url_and_never_leave_https() {
+        let from = |location| redirected("https://id.example:8443/realm/keys?v=1", location);
+        assert_eq!(from("https://other.example/k").unwrap(), "https://other.example/k");
+        assert_eq!(from("//other.example/k").unwrap(), "https://other.example/k");
+        assert_eq!(from("/k?next=http://a").unwrap(), "https://id.example:8443/k?next=http://a");
+        assert_eq!(from("k2").unwrap(), "https://id.example:8443/realm/k2");
+        for refused in ["http://id.example/k", "file:///etc/passwd"] {
+            assert!(from(refused).unwrap_err().contains("refusing a redirect"), "{refused}");
+        }
+        let addresses = ["169.254.0.9:80", "[::ffff:169.254.0.9]:80", "[fe80::9]:80", "127.0.0.1:80"];
+        assert_eq!(addresses.map(|it| is_link_local(&it.parse().unwrap())), [true, true, true, false]);
     }
 }

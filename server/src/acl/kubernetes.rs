@@ -61,6 +61,12 @@ pub(super) async fn verify(resolver: &Resolver, config: &Opaque, token: &str) ->
     Ok(Outsider { account, ..Outsider::default() })
 }
 
+/// As in Kubernetes' own client, `host` is a URL, `HOST:PORT` or a host name.
+fn url_of(host: &str, path: &str) -> String {
+    let scheme = if host.contains("://") { "" } else { "https://" };
+    format!("{scheme}{}{path}", host.trim().trim_end_matches('/'))
+}
+
 async fn ask<T: serde::de::DeserializeOwned>(
     resolver: &Resolver,
     config: &Opaque,
@@ -70,7 +76,7 @@ async fn ask<T: serde::de::DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let failed = |error: String| ApiError::failed(format!("request to the Kubernetes API server failed: {error}"));
     let roots = http_client::roots_of(config.text("CACert")).map_err(failed)?;
-    let url = format!("{}{path}", config.text("Host").trim_end_matches('/'));
+    let url = url_of(config.text("Host"), path);
     let bearer = config.text("ServiceAccountJWT").trim();
     let (status, reply) =
         http_client::ask(resolver, roots, HttpsRequest { url, method, bearer, body }).await.map_err(failed)?;
@@ -79,4 +85,21 @@ async fn ask<T: serde::de::DeserializeOwned>(
         return Err(failed(format!("{path} returned status {status}: {reply}")));
     }
     serde_json::from_slice(&reply).map_err(|error| failed(format!("{path}: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_without_a_scheme_means_https() {
+        for (host, url) in [
+            ("10.0.0.1:6443", "https://10.0.0.1:6443/api"),
+            ("[fd00::1]:443", "https://[fd00::1]:443/api"),
+            ("kubernetes.default.svc", "https://kubernetes.default.svc/api"),
+            ("https://rancher.example/k8s/c-1/", "https://rancher.example/k8s/c-1/api"),
+        ] {
+            assert_eq!(url_of(host, "/api"), url);
+        }
+    }
 }
