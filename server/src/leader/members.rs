@@ -39,7 +39,7 @@ pub struct MemberTable {
     told: Mutex<BTreeMap<NodeName, Member>>,
     /// Recent member failures. Many at once more likely indicate a problem on the leader's side.
     expiries: Mutex<Expiries>,
-    /// Members rejected for a duplicate node id, so that each is logged once per leadership term.
+    /// Members with a duplicate node id or name, so that each is logged once per leadership term.
     copies: Mutex<BTreeSet<NodeName>>,
     changed: Notify,
 }
@@ -48,9 +48,11 @@ pub struct MemberTable {
 struct Heard {
     member: Member,
     at: Instant,
-    /// The id and last keepalive of the name's previous owner. Its catalog row holds the name until it fails, and
-    /// nothing else tracks it.
+    /// The id of the name's previous owner, and when it counts as failed. Its catalog row holds the name until then,
+    /// and nothing else tracks it.
     before: Option<(String, Instant)>,
+    /// Another agent that recently sent a keepalive under this name, and when.
+    displaced: Option<(Box<Member>, Instant)>,
     /// Extra time granted during a mass expiry; see [`Expiries`].
     grace: Duration,
     /// When it failed, or when this leader took over if it had failed earlier.
@@ -62,7 +64,7 @@ struct Heard {
 impl Heard {
     fn of(member: Member, at: Instant) -> Self {
         let failed_at = (member.status == MemberStatus::Failed).then_some(at);
-        Self { member, at, before: None, grace: Duration::ZERO, failed_at, by_itself: false }
+        Self { member, at, before: None, displaced: None, grace: Duration::ZERO, failed_at, by_itself: false }
     }
 }
 
@@ -70,7 +72,7 @@ impl Heard {
 fn add(members: &mut BTreeMap<NodeName, Heard>, member: Member, now: Instant) {
     let heard = members.entry(member.name.clone()).or_insert_with(|| Heard::of(member.clone(), now));
     if !heard.member.id.eq_ignore_ascii_case(&member.id) {
-        heard.before = Some((member.id, now));
+        heard.before = Some((member.id, now + FAILED_AFTER));
     }
 }
 
@@ -92,14 +94,24 @@ impl MemberTable {
     }
 
     /// Adds the unknown members of a restored catalog. They get the usual time to send a keepalive before they fail.
-    fn learn(&self, store: &Store) {
+    /// After a restore, a node of the snapshot has no claim to the name of an agent that is alive here.
+    fn learn(&self, store: &Store, is_restored: bool) {
         let now = Instant::now();
         let mut members = self.members.lock();
         let mut ids = claims::Ids::default();
         for member in catalog::members(store) {
             // A member that now has another name takes its catalog row with it.
-            if ids.other_with_id(&members, &member).is_none() {
-                add(&mut members, member, now);
+            if ids.other_with_id(&members, &member).is_some() {
+                continue;
+            }
+            let name = member.name.clone();
+            add(&mut members, member, now);
+            if let Some(heard) = members.get_mut(&name)
+                && is_restored
+                && heard.by_itself
+                && let Some((_, fails_at)) = &mut heard.before
+            {
+                *fails_at = now;
             }
         }
     }
@@ -121,9 +133,13 @@ impl MemberTable {
         let is_news = known.is_none_or(|known| known.member != member);
         let before = known.and_then(|known| match known.member.id == member.id {
             true => known.before.clone(),
-            false => Some((known.member.id.clone(), known.at)),
+            false => Some((known.member.id.clone(), known.at + FAILED_AFTER)),
         });
-        members.insert(member.name.clone(), Heard { before, by_itself: true, ..Heard::of(member, Instant::now()) });
+        let displaced = known.and_then(|known| self.displaced_by(known, &member));
+        members.insert(
+            member.name.clone(),
+            Heard { before, displaced, by_itself: true, ..Heard::of(member, Instant::now()) },
+        );
         drop(members);
         if is_news {
             self.changed.notify_one();
@@ -277,7 +293,7 @@ impl MemberTable {
     fn has_failed_before(&self, node: &NodeName, id: &str) -> bool {
         let members = self.members.lock();
         let before = members.get(node).and_then(|heard| heard.before.as_ref());
-        before.is_some_and(|(before, at)| before.eq_ignore_ascii_case(id) && at.elapsed() > FAILED_AFTER)
+        before.is_some_and(|(before, fails_at)| before.eq_ignore_ascii_case(id) && Instant::now() >= *fails_at)
     }
 
     /// Forgets a member that is gone, unless it has come back meanwhile.

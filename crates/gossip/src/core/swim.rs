@@ -369,7 +369,7 @@ impl Core {
 }
 
 impl Core {
-    /// Whether the member's address, datacenter and protocol versions are allowed in this pool.
+    /// Whether the member's address, datacenter, node ID and protocol versions are allowed in this pool.
     fn acceptable(&self, alive: &Alive<'_>) -> bool {
         let (allowed, address) = (&self.config.allowed, alive.address.ip());
         if !allowed.is_empty() && !allowed.iter().any(|block| block.holds(address)) {
@@ -380,6 +380,15 @@ impl Core {
             && !theirs.eq_ignore_ascii_case(ours)
         {
             tracing::warn!(member = alive.node, %address, datacenter = theirs, "ignoring member of another datacenter");
+            return false;
+        }
+        let own_id = self.config.tags.get("id").filter(|id| !id.is_empty());
+        if own_id.zip(tags::value_of(alive.meta, "id")).is_some_and(|(ours, theirs)| theirs.eq_ignore_ascii_case(ours))
+        {
+            // At the local address, it is this agent before a rename.
+            if self.own_record().address() != alive.address {
+                tracing::warn!(member = alive.node, %address, "ignoring member: it has this agent's node ID");
+            }
             return false;
         }
         is_compatible(alive)

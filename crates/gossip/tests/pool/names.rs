@@ -158,3 +158,20 @@ fn failed_member_is_reaped_after_its_advertised_timeout() {
     world.run(90 * SECOND);
     assert_eq!((status(&world, 3, 0), status(&world, 4, 0)), (None, Some(Status::Failed)));
 }
+
+#[test]
+fn member_with_the_local_node_id_is_not_admitted() {
+    let (mut world, first) = (World::formed(seed(), 2, Timing::lan(), |_| {}), 2);
+    for id in ["40e4a748-2192", "40E4A748-2192", "another"] {
+        let member = world.add();
+        let mut config = lictor_gossip::Config::new(name(member), address(member));
+        config.compress = false;
+        config.tags.insert("id".into(), id.into());
+        let (records, rng) = (lictor_gossip::RecordPool::new(), world.rng.clone());
+        world.cores[member] = Some(Core::new(config, rng, records, world.now).expect("a core"));
+        world.with(member, |core, now| core.join(now, &[address(if member == first { 0 } else { first })], false));
+        world.run(5 * SECOND);
+    }
+    let knows = |member| world.cores[first].as_ref().and_then(|core| core.member(&name(member))).is_some();
+    assert_eq!([knows(first + 1), knows(first + 2)], [false, true]);
+}

@@ -94,8 +94,32 @@ impl MemberTable {
             heard.member.address.clone_from(&member.address);
             heard.member.port = member.port;
         } else if heard.member.status == MemberStatus::Failed {
-            *heard = Heard { before: Some((heard.member.id.clone(), heard.at)), ..Heard::of(member.clone(), now) };
+            *heard = Heard {
+                before: Some((heard.member.id.clone(), heard.at + FAILED_AFTER)),
+                ..Heard::of(member.clone(), now)
+            };
         }
+    }
+
+    /// Returns the other agent that recently used the name of `member`, which sends a keepalive. If the two take turns,
+    /// both are alive, which is logged. Nothing else shows a clone: it has the same id and needs no login.
+    pub(super) fn displaced_by(&self, known: &Heard, member: &Member) -> Option<(Box<Member>, Instant)> {
+        let is_same =
+            |other: &Member| (&other.id, &other.address, other.port) == (&member.id, &member.address, member.port);
+        let displaced = known.displaced.as_ref().filter(|(_, at)| at.elapsed() <= FAILED_AFTER);
+        if is_same(&known.member) || !known.by_itself {
+            return displaced.cloned();
+        }
+        if displaced.is_some_and(|(other, _)| is_same(other)) && self.copies.lock().insert(member.name.clone()) {
+            tracing::error!(
+                node = %member.name,
+                address = member.address,
+                other = known.member.address,
+                "two live agents have one node name, perhaps from a cloned data directory: stop one, empty its data \
+                 directory and give it another name with -node"
+            );
+        }
+        Some((Box::new(known.member.clone()), known.at))
     }
 
     fn tell_of_copy(&self, holder: &Member, copy: &Member) -> ApiError {
@@ -239,8 +263,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn name_in_restored_catalog_is_freed_when_its_node_times_out() {
-        the_name_is_free_in_time(MemberTable::learn).await;
+    async fn name_in_catalog_is_freed_when_its_node_times_out_unless_restored() {
+        the_name_is_free_in_time(|table, store| table.learn(store, false)).await;
     }
 
     /// Keepalives can reach a new leader before it has read the catalog.
@@ -325,5 +349,18 @@ mod tests {
         table.heard_of(member("web-1", "b", "node")).unwrap();
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         assert_eq!(after(at("10.0.0.4", member("web-1", "b", "node"))), alive("b", "127.0.0.1"), "its own word");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn agents_that_take_turns_under_one_name_are_reported_but_a_move_is_not() {
+        let table = MemberTable::default();
+        let is_reported_after = |address| {
+            table.heard_of(at(address, member("web-1", "a", "node"))).unwrap();
+            !table.copies.lock().is_empty()
+        };
+        assert_eq!(["10.0.0.1", "10.0.0.2", "10.0.0.2"].map(is_reported_after), [false; 3]);
+        tokio::time::advance(FAILED_AFTER * 2).await;
+        assert_eq!(["10.0.0.2", "10.0.0.1", "10.0.0.1"].map(is_reported_after), [false; 3], "it moved back later");
+        assert!(is_reported_after("10.0.0.2"));
     }
 }

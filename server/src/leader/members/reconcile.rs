@@ -63,8 +63,8 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         }
         let store = datacenter.published.load();
         if learnt_at != Some(store.restored_at()) {
+            datacenter.members.learn(&store, learnt_at.is_some());
             learnt_at = Some(store.restored_at());
-            datacenter.members.learn(&store);
         }
         let is_unsettled = |member: &Member| {
             settled
@@ -328,5 +328,32 @@ mod tests {
         assert_eq!(health(), Some(CheckStatus::Passing));
         let _for_ever = timeout(FAILED_AFTER * 2, reconcile(datacenter)).await;
         assert_eq!(health(), Some(CheckStatus::Critical));
+    }
+
+    /// A snapshot from Consul has the names of the new servers under the ids of the old ones.
+    #[tokio::test(start_paused = true)]
+    async fn server_takes_its_name_back_from_a_restored_node_at_once() {
+        use lictor_types::archive::{RestoreCommit, RestorePart};
+        let server = testing::server().await;
+        let datacenter = &server.datacenter;
+        let name: NodeName = "server-0".parse().unwrap();
+        let is_registered =
+            || catalog::of_node(&datacenter.published.load(), &name).is_some_and(|it| it.1.contains_key("consul"));
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(is_registered());
+
+        let check = serde_json::json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": "passing"});
+        let old = "40e4a748-2192-461a-8510-9bf59fe950b5";
+        let node = serde_json::json!({"ID": old, "Node": "server-0", "Address": "10.0.0.1", "Check": check});
+        let command = Command::Register(serde_json::from_value(node).unwrap());
+        let (mut saved, leader_time) = (lictor_state::Store::new(), datacenter.now());
+        saved.apply(&lictor_types::Envelope { request_id: [1; 16], leader_time, command, ahead: None });
+        let part = RestorePart { id: [7; 16], sequence: 0, bytes: saved.snapshot(), continues: false };
+        for command in [Command::RestorePart(part), Command::RestoreCommit(RestoreCommit { id: [7; 16], parts: 1 })] {
+            datacenter.carry_out(LeaderTask::Reconcile, command).await.unwrap();
+        }
+        assert!(!is_registered());
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(is_registered());
     }
 }
