@@ -21,6 +21,7 @@ mod json;
 mod limits;
 mod params;
 mod query_meta;
+mod revocation;
 mod routes;
 mod server;
 #[cfg(test)]

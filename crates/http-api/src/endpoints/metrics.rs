@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
+use futures_util::StreamExt;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use lictor_agent_core::Agent;
 use lictor_agent_core::metrics::naming;
@@ -72,14 +73,16 @@ pub(crate) async fn metrics(caller: Caller, headers: HeaderMap) -> HandlerResult
 
 /// `GET /v1/agent/metrics/stream`: one line of JSON metrics per interval.
 pub(crate) async fn stream(caller: Caller) -> HandlerResult {
-    caller.require(Requirement::read(Resource::Agent, caller.state.agent.identity.node_name.as_str())).await?;
+    let needed = Requirement::read(Resource::Agent, caller.state.agent.identity.node_name.as_str());
+    caller.require(needed.clone()).await?;
+    let revoked = crate::revocation::revoked(&caller, needed);
     let place = caller.state.blocking.park()?;
     let lines = futures_util::stream::unfold((caller, place), |(caller, place)| async move {
         tokio::time::sleep(INTERVAL).await;
         let line = serde_json::to_string(&metrics_of(&caller.state.agent)).map(|line| Bytes::from(line + "\n"));
         Some((line, (caller, place)))
     });
-    let mut response = Response::new(Body::from_stream(lines));
+    let mut response = Response::new(Body::from_stream(lines.take_until(revoked)));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use axum::body::{Body, Bytes};
 use axum::response::Response;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use http::{HeaderValue, StatusCode, header};
 use lictor_agent_core::log_format::{json_line, module, moment};
 use lictor_runtime::log_stream::{LISTENERS_MAX, Line, Listener, Missed};
@@ -34,7 +34,9 @@ fn level(name: &str) -> Option<LevelFilter> {
 /// `GET /v1/agent/monitor?loglevel=LEVEL&logjson`.
 pub(crate) async fn monitor(caller: Caller) -> HandlerResult {
     let agent = &caller.state.agent;
-    caller.require(Requirement::read(Resource::Agent, agent.identity.node_name.as_str())).await?;
+    let needed = Requirement::read(Resource::Agent, agent.identity.node_name.as_str());
+    caller.require(needed.clone()).await?;
+    let revoked = crate::revocation::revoked(&caller, needed);
     let name = caller.params.text("loglevel").unwrap_or("INFO");
     let Some(level) = level(name) else {
         return Ok(text(StatusCode::BAD_REQUEST, format!("Unknown log level: {name}")));
@@ -50,7 +52,7 @@ pub(crate) async fn monitor(caller: Caller) -> HandlerResult {
         let bytes = written(now, &heard, as_json);
         Some((Ok::<_, std::convert::Infallible>(Bytes::from(bytes)), (listener, caller)))
     });
-    let mut response = Response::new(Body::from_stream(lines));
+    let mut response = Response::new(Body::from_stream(lines.take_until(revoked)));
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, plain);
     Ok(response)

@@ -56,6 +56,20 @@ async fn metrics_stream_emits_one_line_per_interval() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn streams_end_when_their_token_loses_the_permission() {
+    use http_body_util::BodyExt;
+    for path in ["/v1/agent/metrics/stream", "/v1/agent/monitor?loglevel=error"] {
+        let fake = lictor_rpc::testing::FakeDatacenter::answering(at(9, Answer::KvEntry(None)));
+        let api = crate::api(lictor_agent_core::testing::agent(&fake, lictor_agent_core::testing::ACLS));
+        let mut ended =
+            std::pin::pin!(api.answer(Request::get(path).body(Body::empty()).unwrap()).await.into_body().collect());
+        assert!(tokio::time::timeout(Duration::from_secs(25), &mut ended).await.is_err(), "{path} ended early");
+        fake.forbidden.lock().push("n1".into());
+        assert!(tokio::time::timeout(Duration::from_secs(3), ended).await.is_ok(), "{path} still streams");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn monitor_honors_level_and_format() {
     use http_body_util::BodyExt;
     use lictor_runtime::log_stream::{Line, tell};
