@@ -74,6 +74,17 @@ impl Plan {
         Self::new(records, |local| applies.into_iter().try_for_each(|apply| apply(local)))
     }
 
+    /// Rejects a change that would be lost at the next restart.
+    fn checked(self) -> Result<Self, ApiError> {
+        self.records.iter().try_for_each(Record::check_readable).map_err(|error| {
+            ApiError::bad_request(format!(
+                "the definition could not be read back after a restart ({error}): nest Proxy.Config and similar \
+                 objects less deeply"
+            ))
+        })?;
+        Ok(self)
+    }
+
     /// Returns a no-op plan.
     pub(super) fn nothing() -> Self {
         Self::new(Vec::new(), |_| Ok(()))
@@ -123,7 +134,7 @@ impl Local {
         let mut records = Vec::new();
         let mut planned = Vec::new();
         for change in batch {
-            match (change.plan)(self) {
+            match (change.plan)(self).and_then(Plan::checked) {
                 Ok(plan) => {
                     records.extend(plan.records);
                     planned.push((plan.apply, change.done));

@@ -114,6 +114,16 @@ impl Record {
         Ok(())
     }
 
+    /// Checks that a restart could read this record back. The parser limits nesting, and a record nests deeper than the
+    /// request that it came from.
+    pub(super) fn check_readable(&self) -> Result<(), String> {
+        if !matches!(self, Self::Service(_) | Self::Check(_)) {
+            return Ok(());
+        }
+        let read = serde_json::to_vec(self).and_then(|json| serde_json::from_slice::<Self>(&json));
+        read.map(drop).map_err(|error| error.to_string())
+    }
+
     /// Parses a line without its newline.
     fn read(line: &[u8]) -> Result<Self, String> {
         let (checksum, json) = line.split_at_checked(CHECKSUM_DIGITS).ok_or("line is too short")?;

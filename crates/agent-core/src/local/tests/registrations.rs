@@ -323,3 +323,27 @@ async fn registrations_that_come_together_stay_within_the_limit() {
     let refused = all.iter().filter(|registered| registered.is_err()).count();
     assert_eq!((local.services().len(), refused), (SERVICES_MAX, 40));
 }
+
+#[tokio::test(start_paused = true)]
+async fn deeply_nested_registration_survives_a_restart_or_is_rejected() {
+    let fs = MemoryFs::new();
+    let (local, tasks) = start(Some(&fs), &[]);
+    let mut accepted = Vec::new();
+    for depth in 120..=125 {
+        let config = (0..depth).fold(json!(1), |inner, _| json!({"a": inner}));
+        let proxy = json!({"DestinationServiceName": "web", "Config": config});
+        let name = format!("p{depth}");
+        let service = json!({"Name": name, "Kind": "connect-proxy", "Port": 80, "Proxy": proxy});
+        match local
+            .register_service(ServiceDefinition::from_json(&service).unwrap(), false, Credential::anonymous())
+            .await
+        {
+            Ok(()) => accepted.push(name),
+            Err(error) => assert!(error.status() == 400 && error.text.contains("less deeply"), "{error}"),
+        }
+    }
+    assert_eq!(accepted, ["p120", "p121", "p122", "p123"]);
+    tasks.cancel();
+    let (restarted, _tasks) = start(Some(&fs), &[]);
+    assert_eq!(restarted.services().values().map(|it| it.name.to_string()).collect::<Vec<_>>(), accepted);
+}
