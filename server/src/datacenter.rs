@@ -18,10 +18,12 @@ use lictor_agent_core::serf::Pools;
 use lictor_config::RequestLimits;
 use lictor_identity::seal::SealKey;
 use lictor_rpc::forward::RpcPool;
+use lictor_rpc::limits::offload;
 use lictor_rpc::write_batcher::{self, WriteBatcher};
 use lictor_rpc::{Datacenter, SharedDatacenter, StateVersion};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng};
+use lictor_state::Store;
 use lictor_state::access::{Authorized, Authorizer, LeaderTask, Rules};
 use lictor_state::published::Published;
 use lictor_types::autopilot::AutopilotConfig;
@@ -188,11 +190,18 @@ impl ServerDatacenter {
             _ => {}
         }
         let command = self.bounded(self.sealed(command)?);
-        let authorized = self.published.look(|store| {
+        let has_patterns = matches!(command, Command::PreparedQuerySet(_) | Command::ConfigEntrySet(_));
+        let authorize = |store: &Store| {
             let authorized = self.authorizer.authorize_command(&rules, store, command)?;
             self.members.may_register(store, authorized.get())?;
             Ok::<_, ApiError>(authorized)
-        })?;
+        };
+        let authorized = if has_patterns {
+            // Validation compiles regular expressions, and `look` would block Raft's apply meanwhile.
+            Box::pin(offload::run(true, || authorize(&self.published.load()))).await??
+        } else {
+            self.published.look(authorize)?
+        };
         let mut outcome = self.propose(request_id, authorized).await?;
         rules.filter_effect(&mut outcome.effect);
         Ok(outcome)
@@ -247,7 +256,16 @@ impl ServerDatacenter {
         let of_command = self.server_metrics.sample_of(command.get());
         let ahead = Some(self.now().0 as i64 - leader_time.0 as i64).filter(|ahead| *ahead != 0);
         let envelope = Envelope { request_id, leader_time, command: command.into_inner(), ahead };
-        let bytes = self.consensus.propose(encoding::encode(&envelope)).await.map_err(refuse_proposal)?;
+        let encoded = encoding::encode(&envelope);
+        // A committed entry that cannot be decoded stops every server, at each restart too. A KV write is plain bytes.
+        if !matches!(envelope.command, Command::Kv(_))
+            && let Err(error) = encoding::decode::<Envelope>(&encoded)
+        {
+            let text =
+                format!("the write could not be read back from the Raft log ({error}): nest its JSON less deeply");
+            return Err(ApiError::bad_request(text));
+        }
+        let bytes = self.consensus.propose(encoded).await.map_err(refuse_proposal)?;
         self.server_metrics.committed(of_command, begin.elapsed());
         let outcome: Outcome = encoding::decode(&bytes).map_err(|error| ApiError::failed(error.to_string()))?;
         Ok(outcome)
@@ -571,6 +589,7 @@ fn needs_leader(operation: &Operation) -> bool {
         | Operation::ServiceClaims
         | Operation::FollowEvents(_)
         | Operation::CompareState(_)
+        | Operation::CompareStateV2(_)
         | Operation::Keyring(_)
         | Operation::Authorize(_) => false,
     }
@@ -586,4 +605,28 @@ fn refuse_proposal(error: ProposeError) -> ApiError {
         ProposeError::NoSpace | ProposeError::Fatal(_) => ErrorKind::Failed,
     };
     ApiError::new(kind, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_types::Registration;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn write_that_could_not_be_decoded_never_reaches_the_log() {
+        let server = crate::testing::server().await;
+        for (depth, status) in [(127, None), (128, Some(400))] {
+            let proxy =
+                json!({"DestinationServiceName": "web", "Config": (0..depth).fold(json!(1), |it, _| json!({"a": it}))});
+            let service = json!({"Service": "proxy", "Kind": "connect-proxy", "Port": 80, "Proxy": proxy});
+            let registration: Registration =
+                serde_json::from_value(json!({"Node": "n", "Address": "10.0.0.9", "Service": service})).unwrap();
+            let written =
+                server.datacenter.carry_out(LeaderTask::Reconcile, Command::Register(Box::new(registration))).await;
+            assert_eq!(written.err().map(|error| error.status()), status, "{depth} levels");
+        }
+        assert_eq!(Store::restore(&server.state().snapshot()).unwrap().hash(), server.state().hash());
+    }
 }

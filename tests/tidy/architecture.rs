@@ -69,6 +69,17 @@ fn every_queue_has_a_limit_and_every_task_an_owner() {
 }
 
 #[test]
+fn untrusted_regular_expressions_have_a_compile_budget() {
+    must_be_absent(
+        PRODUCT,
+        &["Regex::new(", "RegexBuilder", "RegexSet"],
+        // Address templates come from the agent's own configuration.
+        &["crates/regex", "crates/config/src/sockaddr.rs"],
+        "compile with lictor_regex, which rejects an expensive pattern first",
+    );
+}
+
+#[test]
 fn only_tests_inject_faults() {
     must_be_absent(
         PRODUCT,

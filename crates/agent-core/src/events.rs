@@ -17,13 +17,13 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_regex::Regex;
 use lictor_runtime::Backoff;
 use lictor_types::error::ErrorKind;
 use lictor_types::event::{EVENT_VERSION, EventBatch, FollowEvents, PAYLOAD_BYTES_MAX, UserEvent};
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::{ApiError, Credential};
 use parking_lot::Mutex;
-use regex::{Regex, RegexBuilder};
 use tokio::sync::watch;
 
 use crate::agent::Agent;
@@ -245,11 +245,8 @@ fn expression(text: &str) -> Result<Regex, String> {
     if text.len() > FILTER_BYTES_MAX {
         return Err(format!("it has {} bytes, at most {FILTER_BYTES_MAX} are allowed", text.len()));
     }
-    RegexBuilder::new(text).size_limit(EXPRESSION_BYTES_MAX).build().map_err(|error| {
-        let words = error.to_string();
-        let reason = words.rsplit("error: ").next().unwrap_or_default().trim();
-        format!("error parsing regexp: {reason}: `{text}`")
-    })
+    lictor_regex::compile(text, EXPRESSION_BYTES_MAX)
+        .map_err(|reason| format!("error parsing regexp: {reason}: `{text}`"))
 }
 
 /// Whether the event's filters match this agent.

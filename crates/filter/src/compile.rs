@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use regex::{Regex, RegexBuilder};
+use lictor_regex::{Budget, Regex};
 
 use crate::coerce;
 use crate::error::{FilterError, Problem};
@@ -26,8 +26,20 @@ impl<T: 'static> Filter<T> {
     /// Compiles `text` against the fields that `fields` declares.
     ///
     /// # Errors
-    /// The syntax is invalid, a selector is unknown, or an operator or value does not fit the field's type.
+    /// The syntax is invalid, a selector is unknown, or an operator or value does not fit the field's type. Or
+    /// the regular expressions together are too expensive to compile.
     pub fn compile(text: &str, fields: fn(&mut Fields<'_, T>)) -> Result<Self, FilterError> {
+        let expression = parse(text)?;
+        charge_patterns(&expression, &mut Budget::default())?;
+        Ok(Self(bind(&expression, fields)?))
+    }
+
+    /// Like [`Self::compile`] without the cost limit, for an expression in a committed command: every release must
+    /// apply that the same way. The leader calls [`charge`] before it proposes one.
+    ///
+    /// # Errors
+    /// As [`Self::compile`].
+    pub fn compile_committed(text: &str, fields: fn(&mut Fields<'_, T>)) -> Result<Self, FilterError> {
         Ok(Self(bind(&parse(text)?, fields)?))
     }
 
@@ -45,6 +57,28 @@ impl<T: ?Sized> Node<T> {
             Self::Not(node) => !node.holds(row),
             Self::Match(test) => test(row),
         }
+    }
+}
+
+/// Charges the regular expressions in `text` to `budget` without compiling them. Invalid syntax costs nothing.
+///
+/// # Errors
+/// They exceed the budget.
+pub fn charge(text: &str, budget: &mut Budget) -> Result<(), FilterError> {
+    Ok(parse(text).map_or(Ok(()), |expression| charge_patterns(&expression, budget))?)
+}
+
+fn charge_patterns(expression: &Expression, budget: &mut Budget) -> Result<(), Problem> {
+    match expression {
+        Expression::Any(parts) | Expression::All(parts) => parts.iter().try_for_each(|it| charge_patterns(it, budget)),
+        Expression::Not(inner) => charge_patterns(inner, budget),
+        // A longer value is rejected before it is compiled.
+        Expression::Match(wanted) if wanted.operator == Operator::Matches && wanted.value.len() <= VALUE_BYTES_MAX => {
+            let failed =
+                |error: lictor_regex::Error| Problem::Regex { pattern: wanted.value.clone(), why: error.to_string() };
+            budget.charge(&wanted.value).map_err(failed)
+        }
+        Expression::Match(_) => Ok(()),
     }
 }
 
@@ -296,12 +330,8 @@ fn text(wanted: &Match) -> Result<Test<str>, Problem> {
 }
 
 fn regex(pattern: &str) -> Result<Regex, Problem> {
-    let build = RegexBuilder::new(pattern).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build();
-    build.map_err(|error| Problem::Regex {
-        pattern: pattern.to_owned(),
-        // The regex error is a multi-line diagram whose last line is the message.
-        why: error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned(),
-    })
+    lictor_regex::compile_charged(pattern, REGEX_BYTES_MAX)
+        .map_err(|error| Problem::Regex { pattern: pattern.to_owned(), why: error.to_string() })
 }
 
 /// A predicate for a list or map: membership or emptiness.

@@ -10,7 +10,8 @@
 //! Invariants
 //! - All errors are reported at compile time, even if there are no rows. Evaluation cannot fail.
 //! - Parsing takes time linear in the text, and recursion is no deeper than [`DEPTH_MAX`].
-//! - Everything is bounded: the text, the number of matches, the length of a value, the memory of a regular expression.
+//! - Everything is bounded: the text, the number of matches, the length of a value, and the memory and compile time
+//!   of its regular expressions.
 
 mod coerce;
 mod compile;
@@ -23,7 +24,7 @@ pub mod rows;
 #[cfg(test)]
 mod tests;
 
-pub use compile::{Fields, Filter};
+pub use compile::{Fields, Filter, charge};
 pub use error::FilterError;
 
 /// Maximum length of an expression, in bytes.
@@ -36,3 +37,8 @@ pub const VALUE_BYTES_MAX: usize = 512;
 pub const DEPTH_MAX: usize = 64;
 /// Maximum size of a compiled regular expression, in bytes. Its DFA cache has the same limit.
 pub const REGEX_BYTES_MAX: usize = 512 * 1024;
+
+/// Whether `text` may hold a regular expression. Such a filter can take long enough to stall a worker thread.
+pub fn may_be_slow(text: &str) -> bool {
+    text.contains("matches")
+}

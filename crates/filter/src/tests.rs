@@ -196,6 +196,8 @@ fn limits_are_enforced() {
     assert!(error(&"(".repeat(EXPRESSION_BYTES_MAX)).contains("more than 64"));
     assert!(error(&" ".repeat(EXPRESSION_BYTES_MAX + 1)).contains("at most 32768"));
     assert!(error("Name matches `(((a{100}){100}){100}){100}`").contains("Failed to compile regular expression"));
+    assert!(error(&format!("Name matches `(?i){}`", r"\p{Any}".repeat(60))).contains("too expensive"));
+    assert!(error(&[r"not Name matches `(?i)\p{Any}`"; 4].join(" or ")).contains("too expensive"));
 }
 
 #[test]

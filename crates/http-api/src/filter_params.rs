@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use http::request::Parts;
 use lictor_agent_core::client_address::ClientAddress;
 use lictor_filter::{Fields, Filter};
+use lictor_rpc::limits::offload;
 use lictor_types::{ApiError, Merge, Near, NodeName, Query, Selection};
 
 use crate::params::Params;
@@ -42,10 +43,19 @@ pub(crate) fn choosing(params: &Params, near: Option<Near>, query: Query) -> Res
 ///
 /// # Errors
 /// 500 with Consul's message if the expression is invalid for these rows.
-pub(crate) fn filter<T: 'static>(
+pub(crate) async fn filter<T: 'static>(
     params: &Params,
     fields: fn(&mut Fields<'_, T>),
 ) -> Result<Option<Filter<T>>, ApiError> {
-    let compiled = params.text("filter").map(|text| Filter::compile(text, fields)).transpose();
+    let compiled =
+        evaluate(params, || params.text("filter").map(|text| Filter::compile(text, fields)).transpose()).await?;
     compiled.map_err(|error| ApiError::failed(error.to_string()))
+}
+
+/// Calls `work`, which uses `?filter`, off the worker threads if that has a regular expression.
+///
+/// # Errors
+/// 429: too many such requests.
+pub(crate) async fn evaluate<T>(params: &Params, work: impl FnOnce() -> T) -> Result<T, ApiError> {
+    offload::run(params.text("filter").is_some_and(lictor_filter::may_be_slow), work).await
 }

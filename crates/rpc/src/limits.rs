@@ -2,4 +2,5 @@
 
 pub mod blocking_limit;
 pub mod fair_queue;
+pub mod offload;
 pub mod token_bucket;

@@ -85,6 +85,7 @@ pub(crate) fn needs_of_set(what: &ConfigEntrySet) -> Result<Vec<Requirement>, Ap
     if entry.kind == ConfigKind::ServiceRouter {
         re2::check_routes(entry)?;
     }
+    check_subset_cost(entry)?;
     if entry.kind == ConfigKind::ServiceDefaults && uses_escape_hatch(entry) {
         needs.push(Requirement::write(Resource::Mesh, ""));
     }
@@ -113,6 +114,16 @@ fn check_permissive(entries: &ConfigEntries, entry: &ConfigEntry) -> Result<(), 
     ))
 }
 
+/// Every server compiles the subsets' filters when it applies the entry, so they share one budget.
+fn check_subset_cost(entry: &ConfigEntry) -> Result<(), ApiError> {
+    let mut budget = lictor_regex::Budget::default();
+    entry.field("Subsets").as_object().into_iter().flatten().try_for_each(|(name, subset)| {
+        lictor_filter::charge(subset["Filter"].as_str().unwrap_or_default(), &mut budget).map_err(|error| {
+            ApiError::failed(format!("Filter for subset {name:?} is not a valid expression: {}", error.problem()))
+        })
+    })
+}
+
 /// Checks that each subset's filter is a valid expression over service instances.
 fn check_subsets(entry: &ConfigEntry) -> Result<(), ApiError> {
     for (name, subset) in entry.field("Subsets").as_object().into_iter().flatten() {
@@ -120,7 +131,7 @@ fn check_subsets(entry: &ConfigEntry) -> Result<(), ApiError> {
         if text.is_empty() {
             continue;
         }
-        lictor_filter::Filter::compile(text, lictor_filter::rows::check_service_node).map_err(|error| {
+        lictor_filter::Filter::compile_committed(text, lictor_filter::rows::check_service_node).map_err(|error| {
             ApiError::failed(format!("Filter for subset {name:?} is not a valid expression: {}", error.problem()))
         })?;
     }

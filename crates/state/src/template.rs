@@ -7,8 +7,8 @@
 //! Invariants
 //! - Templates are validated before the log, so servers with different regex library versions still agree.
 
+use lictor_regex::Regex;
 use lictor_types::prepared_query::{NAME_PREFIX_MATCH, PreparedQuery, PreparedService};
-use regex::{Regex, RegexBuilder};
 
 /// Memory limit for a compiled regular expression, in bytes.
 const EXPRESSION_BYTES_MAX: usize = 256 * 1024;
@@ -72,12 +72,8 @@ fn expression(text: &str) -> Result<Option<Regex>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    let built = RegexBuilder::new(text).size_limit(EXPRESSION_BYTES_MAX).build();
-    built.map(Some).map_err(|error| {
-        let words = error.to_string();
-        let reason = words.rsplit("error: ").next().unwrap_or_default().trim();
-        format!("Bad Regexp: error parsing regexp: {reason}: `{text}`")
-    })
+    let built = lictor_regex::compile(text, EXPRESSION_BYTES_MAX);
+    built.map(Some).map_err(|reason| format!("Bad Regexp: error parsing regexp: {reason}: `{text}`"))
 }
 
 enum Problem {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lictor_rpc::limits::fair_queue;
+use lictor_rpc::limits::{fair_queue, offload};
 use lictor_runtime::Bug;
 use lictor_types::error::ErrorKind;
 use lictor_types::{ApiError, Consistency, Credential, Index, Query, QueryOptions, Read};
@@ -70,7 +70,7 @@ impl ServerDatacenter {
         let Some(block) = freshness.block.filter(|block| block.after.0 > 0) else {
             return match query {
                 Query::PreparedQueryExecute(asked) => Box::pin(self.execute(credential, asked)).await,
-                query => self.answer(credential, query),
+                query => self.answer_offloaded(credential, query).await,
             };
         };
         let begun = Instant::now();
@@ -80,7 +80,7 @@ impl ServerDatacenter {
         let mut watch = self.published.watches().register(&query);
         loop {
             // Authorize again on every wakeup: the token may have lost permissions.
-            let read = self.answer(credential, query.clone())?;
+            let read = self.answer_offloaded(credential, query.clone()).await?;
             // An index beyond the latest state comes from a previous incarnation of the cluster. Return the lower index
             // so that the client resets. A stale read keeps waiting, because this server may only be lagging.
             let is_of_another_life = freshness.consistency != Consistency::Stale
@@ -105,9 +105,17 @@ impl ServerDatacenter {
                 fair_queue::take().await?;
             }
             if is_over {
-                return self.answer(credential, query);
+                return self.answer_offloaded(credential, query).await;
             }
         }
+    }
+
+    /// Like `answer`, but evaluates regular expressions off the worker threads.
+    async fn answer_offloaded(&self, credential: &Credential, query: Query) -> Result<Read, ApiError> {
+        if !matches!(&query, Query::Selected(selection) if lictor_filter::may_be_slow(&selection.filter)) {
+            return self.answer(credential, query);
+        }
+        Box::pin(offload::run(true, move || self.answer(credential, query))).await?
     }
 
     pub(crate) fn answer(&self, credential: &Credential, query: Query) -> Result<Read, ApiError> {

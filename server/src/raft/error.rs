@@ -23,8 +23,8 @@ pub enum StartError {
     /// The snapshots cannot be used.
     #[error("cannot read the snapshots: {0}")]
     Snapshot(#[source] io::Error),
-    /// The log's writer thread cannot be spawned.
-    #[error("failed to start the Raft log writer thread: {0}")]
+    /// A thread cannot be spawned.
+    #[error("failed to start a Raft thread: {0}")]
     Thread(#[source] io::Error),
     /// The settings are invalid.
     #[error("invalid Raft settings: {0}")]

@@ -33,6 +33,7 @@ mod state_machine;
 mod status;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod timeouts;
 mod types;
 mod wire;
@@ -72,6 +73,7 @@ use reads::{Reads, Waiter};
 use serve::Service;
 use snapshot::SnapshotStore;
 use state_machine::Applier;
+use threads::Threads;
 use timeouts::Timeouts;
 use types::{LogId, Types};
 
@@ -128,6 +130,7 @@ struct Inner {
     /// Set during a leadership transfer, when the lease must not be used.
     transferring: watch::Sender<Option<Instant>>,
     kept_short: watch::Sender<RaftLog>,
+    threads: Threads,
     tasks: Tasks,
 }
 
@@ -157,15 +160,16 @@ impl Consensus {
         let timeouts = Arc::new(Timeouts::new(&settings));
         let store = LogStore::new(log.clone(), timeouts.clone());
         let links = Links::new(directory.clone(), transport, tasks.clone(), timeouts);
-        let raft = Raft::build(id, config, Dialler(links.clone()), store, applier)
-            .await
-            .map_err(|error| StartError::Raft(error.to_string()))?;
-        raft.run();
+        let (threads, dialler) = (Threads::start(settings.drive).map_err(StartError::Thread)?, Dialler(links.clone()));
+        let built = threads
+            .run(async move { Raft::build(id, config, dialler, store, applier).await.inspect(|raft| raft.run()) });
+        let raft = built.await.map_err(StartError::Thread)?.map_err(|error| StartError::Raft(error.to_string()))?;
         // Before the restart, this server may have granted a lease that is still running. It does not vote until that
         // lease has certainly expired, and the election timeout is longer still.
         let wait = if voted_before { settings.lease() } else { Duration::ZERO };
         let reverted = watch::Sender::new(None);
         links.contact.restart_timer();
+        // The caller's runtime polls the sockets that heartbeats arrive on, so the timer must stall when it does.
         tasks.spawn(
             ElectionTimer {
                 own: id,
@@ -176,6 +180,8 @@ impl Consensus {
             }
             .run(),
         );
+        let handle = threads.handle.clone();
+        let _spawn_on_raft_threads = handle.enter();
         let service = Arc::new(Service {
             raft: raft.clone(),
             directory,
@@ -223,6 +229,7 @@ impl Consensus {
                 waiters,
                 transferring,
                 kept_short,
+                threads,
                 tasks,
             }),
         };
@@ -239,7 +246,8 @@ impl Consensus {
         if *identity != PeerIdentity::Server {
             return Err(ServeError::Refused("the peer is not a server, and only servers may use Raft".to_owned()));
         }
-        self.inner.service.serve(stream).await
+        let service = Arc::clone(&self.inner.service);
+        self.inner.threads.run(async move { service.serve(stream).await }).await?
     }
 
     /// Commits and applies `envelope`, and returns its outcome.
@@ -400,6 +408,7 @@ impl Consensus {
         if !inner.tasks.stop(STOP_DEADLINE).await {
             tracing::warn!("Raft tasks did not stop within {STOP_DEADLINE:?}");
         }
+        inner.threads.stop();
     }
 }
 

@@ -10,7 +10,7 @@ use super::log::LogOptions;
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Drive {
-    /// The log is written by a thread, snapshots by the blocking pool.
+    /// Raft has its own runtime, and the log its own writer thread.
     #[default]
     Threads,
     /// Everything runs in tasks, for the single-threaded simulation.

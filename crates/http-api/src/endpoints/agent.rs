@@ -62,11 +62,14 @@ impl<'a> From<&'a Member> for MemberJson<'a> {
 /// `GET /v1/agent/members`: the members whose nodes the caller may read. Merges this agent's gossip pool with the
 /// non-gossiping members known to the servers. With `?wan`, lists the servers of all datacenters.
 pub(crate) async fn members(caller: Caller) -> HandlerResult {
-    let chosen = filter_params::filter(&caller.params, rows::member)?;
+    let chosen = filter_params::filter(&caller.params, rows::member).await?;
     let needed = |member: &Member| Requirement::read(Resource::Node, member.name.as_str());
     let (members, filtered) = caller.visible(known_members(&caller).await?, needed).await?;
-    let wanted = members.iter().filter(|member| chosen.as_ref().is_none_or(|it| it.matches(member)));
-    caller.json_list(&wanted.map(MemberJson::from).collect::<Vec<_>>(), filtered)
+    filter_params::evaluate(&caller.params, || {
+        let wanted = members.iter().filter(|member| chosen.as_ref().is_none_or(|it| it.matches(member)));
+        caller.json_list(&wanted.map(MemberJson::from).collect::<Vec<_>>(), filtered)
+    })
+    .await?
 }
 
 async fn known_members(caller: &Caller) -> Result<Vec<Member>, HttpError> {

@@ -69,15 +69,18 @@ pub(crate) async fn require_aliased(
 
 /// `GET /v1/agent/checks`.
 pub(crate) async fn list(caller: Caller) -> HandlerResult {
-    let chosen = filter_params::filter(&caller.params, rows::check)?;
+    let chosen = filter_params::filter(&caller.params, rows::check).await?;
     let needed = |(_, check): &(CheckId, HealthCheck)| {
         let (resource, name) = resource(&caller, &check.service_name);
         Requirement::read(resource, name)
     };
     let checks = caller.state.agent.local.checks().into_iter().collect();
     let (checks, filtered) = caller.visible(checks, needed).await?;
-    let wanted = checks.into_iter().filter(|(_, check)| chosen.as_ref().is_none_or(|it| it.matches(check)));
-    caller.json_list(&wanted.collect::<BTreeMap<_, _>>(), filtered)
+    filter_params::evaluate(&caller.params, || {
+        let wanted = checks.into_iter().filter(|(_, check)| chosen.as_ref().is_none_or(|it| it.matches(check)));
+        caller.json_list(&wanted.collect::<BTreeMap<_, _>>(), filtered)
+    })
+    .await?
 }
 
 /// `PUT /v1/agent/check/register`.

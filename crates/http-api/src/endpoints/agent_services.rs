@@ -82,14 +82,17 @@ impl<'a> AgentService<'a> {
 
 /// `GET /v1/agent/services`.
 pub(crate) async fn list(caller: Caller) -> HandlerResult {
-    let chosen = filter_params::filter(&caller.params, rows::service)?;
+    let chosen = filter_params::filter(&caller.params, rows::service).await?;
     let needed = |service: &NodeService| Requirement::read(Resource::Service, service.name.as_str());
     let services = caller.state.agent.local.services().into_values().collect();
     let (services, filtered) = caller.visible(services, needed).await?;
     let datacenter = &caller.state.agent.identity.datacenter;
-    let wanted = services.iter().filter(|service| chosen.as_ref().is_none_or(|it| it.matches(service)));
-    let shown = wanted.map(|service| (service.id_text(), AgentService::of(service, datacenter)));
-    caller.json_list(&shown.collect::<BTreeMap<_, _>>(), filtered)
+    filter_params::evaluate(&caller.params, || {
+        let wanted = services.iter().filter(|service| chosen.as_ref().is_none_or(|it| it.matches(service)));
+        let shown = wanted.map(|service| (service.id_text(), AgentService::of(service, datacenter)));
+        caller.json_list(&shown.collect::<BTreeMap<_, _>>(), filtered)
+    })
+    .await?
 }
 
 /// `GET /v1/agent/service/ID`. With `merge-central-config`, merges in the servers' config entries.

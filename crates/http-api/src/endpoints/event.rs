@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lictor_agent_core::events;
+use lictor_rpc::limits::offload;
 use lictor_types::event::{EVENT_VERSION, UserEvent};
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::{Index, Requirement, Resource};
@@ -28,7 +29,8 @@ pub(crate) async fn fire(ctx: WriteContext, PathSuffix(name): PathSuffix, body: 
         version: EVENT_VERSION,
         lamport_time: 0,
     };
-    events::check(&event)?;
+    let has_patterns = !event.node_filter.is_empty() || !event.service_filter.is_empty();
+    offload::run(has_patterns, || events::check(&event)).await??;
     let Report::Done = ctx.operate(Operation::FireEvent(event.clone())).await? else { return unexpected() };
     ctx.json(&event)
 }
@@ -67,7 +69,7 @@ async fn readable(caller: &Caller, mut events: Vec<UserEvent>) -> Result<(Vec<Us
     }
     for what in ["node", "service", "tag"] {
         let Some(text) = caller.params.text(what) else { continue };
-        let wanted = events::filter(what, text)?;
+        let wanted = offload::run(true, || events::filter(what, text)).await??;
         events.retain(|event| {
             let fired_for = match what {
                 "node" => &event.node_filter,

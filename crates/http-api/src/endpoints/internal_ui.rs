@@ -48,10 +48,13 @@ fn fields(of: &mut Fields<'_, NodeContents>) {
 
 /// `GET /v1/internal/ui/nodes`.
 pub(crate) async fn nodes(ctx: ReadContext) -> HandlerResult {
-    let filter = filter_params::filter(&ctx.params, fields)?;
+    let filter = filter_params::filter(&ctx.params, fields).await?;
     let (meta, Answer::Overview(found)) = ctx.read(Query::Overview(None)).await? else { return unexpected() };
-    let chosen = found.nodes.iter().filter(|row| filter.as_ref().is_none_or(|it| it.matches(row)));
-    ctx.answer(meta, &chosen.map(shown).collect::<Vec<_>>())
+    filter_params::evaluate(&ctx.params, || {
+        let chosen = found.nodes.iter().filter(|row| filter.as_ref().is_none_or(|it| it.matches(row)));
+        ctx.answer(meta, &chosen.map(shown).collect::<Vec<_>>())
+    })
+    .await?
 }
 
 /// `GET /v1/internal/ui/node/NODE`.
@@ -63,11 +66,14 @@ pub(crate) async fn node(ctx: ReadContext, PathSuffix(node): PathSuffix) -> Hand
 
 /// `GET /v1/internal/ui/services`: `?filter` applies to instances before they are counted.
 pub(crate) async fn services(ctx: ReadContext) -> HandlerResult {
-    let filter = filter_params::filter(&ctx.params, rows::check_service_node)?;
+    let filter = filter_params::filter(&ctx.params, rows::check_service_node).await?;
     let (meta, Answer::Overview(found)) = ctx.read(Query::Overview(None)).await? else { return unexpected() };
-    let all = found.nodes.iter().flat_map(instances);
-    let chosen = all.filter(|row| filter.as_ref().is_none_or(|it| it.matches(row)));
-    ctx.answer(meta, &summaries(chosen, &found.links))
+    filter_params::evaluate(&ctx.params, || {
+        let all = found.nodes.iter().flat_map(instances);
+        let chosen = all.filter(|row| filter.as_ref().is_none_or(|it| it.matches(row)));
+        ctx.answer(meta, &summaries(chosen, &found.links))
+    })
+    .await?
 }
 
 /// The instances on a node, each with the checks of the node and its own.
