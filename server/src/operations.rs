@@ -107,7 +107,9 @@ impl ServerDatacenter {
                 self.require_leader()?;
                 Ok(Report::Replication(self.replication_status()))
             }
-            Operation::CompareState(asked) => Ok(self.compare_state(&asked).await),
+            // A leader of release 0.1.0 would take this release's hash for a divergence.
+            Operation::CompareState(_) => Ok(Report::StateHash(None)),
+            Operation::CompareStateV2(asked) => Ok(self.compare_state(&asked).await),
             Operation::Authorize(requirements) => {
                 let rules = self.rules_at_agents(credential).await?;
                 Ok(Report::Authorized(rules.check(&requirements)))
@@ -401,7 +403,7 @@ fn check_size(member: &Member) -> Result<(), ApiError> {
 
 /// The mesh CA as it is stored, once the first leader has made it.
 pub(crate) fn stored_authority(store: &Store) -> Result<&CaRecord, ApiError> {
-    let absent = "the mesh CA does not exist yet: no leader has made it; try again in a moment";
+    let absent = "the mesh CA does not exist yet: the leader has not created it; retry shortly";
     store.authority().ok_or_else(|| ApiError::failed(absent))
 }
 

@@ -19,9 +19,8 @@ const BANNED: &[(&str, &str)] = &[
     ("the house", "built-in, or this project"),
 ];
 
-/// Public names and replicated error texts of release 0.1.0, which cannot change.
-const FROZEN: &[&str] =
-    &[".figures", "figures:", "fn figures", ".doors", "doors:", "FarewellForOthers", "read it anew"];
+/// Public names of release 0.1.0, which cannot change.
+const FROZEN: &[&str] = &[".figures", "figures:", "fn figures", ".doors", "doors:", "FarewellForOthers"];
 
 /// Files that list old names on purpose.
 const EXEMPT: &[&str] = &["/src/compat.rs", "tests/tidy/public_api.rs", "tests/tidy/vocabulary.rs"];

@@ -384,7 +384,7 @@ mod tests {
         for query in [Query::KvList(String::new()), Query::PreparedQuery("id".into()), Query::Sessions] {
             let selection = lictor_types::Selection { query, filter: String::new(), near: None, merge: None };
             let refused = authorizer.authorize_query(&rules, Query::Selected(Box::new(selection)));
-            assert!(refused.unwrap_err().text.contains("not supported for this question"));
+            assert!(refused.unwrap_err().text.contains("not supported for this query"));
         }
     }
 

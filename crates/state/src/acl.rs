@@ -50,7 +50,7 @@ pub(crate) fn needs_of_query(query: &AclQuery) -> Option<Requirement> {
 /// Checks that a created row does not exist yet and that an updated row does.
 fn check_presence(create: bool, is_there: bool, unknown: impl Fn() -> String) -> Result<(), ApiError> {
     match (create, is_there) {
-        (true, true) => Err(ApiError::failed("another row has this id already: leave it out, and one is made")),
+        (true, true) => Err(ApiError::failed("this ID is already in use: omit it to have one generated")),
         (false, false) => Err(ApiError::failed(unknown())),
         _ => Ok(()),
     }

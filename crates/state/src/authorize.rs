@@ -72,7 +72,7 @@ pub(crate) fn needs_of_command(store: &Store, rules: &Rules, command: &Command) 
         | Command::JoinTokenSet(_)
         | Command::AclBootstrap(_)
         | Command::StateCompare => {
-            return Err(ApiError::permission_denied("only the leader itself makes this change"));
+            return Err(ApiError::permission_denied("only the leader may issue this command"));
         }
     })
 }

@@ -85,7 +85,7 @@ impl Store {
         match needs.iter().find(|need| !bounded.granted.contains(need)) {
             Some(need) => Err(ApiError::new(
                 ErrorKind::Conflict,
-                format!("what is registered there has changed meanwhile, so that this needs {need} too: retry"),
+                format!("the registration changed concurrently, and this write now also requires {need}: retry"),
             )),
             None => self.register(commit, &bounded.registration),
         }
@@ -143,7 +143,7 @@ impl Store {
                     check.check_id = check.name.parse::<CheckId>().ok();
                 }
                 if check.check_id.is_none() {
-                    return Err(ApiError::bad_request("a check needs a CheckID or a Name"));
+                    return Err(ApiError::bad_request("a check requires a CheckID or a Name"));
                 }
                 if let Some(other) = check.node.as_ref().filter(|other| node_key(other) != node) {
                     return Err(ApiError::failed(format!(
@@ -274,7 +274,7 @@ impl Store {
             return Err(ApiError::new(
                 ErrorKind::Conflict,
                 format!(
-                    "what is registered there belongs to {found:?} now, not to {authorized:?}: look again and retry"
+                    "the registration changed concurrently and now belongs to {found:?}, not {authorized:?}: retry"
                 ),
             ));
         }

@@ -3,6 +3,7 @@
 //! Invariants
 //! - An outcome is retained for at least [`AGE_MIN`], regardless of the write rate.
 //! - Eviction is by generation and depends only on state time and count, so it is identical on every server.
+//! - The wording of an error is not part of the state hash, so a release may change it.
 //!
 //! At peak write rates this is the largest table. A row is therefore only 32 bytes: a request ID, an index, and an
 //! effect that needs no allocation for `Effect::Applied`.
@@ -42,6 +43,28 @@ pub(crate) struct Reply {
     pub(crate) is_old: Option<bool>,
 }
 
+/// Whether an encoded [`Reply`] includes the messages of its errors.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wording {
+    Keep,
+    Omit,
+}
+
+impl Reply {
+    /// Without wording, all failures are equal. Whether a failed transaction was too large to cache depends on it too.
+    pub(crate) fn with(mut self, wording: Wording) -> Self {
+        let has_failed = match &self.outcome.effect {
+            Effect::Refused(_) => true,
+            Effect::Transaction(it) => !it.errors.is_empty(),
+            Effect::Applied | Effect::NotApplied | Effect::Unassigned(_) => false,
+        };
+        if has_failed && wording == Wording::Omit {
+            self.outcome.effect = Effect::Refused(ApiError::failed(""));
+        }
+        self
+    }
+}
+
 /// A request ID as an integer, which sorts like its bytes and compares faster.
 type Id = u128;
 
@@ -73,11 +96,14 @@ impl Replies {
         let effect = match &outcome.effect {
             Effect::Applied => None,
             Effect::Transaction(it) if encoding::encode(&**it).len() > REPLY_BYTES_MAX => {
-                Some(Effect::Refused(ApiError::failed(format!(
-                    "the transaction was applied at index {}, but what it found was too large to be kept for this retry: \
-                     read it anew",
-                    outcome.index
-                ))))
+                let index = outcome.index;
+                Some(Effect::Refused(ApiError::failed(if it.errors.is_empty() {
+                    format!(
+                        "the transaction was applied at index {index}, but its results were too large to cache for this retry: read them again"
+                    )
+                } else {
+                    "the transaction was rolled back, but its errors were too large to cache for this retry".to_owned()
+                })))
             }
             other => Some(other.clone()),
         };

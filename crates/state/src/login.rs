@@ -24,7 +24,7 @@ impl Store {
             .as_deref()
             .unwrap_or_default()
             .parse()
-            .map_err(|error| ApiError::bad_request(format!("a login is for a node: {error}")))?;
+            .map_err(|error| ApiError::bad_request(format!("invalid node name in login: {error}")))?;
         let id = token.login_node_id.as_deref().unwrap_or_default();
         let shown = login.join_token.as_ref().map(|lookup| **lookup);
         if let Some(lookup) = &shown {
@@ -53,7 +53,7 @@ impl Store {
         let key = node_key(node);
         if self.services.get(&key, SERVERS).is_some() {
             return Err(ApiError::permission_denied(format!(
-                "the node name {:?} is a server's: give this agent another name with -node",
+                "the node name {:?} belongs to a server: give this agent another name with -node",
                 node.as_str()
             )));
         }
@@ -65,7 +65,7 @@ impl Store {
         let taken = |holder: &str, what: &str| {
             Err(ApiError::permission_denied(format!(
                 "the node name {:?} belongs to {holder}, {what}: give this agent another name with -node, or wait until \
-                 that one is known to have failed",
+                 that node is marked failed",
                 node.as_str()
             )))
         };
@@ -74,7 +74,7 @@ impl Store {
             return match self.checks.get(&key, SERF_HEALTH) {
                 _ if same(&row.id) => Ok(()),
                 Some(health) if health.status == CheckStatus::Critical => Ok(()),
-                Some(_) => taken(&holder, "which is alive for all we know"),
+                Some(_) => taken(&holder, "which is not marked failed"),
                 None if right == NameRight::Named => Ok(()),
                 None => taken(&holder, "which was registered without an agent"),
             };
@@ -96,8 +96,8 @@ impl Store {
             return Ok(());
         }
         Err(ApiError::permission_denied(format!(
-            "the node id {id} is that of the node {:?} and cannot be that of {:?} too: every agent needs a data directory \
-             of its own",
+            "node ID {id} belongs to node {:?} and cannot also be used by {:?}: every agent needs its \
+             own data directory",
             other.name.as_str(),
             node.as_str()
         )))

@@ -63,7 +63,7 @@ fn check(query: &PreparedQuery) -> Result<(), ApiError> {
         return invalid("Targets cannot be populated with NearestN or Datacenters".into());
     }
     if !service.peer.is_empty() || failover.targets.iter().any(|target| !target.peer.is_empty()) {
-        return invalid("there are no peers here: name a datacenter, or leave Peer out".into());
+        return invalid("cluster peering is not supported: set a datacenter, or omit Peer".into());
     }
     if let Some(reason) = bad_ttl(&query.dns.ttl) {
         return invalid(reason);

@@ -47,7 +47,7 @@ impl<C> Encode<C> for Staged {
 impl<'b, C> Decode<'b, C> for Staged {
     fn decode(from: &mut Decoder<'b>, _: &mut C) -> Result<Self, DecodeError> {
         from.array()?;
-        let id = from.bytes()?.try_into().map_err(|_| DecodeError::message("the id of a restore has 16 bytes"))?;
+        let id = from.bytes()?.try_into().map_err(|_| DecodeError::message("a restore ID must be 16 bytes"))?;
         let (parts, time) = (from.u64()?, Timestamp(from.u64()?));
         let pending = from.bytes()?.to_vec();
         let store = Store::restore(from.bytes()?).map_err(DecodeError::message)?;
@@ -74,8 +74,8 @@ impl Store {
         let staged = self.staged.as_mut().filter(|staged| staged.id == part.id && staged.parts == part.sequence);
         let Some(staged) = staged.map(Arc::make_mut) else {
             return Err(conflict(format!(
-                "part {} of a restore does not follow what was laid aside: another restore has begun, or this one took \
-                 longer than {STAGED_AGE_MAX:?} between two parts",
+                "restore part {} is out of sequence: another restore has started, or more than \
+                 {STAGED_AGE_MAX:?} passed between two parts",
                 part.sequence
             )));
         };
@@ -101,7 +101,7 @@ impl Store {
             staged.id == what.id && staged.parts == what.parts && what.parts > 0 && staged.pending.is_empty()
         };
         let Some(staged) = self.staged.take_if(|staged| whole(staged)) else {
-            return Err(conflict(format!("the {} parts of this restore were not all laid aside", what.parts)));
+            return Err(conflict(format!("cannot commit the restore: not all of its {} parts are staged", what.parts)));
         };
         let mut next = Arc::unwrap_or_clone(staged).store;
         commit.at = commit.at.max(next.index.next());
@@ -209,7 +209,7 @@ mod tests {
             assert_eq!(
                 target.commit(1, sequence + 1).1,
                 Effect::Refused(conflict(format!(
-                    "the {} parts of this restore were not all laid aside",
+                    "cannot commit the restore: not all of its {} parts are staged",
                     sequence + 1
                 )))
             );

@@ -33,7 +33,7 @@ pub(crate) fn check(selection: &Selection) -> Result<(), ApiError> {
         Query::ConfigEntries(_) | Query::ServiceIntentionsList | Query::GatewayServices(_) if text.is_empty() => Ok(()),
         Query::ConfigEntries(kind) => return Err(no_fields(kind.as_str())),
         Query::ServiceIntentionsList => return Err(no_fields(ServiceIntentions::KIND)),
-        _ => return Err(ApiError::bad_request("?filter is not supported for this question")),
+        _ => return Err(ApiError::bad_request("?filter is not supported for this query")),
     };
     checked.map_err(|error| ApiError::failed(error.to_string()))
 }

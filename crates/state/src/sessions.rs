@@ -30,7 +30,7 @@ impl Store {
     ) -> Result<Effect, ApiError> {
         check_form(requested, ttl_min)?;
         if self.sessions.get(&requested.id).is_some() {
-            return Err(ApiError::new(ErrorKind::Conflict, format!("there is a session {:?} already", requested.id)));
+            return Err(ApiError::new(ErrorKind::Conflict, format!("session {:?} already exists", requested.id)));
         }
         let node = node_key(&requested.node);
         let Some(row) = self.nodes.get(&node) else { return Err(ApiError::failed("Missing node registration")) };
@@ -59,7 +59,7 @@ impl Store {
         if what.authorized_node.as_ref().is_some_and(|authorized| authorized != found) {
             return Err(ApiError::new(
                 ErrorKind::Conflict,
-                format!("the session {:?} belongs to {found:?} now: look again and retry", what.id),
+                format!("session {:?} changed concurrently and now belongs to {found:?}: retry", what.id),
             ));
         }
         self.end_session(commit, &what.id);
@@ -169,7 +169,7 @@ fn check_form(session: &Session, ttl_min: Duration) -> Result<(), ApiError> {
         return Err(ApiError::failed("Must provide ID"));
     }
     if session.checks().count() > CHECKS_MAX {
-        return Err(ApiError::bad_request(format!("a session can hang on at most {CHECKS_MAX} checks")));
+        return Err(ApiError::bad_request(format!("a session can depend on at most {CHECKS_MAX} checks")));
     }
     if session.ttl.is_empty() {
         return Ok(());

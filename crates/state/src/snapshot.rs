@@ -21,7 +21,7 @@ use minicbor::encode::write::Writer;
 use minicbor::{Decode, Decoder, Encode, Encoder};
 
 use crate::changes::Table;
-use crate::dedup::Reply;
+use crate::dedup::{Reply, Wording};
 use crate::restore::Staged;
 use crate::store::Store;
 use crate::tables::Key;
@@ -85,7 +85,7 @@ pub enum SnapshotError {
     Malformed(#[from] minicbor::decode::Error),
     /// The snapshot has a later format version.
     #[error(
-        "the snapshot has version {0}, this release reads up to {VERSION}: restore it with the release that made it"
+        "the snapshot has version {0}, this release reads up to {VERSION}: restore it with the release that saved it"
     )]
     Version(u32),
 }
@@ -105,11 +105,12 @@ impl Store {
         bytes
     }
 
-    /// The state hash that servers compare: a checksum of the snapshot, computed without buffering it.
+    /// The state hash that servers compare: a checksum of the snapshot without the wording of cached errors, which
+    /// differs between releases. It is computed without buffering the snapshot.
     pub fn hash(&self) -> u32 {
         let mut sum = Sum(0);
         let mut to = io::BufWriter::with_capacity(HASHED_AT_ONCE, &mut sum);
-        if let Err(error) = self.write_snapshot(&mut to).and_then(|()| io::Write::flush(&mut to)) {
+        if let Err(error) = self.write_to(&mut to, Wording::Omit).and_then(|()| io::Write::flush(&mut to)) {
             unreachable!("a checksum takes every write: {error}");
         }
         drop(to);
@@ -131,7 +132,11 @@ impl Store {
     /// # Errors
     /// Writing to `to` fails.
     pub fn write_snapshot(&self, to: &mut dyn io::Write) -> io::Result<()> {
-        self.write(&mut Encoder::new(Writer::new(to))).map_err(io::Error::other)
+        self.write_to(to, Wording::Keep)
+    }
+
+    fn write_to(&self, to: &mut dyn io::Write, wording: Wording) -> io::Result<()> {
+        self.write(&mut Encoder::new(Writer::new(to)), wording).map_err(io::Error::other)
     }
 
     /// Adds the rows of a snapshot, or of one part, to this state.
@@ -140,7 +145,7 @@ impl Store {
     /// The input is not a snapshot, or has a later format version. Some rows may already have been added.
     pub fn read_part(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let mut decoder = Decoder::new(bytes);
-        let sections = decoder.map()?.ok_or_else(|| malformed("its sections are not counted"))?;
+        let sections = decoder.map()?.ok_or_else(|| malformed("the section count is missing"))?;
         for _ in 0..sections {
             let section = decoder.u32()?;
             self.read_section(section, &mut decoder)?;
@@ -151,7 +156,7 @@ impl Store {
         Ok(())
     }
 
-    fn write(&self, to: &mut To<'_>) -> Written {
+    fn write(&self, to: &mut To<'_>, wording: Wording) -> Written {
         let access = [
             self.policies.rows().len(),
             self.roles.rows().len(),
@@ -185,7 +190,7 @@ impl Store {
                 namespace: namespace.to_string(),
             }),
         )?;
-        rows(to, section::REPLIES, self.replies.rows())?;
+        rows(to, section::REPLIES, self.replies.rows().map(|reply| reply.with(wording)))?;
         rows(to, section::SESSIONS, self.sessions.rows())?;
         rows(to, section::LOCK_DELAYS, self.lock_delays.rows().map(|(key, deadline)| (&**key, deadline)))?;
         to.u32(section::FLOOR)?.encode(self.floor)?;
@@ -394,6 +399,30 @@ mod tests {
         });
         assert_eq!(store.index(), index);
         assert_ne!(store.hash(), before);
+    }
+
+    #[test]
+    fn hash_ignores_the_wording_of_errors_but_not_whether_a_command_failed() {
+        use lictor_types::command::Effect;
+        use lictor_types::transaction::{TransactionError, TransactionOutcome};
+        use lictor_types::{ApiError, Outcome};
+        let hash = |effect| {
+            let mut store = store();
+            store.replies.insert([2; 16], Timestamp(5), &Outcome { index: Index(3), effect });
+            assert_eq!(Store::restore(&store.snapshot()).unwrap().hash(), store.hash());
+            store.hash()
+        };
+        let refused = |text: &str| hash(Effect::Refused(ApiError::failed(text)));
+        let aborted = |text: &str| {
+            let errors = vec![TransactionError { op_index: 0, what: text.into() }];
+            hash(Effect::Transaction(Box::new(TransactionOutcome { results: Vec::new(), errors })))
+        };
+        assert_eq!(refused("one wording"), refused("another"));
+        assert_eq!(aborted("one wording"), aborted("another"));
+        assert_eq!(aborted("short"), aborted(&"too long to cache".repeat(2_000)));
+        for other in [Effect::Applied, Effect::NotApplied] {
+            assert_ne!(hash(other), refused("one wording"));
+        }
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl<R: Read> Parts<R> {
                 }
                 Err(error) if error.is_end_of_input() => {
                     if !self.fill()? {
-                        return Err(malformed("it is cut short"));
+                        return Err(malformed("it is truncated"));
                     }
                 }
                 Err(error) => return Err(malformed(&error.to_string())),
@@ -107,7 +107,7 @@ impl<R: Read> Parts<R> {
     fn next_part(&mut self) -> io::Result<Option<Vec<u8>>> {
         if self.sections_left.is_none() {
             let (count, _) = self.take(|from| from.map())?;
-            self.sections_left = Some(count.ok_or_else(|| malformed("its sections are not counted"))?);
+            self.sections_left = Some(count.ok_or_else(|| malformed("the section count is missing"))?);
         }
         let mut sections = 0;
         let mut body = Vec::new();
@@ -130,7 +130,7 @@ impl<R: Read> Parts<R> {
             let (kind, _) = self.take(|from| from.datatype())?;
             if kind == Type::Array {
                 let (rows, _) = self.take(|from| from.array())?;
-                let rows = rows.ok_or_else(|| malformed("its rows are not counted"))?;
+                let rows = rows.ok_or_else(|| malformed("a row count is missing"))?;
                 self.sizes.entry(section).or_default();
                 self.table = Some((section, rows)).filter(|_| rows > 0);
                 continue;

@@ -51,7 +51,7 @@ impl Store {
                     return Err(ApiError::new(
                         ErrorKind::Conflict,
                         format!(
-                            "what operation {at} is about has changed meanwhile, so that it needs {need} too: retry"
+                            "the target of operation {at} changed concurrently, and it now also requires {need}: retry"
                         ),
                     ));
                 }
@@ -203,7 +203,7 @@ impl Store {
                 Some(check) => Ok(vec![TransactionResult::Check(Box::new((**check).clone()))]),
                 None => Err(format!("check {:?} on node {:?} doesn't exist", check_id(&it.check), it.node.as_str())),
             },
-            TransactionOperation::SessionDelete(_) => Err("it changes the state".into()),
+            TransactionOperation::SessionDelete(_) => Err("not a read-only operation".into()),
         }
     }
 
@@ -242,7 +242,7 @@ impl Store {
                 Some(_) => Err(format!("key {key:?} exists")),
                 None => Ok(Vec::new()),
             },
-            _ => Err("it changes the state".into()),
+            _ => Err("not a read-only operation".into()),
         }
     }
 

@@ -316,9 +316,12 @@ pub enum Operation {
     /// Mark a failed member as left.
     #[n(42)]
     ForceLeave(#[n(0)] ForceLeave),
-    /// Get the receiving server's state hash at an index. Carries the leader's hash.
+    /// Release 0.1.0's `CompareStateV2`, whose hash covers the wording of errors. Later releases return no hash.
     #[n(90)]
     CompareState(#[n(0)] StateHash),
+    /// Get the receiving server's state hash at an index. Carries the leader's hash.
+    #[n(91)]
+    CompareStateV2(#[n(0)] StateHash),
     /// Get the leader's gossip keys for the named node. Every agent in the datacenter needs them.
     #[n(110)]
     GossipKeys(#[n(0)] NodeName),
@@ -354,7 +357,7 @@ impl Operation {
     pub fn wait(&self) -> Duration {
         match self {
             Self::FollowEvents(it) => Duration::from_millis(it.wait_millis),
-            Self::CompareState(it) => Duration::from_millis(it.wait_millis),
+            Self::CompareState(it) | Self::CompareStateV2(it) => Duration::from_millis(it.wait_millis),
             Self::Keyring(_) => KEYRING_WAIT,
             _ => Duration::ZERO,
         }
@@ -506,7 +509,7 @@ pub enum Report {
     /// Response to `FollowEvents`.
     #[n(40)]
     Events(#[n(0)] EventBatch),
-    /// Response to `CompareState`. `None` if the server no longer has the hash for that index, or timed out.
+    /// Response to `CompareStateV2`. `None` if the server no longer has the hash for that index, or timed out.
     #[n(90)]
     StateHash(#[n(0)] Option<u32>),
     /// Response to `GossipKeys`: in base64, the primary first; none where gossip is not encrypted.

@@ -151,7 +151,8 @@ async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> 
 
 /// Requests another server's hash; `None` if it is unavailable.
 async fn ask(datacenter: &ServerDatacenter, member: &Member, asked: &StateHash) -> Option<(ServerId, u32)> {
-    let body = RequestBody::Operate(Operation::CompareState(asked.clone()));
+    // A server of release 0.1.0 rejects this operation, and so takes no part.
+    let body = RequestBody::Operate(Operation::CompareStateV2(asked.clone()));
     let request = Request::between_servers(Credential::anonymous(), body);
     match datacenter.peers.call(&member.server.address, request, ANSWER_LIMIT + ON_THE_WAY).await {
         Ok(Response::Report(Report::StateHash(hash))) => hash.map(|hash| (member.id, hash)),

@@ -119,7 +119,7 @@ fn refuse_servers_name(datacenter: &ServerDatacenter, request: &Login) -> Result
     for server in datacenter.servers() {
         if server.name.key() == request.node.key() {
             return Err(ApiError::permission_denied(format!(
-                "the node name {:?} is a server's: give this agent another name with -node",
+                "the node name {:?} belongs to a server: give this agent another name with -node",
                 request.node.as_str()
             )));
         }

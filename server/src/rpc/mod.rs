@@ -196,6 +196,7 @@ fn admit(peer: &PeerIdentity, request: &Request) -> Result<(), ApiError> {
         | Operation::Standing(_)
         | Operation::LeaveRaft(_)
         | Operation::CompareState(_)
+        | Operation::CompareStateV2(_)
             if !server =>
         {
             Err(ApiError::permission_denied("only servers may request this operation"))
@@ -254,8 +255,8 @@ mod tests {
         let keys_of = |node: &str| request(Operation::GossipKeys(node.parse().unwrap()), false);
         assert!(admit(&client, &keys_of("a")).is_ok() && admit(&client, &keys_of("b")).is_err());
         let asked = StateHash { index: Index(1), hash: 1, leader: "s1".into(), wait_millis: 1 };
-        assert!(admit(&client, &request(Operation::CompareState(asked.clone()), false)).is_err());
-        assert!(admit(&PeerIdentity::Server, &request(Operation::CompareState(asked), true)).is_ok());
+        assert!(admit(&client, &request(Operation::CompareStateV2(asked.clone()), false)).is_err());
+        assert!(admit(&PeerIdentity::Server, &request(Operation::CompareStateV2(asked), true)).is_ok());
         assert!(admit(&client, &request(Operation::Status, true)).is_err());
         assert!(admit(&PeerIdentity::Server, &keepalive("b", "consul")).is_ok());
         let intermediate = request(Operation::SignIntermediate(Vec::new()), false);

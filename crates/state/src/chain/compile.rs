@@ -232,10 +232,7 @@ impl<'a> Compiler<'a> {
             return Err(format!("detected circular reference: [{}]", way.join(" -> ")));
         }
         if self.within.len() == DEPTH_MAX {
-            return Err(format!(
-                "discovery chain {:?} has more than {DEPTH_MAX} splitters behind one another",
-                self.name()
-            ));
+            return Err(format!("discovery chain {:?} has more than {DEPTH_MAX} nested splitters", self.name()));
         }
         self.is_routed = true;
         self.within.push((key.clone(), node));

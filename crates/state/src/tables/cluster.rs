@@ -80,7 +80,7 @@ impl Cluster {
         settings.check().map_err(ApiError::bad_request)?;
         let Some(authority) = &self.authority else {
             return Err(ApiError::failed(
-                "the mesh CA does not exist yet: no leader has made it; try again in a moment",
+                "the mesh CA does not exist yet: the leader has not created it; retry shortly",
             ));
         };
         let old = authority.settings.clone().unwrap_or_default();
@@ -90,8 +90,8 @@ impl Cluster {
         let retired = authority.retired.as_ref().map_or(0, Vec::len);
         if authority.root_differs(&settings) && retired >= CaRecord::RETIRED_MAX {
             return Err(ApiError::failed(format!(
-                "the mesh still trusts {retired} roots from before, which is the most: a new one can be made when the \
-                 certificates under the oldest have ended"
+                "the mesh still trusts {retired} previous roots, which is the limit: rotate again once the \
+                 oldest root's certificates have expired"
             )));
         }
         if settings == old {

@@ -87,7 +87,7 @@ impl PreparedQueries {
         let old = self.get(&query.id).cloned();
         match &old {
             Some(_) if command.create => {
-                let text = format!("a prepared query with the ID '{}' exists already", query.id);
+                let text = format!("a prepared query with the ID '{}' already exists", query.id);
                 return Err(ApiError::new(ErrorKind::Conflict, text));
             }
             None if !command.create => return Err(cannot_modify(&query.id)),
@@ -135,7 +135,7 @@ impl PreparedQueries {
         match authorized {
             Some(seen) if now.as_deref() != Some(seen) => Err(ApiError::new(
                 ErrorKind::Conflict,
-                format!("the query is named {:?} now, not {seen:?}: look again and retry", now.unwrap_or_default()),
+                format!("the query was renamed concurrently to {:?} from {seen:?}: retry", now.unwrap_or_default()),
             )),
             _ => Ok(()),
         }

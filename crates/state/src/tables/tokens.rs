@@ -65,12 +65,12 @@ impl Tokens {
     /// Whether a token can be set.
     pub(crate) fn check(&self, token: &Token) -> Result<(), ApiError> {
         if token.accessor_id.is_empty() {
-            return Err(ApiError::bad_request("a token needs an AccessorID: a UUID that the leader makes"));
+            return Err(ApiError::bad_request("a token requires an AccessorID, which is a UUID"));
         }
         if self.by_lookup.get(&token.lookup).is_some_and(|owner| **owner != *token.accessor_id) {
             return Err(ApiError::new(
                 ErrorKind::Conflict,
-                "another token has this SecretID already: leave it out, and one is made",
+                "this SecretID is already in use: omit it to have one generated",
             ));
         }
         Ok(())
@@ -191,6 +191,6 @@ impl Tokens {
 
 fn unknown_join_token() -> ApiError {
     ApiError::permission_denied(
-        "the join token is unknown, used up or expired: make a new one with `lictor join-token create`",
+        "the join token is unknown, used up or expired: create a new one with `lictor join-token create`",
     )
 }

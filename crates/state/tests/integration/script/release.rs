@@ -220,7 +220,9 @@ fn logs_of_release_0_1_0_replay_to_their_snapshots() {
         }
         let restored = Store::restore(&read(folder, "snapshot.cbor")).unwrap();
         assert_eq!(restored.index(), store.index(), "{folder}");
-        assert_eq!(restored.snapshot(), store.snapshot(), "{folder}");
+        // The snapshots differ in the wording of cached errors.
+        assert_eq!(restored.hash(), store.hash(), "{folder}");
+        assert_eq!(restored.for_archive().snapshot(), store.for_archive().snapshot(), "{folder}");
     }
 }
 
