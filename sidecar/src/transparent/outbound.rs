@@ -6,7 +6,7 @@
 //! - After an mTLS attempt has started, no plain one does.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -52,11 +52,10 @@ pub(super) struct Redirected {
 
 /// How to reach one address.
 enum Way {
-    Mesh(PodService),
+    /// To this service at its pod's primary address: the inbound port may not listen on the other family.
+    Mesh(IpAddr, PodService),
     /// `is_confirmed` if the catalog has just listed no pod there.
-    Plain {
-        is_confirmed: bool,
-    },
+    Plain { is_confirmed: bool },
 }
 
 impl Redirected {
@@ -140,7 +139,7 @@ impl Redirected {
             Route::PlainService => Way::Plain { is_confirmed: false },
             Route::Direct => self.way_to(dialled).await?,
         };
-        let limit = if matches!(way, Way::Mesh(_)) { TRY_LIMIT } else { PLAIN_CONNECT_LIMIT };
+        let limit = if matches!(way, Way::Mesh(..)) { TRY_LIMIT } else { PLAIN_CONNECT_LIMIT };
         let attempt = timeout(limit, self.dial(dialled, way)).await;
         let attempt = attempt.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))?;
         attempt.map_err(|source| CallError::Unreachable { tries: 1, address: dialled.to_string(), source })
@@ -166,10 +165,10 @@ impl Redirected {
         let attempt = |endpoint: Arc<Endpoint>| async move {
             let peer = peers.iter().find(|peer| is_tried(peer, &endpoint)).ok_or(CallError::NoInstance)?;
             let way = match &peer.service {
-                Some(service) => Way::Mesh(service.clone()),
+                Some(service) => Way::Mesh(peer.address.ip(), service.clone()),
                 None => self.way_to(peer.address).await?,
             };
-            has_tried_mtls.fetch_or(matches!(way, Way::Mesh(_)), Ordering::Relaxed);
+            has_tried_mtls.fetch_or(matches!(way, Way::Mesh(..)), Ordering::Relaxed);
             self.dial(peer.address, way).await
         };
         race(choose, attempt).await.map(|(remote, _)| remote)
@@ -184,13 +183,15 @@ impl Redirected {
                 (table.row(dialled.ip()).and_then(Result::ok), table.is_in_pod_range(dialled.ip()))
             };
             let listed = if let Some(Row::Pod(pod)) = &row { Some(pod) } else { None };
-            if let Some(service) = listed.and_then(|pod| pod.service_at(dialled.port())) {
-                return Ok(Way::Mesh(service.clone()));
+            if let Some(pod) = listed
+                && let Some(service) = pod.service_at(dialled.port())
+            {
+                return Ok(Way::Mesh(pod.address, service.clone()));
             }
             let may_be_new_pod = row.is_none() && is_in_pod_range;
             let reason = match self.catalog.at(dialled.ip(), may_be_new_pod).await {
                 Registered::Pod(pod) => match pod.service_at(dialled.port()) {
-                    Some(service) => return Ok(Way::Mesh(service.clone())),
+                    Some(service) => return Ok(Way::Mesh(pod.address, service.clone())),
                     None if listed.is_some() => return Ok(Way::Plain { is_confirmed: false }),
                     // Only the table knows a pod's further mesh ports.
                     None => "the pod is in the mesh but not in the address table yet; check that the operator runs",
@@ -209,8 +210,8 @@ impl Redirected {
 
     async fn dial(&self, address: SocketAddr, way: Way) -> Attempt<Remote> {
         match way {
-            Way::Mesh(service) => {
-                let inbound = SocketAddr::new(address.ip(), service.inbound_port).to_string();
+            Way::Mesh(pod, service) => {
+                let inbound = SocketAddr::new(pod, service.inbound_port).to_string();
                 let expected = self.on_demand.identity_of(&service.name)?;
                 let port = Some(address.port()).filter(|port| *port != service.port);
                 let stream = self.dialer.handshake(&inbound, &expected, port).await?;

@@ -233,6 +233,13 @@ async fn registered_pod_gets_mtls_before_the_table_has_it() {
 }
 
 #[tokio::test]
+async fn second_address_of_a_pod_leads_to_its_primary_one() {
+    let mesh = Mesh::start().await;
+    mesh.publish(EXTERNAL, Row::Pod(mesh.pod(&[])));
+    assert_eq!(mesh.call(EXTERNAL).await.as_deref(), Some(BY_MTLS));
+}
+
+#[tokio::test]
 async fn outage_keeps_known_destinations_and_refuses_unknown_pods() {
     let mesh = Mesh::start().await;
     mesh.servers.set_away(true);
