@@ -75,8 +75,8 @@ fn measure(flags: &Flags, cluster: &Cluster) -> anyhow::Result<()> {
     let operator = cluster.start_operator()?;
     let server = cluster.start_server()?;
     let sidecar = cluster.start_sidecar()?;
-    // With the `kubernetes` Service.
-    let size = u64::from(flags.services + flags.pods) + 1;
+    // With the Services of the API server and of the servers.
+    let size = u64::from(flags.services + flags.pods) + 2;
     let deadline = Instant::now() + CATCH_UP_LIMIT;
     while rows()? < size {
         ensure!(Instant::now() < deadline, "the sidecar has {} of {size} addresses", rows()?);

@@ -48,6 +48,10 @@ impl Cluster {
         for name in ["lictor", "apps"] {
             api("POST", "/api/v1/namespaces", &json!({ "metadata": { "name": name } }))?;
         }
+        // The one object of the chart that a reconcile needs.
+        let role = json!({ "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "none" });
+        let binding = json!({ "metadata": { "name": "lictor-tokenreview" }, "roleRef": role });
+        api("POST", "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", &binding)?;
         let datacenter = json!({
             "apiVersion": "lictor.dev/v1alpha1",
             "kind": "ConsulDatacenter",
@@ -126,7 +130,7 @@ impl Cluster {
 
     fn kube(&self) -> Command {
         let mut command = Command::new(format!("{REPOSITORY}/tests/kubernetes/node/kube"));
-        command.env("KUBE_RUN", self.directory.join("kube")).env("KUBE_KCM", "0");
+        command.env("KUBE_RUN", self.directory.join("kube")).envs([("KUBE_KCM", "0"), ("KUBE_PORT", "6443")]);
         command
     }
 }

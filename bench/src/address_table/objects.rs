@@ -86,6 +86,7 @@ fn pod(service: &str, number: u32) -> Value {
     json!({
         "metadata": { "name": format!("pod-{number}"), "labels": { "app": service, "lictor.dev/injected": "true" } },
         "spec": {
+            "serviceAccountName": service,
             "initContainers": [{
                 "name": "lictor-sidecar",
                 "image": "lictor",
