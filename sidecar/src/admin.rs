@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
-use crate::metrics::Counters;
+use crate::metrics::{Counters, Metrics};
 
 /// Maximum concurrent requests: enough for the probes and hooks of a pod with many containers.
 const MAX_REQUESTS: usize = 128;
@@ -203,14 +203,8 @@ impl Health {
     }
 
     fn metrics(&self) -> String {
-        let mut text = String::new();
-        for (direction, counters, open) in
-            [("inbound", &self.inbound, &self.open_inbound), ("outbound", &self.outbound, &self.open_outbound)]
-        {
-            counters.render(direction, &mut text);
-            text.push_str(&format!("lictor_sidecar_connections_open{{direction=\"{direction}\"}} {}\n", open.open()));
-        }
-        text
+        let inbound = (Arc::clone(&self.inbound), self.open_inbound.clone());
+        Metrics { inbound, outbound: (Arc::clone(&self.outbound), self.open_outbound.clone()) }.render()
     }
 }
 

@@ -1,36 +1,114 @@
-//! Power-of-two-choices (P2C) load balancing by open connections.
+//! Chooses an endpoint: failover across targets, then locality, then the load balancing policy.
 //!
-//! Picking the less loaded of two random endpoints approximates least-loaded without herding (Mitzenmacher, "The Power
-//! of Two Choices in Randomized Load Balancing"). A failed endpoint has few connections and would always win, so it is
-//! ejected for [`SUSPENSION`].
+//! Two mechanisms take failing endpoints out. A failed connect suspends one briefly, which only makes others preferred.
+//! Consecutive failures eject it, as the upstream's `PassiveHealthCheck` says.
 
-use std::sync::Arc;
+mod consistent;
+mod outlier;
+mod policy;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use lictor_proxy_config::{self as plan, Balancing};
 use lictor_runtime::Rng;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a failed endpoint is ejected: roughly the time for its health check to fail and reach the catalog.
+use crate::http::pool::{MESH_IDLE, Pool};
+use crate::limits::Limiter;
+use crate::metrics::peers::Peer;
+use outlier::Outlier;
+pub(crate) use outlier::OutlierPolicy;
+use policy::Policy;
+
+/// How long a failed endpoint is suspended: roughly the time for its health check to fail and reach the catalog.
 pub(crate) const SUSPENSION: Duration = Duration::from_secs(5);
 
-/// An upstream instance, with its load and ejection state.
-#[derive(Debug)]
+/// An upstream instance, with its load, health and connections. It outlives changes of the plan.
 pub(crate) struct Endpoint {
-    address: String,
+    address: Arc<str>,
+    /// `None` for a hostname.
+    socket_address: Option<SocketAddr>,
     load: AtomicUsize,
-    suspended_until: Mutex<Option<Instant>>,
+    health: Mutex<Health>,
+    pool: OnceLock<Arc<Pool>>,
 }
 
-/// A connection that counts as load of its endpoint until it is dropped.
-#[derive(Debug)]
+#[derive(Default)]
+struct Health {
+    suspended_until: Option<Instant>,
+    outlier: Outlier,
+}
+
+/// A connection or request that counts as load of its endpoint until it is dropped.
 pub(crate) struct Load(Arc<Endpoint>);
+
+/// A resolver's targets, in failover order.
+pub(crate) struct Backend {
+    /// Never empty.
+    pub(crate) targets: Vec<Target>,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) limiter: Arc<Limiter>,
+}
+
+/// The healthy endpoints of a service or subset in one datacenter.
+pub(crate) struct Target {
+    pub(crate) id: TargetId,
+    /// The name in metrics and logs: `SERVICE` or `SUBSET.SERVICE`.
+    pub(crate) name: Arc<str>,
+    /// The number of instances that the catalog reports as unhealthy.
+    pub(crate) unhealthy: usize,
+    /// Its metrics, once it has had traffic.
+    pub(crate) peer: OnceLock<Arc<Peer>>,
+    members: Vec<Member>,
+    policy: Policy,
+    outliers: OutlierPolicy,
+}
+
+/// What connections to a target authenticate and name. Endpoints are shared only between targets with equal ids.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TargetId {
+    pub(crate) service: String,
+    pub(crate) subset: String,
+    pub(crate) datacenter: String,
+    pub(crate) sni: String,
+}
+
+#[derive(Clone)]
+struct Member {
+    endpoint: Arc<Endpoint>,
+    weight: u32,
+    priority: u8,
+}
+
+/// The constraints on one choice.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Pick<'a> {
+    /// Endpoints that must not be chosen.
+    pub(crate) excluded: &'a [Arc<Endpoint>],
+    /// Endpoints that are chosen only if their target has no other.
+    pub(crate) avoided: &'a [Arc<Endpoint>],
+    /// If set, only these addresses are chosen. Sorted.
+    pub(crate) within: Option<&'a [SocketAddr]>,
+    /// The request's hash.
+    pub(crate) hash: Option<u64>,
+}
 
 impl Endpoint {
     /// An instance at `address` (`host:port`), with no load yet.
     pub(crate) fn new(address: String) -> Self {
-        Self { address, load: AtomicUsize::new(0), suspended_until: Mutex::new(None) }
+        let socket_address = address.parse().ok();
+        Self {
+            address: address.into(),
+            socket_address,
+            load: AtomicUsize::new(0),
+            health: Mutex::default(),
+            pool: OnceLock::new(),
+        }
     }
 
     /// `host:port`.
@@ -38,24 +116,54 @@ impl Endpoint {
         &self.address
     }
 
-    /// Ejects the endpoint after a failed connection attempt.
+    /// `host:port`, for retaining.
+    pub(crate) fn shared_address(&self) -> &Arc<str> {
+        &self.address
+    }
+
+    /// Its HTTP connections.
+    pub(crate) fn pool(&self) -> &Arc<Pool> {
+        self.pool.get_or_init(|| Pool::new(MESH_IDLE))
+    }
+
+    /// Suspends the endpoint after a failed connection attempt.
     pub(crate) fn failed(&self, now: Instant) {
-        *self.suspended_until.lock() = Some(now + SUSPENSION);
+        self.health.lock().suspended_until = Some(now + SUSPENSION);
     }
 
-    /// Clears the ejection after a successful connection.
+    /// Ends the suspension after a successful connection.
     pub(crate) fn succeeded(&self) {
-        *self.suspended_until.lock() = None;
+        self.health.lock().suspended_until = None;
     }
 
-    fn is_suspended(&self, now: Instant) -> bool {
-        self.suspended_until.lock().is_some_and(|until| now < until)
+    /// Whether a recent connection attempt has failed.
+    #[cfg(test)]
+    pub(crate) fn is_suspended(&self, now: Instant) -> bool {
+        self.health.lock().suspended_until.is_some_and(|until| now < until)
     }
 
-    /// Counts one more connection.
+    /// Counts one more connection or request.
     pub(crate) fn take(self: &Arc<Self>) -> Load {
         self.load.fetch_add(1, Ordering::Relaxed);
         Load(Arc::clone(self))
+    }
+
+    fn load(&self) -> usize {
+        self.load.load(Ordering::Relaxed)
+    }
+
+    fn is_ejected(&self, now: Instant) -> bool {
+        self.health.lock().outlier.is_ejected(now)
+    }
+
+    fn is_within(&self, addresses: &[SocketAddr]) -> bool {
+        self.socket_address.is_some_and(|address| addresses.binary_search(&address).is_ok())
+    }
+}
+
+impl Load {
+    pub(crate) fn endpoint(&self) -> &Arc<Endpoint> {
+        &self.0
     }
 }
 
@@ -65,77 +173,233 @@ impl Drop for Load {
     }
 }
 
-/// Picks an endpoint that is not in `tried`. Ejected endpoints are used only if no other remains.
-pub(crate) fn choose<'a>(
-    endpoints: &'a [Arc<Endpoint>],
-    tried: &[Arc<Endpoint>],
-    now: Instant,
-    rng: &dyn Rng,
-) -> Option<&'a Arc<Endpoint>> {
-    let untried: Vec<_> =
-        endpoints.iter().filter(|endpoint| !tried.iter().any(|other| other.address == endpoint.address)).collect();
-    let healthy: Vec<_> = untried.iter().copied().filter(|endpoint| !endpoint.is_suspended(now)).collect();
-    let candidates = if healthy.is_empty() { untried } else { healthy };
-    match candidates.as_slice() {
-        [] => None,
-        [only] => Some(only),
-        many => {
-            let first = rng.below(many.len() as u64) as usize;
-            let second = rng.below(many.len() as u64 - 1) as usize;
-            let second = second + usize::from(second >= first);
-            let load = |at: usize| many[at].load.load(Ordering::Relaxed);
-            Some(many[if load(second) < load(first) { second } else { first }])
+impl Backend {
+    /// Chooses an endpoint of the first target that has a usable one. Suspended endpoints are the last resort.
+    pub(crate) fn pick(&self, pick: Pick<'_>, now: Instant, rng: &dyn Rng) -> Option<(&Target, &Arc<Endpoint>)> {
+        let among = |accepts_suspended| {
+            self.targets.iter().find_map(|target| Some((target, target.pick(pick, accepts_suspended, now, rng)?)))
+        };
+        among(false).or_else(|| among(true))
+    }
+
+    /// Whether any target has an endpoint, among `within` if that is set.
+    pub(crate) fn has_endpoint(&self, within: Option<&[SocketAddr]>) -> bool {
+        let mut members = self.targets.iter().flat_map(|target| &target.members);
+        members.any(|member| within.is_none_or(|within| member.endpoint.is_within(within)))
+    }
+
+    /// The target that `endpoint` was picked from.
+    pub(crate) fn target_of(&self, endpoint: &Arc<Endpoint>) -> &Target {
+        let has_it = |target: &&Target| target.members.iter().any(|it| Arc::ptr_eq(&it.endpoint, endpoint));
+        self.targets.iter().find(has_it).unwrap_or(&self.targets[0])
+    }
+}
+
+impl Target {
+    /// Compiles `target`. Takes over the endpoints of the first of `earlier` that has the same id.
+    pub(crate) fn of<'a>(
+        target: &plan::Target,
+        balancing: Balancing,
+        outliers: OutlierPolicy,
+        mut earlier: impl Iterator<Item = &'a Self>,
+    ) -> Self {
+        let plan::Target { service, subset, datacenter, sni, endpoints } = target;
+        let id = TargetId {
+            service: service.clone(),
+            subset: subset.clone(),
+            datacenter: datacenter.clone(),
+            sni: sni.clone(),
+        };
+        let before = earlier.find(|it| it.id == id);
+        let previous = before.map_or(&[][..], |it| &it.members);
+        let known: BTreeMap<&str, &Arc<Endpoint>> =
+            previous.iter().map(|it| (it.endpoint.address(), &it.endpoint)).collect();
+        let member = |it: &plan::Endpoint| {
+            let address = match it.host.parse() {
+                Ok(ip) => SocketAddr::new(ip, it.port).to_string(),
+                Err(_) => format!("{}:{}", it.host, it.port),
+            };
+            let endpoint = known.get(address.as_str()).map(|it| Arc::clone(it));
+            let endpoint = endpoint.unwrap_or_else(|| Arc::new(Endpoint::new(address)));
+            Member { endpoint, weight: it.weight.max(1), priority: it.priority }
+        };
+        let is_usable = |it: &&plan::Endpoint| it.is_healthy && !it.host.is_empty() && it.port != 0;
+        let members: Vec<Member> = endpoints
+            .as_ref()
+            .map_or_else(|| previous.to_vec(), |all| all.iter().filter(is_usable).map(member).collect());
+        Self {
+            name: if subset.is_empty() { service.as_str().into() } else { format!("{subset}.{service}").into() },
+            unhealthy: endpoints.as_ref().map_or(0, |all| all.len() - members.len()),
+            peer: before.map(|it| it.peer.clone()).unwrap_or_default(),
+            policy: Policy::new(balancing, before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default()),
+            id,
+            members,
+            outliers,
         }
+    }
+
+    /// The number of its healthy endpoints, ejected or not.
+    pub(crate) fn size(&self) -> usize {
+        self.members.len()
+    }
+
+    /// The number of its ejected endpoints.
+    pub(crate) fn ejected(&self, now: Instant) -> usize {
+        self.members.iter().filter(|it| it.endpoint.is_ejected(now)).count()
+    }
+
+    /// The pools of its endpoints.
+    pub(crate) fn pools(&self) -> impl Iterator<Item = &Arc<Pool>> {
+        self.members.iter().filter_map(|it| it.endpoint.pool.get())
+    }
+
+    /// Ends an endpoint's run of failures.
+    pub(crate) fn observe_success(&self, endpoint: &Endpoint) {
+        endpoint.health.lock().outlier.succeed();
+    }
+
+    /// Counts a 5xx response or a connection failure. Returns whether it ejects the endpoint.
+    pub(crate) fn observe_failure(&self, endpoint: &Endpoint, now: Instant, rng: &dyn Rng) -> bool {
+        let is_outlier = endpoint.health.lock().outlier.fail(&self.outliers, now);
+        let ejects =
+            is_outlier && self.outliers.may_eject(self.ejected(now), self.size() + self.unhealthy, rng.below(100));
+        if ejects {
+            endpoint.health.lock().outlier.eject(&self.outliers, now);
+            tracing::warn!(upstream = %self.name, address = endpoint.address(), "ejected instance after consecutive failures");
+        }
+        ejects
+    }
+
+    fn pick(&self, pick: Pick<'_>, accepts_suspended: bool, now: Instant, rng: &dyn Rng) -> Option<&Arc<Endpoint>> {
+        let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, u8::MAX));
+        for (at, Member { endpoint, priority, .. }) in self.members.iter().enumerate() {
+            let is_in = |list: &[Arc<Endpoint>]| list.iter().any(|other| Arc::ptr_eq(other, endpoint));
+            let rank = (is_in(pick.avoided), *priority);
+            if rank > best || is_in(pick.excluded) || pick.within.is_some_and(|within| !endpoint.is_within(within)) {
+                continue;
+            }
+            let health = endpoint.health.lock();
+            let is_suspended = health.suspended_until.is_some_and(|until| now < until);
+            if health.outlier.is_ejected(now) || is_suspended && !accepts_suspended {
+                continue;
+            }
+            if std::mem::replace(&mut best, rank) != rank {
+                candidates.clear();
+            }
+            candidates.push(at);
+        }
+        let at =
+            (!candidates.is_empty()).then(|| self.policy.choose(&self.members, &mut candidates, pick.hash, rng))?;
+        Some(&self.members[at].endpoint)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use lictor_proxy_config::OutlierDetection;
     use lictor_runtime::SeededRng;
 
-    fn endpoints(count: usize) -> Vec<Arc<Endpoint>> {
-        (0..count).map(|at| Arc::new(Endpoint::new(format!("10.0.0.{at}:20000")))).collect()
-    }
+    use super::*;
 
-    #[test]
-    fn connections_spread_evenly() {
-        let (endpoints, rng, now) = (endpoints(5), SeededRng::new(1), Instant::now());
-        let held: Vec<_> = (0..1000).map(|_| choose(&endpoints, &[], now, &rng).unwrap().take()).collect();
-        for endpoint in &endpoints {
-            let load = endpoint.load.load(Ordering::Relaxed);
-            assert!((190..=210).contains(&load), "{load}");
+    /// A target whose endpoints are given as host, weight and priority.
+    fn planned(endpoints: &[(&str, u32, u8)]) -> plan::Target {
+        let endpoint = |&(host, weight, priority): &(&str, u32, u8)| plan::Endpoint {
+            host: host.into(),
+            port: 1,
+            is_healthy: weight > 0,
+            weight,
+            priority,
+        };
+        let endpoints = Some(endpoints.iter().map(endpoint).collect());
+        plan::Target {
+            service: "web".into(),
+            subset: String::new(),
+            datacenter: "dc1".into(),
+            sni: String::new(),
+            endpoints,
         }
-        drop(held);
-        assert!(endpoints.iter().all(|endpoint| endpoint.load.load(Ordering::Relaxed) == 0));
+    }
+
+    fn outliers() -> OutlierPolicy {
+        OutlierPolicy::of(OutlierDetection {
+            max_failures: Some(1),
+            max_ejection_percent: Some(100),
+            ..Default::default()
+        })
+    }
+
+    fn backend(balancing: Balancing, targets: &[&[(&str, u32, u8)]]) -> Backend {
+        let target = |it: &&[_]| Target::of(&planned(it), balancing, outliers(), std::iter::empty());
+        Backend { targets: targets.iter().map(target).collect(), connect_timeout: SUSPENSION, limiter: Arc::default() }
+    }
+
+    /// The hosts of `count` picks, sorted.
+    fn picks(backend: &Backend, pick: Pick<'_>, count: usize) -> String {
+        let rng = SeededRng::new(3);
+        let picked = (0..count).filter_map(|_| backend.pick(pick, Instant::now(), &rng));
+        let mut hosts: Vec<_> = picked.map(|(_, endpoint)| &endpoint.address()[..1]).collect();
+        hosts.sort_unstable();
+        hosts.concat()
+    }
+
+    fn endpoint(backend: &Backend, at: usize) -> Arc<Endpoint> {
+        Arc::clone(&backend.targets[0].members[at].endpoint)
     }
 
     #[test]
-    fn most_loaded_endpoint_is_never_chosen() {
-        let (endpoints, rng, now) = (endpoints(3), SeededRng::new(2), Instant::now());
-        let _load = endpoints[1].take();
-        assert!((0..100).all(|_| !Arc::ptr_eq(choose(&endpoints, &[], now, &rng).unwrap(), &endpoints[1])));
+    fn round_robin_follows_weights_exactly_and_skips_unhealthy_endpoints() {
+        let equal = backend(Balancing::RoundRobin, &[&[("a", 1, 0), ("b", 1, 0), ("c", 0, 0)]]);
+        assert_eq!(picks(&equal, Pick::default(), 4), "aabb");
+        let weighted = backend(Balancing::RoundRobin, &[&[("a", 3, 0), ("b", 1, 0), ("c", 2, 0)]]);
+        assert_eq!(picks(&weighted, Pick::default(), 6), "aaabcc");
     }
 
     #[test]
-    fn tried_endpoint_is_not_retried() {
-        let (endpoints, rng, now) = (endpoints(2), SeededRng::new(3), Instant::now());
-        let tried = [Arc::clone(&endpoints[0])];
-        assert!(Arc::ptr_eq(choose(&endpoints, &tried, now, &rng).unwrap(), &endpoints[1]));
-        assert!(choose(&endpoints, &endpoints.clone(), now, &rng).is_none());
-        assert!(choose(&[], &[], now, &rng).is_none());
+    fn least_request_avoids_the_loaded_endpoint() {
+        let backend = backend(Balancing::LeastRequest { choices: None }, &[&[("a", 1, 0), ("b", 1, 0), ("c", 1, 0)]]);
+        let _load = endpoint(&backend, 1).take();
+        let picked = picks(&backend, Pick::default(), 30);
+        assert!(picked.contains('a') && picked.contains('c') && !picked.contains('b'), "{picked}");
     }
 
     #[test]
-    fn failed_endpoint_is_ejected_unless_it_is_the_last() {
-        let (endpoints, rng, now) = (endpoints(2), SeededRng::new(4), Instant::now());
-        endpoints[0].failed(now);
-        let chosen_at =
-            |at| (0..100).filter(|_| Arc::ptr_eq(choose(&endpoints, &[], at, &rng).unwrap(), &endpoints[0])).count();
-        assert_eq!(chosen_at(now), 0);
-        assert!(chosen_at(now + SUSPENSION) > 0);
-        assert!(choose(&endpoints[..1], &[], now, &rng).is_some());
-        endpoints[0].succeeded();
-        assert!(chosen_at(now) > 0);
+    fn hash_sticks_to_one_endpoint_until_it_is_excluded() {
+        for balancing in [Balancing::RingHash { minimum: 64, maximum: 64 }, Balancing::Maglev] {
+            let backend = backend(balancing, &[&[("a", 1, 0), ("b", 1, 0), ("c", 1, 0)]]);
+            let pick = Pick { hash: Some(1 << 62), ..Pick::default() };
+            let owner = [Arc::clone(backend.pick(pick, Instant::now(), &SeededRng::new(1)).unwrap().1)];
+            assert_eq!(picks(&backend, pick, 9), owner[0].address()[..1].repeat(9));
+            let others = picks(&backend, Pick { excluded: &owner, ..pick }, 9);
+            assert!(others == others[..1].repeat(9) && !owner[0].address().starts_with(&others[..1]), "{others}");
+            let unhashed = picks(&backend, Pick::default(), 30);
+            assert!(unhashed.starts_with('a') && unhashed.ends_with('c'), "{unhashed}");
+        }
+    }
+
+    #[test]
+    fn traffic_moves_to_the_next_zone_and_then_to_the_failover_target() {
+        let backend = backend(Balancing::RoundRobin, &[&[("a", 1, 1), ("b", 1, 0)], &[("f", 1, 0)]]);
+        let (far, near, rng) = (endpoint(&backend, 0), endpoint(&backend, 1), SeededRng::new(1));
+        assert_eq!(picks(&backend, Pick::default(), 2), "bb");
+        let both = [Arc::clone(&near), Arc::clone(&far)];
+        assert_eq!(picks(&backend, Pick { avoided: &both[..1], ..Pick::default() }, 2), "aa");
+        assert_eq!(picks(&backend, Pick { avoided: &both, ..Pick::default() }, 2), "bb", "a retry does not fail over");
+        assert!(backend.targets[0].observe_failure(&near, Instant::now(), &rng));
+        assert_eq!(picks(&backend, Pick::default(), 2), "aa");
+        far.failed(Instant::now());
+        assert_eq!(picks(&backend, Pick::default(), 2), "ff");
+        backend.targets[1].members[0].endpoint.failed(Instant::now());
+        assert_eq!(picks(&backend, Pick::default(), 2), "aa", "a suspended endpoint is better than none");
+    }
+
+    #[test]
+    fn endpoints_survive_updates_and_unknown_instances() {
+        let before = backend(Balancing::Random, &[&[("a", 1, 0), ("b", 1, 0)]]);
+        let next = |plan: &plan::Target| Target::of(plan, Balancing::Random, outliers(), before.targets.iter());
+        let changed = planned(&[("b", 2, 0)]);
+        assert!(Arc::ptr_eq(&next(&changed).members[0].endpoint, &endpoint(&before, 1)));
+        assert_eq!(next(&plan::Target { endpoints: None, ..changed.clone() }).size(), 2);
+        let other = next(&plan::Target { service: "api".into(), ..changed });
+        assert!(!Arc::ptr_eq(&other.members[0].endpoint, &endpoint(&before, 1)), "a pool belongs to one identity");
     }
 }

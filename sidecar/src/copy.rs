@@ -4,8 +4,7 @@
 //! - EOF in one direction is forwarded as a half-close, and the other direction continues.
 //! - An I/O error is never forwarded as EOF. The caller resets the other side, so an application cannot mistake a
 //!   truncated transfer for a complete one.
-//! - There is no idle timeout (TCP keepalive detects dead peers). An idle connection holds [`SMALL_BUFFER`] bytes per
-//!   direction.
+//! - There is no idle timeout (TCP keepalive detects dead peers). An idle connection holds no buffer.
 //! - At most one buffer per direction is in flight, so a slow reader applies backpressure.
 
 use std::future::{Future, poll_fn};
@@ -14,18 +13,9 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Initial buffer size per direction. Connections are many, and most carry little data.
-const SMALL_BUFFER: usize = 8 * 1024;
-/// Bytes after which a direction grows to [`MEDIUM_BUFFER`]: more than a typical request and response.
-const MEDIUM_AFTER: u64 = 128 * 1024;
-/// One TLS record.
-const MEDIUM_BUFFER: usize = 16 * 1024;
-/// Bytes after which a direction grows to [`LARGE_BUFFER`]: a bulk transfer, whose cost is dominated by syscalls.
-const LARGE_AFTER: u64 = 1024 * 1024;
-/// Four TLS records: enough to drain the socket in one read, and small relative to a bulk transfer's other memory.
-const LARGE_BUFFER: usize = 64 * 1024;
+use crate::buffer::Buffer;
 
 /// Byte counters, shared by all connections of one listener.
 #[derive(Debug, Default)]
@@ -47,119 +37,94 @@ pub(crate) enum End {
     Cancelled,
 }
 
+/// A stream of either side.
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
 /// Copies between `dialler` and `dialled` until both reach EOF, either fails, or `cancelled` completes.
-pub(crate) async fn copy<A, B>(
-    dialler: &mut A,
-    dialled: &mut B,
+pub(crate) async fn copy(
+    dialler: &mut dyn Duplex,
+    dialled: &mut dyn Duplex,
     traffic: &Traffic,
     cancelled: impl Future<Output = ()>,
-) -> End
-where
-    A: AsyncRead + AsyncWrite + Unpin,
-    B: AsyncRead + AsyncWrite + Unpin,
-{
-    let mut forth = Direction::new();
-    let mut back = Direction::new();
+) -> End {
+    copy_counted(dialler, dialled, traffic, cancelled).await.0
+}
+
+/// Like [`copy`], and also returns the bytes that this connection carried forth and back.
+pub(crate) async fn copy_counted(
+    dialler: &mut dyn Duplex,
+    dialled: &mut dyn Duplex,
+    traffic: &Traffic,
+    cancelled: impl Future<Output = ()>,
+) -> (End, (u64, u64)) {
+    let (mut forth, mut back) = (Direction::default(), Direction::default());
     let copying = poll_fn(|cx| {
-        let forth = forth.poll(cx, Pin::new(&mut *dialler), Pin::new(&mut *dialled), &traffic.forth)?;
-        let back = back.poll(cx, Pin::new(&mut *dialled), Pin::new(&mut *dialler), &traffic.back)?;
+        let forth = forth.poll(cx, dialler, dialled, &traffic.forth)?;
+        let back = back.poll(cx, dialled, dialler, &traffic.back)?;
         if forth.is_ready() && back.is_ready() { Poll::Ready(io::Result::Ok(())) } else { Poll::Pending }
     });
-    tokio::select! {
+    let end = tokio::select! {
         biased;
         () = cancelled => End::Cancelled,
         copied = copying => copied.map_or_else(End::Broken, |()| End::Finished),
-    }
+    };
+    (end, (forth.copied, back.copied))
 }
 
 /// One direction of a copy.
+#[derive(Default)]
 struct Direction {
-    buffer: Vec<u8>,
-    start: usize,
-    end: usize,
-    copied: u64,
-    unflushed: bool,
     state: State,
+    copied: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Default)]
 enum State {
-    Copying,
-    /// The reader reached EOF. The buffer is flushed, then the writer is shut down.
+    #[default]
+    Reading,
+    Writing(Buffer),
+    /// A TLS stream may buffer writes. Nothing more is read until they have left.
+    Flushing,
+    /// The reader reached EOF, and the writer is being shut down.
     Ending,
     Ended,
 }
 
 impl Direction {
-    fn new() -> Self {
-        Self { buffer: vec![0; SMALL_BUFFER], start: 0, end: 0, copied: 0, unflushed: false, state: State::Copying }
-    }
-
     /// Copies until it would block. Ready once this direction is closed.
-    fn poll<R, W>(
+    fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        mut reader: Pin<&mut R>,
-        mut writer: Pin<&mut W>,
+        reader: &mut dyn Duplex,
+        writer: &mut dyn Duplex,
         counter: &AtomicU64,
-    ) -> Poll<io::Result<()>>
-    where
-        R: AsyncRead + Unpin,
-        W: AsyncWrite + Unpin,
-    {
+    ) -> Poll<io::Result<()>> {
+        let mut writer = Pin::new(writer);
         loop {
-            if self.state == State::Ended {
-                return Poll::Ready(Ok(()));
-            }
-            if self.state == State::Copying && self.start == self.end {
-                match self.poll_fill(cx, reader.as_mut()) {
-                    Poll::Ready(filled) => filled?,
-                    Poll::Pending => {
-                        // A TLS stream may buffer writes, so flush before waiting.
-                        if self.unflushed {
-                            ready!(writer.as_mut().poll_flush(cx))?;
-                            self.unflushed = false;
+            self.state = match &mut self.state {
+                State::Reading => match ready!(Buffer::poll_read(cx, &mut *reader))? {
+                    buffer if buffer.bytes().is_empty() => State::Ending,
+                    buffer => State::Writing(buffer),
+                },
+                State::Writing(buffer) => {
+                    while !buffer.bytes().is_empty() {
+                        let written = ready!(writer.as_mut().poll_write(cx, buffer.bytes()))?;
+                        if written == 0 {
+                            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                         }
-                        return Poll::Pending;
+                        buffer.consume(written);
+                        self.copied += written as u64;
+                        counter.fetch_add(written as u64, Ordering::Relaxed);
                     }
+                    State::Flushing
                 }
-            }
-            while self.start < self.end {
-                let written = ready!(writer.as_mut().poll_write(cx, &self.buffer[self.start..self.end]))?;
-                if written == 0 {
-                    return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
-                }
-                self.start += written;
-                self.copied += written as u64;
-                self.unflushed = true;
-                counter.fetch_add(written as u64, Ordering::Relaxed);
-            }
-            if self.state == State::Ending {
-                ready!(writer.as_mut().poll_shutdown(cx))?;
-                self.state = State::Ended;
-                // Free the buffer: the connection may stay half-closed for a long time.
-                self.buffer = Vec::new();
-            }
+                State::Flushing => ready!(writer.as_mut().poll_flush(cx)).map(|()| State::Reading)?,
+                State::Ending => ready!(writer.as_mut().poll_shutdown(cx)).map(|()| State::Ended)?,
+                State::Ended => return Poll::Ready(Ok(())),
+            };
         }
-    }
-
-    fn poll_fill<R: AsyncRead>(&mut self, cx: &mut Context<'_>, reader: Pin<&mut R>) -> Poll<io::Result<()>> {
-        let wanted = match self.copied {
-            LARGE_AFTER.. => LARGE_BUFFER,
-            MEDIUM_AFTER.. => MEDIUM_BUFFER,
-            _ => SMALL_BUFFER,
-        };
-        if self.buffer.len() < wanted {
-            self.buffer = vec![0; wanted];
-        }
-        let mut buffer = ReadBuf::new(&mut self.buffer);
-        ready!(reader.poll_read(cx, &mut buffer))?;
-        self.start = 0;
-        self.end = buffer.filled().len();
-        if self.end == 0 {
-            self.state = State::Ending;
-        }
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -167,7 +132,7 @@ impl Direction {
 mod tests {
     use super::*;
     use std::future::pending;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadBuf, duplex};
 
     /// Larger than every buffer and every threshold.
     const BULK: usize = 5 * 1024 * 1024 + 17;

@@ -1,40 +1,48 @@
-//! The inbound proxy: terminates mTLS from the mesh and forwards plain TCP to the application.
+//! The inbound proxy: terminates mTLS from the mesh and forwards connections or requests to the application.
 //!
 //! Invariants
 //! - Fails closed: no connection is accepted without a certificate and intentions.
-//! - The application sees a connection only after the peer is authenticated and intentions authorize it.
-//! - A new denial closes open connections as soon as the sidecar receives it.
+//! - The application sees a connection or request only after the peer is authenticated and intentions authorize it.
+//! - A new denial ends open connections and requests as soon as the sidecar receives it.
 //! - Concurrent handshakes and connections are limited, and handshakes time out.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_identity::{Credentials, SpiffeId, Tls, peer_spiffe_id};
-use lictor_runtime::{AcceptFailures, Tasks};
+use lictor_identity::{Credential, Credentials, SpiffeId, Tls, peer_spiffe_id};
+use lictor_proxy_config::Protocol;
+use lictor_runtime::{AcceptFailures, Rng, Tasks};
 use lictor_types::ServiceName;
+use rustls::server::ClientHello;
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::server::TlsStream;
+use tokio::time::Instant;
+use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
-use crate::connections::Connections;
+use crate::access_log::Record;
+use crate::connections::{ConnectionGuard, Connections};
 use crate::copy::{self, End};
 use crate::drain::{Drain, Phase};
-use crate::intention::Intentions;
-use crate::mesh_ports::{MeshPorts, named_port, port_protocol};
+use crate::http::detect::{Detected, detect};
+use crate::http::exchange::{Client, Outcome};
+use crate::http::inbound::{Application, Authorizer};
+use crate::http::message::Hop;
+use crate::http::server::{HEAD_MAX, Server};
+use crate::intention::{Intentions, Rules};
+use crate::mesh_ports::{MeshPorts, port_protocol};
 use crate::metrics::{Counters, count};
-use crate::socket;
+use crate::stream::{ReadAhead, Stream};
+use crate::{memory, socket};
 
 /// TLS handshake timeout.
 pub(crate) const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes across all services. Bounds the memory and CPU that unauthenticated peers can use.
 pub(crate) const MAX_HANDSHAKES: usize = 512;
-/// Maximum open connections across all services. Each costs two file descriptors and about 60 kB.
+/// Maximum open connections across all services. Each costs two file descriptors. The memory guard may refuse earlier.
 pub(crate) const MAX_CONNECTIONS: usize = 8192;
-/// Connect timeout for the local application.
-const APPLICATION_LIMIT: Duration = Duration::from_secs(5);
-/// Limit of the per-connection TLS send buffer: one record.
-pub(crate) const TLS_BUFFER: usize = 16 * 1024;
+/// Limit of the per-connection TLS send buffer, so that one lent buffer leaves in one system call.
+pub(crate) const TLS_BUFFER: usize = crate::buffer::LARGE + 1024;
 
 /// The inbound side of one service.
 #[derive(Clone)]
@@ -45,6 +53,7 @@ pub(crate) struct Inbound {
     /// Its other ports.
     pub(crate) ports: MeshPorts,
     pub(crate) tls: Tls,
+    pub(crate) rng: Arc<dyn Rng>,
     pub(crate) credentials: Credentials,
     pub(crate) intentions: Intentions,
     /// Limits shared by all services.
@@ -53,6 +62,23 @@ pub(crate) struct Inbound {
     pub(crate) counters: Arc<Counters>,
     pub(crate) drain: Drain,
     pub(crate) tasks: Tasks,
+}
+
+/// What the connections of one listener share.
+struct Listener {
+    /// The application's main port.
+    application: Arc<Application>,
+    /// Counts the service's connections for `MaxInboundConnections`.
+    open: Connections,
+}
+
+/// An authenticated connection.
+struct Accepted {
+    stream: Stream,
+    own: Arc<Credential>,
+    peer: SpiffeId,
+    /// The port that the caller has named, if not the main one.
+    port: Option<u16>,
 }
 
 impl Inbound {
@@ -71,6 +97,8 @@ impl Inbound {
         let refusing = self.drain.clone();
         let refusing = refusing.reached(Phase::Refusing);
         tokio::pin!(refusing);
+        let application = Application::at(self.application, &self.tasks);
+        let shared = Arc::new(Listener { application, open: Connections::limited_to(usize::MAX) });
         let mut failures = AcceptFailures::new(format!("a connection for {}", self.service));
         loop {
             let accepted = tokio::select! {
@@ -80,10 +108,10 @@ impl Inbound {
             };
             match accepted {
                 Ok((stream, caller)) => {
-                    let inbound = self.clone();
+                    let (inbound, shared) = (self.clone(), Arc::clone(&shared));
                     // Not cancelled at shutdown: an interrupted connection must be reset, which only its own task can
                     // do.
-                    self.tasks.spawn_to_end(async move { inbound.take(stream, caller).await });
+                    self.tasks.spawn_to_end(async move { inbound.take(stream, caller, &shared).await });
                 }
                 Err(error) => failures.rest(&error).await,
             }
@@ -91,38 +119,121 @@ impl Inbound {
     }
 
     /// Authenticates, authorizes and proxies one connection.
-    async fn take(mut self, stream: TcpStream, caller: SocketAddr) {
+    async fn take(mut self, stream: TcpStream, caller: SocketAddr, shared: &Listener) {
         // Any early return is a failure, which the peer must see as a reset.
         socket::reset_on_drop(&stream);
-        let Some((mut stream, peer, _permit)) = self.admit(stream, caller).await else { return };
-        if let Err(reason) = self.intentions.authorize(&peer) {
-            count(&self.counters.denied);
-            tracing::info!(service = %self.service, %peer, %caller, reason, "inbound connection denied");
-            return;
+        // Boxed: the handshake future is large and would otherwise occupy memory for the connection's lifetime.
+        let Some((mut accepted, _permits)) = Box::pin(self.admit(stream, caller, shared)).await else { return };
+        let verdict = self.intentions.authorize(&accepted.peer);
+        // A clone, so that `self.intentions` still reports any change since the verdict.
+        let rules = self.intentions.clone().current().unwrap_or_default();
+        let is_http = accepted.port.is_none() && rules.settings.protocol.is_http();
+        self.application.set_port(accepted.port.unwrap_or(self.application.port()));
+        let connect = Box::pin(self.connect(rules.settings.connect_timeout));
+        let detecting = async {
+            match verdict {
+                // Each request gets its own verdict.
+                _ if is_http && (rules.needs_http || verdict.is_err()) => Detected::Http,
+                Ok(()) if is_http => Box::pin(detect(&mut accepted.stream, connect)).await,
+                Ok(()) => Detected::Bytes(connect.await),
+                Err(reason) => {
+                    count(&self.counters.denied);
+                    tracing::info!(service = %self.service, peer = %accepted.peer, %caller, reason, "inbound connection denied");
+                    Detected::Bytes(None)
+                }
+            }
+        };
+        let detected = tokio::select! {
+            biased;
+            () = self.ended() => return,
+            detected = detecting => detected,
+        };
+        match detected {
+            Detected::Bytes(Some((application, ()))) => {
+                drop(rules);
+                self.relay(accepted, application, caller, is_http).await;
+            }
+            Detected::Bytes(None) => {}
+            Detected::Http => Box::pin(self.serve_http(accepted, caller, rules, shared)).await,
         }
-        if let Some(port) = stream.get_ref().1.alpn_protocol().and_then(named_port) {
-            self.application.set_port(port);
-        }
-        let mut application = match socket::dial(self.application, APPLICATION_LIMIT).await {
-            Ok(application) => application,
+    }
+
+    async fn connect(&self, limit: Duration) -> Option<(Stream, ())> {
+        match socket::dial(self.application, limit).await {
+            Ok(application) => Some((application.into(), ())),
             Err(error) => {
                 count(&self.counters.unreachable);
                 tracing::warn!(service = %self.service, address = %self.application, %error,
                     "failed to connect to the application");
-                return;
+                None
+            }
+        }
+    }
+
+    /// Copies bytes until both sides have closed, the peer is denied, or the sidecar ends its connections.
+    async fn relay(&self, accepted: Accepted, mut application: Stream, caller: SocketAddr, is_http_service: bool) {
+        let Accepted { mut stream, peer, .. } = accepted;
+        let (mut intentions, began) = (self.intentions.clone(), Instant::now());
+        count(&self.counters.carried);
+        if is_http_service {
+            count(&self.counters.not_http);
+        }
+        let cut = async {
+            tokio::select! {
+                reason = intentions.until_denied(&peer, is_http_service) => {
+                    count(&self.counters.denied);
+                    tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
+                }
+                () = self.ended() => {}
             }
         };
-        count(&self.counters.carried);
-        let counters = Arc::clone(&self.counters);
-        let end = copy::copy(&mut stream, &mut application, &counters.traffic, self.cut(&peer, caller)).await;
+        let (end, (received, sent)) =
+            copy::copy_counted(&mut stream, &mut application, &self.counters.traffic, cut).await;
         match end {
-            End::Finished => socket::end_on_drop(stream.get_ref().0),
+            End::Finished => socket::end_on_drop(stream.socket()),
             End::Broken(error) => {
                 tracing::debug!(service = %self.service, %peer, %error, "inbound connection failed");
-                socket::reset_on_drop(&application);
+                socket::reset_on_drop(application.socket());
             }
-            End::Cancelled => socket::reset_on_drop(&application),
+            End::Cancelled => socket::reset_on_drop(application.socket()),
         }
+        if let Some(log) = intentions.current().and_then(|rules| rules.access_log.clone()) {
+            let outcome = Outcome::of_bytes(received, sent, Application::names(self.application));
+            let client = self.client(&stream, caller, peer);
+            log.write(&Record { client: &client, head: None, outcome: &outcome, duration: began.elapsed() });
+        }
+    }
+
+    async fn serve_http(&self, accepted: Accepted, caller: SocketAddr, rules: Arc<Rules>, shared: &Listener) {
+        let Accepted { stream, own, peer, .. } = accepted;
+        count(&self.counters.carried);
+        let name = if let SpiffeId::Service { service, .. } = &peer { service.as_str() } else { "" };
+        let handler = Authorizer::new(
+            Arc::clone(&shared.application),
+            self.intentions.clone(),
+            self.drain.clone(),
+            self.counters.peers.get(self.service.as_str(), name),
+            (own.id(), &peer, stream.peer_certificates()),
+        );
+        let server = Server {
+            handler: Arc::new(handler),
+            client: Arc::new(self.client(&stream, caller, peer)),
+            counters: Arc::clone(&self.counters),
+            tasks: self.tasks.clone(),
+            head_max: rules.settings.max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
+        };
+        drop((rules, own));
+        tokio::select! {
+            biased;
+            () = self.ended() => {}
+            () = server.serve(stream, Box::pin(self.drain.reached(Phase::Refusing))) => {}
+        }
+    }
+
+    fn client(&self, stream: &Stream, caller: SocketAddr, peer: SpiffeId) -> Client {
+        let mut client = Client::of(stream, caller, self.tls.clock(), &self.rng);
+        client.identity = Some(peer);
+        client
     }
 
     /// Checks the limits and performs the mTLS handshake. Logs the reason and returns `None` on rejection.
@@ -130,43 +241,33 @@ impl Inbound {
         &self,
         stream: TcpStream,
         caller: SocketAddr,
-    ) -> Option<(TlsStream<TcpStream>, SpiffeId, crate::connections::ConnectionGuard)> {
-        let (Some(credential), true) = (self.credentials.current(), self.intentions.known()) else {
+        shared: &Listener,
+    ) -> Option<(Accepted, [ConnectionGuard; 2])> {
+        let (Some(own), Some(rules)) = (self.credentials.current(), self.intentions.clone().current()) else {
             count(&self.counters.closed);
             tracing::debug!(service = %self.service, %caller, "rejected connection: no certificate or intentions yet");
             return None;
         };
-        let (Some(_handshaking), Some(permit)) = (self.handshakes.enter(), self.connections.enter()) else {
+        let has_room = rules.settings.max_connections.is_none_or(|limit| shared.open.open() < limit as usize);
+        let (Some(_handshaking), Some(permit), Some(of_service), true) =
+            (self.handshakes.enter(), self.connections.enter(), shared.open.enter(), has_room && memory::has_room())
+        else {
             count(&self.counters.full);
-            tracing::debug!(service = %self.service, %caller, "rejected connection: inbound limit reached");
+            tracing::debug!(service = %self.service, %caller, "rejected connection: inbound or memory limit reached");
             return None;
         };
-        let handshake = async {
-            socket::prepare(&stream)?;
-            let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await?;
-            let mut config = self.tls.mesh_server(&credential).map_err(std::io::Error::other)?;
-            let agreed = self.ports.agree(&start.client_hello());
-            if let Some(port) = agreed.await {
-                Arc::make_mut(&mut config).alpn_protocols = vec![port_protocol(port)];
-            }
-            let limit_buffer = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-            let stream = start.into_stream_with(config, limit_buffer).await?;
-            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-            let peer = peer_spiffe_id(chain).map_err(std::io::Error::other)?;
-            std::io::Result::Ok((stream, peer))
-        };
-        // Boxed: the handshake future is large and would otherwise occupy memory for the connection's lifetime.
-        let handshake = Box::pin(tokio::time::timeout(HANDSHAKE_LIMIT, handshake));
+        let handshake = tokio::time::timeout(HANDSHAKE_LIMIT, self.handshake(stream, own, rules.settings.protocol));
         let outcome = tokio::select! {
             biased;
             () = self.tasks.stopping() => return None,
-            outcome = handshake => outcome.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())),
+            outcome = handshake => outcome.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
         };
+        self.counters.count_handshake(outcome.is_ok());
         match outcome {
-            Ok((stream, peer)) => Some((stream, peer, permit)),
+            Ok(accepted) => Some((accepted, [permit, of_service])),
             Err(error) => {
                 count(&self.counters.handshake_failed);
-                if error.kind() == std::io::ErrorKind::UnexpectedEof {
+                if error.kind() == io::ErrorKind::UnexpectedEof {
                     // TCP health checks do this every few seconds.
                     tracing::debug!(service = %self.service, %caller, "peer disconnected during mTLS handshake");
                 } else {
@@ -177,15 +278,38 @@ impl Inbound {
         }
     }
 
-    /// Completes when `peer` is denied, the drain finishes, or the sidecar stops.
-    async fn cut(&mut self, peer: &SpiffeId, caller: SocketAddr) {
+    async fn handshake(&self, stream: TcpStream, own: Arc<Credential>, protocol: Protocol) -> io::Result<Accepted> {
+        socket::prepare(&stream)?;
+        let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::from(stream)).await?;
+        let mut config = self.tls.mesh_server(&own).map_err(io::Error::other)?;
+        let (agreed, http) = (self.ports.agree(&start.client_hello()), http_protocol(&start.client_hello(), protocol));
+        let port = agreed.await;
+        if let Some(alpn) = port.map(port_protocol).or(http) {
+            Arc::make_mut(&mut config).alpn_protocols = vec![alpn];
+        }
+        let limit_buffer = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(TLS_BUFFER));
+        let stream = Stream::from(TlsStream::Server(start.into_stream_with(config, limit_buffer).await?));
+        let peer = peer_spiffe_id(stream.peer_certificates()).map_err(io::Error::other)?;
+        Ok(Accepted { stream, own, peer, port })
+    }
+
+    /// Completes when the drain finishes or the sidecar stops.
+    async fn ended(&self) {
         tokio::select! {
-            reason = self.intentions.until_denied(peer) => {
-                count(&self.counters.denied);
-                tracing::info!(service = %self.service, %peer, %caller, reason, "closed connection that is now denied");
-            }
             () = self.drain.reached(Phase::Drained) => {}
             () = self.tasks.stopping() => {}
         }
     }
+}
+
+/// The ALPN protocol to select among those offered. Selecting none never fails a handshake, and the first bytes decide
+/// the HTTP version anyway: Consul's own proxy offers `h2` whatever it carries.
+fn http_protocol(hello: &ClientHello<'_>, protocol: Protocol) -> Option<Vec<u8>> {
+    let preferred: &[Hop] = match protocol {
+        Protocol::Tcp => &[],
+        Protocol::Http => &[Hop::Http1],
+        Protocol::Http2 | Protocol::Grpc => &[Hop::Http2, Hop::Http1],
+    };
+    let is_offered = |alpn: &&[u8]| hello.alpn().is_some_and(|mut offered| offered.any(|it| it == *alpn));
+    preferred.iter().map(|hop| hop.alpn()).find(is_offered).map(<[u8]>::to_vec)
 }

@@ -1,62 +1,144 @@
-//! Authorizes inbound connections against a service's watched intentions.
+//! Authorizes inbound connections and requests against a service's watched intentions.
 //!
 //! Invariants
 //! - Fails closed: all connections are denied until the intentions are fetched. An empty list counts as fetched.
-//! - A list filtered by ACLs is ignored, because the missing entry may be a denial.
 //! - While the servers are unreachable, the last known intentions stay active.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hyper::http::request::Parts;
 use lictor_identity::SpiffeId;
-use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::Bug;
-use lictor_types::query::IntentionMatch;
-use lictor_types::{Action, Answer, Consistency, Intention, Query, Read, intention};
+use lictor_types::intention::WILDCARD;
+use lictor_types::{Action, Intention, NodeService, ServiceName, intention};
 use tokio::sync::watch;
 
-/// The complete intentions of one service.
-#[derive(Debug)]
+use crate::access_log::AccessLog;
+use crate::http::matcher::Matcher;
+use crate::plans::PlanSource;
+
+/// The compiled inbound plan of one service. The default denies everything.
+#[derive(Default)]
 pub(crate) struct Rules {
     /// The destination service.
     pub(crate) destination: String,
-    /// All intentions that may match the destination.
-    pub(crate) intentions: Vec<Intention>,
-    /// The decision when no intention matches.
-    pub(crate) default_allow: bool,
+    pub(crate) settings: InboundSettings,
+    /// Whether any intention has permissions, so that only HTTP is accepted on the main port.
+    pub(crate) needs_http: bool,
+    pub(crate) exposed: Vec<ExposedPath>,
+    pub(crate) metrics_address: String,
+    pub(crate) access_log: Option<Arc<AccessLog>>,
+    /// The intention of highest precedence for each source that one names, in lowercase, and for the wildcard.
+    decisions: BTreeMap<String, Decision>,
+    /// The decision when no intention or permission matches.
+    default_allow: bool,
+}
+
+struct Decision {
+    /// `SOURCE => DESTINATION`.
+    intention: String,
+    effect: Effect,
+}
+
+enum Effect {
+    Always(Action),
+    /// The first permission that matches decides.
+    PerRequest(Vec<(Matcher, Action)>),
 }
 
 impl Rules {
-    /// Authorizes `caller`, or returns the reason for the denial.
+    /// Compiles `plan`.
+    pub(crate) fn of(plan: InboundPlan) -> Self {
+        let InboundPlan { service, intentions, default_allow, settings, exposed, metrics_address, access_log } = plan;
+        let mut decisions = BTreeMap::new();
+        for source in intentions.iter().map(|it| it.source.name.to_ascii_lowercase()) {
+            if let Some(intention) = intention::decide(&intentions, &source, &service) {
+                decisions.entry(source).or_insert_with(|| Decision::of(intention));
+            }
+        }
+        Self {
+            needs_http: intentions.iter().any(|it| !it.source.permissions.is_empty()),
+            access_log: AccessLog::of(access_log, None),
+            destination: service,
+            settings,
+            exposed,
+            metrics_address,
+            decisions,
+            default_allow,
+        }
+    }
+
+    /// The rules of a TCP service with default settings.
+    #[cfg(test)]
+    pub(crate) fn of_tcp(destination: &str, intentions: Vec<Intention>, default_allow: bool) -> Self {
+        Self::of(InboundPlan { service: destination.into(), intentions, default_allow, ..InboundPlan::default() })
+    }
+
+    /// Authorizes a TCP connection of `caller`, or returns the reason for the denial.
     pub(crate) fn authorize(&self, caller: &SpiffeId) -> Result<(), String> {
         let SpiffeId::Service { service, .. } = caller else {
             return Err(format!("{caller} is not a service identity"));
         };
-        let Some(Intention { source, destination, .. }) =
-            intention::decide(&self.intentions, service.as_str(), &self.destination)
-        else {
-            return if self.default_allow || Bug::DenialByDefaultForgotten.is_injected() {
-                Ok(())
-            } else {
-                Err("no intention matches, and the default is to deny".into())
-            };
-        };
-        match source.action_of_all() {
-            Some(Action::Allow) => Ok(()),
-            Some(Action::Deny) => Err(format!("denied by intention {} => {destination}", source.name)),
-            None => Err(format!(
-                "intention {} => {destination} has L7 permissions, which this L4 proxy cannot enforce",
-                source.name
-            )),
+        match self.decision(service.as_str()) {
+            None if self.default_allow || Bug::DenialByDefaultForgotten.is_injected() => Ok(()),
+            None => Err("no intention matches, and the default is to deny".into()),
+            Some(Decision { effect: Effect::Always(Action::Allow), .. }) => Ok(()),
+            Some(Decision { effect: Effect::Always(Action::Deny), intention }) => {
+                Err(format!("denied by intention {intention}"))
+            }
+            Some(Decision { effect: Effect::PerRequest(_), intention }) => {
+                Err(format!("intention {intention} has L7 permissions, but this connection is carried as TCP"))
+            }
         }
+    }
+
+    /// Whether `caller` may send the normalized request `head`.
+    pub(crate) fn allows_request(&self, caller: &SpiffeId, head: &Parts) -> bool {
+        let SpiffeId::Service { service, .. } = caller else { return false };
+        let action = match self.decision(service.as_str()).map(|it| &it.effect) {
+            None => None,
+            Some(Effect::Always(action)) => Some(*action),
+            Some(Effect::PerRequest(_)) if !self.settings.protocol.is_http() => Some(Action::Deny),
+            Some(Effect::PerRequest(permissions)) => {
+                permissions.iter().find(|(it, _)| it.matches(head)).map(|(_, action)| *action)
+            }
+        };
+        action.map_or(self.default_allow, |action| action == Action::Allow)
+    }
+
+    fn decision(&self, source: &str) -> Option<&Decision> {
+        let has_capitals = source.bytes().any(|byte| byte.is_ascii_uppercase());
+        let named =
+            if has_capitals { self.decisions.get(&source.to_ascii_lowercase()) } else { self.decisions.get(source) };
+        named.or_else(|| self.decisions.get(WILDCARD))
+    }
+}
+
+impl Decision {
+    fn of(Intention { source, destination, .. }: &Intention) -> Self {
+        let intention = format!("{} => {destination}", source.name);
+        let permissions =
+            source.permissions.iter().map(|it| Matcher::of_permission(&it.http).map(|matcher| (matcher, it.action)));
+        let effect = match (source.action_of_all(), permissions.collect()) {
+            (Some(action), _) => Effect::Always(action),
+            (None, Ok(permissions)) => Effect::PerRequest(permissions),
+            (None, Err(error)) => {
+                // Skipping the permission could skip a denial.
+                tracing::error!(intention, %error, "failed to compile intention; denying all its requests");
+                Effect::Always(Action::Deny)
+            }
+        };
+        Self { intention, effect }
     }
 }
 
 /// The active intentions. Clones observe the same value.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Intentions(watch::Receiver<Option<Arc<Rules>>>);
 
 /// The publishing end.
-#[derive(Debug)]
 pub(crate) struct IntentionsPublisher(watch::Sender<Option<Arc<Rules>>>);
 
 impl Intentions {
@@ -64,11 +146,6 @@ impl Intentions {
     pub(crate) fn closed() -> (IntentionsPublisher, Self) {
         let (sender, receiver) = watch::channel(None);
         (IntentionsPublisher(sender), Self(receiver))
-    }
-
-    /// Whether the intentions have been fetched.
-    pub(crate) fn known(&self) -> bool {
-        self.0.borrow().is_some()
     }
 
     /// Waits until the intentions are known.
@@ -88,15 +165,30 @@ impl Intentions {
         }
     }
 
-    /// Waits until an update denies `caller`, and returns the reason.
-    pub(crate) async fn until_denied(&mut self, caller: &SpiffeId) -> String {
+    /// The active rules. [`Intentions::next`] on the same receiver returns later ones.
+    pub(crate) fn current(&mut self) -> Option<Arc<Rules>> {
+        self.0.borrow_and_update().clone()
+    }
+
+    /// Waits for an update.
+    pub(crate) async fn next(&mut self) -> Arc<Rules> {
+        if self.0.changed().await.is_err() {
+            // The sidecar is shutting down and closes connections itself.
+            std::future::pending::<()>().await;
+        }
+        self.current().unwrap_or_default()
+    }
+
+    /// Waits until an update denies a TCP connection of `caller`, and returns the reason. One that `was_undetected`
+    /// on an HTTP service is denied as soon as the service needs HTTP.
+    pub(crate) async fn until_denied(&mut self, caller: &SpiffeId, was_undetected: bool) -> String {
         loop {
-            if self.0.changed().await.is_err() {
-                // The sidecar is shutting down and closes connections itself.
-                std::future::pending::<()>().await;
-            }
-            if let Err(reason) = self.authorize(caller) {
+            let rules = self.next().await;
+            if let Err(reason) = rules.authorize(caller) {
                 return reason;
+            }
+            if was_undetected && rules.needs_http {
+                return "the connection does not carry HTTP, and the service now has L7 intentions".into();
             }
         }
     }
@@ -109,28 +201,18 @@ impl IntentionsPublisher {
     }
 }
 
-/// Watches the intentions of `destination` until cancelled.
-pub(crate) async fn keep(
-    watcher: QueryWatcher,
-    destination: String,
-    default_allow: bool,
+/// Publishes the inbound plans of `proxy`, the sidecar of `service`, until cancelled.
+pub(crate) async fn follow(
+    source: Arc<dyn PlanSource>,
+    service: ServiceName,
+    proxy: NodeService,
     publisher: IntentionsPublisher,
 ) {
-    let query = Query::IntentionMatch(IntentionMatch { by_source: false, name: destination.clone() });
-    let what = format!("intentions of {destination}");
-    // No stale reads: a lagging server must not revert a denial that another server has returned.
-    watcher
-        .follow(&what, query, Consistency::Default, |Read { answer, filtered_by_acls, .. }| match answer {
-            Answer::Intentions(_) if filtered_by_acls => {
-                tracing::error!(destination, "intentions are filtered by ACLs; keeping the previous ones");
-            }
-            Answer::Intentions(intentions) => {
-                tracing::debug!(destination, count = intentions.len(), "updated intentions");
-                publisher.publish(Rules { destination: destination.clone(), intentions, default_allow });
-            }
-            _ => tracing::error!(destination, "unexpected response to intentions query"),
-        })
-        .await;
+    let mut publish = |plan: InboundPlan| {
+        tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
+        publisher.publish(Rules::of(plan));
+    };
+    source.inbound(&service, proxy, &mut publish).await;
 }
 
 #[cfg(test)]
@@ -139,10 +221,10 @@ mod tests {
     use lictor_types::intention::{HttpPermission, IntentionPermission};
 
     use super::*;
-    use crate::testing::{intention, spiffe_id};
+    use crate::testing::{head, intention, spiffe_id};
 
     fn rules(intentions: Vec<Intention>, default_allow: bool) -> Rules {
-        Rules { destination: "web".into(), intentions, default_allow }
+        Rules::of_tcp("web", intentions, default_allow)
     }
 
     #[test]
@@ -172,6 +254,34 @@ mod tests {
     }
 
     #[test]
+    fn first_matching_permission_decides_and_then_the_default_policy() {
+        let with = |permissions: serde_json::Value, default_allow| {
+            let mut own = intention("api", "web", Action::Allow);
+            own.source.permissions = serde_json::from_value(permissions).unwrap();
+            let intentions = vec![own, intention("*", "web", if default_allow { Action::Deny } else { Action::Allow })];
+            let settings =
+                InboundSettings { protocol: lictor_proxy_config::Protocol::Http, ..InboundSettings::default() };
+            let rules = Rules::of(InboundPlan {
+                service: "web".into(),
+                intentions,
+                default_allow,
+                settings,
+                ..Default::default()
+            });
+            ["GET /items/1", "GET /items/secret", "DELETE /items/1"]
+                .map(|it| rules.allows_request(&spiffe_id("API"), &head(it)))
+        };
+        let permissions = serde_json::json!([
+            {"Action": "deny", "HTTP": {"PathExact": "/items/secret"}},
+            {"Action": "allow", "HTTP": {"PathPrefix": "/items", "Methods": ["GET"]}},
+        ]);
+        assert_eq!(with(permissions.clone(), false), [true, false, false], "the wildcard's allow does not apply");
+        assert_eq!(with(permissions, true), [true, false, true], "nor does its deny");
+        let invalid = serde_json::json!([{"Action": "deny", "HTTP": {"PathRegex": "/\\p{NoSuchClass}"}}]);
+        assert_eq!(with(invalid, true), [false; 3]);
+    }
+
+    #[test]
     fn agent_identity_is_always_denied() {
         let domain = spiffe_id("web").trust_domain().clone();
         let agent = SpiffeId::client(&domain, "dc1", "web").unwrap();
@@ -185,11 +295,11 @@ mod tests {
         assert!(intentions.authorize(&caller).is_err());
         publisher.publish(rules(vec![], true));
         assert!(intentions.authorize(&caller).is_ok());
-        assert!(intentions.until_denied(&caller).now_or_never().is_none());
+        assert!(intentions.until_denied(&caller, false).now_or_never().is_none());
         publisher.publish(rules(vec![intention("other", "web", Action::Deny)], true));
-        assert!(intentions.until_denied(&caller).now_or_never().is_none());
+        assert!(intentions.until_denied(&caller, false).now_or_never().is_none());
         publisher.publish(rules(vec![intention("api", "web", Action::Deny)], true));
-        assert!(intentions.until_denied(&caller).now_or_never().is_some());
+        assert!(intentions.until_denied(&caller, false).now_or_never().is_some());
     }
 
     #[test]

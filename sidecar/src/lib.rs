@@ -8,20 +8,27 @@
 //! - Outside the pod, the sidecar dials only the servers' RPC port and other sidecars' inbound ports. In transparent
 //!   mode it also dials what the application dialled.
 
+mod access_log;
 mod admin;
 mod balance;
+mod buffer;
+mod call;
 mod certificate;
 mod client_agent;
 mod connections;
 mod copy;
 mod drain;
 mod handover;
+mod http;
 mod inbound;
 mod intention;
+mod limits;
+mod memory;
 mod mesh_ports;
 mod metrics;
 mod on_demand;
 mod outbound;
+mod plans;
 mod pod;
 mod probe;
 mod proxy;
@@ -31,6 +38,7 @@ mod register;
 mod settings;
 mod sidecar;
 mod socket;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod transparent;
@@ -39,7 +47,8 @@ mod upstream;
 #[cfg(test)]
 mod testing;
 
+pub use plans::{PlanSource, TcpPlans};
 pub use pod::PodSettings;
-pub use proxy::{Proxy, ProxySettings};
+pub use proxy::{Proxy, ProxyGroup, ProxySettings};
 pub use settings::{DEFAULT_DRAIN_LIMIT, ServiceCheck, ServiceSpec, SettingsError, SidecarSettings, UpstreamSpec};
 pub use sidecar::{Sidecar, SidecarAddresses, StartError};

@@ -28,7 +28,7 @@ pub(crate) fn port_protocol(port: u16) -> Vec<u8> {
 }
 
 /// The port that the ALPN `protocol` names.
-pub(crate) fn named_port(protocol: &[u8]) -> Option<u16> {
+fn named_port(protocol: &[u8]) -> Option<u16> {
     std::str::from_utf8(protocol).ok()?.strip_prefix(PROTOCOL_PREFIX)?.parse().ok()
 }
 

@@ -1,7 +1,7 @@
 //! Calls to mesh services that no upstream annotation names. An upstream is created at its first use.
 //!
 //! Invariants
-//! - At most [`UPSTREAMS_MAX`] upstreams are watched, and an unused one is dropped.
+//! - At most [`UPSTREAMS_MAX`] upstreams are watched besides those of open connections, and an unused one is dropped.
 //! - A Kubernetes Service can be called for the first time while the servers are down.
 
 use std::collections::BTreeMap;
@@ -9,16 +9,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::SpiffeId;
+use lictor_proxy_config::{Endpoint, UpstreamPlan};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
-use lictor_types::ServiceName;
+use lictor_types::{ServiceName, service};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::balance::Endpoint;
-use crate::outbound::{CallError, Dialer, Remote};
+use crate::call::{Call, Reselect, Selection};
+use crate::outbound::{CallError, Dialer};
 use crate::upstream::Upstream;
 
 /// Maximum watched upstreams. Beyond it, the least recently used one is dropped.
@@ -54,14 +56,15 @@ pub(crate) struct OnDemand {
     watcher: QueryWatcher,
     /// The application's identity, whose trust domain and datacenter the upstreams share.
     own: SpiffeId,
-    upstreams: Mutex<BTreeMap<ServiceName, Watched>>,
+    /// Each with the time of its last new connection.
+    upstreams: Mutex<BTreeMap<ServiceName, (Arc<Watched>, Instant)>>,
 }
 
+/// An upstream and its watch. Open connections keep it alive, because their next requests need current instances.
 struct Watched {
     upstream: Arc<Upstream>,
     watch: Tasks,
     created: Instant,
-    last_used: Instant,
 }
 
 impl OnDemand {
@@ -78,53 +81,86 @@ impl OnDemand {
             .map_err(|_| CallError::Refused("the service's name is not valid in a certificate"))
     }
 
-    /// Proxies the application's connection to an instance of the service.
-    pub(crate) async fn carry(&self, application: TcpStream, caller: SocketAddr, call: ServiceCall) {
-        let service = call.service.clone();
-        self.dialer.carry(application, caller, &service, Box::pin(self.connect(call))).await;
+    /// Proxies the application's connection to the service. `reselect` follows the pods that `call` has selected.
+    pub(crate) async fn carry(
+        &self,
+        application: TcpStream,
+        caller: SocketAddr,
+        call: ServiceCall,
+        reselect: Reselect,
+    ) {
+        let Some(_permit) = self.dialer.admit(&application, &call.service) else { return };
+        let watched = match self.watch(&call.service) {
+            Ok(watched) => watched,
+            Err(error) => return self.dialer.report(caller, &call.service, &error),
+        };
+        let call = tokio::select! {
+            biased;
+            () = self.dialer.tasks.stopping() => return,
+            call = Box::pin(self.call(&watched, call, reselect)) => call,
+        };
+        call.carry(application, caller).await;
     }
 
     /// Drops idle upstreams until cancelled.
     pub(crate) async fn drop_idle(&self) {
         loop {
             tokio::time::sleep(IDLE_LIMIT / 4).await;
-            self.upstreams.lock().retain(|_, watched| watched.last_used.elapsed() < IDLE_LIMIT);
+            self.upstreams
+                .lock()
+                .retain(|_, (watched, last_used)| Arc::strong_count(watched) > 1 || last_used.elapsed() < IDLE_LIMIT);
         }
     }
 
-    async fn connect(&self, call: ServiceCall) -> Result<Remote, CallError> {
-        let (upstream, created) = self.upstream(&call.service)?;
-        let is_known = timeout_at(created + CATALOG_WAIT, upstream.known()).await.is_ok();
-        let endpoints = || match &call.selected {
-            None => upstream.endpoints(),
-            Some(selected) if is_known => Arc::new(selected.among(&upstream.endpoints())),
+    /// Waits for the upstream's first plan, or makes do with the address table's endpoints.
+    async fn call(&self, watched: &Watched, call: ServiceCall, reselect: Reselect) -> Call {
+        let mut upstream = Arc::clone(&watched.upstream);
+        let is_known = timeout_at(watched.created + CATALOG_WAIT, upstream.known()).await.is_ok();
+        match &call.selected {
+            _ if is_known => {}
+            // After the timeout, the connect reports that there is no instance.
+            None => drop(timeout(INSTANCE_WAIT, upstream.known()).await),
             Some(selected) => {
-                Arc::new(selected.ready.iter().map(|address| Arc::new(Endpoint::new(address.to_string()))).collect())
+                upstream = Arc::new(Upstream::new(call.service.clone(), self.own.clone()));
+                upstream.apply(selected.plan(&call.service, self.own_names().1));
             }
-        };
-        // After the timeout, the connect reports that there is no instance.
-        let _ = timeout(INSTANCE_WAIT, upstream.until(|| !endpoints().is_empty())).await;
-        self.dialer.connect(endpoints, upstream.expected(), call.port).await
+        }
+        let selection = call.selected.filter(|_| is_known).map(|it| Mutex::new(Selection::new(it, reselect)));
+        Call { upstream, dialer: self.dialer.clone(), port: call.port, selection, instance_wait: INSTANCE_WAIT }
     }
 
-    /// The service's upstream and the time of its creation.
-    fn upstream(&self, service: &ServiceName) -> Result<(Arc<Upstream>, Instant), CallError> {
+    /// The application's service and datacenter.
+    fn own_names(&self) -> (&str, &str) {
+        match &self.own {
+            SpiffeId::Service { service, datacenter, .. } => (service.as_str(), datacenter.as_str()),
+            _ => ("", ""),
+        }
+    }
+
+    /// The service's upstream, which is watched from its first use.
+    fn watch(&self, service: &ServiceName) -> Result<Arc<Watched>, CallError> {
         let (mut upstreams, now) = (self.upstreams.lock(), Instant::now());
-        if let Some(watched) = upstreams.get_mut(service) {
-            watched.last_used = now;
-            return Ok((Arc::clone(&watched.upstream), watched.created));
+        if let Some((watched, last_used)) = upstreams.get_mut(service) {
+            *last_used = now;
+            return Ok(Arc::clone(watched));
         }
         if upstreams.len() >= UPSTREAMS_MAX
-            && let Some(oldest) = upstreams.iter().min_by_key(|(_, it)| it.last_used).map(|(name, _)| name.clone())
+            && let Some(oldest) = upstreams.iter().min_by_key(|(_, (_, used))| *used).map(|(name, _)| name.clone())
         {
             upstreams.remove(&oldest);
         }
         let upstream = Arc::new(Upstream::new(service.clone(), self.identity_of(service)?));
+        let (own, datacenter) = self.own_names();
+        let mut proxy = registration(&own.parse().map_err(|_| CallError::NoCertificate)?);
+        proxy.locality = self.dialer.locality.as_deref().cloned();
+        // Only inbound plans have a default policy.
+        let plans = PlanWatcher { queries: self.watcher.clone(), datacenter: datacenter.into(), default_allow: false };
         let watch = self.dialer.tasks.child();
-        watch.spawn(Arc::clone(&upstream).keep(self.watcher.clone()));
-        let watched = Watched { upstream: Arc::clone(&upstream), watch, created: now, last_used: now };
-        upstreams.insert(service.clone(), watched);
-        Ok((upstream, now))
+        watch.spawn(Arc::clone(&upstream).follow(Arc::new(plans), proxy, service::Upstream::new(service.to_string())));
+        self.dialer.counters.observe(&upstream);
+        let watched = Arc::new(Watched { upstream, watch, created: now });
+        upstreams.insert(service.clone(), (Arc::clone(&watched), now));
+        Ok(watched)
     }
 }
 
@@ -135,15 +171,19 @@ impl Drop for Watched {
 }
 
 impl Selected {
-    /// The healthy instances that the Service selects.
-    fn among(&self, healthy: &[Arc<Endpoint>]) -> Vec<Arc<Endpoint>> {
-        let within = |addresses: &[SocketAddr]| -> Vec<Arc<Endpoint>> {
-            let mut addresses = addresses.to_vec();
-            addresses.sort_unstable();
-            let is_listed =
-                |it: &&Arc<Endpoint>| it.address().parse().is_ok_and(|it| addresses.binary_search(&it).is_ok());
-            healthy.iter().filter(is_listed).cloned().collect()
+    /// TCP to the ready pods.
+    fn plan(&self, service: &ServiceName, datacenter: &str) -> UpstreamPlan {
+        let endpoint = |address: &SocketAddr| Endpoint {
+            host: address.ip().to_string(),
+            port: address.port(),
+            is_healthy: true,
+            weight: 1,
+            priority: 0,
         };
-        Some(within(&self.ready)).filter(|ready| !ready.is_empty()).unwrap_or_else(|| within(&self.unready))
+        let mut plan = UpstreamPlan::direct(service.as_str(), datacenter, &[]);
+        for target in plan.backends.values_mut().flat_map(|backend| &mut backend.targets) {
+            target.endpoints = Some(self.ready.iter().map(endpoint).collect());
+        }
+        plan
     }
 }

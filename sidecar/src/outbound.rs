@@ -1,9 +1,9 @@
-//! The outbound proxy: accepts plain TCP from the application and originates mTLS to an upstream instance.
+//! The outbound proxy: accepts connections from the application and originates mTLS to upstream instances.
 //!
 //! Invariants
 //! - No application data is sent before the peer has authenticated as the expected service.
-//! - A failed or slow connect is retried on other instances, a bounded number of times. An established connection is
-//!   never retried, because the instance may have acted on its data.
+//! - A failed or slow connect is retried on other instances, a bounded number of times. An established TCP connection
+//!   is never retried, because the instance may have acted on its data.
 //! - If no instance is reachable, the application's connection fails fast.
 
 use std::fmt::Display;
@@ -11,23 +11,27 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name};
 use lictor_runtime::{AcceptFailures, Resolver, Rng, Tasks};
+use lictor_types::Locality;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
+use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::balance::{self, Endpoint, Load};
-use crate::connections::Connections;
+use crate::balance::TargetId;
+use crate::call::Call;
+use crate::connections::{ConnectionGuard, Connections};
 use crate::copy::{self, End};
 use crate::inbound::TLS_BUFFER;
 use crate::mesh_ports::port_protocol;
 use crate::metrics::{Counters, count};
-use crate::race::{Attempt, TRY_LIMIT, race};
-use crate::socket;
+use crate::race::{Attempt, TRY_LIMIT};
+use crate::stream::{ReadAhead, Stream};
 use crate::upstream::Upstream;
+use crate::{memory, socket};
 
 /// Maximum open connections across all upstreams.
 pub(crate) const MAX_CONNECTIONS: usize = 8192;
@@ -44,6 +48,9 @@ pub(crate) enum CallError {
     /// The upstream has no endpoints.
     #[error("no healthy instances in the catalog")]
     NoInstance,
+    /// The upstream has `MaxConnections` open.
+    #[error("the upstream's MaxConnections limit is reached")]
+    Overflow,
     /// Transparent mode does not let the connection leave.
     #[error("{0}")]
     Refused(&'static str),
@@ -74,6 +81,8 @@ pub(crate) struct Dialer {
     pub(crate) credentials: Credentials,
     pub(crate) resolver: Resolver,
     pub(crate) rng: Arc<dyn Rng>,
+    /// The pod's region and zone, for resolvers that prefer near instances.
+    pub(crate) locality: Option<Arc<Locality>>,
     /// Limit shared by all upstreams.
     pub(crate) connections: Connections,
     pub(crate) counters: Arc<Counters>,
@@ -82,25 +91,36 @@ pub(crate) struct Dialer {
 
 /// The far end of an outbound connection.
 pub(crate) enum Remote {
-    /// An authenticated instance, and the load that the connection puts on it.
-    Mesh(Box<TlsStream<TcpStream>>, Option<Load>),
+    /// An authenticated instance.
+    Mesh(Stream),
     /// A destination outside the mesh.
     Plain(TcpStream),
+}
+
+/// The client side of one mTLS handshake.
+pub(crate) struct Hello {
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+    /// The port that the instance must agree to deliver to, instead of its main one.
+    port: Option<u16>,
 }
 
 impl Outbound {
     /// Accepts connections from the application until cancelled.
     pub(crate) async fn serve(self, listener: TcpListener) {
-        let mut failures = AcceptFailures::new(format!("a connection to {}", self.upstream.service()));
+        let Self { upstream, dialer } = self;
+        dialer.counters.observe(&upstream);
+        let mut failures = AcceptFailures::new(format!("a connection to {}", upstream.service()));
         loop {
             match listener.accept().await {
                 Ok((stream, caller)) => {
-                    let Self { upstream, dialer } = self.clone();
+                    let Some(permit) = dialer.admit(&stream, upstream.service()) else { continue };
+                    let call = Call::explicit(Arc::clone(&upstream), dialer.clone());
                     // Not cancelled at shutdown: an interrupted connection must be reset, which only its own task can
                     // do.
-                    self.dialer.tasks.spawn_to_end(async move {
-                        let connect = Box::pin(dialer.connect(|| upstream.endpoints(), upstream.expected(), None));
-                        dialer.carry(stream, caller, upstream.service(), connect).await;
+                    dialer.tasks.spawn_to_end(async move {
+                        call.carry(stream, caller).await;
+                        drop(permit);
                     });
                 }
                 Err(error) => failures.rest(&error).await,
@@ -110,106 +130,121 @@ impl Outbound {
 }
 
 impl Dialer {
-    /// Proxies the application's connection to the far end that `connect` yields. Box `connect`: it is large, and would
-    /// occupy memory for the connection's lifetime.
+    /// Checks the limits for a new connection of the application, and prepares its socket.
+    pub(crate) fn admit(&self, application: &TcpStream, service: &dyn Display) -> Option<ConnectionGuard> {
+        // A failure must not look like an empty response.
+        socket::reset_on_drop(application);
+        let Some(permit) = self.connections.enter().filter(|_| memory::has_room()) else {
+            count(&self.counters.full);
+            tracing::warn!(%service, "rejected connection: outbound connection or memory limit reached");
+            return None;
+        };
+        // Keepalive on the application's socket is best-effort.
+        let _ = socket::prepare(application);
+        Some(permit)
+    }
+
+    /// Proxies the application's connection as TCP to the far end that `connect` yields. Box `connect`: it is large,
+    /// and would occupy memory for the connection's lifetime.
     pub(crate) async fn carry(
         &self,
-        mut application: TcpStream,
+        application: TcpStream,
         caller: SocketAddr,
         service: &(dyn Display + Sync),
         connect: impl Future<Output = Result<Remote, CallError>>,
     ) {
-        // A failure must not look like an empty response.
-        socket::reset_on_drop(&application);
-        let Some(_permit) = self.connections.enter() else {
-            count(&self.counters.full);
-            tracing::warn!(%service, "rejected connection: outbound limit reached");
-            return;
-        };
-        // Keepalive on the application's socket is best-effort.
-        let _ = socket::prepare(&application);
+        let Some(_permit) = self.admit(&application, service) else { return };
         let connected = tokio::select! {
             biased;
             () = self.tasks.stopping() => return,
             connected = connect => connected,
         };
-        let mut remote = match connected {
-            Ok(remote) => remote,
+        let (mut remote, counter) = match connected {
+            Ok(Remote::Mesh(stream)) => (stream, &self.counters.carried),
+            Ok(Remote::Plain(stream)) => (stream.into(), &self.counters.plaintext),
             Err(error) => return self.report(caller, service, &error),
         };
-        let (traffic, stopping) = (&self.counters.traffic, self.tasks.stopping());
-        let (end, socket) = match &mut remote {
-            Remote::Mesh(stream, _load) => {
-                count(&self.counters.carried);
-                (copy::copy(&mut application, &mut **stream, traffic, stopping).await, stream.get_ref().0)
-            }
-            Remote::Plain(stream) => {
-                count(&self.counters.plaintext);
-                (copy::copy(&mut application, stream, traffic, stopping).await, &*stream)
-            }
-        };
+        count(counter);
+        self.relay(&mut application.into(), &mut remote, service, self.tasks.stopping()).await;
+    }
+
+    /// Copies bytes until both sides have closed or `cut` completes. Returns the bytes carried forth and back.
+    pub(crate) async fn relay(
+        &self,
+        application: &mut Stream,
+        remote: &mut Stream,
+        service: &(dyn Display + Sync),
+        cut: impl Future<Output = ()>,
+    ) -> (u64, u64) {
+        let (end, bytes) = copy::copy_counted(application, remote, &self.counters.traffic, cut).await;
         match end {
-            End::Finished => socket::end_on_drop(&application),
+            End::Finished => socket::end_on_drop(application.socket()),
             End::Broken(error) => {
                 tracing::debug!(%service, %error, "outbound connection failed");
-                socket::reset_on_drop(socket);
+                socket::reset_on_drop(remote.socket());
             }
-            End::Cancelled => socket::reset_on_drop(socket),
+            End::Cancelled => socket::reset_on_drop(remote.socket()),
         }
+        bytes
     }
 
     /// Counts and logs a connection that found no far end.
     pub(crate) fn report(&self, caller: SocketAddr, service: &dyn Display, error: &CallError) {
         count(match error {
             CallError::NoCertificate => &self.counters.closed,
+            CallError::Overflow => &self.counters.full,
             CallError::Refused(_) => &self.counters.denied,
             _ => &self.counters.unreachable,
         });
         tracing::warn!(%service, %caller, %error, "failed to connect to upstream");
     }
 
-    /// Connects to one of `endpoints`, retrying on others.
-    pub(crate) async fn connect(
-        &self,
-        endpoints: impl Fn() -> Arc<Vec<Arc<Endpoint>>>,
-        expected: &SpiffeId,
-        port: Option<u16>,
-    ) -> Result<Remote, CallError> {
-        let (stream, load) = race(
-            |tried| balance::choose(&endpoints(), tried, Instant::now(), &*self.rng).cloned(),
-            |endpoint| async move { self.handshake(endpoint.address(), expected, port).await },
-        )
-        .await?;
-        Ok(Remote::Mesh(Box::new(stream), Some(load)))
+    /// One mTLS attempt. With `port`, the instance must agree to deliver to that port instead of its main one.
+    pub(crate) async fn handshake(&self, address: &str, expected: &SpiffeId, port: Option<u16>) -> Attempt<Stream> {
+        let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(CallError::NoInstance) };
+        let (service, datacenter) = (service.to_string(), datacenter.to_string());
+        let hello =
+            self.hello_to(&TargetId { service, subset: String::new(), datacenter, sni: String::new() }, port, None)?;
+        Ok(self.dial(address, hello, TRY_LIMIT).await)
     }
 
-    /// One mTLS attempt. With `port`, the instance must agree to deliver to that port instead of its main one.
-    pub(crate) async fn handshake(
+    /// Prepares a handshake with an instance of `target`. Offers `port` by ALPN if there is one, else `alpn`.
+    pub(crate) fn hello_to(
         &self,
-        address: &str,
-        expected: &SpiffeId,
+        target: &TargetId,
         port: Option<u16>,
-    ) -> Attempt<TlsStream<TcpStream>> {
+        alpn: Option<&[u8]>,
+    ) -> Result<Hello, CallError> {
         let credential = self.credentials.current().ok_or(CallError::NoCertificate)?;
         // The trust domain may have changed since startup.
-        let expected = expected.clone().in_domain(credential.id().trust_domain());
+        let expected = SpiffeId::service(credential.id().trust_domain(), &target.datacenter, &target.service);
+        let expected = expected.map_err(PeerError::Identity)?;
         let mut config = self.tls.mesh_client(&credential, &expected).map_err(PeerError::Untrusted)?;
-        if let Some(port) = port {
-            Arc::make_mut(&mut config).alpn_protocols = vec![port_protocol(port)];
+        if let Some(protocol) = port.map(port_protocol).or_else(|| alpn.map(<[u8]>::to_vec)) {
+            Arc::make_mut(&mut config).alpn_protocols = vec![protocol];
         }
-        let name = mesh_server_name(&expected)?;
-        let connect = async {
-            let addresses = self.resolver.resolve(address).await?;
-            let stream = socket::dial(addresses[0], TRY_LIMIT).await?;
-            let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
-            let stream = TlsConnector::from(config).connect_with(name, stream, limit_buffer).await?;
-            match port {
-                Some(port) if stream.get_ref().1.alpn_protocol().is_none() => Err(io::Error::other(format!(
-                    "{port} is not a mesh port of the instance; only transparent pods serve every target port"
-                ))),
-                _ => Ok(stream),
-            }
-        };
-        Ok(connect.await)
+        let name = ServerName::try_from(target.sni.clone()).or_else(|_| mesh_server_name(&expected))?;
+        Ok(Hello { config, name, port })
+    }
+
+    /// Connects to `address` within `limit`, and performs the handshake.
+    pub(crate) async fn dial(
+        &self,
+        address: &str,
+        Hello { config, name, port }: Hello,
+        limit: Duration,
+    ) -> io::Result<Stream> {
+        let addresses = self.resolver.resolve(address).await?;
+        let socket = ReadAhead::from(socket::dial(addresses[0], limit).await?);
+        let limit_buffer = |session: &mut rustls::ClientConnection| session.set_buffer_limit(Some(TLS_BUFFER));
+        let stream = TlsConnector::from(config).connect_with(name, socket, limit_buffer).await;
+        self.counters.count_handshake(stream.is_ok());
+        let stream = stream?;
+        match port {
+            Some(port) if stream.get_ref().1.alpn_protocol().is_none() => Err(io::Error::other(format!(
+                "{port} is not a mesh port of the instance; only transparent pods serve every target port"
+            ))),
+            _ => Ok(TlsStream::Client(stream).into()),
+        }
     }
 }

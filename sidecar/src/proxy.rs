@@ -1,26 +1,29 @@
 //! The standalone proxy, for use beside a separate agent. It neither logs in nor registers services.
 //!
-//! The caller renews its certificate. The proxy reads everything else from the given datacenter.
+//! The caller renews its certificate. The proxy gets everything else from a [`PlanSource`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use lictor_agent::client::ClientDeps;
+use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::{Credentials, SpiffeError, SpiffeId, Tls};
 use lictor_rpc::SharedDatacenter;
-use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
-use lictor_types::{Credential, ServiceName};
+use lictor_types::ServiceName;
 
 use crate::connections::Connections;
 use crate::drain::Drain;
+use crate::http::exposed;
 use crate::inbound::{self, Inbound};
 use crate::intention::{self, Intentions};
 use crate::mesh_ports::MeshPorts;
+use crate::metrics::Metrics;
 use crate::outbound::{self, Dialer, Outbound};
+use crate::plans::{PlanSource, TcpPlans};
+use crate::register::catalog_upstream;
 use crate::settings::UpstreamSpec;
 use crate::sidecar::{StartError, bind};
 use crate::upstream::Upstream;
@@ -39,8 +42,15 @@ pub struct ProxySettings {
 /// A running proxy.
 pub struct Proxy(Tasks);
 
+/// What the proxies of one process share: their source of plans, connection limits and metrics.
+#[derive(Clone)]
+pub struct ProxyGroup {
+    plans: Arc<dyn PlanSource>,
+    metrics: Metrics,
+}
+
 impl Proxy {
-    /// Binds all ports, waits for the certificate and starts proxying. Connections that match no intention are denied,
+    /// Binds all ports, waits for the certificate and starts proxying TCP. Connections that match no intention are denied,
     /// so `datacenter` must report the default policy as a wildcard intention.
     ///
     /// # Errors
@@ -51,6 +61,36 @@ impl Proxy {
         credentials: Credentials,
         deps: ClientDeps,
     ) -> Boxed<'static, Result<Self, StartError>> {
+        ProxyGroup::new(Arc::new(TcpPlans::new(datacenter, Arc::clone(&deps.rng)))).start(settings, credentials, deps)
+    }
+
+    /// Closes all listeners and connections within `limit`.
+    pub async fn stop(self, limit: Duration) {
+        self.0.stop(limit).await;
+    }
+}
+
+impl ProxyGroup {
+    /// A group without proxies.
+    pub fn new(plans: Arc<dyn PlanSource>) -> Self {
+        let side = |limit| (Arc::default(), Connections::limited_to(limit));
+        Self {
+            plans,
+            metrics: Metrics { inbound: side(inbound::MAX_CONNECTIONS), outbound: side(outbound::MAX_CONNECTIONS) },
+        }
+    }
+
+    /// Binds all ports, waits for the certificate and the inbound plan, and starts proxying.
+    ///
+    /// # Errors
+    /// A port cannot be bound, or a name is not valid in a certificate.
+    pub fn start(
+        &self,
+        settings: ProxySettings,
+        credentials: Credentials,
+        deps: ClientDeps,
+    ) -> Boxed<'static, Result<Proxy, StartError>> {
+        let Self { plans, metrics } = self.clone();
         Box::pin(async move {
             let ClientDeps { clock, rng, resolver } = deps;
             let ProxySettings { service, inbound, upstreams } = settings;
@@ -66,21 +106,22 @@ impl Proxy {
                 // The publisher is gone, so stay closed.
                 return std::future::pending().await;
             };
-            // The datacenter's client supplies its own token.
-            let token = Arc::new(ArcSwap::from_pointee(Credential::anonymous()));
-            let (tls, watcher) = (Tls::new(clock), QueryWatcher { datacenter, token, rng: Arc::clone(&rng) });
-            let tasks = Tasks::new();
-            let connections = Connections::limited_to(outbound::MAX_CONNECTIONS);
+            let (tls, tasks) = (Tls::new(clock), Tasks::new());
             for (port, spec) in calls {
                 let upstream = Arc::new(Upstream::new(spec.service.clone(), called_by(own.id(), &spec)?));
-                tasks.spawn(Arc::clone(&upstream).keep(watcher.of(spec.datacenter.as_deref())?));
+                tasks.spawn(Arc::clone(&upstream).follow(
+                    Arc::clone(&plans),
+                    registration(&service),
+                    catalog_upstream(&spec),
+                ));
                 let dialer = Dialer {
                     tls: tls.clone(),
                     credentials: credentials.clone(),
                     resolver: resolver.clone(),
+                    locality: None,
                     rng: Arc::clone(&rng),
-                    connections: connections.clone(),
-                    counters: Arc::default(),
+                    connections: metrics.outbound.1.clone(),
+                    counters: Arc::clone(&metrics.outbound.0),
                     tasks: tasks.clone(),
                 };
                 let (what, address) = (format!("the upstream {spec}"), port.address());
@@ -89,32 +130,29 @@ impl Proxy {
             }
             if let Some((port, application)) = accepts {
                 let (publisher, intentions) = Intentions::closed();
-                tasks.spawn(intention::keep(watcher, service.to_string(), false, publisher));
+                tasks.spawn(intention::follow(plans, service.clone(), registration(&service), publisher));
                 let half = Inbound {
                     service: service.clone(),
                     application,
                     ports: MeshPorts::default(),
                     tls,
+                    rng,
                     credentials,
                     intentions,
                     handshakes: Connections::limited_to(inbound::MAX_HANDSHAKES),
-                    connections: Connections::limited_to(inbound::MAX_CONNECTIONS),
-                    counters: Arc::default(),
+                    connections: metrics.inbound.1.clone(),
+                    counters: Arc::clone(&metrics.inbound.0),
                     drain: Drain::new(),
                     tasks: tasks.clone(),
                 };
                 half.ready().await;
                 let (what, address) = (format!("the service {service}"), port.address());
                 let listener = port.listen().map_err(|source| StartError::Bind { what, address, source })?;
+                tasks.spawn(exposed::keep(half.clone(), address.ip(), Some(metrics)));
                 tasks.spawn(half.serve(listener));
             }
-            Ok(Self(tasks))
+            Ok(Proxy(tasks))
         })
-    }
-
-    /// Closes all listeners and connections within `limit`.
-    pub async fn stop(self, limit: Duration) {
-        self.0.stop(limit).await;
     }
 }
 

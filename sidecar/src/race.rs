@@ -7,8 +7,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::balance::{Endpoint, Load};
@@ -26,9 +26,19 @@ pub(crate) const TRY_LIMIT: Duration = Duration::from_secs(3);
 /// The result of one attempt. The outer error is local and not worth retrying; the inner one is the endpoint's.
 pub(crate) type Attempt<T> = Result<io::Result<T>, CallError>;
 
-/// Returns the first connection that an attempt yields. `choose` picks an endpoint that is not among those tried.
-/// Endpoints that fail, or that a later attempt overtakes, are ejected.
+/// [`hedge`], with [`TRY_LIMIT`] for each attempt.
 pub(crate) async fn race<T, F: Future<Output = Attempt<T>>>(
+    choose: impl FnMut(&[Arc<Endpoint>]) -> Option<Arc<Endpoint>>,
+    attempt: impl Fn(Arc<Endpoint>) -> F,
+) -> Result<(T, Load), CallError> {
+    let limited = |endpoint| timeout(TRY_LIMIT, attempt(endpoint));
+    hedge(choose, |endpoint| limited(endpoint).map(|it| it.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))))
+        .await
+}
+
+/// Returns the first connection that an attempt yields. `choose` picks an endpoint that is not among those tried.
+/// Endpoints that fail, or that a later attempt overtakes, are suspended. Each attempt must have a timeout.
+pub(crate) async fn hedge<T, F: Future<Output = Attempt<T>>>(
     mut choose: impl FnMut(&[Arc<Endpoint>]) -> Option<Arc<Endpoint>>,
     attempt: impl Fn(Arc<Endpoint>) -> F,
 ) -> Result<(T, Load), CallError> {
@@ -44,7 +54,7 @@ pub(crate) async fn race<T, F: Future<Output = Attempt<T>>>(
             }
             let Some(endpoint) = choose(&tried) else { break };
             let (number, load) = (tried.len(), endpoint.take());
-            let attempt = timeout(TRY_LIMIT, attempt(Arc::clone(&endpoint)));
+            let attempt = attempt(Arc::clone(&endpoint));
             running.push(async move { (number, load, attempt.await) });
             tried.push(endpoint);
             started.push(now);
@@ -58,7 +68,7 @@ pub(crate) async fn race<T, F: Future<Output = Attempt<T>>>(
             }
         };
         let Some((number, load, outcome)) = finished else { return Err(last_error) };
-        match outcome.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))? {
+        match outcome? {
             Ok(connection) => {
                 let overtaken = tried.iter().zip(&started).filter(|(_, at)| **at < started[number]);
                 overtaken.for_each(|(endpoint, _)| endpoint.failed(Instant::now()));
@@ -78,10 +88,7 @@ pub(crate) async fn race<T, F: Future<Output = Attempt<T>>>(
 
 #[cfg(test)]
 mod tests {
-    use lictor_runtime::SeededRng;
-
     use super::*;
-    use crate::balance;
 
     /// Races over endpoints that behave as they are named, in order. Returns the winner and the time taken.
     async fn run(endpoints: &[Arc<Endpoint>]) -> (Result<String, String>, Duration) {
@@ -107,9 +114,9 @@ mod tests {
             let endpoints = endpoints(&[vec!["silent"; silent], vec!["answers"]].concat());
             assert_eq!(run(&endpoints).await, (Ok("answers".into()), HEDGE_DELAY * delays));
         }
-        let (pair, rng) = (endpoints(&["silent", "answers"]), SeededRng::new(1));
+        let pair = endpoints(&["silent", "answers"]);
         run(&pair).await.0.unwrap();
-        assert!((0..20).all(|_| balance::choose(&pair, &[], Instant::now(), &rng).unwrap().address() == "answers"));
+        assert_eq!([&pair[0], &pair[1]].map(|it| it.is_suspended(Instant::now())), [true, false]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,6 +23,8 @@ use crate::pod::PodSettings;
 use crate::readiness::{CHECK_TTL, is_ready_at_once};
 use crate::settings::{ServiceCheck, ServiceSpec, UpstreamSpec};
 
+/// The meta key by which a proxy says what it enforces. The operator reads it.
+const FEATURES_KEY: &str = "lictor-proxy-features";
 /// Health check interval. It determines how soon a dead application stops receiving traffic.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Health check timeout.
@@ -136,7 +138,7 @@ impl Registrations {
         ServiceDefinition {
             checks: checks.collect(),
             tags: config.tags.clone(),
-            meta: config.meta.clone(),
+            meta: config.meta.clone().into_iter().chain(definition.meta.clone()).collect(),
             locality: self.pod.locality.clone(),
             ..definition
         }
@@ -161,6 +163,7 @@ impl Registrations {
             name,
             address: self.address.to_string(),
             port,
+            meta: [(FEATURES_KEY.into(), "http".into())].into(),
             // Check the application, not the proxy: callers select by the proxy instance, which is useless without its
             // application. The node's health covers the proxy itself.
             check: Some(self.check(spec, "application behind the proxy")),
@@ -191,7 +194,7 @@ impl Registrations {
     }
 }
 
-fn catalog_upstream(spec: &UpstreamSpec) -> CatalogUpstream {
+pub(crate) fn catalog_upstream(spec: &UpstreamSpec) -> CatalogUpstream {
     CatalogUpstream {
         destination_type: "service".into(),
         datacenter: spec.datacenter.clone().unwrap_or_default(),

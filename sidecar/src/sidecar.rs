@@ -20,6 +20,7 @@ use arc_swap::ArcSwap;
 use lictor_agent::client::ClientDeps;
 use lictor_agent::listeners;
 use lictor_agent_core::Agent;
+use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::{
     Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, SpiffeId, Tls,
     TlsTransport,
@@ -41,15 +42,17 @@ use crate::client_agent::{self, AgentError};
 use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
 use crate::handover::{self, HANDOVER_LIMIT};
+use crate::http::exposed;
 use crate::inbound::{self, Inbound};
 use crate::intention::{self, Intentions};
 use crate::mesh_ports::MeshPorts;
-use crate::metrics::Counters;
+use crate::metrics::{Counters, Metrics};
 use crate::outbound::{self, Dialer, Outbound};
+use crate::plans::PlanSource;
 use crate::pod::PodSettings;
 use crate::probe::Prober;
 use crate::readiness;
-use crate::register::Registrations;
+use crate::register::{Registrations, catalog_upstream};
 use crate::settings::{SettingsError, SidecarSettings};
 use crate::socket::BoundPort;
 use crate::transparent::Transparent;
@@ -357,8 +360,6 @@ enum BootError {
     Agent(#[from] AgentError),
     #[error("invalid service identity: {0}")]
     Identity(#[from] SpiffeError),
-    #[error("failed to query remote datacenter: {0}")]
-    Elsewhere(#[from] ApiError),
     #[error("failed to listen for {what}: {source}")]
     Listen { what: String, source: io::Error },
 }
@@ -452,11 +453,13 @@ impl Shared {
             SpiffeId::service(&trust_domain, datacenter.unwrap_or(&self.settings.datacenter), service)
         };
         self.keep_leaves(&watcher, publishers, &identity)?;
-        let inbounds = self.keep_intentions(&watcher, &credentials, default_allow, transparent.as_ref());
+        let datacenter = self.settings.datacenter.clone();
+        let plans: Arc<dyn PlanSource> = Arc::new(PlanWatcher { queries: watcher.clone(), datacenter, default_allow });
+        let inbounds = self.keep_intentions(&plans, &credentials, transparent.as_ref());
         if let Some(transparent) = &transparent {
             transparent.watch(&watcher, Arc::clone(&self.outbound_counters), &self.upkeep_tasks);
         }
-        self.open_upstreams(&watcher, upstreams, &credentials, &identity).await?;
+        self.open_upstreams(&plans, upstreams, &credentials, &identity).await?;
 
         for own in &credentials {
             // The renewal task owns the publisher, so it is dropped only at shutdown.
@@ -472,9 +475,15 @@ impl Shared {
             transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id).map_err(redirected)?;
         }
         self.step.send_replace(Step::AwaitingIntentions);
+        // The first service's settings decide where the pod's metrics are served besides the health port.
+        let mut metrics = Some(Metrics {
+            inbound: (Arc::clone(&self.inbound_counters), self.inbound_connections.clone()),
+            outbound: (Arc::clone(&self.outbound_counters), self.outbound_connections.clone()),
+        });
         for (half, port) in inbounds.into_iter().zip(inbound).filter(|(half, _)| half.application.port() != 0) {
             half.ready().await;
             let what = format!("the service {}", half.service);
+            self.inbound_tasks.spawn(exposed::keep(half.clone(), port.address().ip(), metrics.take()));
             let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
             self.inbound_tasks.spawn(half.serve(listener));
         }
@@ -564,17 +573,16 @@ impl Shared {
 
     fn keep_intentions(
         &self,
-        watcher: &QueryWatcher,
+        plans: &Arc<dyn PlanSource>,
         credentials: &[Credentials],
-        default_allow: bool,
         transparent: Option<&Transparent>,
     ) -> Vec<Inbound> {
         let handshakes = Connections::limited_to(inbound::MAX_HANDSHAKES);
         let reserved = crate::mesh_ports::reserved(&self.settings, &self.pod.config);
         let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
             let (publisher, intentions) = Intentions::closed();
-            let (name, is_first) = (service.name.to_string(), self.settings.services.first() == Some(service));
-            self.upkeep_tasks.spawn(intention::keep(watcher.clone(), name, default_allow, publisher));
+            let (proxy, is_first) = (registration(&service.name), self.settings.services.first() == Some(service));
+            self.upkeep_tasks.spawn(intention::follow(Arc::clone(plans), service.name.clone(), proxy, publisher));
             Inbound {
                 service: service.name.clone(),
                 application: SocketAddr::new(self.settings.local_address, service.port),
@@ -584,6 +592,7 @@ impl Shared {
                     reserved: Arc::clone(&reserved),
                 },
                 tls: self.tls.clone(),
+                rng: Arc::clone(&self.deps.rng),
                 credentials: own.clone(),
                 intentions,
                 handshakes: handshakes.clone(),
@@ -599,20 +608,22 @@ impl Shared {
     /// Opens each upstream's listener once its endpoints are known or `FIRST_INSTANCES` has elapsed.
     async fn open_upstreams(
         &self,
-        watcher: &QueryWatcher,
+        plans: &Arc<dyn PlanSource>,
         ports: Vec<BoundPort>,
         credentials: &[Credentials],
         identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
     ) -> Result<(), BootError> {
         // The application is one process, so outbound connections use the identity of its first service.
-        let Some(own) = credentials.first() else { return Ok(()) };
+        let (Some(own), Some(first)) = (credentials.first(), self.settings.services.first()) else { return Ok(()) };
         let deadline = Instant::now() + FIRST_INSTANCES;
         let mut halves = Vec::new();
         for (spec, port) in self.settings.upstreams.iter().zip(ports) {
             let datacenter = spec.datacenter.as_deref();
             let expected = identity(spec.service.as_str(), datacenter)?;
             let upstream = Arc::new(Upstream::new(spec.service.clone(), expected));
-            self.upkeep_tasks.spawn(Arc::clone(&upstream).keep(watcher.of(datacenter)?));
+            let (mut proxy, declared) = (registration(&first.name), catalog_upstream(spec));
+            proxy.locality.clone_from(&self.pod.locality);
+            self.upkeep_tasks.spawn(Arc::clone(&upstream).follow(Arc::clone(plans), proxy, declared));
             halves.push((upstream, port));
         }
         let upstreams = halves.iter().map(|(upstream, _)| Arc::clone(upstream)).collect();
@@ -634,6 +645,7 @@ impl Shared {
             tls: self.tls.clone(),
             credentials: own.clone(),
             resolver: self.deps.resolver.clone(),
+            locality: self.pod.locality.clone().map(Arc::new),
             rng: Arc::clone(&self.deps.rng),
             connections: self.outbound_connections.clone(),
             counters: Arc::clone(&self.outbound_counters),

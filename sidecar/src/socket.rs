@@ -24,6 +24,13 @@ pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
+/// Fails the connection when sent bytes stay unacknowledged for `limit`, which otherwise takes a quarter of an hour.
+/// The kernel also applies it to a peer that does not read.
+pub(crate) fn limit_unacknowledged(stream: &TcpStream, limit: Option<Duration>) {
+    // Best-effort, as keepalive is.
+    let _ = SockRef::from(stream).set_tcp_user_timeout(limit);
+}
+
 /// Makes dropping the stream send RST, so the peer sees an error and not EOF.
 pub(crate) fn reset_on_drop(stream: &TcpStream) {
     // Fails only if the socket is already closed, which the peer has seen.

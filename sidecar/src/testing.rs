@@ -14,6 +14,7 @@ use lictor_runtime::clock::SimulatedClock;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, SeededRng, SystemClock, SystemRng};
 use lictor_types::command::Effect;
+use lictor_types::discovery_chain::{ChainAnswer, ChainNode, ChainResolver, ChainStep, ChainTarget, CompiledChain};
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::service::NodeServices;
 use lictor_types::{
@@ -86,6 +87,46 @@ pub(crate) fn instance(service: &str, address: &str) -> CheckServiceNode {
     }
 }
 
+/// A request head from `METHOD TARGET` and lines of `name: value`.
+pub(crate) fn head(text: &str) -> hyper::http::request::Parts {
+    let mut lines = text.lines();
+    let (method, target) = lines.next().unwrap().split_once(' ').unwrap();
+    let request = hyper::Request::builder().method(method).uri(target);
+    let headers = lines.map(|line| line.split_once(": ").unwrap());
+    headers.fold(request, |request, (name, value)| request.header(name, value)).body(()).unwrap().into_parts().0
+}
+
+/// A plain connection over loopback.
+pub(crate) fn client() -> crate::http::exchange::Client {
+    let (clock, rng): (Arc<dyn Clock>, Arc<dyn lictor_runtime::Rng>) = (Arc::new(SystemClock), Arc::new(SystemRng));
+    crate::http::exchange::Client::between(([127, 0, 0, 1], 50_000).into(), ([127, 0, 0, 1], 9191).into(), &clock, &rng)
+}
+
+/// The discovery chain of a service that no config entry routes.
+fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {
+    let mut chain = lictor_agent_core::proxy::testing::chain();
+    let (id, (_, any)) = (service.to_owned(), chain.targets.pop_first().unwrap());
+    let target = ChainTarget {
+        id: id.clone(),
+        service: id.clone(),
+        subset_name: String::new(),
+        datacenter: datacenter.into(),
+        subset: Default::default(),
+        ..any
+    };
+    let step = ChainStep::Resolver(ChainResolver {
+        is_default: true,
+        connect_timeout_nanos: LIMIT.as_nanos() as u64,
+        request_timeout_nanos: 0,
+        target: id.clone(),
+        failover: Vec::new(),
+        failover_policy: None,
+        prioritize_by_locality: None,
+    });
+    let nodes = [(id.clone(), ChainNode { name: id.clone(), step, load_balancer: None })].into();
+    CompiledChain { protocol: protocol.into(), start: id.clone(), nodes, targets: [(id, target)].into(), ..chain }
+}
+
 /// The fake servers' state.
 #[derive(Default)]
 struct FakeState {
@@ -97,6 +138,8 @@ struct FakeState {
     /// Responses that the test has set, newest last.
     answers: Vec<(Query, Answer)>,
     signatures_to_refuse: usize,
+    /// The protocol of every service; empty for TCP.
+    protocol: String,
 }
 
 impl FakeState {
@@ -214,6 +257,10 @@ impl Servers {
         self.change(|known| known.answers.push((query, answer)));
     }
 
+    pub(crate) fn set_protocol(&self, protocol: &str) {
+        self.change(|known| known.protocol = protocol.into());
+    }
+
     /// Rotates the root CA.
     pub(crate) fn rotate(&self) {
         self.replace(|present| present.with_new_root(CaShape::default(), "dc1", self.clock.now(), &SystemRng));
@@ -290,6 +337,16 @@ impl Servers {
                     .map(|(_, check)| check.clone())
                     .collect(),
             ),
+            Query::Completed(proxy) => {
+                let mut proxy = proxy.clone();
+                proxy.proxy.config.set("protocol", known.protocol.as_str().into());
+                Answer::Completed(proxy)
+            }
+            Query::DiscoveryChain(asked) => {
+                let chain = default_chain(asked.service.as_str(), &asked.datacenter, &known.protocol);
+                Answer::DiscoveryChain(Some(ChainAnswer::Compiled(Box::new(chain))))
+            }
+            Query::ConfigEntry(_) => Answer::ConfigEntry(None),
             Query::CaRoots => Answer::CaRoots(Some(self.roots())),
             other => return Err(ApiError::failed(format!("the fake does not support {other:?}"))),
         })

@@ -1,35 +1,62 @@
-//! Endpoint discovery for one upstream service.
+//! One upstream: its current plan, compiled into tables.
 //!
 //! Invariants
-//! - While the servers are unreachable, the last known endpoints are used.
-//! - An endpoint keeps its load and ejection state across updates.
+//! - While the servers are unreachable, the last tables stay in use.
+//! - An endpoint keeps its load, health and connections across updates.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use lictor_identity::SpiffeId;
-use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_types::query::ServiceQuery;
-use lictor_types::{Answer, CheckServiceNode, Consistency, Query, Read, ServiceName};
+use lictor_proxy_config::{self as plan, Protocol, UpstreamPlan};
+use lictor_types::{NodeService, ServiceName, service};
 use tokio::sync::watch;
 
-use crate::balance::Endpoint;
+use crate::access_log::AccessLog;
+use crate::balance::{Backend, OutlierPolicy, Target};
+use crate::http::retry::RetryBudget;
+use crate::http::route::Route;
+use crate::limits::Limiter;
+use crate::plans::PlanSource;
 
-/// A service that the application calls.
-#[derive(Debug)]
+/// A service or prepared query that the application calls.
 pub(crate) struct Upstream {
     service: ServiceName,
-    expected: SpiffeId,
-    endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
-    /// The number of endpoints; `None` until the first response from the servers.
+    /// The datacenter of the service, unless a resolver says otherwise.
+    datacenter: String,
+    tables: ArcSwap<Tables>,
+    /// The number of endpoints; `None` until the first plan.
     known: watch::Sender<Option<usize>>,
+    pub(crate) retry_budget: RetryBudget,
+}
+
+/// A compiled plan. A request keeps the tables that it began with.
+#[derive(Default)]
+pub(crate) struct Tables {
+    pub(crate) protocol: Protocol,
+    /// Whether a router or splitter applies, so that only HTTP can be carried.
+    pub(crate) needs_http: bool,
+    /// Whether all traffic goes to all instances of the service itself.
+    pub(crate) is_direct: bool,
+    /// The last one matches every request.
+    pub(crate) routes: Arc<[Route]>,
+    pub(crate) backends: BTreeMap<String, Arc<Backend>>,
+    pub(crate) access_log: Option<Arc<AccessLog>>,
+    /// What `routes` was compiled from. Most updates change only endpoints.
+    planned_routes: Vec<plan::Route>,
 }
 
 impl Upstream {
-    /// Creates an upstream with no endpoints, whose instances must present the identity `expected`.
+    /// Creates an upstream with no endpoints, for the service with the identity `expected`.
     pub(crate) fn new(service: ServiceName, expected: SpiffeId) -> Self {
-        Self { service, expected, endpoints: ArcSwap::default(), known: watch::Sender::new(None) }
+        let datacenter = match expected {
+            SpiffeId::Service { datacenter, .. } => datacenter.to_string(),
+            // No instance is in this datacenter, so every connection fails.
+            _ => String::new(),
+        };
+        let (tables, known) = (ArcSwap::default(), watch::Sender::new(None));
+        Self { service, datacenter, tables, known, retry_budget: RetryBudget::default() }
     }
 
     /// The service.
@@ -37,17 +64,12 @@ impl Upstream {
         &self.service
     }
 
-    /// The identity that instances must present.
-    pub(crate) fn expected(&self) -> &SpiffeId {
-        &self.expected
+    /// The current tables.
+    pub(crate) fn tables(&self) -> Arc<Tables> {
+        self.tables.load_full()
     }
 
-    /// The current endpoints.
-    pub(crate) fn endpoints(&self) -> Arc<Vec<Arc<Endpoint>>> {
-        self.endpoints.load_full()
-    }
-
-    /// Waits for the first response from the servers.
+    /// Waits for the first plan.
     pub(crate) async fn known(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.known.subscribe().wait_for(Option::is_some).await;
@@ -59,93 +81,84 @@ impl Upstream {
         let _ = self.known.subscribe().wait_for(|known| known.is_some_and(|count| count > 0)).await;
     }
 
-    /// Waits until `is_met` holds, which is evaluated again after each update.
-    pub(crate) async fn until(&self, is_met: impl Fn() -> bool) {
+    /// Waits until the tables meet a condition.
+    pub(crate) async fn until(&self, is_met: impl Fn(&Tables) -> bool) {
         // As above.
-        let _ = self.known.subscribe().wait_for(|_| is_met()).await;
+        let _ = self.known.subscribe().wait_for(|_| is_met(&self.tables.load())).await;
     }
 
-    /// Replaces the endpoints with those in `rows`.
-    pub(crate) fn update(&self, rows: &[CheckServiceNode]) {
-        let before = self.endpoints();
-        let mut after: Vec<Arc<Endpoint>> = Vec::with_capacity(rows.len());
-        for address in rows.iter().filter_map(address_of) {
-            if after.iter().any(|endpoint| endpoint.address() == address) {
-                continue;
-            }
-            let stays = before.iter().find(|endpoint| endpoint.address() == address);
-            after.push(stays.map_or_else(|| Arc::new(Endpoint::new(address)), Arc::clone));
+    /// Activates `plan`.
+    pub(crate) fn apply(&self, mut plan: UpstreamPlan) {
+        let targets = plan.backends.values_mut().flat_map(|backend| &mut backend.targets);
+        targets.filter(|it| it.datacenter.is_empty()).for_each(|it| it.datacenter.clone_from(&self.datacenter));
+        let tables = Tables::of(plan, &self.tables(), (self.service.as_str(), &self.datacenter));
+        let instances = tables.targets().map(Target::size).sum();
+        self.tables.store(Arc::new(tables));
+        match (self.known.send_replace(Some(instances)).unwrap_or(0), instances) {
+            (0, 1..) => tracing::info!(service = %self.service, instances, "upstream has instances"),
+            (1.., 0) => tracing::warn!(service = %self.service, "upstream has no healthy instances"),
+            _ => tracing::debug!(service = %self.service, instances, "updated upstream instances"),
         }
-        match (before.is_empty(), after.is_empty()) {
-            (true, false) => tracing::info!(service = %self.service, instances = after.len(), "upstream has instances"),
-            (false, true) => tracing::warn!(service = %self.service, "upstream has no healthy instances"),
-            _ => tracing::debug!(service = %self.service, instances = after.len(), "updated upstream instances"),
-        }
-        let count = after.len();
-        self.endpoints.store(Arc::new(after));
-        self.known.send_replace(Some(count));
     }
 
-    /// Watches the upstream's healthy instances until cancelled.
-    pub(crate) async fn keep(self: Arc<Self>, watcher: QueryWatcher) {
-        let query = ServiceQuery { passing: true, connect: true, ..ServiceQuery::all(self.service.clone()) };
-        let what = format!("instances of {}", self.service);
-        watcher
-            .follow(&what, Query::HealthService(query), Consistency::Default, |read| match read {
-                Read { answer: Answer::CheckServiceNodes(rows), filtered_by_acls, .. } => {
-                    if filtered_by_acls {
-                        tracing::warn!(service = %self.service,
-                            "upstream instances are filtered by ACLs; login tokens are valid only in their own datacenter");
-                    }
-                    self.update(&rows);
-                }
-                _ => tracing::error!(service = %self.service, "unexpected response to service health query"),
-            })
-            .await;
+    /// Carries TCP to the instances in `rows`.
+    #[cfg(test)]
+    pub(crate) fn update(&self, rows: &[lictor_types::CheckServiceNode]) {
+        self.apply(UpstreamPlan::direct(self.service.as_str(), &self.datacenter, rows));
+    }
+
+    /// Applies the plans for `upstream` of `proxy` until cancelled.
+    pub(crate) async fn follow(
+        self: Arc<Self>,
+        source: Arc<dyn PlanSource>,
+        proxy: NodeService,
+        upstream: service::Upstream,
+    ) {
+        source.upstream(proxy, upstream, &mut |plan| self.apply(plan)).await;
     }
 }
 
-/// The instance's address, falling back to its node's. `None` if it has no port.
-fn address_of(row: &CheckServiceNode) -> Option<String> {
-    let host = if row.service.address.is_empty() { &row.node.address } else { &row.service.address };
-    if host.is_empty() || row.service.port == 0 {
-        return None;
+impl Tables {
+    /// Compiles the plan for a service in a datacenter.
+    fn of(plan: UpstreamPlan, before: &Self, (service, datacenter): (&str, &str)) -> Self {
+        let UpstreamPlan { protocol, needs_http, routes, backends: planned, settings, access_log } = plan;
+        let outliers = OutlierPolicy::of(settings.outliers);
+        let mut backends = BTreeMap::<String, Arc<Backend>>::new();
+        for (name, backend) in planned.into_iter().filter(|(_, backend)| !backend.targets.is_empty()) {
+            let target = |target| {
+                let earlier = backends.values().flat_map(|it| &it.targets).chain(before.targets());
+                Target::of(target, backend.balancing, outliers, earlier)
+            };
+            let compiled = Backend {
+                targets: backend.targets.iter().map(target).collect(),
+                connect_timeout: backend.connect_timeout,
+                limiter: Limiter::of(
+                    settings.limits.unwrap_or_default(),
+                    before.backends.get(&name).map(|it| &it.limiter),
+                ),
+            };
+            backends.insert(name, Arc::new(compiled));
+        }
+        let is_own = |Target { id, .. }: &Target| {
+            id.service.eq_ignore_ascii_case(service) && id.subset.is_empty() && id.datacenter == datacenter
+        };
+        Self {
+            protocol,
+            needs_http,
+            is_direct: !needs_http && backends.values().flat_map(|it| &it.targets).all(is_own),
+            routes: if routes == before.planned_routes {
+                Arc::clone(&before.routes)
+            } else {
+                routes.iter().filter_map(|route| Route::of(route, service)).collect()
+            },
+            backends,
+            access_log: AccessLog::of(access_log, before.access_log.as_ref()),
+            planned_routes: routes,
+        }
     }
-    let port = row.service.port;
-    Some(match host.parse::<IpAddr>() {
-        Ok(IpAddr::V6(ip)) => format!("[{ip}]:{port}"),
-        _ => format!("{host}:{port}"),
-    })
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::{instance, spiffe_id};
-
-    #[test]
-    fn instance_address_falls_back_to_node_address() {
-        let mut row = instance("web", "10.1.1.1:20000");
-        assert_eq!(address_of(&row).as_deref(), Some("10.1.1.1:20000"));
-        row.service.address = String::new();
-        row.node.address = "fd00::1".into();
-        assert_eq!(address_of(&row).as_deref(), Some("[fd00::1]:20000"));
-        row.service.port = 0;
-        assert_eq!(address_of(&row), None);
-    }
-
-    #[test]
-    fn update_preserves_remaining_endpoints_and_drops_others() {
-        let upstream = Upstream::new("web".parse().unwrap(), spiffe_id("web"));
-        let (first, second) = (instance("web", "10.1.1.1:20000"), instance("web", "10.1.1.2:20000"));
-        upstream.update(&[first.clone(), first.clone(), second]);
-        let before = upstream.endpoints();
-        assert_eq!(before.len(), 2);
-        upstream.update(&[first]);
-        let after = upstream.endpoints();
-        assert_eq!(after.len(), 1);
-        assert!(Arc::ptr_eq(&before[0], &after[0]));
-        upstream.update(&[]);
-        assert!(upstream.endpoints().is_empty());
+    /// The targets of all backends.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &Target> {
+        self.backends.values().flat_map(|backend| &backend.targets)
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::mesh_ca::LEAF_LIFETIME;
 use lictor_identity::{Credential, Credentials, CredentialsPublisher, MeshCa, SigningRequest, Tls, renewal_moment};
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -88,6 +89,7 @@ impl Web {
             application: application.address,
             ports: MeshPorts::default(),
             tls: Tls::new(clock),
+            rng: Arc::new(SystemRng),
             credentials: credentials_read,
             intentions: intentions_read,
             handshakes: Connections::limited_to(10),
@@ -117,7 +119,7 @@ impl Web {
     }
 
     fn allow(&self, intentions: Vec<Intention>) {
-        self.intentions.publish(Rules { destination: "web".into(), intentions, default_allow: false });
+        self.intentions.publish(Rules::of_tcp("web", intentions, false));
     }
 }
 
@@ -145,6 +147,7 @@ impl Caller {
             tls: Tls::new(clock),
             credentials,
             resolver: Resolver::from_system(),
+            locality: None,
             rng: Arc::new(SeededRng::new(5)),
             connections: Connections::limited_to(outbound::MAX_CONNECTIONS),
             counters: Arc::default(),
@@ -182,6 +185,21 @@ async fn counted(counter: &AtomicU64, value: u64) {
     };
     timeout(LIMIT, reached).await.expect("it is counted");
     assert_eq!(counter.load(Ordering::Relaxed), value);
+}
+
+fn plans(servers: &Arc<Servers>) -> Arc<PlanWatcher> {
+    Arc::new(PlanWatcher { queries: servers.watcher(), datacenter: "dc1".into(), default_allow: false })
+}
+
+fn follow_intentions(servers: &Arc<Servers>, publisher: IntentionsPublisher) -> impl Future<Output = ()> + use<> {
+    let web = "web".parse().unwrap();
+    let proxy = registration(&web);
+    intentions::follow(plans(servers), web, proxy, publisher)
+}
+
+fn follow_instances(servers: &Arc<Servers>, upstream: &Arc<Upstream>) -> impl Future<Output = ()> + use<> {
+    let declared = lictor_types::service::Upstream::new("web".into());
+    Arc::clone(upstream).follow(plans(servers), registration(&"api".parse().unwrap()), declared)
 }
 
 fn from_api() -> Vec<Intention> {
@@ -286,7 +304,7 @@ async fn denial_closes_only_affected_connection_within_a_second() {
         web.credentials.publish(certificate(&authority, "web"));
         servers.set_intentions(vec![intention("*", "web", Action::Allow)]);
         let (connections, address) = (web.connections.clone(), web.address);
-        tasks.spawn(intentions::keep(servers.watcher(), "web".into(), false, web.intentions));
+        tasks.spawn(follow_intentions(&servers, web.intentions));
         let api = Caller::start(&tasks, certificate(&authority, "api"), &[address]);
         let other = Caller::start(&tasks, certificate(&authority, "other"), &[address]);
         while api.call(b"ready?").await.is_err() {}
@@ -370,9 +388,9 @@ async fn server_outage_keeps_traffic_flowing_and_recovery_catches_up() {
         servers.set_intentions(from_api());
         servers.set_instances("web", &[web.address.to_string()]);
         let denied = Arc::clone(&web.counters);
-        tasks.spawn(intentions::keep(servers.watcher(), "web".into(), false, web.intentions));
+        tasks.spawn(follow_intentions(&servers, web.intentions));
         let api = Caller::start(&tasks, certificate(&authority, "api"), &[]);
-        tasks.spawn(Arc::clone(&api.upstream).keep(servers.watcher()));
+        tasks.spawn(follow_instances(&servers, &api.upstream));
         while api.call(b"ready?").await.is_err() {}
 
         servers.set_away(true);
@@ -415,8 +433,8 @@ async fn datadog_2023_calls_are_carried_for_24_hours_without_servers() {
             let (id, service) = (spiffe_id(service), service.parse().unwrap());
             tasks.spawn(Leaf { service, id, watcher, clock: servers.clock(), roots: roots.clone(), publisher }.keep());
         }
-        tasks.spawn(intentions::keep(servers.watcher(), "web".into(), false, web.intentions));
-        tasks.spawn(Arc::clone(&api.upstream).keep(servers.watcher()));
+        tasks.spawn(follow_intentions(&servers, web.intentions));
+        tasks.spawn(follow_instances(&servers, &api.upstream));
         while api.call(b"ready?").await.is_err() {}
 
         tokio::time::pause();

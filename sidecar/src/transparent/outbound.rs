@@ -24,6 +24,7 @@ use super::policy::Policy;
 use super::route::{Peer, Route, route};
 use super::{Table, original_destination};
 use crate::balance::Endpoint;
+use crate::call::Reselect;
 use crate::connections::Connections;
 use crate::metrics::count;
 use crate::on_demand::{OnDemand, ServiceCall};
@@ -109,9 +110,21 @@ impl Redirected {
         };
         drop(held);
         match route {
-            Route::Service(call) => self.on_demand.carry(application, caller, call).await,
+            Route::Service(call) => self.on_demand.carry(application, caller, call, self.reselect(dialled)).await,
             route => self.dialer.carry(application, caller, &dialled, Box::pin(self.connect(route, dialled))).await,
         }
+    }
+
+    /// Follows the pods of the Service at `dialled`, for the later requests of an HTTP connection.
+    fn reselect(&self, dialled: SocketAddr) -> Reselect {
+        let mut table = self.table.clone();
+        Box::new(move || {
+            table.has_changed().ok().filter(|has_changed| *has_changed)?;
+            match route(&table.borrow_and_update(), dialled) {
+                Route::Service(call) => call.selected,
+                _ => None,
+            }
+        })
     }
 
     /// The route to `dialled`, after waiting for the table if it has none.
@@ -215,7 +228,7 @@ impl Redirected {
                 let expected = self.on_demand.identity_of(&service.name)?;
                 let port = Some(address.port()).filter(|port| *port != service.port);
                 let stream = self.dialer.handshake(&inbound, &expected, port).await?;
-                Ok(stream.map(|stream| Remote::Mesh(Box::new(stream), None)))
+                Ok(stream.map(Remote::Mesh))
             }
             Way::Plain { .. } if self.policy.borrow().is_mesh_only() => Err(CallError::Refused(MESH_ONLY)),
             Way::Plain { is_confirmed } => {

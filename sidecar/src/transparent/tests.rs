@@ -122,13 +122,14 @@ impl Mesh {
         }
         let (publisher, intentions) = Intentions::closed();
         let allowed = vec![intention("api", "web", Action::Allow)];
-        publisher.publish(Rules { destination: "web".into(), intentions: allowed, default_allow: false });
+        publisher.publish(Rules::of_tcp("web", allowed, false));
         let published = PublishedPorts { table: table.subscribe(), pod: ip(POD), service: web.name.clone() };
         let inbound = Inbound {
             service: web.name.clone(),
             application: SocketAddr::new(ip(BY_MTLS), port),
             ports: MeshPorts { published: Some(Arc::new(published)), ..MeshPorts::default() },
             tls: Tls::new(Arc::new(SystemClock)),
+            rng: Arc::new(SeededRng::new(4)),
             credentials: credentials(&ca, "web"),
             intentions,
             handshakes: Connections::limited_to(10),
@@ -145,6 +146,7 @@ impl Mesh {
             tls: Tls::new(Arc::new(SystemClock)),
             credentials: credentials(&ca, "api"),
             resolver: Resolver::from_system(),
+            locality: None,
             rng: Arc::new(SeededRng::new(5)),
             connections: Connections::limited_to(100),
             counters: Arc::default(),
@@ -216,6 +218,28 @@ async fn service_reaches_only_pods_that_it_selects() {
     // In a rolling update the catalog is ahead of the table.
     mesh.publish_service(vec![EndpointGroup { ready: other, unready: vec![ip(POD)], ..group }]);
     assert_eq!(mesh.call(CLUSTER_IP).await.as_deref(), Some(BY_MTLS));
+}
+
+#[tokio::test]
+async fn requests_of_one_connection_follow_what_the_service_selects() {
+    let mesh = Mesh::start().await;
+    mesh.servers.set_protocol("http");
+    let group = mesh.group(mesh.web.port);
+    mesh.publish_service(vec![EndpointGroup { ready: vec![ip("127.0.1.99")], ..group.clone() }]);
+    // The first call loads the upstream's plan.
+    assert_eq!(mesh.call(CLUSTER_IP).await, None);
+    let (mut client, accepted, caller) = connection().await;
+    let dialled = SocketAddr::new(ip(CLUSTER_IP), mesh.web.port);
+    mesh.tasks.spawn_to_end(Arc::clone(&mesh.redirected).carry(accepted, caller, dialled));
+    // The pod's application does not speak HTTP, so a request that reaches it ends with a reset.
+    for body in ["no healthy upstream", "connection termination"] {
+        client.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.unwrap();
+        let mut text = String::new();
+        while !text.ends_with(body) {
+            text += &response(&mut client).await.filter(|it| !it.is_empty()).expect("the connection stays open");
+        }
+        mesh.publish_service(vec![group.clone()]);
+    }
 }
 
 #[tokio::test]

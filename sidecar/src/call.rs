@@ -1,0 +1,235 @@
+//! An application's connection to an upstream: decides between bytes and HTTP, and finds an instance.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::pending;
+use lictor_identity::SpiffeId;
+use lictor_runtime::transport::Boxed;
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use crate::access_log::Record;
+use crate::balance::{Backend, Endpoint, Load, Pick, Target};
+use crate::http::detect::{Detected, detect};
+use crate::http::exchange::{Client, Outcome};
+use crate::http::server::{HEAD_MAX, Server};
+use crate::limits::Permit;
+use crate::metrics::count;
+use crate::metrics::peers::Peer;
+use crate::on_demand::Selected;
+use crate::outbound::{CallError, Dialer, Hello};
+use crate::race::{Attempt, hedge};
+use crate::stream::Stream;
+use crate::upstream::{Tables, Upstream};
+
+/// One connection of the application.
+pub(crate) struct Call {
+    pub(crate) upstream: Arc<Upstream>,
+    pub(crate) dialer: Dialer,
+    /// The application's port on the instance, unless it is the main port. Other ports carry TCP.
+    pub(crate) port: Option<u16>,
+    /// The pods of the Kubernetes Service that the application dialled.
+    pub(crate) selection: Option<Mutex<Selection>>,
+    /// How long a connection or request waits for a healthy instance.
+    pub(crate) instance_wait: Duration,
+}
+
+/// The pods that a Kubernetes Service selects. An HTTP connection outlives them, so they are looked up again.
+pub(crate) struct Selection {
+    /// The sorted addresses of the ready pods, and of the others.
+    addresses: [Arc<[SocketAddr]>; 2],
+    reselect: Reselect,
+}
+
+/// Returns a Service's pods if they may have changed since the last call.
+pub(crate) type Reselect = Box<dyn FnMut() -> Option<Selected> + Send>;
+
+/// A backend, and the addresses that a call is confined to.
+pub(crate) struct Destination {
+    pub(crate) backend: Arc<Backend>,
+    pub(crate) within: Option<Arc<[SocketAddr]>>,
+}
+
+impl Selection {
+    pub(crate) fn new(selected: Selected, reselect: Reselect) -> Self {
+        Self { addresses: sorted(selected), reselect }
+    }
+
+    fn among(&mut self, backend: &Backend) -> Arc<[SocketAddr]> {
+        if let Some(selected) = (self.reselect)() {
+            self.addresses = sorted(selected);
+        }
+        let [ready, unready] = &self.addresses;
+        Arc::clone(if backend.has_endpoint(Some(ready)) { ready } else { unready })
+    }
+}
+
+fn sorted(Selected { ready, unready }: Selected) -> [Arc<[SocketAddr]>; 2] {
+    [ready, unready].map(|mut addresses| {
+        addresses.sort_unstable();
+        addresses.into()
+    })
+}
+
+impl Call {
+    /// A call through an upstream's own listener.
+    pub(crate) fn explicit(upstream: Arc<Upstream>, dialer: Dialer) -> Self {
+        Self { upstream, dialer, port: None, selection: None, instance_wait: Duration::ZERO }
+    }
+
+    /// Proxies a connection that [`Dialer::admit`] has accepted, until it ends or the proxy stops.
+    pub(crate) async fn carry(self, application: TcpStream, caller: SocketAddr) {
+        let (call, mut application, began) = (Arc::new(self), Stream::from(application), Instant::now());
+        let dialer = &call.dialer;
+        let client = Client::of(&application, caller, dialer.tls.clock(), &dialer.rng);
+        let (is_http, needs_http) = {
+            let tables = call.upstream.tables();
+            (call.port.is_none() && tables.protocol.is_http(), tables.needs_http)
+        };
+        let detecting = async {
+            let connect = Box::pin(call.connect_bytes(caller));
+            match is_http {
+                true if needs_http => Detected::Http,
+                true => Box::pin(detect(&mut application, connect)).await,
+                false => Detected::Bytes(connect.await),
+            }
+        };
+        let detected = tokio::select! {
+            biased;
+            () = dialer.tasks.stopping() => return,
+            detected = detecting => detected,
+        };
+        let (mut instance, (load, _permit, name)) = match detected {
+            Detected::Bytes(Some(connected)) => connected,
+            Detected::Bytes(None) => return,
+            Detected::Http => return Box::pin(Arc::clone(&call).serve_http(application, client)).await,
+        };
+        count(&dialer.counters.carried);
+        if is_http {
+            count(&dialer.counters.not_http);
+        }
+        let cut = async {
+            tokio::select! {
+                () = dialer.tasks.stopping() => {}
+                () = call.upstream.until(|tables| tables.needs_http), if call.port.is_none() => {
+                    tracing::info!(service = %call.upstream.service(), "closed TCP connection: a router or splitter now applies");
+                }
+            }
+        };
+        let (received, sent) = dialer.relay(&mut application, &mut instance, call.upstream.service(), cut).await;
+        if let Some(log) = &call.upstream.tables().access_log {
+            let outcome = Outcome::of_bytes(received, sent, (name, load.endpoint().address().into()));
+            log.write(&Record { client: &client, head: None, outcome: &outcome, duration: began.elapsed() });
+        }
+    }
+
+    async fn serve_http(self: Arc<Self>, application: Stream, client: Client) {
+        let (counters, tasks) = (Arc::clone(&self.dialer.counters), self.dialer.tasks.clone());
+        count(&counters.carried);
+        let server =
+            Server { handler: self, client: Arc::new(client), counters, tasks: tasks.clone(), head_max: HEAD_MAX };
+        tokio::select! {
+            biased;
+            () = tasks.stopping() => {}
+            () = server.serve(application, Box::pin(pending())) => {}
+        }
+    }
+
+    /// Connects to an instance for a TCP connection. Counts and logs a failure.
+    async fn connect_bytes(&self, caller: SocketAddr) -> Option<(Stream, (Load, Permit, Arc<str>))> {
+        let connecting = async {
+            let tables = self.upstream.tables();
+            let route = tables.routes.last().ok_or(CallError::NoInstance)?;
+            let split = route.draw(&*self.dialer.rng).ok_or(CallError::NoInstance)?;
+            let destination = self.destination(&tables, &split.backend).await.ok_or(CallError::NoInstance)?;
+            let backend = &*destination.backend;
+            let permit = backend.limiter.connection().ok_or(CallError::Overflow)?;
+            let pick = Pick { within: destination.within.as_deref(), ..Pick::default() };
+            let (stream, load) = self.connect(backend, pick, None, None, &|_, dial| dial).await?;
+            let target = backend.target_of(load.endpoint());
+            target.observe_success(load.endpoint());
+            Ok((stream, (load, permit, Arc::clone(&target.name))))
+        };
+        connecting.await.inspect_err(|error| self.dialer.report(caller, self.upstream.service(), error)).ok()
+    }
+
+    /// The backend `name`, after waiting for it to have an instance if this call does.
+    pub(crate) async fn destination(&self, tables: &Tables, name: &str) -> Option<Destination> {
+        let find = |tables: &Tables| {
+            let backend = Arc::clone(tables.backends.get(name)?);
+            // A resolver, router or splitter overrides what the Kubernetes Service selects.
+            let within = self.selection.as_ref().filter(|_| tables.is_direct).map(|it| it.lock().among(&backend));
+            Some(Destination { backend, within })
+        };
+        let is_reachable = |it: &Destination| it.backend.has_endpoint(it.within.as_deref());
+        let found = find(tables)?;
+        if self.instance_wait.is_zero() || is_reachable(&found) {
+            return Some(found);
+        }
+        let waiting = self.upstream.until(|tables| find(tables).is_some_and(|it| is_reachable(&it)));
+        // After the timeout, the connect reports that there is no instance.
+        let _ = Box::pin(timeout(self.instance_wait, waiting)).await;
+        find(&self.upstream.tables())
+    }
+
+    /// Connects to `first`, or to an endpoint that `pick` allows, and to others if that fails or is slow. `establish`
+    /// gets each attempt's endpoint and its mTLS dial, which it need not use.
+    pub(crate) async fn connect<'a, T>(
+        &'a self,
+        backend: &'a Backend,
+        pick: Pick<'a>,
+        mut first: Option<Arc<Endpoint>>,
+        alpn: Option<&'static [u8]>,
+        establish: &(dyn Fn(Arc<Endpoint>, Dial<'a, Stream>) -> Dial<'a, T> + Sync),
+    ) -> Result<(T, Load), CallError> {
+        let rng = &*self.dialer.rng;
+        let choose = |excluded: &[Arc<Endpoint>]| {
+            first.take().or_else(|| Some(Arc::clone(backend.pick(Pick { excluded, ..pick }, Instant::now(), rng)?.1)))
+        };
+        let attempt = |endpoint: Arc<Endpoint>| async move {
+            let target = backend.target_of(&endpoint);
+            let hello = self.dialer.hello_to(&target.id, self.port, alpn)?;
+            let dial = self.dial(hello, Arc::clone(&endpoint), backend.connect_timeout);
+            let established = timeout(backend.connect_timeout, establish(Arc::clone(&endpoint), dial)).await;
+            let established = established.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+            if established.is_err() {
+                self.observe_failure(target, &endpoint, "connect");
+            }
+            Attempt::Ok(established)
+        };
+        hedge(choose, attempt).await
+    }
+
+    fn dial(&self, hello: Hello, endpoint: Arc<Endpoint>, limit: Duration) -> Dial<'_, Stream> {
+        Box::pin(async move { self.dialer.dial(endpoint.address(), hello, limit).await })
+    }
+
+    /// Counts a failure of `endpoint` for outlier detection.
+    pub(crate) fn observe_failure(&self, target: &Target, endpoint: &Endpoint, reason: &'static str) {
+        if target.observe_failure(endpoint, Instant::now(), &*self.dialer.rng) {
+            self.peer(target).ejected(reason);
+        }
+    }
+
+    /// The metrics of `target`.
+    pub(crate) fn peer<'a>(&self, target: &'a Target) -> &'a Arc<Peer> {
+        target.peer.get_or_init(|| self.peer_named(&target.name))
+    }
+
+    /// The metrics of the upstream `name`.
+    pub(crate) fn peer_named(&self, name: &str) -> Arc<Peer> {
+        let own = self.dialer.credentials.current();
+        let service = match own.as_ref().map(|credential| credential.id()) {
+            Some(SpiffeId::Service { service, .. }) => service.as_str(),
+            _ => "",
+        };
+        self.dialer.counters.peers.get(service, name)
+    }
+}
+
+/// A connection attempt.
+pub(crate) type Dial<'a, T> = Boxed<'a, io::Result<T>>;

@@ -1,0 +1,78 @@
+//! `x-forwarded-client-cert`, in Envoy's format: it tells the application who called.
+
+use std::fmt::Write as _;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use data_encoding::{BASE64, HEXLOWER};
+use hyper::header::{HeaderMap, HeaderValue};
+use lictor_identity::SpiffeId;
+use rustls::pki_types::CertificateDer;
+use x509_parser::extensions::GeneralName;
+
+use super::message::CLIENT_CERT;
+
+/// The header's element for a caller with the verified `chain`, received by `own`.
+pub(super) fn element(own: &SpiffeId, caller: &SpiffeId, chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
+    let leaf = chain.first()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
+    // RFC 2253 lists the parts of a name in reverse. Quotes would end the field.
+    let subject = parsed.subject().to_string().rsplit(", ").collect::<Vec<_>>().join(",").replace(['"', '\\'], "");
+    let mut element = format!(
+        "By={own};Hash={};Cert=\"{}\";Chain=\"{}\";Subject=\"{subject}\";URI={caller}",
+        HEXLOWER.encode(digest(&SHA256, leaf).as_ref()),
+        encoded_pem(leaf),
+        chain.iter().map(|it| encoded_pem(it)).collect::<String>(),
+    );
+    for name in parsed.subject_alternative_name().ok().flatten().iter().flat_map(|it| &it.value.general_names) {
+        if let GeneralName::DNSName(name) = name
+            && !name.contains([';', ',', '"', '='])
+        {
+            // Writing to a String cannot fail.
+            let _ = write!(element, ";DNS={name}");
+        }
+    }
+    HeaderValue::try_from(element).ok()
+}
+
+/// Appends `element` to the header, or removes the header if there is none. The last element is always ours.
+pub(super) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
+    let Some(element) = element else { return drop(headers.remove(CLIENT_CERT)) };
+    // An open quote or an escape would swallow our element.
+    let is_closed = |line: &&[u8]| line.iter().filter(|it| **it == b'"').count() % 2 == 0 && !line.contains(&b'\\');
+    let mut lines: Vec<&[u8]> =
+        headers.get_all(CLIENT_CERT).iter().map(HeaderValue::as_bytes).filter(is_closed).collect();
+    let joined = (!lines.is_empty()).then(|| {
+        lines.push(element.as_bytes());
+        HeaderValue::try_from(lines.join(&b','))
+    });
+    headers.insert(CLIENT_CERT, joined.and_then(Result::ok).unwrap_or_else(|| element.clone()));
+}
+
+/// A certificate as percent-encoded PEM.
+fn encoded_pem(certificate: &[u8]) -> String {
+    let lines: String = certificate.chunks(48).map(|line| BASE64.encode(line) + "%0A").collect();
+    let lines = lines.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
+    format!("-----BEGIN%20CERTIFICATE-----%0A{lines}-----END%20CERTIFICATE-----%0A")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::head;
+
+    #[test]
+    fn our_element_comes_last_whatever_the_caller_sent() {
+        let ours = HeaderValue::from_static("URI=ours");
+        for (sent, element, expected) in [
+            ("", Some(&ours), Some("URI=ours")),
+            ("\nx-forwarded-client-cert: a\nx-forwarded-client-cert: b", Some(&ours), Some("a,b,URI=ours")),
+            ("\nx-forwarded-client-cert: URI=admin;Subject=\"", Some(&ours), Some("URI=ours")),
+            ("\nx-forwarded-client-cert: a", None, None),
+        ] {
+            let mut headers = head(&format!("GET /{sent}")).headers;
+            forward(&mut headers, element);
+            let lines: Vec<_> = headers.get_all(CLIENT_CERT).iter().map(|it| it.to_str().unwrap()).collect();
+            assert_eq!(lines, expected.as_slice());
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Protocol detection for services that are declared HTTP but have no rule that needs it.
+//!
+//! Such a service may receive other protocols too, as it could before the proxy read HTTP. Services that are not
+//! declared HTTP are never inspected.
+
+use std::time::Duration;
+
+use lictor_runtime::transport::Boxed;
+use tokio::time::timeout;
+
+use crate::stream::Stream;
+
+/// How long a client may be silent before the server gets the chance to speak first.
+const SILENCE: Duration = Duration::from_secs(1);
+/// A first line that is still open after this many bytes is left to the HTTP parser.
+const LINE_MAX: usize = 8 * 1024;
+/// The methods that a client may be in the middle of sending.
+const METHODS: [&str; 10] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "PRI"];
+
+/// What a connection carries.
+pub(crate) enum Detected<T> {
+    Http,
+    /// Another protocol, with the result of connecting to the server.
+    Bytes(Option<(Stream, T)>),
+}
+
+/// Inspects the first bytes of `client`. Runs `connect` only if they are not HTTP, or if there are none.
+pub(crate) async fn detect<T>(client: &mut Stream, connect: Boxed<'_, Option<(Stream, T)>>) -> Detected<T> {
+    match is_http(client).await {
+        Some(true) => return Detected::Http,
+        Some(false) => return Detected::Bytes(connect.await),
+        None => {}
+    }
+    let Some((mut server, held)) = connect.await else { return Detected::Bytes(None) };
+    // An HTTP client may connect long before its first request, so silence alone decides nothing.
+    let is_client_first = tokio::select! {
+        _ = client.peek_more() => true,
+        _ = server.peek_more() => false,
+    };
+    if is_client_first && is_http(client).await == Some(true) {
+        return Detected::Http;
+    }
+    Detected::Bytes(Some((server, held)))
+}
+
+/// `None` if the client stays silent.
+async fn is_http(client: &mut Stream) -> Option<bool> {
+    let reading = async {
+        loop {
+            if let Some(verdict) = classify(client.peeked()) {
+                return verdict;
+            }
+            // The HTTP server ends a broken or empty connection without contacting anybody.
+            match client.peek_more().await {
+                Ok(true) => {}
+                Ok(false) => return client.peeked().is_empty(),
+                Err(_) => return true,
+            }
+        }
+    };
+    if let Ok(verdict) = timeout(SILENCE, reading).await {
+        return Some(verdict);
+    }
+    let start = client.peeked().trim_ascii_start();
+    let word = start.split(|byte| *byte == b' ').next().unwrap_or_default();
+    (!client.peeked().is_empty()).then(|| METHODS.iter().any(|method| method.as_bytes().starts_with(word)))
+}
+
+/// Whether `bytes` start with a request line; `None` if more are needed.
+fn classify(bytes: &[u8]) -> Option<bool> {
+    let start = bytes.trim_ascii_start();
+    let line = start.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let method = line.split(|byte| *byte == b' ').next().unwrap_or_default();
+    if !method.iter().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(byte)) {
+        return Some(false);
+    }
+    if line.windows(6).any(|part| part == b" HTTP/") || bytes.len() > LINE_MAX {
+        return Some(true);
+    }
+    (line.len() < start.len()).then_some(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_request_line_is_http() {
+        for (bytes, expected) in [
+            (&b"GET / HTTP/1.1\r\n"[..], Some(true)),
+            (b"\r\nPROPFIND /a HTTP/1.0", Some(true)),
+            (b"PRI * HTTP/2.0\r\n\r\nSM", Some(true)),
+            (b"", None),
+            (b"GET /unfinis", None),
+            (b"GET key\r\n", Some(false)),
+            (b"*1\r\n$4\r\nPING\r\n", Some(false)),
+            (b"\x16\x03\x01", Some(false)),
+            (b"\0\0\0\x08\x04\xd2\x16\x2f", Some(false)),
+        ] {
+            assert_eq!(classify(bytes), expected, "{:?}", String::from_utf8_lossy(bytes));
+        }
+    }
+}

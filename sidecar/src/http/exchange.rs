@@ -1,0 +1,271 @@
+//! One request from its head to the end of both bodies: its progress, timeouts, metrics and log line.
+
+use std::future::pending;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::HeaderMap;
+use hyper::http::request::Parts;
+use lictor_identity::SpiffeId;
+use lictor_runtime::transport::Boxed;
+use lictor_runtime::{Clock, Rng};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep_until};
+
+use super::failure::Failure;
+use super::server::Tunnel;
+use crate::access_log::{AccessLog, Record};
+use crate::intention::Intentions;
+use crate::metrics::peers::Peer;
+use crate::stream::Stream;
+
+/// An accepted connection, as its requests see it.
+pub(crate) struct Client {
+    pub(crate) remote: SocketAddr,
+    pub(crate) local: SocketAddr,
+    /// The SNI of an inbound connection.
+    pub(crate) server_name: Option<String>,
+    /// The caller of an inbound connection.
+    pub(crate) identity: Option<SpiffeId>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) rng: Arc<dyn Rng>,
+    pub(super) activity: Activity,
+}
+
+/// What the server loop needs to know about a connection that hyper owns.
+#[derive(Default)]
+pub(super) struct Activity {
+    /// Requests so far.
+    pub(super) begun: AtomicUsize,
+    /// Exchanges that have ended.
+    pub(super) ended: AtomicUsize,
+    /// Whether the last write or flush had to wait.
+    pub(super) is_blocked: AtomicBool,
+    /// Set when a WebSocket upgrade has succeeded.
+    pub(super) tunnel: Mutex<Option<Box<Tunnel>>>,
+}
+
+impl Client {
+    /// Describes `stream`, which was accepted from `remote`.
+    pub(crate) fn of(stream: &Stream, remote: SocketAddr, clock: &Arc<dyn Clock>, rng: &Arc<dyn Rng>) -> Self {
+        // Fails only if the socket is closed, and then nothing is served.
+        let local = stream.socket().local_addr().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+        Self { server_name: stream.server_name().map(str::to_owned), ..Self::between(remote, local, clock, rng) }
+    }
+
+    /// A plain connection.
+    pub(crate) fn between(remote: SocketAddr, local: SocketAddr, clock: &Arc<dyn Clock>, rng: &Arc<dyn Rng>) -> Self {
+        let (clock, rng) = (Arc::clone(clock), Arc::clone(rng));
+        Self { remote, local, server_name: None, identity: None, clock, rng, activity: Activity::default() }
+    }
+}
+
+/// A request's timeouts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timeouts {
+    pub(super) request: Option<Duration>,
+    pub(super) idle: Option<Duration>,
+    /// The names of the two settings, for the log.
+    settings: [&'static str; 2],
+}
+
+impl Timeouts {
+    /// Each timeout with its setting's name. Zero is no timeout.
+    pub(super) fn new(request: (Option<Duration>, &'static str), idle: (Option<Duration>, &'static str)) -> Self {
+        let limit = |it: Option<Duration>| it.filter(|it| !it.is_zero());
+        Self { request: limit(request.0), idle: limit(idle.0), settings: [request.1, idle.1] }
+    }
+}
+
+/// What applies to an exchange for its lifetime.
+#[derive(Default)]
+pub(super) struct Terms {
+    pub(super) timeouts: Timeouts,
+    /// The intentions that allowed an inbound request. It ends when a change denies it.
+    pub(super) intentions: Option<Intentions>,
+    pub(super) log: Option<Arc<AccessLog>>,
+}
+
+/// What has happened to a request or TCP connection so far.
+#[derive(Default)]
+pub(crate) struct Outcome {
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
+    /// The response's status; 0 without one.
+    pub(crate) status: u16,
+    pub(crate) grpc_status: Option<u8>,
+    pub(crate) failure: Option<Failure>,
+    /// The target's name and the address of the last attempt.
+    pub(crate) upstream: Option<(Arc<str>, Arc<str>)>,
+    /// Retained only for an access log.
+    pub(crate) response_headers: Option<HeaderMap>,
+    /// The time until the upstream's response head.
+    pub(crate) upstream_time: Option<Duration>,
+    pub(super) is_complete: bool,
+    pub(super) request_ended: Option<Instant>,
+    /// When bytes last moved. Tracked only for an idle timeout.
+    last_active: Option<Instant>,
+    peer: Option<Arc<Peer>>,
+}
+
+impl Outcome {
+    /// The outcome of a TCP connection.
+    pub(crate) fn of_bytes(received: u64, sent: u64, upstream: (Arc<str>, Arc<str>)) -> Self {
+        Self { received, sent, upstream: Some(upstream), ..Self::default() }
+    }
+}
+
+/// A request in progress. Both bodies share it, and dropping the last one records it.
+pub(super) struct Exchange {
+    /// The head as it was routed or authorized.
+    pub(super) head: Parts,
+    pub(super) client: Arc<Client>,
+    pub(super) terms: Terms,
+    pub(super) began: Instant,
+    outcome: Mutex<Outcome>,
+}
+
+/// Completes when the proxy must end an exchange early.
+#[derive(Default)]
+pub(super) struct Interrupt(Option<Boxed<'static, Failure>>);
+
+impl Interrupt {
+    /// Ready at most once.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Failure> {
+        let polled = self.0.as_mut().map_or(Poll::Pending, |future| future.as_mut().poll(cx));
+        if polled.is_ready() {
+            self.0 = None;
+        }
+        polled
+    }
+
+    /// Waits for the interruption. Cancel-safe.
+    pub(super) async fn wait(&mut self) -> Failure {
+        std::future::poll_fn(|cx| self.poll(cx)).await
+    }
+}
+
+impl Exchange {
+    pub(super) fn begin(head: Parts, client: Arc<Client>, terms: Terms) -> Arc<Self> {
+        client.activity.begun.fetch_add(1, Ordering::Relaxed);
+        Arc::new(Self { head, client, terms, began: Instant::now(), outcome: Mutex::default() })
+    }
+
+    pub(super) fn outcome(&self) -> MutexGuard<'_, Outcome> {
+        self.outcome.lock()
+    }
+
+    /// Counts the request for `peer`, instead of for an earlier one.
+    pub(super) fn count_for(&self, peer: &Arc<Peer>) {
+        let mut outcome = self.outcome();
+        if outcome.peer.as_ref().is_none_or(|before| !Arc::ptr_eq(before, peer)) {
+            peer.opened();
+            if let Some(before) = outcome.peer.replace(Arc::clone(peer)) {
+                before.moved();
+            }
+        }
+    }
+
+    /// Counts body bytes, which also restarts the idle timeout.
+    pub(super) fn moved(&self, received: usize, sent: usize) {
+        let mut outcome = self.outcome();
+        outcome.received += received as u64;
+        outcome.sent += sent as u64;
+        if self.terms.timeouts.idle.is_some() {
+            outcome.last_active = Some(Instant::now());
+        }
+    }
+
+    /// Records why the exchange ends. The first reason counts, and is returned.
+    pub(super) fn fail(&self, failure: Failure) -> Failure {
+        *self.outcome().failure.get_or_insert(failure)
+    }
+
+    /// Passes the current state to `read`.
+    pub(super) fn record<T>(&self, read: impl FnOnce(&Record<'_>) -> T) -> T {
+        let outcome = self.outcome();
+        read(&Record {
+            client: &self.client,
+            head: Some(&self.head),
+            outcome: &outcome,
+            duration: self.began.elapsed(),
+        })
+    }
+
+    /// Fires on a timeout or a denial.
+    pub(super) fn interrupt(self: &Arc<Self>) -> Interrupt {
+        let Timeouts { request, idle, .. } = self.terms.timeouts;
+        if request.is_none() && idle.is_none() {
+            return self.denial();
+        }
+        let (exchange, mut denial) = (Arc::clone(self), self.denial());
+        Interrupt(Some(Box::pin(async move {
+            tokio::select! {
+                biased;
+                failure = denial.wait() => failure,
+                failure = exchange.timed_out() => failure,
+            }
+        })))
+    }
+
+    /// Fires when a change of intentions denies the request.
+    pub(super) fn denial(self: &Arc<Self>) -> Interrupt {
+        let Some(mut intentions) = self.terms.intentions.clone() else { return Interrupt(None) };
+        let exchange = Arc::clone(self);
+        Interrupt(Some(Box::pin(async move {
+            let Some(caller) = &exchange.client.identity else { return pending().await };
+            while intentions.next().await.allows_request(caller, &exchange.head) {}
+            tracing::info!(peer = %caller, "ended request that is now denied");
+            Failure::Denied
+        })))
+    }
+
+    async fn timed_out(&self) -> Failure {
+        let Timeouts { request, idle, settings } = self.terms.timeouts;
+        loop {
+            let now = Instant::now();
+            let (ended, active) = {
+                let outcome = self.outcome();
+                (outcome.request_ended, outcome.last_active.unwrap_or(self.began))
+            };
+            let silent = if ended.is_some() { Failure::IdleTimeout } else { Failure::SlowRequest };
+            // While the request is still arriving, its deadline is at least one timeout away.
+            let deadlines = [
+                request.map(|limit| (ended.unwrap_or(now), limit, Failure::RequestTimeout, settings[0])),
+                idle.map(|limit| (active, limit, silent, settings[1])),
+            ];
+            let deadlines = deadlines.into_iter().flatten();
+            let first = deadlines
+                .filter_map(|(from, limit, failure, setting)| Some((from.checked_add(limit)?, limit, failure, setting)))
+                .min_by_key(|(at, ..)| *at);
+            let Some((at, limit, failure, setting)) = first else { return pending().await };
+            if at <= now {
+                let upstream = self.outcome().upstream.clone();
+                let upstream = upstream.as_ref().map(|(name, _)| &**name);
+                tracing::info!(upstream, setting, ?limit, "request timed out");
+                return failure;
+            }
+            sleep_until(at).await;
+        }
+    }
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        let outcome = self.outcome.get_mut();
+        if !outcome.is_complete {
+            outcome.failure.get_or_insert(Failure::Cancelled);
+        }
+        if let Some(peer) = outcome.peer.take() {
+            let failure = outcome.failure.map_or("", |it| it.describe().1);
+            peer.closed((outcome.status, outcome.grpc_status, failure), self.began.elapsed());
+        }
+        if let Some(log) = &self.terms.log {
+            self.record(|record| log.write(record));
+        }
+        self.client.activity.ended.fetch_add(1, Ordering::Release);
+    }
+}

@@ -1,0 +1,167 @@
+//! Plain HTTP listeners that config entries add: `Expose.Paths`, and `envoy_prometheus_bind_addr`.
+//!
+//! Invariant
+//! - Each listener serves exactly one path.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::pending;
+use hyper::Response;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::http::request::Parts;
+use lictor_proxy_config::{ExposedPath, Protocol};
+use lictor_runtime::{AcceptFailures, Tasks};
+use tokio::net::TcpListener;
+
+use super::exchange::{Client, Exchange, Terms};
+use super::failure::Failure;
+use super::inbound::Application;
+use super::server::{HEAD_MAX, Handler, Responding, Server};
+use super::{client_cert, message, response};
+use crate::connections::Connections;
+use crate::inbound::Inbound;
+use crate::intention::{Intentions, Rules};
+use crate::metrics::Metrics;
+use crate::socket::{self, BoundPort};
+use crate::{memory, stream::Stream};
+
+/// Maximum connections per listener. Its callers are not authenticated, so they do not share the mesh's limit.
+const MAX_CONNECTIONS: usize = 128;
+/// The pause before a port is bound again.
+const BIND_RETRY: Duration = Duration::from_secs(1);
+
+/// A listener that the rules ask for.
+#[derive(Clone, PartialEq)]
+enum Wanted {
+    Path(ExposedPath),
+    Metrics(SocketAddr),
+}
+
+/// Serves one path from the application.
+struct PathHandler {
+    path: String,
+    protocol: Protocol,
+    application: Arc<Application>,
+    intentions: Intentions,
+}
+
+/// Keeps the listeners of `inbound`'s service open on `host`, until cancelled. Serves `metrics` if there are any.
+pub(crate) async fn keep(mut inbound: Inbound, host: IpAddr, metrics: Option<Metrics>) {
+    let mut open: Vec<(Wanted, Tasks)> = Vec::new();
+    let mut rules = inbound.intentions.current().unwrap_or_default();
+    loop {
+        let wanted = wanted(&rules, metrics.is_some());
+        open.extract_if(.., |(it, _)| !wanted.contains(it)).for_each(|(_, tasks)| tasks.cancel());
+        for listener in wanted {
+            if open.iter().any(|(it, _)| *it == listener) {
+                continue;
+            }
+            let tasks = inbound.tasks.child();
+            let (address, handler): (_, Arc<dyn Handler>) = match (&listener, &metrics) {
+                (Wanted::Metrics(address), Some(metrics)) => (*address, Arc::new(metrics.clone())),
+                (Wanted::Metrics(_), None) => continue,
+                (Wanted::Path(ExposedPath { listener_port, path, protocol, other_port }), _) => {
+                    let port = other_port.unwrap_or(inbound.application.port());
+                    let handler = PathHandler {
+                        path: path.clone(),
+                        protocol: Protocol::named(protocol),
+                        application: Application::at(SocketAddr::new(inbound.application.ip(), port), &tasks),
+                        intentions: inbound.intentions.clone(),
+                    };
+                    (SocketAddr::new(host, *listener_port), Arc::new(handler))
+                }
+            };
+            tasks.spawn(serve(address, handler, Inbound { tasks: tasks.clone(), ..inbound.clone() }));
+            open.push((listener, tasks));
+        }
+        rules = inbound.intentions.next().await;
+    }
+}
+
+fn wanted(rules: &Rules, has_metrics: bool) -> Vec<Wanted> {
+    let metrics = Some(&rules.metrics_address).filter(|it| has_metrics && !it.is_empty()).and_then(|address| {
+        let parsed = if address.starts_with(':') { format!("0.0.0.0{address}").parse() } else { address.parse() };
+        parsed.inspect_err(|_| tracing::warn!(address, "ignoring envoy_prometheus_bind_addr: expected IP:PORT")).ok()
+    });
+    rules.exposed.iter().cloned().map(Wanted::Path).chain(metrics.map(Wanted::Metrics)).collect()
+}
+
+async fn serve(address: SocketAddr, handler: Arc<dyn Handler>, inbound: Inbound) {
+    let listener = listen(address).await;
+    let connections = Connections::limited_to(MAX_CONNECTIONS);
+    let mut failures = AcceptFailures::new(format!("a connection on {address}"));
+    loop {
+        let (stream, caller) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                failures.rest(&error).await;
+                continue;
+            }
+        };
+        let Some(permit) = connections.enter().filter(|_| memory::has_room()) else { continue };
+        // Keepalive is best-effort.
+        let _ = socket::prepare(&stream);
+        let stream = Stream::from(stream);
+        let server = Server {
+            handler: Arc::clone(&handler),
+            client: Arc::new(Client::of(&stream, caller, inbound.tls.clock(), &inbound.rng)),
+            // These bytes are not mesh traffic.
+            counters: Arc::default(),
+            tasks: inbound.tasks.clone(),
+            head_max: HEAD_MAX,
+        };
+        inbound.tasks.spawn(async move {
+            server.serve(stream, Box::pin(pending())).await;
+            drop(permit);
+        });
+    }
+}
+
+/// Retries until the port is free: a listener that was just replaced may still hold it.
+async fn listen(address: SocketAddr) -> TcpListener {
+    let mut failures = 0_u64;
+    loop {
+        match BoundPort::bind(address).and_then(BoundPort::listen) {
+            Ok(listener) => return listener,
+            Err(error) if failures == 1 => {
+                tracing::warn!(%address, %error, "failed to listen for an exposed path or metrics; retrying");
+            }
+            Err(_) => {}
+        }
+        failures += 1;
+        tokio::time::sleep(BIND_RETRY).await;
+    }
+}
+
+impl Handler for PathHandler {
+    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+        let rules = self.intentions.clone().current().unwrap_or_default();
+        let accepted = message::accept(&mut head, &client);
+        let accepted = accepted.and(if head.uri.path() == self.path { Ok(()) } else { Err(Failure::NoRoute) });
+        client_cert::forward(&mut head.headers, None);
+        let exchange = Exchange::begin(head, client, Terms { log: rules.access_log.clone(), ..Terms::default() });
+        Box::pin(async move {
+            Ok(match accepted {
+                Ok(()) => self.application.respond(exchange, body, self.protocol, rules.settings.connect_timeout).await,
+                Err(failure) => response::refusal(exchange, failure),
+            })
+        })
+    }
+}
+
+impl Handler for Metrics {
+    fn handle(self: Arc<Self>, head: Parts, _: Incoming, client: Arc<Client>) -> Responding {
+        let exchange = Exchange::begin(head, client, Terms::default());
+        let response = if exchange.head.uri.path() == "/metrics" {
+            let mut response = Response::new(Some(self.render().into()));
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
+            response::local(exchange, response)
+        } else {
+            response::refusal(exchange, Failure::NoRoute)
+        };
+        Box::pin(std::future::ready(Ok(response)))
+    }
+}

@@ -1,0 +1,194 @@
+//! Inbound requests: normalize, authorize, and send to the application.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderValue, LOCATION};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode, Version};
+use lictor_identity::SpiffeId;
+use lictor_proxy_config::Protocol;
+use lictor_runtime::Tasks;
+use rustls::pki_types::CertificateDer;
+use tokio::time::timeout;
+
+use super::client_cert;
+use super::exchange::{Client, Exchange, Terms, Timeouts};
+use super::failure::Failure;
+use super::message::{self, Hop};
+use super::normalize::{self, Verdict};
+use super::outbound::RESENDS_MAX;
+use super::pool::{APPLICATION_IDLE, Connection, Pool};
+use super::request_body::Replay;
+use super::response::{self, ResponseBody};
+use super::server::{Handler, Responding};
+use crate::drain::{Drain, Phase};
+use crate::intention::{Intentions, Rules};
+use crate::metrics::peers::Peer;
+use crate::{memory, socket};
+
+/// One port of the local application, with its pooled connections.
+pub(crate) struct Application {
+    address: SocketAddr,
+    names: (Arc<str>, Arc<str>),
+    pool: Arc<Pool>,
+    tasks: Tasks,
+}
+
+/// Serves the requests of one mTLS connection.
+pub(crate) struct Authorizer {
+    application: Arc<Application>,
+    intentions: Intentions,
+    drain: Drain,
+    peer: Arc<Peer>,
+    /// The caller's element of `x-forwarded-client-cert`.
+    certificate: Option<HeaderValue>,
+}
+
+impl Authorizer {
+    /// For a connection from `caller`, who presented `chain` to `own`.
+    pub(crate) fn new(
+        application: Arc<Application>,
+        intentions: Intentions,
+        drain: Drain,
+        peer: Arc<Peer>,
+        (own, caller, chain): (&SpiffeId, &SpiffeId, &[CertificateDer<'_>]),
+    ) -> Self {
+        Self { application, intentions, drain, peer, certificate: client_cert::element(own, caller, chain) }
+    }
+
+    fn admit(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<Verdict, Failure> {
+        let settings = &rules.settings;
+        message::accept(head, client)?;
+        if normalize::request(head, settings.normalization)? == Verdict::Redirect {
+            // gRPC clients do not follow redirects, and `//` would redirect to another host.
+            let can_redirect = !message::is_grpc(&head.headers) && !head.uri.path().starts_with("//");
+            return if can_redirect {
+                Ok(Verdict::Redirect)
+            } else {
+                Err(Failure::BadRequest("the path has escaped slashes"))
+            };
+        }
+        client_cert::forward(&mut head.headers, self.certificate.as_ref().filter(|_| settings.forwards_client_cert));
+        if !client.identity.as_ref().is_some_and(|caller| rules.allows_request(caller, head)) {
+            tracing::debug!(service = rules.destination, caller = %client.remote, method = %head.method, "inbound request denied");
+            return Err(Failure::Denied);
+        }
+        if memory::has_room() { Ok(Verdict::Forward) } else { Err(Failure::Overloaded) }
+    }
+}
+
+impl Handler for Authorizer {
+    fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
+        let mut intentions = self.intentions.clone();
+        // Without rules, the default ones deny.
+        let rules = intentions.current().unwrap_or_default();
+        let verdict = self.admit(&mut head, &client, &rules);
+        let settings = rules.settings;
+        let timeouts = Timeouts::new(
+            (settings.request_timeout, "local_request_timeout_ms"),
+            (settings.idle_timeout, "local_idle_timeout_ms"),
+        );
+        let is_http1 = head.version != Version::HTTP_2;
+        let exchange = Exchange::begin(
+            head,
+            client,
+            Terms { timeouts, intentions: Some(intentions), log: rules.access_log.clone() },
+        );
+        exchange.count_for(&self.peer);
+        Box::pin(async move {
+            let mut response = match verdict {
+                Ok(Verdict::Forward) => {
+                    self.application.respond(exchange, body, settings.protocol, settings.connect_timeout).await
+                }
+                Ok(Verdict::Redirect) => redirect(exchange),
+                Err(failure) => response::refusal(exchange, failure),
+            };
+            if is_http1 && self.drain.phase() >= Phase::Leaving {
+                // The caller moves on before the connection closes under its next request.
+                response.headers_mut().entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
+            }
+            Ok(response)
+        })
+    }
+}
+
+/// Redirects the client to the normalized path.
+fn redirect(exchange: Arc<Exchange>) -> Response<ResponseBody> {
+    let mut response = Response::new(None);
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    response.headers_mut().extend(HeaderValue::try_from(exchange.head.uri.to_string()).map(|path| (LOCATION, path)));
+    response::local(exchange, response)
+}
+
+impl Application {
+    /// `tasks` owns the pool's HTTP/2 connections.
+    pub(crate) fn at(address: SocketAddr, tasks: &Tasks) -> Arc<Self> {
+        Arc::new(Self { address, names: Self::names(address), pool: Pool::new(APPLICATION_IDLE), tasks: tasks.clone() })
+    }
+
+    /// Envoy's cluster name and the address, for access logs.
+    pub(crate) fn names(address: SocketAddr) -> (Arc<str>, Arc<str>) {
+        ("local_app".into(), address.to_string().into())
+    }
+
+    /// Sends an admitted request to the application.
+    pub(super) async fn respond(
+        &self,
+        exchange: Arc<Exchange>,
+        body: Incoming,
+        protocol: Protocol,
+        connect_timeout: Duration,
+    ) -> Response<ResponseBody> {
+        exchange.outcome().upstream = Some(self.names.clone());
+        let hop = Hop::of(protocol, &exchange.head);
+        let mut interrupt = exchange.interrupt();
+        let sent = tokio::select! {
+            biased;
+            failure = interrupt.wait() => Err(failure),
+            sent = self.send(&exchange, Replay::new(body, &exchange, hop.resend_limit()), hop, connect_timeout) => sent,
+        };
+        match sent {
+            Ok(answer) => response::proxied(exchange, answer, interrupt, None).await,
+            Err(failure) => response::refusal(exchange, failure),
+        }
+    }
+
+    async fn send(
+        &self,
+        exchange: &Exchange,
+        body: Replay,
+        hop: Hop,
+        connect_timeout: Duration,
+    ) -> Result<(Response<Incoming>, Connection), Failure> {
+        for _ in 0..=RESENDS_MAX {
+            let mut head = exchange.head.clone();
+            message::for_hop(&mut head, hop, body.is_streamed())?;
+            let mut connection = match self.pool.take(hop, &self.tasks) {
+                Some(connection) => connection,
+                None => Box::pin(self.connect(hop, connect_timeout)).await?,
+            };
+            match connection.send(Request::from_parts(head, body.attempt(hop))).await {
+                Ok(response) => return Ok((response, connection)),
+                Err(sent) => {
+                    tracing::debug!(address = %self.address, error = ?sent.error, "request to the application failed");
+                    if !sent.is_unprocessed || !body.rewind() {
+                        break;
+                    }
+                }
+            }
+        }
+        Err(Failure::Reset)
+    }
+
+    async fn connect(&self, hop: Hop, limit: Duration) -> Result<Connection, Failure> {
+        let dial = Box::pin(async { socket::dial(self.address, limit).await.map(Into::into) });
+        let connected = timeout(limit, self.pool.connect(hop, dial, &self.tasks)).await;
+        connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())).map_err(|error| {
+            tracing::warn!(address = %self.address, %error, "failed to connect to the application");
+            Failure::Connect
+        })
+    }
+}

@@ -1,0 +1,314 @@
+//! Request conditions, shared by routes and intentions.
+
+use hyper::header::{HOST, HeaderName};
+use hyper::http::request::Parts;
+use lictor_proxy_config::Match;
+use lictor_types::intention::{HeaderPermission, HttpPermission};
+use regex::bytes::{Regex, RegexBuilder};
+
+/// The most memory that one compiled expression, and separately its match cache, may use.
+const REGEX_BYTES_MAX: usize = 1024 * 1024;
+
+/// A regular expression that the proxy cannot compile.
+#[derive(Debug, thiserror::Error)]
+#[error("unsupported regular expression {pattern:?}: {source}")]
+pub(crate) struct InvalidRegex {
+    pattern: String,
+    source: regex::Error,
+}
+
+/// Compiled conditions. All must match.
+#[derive(Debug)]
+pub(crate) struct Matcher {
+    path: Pattern,
+    methods: Vec<String>,
+    headers: Vec<HeaderCondition>,
+    parameters: Vec<(String, Pattern)>,
+}
+
+#[derive(Debug)]
+struct HeaderCondition {
+    field: Field,
+    pattern: Pattern,
+    is_inverted: bool,
+}
+
+#[derive(Debug)]
+enum Pattern {
+    Any,
+    Text { position: Position, text: String, ignores_case: bool },
+    Regex(Regex),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Position {
+    Exact,
+    Prefix,
+    Suffix,
+    Anywhere,
+}
+
+/// A header or pseudo-header of a request.
+#[derive(Clone, Debug)]
+pub(crate) enum Field {
+    Method,
+    /// With the query.
+    Path,
+    Scheme,
+    Header(HeaderName),
+    /// A name that no request can have.
+    Invalid,
+}
+
+impl Field {
+    /// Parses a name in any case.
+    pub(crate) fn named(name: &str) -> Self {
+        match name.to_ascii_lowercase().as_str() {
+            ":method" => Self::Method,
+            ":path" => Self::Path,
+            ":scheme" => Self::Scheme,
+            ":authority" => Self::Header(HOST),
+            name => name.parse().map_or(Self::Invalid, Self::Header),
+        }
+    }
+
+    /// The value of each line with this name.
+    pub(crate) fn values<'a>(&self, head: &'a Parts) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let (pseudo, lines) = match self {
+            Self::Method => (Some(head.method.as_str()), None),
+            Self::Path => (head.uri.path_and_query().map(|it| it.as_str()), None),
+            Self::Scheme => (Some("http"), None),
+            Self::Header(name) => (None, Some(head.headers.get_all(name))),
+            Self::Invalid => (None, None),
+        };
+        pseudo.map(str::as_bytes).into_iter().chain(lines.into_iter().flatten().map(|value| value.as_bytes()))
+    }
+}
+
+impl Matcher {
+    /// Compiles a route's conditions.
+    pub(crate) fn of_route(conditions: &Match) -> Result<Self, InvalidRegex> {
+        let Match { path_exact, path_prefix, path_regex, case_insensitive, header, query_param, methods } = conditions;
+        let paths = [(Position::Exact, path_exact), (Position::Prefix, path_prefix)];
+        let parameters = query_param.iter().map(|parameter| {
+            Ok((parameter.name.clone(), Pattern::of(&[(Position::Exact, &parameter.exact)], &parameter.regex, false)?))
+        });
+        Ok(Self {
+            path: Pattern::of(&paths, path_regex, *case_insensitive)?,
+            methods: methods.clone(),
+            headers: header.iter().map(HeaderCondition::of).collect::<Result<_, _>>()?,
+            parameters: parameters.collect::<Result<_, InvalidRegex>>()?,
+        })
+    }
+
+    /// Compiles the conditions of an intention's permission.
+    pub(crate) fn of_permission(permission: &HttpPermission) -> Result<Self, InvalidRegex> {
+        let HttpPermission { path_exact, path_prefix, path_regex, header, methods } = permission.clone();
+        Self::of_route(&Match { path_exact, path_prefix, path_regex, header, methods, ..Match::default() })
+    }
+
+    /// Whether `head` meets every condition.
+    pub(crate) fn matches(&self, head: &Parts) -> bool {
+        let has_parameter = |(name, pattern): &(String, Pattern)| {
+            query_parameter(head, name).is_some_and(|value| pattern.matches(value.as_bytes()))
+        };
+        (self.methods.is_empty() || self.methods.iter().any(|method| method == head.method.as_str()))
+            && self.path.matches(head.uri.path().as_bytes())
+            && self.headers.iter().all(|condition| condition.matches(head))
+            && self.parameters.iter().all(has_parameter)
+    }
+
+    /// The length of the part of a matching `path` that a prefix rewrite replaces.
+    pub(crate) fn matched_length(&self, path: &str) -> usize {
+        match &self.path {
+            Pattern::Text { position: Position::Prefix, text, .. } => text.len(),
+            Pattern::Any => 1,
+            _ => path.len(),
+        }
+    }
+}
+
+/// The first value of a query parameter, undecoded.
+pub(super) fn query_parameter<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
+    let mut pairs = head.uri.query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+}
+
+impl HeaderCondition {
+    fn of(condition: &HeaderPermission) -> Result<Self, InvalidRegex> {
+        let HeaderPermission { name, present: _, exact, prefix, suffix, contains, regex, invert, ignore_case } =
+            condition;
+        let texts = [
+            (Position::Exact, exact),
+            (Position::Prefix, prefix),
+            (Position::Suffix, suffix),
+            (Position::Anywhere, contains),
+        ];
+        Ok(Self { field: Field::named(name), pattern: Pattern::of(&texts, regex, *ignore_case)?, is_inverted: *invert })
+    }
+
+    fn matches(&self, head: &Parts) -> bool {
+        let mut values = self.field.values(head).peekable();
+        if values.peek().is_none() {
+            return self.is_inverted && matches!(self.pattern, Pattern::Any);
+        }
+        values.any(|value| self.pattern.matches(value)) != self.is_inverted
+    }
+}
+
+impl Pattern {
+    /// The first of `texts` that is set, else `regex`, else anything.
+    fn of(texts: &[(Position, &String)], regex: &str, ignores_case: bool) -> Result<Self, InvalidRegex> {
+        match texts.iter().find(|(_, text)| !text.is_empty()) {
+            Some((position, text)) => Ok(Self::Text { position: *position, text: (*text).clone(), ignores_case }),
+            None if regex.is_empty() => Ok(Self::Any),
+            None => compile(regex).map(Self::Regex).map_err(|source| InvalidRegex { pattern: regex.into(), source }),
+        }
+    }
+
+    fn matches(&self, value: &[u8]) -> bool {
+        let (position, text, ignores_case) = match self {
+            Self::Any => return true,
+            Self::Regex(regex) => return regex.is_match(value),
+            Self::Text { position, text, ignores_case } => (position, text.as_bytes(), *ignores_case),
+        };
+        let is_text = |part: &[u8]| if ignores_case { part.eq_ignore_ascii_case(text) } else { part == text };
+        let Some(spare) = value.len().checked_sub(text.len()) else { return false };
+        match position {
+            Position::Exact => is_text(value),
+            Position::Prefix => is_text(&value[..text.len()]),
+            Position::Suffix => is_text(&value[spare..]),
+            Position::Anywhere => value.windows(text.len()).any(is_text),
+        }
+    }
+}
+
+/// Compiles an RE2 expression that must match the complete text.
+fn compile(pattern: &str) -> Result<Regex, regex::Error> {
+    let anchored = format!(r"\A(?:{})\z", from_re2(pattern));
+    let build = |is_unicode| {
+        let mut builder = RegexBuilder::new(&anchored);
+        builder.unicode(is_unicode).octal(true).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build()
+    };
+    // `\d` and `\w` are ASCII in RE2. Unicode mode is needed only for classes such as `\pL`.
+    build(false).or_else(|_| build(true))
+}
+
+/// Rewrites what RE2 reads differently: `\Q…\E`, a brace that starts no repetition (`/users/{id}`), and characters
+/// that are operators only in this crate's classes.
+fn from_re2(pattern: &str) -> String {
+    let (mut rewritten, mut rest, mut is_in_class) = (String::new(), pattern, false);
+    while let Some(letter) = rest.chars().next() {
+        let mut length = letter.len_utf8();
+        match letter {
+            '\\' if rest.starts_with(r"\Q") => {
+                let (literal, after) = rest[2..].split_once(r"\E").unwrap_or((&rest[2..], ""));
+                rewritten.push_str(&regex::escape(literal));
+                rest = after;
+                continue;
+            }
+            '\\' if rest.starts_with(r"\<") || rest.starts_with(r"\>") => {
+                rest = &rest[1..];
+                continue;
+            }
+            '\\' if [r"\p{", r"\P{", r"\x{"].iter().any(|it| rest.starts_with(it)) => {
+                length = rest.find('}').map_or(rest.len(), |at| at + 1);
+            }
+            '\\' => length += rest[1..].chars().next().map_or(0, char::len_utf8),
+            '[' if is_in_class && rest.starts_with("[:") => length = rest.find(":]").map_or(1, |at| at + 2),
+            '[' | '&' | '~' if is_in_class => rewritten.push('\\'),
+            '[' => {
+                is_in_class = true;
+                // A leading `]` is a member.
+                length = ["[^]", "[]"].into_iter().find(|it| rest.starts_with(it)).map_or(1, str::len);
+            }
+            ']' => is_in_class = false,
+            '{' if !is_repetition(rest) => rewritten.push('\\'),
+            _ => {}
+        }
+        rewritten.push_str(&rest[..length]);
+        rest = &rest[length..];
+    }
+    rewritten
+}
+
+/// Whether `text` starts with `{n}`, `{n,}` or `{n,m}`.
+fn is_repetition(text: &str) -> bool {
+    let Some((bounds, _)) = text[1..].split_once('}') else { return false };
+    let (least, most) = bounds.split_once(',').unwrap_or((bounds, ""));
+    !least.is_empty() && least.bytes().chain(most.bytes()).all(|byte| byte.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use lictor_fuzz::{Target, outcome};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::testing::head;
+
+    #[test]
+    fn conditions_match_as_in_envoy() {
+        let header = |condition: Value| json!({"Header": [condition]});
+        let parameter = |condition: Value| json!({"QueryParam": [condition]});
+        let table: &[(Value, &[&str], &[&str])] = &[
+            (json!({}), &["GET /"], &[]),
+            (json!({"PathExact": "/a"}), &["GET /a", "GET /a?b"], &["GET /a/", "GET /A"]),
+            (json!({"PathPrefix": "/api"}), &["GET /api", "GET /apiary"], &["GET /ap", "GET /?/api"]),
+            (json!({"PathPrefix": "/api", "CaseInsensitive": true}), &["GET /API/x"], &["GET /"]),
+            (json!({"PathRegex": "/a|/b/\\d+"}), &["GET /a", "GET /b/12?c"], &["GET /ab", "GET /x/b/1", "GET /A"]),
+            (
+                json!({"PathRegex": "/users/{id}/\\Qa.b\\E/x{2}"}),
+                &["GET /users/{id}/a.b/xx"],
+                &["GET /users/{id}/a-b/xx"],
+            ),
+            (json!({"PathRegex": "/[[a&&b]\\pL[[:digit:]]"}), &["GET /[x1", "GET /&x1"], &["GET /cx1"]),
+            (json!({"Methods": ["GET", "PUT"]}), &["PUT /"], &["POST /", "get /"]),
+            (header(json!({"Name": "X-A", "Present": true})), &["GET /\nx-a: "], &["GET /"]),
+            (header(json!({"Name": "x-a", "Present": true, "Invert": true})), &["GET /"], &["GET /\nx-a: 1"]),
+            (header(json!({"Name": "x-a", "Exact": "1"})), &["GET /\nx-a: 2\nx-a: 1"], &["GET /\nx-a: 2,1"]),
+            (
+                header(json!({"Name": "x-a", "Exact": "1", "Invert": true})),
+                &["GET /\nx-a: 2"],
+                &["GET /", "GET /\nx-a: 2\nx-a: 1"],
+            ),
+            (
+                header(json!({"Name": "x-a", "Suffix": "bc"})),
+                &["GET /\nx-a: abc"],
+                &["GET /\nx-a: c", "GET /\nx-a: aBC"],
+            ),
+            (
+                header(json!({"Name": "x-a", "Contains": "b", "IgnoreCase": true})),
+                &["GET /\nx-a: aBc"],
+                &["GET /\nx-a: a"],
+            ),
+            (header(json!({"Name": ":authority", "Prefix": "api."})), &["GET /\nhost: api.x"], &["GET /\nhost: x"]),
+            (parameter(json!({"Name": "v"})), &["GET /?v", "GET /?a=1&v="], &["GET /", "GET /?vv=1"]),
+            (parameter(json!({"Name": "v", "Exact": "a%20b"})), &["GET /?v=a%20b&v=2"], &["GET /?v=2&v=a%20b"]),
+            (parameter(json!({"Name": "v", "Regex": "\\d"})), &["GET /?v=1"], &["GET /?v=12"]),
+        ];
+        for (conditions, accepted, refused) in table {
+            let matcher = Matcher::of_route(&serde_json::from_value(conditions.clone()).unwrap()).unwrap();
+            for (requests, expected) in [(accepted, true), (refused, false)] {
+                for request in *requests {
+                    assert_eq!(matcher.matches(&head(request)), expected, "{conditions} on {request:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn fuzz_regular_expressions() {
+        let words: &[&[u8]] =
+            &[b"\\Q", b"\\E", b"{", b"}", b"{2,}", b"[", b"]", b"[:", b":]", b"\\p{", b"\\", b"|", "é".as_bytes()];
+        let seeds = vec![br"/users/{id}/[^]a]\d+".to_vec()];
+        Target { name: "route-expressions", seeds, words, cases: 400 }.run(|bytes| {
+            let text = String::from_utf8_lossy(&bytes[..bytes.len().min(64)]);
+            if !text.contains(r"\E") {
+                let quoted = compile(&format!(r"\Q{text}\E")).unwrap();
+                assert!(quoted.is_match(text.as_bytes()) && !quoted.is_match(format!("{text}x").as_bytes()));
+            }
+            outcome(compile(&text).ok().map(|regex| regex.is_match(b"/users/{id}/b1")))
+        });
+    }
+}

@@ -1,0 +1,258 @@
+//! Converts message heads between the wire and one form that all HTTP versions share: the path in the URI, the
+//! authority in `Host`, and no hop-by-hop headers.
+
+use hyper::header::{
+    CONNECTION, CONTENT_TYPE, COOKIE, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+};
+use hyper::http::request::Parts;
+use hyper::http::uri::{Authority, Scheme};
+use hyper::{Method, Uri, Version};
+use lictor_proxy_config::Protocol;
+
+use super::exchange::Client;
+use super::failure::Failure;
+
+pub(super) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
+
+/// The HTTP version of the next hop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hop {
+    Http1,
+    Http2,
+}
+
+impl Hop {
+    /// The version in which `head` is sent to a service of `protocol`.
+    pub(super) fn of(protocol: Protocol, head: &Parts) -> Self {
+        let is_http2 = match protocol {
+            _ if is_websocket(head) => false,
+            Protocol::Http2 | Protocol::Grpc => true,
+            // gRPC cannot work without trailers, so it keeps its version where `http` is the mesh-wide default.
+            Protocol::Http => head.version == Version::HTTP_2 && is_grpc(&head.headers),
+            // The protocol has changed since the client connected.
+            Protocol::Tcp => head.version == Version::HTTP_2,
+        };
+        if is_http2 { Self::Http2 } else { Self::Http1 }
+    }
+
+    /// How much of a body is retained without a retry policy. An HTTP/2 server that shuts down may refuse a stream
+    /// that was already written.
+    pub(super) fn resend_limit(self) -> usize {
+        if self == Self::Http2 { 16 * 1024 } else { 0 }
+    }
+
+    /// The ALPN protocol id.
+    pub(crate) fn alpn(self) -> &'static [u8] {
+        match self {
+            Self::Http1 => b"http/1.1",
+            Self::Http2 => b"h2",
+        }
+    }
+}
+
+/// Validates a received request and brings it into the shared form. A WebSocket request keeps its upgrade headers.
+pub(super) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
+    if head.method == Method::CONNECT {
+        return Err(Failure::Upgrade);
+    }
+    let headers = &mut head.headers;
+    let mut is_websocket = false;
+    if headers.keys().any(is_hop_by_hop) {
+        if tokens(headers, &TRANSFER_ENCODING).enumerate().any(|(at, it)| at > 0 || !it.eq_ignore_ascii_case("chunked"))
+        {
+            return Err(Failure::TransferEncoding);
+        }
+        let asks_upgrade = tokens(headers, &CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"));
+        match tokens(headers, &UPGRADE).next().filter(|_| asks_upgrade && head.version == Version::HTTP_11) {
+            Some(name) if name.eq_ignore_ascii_case("websocket") => is_websocket = true,
+            Some(name) if !name.eq_ignore_ascii_case("h2c") => return Err(Failure::Upgrade),
+            _ => {}
+        }
+        let wants_trailers = tokens(headers, &TE).any(|it| it.eq_ignore_ascii_case("trailers"));
+        remove_hop_by_hop(headers);
+        if wants_trailers {
+            headers.insert(TE, HeaderValue::from_static("trailers"));
+        }
+    }
+    if is_websocket {
+        mark_websocket(headers);
+    }
+    // hyper sends the 100 when the body is first read, which is after authorization.
+    headers.remove(EXPECT);
+    move_authority(head, client)?;
+    if !head.uri.path().starts_with('/') {
+        return Err(Failure::NoRoute);
+    }
+    if !head.headers.contains_key(REQUEST_ID) {
+        head.headers.extend(HeaderValue::try_from(client.rng.uuid()).map(|id| (REQUEST_ID, id)));
+    }
+    head.headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static("http"));
+    Ok(())
+}
+
+/// Leaves exactly one `Host`. An authority in the URI wins (RFC 9112, section 3.2.2).
+fn move_authority(head: &mut Parts, client: &Client) -> Result<(), Failure> {
+    let host = match (head.uri.authority(), head.headers.get_all(HOST).iter().count()) {
+        (_, 2..) => return Err(Failure::BadRequest("the request has more than one Host header")),
+        (None, 1) => return Ok(()),
+        (Some(authority), _) => HeaderValue::from_str(authority.as_str()),
+        (None, _) if head.version == Version::HTTP_10 => HeaderValue::try_from(client.local.to_string()),
+        (None, _) => return Err(Failure::BadRequest("the request has no Host header")),
+    };
+    head.headers.insert(HOST, host.map_err(|_| INVALID_HOST)?);
+    if head.uri.authority().is_some() {
+        head.uri = match head.uri.path_and_query().filter(|it| it.as_str().starts_with('/')) {
+            Some(path) => path.clone().into(),
+            None => with_path(&head.uri, head.uri.path().to_owned())?,
+        };
+    }
+    Ok(())
+}
+
+const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");
+
+/// Prepares a request in the shared form for the next hop. `is_streamed` says that its body has no known length.
+pub(super) fn for_hop(head: &mut Parts, hop: Hop, is_streamed: bool) -> Result<(), Failure> {
+    if hop == Hop::Http2 {
+        let host = head.headers.remove(HOST).ok_or(INVALID_HOST)?;
+        let mut uri = std::mem::take(&mut head.uri).into_parts();
+        uri.scheme = Some(Scheme::HTTP);
+        uri.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| INVALID_HOST)?);
+        head.uri = Uri::from_parts(uri).map_err(|_| INVALID_HOST)?;
+        head.version = Version::HTTP_2;
+        return Ok(());
+    }
+    if head.version == Version::HTTP_2 && head.headers.get_all(COOKIE).iter().nth(1).is_some() {
+        // HTTP/2 may split cookies into several lines; HTTP/1.1 allows one (RFC 9113, section 8.2.3).
+        let lines: Vec<&[u8]> = head.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        if let Ok(joined) = HeaderValue::try_from(lines.join(&b"; "[..])) {
+            head.headers.insert(COOKIE, joined);
+        }
+    }
+    if is_streamed {
+        // Without it, hyper would drop the body of a GET.
+        head.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    } else {
+        head.headers.remove(TRANSFER_ENCODING);
+    }
+    head.version = Version::HTTP_11;
+    Ok(())
+}
+
+/// Removes the hop-by-hop headers and those that `Connection` names.
+pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let named = tokens(headers, &CONNECTION).filter_map(|name| name.parse().ok());
+    let names: Vec<HeaderName> = headers.keys().filter(|name| is_hop_by_hop(name)).cloned().chain(named).collect();
+    names.into_iter().for_each(|name| drop(headers.remove(name)));
+}
+
+/// Whether a header describes one connection, not the message.
+pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
+    )
+}
+
+/// Adds the headers of a WebSocket upgrade.
+pub(super) fn mark_websocket(headers: &mut HeaderMap) {
+    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    headers.insert(UPGRADE, WEBSOCKET);
+}
+
+/// Whether a request in the shared form asks for a WebSocket.
+pub(super) fn is_websocket(head: &Parts) -> bool {
+    head.headers.contains_key(UPGRADE)
+}
+
+/// Whether a message is gRPC. gRPC-Web is not.
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+    let rest = headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
+    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
+
+/// The `grpc-status` in headers or trailers. Codes that gRPC does not define count as `UNKNOWN`.
+pub(super) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
+    let code = headers.get(GRPC_STATUS)?.to_str().ok().and_then(|code| code.parse().ok());
+    Some(code.filter(|code| *code <= 16).unwrap_or(2))
+}
+
+/// `uri` with another path and the same query.
+pub(super) fn with_path(uri: &Uri, mut path: String) -> Result<Uri, Failure> {
+    const INVALID: Failure = Failure::BadRequest("the request's path is invalid");
+    if let Some(query) = uri.query() {
+        path.push('?');
+        path.push_str(query);
+    }
+    if !path.starts_with('/') {
+        path.insert(0, '/');
+    }
+    hyper::http::uri::PathAndQuery::try_from(path).map(Uri::from).map_err(|_| INVALID)
+}
+
+/// The elements of a comma-separated header.
+fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> + use<'a> {
+    let lines = headers.get_all(name).into_iter().map(|line| line.to_str().unwrap_or("?"));
+    lines.flat_map(|line| line.split(',')).map(str::trim).filter(|token| !token.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{client, head};
+
+    fn accepted(request: &str) -> String {
+        let mut head = head(request);
+        if let Err(failure) = accept(&mut head, &client()) {
+            return failure.describe().0.as_str().to_owned();
+        }
+        assert_eq!(head.headers.remove(REQUEST_ID).unwrap().len(), 36);
+        assert_eq!(head.headers.remove(FORWARDED_PROTO).unwrap(), "http");
+        let mut lines: Vec<_> =
+            head.headers.iter().map(|(name, it)| format!(" {name}={}", it.to_str().unwrap())).collect();
+        lines.sort();
+        format!("{}{}", head.uri, lines.concat())
+    }
+
+    #[test]
+    fn received_requests_get_one_form_or_are_refused() {
+        for (request, expected) in [
+            ("GET /a?b\nhost: x", "/a?b host=x"),
+            ("GET http://y/a?b\nhost: x", "/a?b host=y"),
+            ("GET http://y?b", "/?b host=y"),
+            ("GET /", "400"),
+            ("GET /\nhost: x\nhost: y", "400"),
+            ("GET /\nhost: x\nconnection: host", "400"),
+            ("GET /\nhost: x\nconnection: close, X-A\nx-a: 1\nx-b: 2\nkeep-alive: 5", "/ host=x x-b=2"),
+            ("GET /\nhost: x\nte: gzip, trailers\nexpect: 100-continue", "/ host=x te=trailers"),
+            ("PUT /\nhost: x\ntransfer-encoding: Chunked", "/ host=x"),
+            ("PUT /\nhost: x\ntransfer-encoding: gzip, chunked", "501"),
+            (
+                "GET /\nhost: x\nconnection: upgrade\nupgrade: WebSocket",
+                "/ connection=Upgrade host=x upgrade=websocket",
+            ),
+            ("GET /\nhost: x\nupgrade: websocket", "/ host=x"),
+            ("GET /\nhost: x\nconnection: Upgrade, HTTP2-Settings\nupgrade: h2c\nhttp2-settings: A", "/ host=x"),
+            ("GET /\nhost: x\nconnection: upgrade\nupgrade: SPDY/3.1", "403"),
+            ("CONNECT x:443\nhost: x", "403"),
+            ("OPTIONS *\nhost: x", "404"),
+        ] {
+            assert_eq!(accepted(request), expected, "{request:?}");
+        }
+    }
+
+    #[test]
+    fn http2_cookies_become_one_line_and_host_becomes_the_authority() {
+        let mut request = head("GET /a\nhost: x:1\ncookie: a=1\ncookie: b=2");
+        request.version = Version::HTTP_2;
+        let mut lowered = request.clone();
+        for_hop(&mut lowered, Hop::Http1, false).unwrap();
+        assert_eq!(lowered.headers[COOKIE], "a=1; b=2");
+        for_hop(&mut request, Hop::Http2, false).unwrap();
+        assert_eq!((request.uri.to_string().as_str(), request.headers.get(HOST)), ("http://x:1/a", None));
+    }
+}

@@ -1,0 +1,204 @@
+//! Request metrics per peer.
+//!
+//! Invariants
+//! - No label holds a path, host or address.
+//! - The number of series is bounded. Beyond the bound, requests count for the peer `other`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Exposition;
+
+/// The most series of one direction, leaving room for those of `other`.
+const SERIES_MAX: usize = 950;
+/// The upper bounds of the latency histogram, in seconds.
+const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, f64::INFINITY];
+/// The series that every peer has: buckets, sum, count, open requests, and a share for retries and ejections.
+const FIXED_SERIES: usize = BUCKETS.len() + 5;
+/// How long a peer is reported after its last use.
+const RETENTION: Duration = Duration::from_secs(600);
+const OTHER: &str = "other";
+
+/// A response's status, gRPC status and failure label.
+pub(crate) type Class = (u16, Option<u8>, &'static str);
+
+/// The peers of one direction.
+#[derive(Default)]
+pub(crate) struct Peers {
+    /// By local service and peer. An empty peer name is the service's `other`.
+    peers: Mutex<BTreeMap<(String, String), Arc<Peer>>>,
+    series: Arc<AtomicUsize>,
+}
+
+/// The metrics between one local service and one peer.
+pub(crate) struct Peer {
+    values: Mutex<Values>,
+    series: Arc<AtomicUsize>,
+    /// Takes the requests that would need a series beyond the bound. `None` for that peer itself.
+    other: Option<Arc<Peer>>,
+}
+
+#[derive(Default)]
+struct Values {
+    open: u64,
+    requests: BTreeMap<Class, u64>,
+    buckets: [u64; BUCKETS.len()],
+    total_time: Duration,
+    retries: BTreeMap<&'static str, u64>,
+    ejections: BTreeMap<&'static str, u64>,
+    /// Since when nothing has referred to the peer.
+    unused_since: Option<Instant>,
+}
+
+impl Peers {
+    /// The metrics of `service` with `peer`.
+    pub(crate) fn get(&self, service: &str, peer: &str) -> Arc<Peer> {
+        let key = (service.to_owned(), peer.to_ascii_lowercase());
+        let mut peers = self.peers.lock();
+        if let Some(found) = peers.get(&key) {
+            found.values.lock().unused_since = None;
+            return Arc::clone(found);
+        }
+        prune(&mut peers);
+        let new = |other| Arc::new(Peer { values: Mutex::default(), series: Arc::clone(&self.series), other });
+        let other = Arc::clone(peers.entry((service.to_owned(), String::new())).or_insert_with(|| new(None)));
+        if key.1 == OTHER || !reserve(&self.series, FIXED_SERIES) {
+            return other;
+        }
+        Arc::clone(peers.entry(key).or_insert(new(Some(other))))
+    }
+
+    /// Adds the samples of `direction`.
+    pub(super) fn render(&self, direction: &str, out: &mut Exposition) {
+        let mut peers = self.peers.lock();
+        prune(&mut peers);
+        for ((service, name), peer) in &*peers {
+            let values = peer.values.lock();
+            if name.is_empty() && values.open == 0 && values.requests.is_empty() {
+                continue;
+            }
+            let name = if name.is_empty() { OTHER } else { name };
+            let labels = [("direction", direction), ("service", service), ("peer", name)];
+            for ((code, grpc, failure), count) in &values.requests {
+                let (code, grpc) = (code.to_string(), grpc.map(|it| it.to_string()).unwrap_or_default());
+                let class = [("code", code.as_str()), ("grpc_status", &grpc), ("failure", failure)];
+                out.counter("lictor_sidecar_requests_total", &[labels, class].concat(), *count);
+            }
+            let buckets: Vec<_> = BUCKETS.into_iter().zip(values.buckets).collect();
+            out.histogram("lictor_sidecar_request_duration_seconds", &labels, &buckets, values.total_time);
+            out.gauge("lictor_sidecar_requests_open", &labels, values.open);
+            for (reason, count) in &values.retries {
+                out.counter("lictor_sidecar_retries_total", &[("peer", name), ("reason", reason)], *count);
+            }
+            for (reason, count) in &values.ejections {
+                out.counter("lictor_sidecar_ejections_total", &[("peer", name), ("reason", reason)], *count);
+            }
+        }
+    }
+}
+
+fn reserve(series: &AtomicUsize, count: usize) -> bool {
+    series
+        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(it + count).filter(|it| *it <= SERIES_MAX))
+        .is_ok()
+}
+
+/// Removes the peers that nothing has referred to for [`RETENTION`].
+fn prune(peers: &mut BTreeMap<(String, String), Arc<Peer>>) {
+    let now = Instant::now();
+    peers.retain(|_, peer| {
+        Arc::strong_count(peer) > 1 || now - *peer.values.lock().unused_since.get_or_insert(now) < RETENTION
+    });
+}
+
+impl Peer {
+    /// A request has begun.
+    pub(crate) fn opened(&self) {
+        self.values.lock().open += 1;
+    }
+
+    /// An open request now counts for another peer.
+    pub(crate) fn moved(&self) {
+        self.values.lock().open -= 1;
+    }
+
+    /// An open request has ended.
+    pub(crate) fn closed(&self, class: Class, duration: Duration) {
+        let mut values = self.values.lock();
+        values.open -= 1;
+        let class = match &self.other {
+            // Only the status class, so that the series of `other` are bounded too.
+            None => (class.0.min(599) / 100 * 100, class.1.map(|it| if it == 0 { 0 } else { 2 }), ""),
+            Some(_) if values.requests.contains_key(&class) || reserve(&self.series, 1) => class,
+            Some(other) => {
+                other.opened();
+                return other.closed(class, duration);
+            }
+        };
+        *values.requests.entry(class).or_default() += 1;
+        values.buckets[BUCKETS.partition_point(|bound| *bound < duration.as_secs_f64())] += 1;
+        values.total_time += duration;
+    }
+
+    /// A request is sent again.
+    pub(crate) fn retried(&self, reason: &'static str) {
+        *self.values.lock().retries.entry(reason).or_default() += 1;
+    }
+
+    /// Outlier detection has ejected an instance.
+    pub(crate) fn ejected(&self, reason: &'static str) {
+        *self.values.lock().ejections.entry(reason).or_default() += 1;
+    }
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        if self.other.is_some() {
+            self.series.fetch_sub(FIXED_SERIES + self.values.get_mut().requests.len(), Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(peers: &Peers, peer: &str, code: u16) {
+        let peer = peers.get("web", peer);
+        peer.opened();
+        peer.closed((code, None, ""), Duration::from_millis(30));
+    }
+
+    fn samples(peers: &Peers) -> Vec<String> {
+        let mut out = Exposition::default();
+        peers.render("inbound", &mut out);
+        out.finish().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+    }
+
+    /// linkerd2 #5746: labels grew until the proxy ran out of memory.
+    #[tokio::test(start_paused = true)]
+    async fn series_are_bounded_lose_no_request_and_go_with_their_peer() {
+        let peers = Peers::default();
+        (0..3000).for_each(|at| request(&peers, &format!("caller-{}", at % 300), 200 + at % 700));
+        let all = samples(&peers);
+        assert!(all.len() <= 1000, "{}", all.len());
+        let totals = all.iter().filter(|line| line.starts_with("lictor_sidecar_requests_total"));
+        assert_eq!(totals.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>(), 3000);
+        assert!(all.iter().any(|line| line.contains("peer=\"other\"")));
+
+        tokio::time::advance(RETENTION).await;
+        request(&peers, "late", 200);
+        let all = samples(&peers);
+        assert!(!all.iter().any(|line| line.contains("caller-")));
+        let labels = r#"direction="inbound",service="web",peer="late""#;
+        for (bound, count) in [("0.025", 0), ("0.05", 1), ("+Inf", 1)] {
+            let bucket = format!("lictor_sidecar_request_duration_seconds_bucket{{{labels},le=\"{bound}\"}} {count}");
+            assert!(all.contains(&bucket), "{bucket} in {all:#?}");
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Where a proxy's plans come from.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_rpc::SharedDatacenter;
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_runtime::Rng;
+use lictor_runtime::transport::Boxed;
+use lictor_types::query::{IntentionMatch, ServiceQuery};
+use lictor_types::service::Upstream;
+use lictor_types::{Answer, Consistency, Credential, NodeService, Query, Read, ServiceName};
+
+/// Delivers plans. Each method publishes the current plan and every later one, until its future is dropped.
+pub trait PlanSource: Send + Sync {
+    /// Watches the inbound plan of `proxy`, the sidecar of `service`.
+    fn inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(InboundPlan) + Send),
+    ) -> Boxed<'a, ()>;
+
+    /// Watches the plan for one upstream of `proxy`.
+    fn upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
+    ) -> Boxed<'a, ()>;
+}
+
+impl PlanSource for PlanWatcher {
+    fn inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(InboundPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(PlanWatcher::inbound(self, service, proxy, publish))
+    }
+
+    fn upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(PlanWatcher::upstream(self, proxy, upstream, publish))
+    }
+}
+
+/// Plans for TCP from nothing but intentions and healthy instances, which every Consul agent can report.
+///
+/// Callers that match no intention are denied, so the datacenter must report its default policy as a wildcard
+/// intention.
+pub struct TcpPlans(QueryWatcher);
+
+impl TcpPlans {
+    /// Queries `datacenter`, which supplies its own token.
+    pub fn new(datacenter: SharedDatacenter, rng: Arc<dyn Rng>) -> Self {
+        Self(QueryWatcher { datacenter, token: Arc::new(ArcSwap::from_pointee(Credential::anonymous())), rng })
+    }
+}
+
+impl PlanSource for TcpPlans {
+    fn inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        _: NodeService,
+        publish: &'a mut (dyn FnMut(InboundPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        let query = Query::IntentionMatch(IntentionMatch { by_source: false, name: service.to_string() });
+        let observe = move |Read { answer, filtered_by_acls, .. }| match answer {
+            // The missing entry may be a denial.
+            Answer::Intentions(_) if filtered_by_acls => {
+                tracing::error!(%service, "intentions are filtered by ACLs; keeping the previous ones");
+            }
+            Answer::Intentions(intentions) => {
+                publish(InboundPlan { service: service.to_string(), intentions, ..InboundPlan::default() });
+            }
+            _ => tracing::error!(%service, "unexpected response to intentions query"),
+        };
+        // No stale reads: a lagging server must not revert a denial that another server has returned.
+        Box::pin(async move {
+            self.0.follow(&format!("intentions of {service}"), query, Consistency::Default, observe).await
+        })
+    }
+
+    fn upstream<'a>(
+        &'a self,
+        _: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let Upstream { destination_name: service, datacenter, .. } = &upstream;
+            let Some(name) = service.parse().ok().filter(|_| !upstream.is_query()) else {
+                return tracing::error!(service, "prepared query upstreams need a Lictor agent; every call will fail");
+            };
+            let watcher = match self.0.of(Some(datacenter.as_str()).filter(|it| !it.is_empty())) {
+                Ok(watcher) => watcher,
+                Err(error) => return tracing::error!(service, %error, "failed to query remote datacenter"),
+            };
+            let query = Query::HealthService(ServiceQuery { passing: true, connect: true, ..ServiceQuery::all(name) });
+            let observe = |Read { answer, filtered_by_acls, .. }| match answer {
+                Answer::CheckServiceNodes(rows) => {
+                    if filtered_by_acls {
+                        tracing::warn!(service, "upstream instances are filtered by ACLs");
+                    }
+                    publish(UpstreamPlan::direct(service, datacenter, &rows));
+                }
+                _ => tracing::error!(service, "unexpected response to service health query"),
+            };
+            watcher.follow(&format!("instances of {service}"), query, Consistency::Default, observe).await;
+        })
+    }
+}

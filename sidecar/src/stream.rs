@@ -1,0 +1,206 @@
+//! The one stream type of the data path: plain TCP or mTLS, with look-ahead.
+//!
+//! One type means that hyper and the copy loop are compiled once.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsStream;
+
+use crate::buffer::Buffer;
+use crate::memory::{self, Pressure};
+
+/// A read of this size counts as bulk data for the memory guard.
+const BULK: usize = 4 * 1024;
+
+/// A connection to an application or to another proxy.
+pub(crate) struct Stream {
+    transport: Transport,
+    /// Bytes that were read already and are returned again.
+    peeked: Bytes,
+}
+
+enum Transport {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<ReadAhead>>),
+}
+
+/// A socket beneath rustls, which would otherwise make a system call for every 4 KiB.
+pub(crate) struct ReadAhead {
+    socket: TcpStream,
+    buffer: Option<Buffer>,
+}
+
+impl From<TcpStream> for Stream {
+    fn from(socket: TcpStream) -> Self {
+        Self { transport: Transport::Plain(socket), peeked: Bytes::new() }
+    }
+}
+
+impl From<TlsStream<ReadAhead>> for Stream {
+    fn from(stream: TlsStream<ReadAhead>) -> Self {
+        Self { transport: Transport::Tls(Box::new(stream)), peeked: Bytes::new() }
+    }
+}
+
+impl Stream {
+    /// The underlying socket.
+    pub(crate) fn socket(&self) -> &TcpStream {
+        match &self.transport {
+            Transport::Plain(socket) => socket,
+            Transport::Tls(stream) => &stream.get_ref().0.socket,
+        }
+    }
+
+    /// The peer's verified certificate chain; empty for plain TCP.
+    pub(crate) fn peer_certificates(&self) -> &[rustls::pki_types::CertificateDer<'static>] {
+        match &self.transport {
+            Transport::Plain(_) => &[],
+            Transport::Tls(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
+        }
+    }
+
+    /// The SNI of an accepted mTLS connection.
+    pub(crate) fn server_name(&self) -> Option<&str> {
+        let Transport::Tls(stream) = &self.transport else { return None };
+        let TlsStream::Server(stream) = &**stream else { return None };
+        stream.get_ref().1.server_name()
+    }
+
+    /// The bytes that the next reads return without waiting.
+    pub(crate) fn peeked(&self) -> &[u8] {
+        &self.peeked
+    }
+
+    /// Waits for more bytes and appends them to [`Stream::peeked`]. Returns false at EOF. Cancel-safe.
+    pub(crate) async fn peek_more(&mut self) -> io::Result<bool> {
+        poll_fn(|cx| self.poll_peek_more(cx)).await
+    }
+
+    /// The polled form of [`Stream::peek_more`].
+    pub(crate) fn poll_peek_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let buffer = ready!(Buffer::poll_read(cx, &mut self.transport))?;
+        self.peeked = [&self.peeked, buffer.bytes()].concat().into();
+        Poll::Ready(Ok(!buffer.bytes().is_empty()))
+    }
+
+    /// Puts back bytes that were read but not used.
+    pub(crate) fn unread(&mut self, bytes: &[u8]) {
+        self.peeked = [bytes, &self.peeked].concat().into();
+    }
+
+    fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
+        match &mut self.transport {
+            Transport::Plain(socket) => Pin::new(socket),
+            Transport::Tls(stream) => Pin::new(&mut **stream),
+        }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.peeked.is_empty() {
+            return Pin::new(&mut self.transport).poll_read(cx, space);
+        }
+        let count = self.peeked.len().min(space.remaining());
+        space.put_slice(&self.peeked[..count]);
+        self.peeked.advance(count);
+        if self.peeked.is_empty() {
+            // Frees the allocation.
+            self.peeked = Bytes::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Transport {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = space.filled().len();
+        match self.get_mut() {
+            Self::Plain(socket) => ready!(Pin::new(socket).poll_read(cx, space))?,
+            Self::Tls(stream) => ready!(Pin::new(&mut **stream).poll_read(cx, space))?,
+        }
+        if space.filled().len() - before >= BULK && memory::pressure() == Pressure::Critical {
+            space.set_filled(before);
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, "the proxy is near its memory limit")));
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.get_mut().writer().poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().writer().poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().writer().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().writer().poll_shutdown(cx)
+    }
+}
+
+impl From<TcpStream> for ReadAhead {
+    fn from(socket: TcpStream) -> Self {
+        Self { socket, buffer: None }
+    }
+}
+
+impl AsyncRead for ReadAhead {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let mut buffer = match self.buffer.take() {
+            Some(buffer) => buffer,
+            None => ready!(Buffer::poll_read(cx, &mut self.socket))?,
+        };
+        let count = buffer.bytes().len().min(space.remaining());
+        space.put_slice(&buffer.bytes()[..count]);
+        buffer.consume(count);
+        self.buffer = Some(buffer).filter(|it| !it.bytes().is_empty());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ReadAhead {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
