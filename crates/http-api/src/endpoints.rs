@@ -31,6 +31,7 @@ pub(crate) mod operator;
 pub(crate) mod operator_raft;
 pub(crate) mod peering;
 pub(crate) mod prepared_query;
+pub(crate) mod proxy_plan;
 pub(crate) mod service_claims;
 pub(crate) mod session;
 pub(crate) mod snapshot;

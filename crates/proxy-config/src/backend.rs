@@ -30,7 +30,7 @@ pub struct Target {
     pub service: String,
     /// The subset's name; empty for all instances.
     pub subset: String,
-    /// The datacenter in the instances' certificates.
+    /// The datacenter in the instances' certificates. Empty means that of the upstream.
     pub datacenter: String,
     /// The TLS server name, by which gateways route. Empty means that of the service.
     pub sni: String,

@@ -1,9 +1,10 @@
 //! `lictor connect proxy`: the built-in mTLS proxy, run next to an agent.
 //!
 //! This is the sidecar's proxy. Like Consul's built-in proxy, it gets its certificate and configuration from the
-//! agent's HTTP API, so it works with both Lictor and Consul agents.
+//! agent's HTTP API, so it works with both Lictor and Consul agents. Beside Consul's it carries only TCP.
 
 mod listeners;
+mod plans;
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,7 +27,7 @@ use lictor_types::rpc::{Operation, Report};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use lictor_types::{
     Answer, ApiError, CaRoots, CheckServiceNode, Command, Credential, Index, Intention, NodeService, Outcome, Query,
-    QueryOptions, Read, ServiceId, ServiceName, SourceIntention,
+    QueryOptions, Read, ServiceName, SourceIntention,
 };
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -128,8 +129,8 @@ async fn serve(flags: ProxyFlags) -> Result<Output, Failure> {
     let upkeep = Tasks::new();
     upkeep.spawn(agent.clone().keep_credential(settings.service.clone(), publisher));
     let deps = ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
-    let client = agent.0.clone();
-    let mut carried = ProxyListeners::new(Arc::new(agent), credentials, deps);
+    let (client, id) = (agent.0.clone(), followed.as_ref().and_then(|registered| registered.id.clone()));
+    let mut carried = ProxyListeners::new(agent, followed, credentials, deps);
     tokio::select! {
         started = carried.change(&settings) => started.map_err(|error| Failure::new(error.to_string()))?,
         _ = signals.stop() => return Ok(Output::default()),
@@ -140,7 +141,7 @@ async fn serve(flags: ProxyFlags) -> Result<Output, Failure> {
         presence.spawn_to_end(registration.keep(presence.clone()));
     }
     let following = async {
-        match followed {
+        match id {
             Some(id) => carried.follow(&client, id.as_str()).await,
             None => std::future::pending().await,
         }
@@ -163,12 +164,12 @@ async fn deregister(presence: &Tasks) -> bool {
     presence.stop(DEREGISTER_LIMIT).await
 }
 
-/// Builds proxy settings from the flags, or from the agent's registration, whose ID is then also returned.
+/// Builds proxy settings from the flags, or from the agent's registration, which is then also returned.
 async fn settings(
     flags: &ProxyFlags,
     agent: &AgentApi,
     variable: &dyn Fn(&str) -> Option<String>,
-) -> Result<(ProxySettings, Option<ServiceId>), Failure> {
+) -> Result<(ProxySettings, Option<NodeService>), Failure> {
     let proxy_id = flags.proxy_id.clone().or_else(|| variable("CONNECT_PROXY_ID"));
     let sidecar_for = flags.sidecar_for.clone().or_else(|| variable("CONNECT_SIDECAR_FOR"));
     if proxy_id.is_none() && sidecar_for.is_none() {
@@ -190,7 +191,7 @@ async fn settings(
         return Ok((settings, None));
     }
     let found = find_registered(&agent.0, proxy_id.as_deref(), sidecar_for.as_deref()).await?;
-    Ok((of_registration(&found)?, found.id))
+    Ok((of_registration(&found)?, Some(found)))
 }
 
 /// Fetches a proxy's registration by its ID or by the instance it is the sidecar for.
@@ -250,11 +251,8 @@ fn of_registration(service: &NodeService) -> Result<ProxySettings, Failure> {
         SocketAddr::new(address(&proxy.local_service_address, Ipv4Addr::LOCALHOST)?, proxy.local_service_port);
     let upstreams = proxy.upstreams.iter().map(|upstream| {
         let named = || format!("upstream {:?}", upstream.destination_name);
-        if !matches!(upstream.destination_type.as_str(), "" | "service") {
-            return Err(Failure::new(format!(
-                "{}: the built-in proxy does not support prepared query upstreams; use `lictor connect envoy`",
-                named()
-            )));
+        if upstream.local_bind_socket_path.is_some() {
+            tracing::warn!(upstream = upstream.destination_name, "the built-in proxy does not listen on Unix sockets");
         }
         Ok(UpstreamSpec {
             service: upstream.destination_name.parse().map_err(Failure::because(named()))?,

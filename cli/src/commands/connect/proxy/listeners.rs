@@ -1,33 +1,45 @@
 //! Keeps a running proxy's listeners in sync with its registration.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use lictor_agent::client::ClientDeps;
 use lictor_client::{Client, encode_path};
 use lictor_identity::Credentials;
-use lictor_rpc::SharedDatacenter;
 use lictor_runtime::SystemRng;
-use lictor_sidecar::{Proxy, ProxySettings, StartError};
+use lictor_sidecar::{Proxy, ProxyGroup, ProxySettings, StartError, TcpPlans};
 use lictor_types::NodeService;
 use serde_json::Value;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{POLL_INTERVAL, RETRY, STOP_LIMIT, WAIT, of_registration};
+use super::plans::AgentPlans;
+use super::{AgentApi, POLL_INTERVAL, RETRY, STOP_LIMIT, WAIT, of_registration};
 
 /// One proxy for the inbound listener and one per upstream, so that changing one does not disturb the others'
 /// connections.
 pub(super) struct ProxyListeners {
-    datacenter: SharedDatacenter,
+    group: ProxyGroup,
+    /// The latest valid registration. Its settings reach running listeners through their plans.
+    registration: watch::Sender<Option<NodeService>>,
     credentials: Credentials,
     deps: ClientDeps,
     parts: Vec<(ProxySettings, Proxy)>,
 }
 
 impl ProxyListeners {
-    /// Creates an empty set whose listeners will query `datacenter`.
-    pub(super) fn new(datacenter: SharedDatacenter, credentials: Credentials, deps: ClientDeps) -> Self {
-        Self { datacenter, credentials, deps, parts: Vec::new() }
+    /// Creates an empty set whose listeners will query `agent`.
+    pub(super) fn new(
+        agent: AgentApi,
+        registered: Option<NodeService>,
+        credentials: Credentials,
+        deps: ClientDeps,
+    ) -> Self {
+        let (registration, current) = watch::channel(registered);
+        let fallback = TcpPlans::new(Arc::new(agent.clone()), Arc::clone(&deps.rng));
+        let group = ProxyGroup::new(Arc::new(AgentPlans { agent: agent.0, registration: current, fallback }));
+        Self { group, registration, credentials, deps, parts: Vec::new() }
     }
 
     /// Starts and stops listeners to match `settings`.
@@ -44,8 +56,7 @@ impl ProxyListeners {
             if self.parts.iter().any(|(carried, _)| *carried == part) {
                 continue;
             }
-            let (datacenter, credentials) = (self.datacenter.clone(), self.credentials.clone());
-            match Proxy::start(part.clone(), datacenter, credentials, self.deps.clone()).await {
+            match self.group.start(part.clone(), self.credentials.clone(), self.deps.clone()).await {
                 Ok(proxy) => self.parts.push((part, proxy)),
                 Err(error) => outcome = outcome.and(Err(error)),
             }
@@ -59,12 +70,12 @@ impl ProxyListeners {
         let (mut seen, mut failures) = (String::new(), 0_u32);
         loop {
             let problem = match registered(agent, &path, &seen).await {
-                Ok((hash, _)) if hash == seen => {
+                Ok((hash, ..)) if hash == seen => {
                     // Not every agent supports hash-based blocking.
                     sleep(POLL_INTERVAL).await;
                     continue;
                 }
-                Ok((hash, settings)) => match self.change(&settings).await {
+                Ok((hash, settings, service)) => match self.apply(&settings, service).await {
                     Ok(()) => {
                         (seen, failures) = (hash, 0);
                         continue;
@@ -81,6 +92,11 @@ impl ProxyListeners {
         }
     }
 
+    async fn apply(&mut self, settings: &ProxySettings, service: NodeService) -> Result<(), StartError> {
+        self.registration.send_replace(Some(service));
+        self.change(settings).await
+    }
+
     /// Stops all listeners.
     pub(super) async fn stop(self) {
         join_all(self.parts.into_iter().map(|(_, proxy)| proxy.stop(STOP_LIMIT))).await;
@@ -95,19 +111,18 @@ fn parts(settings: &ProxySettings) -> Vec<ProxySettings> {
 }
 
 /// Fetches the registration and its hash, blocking until the hash differs from `seen` or the wait time elapses.
-async fn registered(agent: &Client, path: &str, seen: &str) -> Result<(String, ProxySettings), String> {
+async fn registered(agent: &Client, path: &str, seen: &str) -> Result<(String, ProxySettings, NodeService), String> {
     let waiting = [("hash", seen), WAIT];
     let wanted: &[(&str, &str)] = if seen.is_empty() { &[] } else { &waiting };
     let (response, _) = agent.get_json::<Value>(path, wanted).await.map_err(|error| error.to_string())?;
     let hash = response["ContentHash"].as_str().unwrap_or_default().to_owned();
     let service: NodeService = serde_json::from_value(response).map_err(|error| error.to_string())?;
-    Ok((hash, of_registration(&service).map_err(|error| error.to_string())?))
+    Ok((hash, of_registration(&service).map_err(|error| error.to_string())?, service))
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
-    use std::sync::Arc;
     use std::time::Duration;
 
     use lictor_identity::{Credential, MeshCa, SigningRequest, SpiffeId, TrustDomain};
@@ -116,7 +131,6 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use tokio::time::timeout;
 
-    use super::super::AgentApi;
     use super::*;
     use crate::commands::fake::Fake;
 
@@ -158,7 +172,7 @@ mod tests {
         let agent = fake.api().client().clone();
         let deps =
             ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
-        let mut carried = ProxyListeners::new(Arc::new(AgentApi(agent.clone())), credentials(), deps);
+        let mut carried = ProxyListeners::new(AgentApi(agent.clone()), None, credentials(), deps);
         // The proxy blocks on the second hash only after applying that registration.
         let is_taken_up = async {
             while !fake.asked().iter().any(|request| request.contains("hash=2")) {

@@ -1,0 +1,116 @@
+//! Fetches the proxy's plans from its agent. Beside an agent that has none, such as Consul's, the proxy carries TCP.
+
+use lictor_client::{Client, ClientError};
+use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_runtime::SystemRng;
+use lictor_runtime::transport::Boxed;
+use lictor_sidecar::{PlanSource, TcpPlans};
+use lictor_types::service::Upstream;
+use lictor_types::{NodeService, ServiceName};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{RETRY, WAIT};
+
+/// Long-polls the agent for each listener's plan.
+pub(super) struct AgentPlans {
+    pub(super) agent: Client,
+    /// The proxy's current registration; `None` if flags configure it.
+    pub(super) registration: watch::Receiver<Option<NodeService>>,
+    pub(super) fallback: TcpPlans,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Response<T> {
+    hash: String,
+    plan: T,
+}
+
+impl AgentPlans {
+    /// Publishes the plans of `part` for the registration that `request` derives from the current one. Returns only if
+    /// the agent does not serve plans.
+    async fn poll<T: DeserializeOwned>(
+        &self,
+        part: &str,
+        request: &(dyn Fn(Option<&NodeService>) -> NodeService + Sync),
+        publish: &mut (dyn FnMut(T) + Send),
+    ) {
+        let path = format!("/v1/internal/proxy-plan/{part}");
+        let (mut registration, mut hash, mut failures) = (self.registration.clone(), String::new(), 0_u32);
+        loop {
+            let proxy = request(registration.borrow_and_update().as_ref());
+            let query = [("hash", hash.as_str()), WAIT];
+            let fetched = tokio::select! {
+                fetched = self.agent.post_json(&path, &query, &proxy) => fetched,
+                Ok(()) = registration.changed() => continue,
+            };
+            let decode =
+                |bytes: bytes::Bytes| serde_json::from_slice::<Response<T>>(&bytes).map_err(|it| it.to_string());
+            let problem = match fetched.map(decode) {
+                Ok(Ok(response)) => {
+                    if response.hash != hash {
+                        publish(response.plan);
+                    }
+                    (hash, failures) = (response.hash, 0);
+                    continue;
+                }
+                // Once there has been a plan, dropping to TCP would drop its routes.
+                Err(ClientError::Status { status: 404 | 405, .. }) if hash.is_empty() => {
+                    return tracing::info!(
+                        part,
+                        "the agent serves no proxy plans; carrying TCP without config entries"
+                    );
+                }
+                Err(error) => error.to_string(),
+                Ok(Err(problem)) => problem,
+            };
+            if failures == 0 {
+                tracing::warn!(part, error = problem, "failed to fetch proxy plan; keeping the last one and retrying");
+            }
+            sleep(RETRY.after(failures, &SystemRng)).await;
+            failures = failures.saturating_add(1);
+        }
+    }
+}
+
+impl PlanSource for AgentPlans {
+    fn inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(InboundPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            self.poll("inbound", &|registered| registered.unwrap_or(&proxy).clone(), publish).await;
+            self.fallback.inbound(service, proxy, publish).await;
+        })
+    }
+
+    fn upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            // The registration has what a listener's settings lack: the upstream's type, config and mesh gateway mode.
+            let declared = |registered: Option<&NodeService>| {
+                let is_it = |it: &&Upstream| {
+                    it.local_bind_port == upstream.local_bind_port && it.destination_name == upstream.destination_name
+                };
+                registered.and_then(|proxy| proxy.proxy.upstreams.iter().find(is_it)).unwrap_or(&upstream).clone()
+            };
+            let request = |registered: Option<&NodeService>| {
+                let mut request = registered.unwrap_or(&proxy).clone();
+                request.proxy.upstreams = vec![declared(registered)];
+                request
+            };
+            self.poll("upstream", &request, publish).await;
+            let upstream = declared(self.registration.borrow().as_ref());
+            self.fallback.upstream(proxy, upstream, publish).await;
+        })
+    }
+}

@@ -1,0 +1,127 @@
+//! `/v1/internal/proxy-plan/`: the configuration of `lictor connect proxy`, with hash-based blocking.
+//!
+//! The body is the proxy's registration, so a proxy need not be registered. The agent keeps no state between requests.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use data_encoding::HEXLOWER;
+use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_runtime::transport::Boxed;
+use lictor_types::service::KIND_CONNECT_PROXY;
+use lictor_types::{ApiError, NodeService, Requirement, Resource, ServiceName};
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::body::JsonBody;
+use crate::error::{HandlerResult, HttpError};
+use crate::extract::Caller;
+
+/// The least time that the first plan may take, whatever `wait` says.
+const FIRST_PLAN: Duration = Duration::from_secs(5);
+
+/// The latest plan and its hash.
+type Latest = watch::Sender<Option<(String, Value)>>;
+
+/// `POST /v1/internal/proxy-plan/inbound`.
+pub(crate) async fn inbound(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
+    let (service, proxy) = registration(&body)?;
+    let (watcher, latest) = (watcher(&caller), Latest::default());
+    let watching = async { watcher.inbound(&service, proxy, &mut |plan| publish(&latest, &plan)).await };
+    respond(&caller, &service, &latest, Box::pin(watching)).await
+}
+
+/// `POST /v1/internal/proxy-plan/upstream`. The registration has exactly one upstream.
+pub(crate) async fn upstream(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
+    let (service, proxy) = registration(&body)?;
+    let [upstream] = &proxy.proxy.upstreams[..] else {
+        return Err(HttpError::bad_request("Proxy.Upstreams must have exactly one upstream"));
+    };
+    let (watcher, latest, upstream) = (watcher(&caller), Latest::default(), upstream.clone());
+    let watching = async { watcher.upstream(proxy, upstream, &mut |plan| publish(&latest, &plan)).await };
+    respond(&caller, &service, &latest, Box::pin(watching)).await
+}
+
+fn registration(body: &[u8]) -> Result<(ServiceName, NodeService), HttpError> {
+    let invalid = |problem: String| HttpError::bad_request(format!("invalid proxy registration: {problem}"));
+    let proxy: NodeService = serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))?;
+    if proxy.kind != KIND_CONNECT_PROXY {
+        return Err(invalid(format!("Kind must be {KIND_CONNECT_PROXY}")));
+    }
+    let service = proxy.proxy.destination_service_name.parse::<ServiceName>();
+    let service = service.map_err(|error| invalid(format!("Proxy.DestinationServiceName: {error}")))?;
+    // Merging config entries needs read permission on this name, and the caller has it only on its service.
+    Ok((service.clone(), NodeService { name: service, ..proxy }))
+}
+
+fn watcher(caller: &Caller) -> PlanWatcher {
+    let agent = &caller.state.agent;
+    let token = Arc::new(ArcSwap::from_pointee(caller.credential.clone()));
+    PlanWatcher {
+        queries: QueryWatcher { datacenter: Arc::clone(&agent.datacenter), token, rng: Arc::clone(&agent.rng) },
+        datacenter: agent.identity.datacenter.clone(),
+        default_allow: agent.config.load().default_intention_allow,
+    }
+}
+
+fn publish(latest: &Latest, plan: &impl Serialize) {
+    let plan = json!(plan);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, plan.to_string().as_bytes());
+    latest.send_replace(Some((HEXLOWER.encode(&digest.as_ref()[..16]), plan)));
+}
+
+/// Runs `watching` until the plan's hash differs from `?hash`, or `?wait` has passed.
+async fn respond(caller: &Caller, service: &ServiceName, latest: &Latest, watching: Boxed<'_, ()>) -> HandlerResult {
+    let needed = || Requirement::write(Resource::Service, service.as_str());
+    caller.require(needed()).await?;
+    let _permit = caller.state.blocking.park()?;
+    let (known, wait) = (caller.params.text("hash"), caller.params.wait(&caller.state.limits())?);
+    let mut plans = latest.subscribe();
+    let changed = pin!(async {
+        // Cannot fail: `latest` is the sender.
+        let _ = plans.wait_for(|it| it.as_ref().is_some_and(|(hash, _)| known != Some(hash.as_str()))).await;
+    });
+    tokio::select! {
+        () = watching => {}
+        () = changed => {}
+        () = sleep(wait.max(FIRST_PLAN)) => {}
+    }
+    // The permission may have been revoked while blocking.
+    caller.require(needed()).await?;
+    match latest.send_replace(None) {
+        Some((hash, plan)) => caller.json(&json!({"Hash": hash, "Plan": plan})),
+        None => Err(HttpError(ApiError::failed(format!(
+            "no plan for the proxy of {service}: the servers did not respond, or the token may not read its intentions \
+             or upstream; see the agent's log"
+        )))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+    use lictor_rpc::testing::at;
+    use lictor_types::Answer;
+
+    use crate::testing::Tested;
+
+    #[tokio::test]
+    async fn plan_needs_a_proxy_registration_and_write_permission_on_its_service() {
+        let api = Tested::guarded(at(1, Answer::Keys(Vec::new())));
+        api.fake.forbidden.lock().push("web".into());
+        let proxy = r#"{"Kind":"connect-proxy","Service":"mine","Proxy":{"DestinationServiceName":"web"}}"#;
+        for (part, body, status) in [
+            ("inbound", proxy, StatusCode::FORBIDDEN),
+            ("inbound", r#"{"Service":"web"}"#, StatusCode::BAD_REQUEST),
+            ("upstream", proxy, StatusCode::BAD_REQUEST),
+        ] {
+            let got = api.call("POST", &format!("/v1/internal/proxy-plan/{part}"), body).await;
+            assert_eq!(got.status, status, "{part} {body}: {}", got.body);
+        }
+    }
+}
