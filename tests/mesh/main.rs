@@ -1,4 +1,4 @@
-//! `lictor dev` as a new user sees it: startup, the five suggested commands, and shutdown.
+//! `lictor dev` as a new user sees it: startup, the six suggested commands, and shutdown.
 
 mod dev;
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dev::{Dev, ask_api, call, eventually_calls, keep_open};
-use lictor_tests::dns;
+use lictor_tests::{dns, eventually};
 use serde_json::Value;
 
 /// A deny must take effect within a second, including on open connections.
@@ -57,6 +57,20 @@ async fn suggested_commands_work_and_shutdown_is_clean() {
     let healed = eventually_calls(dev.web, 200, DENY_LIMIT);
     println!("summary: an allow healed it after {} ms", healed.as_millis());
 
+    // 6. The canary, by the entries that the banner prints.
+    let output = dev.output();
+    for entry in output.lines().filter(|line| line.contains("/v1/config")).filter_map(|line| line.split('\'').nth(1)) {
+        client.put_bytes("/v1/config", &[], Bytes::from(entry.to_owned())).await.expect("the entry is valid");
+    }
+    for version in ["api-v2", "api"] {
+        let said = format!("web called api, which said: hello from {version}\n");
+        eventually(version, ROTATION_LIMIT, async || match call(dev.web) {
+            (200, body) if body == said => Ok(()),
+            (_, body) => Err(body),
+        })
+        .await;
+    }
+
     let (stopped, status) = dev.terminate();
     println!("summary: SIGTERM ended everything after {} ms", stopped.as_millis());
     assert!(status.success() && stopped < STOP_LIMIT, "{status} after {stopped:?}");
@@ -85,10 +99,10 @@ async fn root_rotation_drops_no_connection() {
     let dev = Dev::start();
     let client = dev.client();
     let (leaves, mut open) = (dev.leaves(), keep_open(dev.upstream));
-    assert_eq!(leaves, 2, "web and api have theirs");
+    assert_eq!(leaves, 3, "web, api and api-v2 have theirs");
     let other_keys = Bytes::from_static(br#"{"Provider":"consul","Config":{"PrivateKeyBits":384}}"#);
     client.put_bytes("/v1/connect/ca/configuration", &[], other_keys).await.expect("the request is accepted");
-    dev.calls_until_leaves(&mut open, leaves + 2, ROTATION_LIMIT);
+    dev.calls_until_leaves(&mut open, 2 * leaves, ROTATION_LIMIT);
     assert_eq!(call(dev.web).0, 200);
     let (roots, _) = client.get_json::<Value>("/v1/connect/ca/roots", &[]).await.expect("the roots");
     let roots = roots["Roots"].as_array().expect("a list");

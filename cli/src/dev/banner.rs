@@ -1,4 +1,4 @@
-//! The startup banner: all addresses, and five examples that run as printed.
+//! The startup banner: all addresses, and six examples that run as printed.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -43,7 +43,6 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
         // Writing to a string cannot fail.
         let _ = write!(text, "\n  {at}. {what}\n     {}\n", commands.join("\n     "));
     }
-    let _ = writeln!(text, "     (allow it again: the same with \"allow\")");
     if !found.allowed {
         text.push_str(
             "\nAn intention stored in this data directory denies web -> api: calls fail until you allow it.\n",
@@ -53,10 +52,16 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
 }
 
 /// Each example's title and commands.
-fn things_to_try(plan: &Plan) -> [(&'static str, Vec<String>); 5] {
+fn things_to_try(plan: &Plan) -> [(&'static str, Vec<String>); 6] {
     let Plan { http, dns, web, .. } = plan;
     let api = format!("http://127.0.0.1:{http}/v1");
     let call = format!("curl http://127.0.0.1:{web}/api");
+    let intention = |action: &str| {
+        format!(
+            "curl -X PUT -d '{{\"Action\":\"{action}\"}}' '{api}/connect/intentions/exact?source=web&destination=api'; echo"
+        )
+    };
+    let config = |entry: &str| format!("curl -X PUT -d '{entry}' {api}/config; echo");
     // Quote URLs with a query, because shells interpret `?` and `&`. `echo` adds the newline that a response lacks.
     [
         ("List the services in the catalog.", vec![format!("curl '{api}/catalog/services?pretty'")]),
@@ -69,14 +74,16 @@ fn things_to_try(plan: &Plan) -> [(&'static str, Vec<String>); 5] {
             ],
         ),
         ("Call api from web, through both sidecars over mTLS.", vec![call.clone()]),
+        ("Deny that call with an intention, and try it again.", vec![intention("deny"), call]),
         (
-            "Deny that call with an intention, and try it again.",
+            "Allow it again, and send a quarter of the requests to the canary api-v2.",
             vec![
-                format!(
-                    "curl -X PUT -d '{{\"Action\":\"deny\"}}' \
-                     '{api}/connect/intentions/exact?source=web&destination=api'; echo"
+                intention("allow"),
+                config(r#"{"Kind":"proxy-defaults","Name":"global","Config":{"protocol":"http"}}"#),
+                config(
+                    r#"{"Kind":"service-splitter","Name":"api","Splits":[{"Weight":75},{"Weight":25,"Service":"api-v2"}]}"#,
                 ),
-                call,
+                format!("for i in $(seq 20); do curl -s http://127.0.0.1:{web}/api; done"),
             ],
         ),
     ]

@@ -44,8 +44,8 @@ const SIDECAR_STOP_LIMIT: Duration = Duration::from_millis(1500);
 const AGENT_STOP_LIMIT: Duration = Duration::from_millis(1000);
 /// API path for reading and writing intentions.
 const EXACT: &str = "/v1/connect/intentions/exact";
-/// Source and destination of the sample intention.
-const WEB_TO_API: [(&str, &str); 2] = [("source", "web"), ("destination", "api")];
+/// The second version of `api`. It gets traffic only from a splitter, and shares the sidecar of `api`.
+const CANARY: &str = "api-v2";
 
 /// State discovered during startup.
 pub(super) struct StartInfo {
@@ -95,6 +95,10 @@ impl Datacenter {
             let listener = listener.map_err(Failure::because(format!("cannot listen on port {port}")))?;
             sample.serve(listener, &self.samples);
         }
+        // Only the mesh dials the canary, so the kernel chooses its ports.
+        let listener = TcpListener::bind(loopback(0)).await.and_then(|it| Ok((it.local_addr()?.port(), it)));
+        let (canary, listener) = listener.map_err(Failure::because("cannot listen for api-v2"))?;
+        Sample::Canary.serve(listener, &self.samples);
         self.stage = "starting the servers";
         let servers = (1..=SERVERS).map(|number| server(plan, home, number)).collect::<Result<Vec<_>, _>>()?;
         // Create the shared certificates first, so that no server waits for another.
@@ -113,9 +117,10 @@ impl Datacenter {
 
         self.stage = "waiting for the client agent";
         let api = api(plan.http)?;
-        let allowed = until(|| allow_unless_decided(&api)).await;
+        let allowed = until(|| allow_unless_decided(&api, "api")).await;
+        until(|| allow_unless_decided(&api, CANARY)).await;
         self.stage = "starting the sidecars";
-        for settings in sidecars(plan, home, &*self.deps.rng, &shared)? {
+        for settings in sidecars(plan, canary, home, &*self.deps.rng, &shared)? {
             let ServerDeps { clock, rng, resolver, .. } = self.deps.clone();
             let sidecar = Sidecar::start(settings, ClientDeps { clock, rng, resolver }).await;
             self.sidecars.push(sidecar.map_err(|error| Failure::of(&error))?);
@@ -124,7 +129,7 @@ impl Datacenter {
             started.map_err(Failure::new)?;
         }
         self.stage = "waiting for the checks of web and api";
-        for service in ["web", "api"] {
+        for service in ["web", "api", CANARY] {
             until(|| passing(&api, service)).await;
         }
         // An earlier call would be rejected, and the sidecar would log a warning.
@@ -188,17 +193,20 @@ fn api(port: u16) -> Result<Client, Failure> {
     Client::new(settings).map_err(|error| Failure::of(&error))
 }
 
-/// Allows `web` to call `api`, unless an intention exists from a previous run. Returns whether the call is allowed.
-async fn allow_unless_decided(api: &Client) -> Result<bool, ClientError> {
+/// Allows `web` to call `service`, unless an intention exists from a previous run. Returns whether the call is allowed.
+async fn allow_unless_decided(api: &Client, service: &str) -> Result<bool, ClientError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Decided {
+        /// Absent from an L7 intention.
+        #[serde(default)]
         action: String,
     }
-    match api.get_json::<Decided>(EXACT, &WEB_TO_API).await {
+    let ends = [("source", "web"), ("destination", service)];
+    match api.get_json::<Decided>(EXACT, &ends).await {
         Ok((Decided { action }, _)) => Ok(action == "allow"),
         Err(error) if error.is_not_found() => {
-            let _: bool = api.put_json(EXACT, &WEB_TO_API, &json!({ "Action": "allow" })).await?;
+            let _: bool = api.put_json(EXACT, &ends, &json!({ "Action": "allow" })).await?;
             Ok(true)
         }
         Err(error) => Err(error),
@@ -259,16 +267,17 @@ fn client(plan: &Plan, home: &DataDir) -> Result<Config, Failure> {
     Config::load(&flags, &Host::default()).map_err(|error| Failure::of(&error))
 }
 
-/// The sidecar of `web`, then that of `api`.
+/// The sidecar of `web`, then that of `api` and of the canary on port `canary`.
 fn sidecars(
     plan: &Plan,
+    canary: u16,
     home: &DataDir,
     rng: &dyn Rng,
     shared: &LoopbackMaterial,
 ) -> Result<[SidecarSettings; 2], Failure> {
     let name = |name: &str| name.parse().map_err(Failure::because("invalid sample service name"));
     let settings = |service: &str, port: u16, inbound: u16, upstreams: Vec<UpstreamSpec>| {
-        Ok(SidecarSettings {
+        Ok::<_, Failure>(SidecarSettings {
             node: format!("{service}-1").parse().map_err(Failure::because("invalid sample node name"))?,
             // The catalog binds a node name to one ID, so persist the ID across runs.
             node_id: Some(home.persistent_uuid(&format!("{service}-node-id"), rng)?.to_string()),
@@ -293,10 +302,14 @@ fn sidecars(
         })
     };
     let upstream = UpstreamSpec { service: name("api")?, datacenter: None, local: loopback(plan.upstream) };
-    Ok([
-        settings("web", plan.web, plan.web_inbound, vec![upstream])?,
-        settings("api", plan.api, plan.api_inbound, Vec::new())?,
-    ])
+    let mut of_api = settings("api", plan.api, plan.api_inbound, Vec::new())?;
+    of_api.services.push(ServiceSpec {
+        name: name(CANARY)?,
+        port: canary,
+        inbound_address: loopback(0),
+        check: ServiceCheck::Tcp,
+    });
+    Ok([settings("web", plan.web, plan.web_inbound, vec![upstream])?, of_api])
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The sample services: two minimal HTTP servers that are unaware of the mesh. `web` calls `api` over plain HTTP on a
+//! The sample services: minimal HTTP servers that are unaware of the mesh. `web` calls `api` over plain HTTP on a
 //! loopback port.
 
 use std::convert::Infallible;
@@ -31,6 +31,8 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 pub(super) enum Sample {
     /// Returns a greeting.
     Api,
+    /// Returns another greeting.
+    Canary,
     /// Calls `api` at this address.
     Web(SocketAddr),
 }
@@ -67,6 +69,7 @@ impl Sample {
     async fn answer(self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         match (self, request.uri().path()) {
             (Self::Api, "/") => text(StatusCode::OK, "hello from api\n"),
+            (Self::Canary, "/") => text(StatusCode::OK, "hello from api-v2\n"),
             (Self::Web(_), "/") => text(StatusCode::OK, "hello from web; GET /api makes me call api\n"),
             (Self::Web(upstream), "/api") => match tokio::time::timeout(CALL_LIMIT, call(upstream)).await {
                 Ok(Ok(said)) => text(StatusCode::OK, format!("web called api, which said: {said}")),
