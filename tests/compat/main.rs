@@ -7,6 +7,7 @@ mod consul;
 mod dns;
 mod envoy;
 mod http;
+mod http_mesh;
 mod locks_script;
 mod migration;
 mod proxies;
@@ -130,6 +131,21 @@ fn envoy_enforces_intentions_and_routes() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let ways = must_succeed("Envoy", envoy::run(&cache(), directory.path()));
     println!("\nsummary: a call and its denial: {ways}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn builtin_proxy_and_envoy_treat_requests_alike() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    println!("\nsummary: HTTP in the mesh: {}", http_mesh::run(&cache(), directory.path()).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn released_and_current_proxies_carry_each_others_traffic() {
+    let Some(old) = std::env::var_os("LICTOR_OLD_BINARY") else {
+        return println!("\nsummary: proxies of release 0.1.0 not run: LICTOR_OLD_BINARY is not set");
+    };
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    http_mesh::run_mixed(old.into(), directory.path()).await;
 }
 
 #[test]
