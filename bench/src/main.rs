@@ -22,6 +22,7 @@ mod kind;
 mod kv;
 mod load;
 mod only;
+mod proxy;
 mod report;
 mod start;
 
@@ -55,6 +56,8 @@ enum Bench {
     Idle(Common),
     /// Memory, CPU and lag of the address table with thousands of Services; needs root
     AddressTable(address_table::Flags),
+    /// Compare a pair of built-in proxies with a pair of Envoys, over TCP and HTTP, with ratios and goals
+    Proxy(proxy::Flags),
     /// Time from exec to the first response of `agent -dev`
     Start(start::Flags),
 }
@@ -98,6 +101,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Growth(flags) => growth::run(&flags),
         Bench::Idle(common) => idle::run(&common),
         Bench::AddressTable(flags) => address_table::run(&flags),
+        Bench::Proxy(flags) => proxy::run(&flags),
         Bench::Start(flags) => start::run(&flags),
     }
 }

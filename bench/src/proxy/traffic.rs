@@ -1,0 +1,192 @@
+//! The load and the application of the proxy benchmark. They share the cores with the proxies, so both do as little as
+//! HTTP/1.1 allows: `GET /bytes/N` returns N bytes.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use futures_util::future::try_join_all;
+use lictor_runtime::Tasks;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use crate::connection::{REQUEST_TIMEOUT, runtime};
+
+/// The largest read or write.
+const CHUNK: usize = 256 * 1024;
+/// Room for a head. A request's has the caller's certificates.
+const HEAD_MAX: usize = 8 * 1024;
+
+static ZEROS: [u8; CHUNK] = [0; CHUNK];
+
+/// The application, on a thread of its own until it is dropped.
+pub(super) struct Application {
+    pub(super) address: SocketAddr,
+    tasks: Tasks,
+}
+
+/// A kind of load.
+#[derive(Clone, Copy)]
+pub(super) struct Shape {
+    pub(super) connections: usize,
+    pub(super) response_bytes: usize,
+    /// The time between the requests of one connection; `None` sends them back to back.
+    pub(super) interval: Option<Duration>,
+    /// Whether each request gets a new connection.
+    pub(super) reconnects: bool,
+}
+
+/// The requests of one measurement. All succeeded.
+pub(super) struct Measured {
+    /// Sorted.
+    latencies: Vec<Duration>,
+    pub(super) elapsed: Duration,
+}
+
+impl Application {
+    pub(super) fn start(host: &str) -> anyhow::Result<Self> {
+        let (runtime, tasks) = (runtime()?, Tasks::new());
+        let listener = runtime.block_on(TcpListener::bind(SocketAddr::new(host.parse()?, 0)))?;
+        let application = Self { address: listener.local_addr()?, tasks: tasks.clone() };
+        std::thread::spawn(move || {
+            runtime.block_on(async {
+                let owner = tasks.clone();
+                tasks.spawn(async move {
+                    while let Ok((stream, _)) = listener.accept().await {
+                        // The load reports whatever goes wrong.
+                        owner.spawn(async move { drop(serve(stream).await) });
+                    }
+                });
+                tasks.stopping().await;
+            });
+        });
+        Ok(application)
+    }
+}
+
+impl Drop for Application {
+    fn drop(&mut self) {
+        self.tasks.cancel();
+    }
+}
+
+async fn serve(mut stream: TcpStream) -> anyhow::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut buffer = vec![0; HEAD_MAX];
+    loop {
+        let (head, _) = read_head(&mut stream, &mut buffer).await?;
+        let path = buffer[..head].split(|byte| *byte == b' ').nth(1).and_then(|it| it.strip_prefix(b"/bytes/"));
+        let mut left: usize = str::from_utf8(path.context("another path")?)?.parse()?;
+        let mut first = format!("HTTP/1.1 200 OK\r\ncontent-length: {left}\r\n\r\n").into_bytes();
+        first.extend_from_slice(&ZEROS[..left.min(HEAD_MAX)]);
+        stream.write_all(&first).await?;
+        left = left.saturating_sub(HEAD_MAX);
+        while left > 0 {
+            left -= stream.write(&ZEROS[..left.min(CHUNK)]).await?;
+        }
+    }
+}
+
+/// Returns the length of the head, and of all that was read.
+async fn read_head(stream: &mut TcpStream, buffer: &mut [u8]) -> anyhow::Result<(usize, usize)> {
+    let mut filled = 0;
+    loop {
+        let count = stream.read(&mut buffer[filled..]).await?;
+        ensure!(count > 0, "the connection was closed");
+        filled += count;
+        // A request has no body, so its long head need not be searched.
+        if buffer[..filled].ends_with(b"\r\n\r\n") {
+            return Ok((filled, filled));
+        }
+        if let Some(at) = buffer[..filled].windows(4).position(|it| it == b"\r\n\r\n") {
+            return Ok((at + 4, filled));
+        }
+    }
+}
+
+impl Shape {
+    /// Sends requests to `address` for `duration`. Fails if any does.
+    pub(super) fn run(self, address: SocketAddr, duration: Duration) -> anyhow::Result<Measured> {
+        runtime()?.block_on(async {
+            let warm = try_join_all((0..self.connections).map(|_| connect(address, 1))).await?;
+            let begun = Instant::now();
+            let each = warm.into_iter().zip(0..).map(|(stream, at)| self.drive(stream, at, address, begun + duration));
+            let mut latencies = try_join_all(each).await?.concat();
+            let elapsed = begun.elapsed();
+            ensure!(!latencies.is_empty(), "no request was sent");
+            latencies.sort_unstable();
+            Ok(Measured { latencies, elapsed })
+        })
+    }
+
+    async fn drive(
+        self,
+        mut stream: TcpStream,
+        at: u32,
+        address: SocketAddr,
+        end: Instant,
+    ) -> anyhow::Result<Vec<Duration>> {
+        let (mut latencies, mut buffer) = (Vec::new(), vec![0; self.response_bytes.clamp(HEAD_MAX, CHUNK)]);
+        // Paced connections take turns.
+        let start = |interval: Duration| tokio::time::Instant::now() + interval * at / self.connections as u32;
+        let mut ticks = self.interval.map(|interval| tokio::time::interval_at(start(interval), interval));
+        while Instant::now() < end {
+            if let Some(ticks) = &mut ticks {
+                ticks.tick().await;
+            }
+            let sent = Instant::now();
+            if self.reconnects {
+                stream = connect(address, self.response_bytes).await?;
+            } else {
+                request(&mut stream, self.response_bytes, &mut buffer).await?;
+            }
+            latencies.push(sent.elapsed());
+        }
+        Ok(latencies)
+    }
+}
+
+/// Opens `count` connections, one after the other, and fetches `bytes` on each.
+pub(super) fn open(address: SocketAddr, count: u32, bytes: usize) -> anyhow::Result<Vec<std::net::TcpStream>> {
+    let runtime = runtime()?;
+    (0..count).map(|_| Ok(runtime.block_on(connect(address, bytes))?.into_std()?)).collect()
+}
+
+/// A new connection that has fetched `bytes`.
+async fn connect(address: SocketAddr, bytes: usize) -> anyhow::Result<TcpStream> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    request(&mut stream, bytes, &mut vec![0; bytes.clamp(HEAD_MAX, CHUNK)]).await?;
+    Ok(stream)
+}
+
+async fn request(stream: &mut TcpStream, bytes: usize, buffer: &mut [u8]) -> anyhow::Result<()> {
+    let exchange = async {
+        stream.write_all(format!("GET /bytes/{bytes} HTTP/1.1\r\nhost: service\r\n\r\n").as_bytes()).await?;
+        let (head, filled) = read_head(stream, buffer).await?;
+        ensure!(buffer.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&buffer[..filled]));
+        let mut received = filled - head;
+        while received < bytes {
+            let count = stream.read(buffer).await?;
+            ensure!(count > 0, "the response ended after {received} of {bytes} bytes");
+            received += count;
+        }
+        Ok(())
+    };
+    timeout(REQUEST_TIMEOUT, exchange).await.context("a request timed out")?
+}
+
+impl Measured {
+    pub(super) fn count(&self) -> f64 {
+        self.latencies.len() as f64
+    }
+
+    pub(super) fn rate(&self) -> f64 {
+        self.count() / self.elapsed.as_secs_f64()
+    }
+
+    pub(super) fn quantile(&self, share: f64) -> Duration {
+        self.latencies[((self.count() - 1.0) * share) as usize]
+    }
+}
