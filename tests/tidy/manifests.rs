@@ -35,6 +35,7 @@ fn crates_depend_in_one_direction_only() {
             &[
                 "types",
                 "runtime",
+                "regex",
                 "identity",
                 "proxy-config",
                 "rpc",

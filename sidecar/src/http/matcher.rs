@@ -14,7 +14,7 @@ const REGEX_BYTES_MAX: usize = 1024 * 1024;
 #[error("unsupported regular expression {pattern:?}: {source}")]
 pub(crate) struct InvalidRegex {
     pattern: String,
-    source: regex::Error,
+    source: lictor_regex::Error,
 }
 
 /// Compiled conditions. All must match.
@@ -184,14 +184,15 @@ impl Pattern {
 }
 
 /// Compiles an RE2 expression that must match the complete text.
-fn compile(pattern: &str) -> Result<Regex, regex::Error> {
+fn compile(pattern: &str) -> Result<Regex, lictor_regex::Error> {
     let anchored = format!(r"\A(?:{})\z", from_re2(pattern));
+    lictor_regex::Budget::default().charge(&anchored)?;
     let build = |is_unicode| {
         let mut builder = RegexBuilder::new(&anchored);
-        builder.unicode(is_unicode).octal(true).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build()
+        builder.unicode(is_unicode).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build()
     };
     // `\d` and `\w` are ASCII in RE2. Unicode mode is needed only for classes such as `\pL`.
-    build(false).or_else(|_| build(true))
+    build(false).or_else(|_| build(true)).map_err(|error| lictor_regex::Error::Invalid(error.to_string()))
 }
 
 /// Rewrites what RE2 reads differently: `\Q…\E`, a brace that starts no repetition (`/users/{id}`), and characters
