@@ -150,6 +150,76 @@ spec:
                       with a read-only token.
                     type: boolean
                 type: object
+              expose:
+                default:
+                  http: false
+                  type: ClusterIP
+                  ui: false
+                description: How clients reach the HTTP API and the web UI.
+                properties:
+                  aliases:
+                    description: |-
+                      Names of more Services for the API, such as `consul-server` and `consul-ui`. Each has the ports 8501 and 443,
+                      and with `http` also 8500 and 80.
+                    items:
+                      maxLength: 63
+                      minLength: 1
+                      pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                    maxItems: 8
+                    type: array
+                    x-kubernetes-list-type: set
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: Annotations of the Service `NAME-client`.
+                    type: object
+                  http:
+                    default: false
+                    description: >-
+                      Adds plain HTTP on port 8500 to the Service `NAME-client`. Tokens then cross
+                      the network unencrypted.
+                    type: boolean
+                  type:
+                    default: ClusterIP
+                    description: Type of the Service `NAME-client`.
+                    enum:
+                    - ClusterIP
+                    - NodePort
+                    - LoadBalancer
+                    type: string
+                  ui:
+                    default: false
+                    description: Serves the web UI at `/ui/`.
+                    type: boolean
+                type: object
+              gossip:
+                default:
+                  rotation: 0
+                description: Rotation of the key that encrypts gossip.
+                properties:
+                  rotateEvery:
+                    description: Replaces the key whenever it is this old, such as `720h`.
+                    maxLength: 16
+                    nullable: true
+                    pattern: ^([0-9]{1,6}[hms])+$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.gossip.rotateEvery must be at least 1h
+                      rule: duration(self) >= duration('1h')
+                  rotation:
+                    default: 0
+                    description: Raising this number replaces the key, once.
+                    format: int32
+                    minimum: 0.0
+                    type: integer
+                type: object
+              hibernate:
+                default: false
+                description: >-
+                  Stops all servers and keeps everything else. Pods that need a sidecar are
+                  rejected meanwhile.
+                type: boolean
               image:
                 description: |-
                   Container image of the servers and sidecars. Defaults to the operator's image, so an operator upgrade also
@@ -329,26 +399,63 @@ spec:
                 - Lictor
                 - ConsulK8s
                 type: string
+              recovery:
+                description: Recovers a lost quorum from one server, and deletes the volumes of all others.
+                nullable: true
+                properties:
+                  confirm:
+                    description: >-
+                      The value of `status.recovery.challenge`. Each challenge counts once, so an old
+                      value has no effect.
+                    maxLength: 64
+                    minLength: 1
+                    type: string
+                  fromMember:
+                    description: Pod name of the server whose data survives.
+                    maxLength: 63
+                    minLength: 1
+                    type: string
+                required:
+                - confirm
+                - fromMember
+                type: object
               servers:
                 default:
+                  allowSingle: false
                   replicas: 3
                   resources: {}
                   storage:
                     size: 10Gi
                 description: Replicas, storage and resources of the servers.
                 properties:
+                  allowSingle:
+                    default: false
+                    description: Allows scaling in to one server.
+                    type: boolean
+                  extraConfig:
+                    description: |-
+                      More agent configuration, as JSON or HCL. It is stored in a ConfigMap, so it must not hold secrets. It cannot
+                      set a key that the operator sets.
+                    maxLength: 65536
+                    nullable: true
+                    type: string
+                  podTemplate:
+                    description: |-
+                      A strategic merge patch for the server pods, whose container is `server`: scheduling, priority class, labels,
+                      annotations, volumes, pull Secrets. It cannot change the operator's labels, ServiceAccount, image, arguments or
+                      volumes.
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
                   replicas:
                     default: 3
-                    description: >-
-                      Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate
-                      two. Cannot be decreased.
+                    description: |-
+                      Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate two. Scaling in deletes the volumes
+                      of the removed servers.
                     format: int32
                     type: integer
                     x-kubernetes-validations:
                     - message: "spec.servers.replicas must be 1, 3 or 5: an even number of servers adds no failure tolerance"
                       rule: self in [1, 3, 5]
-                    - message: "spec.servers.replicas cannot be decreased: stopping voters could lose the quorum"
-                      rule: self >= oldSelf
                   resources:
                     default: {}
                     description: |-
@@ -399,6 +506,83 @@ spec:
                         has(self.storageClassName) == has(oldSelf.storageClassName) &&
                         (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
                 type: object
+                x-kubernetes-validations:
+                - message: "scaling in to one server needs spec.servers.allowSingle: a single server tolerates no failure"
+                  rule: >-
+                    self.replicas != 1 || oldSelf.replicas == 1 || (has(self.allowSingle) &&
+                    self.allowSingle)
+              tls:
+                default:
+                  rotation: 0
+                description: The server CA and the servers' certificate.
+                properties:
+                  caSecretName:
+                    description: |-
+                      A Secret in this namespace with your own CA, in `tls.crt` and `tls.key`. A change of its content starts a
+                      rotation. Use the CA for nothing else: whoever gets a certificate from it can act as a server.
+                    maxLength: 253
+                    minLength: 1
+                    nullable: true
+                    type: string
+                  extraNames:
+                    description: Further DNS names or IP addresses in the servers' certificate.
+                    items:
+                      maxLength: 253
+                      minLength: 1
+                      pattern: ^((\*\.)?[-a-z0-9]{1,63}(\.[-a-z0-9]{1,63})*|[0-9a-f:]+)$
+                      type: string
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: set
+                  issuerRef:
+                    description: >-
+                      A cert-manager issuer of the servers' certificate. It must fill `ca.crt`, and
+                      nothing else may use it.
+                    nullable: true
+                    properties:
+                      kind:
+                        description: "`Issuer`, the default, or `ClusterIssuer`."
+                        nullable: true
+                        pattern: ^(Issuer|ClusterIssuer)$
+                        type: string
+                      name:
+                        description: Name of the issuer.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - name
+                    type: object
+                  lifetime:
+                    description: >-
+                      Lifetime of the servers' certificate, by default `8760h`. It is renewed after
+                      60 %, without a restart.
+                    maxLength: 16
+                    nullable: true
+                    pattern: ^([0-9]{1,6}[hms])+$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.tls.lifetime must be from 1h to 43800h
+                      rule: duration(self) >= duration('1h') && duration(self) <= duration('43800h')
+                  rotation:
+                    default: 0
+                    description: Raising this number replaces the CA that the operator generated, once.
+                    format: int32
+                    minimum: 0.0
+                    type: integer
+                type: object
+                x-kubernetes-validations:
+                - message: spec.tls.caSecretName and spec.tls.issuerRef exclude each other
+                  rule: "!has(self.caSecretName) || !has(self.issuerRef)"
+              updatePolicy:
+                default: Automatic
+                description: |-
+                  When a rolling update of the servers starts. `OnApproval` waits until the annotation `lictor.dev/approve`
+                  equals `status.pendingRevision`.
+                enum:
+                - Automatic
+                - OnApproval
+                type: string
             type: object
           status:
             description: Most recently observed state of the datacenter.
@@ -412,8 +596,8 @@ spec:
                 type: boolean
               conditions:
                 description: |-
-                  Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`
-                  and `Paused`.
+                  Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
+                  `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `Hibernated` and `Paused`.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -468,6 +652,25 @@ spec:
                 description: Cluster IP of the Service `NAME-dns`, if `spec.dns.enabled` is set.
                 nullable: true
                 type: string
+              gossip:
+                description: State of the gossip key, once a rotation has been requested.
+                nullable: true
+                properties:
+                  phase:
+                    description: Phase of the rotation.
+                    enum:
+                    - Stable
+                    - Install
+                    - Use
+                    - Remove
+                    type: string
+                  rotatedAt:
+                    description: When the last rotation ended.
+                    nullable: true
+                    type: string
+                required:
+                - phase
+                type: object
               leader:
                 description: Pod name of the raft leader.
                 nullable: true
@@ -509,6 +712,10 @@ spec:
                 format: int64
                 nullable: true
                 type: integer
+              pendingRevision:
+                description: The revision of the pod template that some servers do not run yet.
+                nullable: true
+                type: string
               quorum:
                 description: Health of the raft quorum.
                 nullable: true
@@ -541,6 +748,37 @@ spec:
                   its raft log.
                 format: int32
                 type: integer
+              recovery:
+                description: State of quorum recovery.
+                nullable: true
+                properties:
+                  challenge:
+                    description: >-
+                      A random value while the quorum is lost. Copy it to `spec.recovery.confirm` to
+                      start a recovery.
+                    nullable: true
+                    type: string
+                  fromMember:
+                    description: The server that the current or last recovery kept.
+                    nullable: true
+                    type: string
+                  lastFailure:
+                    description: Why the last attempt was refused or failed.
+                    nullable: true
+                    type: string
+                  phase:
+                    description: Phase of a recovery.
+                    enum:
+                    - Stopping
+                    - Recovering
+                    - Rebuilding
+                    nullable: true
+                    type: string
+                  recoveredAt:
+                    description: When the last recovery ended.
+                    nullable: true
+                    type: string
+                type: object
               replicas:
                 default: 0
                 description: Number of server pods.
@@ -551,11 +789,37 @@ spec:
                 nullable: true
                 type: string
               serverCa:
-                description: >-
-                  PEM certificate of the server CA. Clients use it to verify the servers' TLS
-                  certificates.
+                description: |-
+                  PEM certificate of the server CA. Clients use it to verify the servers' TLS certificates. During a
+                  rotation it holds both CAs.
                 nullable: true
                 type: string
+              tls:
+                description: State of the server CA.
+                nullable: true
+                properties:
+                  caNotAfter:
+                    description: Expiry of the CA that signs the servers' certificate.
+                    type: string
+                  phase:
+                    description: Phase of the rotation.
+                    enum:
+                    - Stable
+                    - TrustBoth
+                    - IssueNew
+                    - DropOld
+                    type: string
+                  stalePods:
+                    default: 0
+                    description: >-
+                      Number of injected pods that trust only the old CA. A rotation ends when they
+                      have been restarted.
+                    format: int32
+                    type: integer
+                required:
+                - caNotAfter
+                - phase
+                type: object
             type: object
         required:
         - spec

@@ -6,15 +6,20 @@
 mod access;
 mod config;
 mod inject;
+mod recovery;
+mod rotation;
 mod servers;
 mod spec;
 mod status;
 
-pub use access::{Acl, Decision, Dns};
+pub use access::{Acl, Decision, Dns, Expose, ServiceType};
 pub use config::{Config, Mode, Trust};
 pub use inject::{Binding, Inject, Naming, Redirect};
+pub use recovery::{Recovery, RecoveryPhase, RecoveryStatus};
+pub use rotation::{Gossip, GossipPhase, GossipStatus, IssuerRef, Tls, TlsPhase, TlsStatus};
 pub use servers::{DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE, Servers, Storage};
 pub use spec::{
     ConsulDatacenter, ConsulDatacenterSpec, DEFAULT_DATACENTER, DeletionPolicy, ImagePullPolicy, Profile, Resources,
+    UpdatePolicy,
 };
 pub use status::{ConsulDatacenterStatus, Member, Quorum};

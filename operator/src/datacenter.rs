@@ -6,12 +6,18 @@
 
 mod acl;
 mod apply;
+mod authority;
 mod build;
+mod ca_rotation;
+mod certificate;
 mod conditions;
 mod fetch;
+mod gossip;
 mod keys;
 mod memory;
+mod recovery;
 mod rolling_update;
+mod scale;
 mod servers;
 mod status;
 mod validate;
@@ -41,7 +47,7 @@ use self::status::Outcome;
 use crate::events::Events;
 use crate::names::Names;
 use crate::rbac;
-use crate::server_client::ServerApi;
+use crate::server_client::{CallError, ServerApi};
 use crate::settings::OperatorSettings;
 
 /// Requeue interval of a ready datacenter.
@@ -80,6 +86,17 @@ pub(crate) enum Error {
     /// Loading or generating keys and certificates failed.
     #[error("failed to prepare keys and certificates")]
     Keys(#[from] keys::KeysError),
+    /// The spec is invalid.
+    #[error(transparent)]
+    Invalid(#[from] validate::ValidationError),
+    /// A request to the leader failed, or there is none.
+    #[error("failed to send {request} to the leader")]
+    Servers {
+        /// Its method and path.
+        request: String,
+        /// The cause, unless there is no leader.
+        source: Option<CallError>,
+    },
 }
 
 /// A call to the API server failed.
@@ -112,6 +129,8 @@ struct Pass<'a> {
     names: Names,
     now: SystemTime,
     found: fetch::Observed,
+    /// The number of servers; see [`scale::size`].
+    size: i32,
     /// `None` until the Secrets with the credentials exist.
     servers: Option<Servers<'a>>,
     observation: Observation,
@@ -126,6 +145,17 @@ impl Pass<'_> {
     /// Whether the datacenter is an owner of this object.
     fn owns(&self, object: &ObjectMeta) -> bool {
         object.owner_references.iter().flatten().any(|owner| Some(&owner.uid) == self.datacenter.metadata.uid.as_ref())
+    }
+
+    /// The servers and the leader's ordinal, if there is a leader.
+    fn leader(&self) -> Option<(&Servers<'_>, i32)> {
+        self.servers.as_ref().zip(self.observation.leader_ordinal())
+    }
+
+    /// Logs a problem and publishes it as an Event.
+    async fn warning(&self, reason: &str, note: &str) {
+        tracing::warn!(reason, note, "the datacenter needs attention");
+        self.context.events.warning(&self.datacenter.object_ref(&()), reason, note).await;
     }
 
     /// Logs a step and publishes it as an Event.
@@ -163,17 +193,25 @@ async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> 
     let found = fetch::fetch(&context.client, datacenter).await?;
     let servers =
         keys::access(&found.keys).map(|access| Servers { api: context.servers.as_ref(), names: names.clone(), access });
+    let size = scale::size(datacenter, &found);
     let observation = match &servers {
-        Some(servers) => servers.observe(datacenter.spec.servers.replicas).await,
-        None => Observation::default(),
+        Some(servers) if found.replicas() > 0 => servers.observe(size).await,
+        _ => Observation::default(),
     };
-    Ok(Pass { context, datacenter, names, now: context.clock.now(), found, servers, observation })
+    Ok(Pass { context, datacenter, names, now: context.clock.now(), found, size, servers, observation })
 }
 
 async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
     let pass = observe(datacenter, context).await?;
+    let checked =
+        validate::validate(datacenter, &pass.found).and_then(|()| build::check(datacenter, &context.settings));
+    if datacenter.status.as_ref().and_then(|status| status.observed_generation) != datacenter.metadata.generation {
+        for warning in checked.iter().flatten() {
+            pass.warning("ConfigIgnored", &format!("spec.servers.extraConfig: {warning}")).await;
+        }
+    }
     let mut outcome = Outcome {
-        refusal: validate::validate(datacenter, &pass.found).err(),
+        refusal: checked.err(),
         stateful_set: pass.found.stateful_set.clone(),
         status: datacenter.status.clone().unwrap_or_default(),
         ..Outcome::default()
@@ -194,26 +232,38 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
 /// Does all the writing of a reconcile, except for the status.
 async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
     let Pass { context, datacenter, found, .. } = pass;
-    let keys = keys::complete(datacenter, &found.keys, context.random.as_ref(), pass.now)?;
-    let wanted = build::build(datacenter, &context.settings, found, &keys);
+    let Some(authority) = ca_rotation::step(pass, outcome).await? else { return Ok(()) };
+    let keys = keys::complete(datacenter, &found.keys, &authority, context.random.as_ref(), pass.now)?;
+    let is_stopped = datacenter.spec.hibernate || recovery::is_active(datacenter);
+    let scaling = (!is_stopped).then(|| scale::next(pass));
+    let servers = if let Some(scale::Step::RemovePod(ordinal)) = scaling { ordinal } else { pass.size };
+    let size = build::Size { servers, pods: if is_stopped { 0 } else { servers } };
+    let wanted = build::build(datacenter, &context.settings, found, &keys, size)?;
     let bound = rbac::bind_servers(&context.client, &context.settings, &context.known).await;
     bound.map_err(ApiError::of("update the chart's ClusterRoleBinding", &context.settings.token_review_binding))?;
     let applied = apply::apply(pass, &wanted).await?;
-    outcome.status.server_ca = keys::text(&keys.server_ca.data, "ca.crt");
+    outcome.stateful_set = Some(applied.stateful_set);
     outcome.status.dns_address = applied.dns_address;
+    if let Some(alias) = applied.taken_alias {
+        outcome.obstacle = Some(("AliasTaken", format!("Service {alias} exists: delete it, or remove the alias")));
+    }
     outcome.rows.push(volumes::expand(pass).await);
-    if let Some((servers, leader)) = pass.servers.as_ref().zip(pass.observation.leader_ordinal()) {
+    if let Some((servers, leader)) = pass.leader().filter(|_| !is_stopped) {
         let acls = acl::Acls { servers, leader };
         let anonymous = acls.sync_anonymous_read(datacenter.spec.acl.anonymous_read).await;
         if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
             outcome.obstacle = Some(("AclSyncFailed", format!("failed to apply spec.acl and spec.dns: {error}")));
         }
     }
-    if let Err(error) = rolling_update::step(pass, &applied.stateful_set).await {
-        outcome.obstacle = Some(("UpdateRefused", brief(&error)));
-    }
-    outcome.stateful_set = Some(applied.stateful_set);
-    Ok(())
+    recovery::step(pass, outcome).await?;
+    let Some(scaling) = scaling else { return Ok(()) };
+    outcome.rows.push(scale::take(pass, &scaling).await?);
+    // One disruption at a time. A blocked scale-in may be waiting for the update that repairs a server.
+    let is_calm = match scaling {
+        scale::Step::Done | scale::Step::Blocked(_) => rolling_update::step(pass, outcome).await,
+        _ => false,
+    };
+    Ok(gossip::step(pass, outcome, is_calm).await?)
 }
 
 /// Treats every error as transient and requeues with exponential backoff.

@@ -11,7 +11,8 @@
 //!
 //! Invariants
 //! - Reconciling is idempotent: an up-to-date datacenter causes no write.
-//! - Keys that protect data are created once and never overwritten. A lost key is reported, not regenerated.
+//! - Keys that protect data are created once and never overwritten. A lost key is reported, not regenerated. Only a
+//!   rotation replaces the server CA.
 //! - Only the Lease holder writes. The exception is the injector's certificate, which any replica may update under
 //!   optimistic concurrency.
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
@@ -33,6 +34,7 @@ mod node_gc;
 mod pod_events;
 mod rbac;
 mod readiness;
+mod self_test;
 mod server_client;
 mod settings;
 #[cfg(test)]
@@ -52,6 +54,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use cluster::{ClusterError, detect_cluster};
 pub use injector::InjectorError;
+pub use self_test::self_test;
 pub use settings::{OperatorSettings, SettingsError};
 
 use futures_util::StreamExt;

@@ -14,12 +14,16 @@ pub(crate) const FIELD_MANAGER: &str = "lictor-operator";
 pub(crate) const RPC_PORT: i32 = 8300;
 /// Port of HTTPS.
 pub(crate) const HTTPS_PORT: i32 = 8501;
+/// Port of plain HTTP.
+pub(crate) const HTTP_PORT: i32 = 8500;
 /// Port of DNS.
 pub(crate) const DNS_PORT: i32 = 8600;
 /// The domain of service DNS names.
 pub(crate) const DNS_DOMAIN: &str = "consul";
 /// Label selector for resources that the operator manages.
 pub(crate) const MANAGED_SELECTOR: &str = "app.kubernetes.io/managed-by=lictor-operator";
+/// The label that tells which tool manages an object.
+pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Label of pods that have a sidecar.
 pub(crate) const INJECTED_LABEL: &str = "lictor.dev/injected";
 /// Annotation with the renewal time of the certificate in a Secret.
@@ -80,6 +84,16 @@ impl Names {
         format!("{}-bootstrap-token", self.name)
     }
 
+    /// Secret in which cert-manager stores the servers' certificate.
+    pub(crate) fn issued(&self) -> String {
+        format!("{}-server-issued", self.name)
+    }
+
+    /// Secret with the state of gossip key rotation.
+    pub(crate) fn gossip(&self) -> String {
+        format!("{}-gossip", self.name)
+    }
+
     /// Service for DNS queries.
     pub(crate) fn dns(&self) -> String {
         format!("{}-dns", self.name)
@@ -110,10 +124,10 @@ impl Names {
         format!("{}.{}", self.pod(ordinal), self.server_host())
     }
 
-    /// DNS names in the servers' certificate.
-    pub(crate) fn certificate_names(&self) -> Vec<String> {
+    /// DNS names in the servers' certificate, given the names of further Services.
+    pub(crate) fn certificate_names(&self, aliases: &[String]) -> Vec<String> {
         let mut names = vec!["localhost".to_owned()];
-        for service in [self.server(), self.client()] {
+        for service in [self.server(), self.client()].into_iter().chain(aliases.iter().cloned()) {
             let in_namespace = format!("{service}.{}", self.namespace);
             let host = format!("{in_namespace}.svc.{}", cluster::current().domain);
             names.extend([service, in_namespace.clone(), format!("{in_namespace}.svc"), host]);
@@ -144,7 +158,7 @@ impl Names {
     /// Labels of every object.
     pub(crate) fn labels(&self) -> BTreeMap<String, String> {
         let mut labels = self.selector();
-        labels.insert("app.kubernetes.io/managed-by".to_owned(), FIELD_MANAGER.to_owned());
+        labels.insert(MANAGED_BY.to_owned(), FIELD_MANAGER.to_owned());
         labels
     }
 }

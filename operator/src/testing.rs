@@ -22,6 +22,8 @@ struct Stored {
     writes: Vec<String>,
     refused: BTreeMap<String, String>,
     hanging: Option<String>,
+    /// How many more writes the client lives for.
+    writes_left: Option<usize>,
 }
 
 impl FakeApi {
@@ -38,7 +40,9 @@ impl FakeApi {
                 }
                 let bytes = body.collect().await.expect("a whole body").to_bytes();
                 let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };
-                let (code, answer) = api.stored().answer(&parts, body);
+                // An Event changes no state.
+                let is_alive = api.admits(parts.method != Method::GET && !parts.uri.path().ends_with("/events"));
+                let (code, answer) = if is_alive { api.stored().answer(&parts, body) } else { refusal(503, "killed") };
                 let answer = Response::builder().status(code).body(Body::from(answer.to_string().into_bytes()));
                 Ok::<_, std::convert::Infallible>(answer.expect("a legal response"))
             }
@@ -62,6 +66,19 @@ impl FakeApi {
     /// Never responds to requests whose path contains `part`.
     pub(crate) fn hang(&self, part: &str) {
         self.stored().hanging = Some(part.to_owned());
+    }
+
+    /// Fails every call after this many writes, as if the client had been killed. `None` revives it.
+    pub(crate) fn kill_after(&self, writes: Option<usize>) {
+        self.stored().writes_left = writes;
+    }
+
+    /// Whether the client is still alive for a call, which may also be to another fake.
+    pub(crate) fn admits(&self, is_write: bool) -> bool {
+        let mut stored = self.stored();
+        let is_alive = stored.writes_left != Some(0);
+        stored.writes_left = stored.writes_left.map(|left| left.saturating_sub(is_write.into()));
+        is_alive
     }
 
     /// Deletes the object at `path`.

@@ -49,7 +49,7 @@ fn crates_depend_in_one_direction_only() {
         ),
         ("crds", &[]),
         ("fuzz", &["runtime"]),
-        ("operator", &["types", "crds", "client", "identity", "runtime", "pod", "redirect"]),
+        ("operator", &["types", "config", "crds", "client", "identity", "runtime", "pod", "redirect"]),
     ];
     for (manifest, _) in files("crates", &["toml"]) {
         let is_listed = allowed.iter().any(|(directory, _)| manifest == format!("{directory}/Cargo.toml"));

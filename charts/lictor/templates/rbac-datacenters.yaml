@@ -25,7 +25,18 @@ rules:
     verbs: [get, create, patch]
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
-    verbs: [list, patch]
+    verbs: [list, patch, delete]
+  # A scale-in takes a server out of the Services by removing a label.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [patch]
+  # Quorum recovery.
+  - apiGroups: [batch]
+    resources: [jobs]
+    verbs: [get, create, delete]
+  - apiGroups: [cert-manager.io]
+    resources: [certificates]
+    verbs: [get, create, patch, delete]
   # Rolling updates evict one server at a time, subject to the PodDisruptionBudget.
   - apiGroups: [""]
     resources: [pods/eviction]

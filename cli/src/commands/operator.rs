@@ -44,12 +44,15 @@ enum OperatorCommand {
     Recover(RecoverFlags),
     /// Print the CustomResourceDefinitions, for server-side apply with kubectl
     Crds,
+    /// Check the webhook and every datacenter, from the pod that `helm test` starts
+    SelfTest,
     /// Show usage statistics of the catalog
     #[command(subcommand)]
     Usage(super::usage::UsageCommand),
 }
 
 pub(super) fn run(flags: OperatorFlags) -> Result<Output, Failure> {
+    let is_self_test = matches!(flags.command, Some(OperatorCommand::SelfTest));
     match flags.command {
         Some(OperatorCommand::Crds) => {
             let bytes = lictor_crds::files().into_iter().flat_map(|(_, yaml)| yaml.into_bytes()).collect();
@@ -59,13 +62,19 @@ pub(super) fn run(flags: OperatorFlags) -> Result<Output, Failure> {
         Some(OperatorCommand::Raft(command)) => return run_here(raft::run_raft(command)),
         Some(OperatorCommand::Autopilot(command)) => return run_here(raft::run_autopilot(command)),
         Some(OperatorCommand::Recover(flags)) => return recover::run(flags),
-        None => {}
+        Some(OperatorCommand::SelfTest) | None => {}
     }
     let settings = OperatorSettings::from_environment(|name| std::env::var(name).ok()).map_err(|error| {
         let elsewhere = "For Raft, Autopilot and other subcommands, see `lictor operator -help`";
         Failure::new(format!("Error starting the Kubernetes operator: {error}\n{elsewhere}"))
     })?;
     lictor_operator::detect_cluster().map_err(|error| Failure::of(&error))?;
+    if is_self_test {
+        return run_here(async {
+            let passed = lictor_operator::self_test(&settings).await.map_err(Failure::new)?;
+            Ok(Output { bytes: (passed.join("\n") + "\n").into_bytes(), ..Output::default() })
+        });
+    }
     logging::begin(flags.log_level, flags.log_json)?;
     run_on_threads(Some(WORKERS), AGENT_BLOCKING_THREADS, serve(settings))
 }

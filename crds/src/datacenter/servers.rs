@@ -14,16 +14,21 @@ pub const DEFAULT_STORAGE_SIZE: &str = "10Gi";
 /// Replicas, storage and resources of the servers.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = Rule::new(
+    "self.replicas != 1 || oldSelf.replicas == 1 || (has(self.allowSingle) && self.allowSingle)"
+).message("scaling in to one server needs spec.servers.allowSingle: a single server tolerates no failure"))]
 pub struct Servers {
-    /// Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate two. Cannot be decreased.
+    /// Number of servers (1, 3 or 5). Three tolerate one failure, and five tolerate two. Scaling in deletes the volumes
+    /// of the removed servers.
     #[serde(default = "default_replicas")]
     #[x_kube(validation = Rule::new("self in [1, 3, 5]").message(
         "spec.servers.replicas must be 1, 3 or 5: an even number of servers adds no failure tolerance"
     ))]
-    #[x_kube(validation = Rule::new("self >= oldSelf").message(
-        "spec.servers.replicas cannot be decreased: stopping voters could lose the quorum"
-    ))]
     pub replicas: i32,
+
+    /// Allows scaling in to one server.
+    #[serde(default)]
+    pub allow_single: bool,
 
     /// Persistent volume of each server.
     #[serde(default)]
@@ -33,6 +38,19 @@ pub struct Servers {
     /// `128Mi`.
     #[serde(default)]
     pub resources: Resources,
+
+    /// A strategic merge patch for the server pods, whose container is `server`: scheduling, priority class, labels,
+    /// annotations, volumes, pull Secrets. It cannot change the operator's labels, ServiceAccount, image, arguments or
+    /// volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "any_object")]
+    pub pod_template: Option<serde_json::Value>,
+
+    /// More agent configuration, as JSON or HCL. It is stored in a ConfigMap, so it must not hold secrets. It cannot
+    /// set a key that the operator sets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 65536))]
+    pub extra_config: Option<String>,
 }
 
 /// Persistent volume of each server.
@@ -60,6 +78,11 @@ pub struct Storage {
     pub storage_class_name: Option<String>,
 }
 
+/// The schema of a pod template would make the CRD too large, so the operator validates it.
+fn any_object(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    schemars::json_schema!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true })
+}
+
 fn default_replicas() -> i32 {
     DEFAULT_REPLICAS
 }
@@ -70,7 +93,14 @@ fn default_storage_size() -> Quantity {
 
 impl Default for Servers {
     fn default() -> Self {
-        Self { replicas: DEFAULT_REPLICAS, storage: Storage::default(), resources: Resources::default() }
+        Self {
+            replicas: DEFAULT_REPLICAS,
+            storage: Storage::default(),
+            resources: Resources::default(),
+            allow_single: false,
+            pod_template: None,
+            extra_config: None,
+        }
     }
 }
 

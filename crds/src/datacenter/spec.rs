@@ -7,9 +7,11 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::access::{Acl, Dns};
+use super::access::{Acl, Dns, Expose};
 use super::config::{Config, Trust};
 use super::inject::{Inject, Naming};
+use super::recovery::Recovery;
+use super::rotation::{Gossip, Tls};
 use super::servers::Servers;
 use super::status::ConsulDatacenterStatus;
 
@@ -85,6 +87,31 @@ pub struct ConsulDatacenterSpec {
     #[serde(default)]
     pub dns: Dns,
 
+    /// How clients reach the HTTP API and the web UI.
+    #[serde(default)]
+    pub expose: Expose,
+
+    /// The server CA and the servers' certificate.
+    #[serde(default)]
+    pub tls: Tls,
+
+    /// Rotation of the key that encrypts gossip.
+    #[serde(default)]
+    pub gossip: Gossip,
+
+    /// When a rolling update of the servers starts. `OnApproval` waits until the annotation `lictor.dev/approve`
+    /// equals `status.pendingRevision`.
+    #[serde(default)]
+    pub update_policy: UpdatePolicy,
+
+    /// Stops all servers and keeps everything else. Pods that need a sidecar are rejected meanwhile.
+    #[serde(default)]
+    pub hibernate: bool,
+
+    /// Recovers a lost quorum from one server, and deletes the volumes of all others.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<Recovery>,
+
     /// Which pods may get a sidecar, and which service identities their ServiceAccounts may use.
     #[serde(default)]
     pub inject: Inject,
@@ -134,6 +161,16 @@ pub enum Profile {
     Lictor,
     /// The behaviour of consul-k8s.
     ConsulK8s,
+}
+
+/// When a rolling update of the servers starts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum UpdatePolicy {
+    /// At once.
+    #[default]
+    Automatic,
+    /// When an annotation names the pending revision.
+    OnApproval,
 }
 
 /// A container's image pull policy.

@@ -4,6 +4,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
+use super::recovery::RecoveryStatus;
+use super::rotation::{GossipStatus, TlsStatus};
+
 /// Most recently observed state of the datacenter.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -43,7 +46,8 @@ pub struct ConsulDatacenterStatus {
     #[x_kube(merge_strategy = ListMerge::Map(vec!["name".into()]))]
     pub members: Vec<Member>,
 
-    /// PEM certificate of the server CA. Clients use it to verify the servers' TLS certificates.
+    /// PEM certificate of the server CA. Clients use it to verify the servers' TLS certificates. During a
+    /// rotation it holds both CAs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub server_ca: Option<String>,
 
@@ -51,8 +55,24 @@ pub struct ConsulDatacenterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_address: Option<String>,
 
-    /// Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`
-    /// and `Paused`.
+    /// The revision of the pod template that some servers do not run yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_revision: Option<String>,
+
+    /// State of the server CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TlsStatus>,
+
+    /// State of the gossip key, once a rotation has been requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gossip: Option<GossipStatus>,
+
+    /// State of quorum recovery.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryStatus>,
+
+    /// Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
+    /// `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `Hibernated` and `Paused`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]

@@ -1,8 +1,11 @@
 //! Builds a datacenter's desired resources. Pure: the same input yields the same objects.
 
 mod config;
+mod extra_config;
 mod network;
+mod pod_template;
 mod policies;
+mod recovery_job;
 mod stateful_set;
 
 use std::collections::BTreeMap;
@@ -16,13 +19,14 @@ use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::fetch::{Observed, SecretData};
-use super::keys::{self, Keys, RetainedData};
-use crate::names::{Names, RENEW_AFTER, owned_metadata, retained_metadata};
+pub(super) use self::recovery_job::recovery_job;
+use super::fetch::{FoundSecret, Observed, SecretData};
+use super::keys::{self, Keys};
+use super::validate::ValidationError;
+use crate::names::{Names, owned_metadata, retained_metadata};
 use crate::settings::OperatorSettings;
 
 /// The desired resources of a datacenter.
-#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Desired {
     pub retained_secrets: Vec<RetainedSecret>,
     /// What the server pods need before they start.
@@ -33,19 +37,28 @@ pub(super) struct Desired {
 }
 
 /// An object of any kind, ready for server-side apply.
-#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Object {
     pub resource: ApiResource,
     pub name: String,
     pub body: Value,
 }
 
-/// A Secret whose data is written only on creation.
-#[derive(Clone, Debug, PartialEq)]
+/// A Secret whose data is not part of the apply, so that no apply can remove it.
 pub(super) struct RetainedSecret {
     pub metadata: ObjectMeta,
-    /// The data, if this reconcile generated it.
+    /// The data, if this reconcile generated or changed it.
     pub data: Option<BTreeMap<String, ByteString>>,
+    /// The Secret as it was read.
+    pub stored: Option<FoundSecret>,
+}
+
+/// How many servers there are.
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    /// The members of the datacenter.
+    pub servers: i32,
+    /// The pods that run: 0 during hibernation and recovery.
+    pub pods: i32,
 }
 
 impl Object {
@@ -54,26 +67,38 @@ impl Object {
     }
 }
 
+/// Checks `podTemplate` and `extraConfig`. Returns a warning for each setting that has no effect.
+pub(super) fn check(
+    datacenter: &ConsulDatacenter,
+    settings: &OperatorSettings,
+) -> Result<Vec<String>, ValidationError> {
+    stateful_set::template(datacenter, settings, String::new())?;
+    let Some(extra) = &datacenter.spec.servers.extra_config else { return Ok(Vec::new()) };
+    extra_config::check(extra, &config::settings(datacenter)).map_err(ValidationError::InvalidConfig)
+}
+
 /// Builds every object of `datacenter`.
 pub(super) fn build(
     datacenter: &ConsulDatacenter,
     settings: &OperatorSettings,
     found: &Observed,
     keys: &Keys,
-) -> Desired {
+    size: Size,
+) -> Result<Desired, ValidationError> {
     let names = Names::of(datacenter);
-    let retained_secrets = [
-        (names.server_ca(), &keys.server_ca),
-        (names.seal_key(), &keys.seal_key),
-        (names.bootstrap_token(), &keys.bootstrap_token),
+    let retained_secrets = vec![
+        retained_secret(datacenter, names.server_ca(), &keys.server_ca, &found.keys.server_ca),
+        retained_secret(datacenter, names.seal_key(), &keys.seal_key, &found.keys.seal_key),
+        retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &found.keys.bootstrap_token),
     ];
-    let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls);
-    server_tls.annotations_mut().insert(RENEW_AFTER.to_owned(), keys.renew_after.clone());
+    let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
+    let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
+    server_tls.annotations_mut().extend(annotations);
     let account = ServiceAccount { metadata: owned_metadata(datacenter, names.server()), ..ServiceAccount::default() };
     let mut objects = vec![
         Object::of(&server_tls),
         Object::of(&account),
-        Object::of(&config::server(datacenter)),
+        Object::of(&config::server(datacenter, size.servers)),
         Object::of(&config::login(datacenter)),
         Object::of(&policies::disruption_budget(datacenter)),
         Object::of(&policies::network_policy(datacenter)),
@@ -83,34 +108,29 @@ pub(super) fn build(
         let data = keys::secret([("token", token.as_str()), ("dns.json", configuration.as_str())]);
         objects.push(Object::of(&owned_secret(datacenter, names.dns_token(), &data)));
     }
-    let digest = config::digest(datacenter, keys);
-    Desired {
-        retained_secrets: retained_secrets
-            .into_iter()
-            .map(|(name, kept)| retained_secret(datacenter, name, kept))
-            .collect(),
-        objects,
-        services: network::services(datacenter),
-        stateful_set: Object::of(&stateful_set::stateful_set(
-            datacenter,
-            settings,
-            found.stateful_set.as_ref(),
-            digest,
-        )),
-    }
+    let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys))?;
+    let stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, found.stateful_set.as_ref());
+    let services = network::services(datacenter);
+    Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
 }
 
-fn owned_secret(datacenter: &ConsulDatacenter, name: String, data: &SecretData) -> Secret {
+/// A Secret that is deleted with its datacenter.
+pub(super) fn owned_secret(datacenter: &ConsulDatacenter, name: String, data: &SecretData) -> Secret {
     Secret { metadata: owned_metadata(datacenter, name), data: Some(bytes(data)), ..Secret::default() }
 }
 
 /// Keys follow the volumes' deletion policy, because the data is unreadable without them.
-fn retained_secret(datacenter: &ConsulDatacenter, name: String, kept: &RetainedData) -> RetainedSecret {
+fn retained_secret(
+    datacenter: &ConsulDatacenter,
+    name: String,
+    data: &Option<SecretData>,
+    stored: &Option<FoundSecret>,
+) -> RetainedSecret {
     let metadata = match datacenter.spec.deletion_policy {
         DeletionPolicy::Retain => retained_metadata(datacenter, name),
         DeletionPolicy::Delete => owned_metadata(datacenter, name),
     };
-    RetainedSecret { metadata, data: kept.fresh.then(|| bytes(&kept.data)) }
+    RetainedSecret { metadata, data: data.as_ref().map(bytes), stored: stored.clone() }
 }
 
 fn bytes(data: &SecretData) -> BTreeMap<String, ByteString> {

@@ -9,6 +9,9 @@ use super::status::Outcome;
 use super::validate::ValidationError;
 use super::whole_second;
 
+/// The reasons of operations that the operator is driving, as opposed to those that wait for a user.
+const IN_PROGRESS: [&str; 5] = ["ScalingIn", "ScaleInBlocked", "TrustBoth", "IssueNew", "Rotating"];
+
 /// A condition without its timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Row {
@@ -50,15 +53,22 @@ pub(super) fn summary(datacenter: &ConsulDatacenter, status: &ConsulDatacenterSt
     let stall = outcome.refusal.as_ref().filter(|refusal| **refusal != ValidationError::Paused);
     let ready = match stall {
         Some(refusal) => Row::new("Ready", false, refusal.reason(), refusal.to_string()),
+        None if datacenter.spec.hibernate => Row::new("Ready", false, "Hibernated", "spec.hibernate is set"),
         None => ready(datacenter, status, outcome),
     };
-    let reconciling = match (&outcome.refusal, &outcome.obstacle) {
-        (Some(refusal), _) => Row::new("Reconciling", false, refusal.reason(), refusal.to_string()),
-        (None, Some((reason, message))) => Row::new("Reconciling", true, reason, message),
-        (None, None) if ready.holds == Some(true) => {
-            Row::new("Reconciling", false, "Settled", "all resources are up to date")
-        }
-        (None, None) => Row::new("Reconciling", true, "Progressing", counted(datacenter, status)),
+    let hibernated = match (datacenter.spec.hibernate, status.replicas) {
+        (true, 0) => Row::new("Hibernated", true, "Asked", "all servers have stopped"),
+        (true, _) => Row::new("Hibernated", false, "Hibernating", "the servers are stopping"),
+        (false, _) => Row::new("Hibernated", false, "Awake", "spec.hibernate is not set"),
+    };
+    let operation = outcome.rows.iter().find(|row| row.holds == Some(false) && IN_PROGRESS.contains(&row.reason));
+    let reconciling = match (&outcome.refusal, &outcome.obstacle, operation) {
+        (Some(refusal), ..) => Row::new("Reconciling", false, refusal.reason(), refusal.to_string()),
+        (None, Some((reason, message)), _) => Row::new("Reconciling", true, reason, message),
+        _ if hibernated.holds == Some(true) => Row::new("Reconciling", false, "Hibernated", &hibernated.message),
+        (.., Some(operation)) => Row::new("Reconciling", true, "Progressing", &operation.message),
+        _ if ready.holds == Some(true) => Row::new("Reconciling", false, "Settled", "all resources are up to date"),
+        _ => Row::new("Reconciling", true, "Progressing", counted(datacenter, status)),
     };
     let stalled = match stall {
         Some(refusal) => Row::new("Stalled", true, refusal.reason(), refusal.to_string()),
@@ -70,7 +80,7 @@ pub(super) fn summary(datacenter: &ConsulDatacenter, status: &ConsulDatacenterSt
     };
     let paused = datacenter.spec.paused;
     let paused = Row::new("Paused", paused, if paused { "Asked" } else { "NotAsked" }, "");
-    vec![ready, reconciling, stalled, quorum(status), leader, paused]
+    vec![ready, reconciling, stalled, quorum(datacenter, status), leader, hibernated, paused]
 }
 
 fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Row {
@@ -79,7 +89,8 @@ fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome
     if status.leader.is_none() {
         return Row::new("Ready", false, "NoLeader", format!("{counted}; no leader elected"));
     }
-    if !outcome.is_rolled_out() || quorum.voters != desired || quorum.healthy != desired {
+    let is_current = outcome.is_rolled_out() || outcome.awaits_approval && status.ready_replicas == desired;
+    if !is_current || quorum.voters != desired || quorum.healthy != desired {
         let message = format!("{counted}; {} of {desired} are healthy voters", quorum.healthy);
         return Row::new("Ready", false, "ServersMissing", message);
     }
@@ -90,15 +101,19 @@ fn counted(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> St
     format!("{} of {} servers are ready", status.ready_replicas, datacenter.spec.servers.replicas)
 }
 
-fn quorum(status: &ConsulDatacenterStatus) -> Row {
+fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> Row {
     let quorum = status.quorum.clone().unwrap_or_default();
-    let message =
+    let mut message =
         format!("{} of {} voters are healthy; quorum requires {}", quorum.healthy, quorum.voters, quorum.needed);
     let (holds, reason) = match quorum.healthy {
         healthy if healthy == quorum.voters => (Some(true), "Healthy"),
         healthy if healthy >= quorum.needed => (Some(true), "Degraded"),
+        _ if datacenter.spec.hibernate => (None, "Hibernated"),
         0 if !status.bootstrapped => (None, "Starting"),
         _ => (Some(false), "Lost"),
     };
+    if reason == "Lost" {
+        message.push_str("; if most volumes are gone for good, use spec.recovery");
+    }
     Row { type_: "QuorumHealthy", holds, reason, message }
 }

@@ -35,6 +35,11 @@ pub(super) struct FoundKeys {
     pub seal_key: Option<FoundSecret>,
     pub bootstrap_token: Option<FoundSecret>,
     pub dns_token: Option<FoundSecret>,
+    /// The Secret that `spec.tls.caSecretName` names.
+    pub own_ca: Option<FoundSecret>,
+    /// The Secret that cert-manager fills.
+    pub issued: Option<FoundSecret>,
+    pub gossip: Option<FoundSecret>,
 }
 
 /// A Secret's data, by key.
@@ -45,9 +50,19 @@ pub(super) type SecretData = BTreeMap<String, Vec<u8>>;
 pub(super) struct FoundSecret {
     pub data: SecretData,
     pub annotations: BTreeMap<String, String>,
+    pub resource_version: Option<String>,
 }
 
 impl Observed {
+    pub(super) fn pod(&self, name: &str) -> Option<&Pod> {
+        self.pods.iter().find(|pod| pod.metadata.name.as_deref() == Some(name))
+    }
+
+    /// The replica count in the StatefulSet's spec, or 0 if there is none.
+    pub(super) fn replicas(&self) -> i32 {
+        self.stateful_set.as_ref().and_then(|set| set.spec.as_ref()?.replicas).unwrap_or_default()
+    }
+
     pub(super) fn claim(&self, name: &str) -> Option<&PersistentVolumeClaim> {
         self.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name))
     }
@@ -63,6 +78,9 @@ pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Res
         seal_key: secret(&secrets, Some(names.seal_key())).await?,
         bootstrap_token: secret(&secrets, Some(names.bootstrap_token())).await?,
         dns_token: secret(&secrets, datacenter.spec.dns.enabled.then(|| names.dns_token())).await?,
+        own_ca: secret(&secrets, datacenter.spec.tls.ca_secret_name.clone()).await?,
+        issued: secret(&secrets, datacenter.spec.tls.issuer_ref.as_ref().map(|_| names.issued())).await?,
+        gossip: secret(&secrets, Some(names.gossip())).await?,
     };
     let stateful_set = Api::<StatefulSet>::namespaced(client.clone(), &names.namespace)
         .get_opt(&names.server())
@@ -82,6 +100,7 @@ async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<Fo
     let secret = secrets.get_opt(&name).await.map_err(ApiError::of("read Secret", &name))?;
     Ok(secret.map(|secret| FoundSecret {
         annotations: secret.annotations().clone(),
+        resource_version: secret.resource_version(),
         data: secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect(),
     }))
 }

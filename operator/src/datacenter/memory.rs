@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
 
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
@@ -18,6 +19,8 @@ pub(super) struct Notes {
     pub failures: u32,
     /// The digest that each object was last applied with, and the resource version that resulted, by kind and name.
     pub applied: BTreeMap<String, (String, Option<String>)>,
+    /// When a CA rotation last listed the injected pods.
+    pub stale_pods_counted_at: Option<SystemTime>,
 }
 
 impl Memory {

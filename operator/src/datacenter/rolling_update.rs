@@ -1,16 +1,21 @@
-//! Quorum-aware rolling update: replaces outdated server pods one at a time. Only [`step`] needs a client.
+//! Quorum-aware rolling update: replaces outdated server pods one at a time. Only [`evict`] needs a client.
 //!
 //! The StatefulSet controller's own rolling update checks only pods with higher ordinals. If a lower one is down, it
 //! deletes a healthy server and loses quorum. It also does not know which server is the leader.
+
+use std::time::{Duration, SystemTime};
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::PostParams;
+use lictor_crds::datacenter::UpdatePolicy;
 use serde_json::{Value, json};
 
-use super::Pass;
+use super::conditions::{self, Row};
 use super::servers::Observation;
+use super::status::Outcome;
+use super::{Pass, brief};
 
 /// Label with the revision of a pod's template.
 const REVISION: &str = "controller-revision-hash";
@@ -18,10 +23,50 @@ const REVISION: &str = "controller-revision-hash";
 /// exhausted because another server is being evicted.
 const RETRY_LATER: [u16; 3] = [404, 409, 429];
 
-/// Evicts one outdated server, if that is safe now.
-pub(super) async fn step(pass: &Pass<'_>, stateful_set: &StatefulSet) -> Result<(), kube::Error> {
-    let Some(revision) = awaited(stateful_set) else { return Ok(()) };
-    let Some(pod) = next(&pass.found.pods, revision, &pass.observation) else { return Ok(()) };
+/// Annotation of the datacenter with the revision that may be rolled out.
+const APPROVE: &str = "lictor.dev/approve";
+/// How long an updated server may take to become ready.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// The reasons of a waiting container that mean it cannot start.
+const CANNOT_START: [&str; 5] =
+    ["CrashLoopBackOff", "ImagePullBackOff", "ErrImagePull", "InvalidImageName", "CreateContainerConfigError"];
+
+/// Evicts one outdated server, if that is approved and safe now. Returns whether the servers are left alone.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> bool {
+    let Pass { datacenter, found, observation, .. } = pass;
+    let Some(revision) = outcome.stateful_set.as_ref().and_then(revision) else { return false };
+    let row = |reason, message| Row::new("RolloutComplete", reason == "Complete", reason, message);
+    let outdated = found.pods.iter().filter(|pod| is_outdated(pod, &revision)).count();
+    outcome.status.pending_revision = (outdated > 0).then(|| revision.clone());
+    let was_rolling = conditions::previous(datacenter, "RolloutComplete").is_some_and(|it| it.status == "False");
+    if outdated == 0 && (!was_rolling || outcome.is_rolled_out()) {
+        outcome.rows.push(row("Complete", format!("all servers run revision {revision}")));
+        return true;
+    }
+    let is_approved = datacenter.annotations().get(APPROVE) == Some(&revision);
+    if outdated > 0 && datacenter.spec.update_policy == UpdatePolicy::OnApproval && !is_approved {
+        outcome.awaits_approval = true;
+        outcome
+            .rows
+            .push(row("AwaitingApproval", format!("to update the servers, annotate with {APPROVE}={revision}")));
+        return true;
+    }
+    let mut updated = found.pods.iter().filter(|pod| !is_outdated(pod, &revision));
+    let missing = observation.servers.iter().find(|server| found.pod(&server.name).is_none());
+    outcome.rows.push(match (updated.find_map(|pod| failure(pod, pass.now)), missing) {
+        (Some(why), _) => row("Halted", format!("{why}; correct or revert the spec to resume")),
+        (None, Some(server)) => row("Progressing", format!("waiting for the StatefulSet to create {}", server.name)),
+        (None, None) => row("Progressing", format!("{outdated} servers do not run revision {revision} yet")),
+    });
+    if let Some(pod) = next(&found.pods, &revision, observation)
+        && let Err(error) = evict(pass, pod, &revision).await
+    {
+        outcome.obstacle = Some(("UpdateRefused", brief(&error)));
+    }
+    false
+}
+
+pub(super) async fn evict(pass: &Pass<'_>, pod: &Pod, revision: &str) -> Result<(), kube::Error> {
     let name = pod.name_any();
     // Not `Api::evict`: it misspells `deleteOptions`, so the API server would ignore the precondition.
     let eviction = json!({
@@ -40,11 +85,25 @@ pub(super) async fn step(pass: &Pass<'_>, stateful_set: &StatefulSet) -> Result<
     Ok(())
 }
 
-/// The target revision, while an update is in progress.
-fn awaited(stateful_set: &StatefulSet) -> Option<&str> {
-    let (spec, status) = (stateful_set.spec.as_ref()?, stateful_set.status.as_ref()?);
-    let is_current = status.observed_generation == stateful_set.metadata.generation;
-    status.update_revision.as_deref().filter(|_| is_current && status.updated_replicas != spec.replicas)
+/// The revision of the pod template, once the StatefulSet controller has seen it.
+fn revision(stateful_set: &StatefulSet) -> Option<String> {
+    let status = stateful_set.status.as_ref()?;
+    status.update_revision.clone().filter(|_| status.observed_generation == stateful_set.metadata.generation)
+}
+
+fn is_outdated(pod: &Pod, revision: &str) -> bool {
+    pod.labels().get(REVISION).is_none_or(|of| of != revision)
+}
+
+/// Why an updated pod is not expected to become ready.
+fn failure(pod: &Pod, now: SystemTime) -> Option<String> {
+    let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let mut reasons = containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
+    if let Some(reason) = reasons.find(|reason| CANNOT_START.contains(reason)) {
+        return Some(format!("{} cannot start: {reason}", pod.name_any()));
+    }
+    let is_late = SystemTime::from(pod.creation_timestamp()?.0) + START_TIMEOUT < now;
+    (is_late && !is_ready(pod)).then(|| format!("{} is not ready after {START_TIMEOUT:?}", pod.name_any()))
 }
 
 /// Picks the pod to replace: an unhealthy one first, then, while all servers are healthy voters, the followers, and
@@ -53,7 +112,7 @@ fn next<'a>(pods: &'a [Pod], revision: &str, observation: &Observation) -> Optio
     if pods.len() != observation.servers.len() || pods.iter().any(|pod| pod.metadata.deletion_timestamp.is_some()) {
         return None; // The previous pod has not been replaced yet.
     }
-    let is_outdated = |pod: &&Pod| pod.labels().get(REVISION).is_none_or(|of| of != revision);
+    let is_outdated = |pod: &&Pod| is_outdated(pod, revision);
     let unready = pods.iter().filter(|pod| !is_ready(pod)).count();
     // A server that fails its probe may still vote, and quorum may need it while another server is down.
     let is_of_no_use = |pod: &&Pod| !is_ready(pod) && (unready == 1 || !observation.follows(&pod.name_any()));
@@ -67,7 +126,7 @@ fn next<'a>(pods: &'a [Pod], revision: &str, observation: &Observation) -> Optio
     pods.iter().filter(is_outdated).max_by_key(|pod| (is_follower(&pod.name_any()), pod.name_any()))
 }
 
-fn is_ready(pod: &Pod) -> bool {
+pub(super) fn is_ready(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

@@ -19,6 +19,15 @@ use crate::names::Names;
 
 /// Field manager for the status, separate from the one for all other resources.
 const STATUS_MANAGER: &str = "lictor-operator-status";
+/// The status fields that the CRD of 0.1.0 has.
+const FIRST_FIELDS: &str =
+    "observedGeneration replicas readyReplicas selector bootstrapped leader quorum members serverCa conditions";
+/// The conditions whose every change of reason is an Event. A scale-in publishes its steps itself.
+const OPERATIONS: [&str; 5] =
+    ["ScaleOperationComplete", "RolloutComplete", "TLSReady", "GossipConverged", "Hibernated"];
+/// The reasons of conditions that a user should act on.
+const WARNINGS: &str =
+    "PassFailed UpdateRefused AclSyncFailed GrowthRefused AliasTaken Halted ScaleInBlocked CaUnusable CaExpiring";
 
 /// The result of a reconcile, from which the status is computed.
 #[derive(Default)]
@@ -28,6 +37,8 @@ pub(super) struct Outcome {
     /// The reason and message of a step that failed without failing the reconcile.
     pub obstacle: Option<(&'static str, String)>,
     pub stateful_set: Option<StatefulSet>,
+    /// Whether outdated servers keep running until a user approves the update.
+    pub awaits_approval: bool,
     /// The conditions of single operations. One that is absent keeps its previous value.
     pub rows: Vec<Row>,
     /// The previous status, with the fields that the steps have changed.
@@ -88,9 +99,10 @@ pub(super) fn failed(datacenter: &ConsulDatacenter, why: String, now: SystemTime
     status
 }
 
-/// Whether the datacenter is ready and no operation is in progress.
+/// Whether the datacenter can change only through its spec, a user or a failure.
 pub(super) fn is_settled(status: &ConsulDatacenterStatus) -> bool {
-    status.conditions.iter().any(|condition| condition.type_ == "Reconciling" && condition.reason == "Settled")
+    status.conditions.iter().any(|condition| condition.type_ == "Reconciling" && condition.status == "False")
+        && !status.conditions.iter().any(|condition| condition.type_ == "QuorumHealthy" && condition.status == "False")
 }
 
 /// Writes the status if it changed, and publishes an Event for each transition that a user would want to find later.
@@ -102,7 +114,7 @@ pub(super) async fn report(
     if datacenter.status.as_ref() == Some(&status) {
         return Ok(());
     }
-    let patch = json!({
+    let mut patch = json!({
         "apiVersion": ConsulDatacenter::api_version(&()),
         "kind": ConsulDatacenter::kind(&()),
         "metadata": { "name": datacenter.name_any() },
@@ -110,18 +122,34 @@ pub(super) async fn report(
     });
     let datacenters = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &Names::of(datacenter).namespace);
     let params = PatchParams::apply(STATUS_MANAGER).force();
-    datacenters.patch_status(&datacenter.name_any(), &params, &Patch::Apply(&patch)).await?;
-    let regarding = datacenter.object_ref(&());
+    let (name, regarding) = (datacenter.name_any(), datacenter.object_ref(&()));
+    match datacenters.patch_status(&name, &params, &Patch::Apply(&patch)).await {
+        // `helm upgrade` does not upgrade CRDs, and the servers must be reconciled until someone does.
+        Err(kube::Error::Api(error)) if error.message.contains("field not declared in schema") => {
+            if let Some(fields) = patch["status"].as_object_mut() {
+                fields.retain(|field, _| FIRST_FIELDS.split(' ').any(|known| known == field));
+            }
+            datacenters.patch_status(&name, &params, &Patch::Apply(&patch)).await?;
+            let note = "the ConsulDatacenter CRD is older than the operator: apply the chart's crds/ to use new fields";
+            context.events.warning(&regarding, "CrdOutdated", note).await;
+        }
+        patched => drop(patched?),
+    }
     for Condition { type_, status, reason, message, .. } in &status.conditions {
-        if conditions::previous(datacenter, type_).is_some_and(|before| before.reason == *reason) {
+        let before = conditions::previous(datacenter, type_);
+        if before.is_some_and(|before| before.reason == *reason) {
             continue;
         }
-        match (type_.as_str(), status.as_str(), reason.as_str()) {
-            ("Ready", "True", _) => context.events.normal(&regarding, "Ready", message).await,
-            ("QuorumHealthy", "False", _) => context.events.warning(&regarding, "QuorumLost", message).await,
-            ("Stalled", "True", _) | (_, _, "PassFailed" | "UpdateRefused" | "AclSyncFailed" | "GrowthRefused") => {
-                context.events.warning(&regarding, reason, message).await;
+        let is_operation = OPERATIONS.contains(&type_.as_str()) && before.is_some() && reason != "ScalingIn";
+        match (type_.as_str(), status.as_str()) {
+            ("Ready", "True") => context.events.normal(&regarding, "Ready", message).await,
+            ("QuorumHealthy", "False") => context.events.warning(&regarding, "QuorumLost", message).await,
+            ("Stalled", "True") => context.events.warning(&regarding, reason, message).await,
+            _ if WARNINGS.split(' ').any(|it| it == reason) => {
+                context.events.warning(&regarding, reason, message).await
             }
+            (_, "True") if is_operation => context.events.normal(&regarding, type_, message).await,
+            _ if is_operation => context.events.normal(&regarding, reason, message).await,
             _ => {}
         }
     }

@@ -1,9 +1,14 @@
 //! Reconcile tests against a fake API server and fake Lictor servers.
 
 mod access;
+mod crashes;
+mod customization;
 mod fake_servers;
 mod platforms;
+mod recovery;
 mod rollout;
+mod rotation;
+mod scale;
 mod world;
 
 use serde_json::{Value, json};

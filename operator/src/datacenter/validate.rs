@@ -23,6 +23,15 @@ pub(crate) enum ValidationError {
         /// What regenerating it would break.
         consequence: &'static str,
     },
+    /// `spec.servers.podTemplate` is invalid.
+    #[error("invalid spec.servers.podTemplate: {0}")]
+    InvalidPodTemplate(String),
+    /// `spec.servers.extraConfig` is invalid.
+    #[error("invalid spec.servers.extraConfig: {0}")]
+    InvalidConfig(String),
+    /// An alias has the name of another Service of the datacenter.
+    #[error("invalid spec.expose.aliases: the operator uses the name {0} for another Service")]
+    InvalidAlias(String),
 }
 
 impl ValidationError {
@@ -31,14 +40,22 @@ impl ValidationError {
         match self {
             Self::Paused => "Paused",
             Self::KeyLost { .. } => "KeyLost",
+            Self::InvalidPodTemplate(_) => "InvalidPodTemplate",
+            Self::InvalidConfig(_) => "InvalidConfig",
+            Self::InvalidAlias(_) => "InvalidAlias",
         }
     }
 }
 
-/// Checks that the datacenter is not paused and has not lost a key.
+/// Checks that the datacenter is not paused, has valid aliases and has not lost a key.
 pub(super) fn validate(datacenter: &ConsulDatacenter, found: &Observed) -> Result<(), ValidationError> {
     if datacenter.spec.paused {
         return Err(ValidationError::Paused);
+    }
+    let names = Names::of(datacenter);
+    let own = [names.server(), names.client(), names.dns()];
+    if let Some(alias) = datacenter.spec.expose.aliases.iter().find(|alias| own.contains(alias)) {
+        return Err(ValidationError::InvalidAlias(alias.clone()));
     }
     let bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
     // Keys are created before the first volume, so a volume implies keys, possibly of an earlier resource with this
@@ -47,7 +64,6 @@ pub(super) fn validate(datacenter: &ConsulDatacenter, found: &Observed) -> Resul
     if !bootstrapped && !has_volumes {
         return Ok(());
     }
-    let names = Names::of(datacenter);
     let needed = [
         (found.keys.seal_key.is_none(), names.seal_key(), "the servers cannot decrypt their state with a new key"),
         (found.keys.server_ca.is_none(), names.server_ca(), "agents would not trust a new CA"),

@@ -176,6 +176,9 @@ fn identify<'a>(
     surroundings: &Surroundings<'a>,
     datacenter: &'a ConsulDatacenter,
 ) -> Result<Injection<'a>, AdmissionError> {
+    if datacenter.spec.hibernate {
+        return Err(AdmissionError::Hibernated { datacenter: full_name(datacenter) });
+    }
     let (account, naming, namespace) = (service_account(spec), datacenter.spec.naming(), surroundings.namespace);
     if account == "default" && naming == Naming::ServiceAccount {
         return Err(AdmissionError::DefaultAccount);

@@ -27,6 +27,8 @@ pub(crate) enum AdmissionError {
     Ambiguous { there: String },
     #[error("ConsulDatacenter {datacenter} is not ready: it has no server CA yet; the pod's controller will retry")]
     NotReady { datacenter: String },
+    #[error("ConsulDatacenter {datacenter} hibernates, so no sidecar can start: set its spec.hibernate to false")]
+    Hibernated { datacenter: String },
     #[error(
         "namespace {namespace:?} may not join ConsulDatacenter {datacenter}: add it to spec.inject.namespaces, select it with spec.inject.namespaceSelector, or add {binding} to spec.inject.bindings"
     )]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cluster;
 use crate::datacenter::keys::Keys;
-use crate::names::{DNS_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 
 /// Mount paths in the server container. They cannot be under `/lictor`, which is the binary.
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/lictor/config";
@@ -24,23 +24,35 @@ const LOGIN_FILE: &str = "kubernetes-login.json";
 const ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The agent configuration that a server reads at startup.
-pub(super) fn server(datacenter: &ConsulDatacenter) -> ConfigMap {
+pub(super) fn server(datacenter: &ConsulDatacenter, servers: i32) -> ConfigMap {
     let names = Names::of(datacenter);
-    let replicas = datacenter.spec.servers.replicas;
+    // The count is even only in the middle of a scale-in.
+    let replicas = servers | 1;
     let addresses: Vec<_> = (0..replicas).map(|ordinal| format!("{}:{RPC_PORT}", names.pod_host(ordinal))).collect();
     let mut content = settings(datacenter);
     content["bootstrap_expect"] = json!(replicas);
     content["server_addresses"] = json!(addresses);
-    config_map(datacenter, names.server_config(), "server.json", &content)
+    let mut config_map = config_map(datacenter, names.server_config(), "server.json", &content);
+    if let Some(extra) = &datacenter.spec.servers.extra_config {
+        // Files are read in lexical order, so the operator's settings win. The HCL parser also reads JSON.
+        config_map.data.get_or_insert_default().insert("extra.hcl".to_owned(), extra.clone());
+    }
+    config_map
 }
 
 /// A digest of everything that a server reads only at startup. It is part of the pod template, so a change starts a
 /// rolling update. It omits the list of servers: a member of a cluster learns that from Raft.
 pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys) -> String {
-    crate::datacenter::digest(&json!([settings(datacenter), keys.dns_token]))
+    crate::datacenter::digest(&json!([
+        settings(datacenter),
+        datacenter.spec.servers.extra_config,
+        keys.dns_token,
+        keys.restarts
+    ]))
 }
 
-fn settings(datacenter: &ConsulDatacenter) -> Value {
+/// The configuration that all servers share.
+pub(super) fn settings(datacenter: &ConsulDatacenter) -> Value {
     let (spec, any) = (&datacenter.spec, cluster::current().any_address());
     let mut settings = json!({
         "server": true,
@@ -48,7 +60,7 @@ fn settings(datacenter: &ConsulDatacenter) -> Value {
         "bind_addr": any,
         "client_addr": "127.0.0.1",
         "addresses": { "https": any },
-        "ports": { "http": 8500, "https": HTTPS_PORT, "dns": DNS_PORT, "server": RPC_PORT },
+        "ports": { "http": HTTP_PORT, "https": HTTPS_PORT, "dns": DNS_PORT, "server": RPC_PORT },
         "tls": { "defaults": {
             "ca_file": format!("{TLS_DIRECTORY}/ca.crt"),
             "cert_file": format!("{TLS_DIRECTORY}/tls.crt"),
@@ -64,6 +76,12 @@ fn settings(datacenter: &ConsulDatacenter) -> Value {
     // Without this key, intentions default to the ACL policy.
     if (spec.acl.default_policy, spec.acl.default_intention) != (Decision::Deny, Decision::Deny) {
         settings["default_intention_policy"] = json!(spec.acl.default_intention);
+    }
+    if spec.expose.http {
+        settings["addresses"]["http"] = json!(any);
+    }
+    if spec.expose.ui {
+        settings["ui_config"] = json!({ "enabled": true });
     }
     if spec.dns.enabled {
         settings["addresses"]["dns"] = json!(any);

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use lictor_crds::datacenter::ConsulDatacenter;
 
-use crate::names::{DNS_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 
 /// LAN and WAN gossip ports. Gossip uses both TCP and UDP.
 const GOSSIP_PORTS: [i32; 2] = [8301, 8302];
@@ -31,7 +31,7 @@ pub(super) fn disruption_budget(datacenter: &ConsulDatacenter) -> PodDisruptionB
 }
 
 /// Opens gossip to servers only, and RPC to servers and to namespaces that allow injection. HTTPS is open to all,
-/// because it requires an ACL token, and so is DNS if the spec enables it.
+/// because it requires an ACL token, and so are HTTP and DNS if the spec enables them.
 ///
 /// Egress stays open: servers talk to the API server, whose address no policy can select.
 pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
@@ -58,6 +58,7 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
     };
     let gossip = GOSSIP_PORTS.iter().flat_map(|number| [port(*number, "TCP"), port(*number, "UDP")]).collect();
     let mut public = vec![port(HTTPS_PORT, "TCP")];
+    public.extend(datacenter.spec.expose.http.then(|| port(HTTP_PORT, "TCP")));
     if datacenter.spec.dns.enabled {
         public.extend([port(DNS_PORT, "TCP"), port(DNS_PORT, "UDP")]);
     }

@@ -25,7 +25,8 @@ use super::config::{
 };
 use crate::cluster;
 use crate::container::{BINARY, USER_ID, confined, field, port};
-use crate::names::{DNS_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::datacenter::validate::ValidationError;
+use crate::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 use crate::settings::OperatorSettings;
 
 /// File mode of mounted Secrets: readable only by the owner and the servers' group.
@@ -42,9 +43,9 @@ const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi"
 /// Builds the servers' StatefulSet. `existing` supplies the immutable claim size.
 pub(super) fn stateful_set(
     datacenter: &ConsulDatacenter,
-    settings: &OperatorSettings,
+    template: PodTemplateSpec,
+    replicas: i32,
     existing: Option<&StatefulSet>,
-    config_digest: String,
 ) -> StatefulSet {
     let names = Names::of(datacenter);
     let when_deleted = match datacenter.spec.deletion_policy {
@@ -55,21 +56,14 @@ pub(super) fn stateful_set(
         metadata: owned_metadata(datacenter, names.server()),
         spec: Some(StatefulSetSpec {
             service_name: Some(names.server()),
-            replicas: Some(datacenter.spec.servers.replicas),
+            replicas: Some(replicas),
             pod_management_policy: Some("Parallel".to_owned()),
             update_strategy: Some(StatefulSetUpdateStrategy {
                 type_: Some("OnDelete".to_owned()),
                 ..StatefulSetUpdateStrategy::default()
             }),
             selector: LabelSelector { match_labels: Some(names.selector()), ..LabelSelector::default() },
-            template: PodTemplateSpec {
-                metadata: Some(ObjectMeta {
-                    labels: Some(names.labels()),
-                    annotations: Some(BTreeMap::from([(CONFIG_DIGEST.to_owned(), config_digest)])),
-                    ..ObjectMeta::default()
-                }),
-                spec: Some(pod(datacenter, settings, &names)),
-            },
+            template,
             volume_claim_templates: Some(vec![claim(datacenter, &names, existing)]),
             persistent_volume_claim_retention_policy: Some(StatefulSetPersistentVolumeClaimRetentionPolicy {
                 when_deleted: Some(when_deleted.to_owned()),
@@ -78,6 +72,24 @@ pub(super) fn stateful_set(
             ..StatefulSetSpec::default()
         }),
         ..StatefulSet::default()
+    }
+}
+
+/// Builds the servers' pod template, with the spec's patch.
+pub(super) fn template(
+    datacenter: &ConsulDatacenter,
+    settings: &OperatorSettings,
+    config_digest: String,
+) -> Result<PodTemplateSpec, ValidationError> {
+    let names = Names::of(datacenter);
+    let annotations = Some(BTreeMap::from([(CONFIG_DIGEST.to_owned(), config_digest)]));
+    let template = PodTemplateSpec {
+        metadata: Some(ObjectMeta { labels: Some(names.labels()), annotations, ..ObjectMeta::default() }),
+        spec: Some(pod(datacenter, settings, &names)),
+    };
+    match &datacenter.spec.servers.pod_template {
+        Some(patch) => super::pod_template::merged(&template, patch).map_err(ValidationError::InvalidPodTemplate),
+        None => Ok(template),
     }
 }
 
@@ -189,6 +201,7 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
         ]),
         ..Container::default()
     };
+    container.ports.get_or_insert_default().extend(datacenter.spec.expose.http.then(|| port("http", HTTP_PORT)));
     if datacenter.spec.dns.enabled {
         container.args.get_or_insert_default().push(format!("-config-dir={DNS_CONFIG_DIRECTORY}"));
         container.volume_mounts.get_or_insert_default().push(mount("dns-config", DNS_CONFIG_DIRECTORY, true));

@@ -19,12 +19,13 @@ pub(super) const CORE: &str = "/api/v1/namespaces/consul";
 pub(super) const STATEFUL_SET: &str = "/apis/apps/v1/namespaces/consul/statefulsets/dc1-server";
 pub(super) const RESOURCE: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
 pub(super) const BINDING: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/lictor-tokenreview";
+pub(super) const WORKLOAD: &str = "/api/v1/namespaces/apps/pods/web";
 /// An image that never starts.
 pub(super) const BAD_IMAGE: &str = "bad:1";
 /// How much time passes in one tick.
 const TICK: Duration = Duration::from_secs(20);
 /// More ticks than any operation needs.
-const TICKS_MAX: usize = 40;
+pub(super) const TICKS_MAX: usize = 40;
 
 pub(super) struct TestClock(Mutex<SystemTime>);
 
@@ -69,6 +70,12 @@ impl World {
         world
     }
 
+    /// Replaces the operator with one that remembers nothing and generates other keys.
+    pub(super) fn restart_operator(&mut self) {
+        self.api.kill_after(None);
+        self.context = context(&self.api, &self.servers, &self.clock, 8);
+    }
+
     /// Reconciles once.
     pub(super) async fn pass(&self) -> Result<Action, Error> {
         let datacenter = serde_json::from_value(self.resource()).expect("a legal resource");
@@ -110,6 +117,7 @@ impl World {
                 _ => {}
             }
         }
+        self.run_jobs();
         self.servers.tick();
         let (mut ready, mut updated) = (0, 0);
         for ordinal in 0..replicas {
@@ -119,6 +127,10 @@ impl World {
             updated += i32::from(object["metadata"]["labels"]["controller-revision-hash"] == revision);
             object["status"] =
                 json!({ "conditions": [{ "type": "Ready", "status": if is_ready { "True" } else { "False" } }] });
+            if object["spec"]["containers"][0]["image"] == BAD_IMAGE {
+                let waiting = json!({ "waiting": { "reason": "ImagePullBackOff" } });
+                object["status"]["containerStatuses"] = json!([{ "name": "server", "state": waiting }]);
+            }
             self.api.hold(&pod(ordinal), object);
         }
         set["status"] = json!({
@@ -126,6 +138,41 @@ impl World {
             "observedGeneration": set["metadata"]["generation"],
         });
         self.api.hold(STATEFUL_SET, set);
+    }
+
+    fn run_jobs(&self) {
+        for (path, job) in self.api.objects() {
+            if path.contains("/jobs/") && job["status"].is_null() {
+                assert!((0..7).all(|ordinal| self.api.object(&pod(ordinal)).is_none()), "a server still runs");
+                let claim =
+                    job["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"].as_str();
+                let ordinal = claim.and_then(|name| name.strip_prefix("data-dc1-server-")?.parse().ok());
+                let type_ =
+                    if self.servers().recover(ordinal.expect("a server's claim")) { "Complete" } else { "Failed" };
+                self.patch(&path, json!({ "status": { "conditions": [{ "type": type_, "status": "True" }] } }));
+            }
+        }
+    }
+
+    /// Deletes a server's claim and pod. It comes back with an empty volume.
+    pub(super) fn lose_volume(&self, ordinal: i64) {
+        self.api.lose(&claim(ordinal));
+        self.api.lose(&pod(ordinal));
+    }
+
+    /// Creates or recreates an injected pod, which gets the CAs in the status.
+    pub(super) fn admit_workload(&self) {
+        let sidecar = json!({
+            "name": "lictor-sidecar",
+            "args": ["sidecar", "-server-address=dc1-server.consul.svc.cluster.local:8300"],
+            "env": [{ "name": "LICTOR_CA_PEM", "value": self.status()["serverCa"] }],
+        });
+        let metadata = json!({ "name": "web", "labels": { "lictor.dev/injected": "true" } });
+        self.api.hold(WORKLOAD, json!({ "metadata": metadata, "spec": { "initContainers": [sidecar] } }));
+    }
+
+    pub(super) fn now(&self) -> SystemTime {
+        self.clock.now()
     }
 
     fn create_pod(&self, set: &Value, ordinal: i64, revision: &str) {

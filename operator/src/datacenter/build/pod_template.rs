@@ -1,0 +1,101 @@
+//! Merges `spec.servers.podTemplate` over the operator's pod template.
+
+use k8s_openapi::api::core::v1::PodTemplateSpec;
+use serde_json::{Value, json};
+
+/// The lists that Kubernetes merges by a key of their items. Any other list is replaced.
+const MERGE_KEYS: [(&str, &str); 9] = [
+    ("containers", "name"),
+    ("initContainers", "name"),
+    ("env", "name"),
+    ("volumes", "name"),
+    ("imagePullSecrets", "name"),
+    ("volumeMounts", "mountPath"),
+    ("ports", "containerPort"),
+    ("hostAliases", "ip"),
+    ("topologySpreadConstraints", "topologyKey"),
+];
+
+/// Returns the merged template. The error names the field that is unknown or belongs to the operator.
+pub(super) fn merged(base: &PodTemplateSpec, patch: &Value) -> Result<PodTemplateSpec, String> {
+    let base = json!(base);
+    let mut merged = base.clone();
+    merge(&mut merged, patch, "");
+    let template: PodTemplateSpec = serde_json::from_value(merged.clone()).map_err(|error| error.to_string())?;
+    if let Some(path) = unknown_field(&merged, &json!(template)) {
+        return Err(format!("{} is not a field of a pod template", path.trim_start_matches('.')));
+    }
+    if let Some(other) = template.spec.iter().flat_map(|pod| &pod.containers).find(|it| it.image.is_none()) {
+        return Err(format!("container {:?} has no image; the servers' container is named \"server\"", other.name));
+    }
+    match changed_field(&base, &merged) {
+        Some(field) => Err(format!("{field} is set by the operator")),
+        None => Ok(template),
+    }
+}
+
+fn merge(into: &mut Value, patch: &Value, field: &str) {
+    let key = MERGE_KEYS.iter().find(|(list, _)| *list == field).map(|(_, key)| *key);
+    match (into, patch, key) {
+        (Value::Object(into), Value::Object(patch), _) => {
+            for (field, value) in patch {
+                match value {
+                    Value::Null => drop(into.remove(field)),
+                    value => merge(into.entry(field).or_insert_with(|| json!({})), value, field),
+                }
+            }
+        }
+        (Value::Array(into), Value::Array(patch), Some(key)) => {
+            for item in patch {
+                match into.iter_mut().find(|existing| existing[key] == item[key]) {
+                    Some(existing) => merge(existing, item, ""),
+                    None => into.push(item.clone()),
+                }
+            }
+        }
+        (into, patch, _) => into.clone_from(patch),
+    }
+}
+
+/// The path of the first field that decoding dropped.
+fn unknown_field(given: &Value, decoded: &Value) -> Option<String> {
+    match given {
+        Value::Object(fields) => fields.iter().filter(|(_, value)| !value.is_null()).find_map(|(field, value)| {
+            let below = decoded.get(field).map_or(Some(String::new()), |decoded| unknown_field(value, decoded))?;
+            Some(format!(".{field}{below}"))
+        }),
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .find_map(|(index, item)| Some(format!("[{index}]{}", unknown_field(item, &decoded[index])?))),
+        _ => None,
+    }
+}
+
+/// The first field that the servers or the operator depend on, and that the patch changed.
+fn changed_field(base: &Value, merged: &Value) -> Option<String> {
+    let (pod, server) = ("/spec", "/spec/containers/0");
+    let differs = |path: &str| base.pointer(path) != merged.pointer(path);
+    let of_pod = ["serviceAccountName", "serviceAccount", "automountServiceAccountToken", "hostname", "subdomain"];
+    let fields =
+        of_pod.map(|field| (pod, field)).into_iter().chain(["image", "command", "args"].map(|it| (server, it)));
+    let mut changed: Vec<String> = fields.map(|(at, field)| format!("{at}/{field}")).filter(|it| differs(it)).collect();
+    for map in ["labels", "annotations"] {
+        let ours = base["metadata"][map].as_object().into_iter().flatten();
+        let keys = ours.filter(|(key, value)| merged["metadata"][map][key.as_str()] != **value);
+        changed.extend(keys.map(|(key, _)| format!("/metadata/{map}[{key}]")));
+    }
+    for (at, list) in [(pod, "volumes"), (server, "volumeMounts"), (server, "env"), (server, "ports")] {
+        let items = |template: &Value| template.pointer(&format!("{at}/{list}"))?.as_array().cloned();
+        let kept = items(merged).unwrap_or_default();
+        let lost = items(base).unwrap_or_default().into_iter().filter(|item| !kept.contains(item));
+        changed.extend(lost.map(|item| format!("{at}/{list}[{}]", item["name"].as_str().unwrap_or_default())));
+    }
+    // The StatefulSet would silently replace such a volume with the claim.
+    if merged["spec"]["volumes"].as_array().is_some_and(|all| all.iter().any(|volume| volume["name"] == "data")) {
+        changed.push("/spec/volumes[data]".to_owned());
+    }
+    let path = changed.into_iter().next()?.replace("/0/", "[server]/");
+    let (fields, key) = path.split_at(path.rfind('[').filter(|_| path.ends_with(']')).unwrap_or(path.len()));
+    Some(format!("{}{key}", fields.trim_start_matches('/').replace('/', ".")))
+}

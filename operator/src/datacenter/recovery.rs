@@ -1,0 +1,167 @@
+//! Recovers a lost quorum from one surviving server, when the spec confirms the status's challenge.
+//!
+//! ```text
+//! challenge ─confirmed and checked─> Stopping ─no pods─> Recovering ─the Job succeeded─> Rebuilding ─no other claims─> done
+//! ```
+//!
+//! Invariants
+//! - A phase acts only after it has been stored in the status.
+//! - No volume is deleted before the survivor has become the only voter.
+//! - A challenge counts once, also if the attempt is refused or fails.
+
+use futures_util::future::join_all;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::ResourceExt;
+use kube::api::{DeleteParams, PostParams};
+use lictor_crds::datacenter::{ConsulDatacenter, RecoveryPhase, RecoveryStatus};
+use serde_json::json;
+
+use super::apply::same_uid;
+use super::rolling_update::is_ready;
+use super::servers::Servers;
+use super::status::Outcome;
+use super::{ApiError, Pass, build, digest, whole_second};
+
+/// What a running server with Raft data reports.
+struct Survivor {
+    name: String,
+    /// The voters in its configuration.
+    voters: usize,
+    /// Term and index of its last log entry, if it can authorize that request.
+    last_entry: Option<(u64, u64)>,
+}
+
+/// Whether a recovery is in progress, so that no server may run.
+pub(super) fn is_active(datacenter: &ConsulDatacenter) -> bool {
+    datacenter.status.as_ref().and_then(|status| status.recovery.as_ref()?.phase).is_some()
+}
+
+/// Offers a challenge while the quorum is lost, or takes one step of a confirmed recovery.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), ApiError> {
+    let mut state = outcome.status.recovery.clone().unwrap_or_default();
+    let stepped = match state.phase {
+        None => await_confirmation(pass, &mut state).await.map(|()| None),
+        Some(RecoveryPhase::Stopping) => stop(pass, &mut state).map(Some),
+        Some(RecoveryPhase::Recovering) => run_job(pass, &mut state).await?.map(Some),
+        Some(RecoveryPhase::Rebuilding) => Ok(Some(rebuild(pass, &mut state).await?)),
+    };
+    match stepped {
+        Ok(None) => {}
+        Ok(Some(note)) => {
+            pass.normal("Recovering", &note).await;
+            outcome.obstacle = Some(("Recovering", note));
+        }
+        Err(why) => {
+            pass.warning("RecoveryFailed", &why).await;
+            state = RecoveryStatus { challenge: None, phase: None, last_failure: Some(why), ..state };
+        }
+    }
+    outcome.status.recovery = Some(state).filter(|state| *state != RecoveryStatus::default());
+    Ok(())
+}
+
+async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<(), String> {
+    let Pass { datacenter, found, observation, .. } = pass;
+    // A ready pod knows a leader even if the operator cannot reach it.
+    let has_leader = observation.servers.iter().any(|server| server.has_leader) || found.pods.iter().any(is_ready);
+    let has_bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
+    let is_lost = has_bootstrapped && !has_leader && !datacenter.spec.hibernate;
+    let confirmed = datacenter.spec.recovery.as_ref().filter(|spec| state.challenge.as_ref() == Some(&spec.confirm));
+    let (Some(spec), Some(servers)) = (confirmed, &pass.servers) else {
+        state.challenge = is_lost.then(|| state.challenge.take().unwrap_or_else(|| pass.context.random.uuid()));
+        return Ok(());
+    };
+    let refused = |why: String| format!("refused to recover from {}: {why}", spec.from_member);
+    if has_leader {
+        return Err(refused("the servers have a leader".to_owned()));
+    }
+    let survivors = join_all((0..pass.size).map(|ordinal| survivor(servers, ordinal))).await;
+    check(&spec.from_member, &survivors.into_iter().flatten().collect::<Vec<_>>()).map_err(refused)?;
+    (state.phase, state.last_failure) = (Some(RecoveryPhase::Stopping), None);
+    state.from_member = Some(spec.from_member.clone());
+    Ok(())
+}
+
+async fn survivor(servers: &Servers<'_>, ordinal: i32) -> Option<Survivor> {
+    // A server with an empty volume knows no peers.
+    let voters = servers.get(ordinal, "/v1/status/peers").await.ok()?.as_array().map(Vec::len).filter(|it| *it > 0)?;
+    let last_entry = servers.get(ordinal, "/v1/agent/self").await.ok().and_then(|agent| {
+        let number = |key: &str| agent["Stats"]["raft"][key].as_str()?.parse::<u64>().ok();
+        number("last_log_term").zip(number("last_log_index"))
+    });
+    Some(Survivor { name: servers.names.pod(ordinal), voters, last_entry })
+}
+
+fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {
+    let names = survivors.iter().map(|survivor| survivor.name.as_str()).collect::<Vec<_>>().join(", ");
+    let Some(chosen) = survivors.iter().find(|survivor| survivor.name == name) else {
+        return Err(format!("it does not respond or has no data; the servers that do are [{names}]"));
+    };
+    if survivors.len() > chosen.voters / 2 {
+        return Err(format!("[{names}] are a quorum and need no recovery; check the network between them"));
+    }
+    let newer = survivors.iter().find(|other| chosen.last_entry < other.last_entry);
+    newer.map_or(Ok(()), |newer| Err(format!("{} has newer data; recover from it instead", newer.name)))
+}
+
+fn stop(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, String> {
+    if pass.datacenter.spec.recovery.as_ref().map(|spec| &spec.confirm) != state.challenge.as_ref() {
+        return Err("the recovery was cancelled before it changed any data".to_owned());
+    }
+    if pass.found.replicas() > 0 || !pass.found.pods.is_empty() {
+        return Ok("stopping all servers; force-delete a pod whose node is gone".to_owned());
+    }
+    state.phase = Some(RecoveryPhase::Recovering);
+    Ok("all servers have stopped".to_owned())
+}
+
+/// The inner error ends the recovery.
+async fn run_job(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<Result<String, String>, ApiError> {
+    let (jobs, name, member) = (pass.api::<Job>(), job_name(pass, state), member(state));
+    let Some(job) = jobs.get_opt(&name).await.map_err(ApiError::of("read Job", &name))? else {
+        let job = build::recovery_job(pass.datacenter, &pass.found, name.clone(), &format!("data-{member}"));
+        jobs.create(&PostParams::default(), &job).await.map_err(ApiError::of("create Job", &name))?;
+        return Ok(Ok(format!("Job {name} is making {member} the only voter")));
+    };
+    let conditions = job.status.and_then(|status| status.conditions).unwrap_or_default();
+    let holds = |type_: &str| conditions.iter().any(|condition| condition.type_ == type_ && condition.status == "True");
+    if holds("Failed") {
+        return Ok(Err(format!("Job {name} failed, and no volume was deleted; see `kubectl logs job/{name}`")));
+    }
+    if !holds("Complete") {
+        return Ok(Ok(format!("Job {name} is making {member} the only voter")));
+    }
+    state.phase = Some(RecoveryPhase::Rebuilding);
+    Ok(Ok(format!("{member} is the only voter")))
+}
+
+async fn rebuild(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, ApiError> {
+    let (name, kept) = (job_name(pass, state), format!("data-{}", member(state)));
+    // The Job's finished pod would block a later deletion of the claim.
+    match pass.api::<Job>().delete(&name, &DeleteParams::background()).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => {}
+        deleted => drop(deleted.map_err(ApiError::of("delete Job", &name))?),
+    }
+    let prefix = format!("data-{}-", pass.names.server());
+    let is_lost = |claim: &&PersistentVolumeClaim| claim.name_any().starts_with(&prefix) && claim.name_any() != kept;
+    let others: Vec<_> = pass.found.claims.iter().filter(is_lost).collect();
+    for claim in others.iter().filter(|claim| claim.metadata.deletion_timestamp.is_none()) {
+        let deleted = pass.api::<PersistentVolumeClaim>().delete(&claim.name_any(), &same_uid(claim.uid())).await;
+        deleted.map_err(ApiError::of("delete PersistentVolumeClaim", &claim.name_any()))?;
+    }
+    if !others.is_empty() {
+        return Ok("deleting the volumes of the other servers".to_owned());
+    }
+    (state.phase, state.challenge, state.recovered_at) = (None, None, Some(whole_second(pass.now).to_string()));
+    Ok(format!("recovered from {}; starting the servers", member(state)))
+}
+
+/// The name depends on the challenge, so each recovery runs its Job once.
+fn job_name(pass: &Pass<'_>, state: &RecoveryStatus) -> String {
+    format!("{}-recover-{}", pass.names.name, &digest(&json!(state.challenge))[..8])
+}
+
+fn member(state: &RecoveryStatus) -> String {
+    state.from_member.clone().unwrap_or_default()
+}
