@@ -68,10 +68,26 @@ impl Servers<'_> {
                     let peers = serde_json::from_value(configuration["Servers"].take()).unwrap_or_default();
                     return Observation { servers, peers };
                 }
+                Err(error) if error.status() == Some(403) => {
+                    let peers = self.voters_without_token(ordinal, &servers).await.unwrap_or_default();
+                    return Observation { servers, peers };
+                }
                 Err(error) => tracing::warn!(%error, ordinal, "failed to read the Raft configuration"),
             }
         }
         Observation { servers, peers: Vec::new() }
+    }
+
+    /// The voters without their ids. A deleted management token must not look like a lost quorum.
+    async fn voters_without_token(&self, ordinal: i32, servers: &[ServerState]) -> Option<Vec<Peer>> {
+        let leader = self.get(ordinal, "/v1/status/leader").await.ok()?;
+        let addresses = self.get(ordinal, "/v1/status/peers").await.ok()?;
+        let peer = |address: &Value| {
+            let known = servers.iter().find(|server| *address == server.address);
+            let node = known.map_or_else(|| address.to_string(), |server| server.name.clone());
+            Peer { id: String::new(), node, leader: *address == leader, voter: true }
+        };
+        Some(addresses.as_array()?.iter().map(peer).collect())
     }
 
     async fn state_of(&self, ordinal: i32) -> ServerState {

@@ -48,3 +48,12 @@ async fn dns_service_and_token_follow_the_spec() {
     assert!(world.core("services/dc1-dns").is_null() && world.status()["dnsAddress"].is_null());
     assert!(!world.servers().acl.contains_key(DNS_TOKEN));
 }
+
+#[tokio::test]
+async fn rejected_management_token_is_not_a_lost_quorum() {
+    let world = World::ready(json!({})).await;
+    world.servers().rejects_token = true;
+    world.step().await;
+    assert_eq!([&world.status()["leader"], &world.condition("Ready")["status"]], ["dc1-server-0", "True"]);
+    assert_eq!(world.condition("Reconciling")["reason"], "AclSyncFailed");
+}

@@ -41,6 +41,7 @@ pub(super) struct State {
     removed: BTreeSet<String>,
     /// The last log index of each ordinal, 0 by default.
     pub last_index: BTreeMap<i64, u64>,
+    pub rejects_token: bool,
     /// Makes the recovery Job fail.
     pub is_corrupt: bool,
     /// The gossip keys, the primary first.
@@ -172,11 +173,12 @@ impl State {
             self.writes.push(format!("{method} {path}"));
         }
         match (method.as_str(), path) {
-            ("GET", "/v1/status/leader") => return Ok(json!(if self.leader.is_some() { "leader:8300" } else { "" })),
+            ("GET", "/v1/status/leader") => return Ok(json!(self.leader.as_ref().map(address).unwrap_or_default())),
             ("GET", "/v1/status/peers") => {
                 let has_data = self.voters.get(&ordinal.into()) == self.running.get(&ordinal.into());
-                return Ok(json!(self.voters.values().filter(|_| has_data).collect::<Vec<_>>()));
+                return Ok(json!(self.voters.keys().filter(|_| has_data).map(address).collect::<Vec<_>>()));
             }
+            _ if self.rejects_token => return Err((403, "ACL not found")),
             ("GET", "/v1/agent/self") => {
                 let index = self.last_index.get(&ordinal.into()).unwrap_or(&0).to_string();
                 return Ok(json!({ "Stats": { "raft": { "last_log_term": "2", "last_log_index": index } } }));
@@ -233,4 +235,8 @@ impl ServerApi for FakeServers {
         let answer = if is_reachable { state.answer(call).map_err(rejected) } else { Err(CallError::TimedOut) };
         Box::pin(std::future::ready(answer))
     }
+}
+
+fn address(ordinal: &i64) -> String {
+    format!("dc1-server-{ordinal}.dc1-server.consul.svc.cluster.local:8300")
 }
