@@ -9,6 +9,7 @@ mod libtest;
 mod lint;
 mod package;
 mod process;
+mod released;
 mod report;
 mod schedule;
 mod scripts;

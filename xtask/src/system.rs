@@ -11,7 +11,7 @@ use crate::libtest::{self, Tally};
 use crate::package::{self, PackageOptions};
 use crate::process::{self, run};
 use crate::workspace::Workspace;
-use crate::{install, schedule};
+use crate::{install, released, schedule};
 
 /// Cargo's flags for the binaries that system tests start.
 pub(crate) const BINARIES: [&str; 4] = ["--bin", "lictor", "--bin", "sample"];
@@ -133,6 +133,9 @@ fn system_test(context: &Context, target: &str) -> Result<Command> {
     let mut command = context.cargo_test();
     command.env("PATH", std::env::join_paths(path)?);
     command.env("LICTOR_BINARY", binaries.join("lictor")).env("SAMPLE_BINARY", binaries.join("sample"));
+    if context.options.full {
+        command.env(released::VARIABLE, released::binary(workspace)?);
+    }
     command.args(["--test", target, "--", "--nocapture"]);
     Ok(command)
 }
