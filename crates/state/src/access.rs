@@ -377,6 +377,19 @@ mod tests {
     }
 
     #[test]
+    fn update_of_a_login_token_may_keep_its_identities_but_not_add_such_ones() {
+        use lictor_types::acl::{AclRow, AclSet};
+        let login = Token { login_node: Some("api-1.shop".into()), ..token(&["api"], &["api-1.shop"]) };
+        let store = store_with(login);
+        let update = |node: &str| {
+            let row = AclRow::Token(Box::new(token(&["api"], &[node])));
+            crate::acl::needs_of_set(&store, &AclSet { row, create: false, lifetime_nanos: None }).map(drop)
+        };
+        assert_eq!(update("api-1.shop"), Ok(()));
+        assert!(update("db-1.shop").unwrap_err().text.contains("Node identity"));
+    }
+
+    #[test]
     fn selection_on_unsupported_query_is_rejected() {
         let authorizer = Authorizer { key_list_policy: true, ..on() };
         let store = store_with(token(&["web"], &[]));

@@ -28,8 +28,16 @@ use crate::tables::acl::{AclTable, Listed};
 
 /// Validates a row and returns the permissions needed to write it. Validation runs before the log, because naming rules
 /// may differ between releases.
-pub(crate) fn needs_of_set(set: &AclSet) -> Result<Vec<Requirement>, ApiError> {
-    check::row(&set.row)?;
+pub(crate) fn needs_of_set(store: &Store, set: &AclSet) -> Result<Vec<Requirement>, ApiError> {
+    let mut row = set.row.clone();
+    // A login's identities, such as the node `pod.namespace`, break the naming rules. An update may keep them.
+    if let AclRow::Token(token) = &mut row
+        && let Some(old) = store.tokens.get(&token.accessor_id).filter(|old| old.login_node.is_some())
+    {
+        token.node_identities.retain(|identity| !old.node_identities.contains(identity));
+        token.service_identities.retain(|identity| !old.service_identities.contains(identity));
+    }
+    check::row(&row)?;
     Ok(vec![Requirement::write(Resource::Acl, "")])
 }
 

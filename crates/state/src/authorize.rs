@@ -50,7 +50,7 @@ pub(crate) fn needs_of_command(store: &Store, rules: &Rules, command: &Command) 
         Command::ConfigEntrySet(it) => config_entry::needs_of_set(it)?,
         Command::ConfigEntryDelete(it) => config_entry::needs_of_delete(it)?,
         Command::VirtualAddressesSet(_) => vec![Requirement::write(Resource::Mesh, "")],
-        Command::AclSet(it) => acl::needs_of_set(it)?,
+        Command::AclSet(it) => acl::needs_of_set(store, it)?,
         Command::AclDelete(it) => acl::needs_of_delete(rules, it)?,
         Command::SessionsExpire(_)
         | Command::JoinTokenUse(_)
