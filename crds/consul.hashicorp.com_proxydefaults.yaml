@@ -94,7 +94,9 @@ spec:
                 description: HTTP paths that are served without mTLS.
                 properties:
                   checks:
-                    description: Exposes the paths of the service's HTTP and gRPC checks.
+                    description: >-
+                      Exposes the paths of the service's HTTP and gRPC checks. Stored, but sidecars
+                      do not act on it.
                     type: boolean
                   paths:
                     description: Paths to expose.
@@ -119,7 +121,7 @@ spec:
                 description: Default order of failover targets.
                 properties:
                   mode:
-                    description: "`sequential`, or `order-by-locality`, which is treated as `sequential`."
+                    description: "`sequential`, or `order-by-locality`, which is not implemented."
                     type: string
                   regions:
                     description: Regions in order of preference. Stored, but sidecars do not act on it.
@@ -141,7 +143,7 @@ spec:
                 description: "`permissive` also accepts plain connections, if the Mesh sets `allowEnablingPermissiveMutualTLS`. One of `strict`, `permissive`."
                 type: string
               prioritizeByLocality:
-                description: Prefers nearby instances. Stored, but sidecars do not act on it.
+                description: Prefers nearby instances.
                 properties:
                   mode:
                     description: "`none` or `failover`."

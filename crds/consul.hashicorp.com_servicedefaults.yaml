@@ -47,7 +47,7 @@ spec:
           spec:
             properties:
               balanceInboundConnections:
-                description: "`exact_balance` spreads connections evenly over the proxy's threads."
+                description: "`exact_balance` spreads connections evenly over Envoy's threads. Stored, but sidecars do not act on it."
                 type: string
               destination:
                 description: >-
@@ -85,7 +85,9 @@ spec:
                 description: HTTP paths that are served without mTLS.
                 properties:
                   checks:
-                    description: Exposes the paths of the service's HTTP and gRPC checks.
+                    description: >-
+                      Exposes the paths of the service's HTTP and gRPC checks. Stored, but sidecars
+                      do not act on it.
                     type: boolean
                   paths:
                     description: Paths to expose.

@@ -67,7 +67,7 @@ spec:
                       description: Order of the targets.
                       properties:
                         mode:
-                          description: "`sequential`, or `order-by-locality`, which is treated as `sequential`."
+                          description: "`sequential`, or `order-by-locality`, which is not implemented."
                           type: string
                         regions:
                           description: Regions in order of preference. Stored, but sidecars do not act on it.
@@ -167,7 +167,7 @@ spec:
                     type: object
                 type: object
               prioritizeByLocality:
-                description: Prefers nearby instances. Stored, but sidecars do not act on it.
+                description: Prefers nearby instances.
                 properties:
                   mode:
                     description: "`none` or `failover`."

@@ -33,7 +33,7 @@ pub(super) const SERVICE_DEFAULTS: Fields = &[
     integer("maxInboundConnections", "Maximum concurrent inbound connections of each instance."),
     integer("localConnectTimeoutMs", "Timeout for connecting to the application."),
     integer("localRequestTimeoutMs", "Timeout for the application's response."),
-    text("balanceInboundConnections", "`exact_balance` spreads connections evenly over the proxy's threads."),
+    text("balanceInboundConnections", "`exact_balance` spreads connections evenly over Envoy's threads.").unenforced(),
     integer("maxRequestHeadersKB", "Maximum size of a request's headers.").dropped(),
     object("rateLimits", &[object("instanceLevel", RATE_LIMITS, "Limits of each instance.")], "Inbound rate limits.")
         .unenforced(),
@@ -93,7 +93,7 @@ const MESH_GATEWAY: Field = object(
 const EXPOSE: Field = object(
     "expose",
     &[
-        boolean("checks", "Exposes the paths of the service's HTTP and gRPC checks."),
+        boolean("checks", "Exposes the paths of the service's HTTP and gRPC checks.").unenforced(),
         field(
             "paths",
             List(&Object(&[

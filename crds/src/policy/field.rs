@@ -188,8 +188,8 @@ pub(super) const TLS_MAX_VERSION: Field = text("tlsMaxVersion", "Highest TLS ver
 pub(super) const CIPHER_SUITES: Field = texts("cipherSuites", "Cipher suites for TLS 1.2 and earlier.");
 
 pub(super) const FAILOVER_POLICY: Fields = &[
-    text("mode", "`sequential`, or `order-by-locality`, which is treated as `sequential`."),
+    text("mode", "`sequential`, or `order-by-locality`, which is not implemented."),
     texts("regions", "Regions in order of preference.").unenforced(),
 ];
 pub(super) const PRIORITIZE_BY_LOCALITY: Field =
-    object("prioritizeByLocality", &[text("mode", "`none` or `failover`.")], "Prefers nearby instances.").unenforced();
+    object("prioritizeByLocality", &[text("mode", "`none` or `failover`.")], "Prefers nearby instances.");

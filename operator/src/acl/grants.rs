@@ -78,13 +78,13 @@ pub(super) async fn sync(
         }
     }
     for (name, role) in &roles {
-        match (write(pass, name, role, &description, stored.iter().find(|it| it.name == *name)).await?, &role.grantee) {
-            (Ok(()), Some(grantee)) => link_running_pods(pass, name, grantee, tokens).await?,
-            (Ok(()), None) => {}
-            (Err(problem), _) => {
-                let affected = outcomes.iter_mut().filter(|it| role.policies.contains(&it.resource.name));
-                affected.filter(|it| it.synced.is_ok()).for_each(|outcome| outcome.synced = Err(problem.clone()));
-            }
+        let mut result = write(pass, name, role, &description, stored.iter().find(|it| it.name == *name)).await?;
+        if let (Ok(()), Some(grantee)) = (&result, &role.grantee) {
+            result = link_running_pods(pass, name, grantee, tokens).await?;
+        }
+        if let Err(problem) = result {
+            let affected = outcomes.iter_mut().filter(|it| role.policies.contains(&it.resource.name));
+            affected.filter(|it| it.synced.is_ok()).for_each(|outcome| outcome.synced = Err(problem.clone()));
         }
     }
     Ok(())
@@ -114,22 +114,34 @@ async fn write(
     Ok(refusal(pass.servers.put(&path, &[], &request).await)?.map(drop))
 }
 
-async fn link_running_pods(pass: &Pass<'_>, role: &str, grantee: &Grantee, tokens: &[Row]) -> Result<(), PassError> {
-    let Grantee { namespace, service_account } = grantee;
-    let selector =
-        ListParams::default().labels(INJECTED_LABEL).fields(&format!("spec.serviceAccountName={service_account}"));
+async fn link_running_pods(
+    pass: &Pass<'_>,
+    role: &str,
+    Grantee { namespace, service_account }: &Grantee,
+    tokens: &[Row],
+) -> Result<Result<(), Problem>, PassError> {
+    let (labels, fields) = (format!("{INJECTED_LABEL}=true"), format!("spec.serviceAccountName={service_account}"));
+    let selector = ListParams::default().labels(&labels).fields(&fields);
     let pods = Api::<Pod>::namespaced(pass.reporter.client.clone(), namespace).list_metadata(&selector).await?;
     let logins: BTreeSet<_> = pods.iter().map(|pod| format!("{LOGIN_PREFIX}{}.{namespace}", pod.name_any())).collect();
     for token in tokens {
         if !logins.contains(&token.description) || token.roles.iter().any(|link| link.name == role) {
             continue;
         }
-        // Refused if the pod has left since the list. Its successor gets the role at login or in the next pass.
-        if let Err(error @ CallError::Unavailable(_)) = link(pass, token, role).await {
-            return Err(error.into());
+        match link(pass, token, role).await {
+            // The token is gone, because its pod has left since the list.
+            Ok(()) | Err(CallError::Refused { status: 403 | 404, .. }) => {}
+            Err(CallError::Refused { message, .. }) => {
+                let message = format!(
+                    "spec.grantTo: failed to update the token of a pod in {namespace:?}, which servers of release 0.1.0 \
+                     cannot do: {message}"
+                );
+                return Ok(Err(Problem::new(Reason::ConsulAgentError, message)));
+            }
+            Err(error) => return Err(error.into()),
         }
     }
-    Ok(())
+    Ok(Ok(()))
 }
 
 async fn link(pass: &Pass<'_>, token: &Row, role: &str) -> Result<(), CallError> {

@@ -27,6 +27,11 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
         let envoy = keys.filter(|key| key.starts_with("envoy_") && *key != METRICS_ADDRESS);
         desired.unenforced.extend(envoy.map(|key| format!("spec.config.{key}")));
     }
+    let failovers = body["Failover"].as_object().into_iter().flatten();
+    let policies = failovers.map(|(subset, failover)| (format!("failover[{subset}].policy"), &failover["Policy"]));
+    let policies = policies.chain([("failoverPolicy".to_owned(), &body["FailoverPolicy"])]);
+    let by_locality = policies.filter(|(_, policy)| policy["Mode"] == "order-by-locality");
+    desired.unenforced.extend(by_locality.map(|(path, _)| format!("spec.{path}.mode")));
     desired.http_field = match kind {
         Kind::ServiceRouter => Some("spec.routes".to_owned()),
         Kind::ServiceSplitter => Some("spec.splits".to_owned()),

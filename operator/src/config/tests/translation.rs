@@ -117,6 +117,8 @@ fn map_keys_stay_and_default_tenancy_and_zero_values_are_dropped() {
     let (body, notes) = desired(ProxyDefaults, "global", "config: {protocol: http, envoy_tracing_json: '{}'}");
     assert_eq!(body["Config"]["protocol"], "http");
     assert_eq!(notes.unenforced, ["spec.config.envoy_tracing_json"]);
+    let (_, notes) = desired(ServiceResolver, "a", "failover: {'*': {service: b, policy: {mode: order-by-locality}}}");
+    assert_eq!(notes.unenforced, ["spec.failover[*].policy.mode"]);
 }
 
 #[test]
