@@ -37,16 +37,10 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: ["/lictor"]
           args: ["redirect", "install-cni"]
-          startupProbe:
-            exec:
-              command: ["/lictor", "redirect", "check-cni"]
-            periodSeconds: 1
-            timeoutSeconds: 5
-            failureThreshold: 600
           readinessProbe:
             exec:
               command: ["/lictor", "redirect", "check-cni"]
-            periodSeconds: 30
+            periodSeconds: 5
             timeoutSeconds: 5
           resources:
             requests:
