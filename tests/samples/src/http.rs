@@ -50,6 +50,8 @@ impl Reply {
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) rest: BufReader<TcpStream>,
+    /// The server closes the connection after this response.
+    pub(crate) is_last: bool,
     length: Option<u64>,
 }
 
@@ -99,17 +101,18 @@ pub(crate) fn begin(
     message.extend_from_slice(body);
     connection.write_all(&message)?;
     let mut rest = BufReader::new(connection);
-    let (line, length) = head(&mut rest)?.ok_or_else(|| malformed("the connection was closed without an answer"))?;
+    let Head { line, length, is_last } =
+        head(&mut rest)?.ok_or_else(|| malformed("the connection was closed without an answer"))?;
     let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| malformed("this is not an HTTP answer"))?;
-    Ok(Answer { status, rest, length })
+    Ok(Answer { status, rest, is_last, length })
 }
 
 /// Serves the requests of one connection in order, until the peer closes it.
 pub(crate) fn serve(connection: &TcpStream, handler: impl Fn(Request) -> Reply) -> io::Result<()> {
     let mut out = prepare(connection.try_clone()?)?;
     let mut input = BufReader::new(connection);
-    while let Some((line, length)) = head(&mut input)? {
+    while let Some(Head { line, length, .. }) = head(&mut input)? {
         let mut words = line.split(' ');
         let (Some(method), Some(path)) = (words.next(), words.next()) else {
             return Err(malformed("this is not an HTTP request"));
@@ -144,10 +147,17 @@ pub(crate) fn send(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
     out.flush()
 }
 
-/// Reads a message's first line and content length. Returns `None` if the peer has closed the connection.
-fn head(input: &mut impl BufRead) -> io::Result<Option<(String, Option<u64>)>> {
+/// What the samples read of a message's head.
+struct Head {
+    line: String,
+    length: Option<u64>,
+    is_last: bool,
+}
+
+/// Returns `None` if the peer has closed the connection.
+fn head(input: &mut impl BufRead) -> io::Result<Option<Head>> {
     let mut limited = input.take(MAXIMUM_HEAD);
-    let (mut first, mut line, mut length) = (String::new(), String::new(), None);
+    let (mut first, mut line, mut length, mut is_last) = (String::new(), String::new(), None, false);
     if limited.read_line(&mut first)? == 0 {
         return Ok(None);
     }
@@ -157,8 +167,9 @@ fn head(input: &mut impl BufRead) -> io::Result<Option<(String, Option<u64>)>> {
             return Err(malformed("the head ended early or is too long"));
         }
         let Some((name, value)) = line.trim_end().split_once(':') else {
-            return Ok(Some((first.trim_end().to_owned(), length)));
+            return Ok(Some(Head { line: first.trim_end().to_owned(), length, is_last }));
         };
+        is_last |= name.eq_ignore_ascii_case("connection") && value.trim().eq_ignore_ascii_case("close");
         if name.eq_ignore_ascii_case("content-length") {
             length = Some(value.trim().parse().map_err(|_| malformed("content-length is not a number"))?);
         }
