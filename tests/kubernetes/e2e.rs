@@ -7,17 +7,24 @@
 //!   cargo test -p lictor-tests --test kubernetes -- --ignored --nocapture
 //! ```
 //!
-//! `LICTOR_E2E_UNTIL=PHASE` stops after that phase and `LICTOR_E2E_KEEP=1` leaves the cluster running. `README.md`
-//! lists the other variables, including the node script's `KUBE_RUN` and `KUBE_DIR`. Phases depend on each other and
-//! run in the order of [`PHASES`].
+//! Phases depend on earlier ones and run in the order of [`PHASES`]. `README.md` lists the variables that select
+//! phases and keep the cluster.
 
+mod calls;
+mod capture;
 mod faults;
+mod fleet;
 mod harness;
 mod images;
 mod install;
+mod lifecycle;
 mod login;
 mod manifests;
 mod mesh;
+mod old_sidecar;
+mod routing;
+mod shop;
+mod transparent;
 mod tutorial;
 mod workloads;
 
@@ -28,9 +35,19 @@ use std::{
 };
 
 use harness::{Harness, Outcome};
+use lictor_tests::size::is_full_run;
 
-/// A phase's name, timeout and function.
-struct Phase(&'static str, Duration, fn(&mut Scene) -> Outcome);
+/// A phase's name, timeout, runs and function.
+struct Phase(&'static str, Duration, When, fn(&mut Scene) -> Outcome);
+
+/// The runs that include a phase, unless `LICTOR_E2E_ONLY` selects the phases.
+#[derive(Clone, Copy)]
+enum When {
+    Always,
+    /// With `LICTOR_FULL=1`.
+    Full,
+    Never,
+}
 
 /// State shared by the phases.
 struct Scene {
@@ -44,43 +61,58 @@ const fn seconds(count: u64) -> Duration {
 }
 
 const PHASES: &[Phase] = &[
-    Phase("images", seconds(60), images::build),
-    Phase("node", seconds(120), install::node),
-    Phase("sample", seconds(60), install::sample),
-    Phase("crds", seconds(30), install::custom_resources),
-    Phase("chart", seconds(120), install::chart),
-    Phase("datacenter", seconds(120), install::datacenter),
-    Phase("spread", seconds(30), install::servers_spread_across_nodes),
-    Phase("workloads", seconds(90), workloads::become_ready),
-    Phase("catalog", seconds(60), workloads::appear_in_the_catalog),
-    Phase("call", seconds(60), mesh::a_call_needs_an_intention),
-    Phase("identity", seconds(60), mesh::certificates_carry_the_right_identities),
-    Phase("refusal", seconds(90), mesh::unauthorized_peers_are_rejected),
-    Phase("deny", seconds(90), mesh::a_deny_stops_calls_within_a_second),
-    Phase("capture", seconds(60), mesh::traffic_is_encrypted),
-    Phase("synonyms", seconds(60), workloads::consul_annotations_work),
-    Phase("admission", seconds(60), workloads::invalid_pods_are_rejected),
-    Phase("restart", seconds(90), install::no_pod_is_refused_while_the_operator_restarts),
-    Phase("update", seconds(150), install::servers_are_replaced_one_by_one),
-    Phase("login", seconds(90), login::only_valid_tokens_log_in),
-    Phase("auth-method", seconds(60), login::auth_method_accepts_service_accounts),
-    Phase("leader", seconds(150), faults::no_acknowledged_write_is_lost_with_the_leader),
-    Phase("deletion", seconds(150), faults::deleted_pod_is_deregistered),
-    Phase("node-loss", seconds(240), faults::datacenter_survives_node_loss),
-    Phase("uninstall", seconds(150), install::uninstall),
-    Phase("tutorial", seconds(240), tutorial::commands_print_the_documented_output),
+    Phase("images", seconds(120), When::Always, images::build),
+    Phase("node", seconds(120), When::Always, install::node),
+    Phase("benchmark", seconds(400), When::Never, shop::benchmark),
+    Phase("sample", seconds(60), When::Full, install::sample),
+    Phase("crds", seconds(30), When::Always, install::custom_resources),
+    Phase("chart", seconds(120), When::Always, install::chart),
+    Phase("datacenter", seconds(120), When::Always, install::datacenter),
+    Phase("spread", seconds(30), When::Always, install::servers_spread_across_nodes),
+    Phase("workloads", seconds(90), When::Always, workloads::become_ready),
+    Phase("catalog", seconds(60), When::Always, workloads::appear_in_the_catalog),
+    Phase("call", seconds(60), When::Always, mesh::a_call_needs_an_intention),
+    Phase("identity", seconds(60), When::Always, mesh::certificates_carry_the_right_identities),
+    Phase("refusal", seconds(90), When::Always, mesh::unauthorized_peers_are_rejected),
+    Phase("deny", seconds(90), When::Always, mesh::a_deny_stops_calls_within_a_second),
+    Phase("capture", seconds(60), When::Always, mesh::traffic_is_encrypted),
+    Phase("synonyms", seconds(60), When::Full, workloads::consul_annotations_work),
+    Phase("admission", seconds(60), When::Always, workloads::invalid_pods_are_rejected),
+    Phase("restart", seconds(90), When::Full, install::no_pod_is_refused_while_the_operator_restarts),
+    Phase("update", seconds(150), When::Always, install::servers_are_replaced_one_by_one),
+    Phase("login", seconds(90), When::Always, login::only_valid_tokens_log_in),
+    Phase("auth-method", seconds(60), When::Always, login::auth_method_accepts_service_accounts),
+    Phase("leader", seconds(150), When::Always, faults::no_acknowledged_write_is_lost_with_the_leader),
+    Phase("deletion", seconds(150), When::Full, faults::deleted_pod_is_deregistered),
+    Phase("fleet", seconds(240), When::Always, fleet::deploy),
+    Phase("addresses", seconds(120), When::Always, transparent::every_kind_of_address_reaches_the_mesh),
+    Phase("permissive", seconds(90), When::Always, transparent::plain_access_needs_permissive_mode),
+    Phase("readiness", seconds(90), When::Always, lifecycle::unready_pod_gets_no_traffic),
+    Phase("jobs", seconds(120), When::Always, lifecycle::jobs_and_quotas_work),
+    Phase("rolling", seconds(240), When::Always, lifecycle::rolling_updates_lose_no_request),
+    Phase("routing", seconds(120), When::Always, routing::resources_split_retry_and_authorize),
+    Phase("cni", seconds(150), When::Always, transparent::pod_without_rules_does_not_start),
+    Phase("old-sidecar", seconds(150), When::Always, old_sidecar::talks_with_new_ones),
+    Phase("node-loss", seconds(240), When::Always, faults::datacenter_survives_node_loss),
+    Phase("outage", seconds(240), When::Always, faults::traffic_outlives_the_control_plane),
+    Phase("uninstall", seconds(150), When::Always, install::uninstall),
+    Phase("tutorial", seconds(240), When::Always, tutorial::commands_print_the_documented_output),
+    Phase("shop", seconds(60), When::Always, shop::is_encrypted_and_follows_intentions),
 ];
 
 #[test]
 #[ignore = "needs root and a Kubernetes node built by tests/kubernetes/node/kube: see tests/kubernetes/README.md"]
 fn lictor_on_a_real_node() {
-    let until = env::var("LICTOR_E2E_UNTIL").ok();
-    if let Some(name) = &until {
-        let known: Vec<&str> = PHASES.iter().map(|phase| phase.0).collect();
-        assert!(known.contains(&name.as_str()), "LICTOR_E2E_UNTIL={name}: the phases are {}", known.join(", "));
+    let only = env::var("LICTOR_E2E_ONLY").ok();
+    let phases = select(only.as_deref(), env::var("LICTOR_E2E_UNTIL").ok().as_deref());
+    let keep = only.is_some() || env::var_os("LICTOR_E2E_KEEP").is_some_and(|value| value == "1");
+    let mut scene = Scene { harness: Harness::new(keep), token: OnceCell::new() };
+    if phases.iter().any(|phase| phase.0 == "node") {
+        // A killed or kept run leaves its cluster behind.
+        scene.harness.allow(seconds(30));
+        scene.harness.script(seconds(30), &["stop"]).and_then(|_| scene.harness.clear_scratch()).unwrap();
     }
-    let mut scene = Scene { harness: Harness::new(), token: OnceCell::new() };
-    for Phase(name, limit, run) in PHASES {
+    for Phase(name, limit, _, run) in &phases {
         let begun = Instant::now();
         scene.harness.say(&format!("{name}: begins"));
         scene.harness.allow(*limit);
@@ -91,9 +123,25 @@ fn lictor_on_a_real_node() {
             panic!("phase {name}: {error}");
         }
         scene.harness.say(&format!("{name}: ok ({:.1} s)", begun.elapsed().as_secs_f32()));
-        if until.as_deref() == Some(name) {
-            return;
-        }
     }
-    println!("summary: {} phases on a real cluster of {} node(s)", PHASES.len(), scene.harness.nodes());
+    println!("summary: {} phases on a real cluster of {} node(s)", phases.len(), scene.harness.nodes());
+}
+
+/// The phases that `only` lists, in its order, or else those of this run up to `until`.
+fn select(only: Option<&str>, until: Option<&str>) -> Vec<&'static Phase> {
+    let position = |name: &str| {
+        PHASES.iter().position(|phase| phase.0 == name).unwrap_or_else(|| {
+            let known: Vec<&str> = PHASES.iter().map(|phase| phase.0).collect();
+            panic!("there is no phase {name:?}; the phases are {}", known.join(", "))
+        })
+    };
+    if let Some(names) = only {
+        return names.split(',').map(|name| &PHASES[position(name)]).collect();
+    }
+    let is_included = |phase: &&Phase| match phase.2 {
+        When::Always => true,
+        When::Full => is_full_run(),
+        When::Never => false,
+    };
+    PHASES[..=until.map_or(PHASES.len() - 1, position)].iter().filter(is_included).collect()
 }

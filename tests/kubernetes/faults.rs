@@ -1,14 +1,17 @@
-//! Faults: data survives the loss of a leader or a node, and a deleted pod is deregistered.
+//! Faults: data and traffic survive the loss of a leader, a node or the control plane, and a deleted pod is deregistered.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use lictor_tests::size::is_full_run;
+use serde_json::json;
 
 use crate::{
     Scene,
+    calls::Job,
+    fleet::{Clients, SPREAD_UPSTREAM},
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, Pod},
     install,
-    manifests::{APPS, Workload},
+    manifests::{self, APPS, DATACENTER, SYSTEM, TRANSPARENT, Workload},
     mesh, seconds,
 };
 
@@ -16,6 +19,10 @@ use crate::{
 const ENOUGH_WRITES: usize = 300;
 /// Maximum gap between acknowledged writes around the kill.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum time that a new connection waits for another instance when a node is lost.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(1);
+/// Requests per second during a fault, each on a new connection.
+const RATE: u32 = 20;
 const PREFIX: &str = "e2e/";
 const NODE_LOSS_KEY: &str = "/v1/kv/node-loss";
 
@@ -53,7 +60,12 @@ pub(crate) fn no_acknowledged_write_is_lost_with_the_leader(scene: &mut Scene) -
     ])?;
     let agent = "http://127.0.0.1:8500";
     let arguments = &["writer", "8080", "--agent", agent, "--token-env", "LICTOR_TOKEN", "--prefix", PREFIX];
-    harness.apply(&Workload { token: Some("writer-token"), ..Workload::injected("writer", arguments) }.deployment())?;
+    let writer = Workload::injected("writer", arguments);
+    let mut deployment = writer.deployment(1);
+    let token =
+        json!({"name": "LICTOR_TOKEN", "valueFrom": {"secretKeyRef": {"name": "writer-token", "key": "token"}}});
+    deployment["spec"]["template"]["spec"]["containers"][0]["env"] = json!([token]);
+    harness.apply(&manifests::list([writer.account(), deployment]))?;
     harness.kubectl(&["rollout", "status", "-n", APPS, "deployment/writer", "--timeout=25s"])?;
     let before = wait_for_writes(harness, ENOUGH_WRITES)?.len();
 
@@ -108,7 +120,7 @@ fn leader(scene: &Scene) -> Outcome<Pod> {
 }
 
 /// A server's node is partitioned and, in the full run, powered off. The other two servers accept a write meanwhile,
-/// and the third catches up when its node returns.
+/// callers avoid the node's pods at once, and the third server catches up when its node returns.
 pub(crate) fn datacenter_survives_node_loss(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
     if harness.nodes() < 3 {
@@ -120,18 +132,86 @@ pub(crate) fn datacenter_survives_node_loss(scene: &mut Scene) -> Outcome {
     let victim = candidates.find(|pod| pod.node != CONTROL_PLANE_NODE);
     let node = victim.ok_or("every server runs on the control plane's node")?.node;
 
+    let clients = harness.clients()?;
     harness.partition(&node)?;
-    write_on_surviving_server(scene, &node, "partitioned")?;
+    survive_without(scene, &clients, &node, "partitioned")?;
     harness.heal(&node)?;
     wait_for_catch_up(scene, &node, "partitioned")?;
 
     if is_full_run() {
         harness.power_off(&node)?;
-        write_on_surviving_server(scene, &node, "powered-off")?;
+        survive_without(scene, &clients, &node, "powered-off")?;
         harness.power_on(&node)?;
         wait_for_catch_up(scene, &node, "powered-off")?;
     }
     install::wait_for_datacenter(scene)
+}
+
+/// Starts calling the service that has a pod on every node, with an explicit upstream and transparently.
+fn start_loads(harness: &Harness, clients: &Clients) -> Outcome<[Job; 2]> {
+    Ok([
+        harness.start_load("explicit", &clients.explicit, SPREAD_UPSTREAM, RATE, 1)?,
+        harness.start_load("transparent", &clients.transparent, "http://spread", RATE, 1)?,
+    ])
+}
+
+/// The loads start after the fault: a request that was in flight to the lost node cannot be saved.
+fn survive_without(scene: &Scene, clients: &Clients, node: &str, state: &str) -> Outcome {
+    let harness = &scene.harness;
+    let loads = start_loads(harness, clients)?;
+    write_on_surviving_server(scene, node, state)?;
+    for load in loads {
+        load.wait_for(harness, 3 * RATE as usize)?;
+        let name = load.name.clone();
+        let tally = load.stop_without_loss(harness)?;
+        if tally.slowest > FAILOVER_LIMIT {
+            return Err(format!("{name} calls with {node} {state}: {tally}; the limit is {FAILOVER_LIMIT:?}"));
+        }
+        harness.say(&format!("summary: {name} calls with {node} {state}: {tally}"));
+    }
+    Ok(())
+}
+
+/// The operator, then the servers, then the API server stop while calls continue. Afterwards policy changes apply again.
+pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
+    let harness = &scene.harness;
+    let clients = harness.clients()?;
+    let loads = start_loads(harness, &clients)?;
+    let keep_calling = |time: usize| {
+        loads
+            .iter()
+            .map(Job::sent)
+            .collect::<Outcome<Vec<_>>>()?
+            .into_iter()
+            .zip(&loads)
+            .try_for_each(|(sent, load)| load.wait_for(harness, sent + time * RATE as usize))
+    };
+    keep_calling(1)?;
+    let servers = format!("statefulset/{DATACENTER}-server");
+    for (workload, selector) in
+        [("deployment/lictor-operator", install::OPERATOR_SELECTOR), (&servers, install::SERVER_SELECTOR)]
+    {
+        harness.kubectl(&["scale", "-n", SYSTEM, workload, "--replicas=0"])?;
+        harness.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", selector, "--grace-period=1", "--timeout=25s"])?;
+    }
+    harness.script(seconds(10), &["kill", "kube-apiserver"])?;
+    keep_calling(lictor_tests::sized(3, 30))?;
+    harness.script(seconds(10), &["up", "kube-apiserver"])?;
+    harness.eventually("the API server", seconds(60), || harness.kubectl(&["get", "--raw", "/readyz"]))?;
+    harness.kubectl(&["scale", "-n", SYSTEM, &servers, "--replicas=3"])?;
+    harness.kubectl(&["scale", "-n", SYSTEM, "deployment/lictor-operator", "--replicas=2"])?;
+    harness.eventually("a leader", seconds(90), || scene.ask("/v1/catalog/services"))?;
+
+    // Only a sidecar that has reconnected learns of this.
+    harness.kubectl(&["delete", "-n", TRANSPARENT, "serviceintentions/slow-tp"])?;
+    harness.eventually("a deleted intention to stop calls", seconds(60), || {
+        harness.get(&clients.transparent, "http://slow-tp", &[]).map_or(Ok(()), Err)
+    })?;
+    for load in loads {
+        let name = load.name.clone();
+        harness.say(&format!("summary: {name} calls without a control plane: {}", load.stop_without_loss(harness)?));
+    }
+    harness.apply(&manifests::allow(TRANSPARENT, "slow-tp", crate::fleet::CLIENTS))
 }
 
 fn write_on_surviving_server(scene: &Scene, lost_node: &str, value: &str) -> Outcome {

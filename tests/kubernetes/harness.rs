@@ -3,10 +3,12 @@
 //! Invariants
 //! - Every process and every wait is bounded by its own timeout and by the phase's deadline.
 //! - A failure reports the expected and the actual state.
-//! - Dropping the harness stops the cluster, unless `LICTOR_E2E_KEEP=1`.
+//! - Dropping the harness stops the cluster, unless it was told to keep it.
 
 use std::{
-    env, fs,
+    env,
+    fmt::Display,
+    fs,
     io::{self, Read},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -35,6 +37,9 @@ const DEFAULT_NODES: usize = 3;
 /// The node that runs the control plane and the test's own commands. It cannot be partitioned or powered off.
 pub(crate) const CONTROL_PLANE_NODE: &str = "n1";
 
+/// The cluster's DNS domain. It is not `cluster.local`, so that nothing can depend on that.
+pub(crate) const DOMAIN: &str = "k8s.test";
+
 /// A process's exit status and output.
 pub(crate) struct CommandOutput {
     pub(crate) success: bool,
@@ -58,7 +63,7 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(keep: bool) -> Self {
         let now = Instant::now();
         let nodes = env::var("LICTOR_KUBE_NODES").map_or(Ok(DEFAULT_NODES), |count| count.parse());
         Self {
@@ -67,13 +72,17 @@ impl Harness {
             nodes: nodes.expect("LICTOR_KUBE_NODES must be a number from 1 to 9"),
             begun: now,
             deadline: now,
-            keep: env::var_os("LICTOR_E2E_KEEP").is_some_and(|value| value == "1"),
+            keep,
         }
     }
 
     /// The number of nodes, which are named `n1` to `nN`.
     pub(crate) fn nodes(&self) -> usize {
         self.nodes
+    }
+
+    pub(crate) fn node_names(&self) -> impl Iterator<Item = String> {
+        (1..=self.nodes).map(|number| format!("n{number}"))
     }
 
     /// Takes a node's network link down. Its pods keep running.
@@ -147,6 +156,7 @@ impl Harness {
             .args(arguments)
             .env("KUBE_RUN", &self.run)
             .env("KUBE_NODES", self.nodes.to_string())
+            .env("KUBE_DOMAIN", DOMAIN)
             .stdin(Stdio::null());
         command
     }
@@ -199,8 +209,8 @@ impl Harness {
     }
 
     /// Applies a manifest. The error is the API server's message.
-    pub(crate) fn apply(&self, manifest: &str) -> Outcome {
-        let file = self.write("manifest.yaml", manifest)?;
+    pub(crate) fn apply(&self, manifest: &impl Display) -> Outcome {
+        let file = self.write("manifest.yaml", &manifest.to_string())?;
         self.kubectl(&["apply", "-f", &file]).map(drop)
     }
 
@@ -240,18 +250,18 @@ impl Harness {
         self.run(COMMAND_LIMIT, &[&["ctr", "-a", &socket, "-n", "k8s.io"], arguments].concat())
     }
 
+    /// The pods of an app that are not terminating.
+    pub(crate) fn pods(&self, namespace: &str, app: &str) -> Outcome<Vec<Pod>> {
+        let list = self.kubectl_json(&["get", "pods", "-n", namespace, "-l", &format!("app={app}")])?;
+        let items = list["items"].as_array().into_iter().flatten();
+        items.filter(|item| item["metadata"]["deletionTimestamp"].is_null()).map(Pod::read).collect()
+    }
+
     /// The one running pod of an app.
     pub(crate) fn pod(&self, namespace: &str, app: &str) -> Outcome<Pod> {
-        let selector = format!("app={app}");
-        let list = self.kubectl_json(&["get", "pods", "-n", namespace, "-l", &selector])?;
-        let living: Vec<&Value> = list["items"]
-            .as_array()
-            .map(|items| items.iter().filter(|item| item["metadata"]["deletionTimestamp"].is_null()).collect())
-            .unwrap_or_default();
-        let [item] = living.as_slice() else {
-            return Err(format!("{} pods of {app} in {namespace}, not one", living.len()));
-        };
-        Pod::read(item)
+        let pods = <[Pod; 1]>::try_from(self.pods(namespace, app)?);
+        let [pod] = pods.map_err(|pods| format!("{} pods of {app} in {namespace}, not one", pods.len()))?;
+        Ok(pod)
     }
 
     /// The process of a pod's application container.
@@ -264,8 +274,11 @@ impl Harness {
             .ok_or_else(|| format!("containerd has no task {} of pod {}: {tasks}", pod.container, pod.name))
     }
 
-    /// Writes pods, events and logs to a file after a failure, and prints its tail.
+    /// Writes pods, events and logs to a file after a failure, and prints its tail. A kept cluster is its own report.
     pub(crate) fn report_failure(&mut self) {
+        if self.keep {
+            return;
+        }
         self.allow(Duration::from_secs(60));
         let mut text = String::new();
         let mut add = |title: &str, said: Outcome<String>| {
@@ -278,7 +291,7 @@ impl Harness {
             "events",
             self.kubectl(&["get", "events", "-A", "--sort-by=.metadata.creationTimestamp"]).map(|t| tail(&t, 6000)),
         );
-        for (namespace, lines) in [("lictor-system", "60"), ("apps", "25")] {
+        for (namespace, lines) in [("lictor-system", "60"), ("apps", "25"), ("transparent", "25"), ("shop", "25")] {
             let names = self.kubectl(&["get", "pods", "-n", namespace, "-o", "name"]).unwrap_or_default();
             for name in names.lines() {
                 let logs = ["logs", "-n", namespace, name, "--all-containers", "--prefix", "--tail", lines];

@@ -45,16 +45,18 @@ impl LictorImage {
     }
 }
 
-/// Builds the images; every node loads them when it starts.
+/// Builds the images; running nodes load them at once, and the others when they start.
 pub(crate) fn build(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
-    // Stop any cluster that a killed run left behind.
-    harness.script(seconds(30), &["stop"])?;
-    harness.clear_scratch()?;
     if LictorImage::from_env()?.archive.is_none() {
-        build_image(harness, DEV_IMAGE, &binary("LICTOR_BINARY")?, "/lictor")?;
+        build_image(harness, "image", DEV_IMAGE, &binary("LICTOR_BINARY")?, "/lictor")?;
     }
-    build_image(harness, SAMPLE_IMAGE, &binary("SAMPLE_BINARY")?, "/sample")
+    build_image(harness, "image", SAMPLE_IMAGE, &binary("SAMPLE_BINARY")?, "/sample")
+}
+
+/// Loads an image of another `lictor` binary into the running nodes only.
+pub(crate) fn load_once(harness: &Harness, image: &str, binary: &str) -> Outcome {
+    build_image(harness, "image-once", image, binary, "/lictor")
 }
 
 /// Imports the archive, if there is one, into the running cluster and checks that every node has both images.
@@ -64,7 +66,7 @@ pub(crate) fn load(harness: &Harness) -> Outcome {
         harness.script(seconds(60), &["load", &archive])?;
         harness.say(&format!("summary: testing the packaged image {name}"));
     }
-    for node in (1..=harness.nodes()).map(|number| format!("n{number}")) {
+    for node in harness.node_names() {
         let loaded = harness.containerd(&node, &["images", "list", "--quiet"])?;
         for image in [name.as_str(), SAMPLE_IMAGE] {
             if !loaded.lines().any(|line| line == image) {
@@ -81,12 +83,12 @@ pub(crate) fn binary(variable: &str) -> Outcome<String> {
 }
 
 /// `kube image` adds the loader and the shared libraries of a dynamically linked binary.
-fn build_image(harness: &Harness, image: &str, binary: &str, entrypoint: &str) -> Outcome {
+fn build_image(harness: &Harness, command: &str, image: &str, binary: &str, entrypoint: &str) -> Outcome {
     let stripped = harness.scratch(entrypoint.trim_start_matches('/'))?.display().to_string();
     // Without debug information the image is a fifth of the size, and backtraces still have names.
     tools::captured(Command::new("strip").args(["--strip-debug", "-o", stripped.as_str(), binary]), seconds(30))?;
     let file = format!("{stripped}={entrypoint}");
-    let arguments = ["image", image, "--user", "65532", "--entrypoint", entrypoint, &file];
-    harness.say(harness.script(seconds(30), &arguments)?.trim());
+    let arguments = [command, image, "--user", "65532", "--entrypoint", entrypoint, &file];
+    harness.say(harness.script(seconds(60), &arguments)?.trim());
     Ok(())
 }

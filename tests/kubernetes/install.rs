@@ -6,17 +6,20 @@ use serde_json::Value;
 
 use crate::{
     Scene,
-    harness::{Answer, Outcome, Pod, parse, repository, tail},
+    harness::{Answer, DOMAIN, Outcome, Pod, parse, repository, tail},
     images::{self, LictorImage},
-    manifests::{self, DATACENTER, SYSTEM, Workload},
+    manifests::{self, APPS, DATACENTER, SYSTEM, TRANSPARENT, Workload},
     seconds,
 };
 
 /// The Helm release name, which also names the operator.
 const RELEASE: &str = "lictor";
+/// The namespace of the CNI installer, which the operator's restricted namespace would reject.
+pub(crate) const CNI_NAMESPACE: &str = "kube-system";
 /// The namespace of the one workload without a sidecar.
 const PLAIN: &str = "plain";
-const SERVER_SELECTOR: &str = "app.kubernetes.io/component=server";
+pub(crate) const OPERATOR_SELECTOR: &str = "app.kubernetes.io/name=lictor-operator";
+pub(crate) const SERVER_SELECTOR: &str = "app.kubernetes.io/component=server";
 
 impl Scene {
     /// A request to the servers' HTTPS port with the bootstrap token.
@@ -37,7 +40,7 @@ impl Scene {
 
     fn request(&self, curl_flags: &[&str], method: &str, path: &str, body: Option<&str>) -> Outcome<Answer> {
         let (ca, header) = self.credentials()?;
-        let url = format!("https://{DATACENTER}-server.{SYSTEM}.svc.cluster.local:8501{path}");
+        let url = format!("https://{DATACENTER}-server.{SYSTEM}.svc.{DOMAIN}:8501{path}");
         let mut words = vec!["--cacert", &ca, "-H", &header, "-X", method];
         if let Some(body) = body {
             words.extend(["--data-binary", body]);
@@ -93,7 +96,7 @@ pub(crate) fn sample(scene: &mut Scene) -> Outcome {
     harness.apply(&manifests::namespace(PLAIN))?;
     harness.apply(&manifests::service_account(PLAIN, "api"))?;
     let workload = Workload { namespace: PLAIN, annotations: &[], ..Workload::injected("api", &["api", "8080"]) };
-    harness.apply(&workload.deployment())?;
+    harness.apply(&workload.deployment(1))?;
     harness.kubectl(&["rollout", "status", "-n", PLAIN, "deployment/api", "--timeout=45s"])?;
     let pod = harness.pod(PLAIN, "api")?;
     let answer = harness.curl(&[&format!("http://{}:8080/", pod.address)])?;
@@ -111,8 +114,7 @@ pub(crate) fn sample(scene: &mut Scene) -> Outcome {
 pub(crate) fn custom_resources(scene: &mut Scene) -> Outcome {
     let folder = repository().join("crds").display().to_string();
     let harness = &scene.harness;
-    let said = harness.kubectl(&["apply", "--server-side", "-f", &folder])?;
-    harness.say(said.trim());
+    harness.kubectl(&["apply", "--server-side", "-f", &folder])?;
     let name = "crd/consuldatacenters.lictor.dev";
     harness.kubectl(&["wait", "--for=condition=Established", name, "--timeout=20s"]).map(drop)
 }
@@ -123,7 +125,8 @@ pub(crate) fn chart(scene: &mut Scene) -> Outcome {
     let chart = repository().join("charts/lictor").display().to_string();
     let image = LictorImage::from_env()?.helm_values()?;
     let install = ["helm", "install", RELEASE, &chart, "-n", SYSTEM, "--create-namespace", "--set", &image];
-    harness.run(seconds(100), &[&install[..], &["--wait", "--timeout", "90s"]].concat())?;
+    let cni = format!("cni.enabled=true,cni.namespace={CNI_NAMESPACE}");
+    harness.run(seconds(100), &[&install[..], &["--set", &cni, "--wait", "--timeout", "90s"]].concat())?;
     let webhooks = harness.kubectl(&["get", "mutatingwebhookconfigurations", "-o", "name"])?;
     if webhooks.trim().is_empty() {
         return Err("the chart installed no webhook".to_owned());
@@ -139,11 +142,10 @@ pub(crate) fn chart(scene: &mut Scene) -> Outcome {
 pub(crate) fn no_pod_is_refused_while_the_operator_restarts(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
     let replicas = || -> Outcome<BTreeSet<String>> {
-        let selector = "app.kubernetes.io/name=lictor-operator";
-        let names = harness.kubectl(&["get", "pods", "-n", SYSTEM, "-l", selector, "-o", "name"])?;
+        let names = harness.kubectl(&["get", "pods", "-n", SYSTEM, "-l", OPERATOR_SELECTOR, "-o", "name"])?;
         Ok(names.lines().map(str::to_owned).collect())
     };
-    let file = harness.write("asking.yaml", &Workload::injected("web", &["api", "8080"]).pod())?;
+    let file = harness.write("asking.yaml", &Workload::injected("web", &["api", "8080"]).pod().to_string())?;
     let before = replicas()?;
     harness.kubectl(&["rollout", "restart", "deployment/lictor-operator", "-n", SYSTEM])?;
     let mut admitted = 0;
@@ -235,6 +237,11 @@ pub(crate) fn wait_for_datacenter(scene: &Scene) -> Outcome {
 
 pub(crate) fn uninstall(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
+    // Their sidecars would keep retrying, and take CPU from the next installation.
+    for namespace in [APPS, TRANSPARENT] {
+        let kinds = "deployments,daemonsets,statefulsets,serviceintentions,pods";
+        harness.kubectl(&["delete", kinds, "--all", "-n", namespace, "--grace-period=1", "--wait=false"])?;
+    }
     harness.kubectl(&["delete", "consuldatacenter", DATACENTER, "-n", SYSTEM, "--timeout=25s"])?;
     harness.eventually("the servers to be gone with their datacenter", seconds(60), || {
         let left = harness.kubectl(&["get", "statefulsets,pods", "-n", SYSTEM, "-o", "name"])?;
@@ -252,6 +259,12 @@ pub(crate) fn uninstall(scene: &mut Scene) -> Outcome {
     if !ours.is_empty() {
         return Err(format!("helm uninstall left roles behind: {ours:?}"));
     }
-    let file = harness.write("manifest.yaml", &Workload::injected("api", &["api", "8080"]).pod())?;
+    for node in harness.node_names() {
+        let is_clean = "test ! -e /opt/cni/bin/lictor-cni && ! grep -r lictor-cni /etc/cni/net.d";
+        harness.eventually("the CNI plugin's removal", seconds(15), || {
+            harness.run_on(&node, seconds(5), &["sh", "-c", is_clean])
+        })?;
+    }
+    let file = harness.write("manifest.yaml", &Workload::injected("api", &["api", "8080"]).pod().to_string())?;
     harness.kubectl(&["create", "--dry-run=server", "-f", &file]).map(drop)
 }

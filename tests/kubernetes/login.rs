@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::{
     Scene,
-    harness::{CONTROL_PLANE_NODE, Outcome, parse, tail},
+    harness::{CONTROL_PLANE_NODE, DOMAIN, Outcome, parse, tail},
     images,
     manifests::{self, APPS, DATACENTER, OUTSIDE, SYSTEM, Workload},
     seconds,
@@ -52,7 +52,7 @@ impl Scene {
         let path = |name: &str| self.harness.scratch(name).map(|path| path.display().to_string());
         let (program, ca, output) = (images::binary("LICTOR_BINARY")?, path("server-ca.crt")?, path("login.txt")?);
         let process = path("login.pid")?;
-        let server = format!("{DATACENTER}-server.{SYSTEM}.svc.cluster.local:8300");
+        let server = format!("{DATACENTER}-server.{SYSTEM}.svc.{DOMAIN}:8300");
         let line = format!(
             "echo $$ >{process}; LICTOR_CA_PEM=\"$(cat {ca})\" \
              POD_NAME={VISITOR} POD_NAMESPACE={namespace} POD_IP=127.0.0.1 POD_UID=by-hand \

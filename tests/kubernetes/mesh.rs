@@ -8,7 +8,7 @@ use std::{
 use serde_json::Value;
 
 use crate::{
-    Scene,
+    Scene, capture,
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, Pod, parse, tail},
     manifests::APPS,
     seconds,
@@ -19,10 +19,6 @@ const INBOUND_PORT: u16 = 20000;
 /// Maximum time for an intention change to affect every connection.
 const DENY_LIMIT: Duration = Duration::from_secs(1);
 const INTENTION: &str = "/v1/connect/intentions/exact?source=web&destination=api";
-/// Sent in bodies; must never be readable between pods.
-const MARKER: &str = "marker-3f7b1c52-not-to-be-read-on-the-wire";
-/// Markers per body, so that packet boundaries cannot split them all.
-const MARKER_COUNT: usize = 200;
 
 impl Scene {
     pub(crate) fn intention(&mut self, action: &str) -> Outcome {
@@ -237,51 +233,9 @@ pub(crate) fn a_deny_stops_calls_within_a_second(scene: &mut Scene) -> Outcome {
     wait_for_call(&scene.harness, seconds(5))
 }
 
-/// Captures the traffic of `api`'s pod while a body of markers passes through the mesh. As a control, repeats this
-/// without the mesh, where the capture must contain the markers.
 pub(crate) fn traffic_is_encrypted(scene: &mut Scene) -> Outcome {
-    let (web, api) = (scene.harness.pod(APPS, "web")?, scene.harness.pod(APPS, "api")?);
-    let meshed = capture(scene, &api, &format!("http://{}:8080/api", web.address))?;
-    let plain = capture(scene, &api, &format!("http://{}:8080/", api.address))?;
-    let count = |bytes: &[u8]| bytes.windows(MARKER.len()).filter(|window| *window == MARKER.as_bytes()).count();
-    let (in_mesh, in_plain) = (count(&meshed), count(&plain));
-    scene.harness.say(&format!(
-        "summary: through the mesh: {} bytes captured, {in_mesh} markers; around it: {} bytes, {in_plain} markers",
-        meshed.len(),
-        plain.len()
-    ));
-    if in_plain < MARKER_COUNT {
-        return Err("the control failed: the capture does not see a marker that is sent in the clear".to_owned());
-    }
-    if in_mesh > 0 { Err("a marker could be read between the pods".to_owned()) } else { Ok(()) }
-}
-
-fn capture(scene: &Scene, api: &Pod, url: &str) -> Outcome<Vec<u8>> {
-    let harness = &scene.harness;
-    let file = harness.scratch("capture.pcap")?;
-    let path = file.display().to_string();
-    // The file may not exist.
-    let _ = fs::remove_file(&file);
-    let process = harness.process(api)?.pid;
-    let own = harness.scratch("capture.pid")?.display().to_string();
-    let tcpdump = format!(
-        "echo $$ >{own}; exec nsenter -t {process} -n tcpdump -i eth0 -s 0 -U --immediate-mode -Z root -w {path} tcp"
-    );
-    let mut running = harness.start(&api.node, seconds(50), &["sh", "-c", &tcpdump])?;
-    let captured = || fs::metadata(&file).map(|it| it.len()).map_err(|error| error.to_string());
-    harness.eventually("tcpdump to begin (is it installed?)", seconds(15), captured)?;
-    let body = harness.write("body.txt", &MARKER.repeat(MARKER_COUNT))?;
-    let answer = harness.curl(&["--data-binary", &format!("@{body}"), url])?;
-    if answer.status != 200 || answer.body.len() != MARKER.len() * MARKER_COUNT {
-        return Err(format!("{url} should echo the body; status {}, {} bytes", answer.status, answer.body.len()));
-    }
-    harness.eventually("what was sent and echoed to be captured", seconds(15), || match captured()? {
-        length if length > 2 * answer.body.len() as u64 => Ok(()),
-        length => Err(format!("{length} bytes")),
-    })?;
-    harness.run_on(&api.node, seconds(5), &["sh", "-c", &format!("kill -INT $(cat {own})")])?;
-    running.finish(seconds(10))?;
-    fs::read(&file).map_err(|error| format!("cannot read {path}: {error}"))
+    let web = scene.harness.process_of(APPS, "web")?;
+    capture::post_and_find_no_plain_text(&scene.harness, &web, "http://127.0.0.1:9090", 2).map(drop)
 }
 
 /// Whether a JSON list of rows names a node.

@@ -5,26 +5,20 @@ use serde_json::Value;
 use crate::{
     Scene,
     harness::{Outcome, Process},
-    manifests::{self, APPS, OUTSIDE, Workload},
+    manifests::{self, API, APPS, INJECT, OUTSIDE, Workload},
     seconds,
 };
 
 const WEB_ARGUMENTS: &[&str] = &["web", "8080", "--api", "127.0.0.1:9090"];
-const API_ARGUMENTS: &[&str] = &["api", "8080"];
 
 pub(crate) fn become_ready(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
-    harness.apply(&manifests::namespace(APPS))?;
-    for name in ["web", "api", "writer", "legacy"] {
-        harness.apply(&manifests::service_account(APPS, name))?;
-    }
-    harness.apply(&Workload::injected("api", API_ARGUMENTS).deployment())?;
-    let annotations = &["lictor.dev/inject: \"true\"", "lictor.dev/upstreams: \"api:9090\""];
-    harness.apply(&Workload { annotations, ..Workload::injected("web", WEB_ARGUMENTS) }.deployment())?;
-    for name in ["deployment/api", "deployment/web"] {
-        harness.run(seconds(75), &["kubectl", "rollout", "status", "-n", APPS, name, "--timeout=70s"])?;
-    }
-    Ok(())
+    let annotations = &[INJECT, ("lictor.dev/upstreams", "api:9090")];
+    let (api, web) =
+        (Workload::injected("api", API), Workload { annotations, ..Workload::injected("web", WEB_ARGUMENTS) });
+    let objects = [manifests::namespace(APPS), api.account(), api.deployment(1), web.account(), web.deployment(1)];
+    harness.apply(&manifests::list(objects))?;
+    harness.wait_for_rollouts(APPS, &["deployment/api", "deployment/web"])
 }
 
 impl Scene {
@@ -108,13 +102,13 @@ pub(crate) fn appear_in_the_catalog(scene: &mut Scene) -> Outcome {
 /// A manifest written for Consul on Kubernetes.
 pub(crate) fn consul_annotations_work(scene: &mut Scene) -> Outcome {
     let annotations = &[
-        "consul.hashicorp.com/connect-inject: \"true\"",
-        "consul.hashicorp.com/connect-service: \"legacy\"",
-        "consul.hashicorp.com/connect-service-port: \"8080\"",
-        "consul.hashicorp.com/connect-service-upstreams: \"api:9090\"",
+        ("consul.hashicorp.com/connect-inject", "true"),
+        ("consul.hashicorp.com/connect-service", "legacy"),
+        ("consul.hashicorp.com/connect-service-port", "8080"),
+        ("consul.hashicorp.com/connect-service-upstreams", "api:9090"),
     ];
     let workload = Workload { annotations, with_port: false, ..Workload::injected("legacy", WEB_ARGUMENTS) };
-    scene.harness.apply(&workload.pod())?;
+    scene.harness.apply(&manifests::list([workload.account(), workload.pod()]))?;
     scene.harness.kubectl(&["wait", "-n", APPS, "--for=condition=Ready", "pod/legacy", "--timeout=25s"])?;
     scene.wait_for_instance("legacy")?;
     scene.harness.kubectl(&["delete", "pod", "legacy", "-n", APPS, "--wait=false"]).map(drop)
@@ -126,27 +120,26 @@ pub(crate) fn invalid_pods_are_rejected(scene: &mut Scene) -> Outcome {
     harness.apply(&manifests::namespace(OUTSIDE))?;
     harness.apply(&manifests::service_account(OUTSIDE, "api"))?;
     harness.apply(&manifests::service_account(OUTSIDE, "web"))?;
-    let asked = "lictor.dev/inject: \"true\"";
     let base = || Workload { name: "wrong", ..Workload::injected("web", WEB_ARGUMENTS) };
     let cases = [
         (
             "a service of another ServiceAccount",
-            Workload { annotations: &["lictor.dev/inject: \"true\"", "lictor.dev/services: \"api:8080\""], ..base() },
+            Workload { annotations: &[INJECT, ("lictor.dev/services", "api:8080")], ..base() },
             &["api", "bindings"][..],
         ),
         (
             "the same name in another namespace",
-            Workload { namespace: OUTSIDE, service_account: "api", annotations: &[asked], ..base() },
+            Workload { namespace: OUTSIDE, service_account: "api", ..base() },
             &[OUTSIDE, "namespaces"],
         ),
         (
             "the ServiceAccount default",
-            Workload { service_account: "default", annotations: &[asked], ..base() },
+            Workload { service_account: "default", ..base() },
             &["default", "serviceAccountName"],
         ),
     ];
     for (what, workload, words) in cases {
-        let file = harness.write("manifest.yaml", &workload.pod())?;
+        let file = harness.write("manifest.yaml", &workload.pod().to_string())?;
         let said = harness.try_run(seconds(20), &["kubectl", "create", "-f", &file])?;
         if said.success {
             return Err(format!("a pod with {what} was admitted"));
@@ -157,6 +150,7 @@ pub(crate) fn invalid_pods_are_rejected(scene: &mut Scene) -> Outcome {
         harness.say(&format!("{what}: {}", said.err.trim()));
     }
     // The webhook ignores pods that do not request injection.
-    let file = harness.write("manifest.yaml", &Workload { annotations: &[], namespace: OUTSIDE, ..base() }.pod())?;
+    let file = harness
+        .write("manifest.yaml", &Workload { annotations: &[], namespace: OUTSIDE, ..base() }.pod().to_string())?;
     harness.kubectl(&["create", "--dry-run=server", "-f", &file]).map(drop)
 }

@@ -1,6 +1,6 @@
-# The tutorial's sample application (tests/samples). Build it from the repository root:
+# The shop's sample application (tests/samples). Build it from the repository root:
 #
-#   docker build -f examples/tutorial/Dockerfile -t lictor-sample:0.1.0 .
+#   docker build -f examples/shop/Dockerfile -t lictor-sample:0.1.0 .
 
 # The version in rust-toolchain.toml.
 FROM rust:1.95.0-bookworm AS build

@@ -1,0 +1,43 @@
+//! A pod with the sidecar of release 0.1.0 calls new sidecars and is called by them.
+
+use std::env;
+
+use crate::{
+    Scene,
+    fleet::{CLIENTS, OLD_UPSTREAM},
+    harness::Outcome,
+    images,
+    manifests::{self, API, APPS, INJECT, Workload, allow},
+};
+
+const OLD_IMAGE: &str = "ci.local/lictor:old";
+
+pub(crate) fn talks_with_new_ones(scene: &mut Scene) -> Outcome {
+    let harness = &scene.harness;
+    let Ok(binary) = env::var("LICTOR_OLD_BINARY") else {
+        harness.say("summary: old sidecars skipped: LICTOR_OLD_BINARY is not set");
+        return Ok(());
+    };
+    images::load_once(harness, OLD_IMAGE, &binary)?;
+    let annotations = &[INJECT, ("lictor.dev/upstreams", "quick:9001,spread:9002")];
+    let workload = Workload { annotations, ..Workload::injected("old", API) };
+    harness.apply(&manifests::list([workload.account(), workload.service(), allow(APPS, "old", CLIENTS)]))?;
+    // The injector leaves a pod alone that already has its sidecar.
+    let file = harness.write("old.json", &workload.pod().to_string())?;
+    let mut pod = harness.kubectl_json(&["create", "--dry-run=server", "-f", &file])?;
+    pod["spec"]["initContainers"][0]["image"] = OLD_IMAGE.into();
+    harness.apply(&pod)?;
+    harness.kubectl(&["wait", "-n", APPS, "--for=condition=Ready", "pod/old", "--timeout=28s"])?;
+    let running = harness.kubectl_json(&["get", "-n", APPS, "pod/old"])?;
+    if running["spec"]["initContainers"][0]["image"] != OLD_IMAGE {
+        return Err(format!("the pod does not run the old sidecar: {}", running["spec"]));
+    }
+
+    let (old, clients) = (harness.process_of(APPS, "old")?, harness.clients()?);
+    harness.wait_for_response(&old, "http://127.0.0.1:9001", "api on quick-")?;
+    harness.wait_for_response(&old, "http://127.0.0.1:9002", "api on spread-")?;
+    harness.wait_for_response(&clients.explicit, OLD_UPSTREAM, "api on old")?;
+    harness.wait_for_response(&clients.transparent, "http://old.apps", "api on old")?;
+    crate::capture::post_and_find_no_plain_text(harness, &clients.transparent, "http://old.apps", 2)?;
+    harness.kubectl(&["delete", "-n", APPS, "pod/old", "--timeout=20s"]).map(drop)
+}

@@ -1,0 +1,96 @@
+//! `examples/shop`: the checks that the tutorial cannot show, and a benchmark of installation and pod start.
+
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::{
+    Scene, capture,
+    harness::{Harness, Outcome, repository},
+    images::LictorImage,
+    manifests::{API, SYSTEM, Workload},
+    seconds,
+};
+
+const NAMESPACE: &str = "shop";
+const FRONTEND: &str = "http://frontend";
+/// From `kubectl delete` of an intention to the first refused call.
+const DENY_LIMIT: Duration = seconds(2);
+/// Pod starts that the benchmark times, for each mode.
+const STARTS: usize = 7;
+
+/// Runs after the tutorial, on the shop that it has deployed.
+pub(crate) fn is_encrypted_and_follows_intentions(scene: &mut Scene) -> Outcome {
+    let harness = &scene.harness;
+    let shopper = harness.process_of(NAMESPACE, "shopper")?;
+    // Four calls, and the database's echo.
+    require_complete(&capture::post_and_find_no_plain_text(harness, &shopper, FRONTEND, 5)?)?;
+
+    let begun = Instant::now();
+    harness.kubectl(&["delete", "-n", NAMESPACE, "serviceintentions", "db"])?;
+    harness.wait_for_response(&shopper, FRONTEND, "db FAILED")?;
+    let result = format!("deleting a ServiceIntentions stopped the call after {} ms", begun.elapsed().as_millis());
+    if begun.elapsed() > DENY_LIMIT {
+        return Err(format!("{result}; the limit is {DENY_LIMIT:?}"));
+    }
+    harness.say(&format!("summary: {result}"));
+    harness.kubectl(&["apply", "-f", &example("shop.yaml")])?;
+    harness.wait_for_response(&shopper, FRONTEND, "db on db-")
+}
+
+fn require_complete(tree: &str) -> Outcome {
+    let is_complete = ["frontend on", "orders on", "payments on", "db on"].iter().all(|line| tree.contains(line));
+    if is_complete { Ok(()) } else { Err(format!("the shop answered:\n{tree}")) }
+}
+
+fn example(file: &str) -> String {
+    repository().join("examples/shop").join(file).display().to_string()
+}
+
+/// Measures on an empty cluster that already has the images, and asserts no limit.
+pub(crate) fn benchmark(scene: &mut Scene) -> Outcome {
+    let harness = &scene.harness;
+    let chart = repository().join("charts/lictor").display().to_string();
+    let (values, image) = (example("values.yaml"), LictorImage::from_env()?.helm_values()?);
+    let begun = Instant::now();
+    let report = |what: &str| harness.say(&format!("summary: {what}: {:.1} s", begun.elapsed().as_secs_f32()));
+    let install = ["helm", "install", "lictor", &chart, "-n", SYSTEM, "--create-namespace", "-f", &values, "--wait"];
+    harness.run(seconds(120), &[&install[..], &["--set", &image]].concat())?;
+    report("helm install to a ready operator");
+    harness.kubectl(&["apply", "-f", &example("shop.yaml")])?;
+    harness.run(
+        seconds(125),
+        &["kubectl", "wait", "-n", NAMESPACE, "--for=condition=Available", "--timeout=120s", "deployment", "--all"],
+    )?;
+    let shopper = harness.process_of(NAMESPACE, "shopper")?;
+    harness.eventually("a call through the shop", seconds(30), || {
+        require_complete(&harness.get(&shopper, FRONTEND, &[])?)
+    })?;
+    report("helm install to the first mTLS call through the shop");
+
+    let transparent = |value| [("lictor.dev/inject", "true"), ("lictor.dev/transparent-proxy", value)];
+    let modes =
+        [("no sidecar", &[][..]), ("explicit upstreams", &transparent("false")), ("transparent", &transparent("true"))];
+    for (mode, annotations) in modes {
+        let mut times = (0..STARTS).map(|_| time_pod_start(harness, annotations)).collect::<Outcome<Vec<_>>>()?;
+        times.sort_unstable();
+        let [fastest, median, slowest] = [0, STARTS / 2, STARTS - 1].map(|index| times[index].as_millis());
+        harness.say(&format!("summary: pod start, {mode}: median {median} ms ({fastest} to {slowest}) of {STARTS}"));
+    }
+    Ok(())
+}
+
+/// From `kubectl apply` to the Ready condition, for a pod without a readiness probe of its own.
+fn time_pod_start(harness: &Harness, annotations: &[(&str, &str)]) -> Outcome<Duration> {
+    let workload =
+        Workload { namespace: NAMESPACE, annotations, with_probe: false, ..Workload::injected("timed", API) };
+    harness.apply(&crate::manifests::list([workload.account(), workload.service()]))?;
+    let mut pod = workload.pod();
+    pod["spec"]["terminationGracePeriodSeconds"] = json!(1);
+    let begun = Instant::now();
+    harness.apply(&pod)?;
+    harness.kubectl(&["wait", "-n", NAMESPACE, "--for=condition=Ready", "pod/timed", "--timeout=25s"])?;
+    let elapsed = begun.elapsed();
+    harness.kubectl(&["delete", "-n", NAMESPACE, "pod/timed", "--timeout=25s"])?;
+    Ok(elapsed)
+}
