@@ -25,6 +25,8 @@ pub(crate) struct Cluster {
     pub is_ipv6: bool,
     /// Whether admission assigns UIDs and rejects fixed ones, as OpenShift does.
     pub assigns_uids: bool,
+    /// The URL at which the servers reach the API server.
+    pub api_server: String,
 }
 
 /// An environment variable that describes the cluster is invalid.
@@ -59,7 +61,12 @@ pub(crate) fn current() -> &'static Cluster {
 
 impl Default for Cluster {
     fn default() -> Self {
-        Self { domain: DEFAULT_DOMAIN.to_owned(), is_ipv6: false, assigns_uids: false }
+        Self {
+            domain: DEFAULT_DOMAIN.to_owned(),
+            is_ipv6: false,
+            assigns_uids: false,
+            api_server: api_server(DEFAULT_DOMAIN, None),
+        }
     }
 }
 
@@ -91,12 +98,22 @@ impl Cluster {
                 .is_ipv6(),
             None => false,
         };
-        Ok(Self { domain, is_ipv6, assigns_uids })
+        let api_server = api_server(&domain, read("KUBERNETES_SERVICE_HOST").zip(read("KUBERNETES_SERVICE_PORT")));
+        Ok(Self { domain, is_ipv6, assigns_uids, api_server })
     }
 
     /// The address that listens on all interfaces of a pod.
     pub(crate) fn any_address(&self) -> &'static str {
         if self.is_ipv6 { "::" } else { "0.0.0.0" }
+    }
+}
+
+/// The API server's certificate always has the address of its `service`, but often lacks a name in a custom domain.
+fn api_server(domain: &str, service: Option<(String, String)>) -> String {
+    match service.filter(|_| domain != DEFAULT_DOMAIN) {
+        Some((host, port)) if host.contains(':') => format!("https://[{host}]:{port}"),
+        Some((host, port)) => format!("https://{host}:{port}"),
+        None => format!("https://kubernetes.default.svc.{domain}"),
     }
 }
 
@@ -141,10 +158,16 @@ mod tests {
 
     #[test]
     fn variables_override_detection() {
-        let variables =
-            [("LICTOR_CLUSTER_DOMAIN", "K8s.Example."), ("LICTOR_ASSIGNED_UIDS", "true"), ("POD_IP", "fd::7")];
+        let variables = [
+            ("LICTOR_CLUSTER_DOMAIN", "K8s.Example."),
+            ("LICTOR_ASSIGNED_UIDS", "true"),
+            ("POD_IP", "fd::7"),
+            ("KUBERNETES_SERVICE_HOST", "fd::1"),
+            ("KUBERNETES_SERVICE_PORT", "443"),
+        ];
         let cluster = detect(&variables, "search a.svc.b svc.b b").expect("valid");
-        assert_eq!(cluster, Cluster { domain: "k8s.example".to_owned(), is_ipv6: true, assigns_uids: true });
+        let (domain, api_server) = ("k8s.example".to_owned(), "https://[fd::1]:443".to_owned());
+        assert_eq!(cluster, Cluster { domain, is_ipv6: true, assigns_uids: true, api_server });
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
         })
         .collect();
     let mut content = json!({
-        "api_server": format!("https://kubernetes.default.svc.{}", cluster::current().domain),
+        "api_server": cluster::current().api_server,
         "ca_file": format!("{ACCOUNT_DIRECTORY}/ca.crt"),
         "token_file": format!("{ACCOUNT_DIRECTORY}/token"),
         "audience": names.audience(),

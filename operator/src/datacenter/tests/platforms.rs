@@ -14,10 +14,11 @@ async fn rendered_in(cluster: Cluster) -> World {
 
 #[tokio::test]
 async fn no_object_names_the_default_domain() {
-    let world = rendered_in(Cluster { domain: "corp.example".to_owned(), ..Cluster::default() }).await;
+    let (domain, api_server) = ("corp.example".to_owned(), "https://10.96.0.1:443".to_owned());
+    let world = rendered_in(Cluster { domain, api_server, ..Cluster::default() }).await;
     assert!(!json!(world.api.objects()).to_string().contains("cluster.local"));
     let login = world.file("dc1-login", "kubernetes-login.json");
-    assert_eq!(login["api_server"], "https://kubernetes.default.svc.corp.example");
+    assert_eq!(login["api_server"], "https://10.96.0.1:443");
 }
 
 #[tokio::test]
