@@ -55,7 +55,8 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) 
     }
     let previous = outcome.status.gossip.as_ref().map(|status| status.phase);
     let mut phase = previous.filter(|phase| *phase != GossipPhase::Stable).unwrap_or(GossipPhase::Install);
-    let mut message = "waiting for all servers to be healthy".to_owned();
+    let waiting = if stored.key.is_some() { "waiting for all servers to be healthy" } else { "generated a new key" };
+    let mut message = waiting.to_owned();
     if let (Some(key), Some((servers, leader))) = (&stored.key, pass.leader())
         && is_calm
         && pass.observation.all_vote()

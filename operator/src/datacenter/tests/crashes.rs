@@ -1,7 +1,7 @@
 //! The operator is killed after each call of an operation, and its successor must reach the same end state.
 //!
 //! Only writes are enumerated, to the API server and to the Lictor servers. A kill after a read leaves the same state as
-//! a kill after the write before it.
+//! a kill after the write before it. The default run takes every fourth write, and `LICTOR_FULL=1` all.
 
 use serde_json::{Value, json};
 
@@ -37,7 +37,8 @@ async fn recovery_survives_a_kill_after_every_call() {
 /// Returns the end state that all runs share.
 async fn check(operation: Operation) -> Value {
     let (expected, _) = run(operation, None).await;
-    for writes in 1.. {
+    let is_full_run = std::env::var("LICTOR_FULL").is_ok_and(|value| value == "1");
+    for writes in (1..).step_by(if is_full_run { 1 } else { 4 }) {
         let (end, was_killed) = run(operation, Some(writes)).await;
         assert_eq!(end, expected, "{operation:?}, killed after write {writes}");
         if !was_killed {
