@@ -22,6 +22,7 @@ mod login;
 mod manifests;
 mod mesh;
 mod old_sidecar;
+mod operations;
 mod routing;
 mod shop;
 mod transparent;
@@ -69,6 +70,8 @@ const PHASES: &[Phase] = &[
     Phase("chart", seconds(120), When::Always, install::chart),
     Phase("datacenter", seconds(120), When::Always, install::datacenter),
     Phase("spread", seconds(30), When::Always, install::servers_spread_across_nodes),
+    Phase("rules", seconds(30), When::Always, operations::cel_rules_hold),
+    Phase("helm-test", seconds(90), When::Always, operations::helm_test_passes),
     Phase("workloads", seconds(90), When::Always, workloads::become_ready),
     Phase("catalog", seconds(60), When::Always, workloads::appear_in_the_catalog),
     Phase("call", seconds(60), When::Always, mesh::a_call_needs_an_intention),
@@ -95,6 +98,15 @@ const PHASES: &[Phase] = &[
     Phase("old-sidecar", seconds(150), When::Always, old_sidecar::talks_with_new_ones),
     Phase("node-loss", seconds(240), When::Always, faults::datacenter_survives_node_loss),
     Phase("outage", seconds(240), When::Always, faults::traffic_outlives_the_control_plane),
+    Phase("ops-start", seconds(300), When::Full, operations::start),
+    Phase("ops-scale", seconds(400), When::Full, operations::scale),
+    Phase("ops-update", seconds(400), When::Full, operations::update),
+    Phase("ops-rotate", seconds(500), When::Full, operations::rotate),
+    Phase("ops-hibernate", seconds(200), When::Full, operations::hibernate),
+    Phase("ops-heal", seconds(300), When::Full, operations::heal),
+    Phase("ops-recover", seconds(300), When::Full, operations::recover),
+    Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
+    Phase("ops-stop", seconds(150), When::Full, operations::stop),
     Phase("uninstall", seconds(150), When::Always, install::uninstall),
     Phase("tutorial", seconds(240), When::Always, tutorial::commands_print_the_documented_output),
     Phase("shop", seconds(60), When::Always, shop::is_encrypted_and_follows_intentions),

@@ -1,0 +1,87 @@
+//! Day-two operations on a datacenter of their own, under continuous writes and mesh requests.
+//!
+//! [`start`] creates it. Every other phase leaves it Ready with three servers, so they run in any order.
+
+mod install;
+mod procedures;
+mod traffic;
+
+use serde_json::{Value, json};
+
+pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
+pub(crate) use procedures::{heal, hibernate, recover, rotate, scale, update};
+
+use crate::{
+    harness::{Answer, Harness, Outcome, parse, tail},
+    seconds,
+};
+
+/// The name of the datacenter and of its namespace.
+const NAME: &str = "ops";
+/// The namespace of its workloads.
+const WORKLOADS: &str = "ops-apps";
+const RESOURCE: &str = "consuldatacenter/ops";
+
+/// The datacenter under test.
+#[derive(Clone, Copy)]
+struct Datacenter<'a>(&'a Harness);
+
+impl Datacenter<'_> {
+    fn kubectl(self, arguments: &[&str]) -> Outcome<String> {
+        self.0.kubectl(&[&["-n", NAME], arguments].concat())
+    }
+
+    fn get(self, object: &str) -> Outcome<Value> {
+        self.0.kubectl_json(&["-n", NAME, "get", object])
+    }
+
+    fn edit(self, spec: Value) -> Outcome {
+        self.kubectl(&["patch", RESOURCE, "--type=merge", "-p", &json!({"spec": spec}).to_string()]).map(drop)
+    }
+
+    /// Waits until the status describes the current spec and its conditions have these reasons. Returns the status.
+    fn wait(self, reasons: &[(&str, &str)]) -> Outcome<Value> {
+        self.0.eventually(&format!("the conditions {reasons:?}"), seconds(300), || {
+            // The operator reconciles every 2 s at most, so polling faster only takes its CPU.
+            std::thread::sleep(seconds(1));
+            let mut resource = self.get(RESOURCE)?;
+            let status = resource["status"].take();
+            let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
+            let holds = |(type_, reason): &(&str, &str)| {
+                conditions.iter().any(|row| row["type"] == *type_ && row["reason"] == *reason)
+            };
+            if status["observedGeneration"] == resource["metadata"]["generation"] && reasons.iter().all(holds) {
+                return Ok(status);
+            }
+            let rows: Vec<_> =
+                conditions.iter().map(|row| json!([row["type"], row["reason"], row["message"]])).collect();
+            Err(tail(&json!(rows).to_string(), 2500))
+        })
+    }
+
+    fn settle(self) -> Outcome<Value> {
+        self.wait(&[("Reconciling", "Settled")])
+    }
+
+    /// The URL of the client Service, and curl's argument for the header with the management token.
+    fn api(self) -> Outcome<(String, String)> {
+        let address = self.kubectl(&["get", "service/ops-client", "-o", "jsonpath={.spec.clusterIP}"])?;
+        let token =
+            self.kubectl(&["get", "secret/ops-bootstrap-token", "-o", "go-template={{base64decode .data.token}}"])?;
+        let header = self.0.write("ops-token.header", &format!("X-Consul-Token: {token}\n"))?;
+        Ok((format!("http://{address}:8500"), format!("@{header}")))
+    }
+
+    /// Sends a request that must return 200 and JSON.
+    fn request(self, method: &str, path: &str, body: &str) -> Outcome<Value> {
+        let (url, header) = self.api()?;
+        match self.0.curl(&["-H", &header, "-X", method, "--data-binary", body, &format!("{url}{path}")])? {
+            Answer { status: 200, body } => parse(&body),
+            Answer { status, body } => Err(format!("{method} {path}: status {status}: {body}")),
+        }
+    }
+}
+
+fn expect(what: &str, found: &Value, wanted: Value) -> Outcome {
+    if *found == wanted { Ok(()) } else { Err(format!("{what} is {found}, not {wanted}")) }
+}

@@ -1,0 +1,146 @@
+//! Scaling, updating, rotating, hibernating and recovering.
+
+use serde_json::{Value, json};
+
+use super::{Datacenter, RESOURCE, WORKLOADS, expect, install::wait_for_call, traffic::without_failures};
+use crate::{
+    Scene,
+    harness::{Outcome, Pod, parse},
+};
+
+/// From three servers to five and back, with the leader among those that leave.
+pub(crate) fn scale(scene: &mut Scene) -> Outcome {
+    let datacenter = Datacenter(&scene.harness);
+    without_failures(datacenter, "scale", || {
+        datacenter.kubectl(&["scale", RESOURCE, "--replicas=5"])?;
+        expect("the quorum", &datacenter.settle()?["quorum"]["summary"], json!("5/5"))?;
+        let peers = datacenter.request("GET", "/v1/operator/raft/configuration", "")?;
+        let last = peers["Servers"].as_array().into_iter().flatten().find(|peer| peer["Node"] == "ops-server-4");
+        let id = last.and_then(|peer| peer["ID"].as_str()).ok_or("ops-server-4 is not a peer")?;
+        datacenter.request("POST", &format!("/v1/operator/raft/transfer-leader?id={id}"), "")?;
+        datacenter.kubectl(&["scale", RESOURCE, "--replicas=3"])?;
+        expect("the quorum", &datacenter.settle()?["quorum"]["summary"], json!("3/3"))
+    })?;
+    let left = datacenter.kubectl(&["get", "pods,pvc", "-o", "name"])?;
+    expect(&format!("the count of {left}"), &json!(left.lines().count()), json!(6))
+}
+
+/// A bad image halts the update at one server. A corrected spec resumes it, once it is approved.
+pub(crate) fn update(scene: &mut Scene) -> Outcome {
+    let datacenter = Datacenter(&scene.harness);
+    without_failures(datacenter, "update", || {
+        datacenter.edit(json!({"image": "ci.local/missing:1"}))?;
+        expect("the ready servers", &datacenter.wait(&[("RolloutComplete", "Halted")])?["readyReplicas"], json!(2))?;
+        let config = json!({"extraConfig": "node_meta { release = \"second\" }"});
+        datacenter.edit(json!({"image": null, "updatePolicy": "OnApproval", "servers": config}))?;
+        let status = datacenter.wait(&[("RolloutComplete", "AwaitingApproval")])?;
+        let approval = format!("lictor.dev/approve={}", status["pendingRevision"].as_str().unwrap_or_default());
+        datacenter.kubectl(&["annotate", RESOURCE, "--overwrite", &approval])?;
+        datacenter.wait(&[("RolloutComplete", "Complete"), ("Reconciling", "Settled")]).map(drop)
+    })?;
+    let (_, header) = datacenter.api()?;
+    for server in ["pod/ops-server-0", "pod/ops-server-1", "pod/ops-server-2"] {
+        let url = format!("http://{}:8500/v1/agent/self", Pod::read(&datacenter.get(server)?)?.address);
+        let agent = parse(&scene.harness.curl(&["-H", &header, &url])?.body)?;
+        expect(&format!("the new setting of {server}"), &agent["Meta"]["release"], json!("second"))?;
+    }
+    datacenter.edit(json!({"updatePolicy": null}))
+}
+
+/// Rotates the server CA and the gossip key together. Sidecars that trust only the old CA keep working.
+pub(crate) fn rotate(scene: &mut Scene) -> Outcome {
+    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+    let keys = || -> Outcome<Vec<String>> {
+        let pools = datacenter.request("GET", "/v1/operator/keyring", "")?;
+        let pools = pools.as_array().into_iter().flatten();
+        Ok(pools.filter_map(|pool| pool["Keys"].as_object()).flat_map(|keys| keys.keys().cloned()).collect())
+    };
+    let (before, old_keys) = (datacenter.get(RESOURCE)?, keys()?);
+    let next = json!({"rotation": before["spec"]["tls"]["rotation"].as_i64().unwrap_or_default() + 1});
+    without_failures(datacenter, "rotate", || {
+        datacenter.edit(json!({"tls": next, "gossip": next}))?;
+        let status = datacenter.wait(&[("TLSReady", "DropOld"), ("GossipConverged", "Stable")])?;
+        expect("stalePods", &status["tls"]["stalePods"], json!(2))?;
+        // Each sidecar loses its connection, and can only come back through the cross-signed certificate.
+        datacenter
+            .edit(json!({"servers": {"podTemplate": {"metadata": {"annotations": {"restart": next.to_string()}}}}}))?;
+        datacenter.settle().map(drop)
+    })?;
+    for action in ["deny", "allow"] {
+        super::install::set_intention(datacenter, action)?;
+        wait_for_call(harness, action == "allow")?;
+    }
+    harness.kubectl(&["delete", "pods", "--all", "-n", WORKLOADS, "--timeout=25s"])?;
+    let status = datacenter.wait(&[("TLSReady", "Stable"), ("Reconciling", "Settled")])?;
+    let old_ca = before["status"]["serverCa"].as_str().unwrap_or_default();
+    let is_trusted = status["serverCa"].as_str().is_none_or(|pem| pem.contains(old_ca));
+    expect("whether the old CA is trusted", &json!(is_trusted), json!(false))?;
+    let new_keys = keys()?;
+    let is_rotated = new_keys.len() == old_keys.len() && new_keys.iter().all(|key| !old_keys.contains(key));
+    expect("whether each pool has one new key", &json!(is_rotated), json!(true))?;
+    wait_for_call(harness, true)
+}
+
+/// All servers stop at once and come back with their data. No pod is admitted meanwhile.
+pub(crate) fn hibernate(scene: &mut Scene) -> Outcome {
+    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+    datacenter.request("PUT", "/v1/kv/hibernate", "1")?;
+    datacenter.edit(json!({"hibernate": true}))?;
+    datacenter.wait(&[("Hibernated", "Asked")])?;
+    let pod = harness.write("ops-pod.json", &super::install::api().pod().to_string())?;
+    match harness.kubectl(&["create", "--dry-run=server", "-f", &pod]) {
+        Err(error) if error.contains("hibernates") => {}
+        other => return Err(format!("a pod should be rejected while the datacenter hibernates: {other:?}")),
+    }
+    wait_for_call(harness, true)?;
+    datacenter.edit(json!({"hibernate": false}))?;
+    datacenter.settle()?;
+    expect("the key", &datacenter.request("GET", "/v1/kv/hibernate?raw", "")?, json!(1))
+}
+
+/// The datacenter heals by itself after all its pods are killed at once, and after one volume is lost.
+pub(crate) fn heal(scene: &mut Scene) -> Outcome {
+    let datacenter = Datacenter(&scene.harness);
+    datacenter.request("PUT", "/v1/kv/heal", "3")?;
+    datacenter.kubectl(&["delete", "pods", "-l", "app.kubernetes.io/component=server", "--grace-period=1"])?;
+    datacenter.settle()?;
+    let id = || -> Outcome<Vec<Value>> {
+        let peers = datacenter.request("GET", "/v1/operator/raft/configuration", "")?;
+        let named = peers["Servers"].as_array().into_iter().flatten().filter(|peer| peer["Node"] == "ops-server-1");
+        Ok(named.map(|peer| peer["ID"].clone()).collect())
+    };
+    let lost = id()?;
+    datacenter.kubectl(&["delete", "pvc", "data-ops-server-1", "--wait=false"])?;
+    datacenter.kubectl(&["delete", "pod", "ops-server-1"])?;
+    datacenter.wait(&[("Ready", "ServersMissing")])?;
+    datacenter.settle()?;
+    let found = id()?;
+    expect(&format!("whether {found:?} replaces {lost:?}"), &json!(found.len() == 1 && found != lost), json!(true))?;
+    expect("the key", &datacenter.request("GET", "/v1/kv/heal?raw", "")?, json!(3))
+}
+
+/// Two of three volumes are lost. The datacenter waits, refuses a server without data, and recovers from the survivor.
+pub(crate) fn recover(scene: &mut Scene) -> Outcome {
+    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+    datacenter.request("PUT", "/v1/kv/recover", "2")?;
+    datacenter.kubectl(&["delete", "pvc", "data-ops-server-0", "data-ops-server-2", "--wait=false"])?;
+    datacenter.kubectl(&["delete", "pods", "ops-server-0", "ops-server-2", "--grace-period=1"])?;
+    let mut spent = Value::Null;
+    for member in ["ops-server-0", "ops-server-1"] {
+        spent = harness.eventually("a new challenge", crate::seconds(90), || {
+            let challenge = datacenter.wait(&[("QuorumHealthy", "Lost")])?["recovery"]["challenge"].take();
+            if challenge.is_string() && challenge != spent { Ok(challenge) } else { Err(challenge.to_string()) }
+        })?;
+        datacenter.edit(json!({"recovery": {"fromMember": member, "confirm": spent}}))?;
+    }
+    expect("the survivor", &datacenter.settle()?["recovery"]["fromMember"], json!("ops-server-1"))?;
+    let refusals = datacenter.kubectl(&["get", "events", "--field-selector=reason=RecoveryFailed"])?;
+    expect(&format!("whether {refusals} has the refusal"), &json!(refusals.contains("has no data")), json!(true))?;
+    expect("the key", &datacenter.request("GET", "/v1/kv/recover?raw", "")?, json!(2))?;
+    // Running sidecars are connected again if they follow a new intention.
+    for action in ["deny", "allow"] {
+        super::install::set_intention(datacenter, action)?;
+        wait_for_call(harness, action == "allow")?;
+    }
+    Ok(())
+}
