@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,6 +19,12 @@ const UNLIMITED: u64 = 1 << 60;
 
 static GUARD: LazyLock<Option<Guard>> = LazyLock::new(Guard::detect);
 
+#[cfg(test)]
+thread_local! {
+    /// Replaces the measurement for one test, which runs on one thread.
+    pub(crate) static FORCED: std::cell::Cell<Option<Pressure>> = const { std::cell::Cell::new(None) };
+}
+
 /// How close the process is to its memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pressure {
@@ -27,11 +34,26 @@ pub(crate) enum Pressure {
     High,
     /// From 85 %: connections that bring in bulk data are reset too.
     Critical,
+    /// From 93 %: connections that bring in any data are reset.
+    Exhausted,
 }
 
 /// The current pressure.
 pub(crate) fn pressure() -> Pressure {
+    #[cfg(test)]
+    if let Some(forced) = FORCED.get() {
+        return forced;
+    }
     GUARD.as_ref().map_or(Pressure::Low, Guard::pressure)
+}
+
+/// Whether the latest sample, however old, was above [`Pressure::Low`]. Cheaper than [`pressure`].
+pub(crate) fn was_short() -> bool {
+    #[cfg(test)]
+    if let Some(forced) = FORCED.get() {
+        return forced > Pressure::Low;
+    }
+    GUARD.as_ref().is_some_and(|guard| guard.was_short.load(Ordering::Relaxed))
 }
 
 /// Whether there is room for another connection or request.
@@ -44,7 +66,8 @@ impl Pressure {
         match used.saturating_mul(100) / limit {
             ..75 => Self::Low,
             75..85 => Self::High,
-            _ => Self::Critical,
+            85..93 => Self::Critical,
+            _ => Self::Exhausted,
         }
     }
 }
@@ -54,6 +77,7 @@ struct Guard {
     /// The cgroup v2 directory that sets the limit.
     cgroup: Option<PathBuf>,
     sample: Mutex<Option<(Instant, Pressure)>>,
+    was_short: AtomicBool,
 }
 
 impl Guard {
@@ -70,7 +94,7 @@ impl Guard {
             Some(limit) => (limit, None),
             None => cgroup_limit(Path::new("/sys/fs/cgroup"), &membership)?,
         };
-        Some(Self { limit, cgroup, sample: Mutex::new(None) })
+        Some(Self { limit, cgroup, sample: Mutex::new(None), was_short: AtomicBool::new(false) })
     }
 
     fn pressure(&self) -> Pressure {
@@ -87,6 +111,7 @@ impl Guard {
             tracing::warn!(used, limit = self.limit, "memory is short; refusing new connections and requests");
         }
         *sample = Some((now, pressure));
+        self.was_short.store(pressure > Pressure::Low, Ordering::Relaxed);
         pressure
     }
 
@@ -156,7 +181,9 @@ mod tests {
             [74, 75, 85].map(|used| Pressure::of(used, 100)),
             [Pressure::Low, Pressure::High, Pressure::Critical]
         );
-        let at = |limit| Guard { limit, cgroup: None, sample: Mutex::new(None) }.pressure();
-        assert_eq!((at(4096), at(1 << 50)), (Pressure::Critical, Pressure::Low));
+        let at = |limit| {
+            Guard { limit, cgroup: None, sample: Mutex::new(None), was_short: AtomicBool::new(false) }.pressure()
+        };
+        assert_eq!((at(4096), at(1 << 50)), (Pressure::Exhausted, Pressure::Low));
     }
 }

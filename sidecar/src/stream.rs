@@ -119,13 +119,25 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncRead for Transport {
+    /// Every byte that a connection can make the proxy hold passes here, so the memory guard applies here.
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let reader: Pin<&mut (dyn AsyncRead + Unpin)> = match self.get_mut() {
+            Self::Plain(socket) => Pin::new(socket),
+            Self::Tls(stream) => Pin::new(&mut **stream),
+        };
         let before = space.filled().len();
-        match self.get_mut() {
-            Self::Plain(socket) => ready!(Pin::new(socket).poll_read(cx, space))?,
-            Self::Tls(stream) => ready!(Pin::new(&mut **stream).poll_read(cx, space))?,
+        if memory::was_short() {
+            // Otherwise each connection could fill one large buffer before it is reset.
+            let size = space.remaining().min(BULK);
+            let mut piece = ReadBuf::new(space.initialize_unfilled_to(size));
+            ready!(reader.poll_read(cx, &mut piece))?;
+            let count = piece.filled().len();
+            space.advance(count);
+        } else {
+            ready!(reader.poll_read(cx, space))?;
         }
-        if space.filled().len() - before >= BULK && memory::pressure() == Pressure::Critical {
+        let count = space.filled().len() - before;
+        if count > 0 && memory::pressure() >= if count < BULK { Pressure::Exhausted } else { Pressure::Critical } {
             space.set_filled(before);
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, "the proxy is near its memory limit")));
         }

@@ -25,6 +25,7 @@ use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
 use crate::inbound::Inbound;
 use crate::intention::{Intentions, IntentionsPublisher, Rules};
+use crate::memory::{FORCED, Pressure};
 use crate::mesh_ports::MeshPorts;
 use crate::metrics::Metrics;
 use crate::outbound::{Dialer, Outbound};
@@ -374,6 +375,36 @@ async fn failing_instance_is_ejected_and_a_dead_one_costs_no_request() {
     }
     assert_eq!((failing.load(Ordering::SeqCst), healthy.load(Ordering::SeqCst)), (2, requests - 2));
     mesh.has_metric(r#"ejections_total{peer="web",reason="5xx"} 1"#).await;
+}
+
+#[tokio::test]
+async fn memory_pressure_sheds_new_work_then_bulk_data_then_everything() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let mut idle = mesh.send(GET).await;
+    let mut application = mesh.accept().await;
+    respond(&mut application, &mut idle).await;
+    let upload = "PUT / HTTP/1.1\r\nHost: web\r\nContent-Length: 99999\r\n\r\n";
+    let (mut bulk, bulk_text) = (mesh.send(upload).await, format!("{}.", "a".repeat(10_000)));
+    read(&mut application, "\r\n\r\n").await;
+    let (mut trickle, mut other) = (mesh.send(upload).await, mesh.accept().await);
+
+    FORCED.set(Some(Pressure::High));
+    write(&mut idle, GET).await;
+    assert!(read(&mut idle, "proxy is overloaded").await.starts_with("HTTP/1.1 503 "));
+    assert_eq!(rest(&mut TcpStream::connect(mesh.local).await.unwrap()).await, (String::new(), false));
+    write(&mut bulk, &bulk_text).await;
+    assert_eq!(read(&mut application, ".").await, bulk_text);
+
+    FORCED.set(Some(Pressure::Critical));
+    write(&mut bulk, &bulk_text).await;
+    assert_eq!(rest(&mut application).await.0, "");
+    write(&mut trickle, "small").await;
+    read(&mut other, "small").await;
+
+    FORCED.set(Some(Pressure::Exhausted));
+    write(&mut trickle, "small").await;
+    assert_eq!(rest(&mut other).await.0, "");
+    FORCED.set(None);
 }
 
 #[tokio::test]
