@@ -12,7 +12,7 @@ use super::marks::is_reserved;
 use super::spec::resolve_port;
 
 /// The default ports of consul-k8s.
-const METRICS_PORT: u16 = 20_200;
+pub(super) const METRICS_PORT: u16 = 20_200;
 const GRACEFUL_PORT: u16 = 20_600;
 
 /// Reads the metrics annotations. `taken` holds the ports in use, and gains the listener's.

@@ -8,6 +8,7 @@ use lictor_crds::datacenter::Naming;
 
 use super::annotations::{Annotation, Annotations, SERVICES};
 use super::error::AdmissionError;
+use super::listeners::METRICS_PORT;
 use super::marks::is_reserved;
 use super::spec::{resolve_port, service_account, tcp_ports};
 use super::upstreams::Upstream;
@@ -244,7 +245,7 @@ fn target_ports(service: &CachedService, spec: &PodSpec) -> impl Iterator<Item =
         TargetPort::Number(number) => Some(*number),
         TargetPort::Name(name) => resolve_port(spec, name),
     });
-    targets.filter(|port| !is_reserved(*port))
+    targets.filter(|port| !is_reserved(*port) && *port != METRICS_PORT)
 }
 
 fn check(key: &str, found: &Services, upstreams: &[Upstream]) -> Result<(), AdmissionError> {

@@ -150,6 +150,17 @@ fn pod_without_port_is_a_pure_client_unless_a_service_has_one() {
 }
 
 #[test]
+fn service_for_the_sidecars_metrics_gives_the_pod_no_port() {
+    let client = Case::new().consul_profile().container(json!({ "ports": null }));
+    let config = client
+        .service("web", json!([20200]), json!({}))
+        .annotations(json!({ "enable-metrics": "true" }))
+        .admit()
+        .config();
+    assert_eq!((&config["isClientOnly"], &config["metrics"]["port"]), (&json!(true), &json!(20200)));
+}
+
+#[test]
 fn one_service_may_have_several_ports() {
     let annotations = json!({ "connect-service-port": "http,admin", "connect-service-default-port": "admin" });
     let case = Case::new().annotations(annotations).service("more", json!([7000, 9191, 8500, 15001]), json!({}));
