@@ -2,6 +2,7 @@
 //! break them: they keep the fields of that release, and [`crate::datacenter`] has the current ones.
 
 #![allow(missing_docs, reason = "each item is documented in the module `datacenter`")]
+#![allow(clippy::duplicated_attributes, reason = "printer columns repeat their type")]
 
 use std::borrow::Cow;
 

@@ -191,14 +191,8 @@ impl Core {
                 fatal.clone(),
             ));
             let join: Vec<String> = settings.join.into_iter().filter(|it| *it != settings.own.address).collect();
-            let (standing_join, standing_fatal) = (join.clone(), fatal.clone());
-            presence.spawn(rejoin::watch(
-                Arc::clone(&datacenter),
-                deps.directory,
-                standing_join,
-                settings.own.clone(),
-                standing_fatal,
-            ));
+            let own = settings.own.clone();
+            presence.spawn(rejoin::watch(Arc::clone(&datacenter), deps.directory, join.clone(), own, fatal.clone()));
             tasks.spawn(bootstrap::find_cluster(Arc::clone(&datacenter), join, settings.bootstrap_expect, probe));
             tasks.spawn(leader::run(Arc::clone(&datacenter), Arc::new(settings.founding), tasks.child()));
             follow_pools(&datacenter, &tasks);

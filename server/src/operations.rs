@@ -33,6 +33,7 @@ const MEMBER_BYTES_MAX: usize = 64 * 1024;
 
 impl ServerDatacenter {
     /// Runs `operation` on this server. On a follower, leader-only operations fail with a retryable error.
+    #[expect(clippy::too_many_lines, reason = "one arm per operation")]
     pub(crate) async fn operate_here(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
         match operation {
             Operation::Keepalive(member) => self.keepalive(credential, member),

@@ -333,7 +333,7 @@ mod tests {
         }
         let now = lictor_runtime::SystemClock.now();
         let shared = LoopbackMaterial::open(&home.certificates(), "dc1", "consul", now, &SystemRng).unwrap();
-        for settings in sidecars(&plan, &home, &SystemRng, &shared).unwrap() {
+        for settings in sidecars(&plan, 9999, &home, &SystemRng, &shared).unwrap() {
             assert_eq!(settings.validate(), Ok(()));
         }
         home.leave().unwrap();

@@ -70,6 +70,7 @@ impl Store {
         self.service_index(query).max(self.floor).max(INITIAL_INDEX)
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm per query")]
     pub(crate) fn answer_to(&self, filter: &mut Filter<'_>, query: &Query) -> (Index, Answer) {
         match query {
             Query::Selected(it) => self.selected(filter, it),

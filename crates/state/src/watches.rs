@@ -124,6 +124,7 @@ fn central() -> Vec<WatchKey> {
 }
 
 /// The keys that the result of a query depends on.
+#[expect(clippy::too_many_lines, reason = "one arm per query")]
 fn watch_keys(query: &Query) -> Vec<WatchKey> {
     let exact = |table, key: &str| WatchKey::new(table, key, false);
     let under = |table, key: &str| WatchKey::new(table, key, true);

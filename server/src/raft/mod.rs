@@ -139,6 +139,7 @@ impl Consensus {
     ///
     /// # Errors
     /// The log or the latest snapshot is damaged or cannot be read; the error says where and what to do.
+    #[expect(clippy::too_many_lines, reason = "the order in which the parts start is readable in one place")]
     pub async fn start(settings: Settings, dependencies: Dependencies) -> Result<Self, StartError> {
         let Dependencies { directory, transport, machine, tasks, roles } = dependencies;
         let tasks = tasks.child();

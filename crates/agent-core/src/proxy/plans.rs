@@ -7,6 +7,7 @@
 //! - Intentions that were filtered by ACLs are never published, because the missing entry may be a denial.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -142,11 +143,11 @@ impl PlanWatcher {
                 continue;
             }
             for (topic, question) in wanted {
-                if !running.contains_key(&topic) {
+                if let Entry::Vacant(vacant) = running.entry(topic) {
                     let (handle, registration) = AbortHandle::new_pair();
-                    let query = self.keep(subject, topic.clone(), question.clone(), &known);
+                    let query = self.keep(subject, vacant.key().clone(), question.clone(), &known);
                     queries.push(Abortable::new(Box::pin(query), registration));
-                    running.insert(topic, (question, handle));
+                    vacant.insert((question, handle));
                     deadline = Instant::now() + TARGETS_TIMEOUT;
                 }
             }
