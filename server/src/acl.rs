@@ -33,8 +33,10 @@ const SEAL_CONTEXT_TOKEN: &[u8] = b"acl-token";
 const SEAL_CONTEXT_METHOD: &[u8] = b"acl-auth-method";
 /// The id prefix reserved for built-in objects.
 pub(crate) const RESERVED: &str = "00000000-0000-0000-0000-0000000000";
+/// The maximum TTL of a token. Consul has none; this one keeps the time arithmetic from overflowing.
+const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// The minimum and maximum TTL of an expiring token.
-const LIFETIMES: std::ops::RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(24 * 3600);
+const LIFETIMES: std::ops::RangeInclusive<Duration> = Duration::from_secs(60)..=TOKEN_LIFETIME_MAX;
 
 fn invalid_token(text: &str) -> ApiError {
     ApiError::failed(format!("Invalid Token: {text}"))

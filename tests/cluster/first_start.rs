@@ -80,6 +80,9 @@ async fn init_leads_to_a_service_in_dns() {
     let made: Value =
         management.put_json("/v1/acl/token", &[], &json!({"TemplatedPolicies": templated})).await.expect("a token");
     assert_eq!(made["TemplatedPolicies"][0]["TemplateVariables"], json!({"Name": "db", "name": "db"}));
+    let quarter = json!({"ExpirationTTL": "2160h"});
+    let made: Value = management.put_json("/v1/acl/token", &[], &quarter).await.expect("a token for 90 days");
+    assert!(made["ExpirationTime"].is_string(), "{made}");
     let stray =
         r#"acl policy create -token-file=lictor-config/management.token -name=p -rules=agents"a"{policy="read"}"#;
     let created = run(here, &server.address, stray).expect("a policy");

@@ -108,7 +108,6 @@ fn tokens() -> Vec<Step> {
         put("/v1/acl/token?token=${root}", r#"{"AccessorID":"${ann}"}"#),
         put("/v1/acl/token?token=${root}", r#"{"SecretID":"${app}"}"#),
         put("/v1/acl/token?token=${root}", r#"{"ExpirationTTL":"1s"}"#),
-        put("/v1/acl/token?token=${root}", r#"{"ExpirationTTL":"48h"}"#),
         put("/v1/acl/token?token=${root}", r#"{"ExpirationTime":"2020-01-01T00:00:00Z"}"#),
         put("/v1/acl/token?token=${root}", r#"{"Policies":[{"Name":"none"}]}"#),
         put("/v1/acl/token?token=${root}", r#"{"Roles":[{"Name":"none"}]}"#),

@@ -33,6 +33,11 @@ impl QueryMeta {
         }
     }
 
+    /// For a read-only transaction, where Consul leaves the consistency level empty.
+    pub(crate) fn of_transaction(meta: &Meta) -> Self {
+        Self { consistency_level: "", ..Self::of(meta) }
+    }
+
     /// For a response from the leader at `index`.
     pub(crate) fn of_leader(index: Index) -> Self {
         Self {

@@ -8,15 +8,13 @@ use lictor_state::access::LeaderTask;
 use lictor_types::acl::{AclLogin, AclRow, AclSet, AuthMethod, BindingRule, Link, TemplateVariables, TemplatedPolicy};
 use lictor_types::{ApiError, Command, Report, Token, duration};
 
-use super::{jwt, kubernetes};
+use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes};
 use crate::datacenter::ServerDatacenter;
 
 pub(crate) use jwt::KeySets;
 
 /// Timeout for an auth method to verify a credential.
 const VERIFY_LIMIT: Duration = Duration::from_secs(10);
-/// The upper bound of `MaxTokenTTL`.
-const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The maximum size of a login's `Meta`, encoded as JSON.
 const META_BYTES_MAX: usize = 4096;
 

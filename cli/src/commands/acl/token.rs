@@ -60,7 +60,7 @@ pub(crate) struct CreateFlags {
     /// Create a token that is valid only in this datacenter.
     #[arg(long)]
     local: bool,
-    /// Lifetime of the token, from 1m to 24h. By default it never expires.
+    /// Lifetime of the token, at least 1m. By default it never expires.
     #[arg(long, value_name = "DURATION")]
     expires_ttl: Option<String>,
     #[command(flatten)]

@@ -190,8 +190,11 @@ pub(crate) async fn row_now(ctx: &WriteContext, kind: AclKind, id: String) -> Re
 /// `GET /v1/acl/…s`.
 pub(crate) async fn list<T: Row>(ctx: ReadContext) -> HandlerResult {
     let (meta, rows) = rows(&ctx, T::KIND, AclWhich::All).await?;
-    let rows: Vec<Value> =
+    let mut rows: Vec<Value> =
         rows.into_iter().filter_map(T::of).filter(|row| row.is_listed(&ctx)).map(|row| shown(&row, true)).collect();
+    if matches!(T::KIND, AclKind::Policy) {
+        rows.sort_by_cached_key(|row| row["Name"].as_str().map(str::to_ascii_lowercase));
+    }
     ctx.answer(meta, &rows)
 }
 
@@ -315,15 +318,12 @@ pub(crate) async fn replication(ctx: ReadContext) -> HandlerResult {
     let Report::Replication(told) = ctx.operate(Operation::Replication).await? else { return unexpected() };
     let is_secondary = told.source.is_some();
     let time = |at: Option<Timestamp>| at.map_or(GO_ZERO_TIME.to_owned(), Timestamp::to_rfc3339);
-    let mut status = json!({
+    let status = json!({
         "Enabled": is_secondary, "Running": is_secondary, "SourceDatacenter": told.source.unwrap_or_default(),
         "ReplicationType": if is_secondary { "tokens" } else { "" }, "ReplicatedIndex": told.index,
         "ReplicatedRoleIndex": told.index, "ReplicatedTokenIndex": told.index, "LastSuccess": time(told.last_success),
-        "LastError": time(told.last_error),
+        "LastError": time(told.last_error), "LastErrorMessage": told.error,
     });
-    if !told.error.is_empty() {
-        status["LastErrorMessage"] = told.error.into();
-    }
     ctx.json(&status)
 }
 

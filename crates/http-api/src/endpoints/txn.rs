@@ -148,7 +148,8 @@ pub(crate) async fn put(read_ctx: ReadContext, write_ctx: WriteContext, body: Tr
         let (meta, Answer::Transaction(outcome)) = read_ctx.read_now(Query::Transaction(operations)).await? else {
             return unexpected();
         };
-        return counted(meta.onto_without_index(shown(&write_ctx, outcome, Some(QueryMeta::of(&meta)))?)).await;
+        let response = shown(&write_ctx, outcome, Some(QueryMeta::of_transaction(&meta)))?;
+        return counted(meta.onto_without_index(response)).await;
     }
     let outcome = write_ctx.transact(Command::Transaction(Transaction::new(operations))).await?;
     shown(&write_ctx, outcome, None)
