@@ -38,6 +38,7 @@ mod scaling;
 mod snapshot;
 mod sync_error;
 mod systemd;
+mod upgrade;
 mod watches;
 mod zones;
 

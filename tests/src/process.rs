@@ -38,6 +38,7 @@ pub struct Agent {
     /// Its address.
     pub address: String,
     arguments: Vec<String>,
+    binary: PathBuf,
     /// An optional wrapper command with its arguments.
     runner: Vec<String>,
     /// Additional environment variables.
@@ -57,6 +58,7 @@ impl Agent {
             name: name.into(),
             address,
             arguments: all,
+            binary: lictor(),
             runner: Vec::new(),
             variables: Vec::new(),
             state: directory.join("state"),
@@ -70,6 +72,11 @@ impl Agent {
         self.runner = runner.iter().map(|it| (*it).to_owned()).collect();
     }
 
+    /// Uses another binary from the next start on.
+    pub fn use_binary(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
+    }
+
     /// Adds an environment variable.
     pub fn variable(&mut self, name: &str, value: &str) {
         self.variables.push((name.into(), value.into()));
@@ -80,10 +87,10 @@ impl Agent {
         assert!(self.child.is_none(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(&self.log).expect("a log file");
         let mut command = match self.runner.split_first() {
-            None => Command::new(lictor()),
+            None => Command::new(&self.binary),
             Some((program, arguments)) => {
                 let mut command = Command::new(program);
-                command.args(arguments).arg(lictor());
+                command.args(arguments).arg(&self.binary);
                 command
             }
         };

@@ -23,6 +23,7 @@ const ALONE: &[&str] = &[
     "recovery::",
     "scaling::",
     "sync_error::",
+    "upgrade::",
     "zones::",
 ];
 
@@ -41,6 +42,8 @@ const FULL_ONLY: &[(&str, &str)] = &[
     ("recovery::recovery_from_newest_survivor", "peers_file::"),
     // Node identity.
     ("identities::node_id_is_unique", "identities::agent_restarts"),
+    // Rolling restarts. It needs the binary of release 0.1.0.
+    ("upgrade::", "failover::a_rolling_restart"),
     // Autopilot.
     ("zones::", "scaling::"),
 ];
