@@ -6,6 +6,7 @@ mod blocking;
 mod certificates;
 mod cli;
 mod configuration;
+mod cves;
 mod damage;
 mod datacenters;
 mod descriptors;

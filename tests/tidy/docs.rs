@@ -22,6 +22,17 @@ fn listed_regressions_have_their_tests() {
     assert!(unmatched.is_empty(), "no test of their rows has these in its name or comment: {unmatched:?}");
 }
 
+#[test]
+fn every_listed_cve_has_a_test_or_a_reason() {
+    let page = read("docs/explanation/cves.md");
+    let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| CVE-")).collect();
+    assert!(rows.len() >= 34, "only {} CVEs are listed", rows.len());
+    for row in rows {
+        let headers: Vec<String> = tests_named_in(row).into_iter().map(|(path, name)| header(path, name)).collect();
+        assert!(!headers.is_empty() || row.contains("| Does not apply: "), "no test and no reason in {row}");
+    }
+}
+
 /// The `path::name` pairs in backticks.
 fn tests_named_in(text: &str) -> Vec<(&str, &str)> {
     text.split('`').skip(1).step_by(2).filter_map(|it| it.split_once("::")).filter(|it| it.0.ends_with(".rs")).collect()
