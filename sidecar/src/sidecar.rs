@@ -11,22 +11,19 @@
 //! possible, for init containers. Upstream listeners open before registration, because an application that receives
 //! requests also makes them. An inbound port is never advertised before it is open.
 
+mod boot;
+
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use lictor_agent::client::ClientDeps;
-use lictor_agent::listeners;
 use lictor_agent_core::Agent;
-use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::{
-    Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, SpiffeId, Tls,
-    TlsTransport,
+    Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, Tls, TlsTransport,
 };
 use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_rpc::enrollment::{Granted, Session};
 use lictor_rpc::forward::Forwarder;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::{Boxed, SharedTransport};
@@ -37,22 +34,16 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::admin::pod::PodEndpoints;
 use crate::admin::{Health, Listener, Step};
-use crate::certificate::{Leaf, keep_roots};
-use crate::client_agent::{self, AgentError};
+use crate::client_agent;
 use crate::connections::Connections;
 use crate::drain::{Drain, Phase};
 use crate::handover::{self, HANDOVER_LIMIT};
-use crate::http::exposed;
-use crate::inbound::{self, Inbound};
-use crate::intention::{self, Intentions};
-use crate::mesh_ports::MeshPorts;
-use crate::metrics::{Counters, Metrics};
-use crate::outbound::{self, Dialer, Outbound};
-use crate::plans::PlanSource;
+use crate::inbound;
+use crate::metrics::Counters;
+use crate::outbound;
 use crate::pod::PodSettings;
 use crate::probe::Prober;
-use crate::readiness;
-use crate::register::{Registrations, catalog_upstream};
+use crate::register::Registrations;
 use crate::settings::{SettingsError, SidecarSettings};
 use crate::socket::BoundPort;
 use crate::transparent::Transparent;
@@ -60,8 +51,6 @@ use crate::upstream::Upstream;
 
 /// The domain of the servers' names, as in `server.<datacenter>.consul`.
 const DOMAIN: &str = "consul";
-/// How long startup waits for the upstreams' first endpoint lists. A pod may start before its upstreams.
-const FIRST_INSTANCES: Duration = Duration::from_secs(5);
 /// How much longer a pod accepts connections if its application is held. It also covers callers outside the mesh,
 /// which follow the Service's endpoints.
 const HELD_GRACE: Duration = Duration::from_millis(1500);
@@ -353,17 +342,6 @@ fn listen(what: &str, address: SocketAddr) -> Result<(SocketAddr, TcpListener), 
     Ok((bound, listener))
 }
 
-/// A fatal boot error.
-#[derive(Debug, thiserror::Error)]
-enum BootError {
-    #[error(transparent)]
-    Agent(#[from] AgentError),
-    #[error("invalid service identity: {0}")]
-    Identity(#[from] SpiffeError),
-    #[error("failed to listen for {what}: {source}")]
-    Listen { what: String, source: io::Error },
-}
-
 impl Shared {
     fn health(&self, credentials: Vec<Credentials>, tasks: &Tasks) -> Health {
         Health {
@@ -412,244 +390,5 @@ impl Shared {
             tokio::time::sleep_until(earliest).await;
         };
         self.drain.clone().run(withdraw, self.inbound_connections.clone(), limit.saturating_sub(began.elapsed())).await;
-    }
-
-    /// Runs the startup steps that need the servers. Aborts if the drain begins.
-    async fn boot(self: Arc<Self>, ports: Ports) {
-        let outcome = tokio::select! {
-            biased;
-            () = self.drain.reached(Phase::Leaving) => return,
-            outcome = Box::pin(self.try_boot(ports)) => outcome,
-        };
-        if let Err(error) = outcome {
-            tracing::error!(%error, "failed to start sidecar");
-            self.broken.send_replace(Some(error.to_string()));
-        }
-    }
-
-    async fn try_boot(&self, ports: Ports) -> Result<(), BootError> {
-        let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent } = ports;
-        let (session, granted) = self.login(Arc::clone(&transport), material).await;
-        let trust_domain = granted.trust_domain.clone();
-        let default_allow = granted.grant.default_intention_allow;
-
-        let member = self.join(&granted, transport, &inbound)?;
-        let watcher = member.watcher.clone();
-        listeners::open(&member.agent, None, &self.agent_tasks).await.map_err(AgentError::Listeners)?;
-        let (present, relogged, agent) =
-            (Arc::clone(&watcher.token), Arc::clone(&watcher.token), Arc::clone(&member.agent));
-        self.upkeep_tasks.spawn(session.keep(
-            granted.chain,
-            Arc::clone(&watcher.datacenter),
-            move || lictor_types::Credential::clone(&present.load()),
-            move |token| {
-                agent.tokens.set_all(&token);
-                relogged.store(Arc::new(token));
-            },
-        ));
-
-        self.step.send_replace(Step::AwaitingCertificates);
-        let identity = |service: &str, datacenter: Option<&str>| {
-            SpiffeId::service(&trust_domain, datacenter.unwrap_or(&self.settings.datacenter), service)
-        };
-        self.keep_leaves(&watcher, publishers, &identity)?;
-        let datacenter = self.settings.datacenter.clone();
-        let plans: Arc<dyn PlanSource> = Arc::new(PlanWatcher { queries: watcher.clone(), datacenter, default_allow });
-        let inbounds = self.keep_intentions(&plans, &credentials, transparent.as_ref());
-        if let Some(transparent) = &transparent {
-            transparent.watch(&watcher, Arc::clone(&self.outbound_counters), &self.upkeep_tasks);
-        }
-        self.open_upstreams(&plans, upstreams, &credentials, &identity).await?;
-
-        for own in &credentials {
-            // The renewal task owns the publisher, so it is dropped only at shutdown.
-            own.clone().ready().await;
-        }
-        let redirected = |source| BootError::Listen { what: "redirected traffic".into(), source };
-        if let (Some(transparent), Some(own), Some(first)) =
-            (&mut transparent, credentials.first(), self.settings.services.first())
-        {
-            self.step.send_replace(Step::AwaitingAddressTable);
-            transparent.loaded().await;
-            let id = identity(first.name.as_str(), None)?;
-            transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id).map_err(redirected)?;
-        }
-        self.step.send_replace(Step::AwaitingIntentions);
-        // The first service's settings decide where the pod's metrics are served besides the health port.
-        let mut metrics = Some(Metrics {
-            inbound: (Arc::clone(&self.inbound_counters), self.inbound_connections.clone()),
-            outbound: (Arc::clone(&self.outbound_counters), self.outbound_connections.clone()),
-        });
-        for (half, port) in inbounds.into_iter().zip(inbound).filter(|(half, _)| half.application.port() != 0) {
-            half.ready().await;
-            let what = format!("the service {}", half.service);
-            self.inbound_tasks.spawn(exposed::keep(half.clone(), port.address().ip(), metrics.take()));
-            let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
-            self.inbound_tasks.spawn(half.serve(listener));
-        }
-        self.step.send_replace(Step::Registering);
-        member.registrations.register(&member.agent.local, &watcher).await;
-        if let Some(transparent) = transparent {
-            let (connections, counters) = (self.inbound_connections.clone(), Arc::clone(&self.inbound_counters));
-            transparent
-                .open_plain(connections, counters, self.drain.clone(), &self.inbound_tasks)
-                .map_err(redirected)?;
-        }
-        if let Some(readiness) = self.pod.config.readiness.clone() {
-            let (local, checks) = (Arc::clone(&member.agent.local), member.registrations.readiness_checks());
-            self.upkeep_tasks.spawn(readiness::keep(readiness, self.prober(), local, checks));
-        }
-        self.step.send_replace(Step::Started);
-        tracing::info!(node = %self.settings.node, "started");
-        Ok(())
-    }
-
-    async fn login(&self, transport: SharedTransport, material: Arc<RpcMaterial>) -> (Session, Granted) {
-        let session = Session {
-            transport,
-            material,
-            servers: Box::new({
-                let servers = self.settings.server_addresses.clone();
-                move || servers.clone()
-            }),
-            proof: self.settings.login_token.clone(),
-            kept: None,
-            node: self.settings.node.clone(),
-            node_id: self.node_id.clone(),
-            watches_token: true,
-            services: self.settings.services.iter().map(|service| service.name.clone()).collect(),
-            clock: Arc::clone(&self.deps.clock),
-            rng: Arc::clone(&self.deps.rng),
-        };
-        let granted = session.login().await;
-        (session, granted)
-    }
-
-    /// Becomes a member of the datacenter.
-    fn join(&self, granted: &Granted, transport: SharedTransport, inbound: &[BoundPort]) -> Result<&Member, BootError> {
-        let token = granted.grant.token.clone();
-        let (agent, forwarder) = {
-            let id = self.node_id.clone();
-            client_agent::start(&self.settings, id, token.clone(), transport, &self.deps, &self.agent_tasks)?
-        };
-        let watcher = QueryWatcher {
-            datacenter: Arc::clone(&agent.datacenter),
-            token: Arc::new(ArcSwap::from_pointee(token)),
-            rng: Arc::clone(&self.deps.rng),
-        };
-        let services = self.settings.services.iter().cloned();
-        let registrations = Registrations {
-            node: self.settings.node.clone(),
-            address: self.settings.address,
-            local_address: self.settings.local_address,
-            services: services.zip(inbound.iter().map(|port| port.address().port())).collect(),
-            upstreams: self.settings.upstreams.clone(),
-            pod: self.pod.clone(),
-        };
-        Ok(self.member.get_or_init(|| Member { agent, forwarder, watcher, registrations }))
-    }
-
-    fn keep_leaves(
-        &self,
-        watcher: &QueryWatcher,
-        publishers: Vec<CredentialsPublisher>,
-        identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
-    ) -> Result<(), SpiffeError> {
-        let (publisher, roots) = watch::channel(None);
-        self.upkeep_tasks.spawn(keep_roots(watcher.clone(), publisher));
-        for (service, publisher) in self.settings.services.iter().zip(publishers) {
-            let leaf = Leaf {
-                service: service.name.clone(),
-                id: identity(service.name.as_str(), None)?,
-                watcher: watcher.clone(),
-                clock: Arc::clone(&self.deps.clock),
-                roots: roots.clone(),
-                publisher,
-            };
-            self.upkeep_tasks.spawn(leaf.keep());
-        }
-        Ok(())
-    }
-
-    fn keep_intentions(
-        &self,
-        plans: &Arc<dyn PlanSource>,
-        credentials: &[Credentials],
-        transparent: Option<&Transparent>,
-    ) -> Vec<Inbound> {
-        let handshakes = Connections::limited_to(inbound::MAX_HANDSHAKES);
-        let reserved = crate::mesh_ports::reserved(&self.settings, &self.pod.config);
-        let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
-            let (publisher, intentions) = Intentions::closed();
-            let (proxy, is_first) = (registration(&service.name), self.settings.services.first() == Some(service));
-            self.upkeep_tasks.spawn(intention::follow(Arc::clone(plans), service.name.clone(), proxy, publisher));
-            Inbound {
-                service: service.name.clone(),
-                application: SocketAddr::new(self.settings.local_address, service.port),
-                ports: MeshPorts {
-                    declared: if is_first { self.pod.config.mesh_ports.as_slice().into() } else { Arc::default() },
-                    published: transparent.map(|it| it.ports_of(&service.name)),
-                    reserved: Arc::clone(&reserved),
-                },
-                tls: self.tls.clone(),
-                rng: Arc::clone(&self.deps.rng),
-                credentials: own.clone(),
-                intentions,
-                handshakes: handshakes.clone(),
-                connections: self.inbound_connections.clone(),
-                counters: Arc::clone(&self.inbound_counters),
-                drain: self.drain.clone(),
-                tasks: self.inbound_tasks.clone(),
-            }
-        };
-        self.settings.services.iter().zip(credentials).map(half).collect()
-    }
-
-    /// Opens each upstream's listener once its endpoints are known or `FIRST_INSTANCES` has elapsed.
-    async fn open_upstreams(
-        &self,
-        plans: &Arc<dyn PlanSource>,
-        ports: Vec<BoundPort>,
-        credentials: &[Credentials],
-        identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
-    ) -> Result<(), BootError> {
-        // The application is one process, so outbound connections use the identity of its first service.
-        let (Some(own), Some(first)) = (credentials.first(), self.settings.services.first()) else { return Ok(()) };
-        let deadline = Instant::now() + FIRST_INSTANCES;
-        let mut halves = Vec::new();
-        for (spec, port) in self.settings.upstreams.iter().zip(ports) {
-            let datacenter = spec.datacenter.as_deref();
-            let expected = identity(spec.service.as_str(), datacenter)?;
-            let upstream = Arc::new(Upstream::new(spec.service.clone(), expected));
-            let (mut proxy, declared) = (registration(&first.name), catalog_upstream(spec));
-            proxy.locality.clone_from(&self.pod.locality);
-            self.upkeep_tasks.spawn(Arc::clone(&upstream).follow(Arc::clone(plans), proxy, declared));
-            halves.push((upstream, port));
-        }
-        let upstreams = halves.iter().map(|(upstream, _)| Arc::clone(upstream)).collect();
-        // Cannot fail: boot runs once.
-        let _ = self.upstreams.set(upstreams);
-        for (upstream, port) in halves {
-            if timeout_at(deadline, upstream.known()).await.is_err() {
-                tracing::warn!(service = %upstream.service(), "timed out waiting for upstream instances; continuing");
-            }
-            let what = format!("the upstream {}", upstream.service());
-            let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
-            self.outbound_tasks.spawn(Outbound { upstream, dialer: self.dialer(own) }.serve(listener));
-        }
-        Ok(())
-    }
-
-    fn dialer(&self, own: &Credentials) -> Dialer {
-        Dialer {
-            tls: self.tls.clone(),
-            credentials: own.clone(),
-            resolver: self.deps.resolver.clone(),
-            locality: self.pod.locality.clone().map(Arc::new),
-            rng: Arc::clone(&self.deps.rng),
-            connections: self.outbound_connections.clone(),
-            counters: Arc::clone(&self.outbound_counters),
-            tasks: self.outbound_tasks.clone(),
-        }
     }
 }
