@@ -3,8 +3,10 @@
 use lictor_pod::PodConfig;
 use lictor_redirect::RedirectConfig;
 use lictor_types::Locality;
+use lictor_types::service::Upstream;
 
-use crate::settings::SidecarSettings;
+use crate::register::catalog_upstream;
+use crate::settings::{SidecarSettings, UpstreamSpec};
 
 /// What the injector and the kubelet pass besides [`SidecarSettings`]. The default is a sidecar outside Kubernetes.
 #[derive(Clone, Debug, Default)]
@@ -29,5 +31,27 @@ impl PodSettings {
                 upstream.local.set_ip(*address);
             }
         }
+    }
+
+    /// The upstream as it is registered and resolved.
+    pub(crate) fn upstream(&self, spec: &UpstreamSpec) -> Upstream {
+        let mut upstream = catalog_upstream(spec);
+        if self.config.prepared_queries.contains(&spec.local.port()) {
+            upstream.destination_type = "prepared_query".into();
+        }
+        upstream
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_upstreams_on_listed_ports_are_prepared_queries() {
+        let mut pod = PodSettings::default();
+        pod.config.prepared_queries = vec![9090];
+        let is_query = |text| pod.upstream(&UpstreamSpec::parse(text).unwrap()).is_query();
+        assert_eq!(["nearest:9090", "api:9091"].map(is_query), [true, false]);
     }
 }

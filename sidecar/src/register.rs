@@ -172,7 +172,7 @@ impl Registrations {
                 destination_service_id: spec.name.to_string(),
                 local_service_address: self.local_address.to_string(),
                 local_service_port: spec.port,
-                upstreams: self.upstreams.iter().map(catalog_upstream).collect(),
+                upstreams: self.upstreams.iter().map(|spec| self.pod.upstream(spec)).collect(),
                 ..ConnectProxy::default()
             },
             ..ServiceDefinition::default()

@@ -37,6 +37,9 @@ pub struct PodConfig {
     /// The listen addresses of upstreams that do not use 127.0.0.1, by port.
     #[serde(skip_serializing_if = "is_default")]
     pub upstream_addresses: BTreeMap<u16, IpAddr>,
+    /// The ports of the upstreams whose name is that of a prepared query.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prepared_queries: Vec<u16>,
     /// Every application container has the [`HOLD_PATH`] hook, so the application serves until the drain ends.
     #[serde(skip_serializing_if = "is_default")]
     pub holds_application: bool,

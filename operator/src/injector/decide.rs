@@ -194,6 +194,7 @@ fn identify<'a>(
     let mut config = PodConfig::default();
     config.is_client_only = services.list.iter().all(|service| service.port.is_none());
     config.upstream_addresses = upstreams.iter().filter_map(|it| Some((it.port, it.address?))).collect();
+    config.prepared_queries = upstreams.iter().filter(|it| it.is_query).map(|it| it.port).collect();
     config.tags = services::tags(annotations);
     config.meta = services::meta(annotations)?;
     if datacenter.spec.profile == Profile::ConsulK8s {

@@ -24,6 +24,8 @@ pub(super) struct Upstream {
     pub datacenter: Option<String>,
     /// The listen address, unless it is 127.0.0.1.
     pub address: Option<IpAddr>,
+    /// Whether `name` is that of a prepared query.
+    pub is_query: bool,
 }
 
 impl fmt::Display for Upstream {
@@ -58,7 +60,7 @@ pub(super) fn read(annotations: &mut Annotations<'_>, spec: &PodSpec) -> Result<
     Ok(found)
 }
 
-/// Parses `TARGET:PORT[:DATACENTER][:OPTION=VALUE]...`.
+/// Parses `[prepared_query:]TARGET:PORT[:DATACENTER][:OPTION=VALUE]...`.
 fn parse(
     annotations: &mut Annotations<'_>,
     listed: Annotation<'_>,
@@ -67,11 +69,9 @@ fn parse(
 ) -> Result<Upstream, AdmissionError> {
     let invalid = |problem: &str| listed.error(format!("invalid entry {entry:?}: {problem}"));
     let malformed = || invalid("expected NAME:PORT, for example \"web:8080\"");
-    let mut parts = fields(entry).into_iter();
+    let mut parts = fields(entry).into_iter().peekable();
+    let is_query = parts.next_if_eq(&"prepared_query").is_some();
     let (Some(target), Some(port)) = (parts.next(), parts.next()) else { return Err(malformed()) };
-    if target == "prepared_query" {
-        return Err(invalid("prepared queries are not supported as upstreams; use a ServiceResolver with failover"));
-    }
     let (name, datacenter) = parse_target(target).map_err(invalid)?;
     let mut upstream = Upstream {
         name: service_name(listed.key, name)?,
@@ -79,6 +79,7 @@ fn parse(
         has_named_port: parse_port(port).is_none(),
         datacenter: datacenter.map(str::to_owned),
         address: None,
+        is_query,
     };
     for part in parts {
         match part.split_once('=') {

@@ -29,7 +29,7 @@ use crate::metrics::Metrics;
 use crate::outbound::{Dialer, Outbound};
 use crate::plans::PlanSource;
 use crate::readiness;
-use crate::register::{Registrations, catalog_upstream};
+use crate::register::Registrations;
 use crate::socket::BoundPort;
 use crate::transparent::Transparent;
 use crate::upstream::Upstream;
@@ -256,7 +256,7 @@ impl Shared {
             let datacenter = spec.datacenter.as_deref();
             let expected = identity(spec.service.as_str(), datacenter)?;
             let upstream = Arc::new(Upstream::new(spec.service.clone(), expected));
-            let (mut proxy, declared) = (registration(&first.name), catalog_upstream(spec));
+            let (mut proxy, declared) = (registration(&first.name), self.pod.upstream(spec));
             proxy.locality.clone_from(&self.pod.locality);
             self.upkeep_tasks.spawn(Arc::clone(&upstream).follow(Arc::clone(plans), proxy, declared));
             halves.push((upstream, port));

@@ -33,6 +33,8 @@ fn lictor_and_consul_annotations_are_equivalent() {
         assert_eq!((admitted.flags("-service"), admitted.flags("-upstream")), (services, upstreams), "{annotations}");
         assert!(admitted.warnings.is_empty(), "{:?}", admitted.warnings);
     }
+    let query = Case::new().annotations(json!({ "connect-service-upstreams": "a:1,prepared_query:near:2" })).admit();
+    assert_eq!((query.flags("-upstream"), &query.config()["preparedQueries"]), (vec!["a:1", "near:2"], &json!([2])));
     let bound = Case::new().annotations(json!({ "connect-service-upstreams": "a:1:local_bind_address=[::1]" })).admit();
     assert_eq!(bound.config()["upstreamAddresses"], json!({ "1": "::1" }));
 }
