@@ -265,6 +265,9 @@ pub(crate) fn uninstall(scene: &mut Scene) -> Outcome {
             harness.run_on(&node, seconds(5), &["sh", "-c", is_clean])
         })?;
     }
+    // The tutorial must start from nothing: an uninstall keeps the data and the CRDs.
+    harness.kubectl(&["delete", "pvc,secrets", "--all", "-n", SYSTEM, "--timeout=25s"])?;
+    harness.kubectl(&["delete", "-f", &repository().join("crds").display().to_string(), "--timeout=25s"])?;
     let file = harness.write("manifest.yaml", &Workload::injected("api", &["api", "8080"]).pod().to_string())?;
     harness.kubectl(&["create", "--dry-run=server", "-f", &file]).map(drop)
 }
