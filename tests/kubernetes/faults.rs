@@ -23,6 +23,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 const FAILOVER_LIMIT: Duration = Duration::from_secs(1);
 /// Requests per second during a fault, each on a new connection.
 const RATE: u32 = 20;
+/// How long the entire control plane stays down.
+const OUTAGE_SECONDS: usize = 30;
 const PREFIX: &str = "e2e/";
 const NODE_LOSS_KEY: &str = "/v1/kv/node-loss";
 
@@ -195,7 +197,7 @@ pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
         harness.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", selector, "--grace-period=1", "--timeout=25s"])?;
     }
     harness.script(seconds(10), &["kill", "kube-apiserver"])?;
-    keep_calling(lictor_tests::sized(3, 30))?;
+    keep_calling(OUTAGE_SECONDS)?;
     harness.script(seconds(10), &["up", "kube-apiserver"])?;
     harness.eventually("the API server", seconds(60), || harness.kubectl(&["get", "--raw", "/readyz"]))?;
     harness.kubectl(&["scale", "-n", SYSTEM, &servers, "--replicas=3"])?;
