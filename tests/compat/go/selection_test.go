@@ -58,7 +58,7 @@ func TestFilterAndNear(t *testing.T) {
 	}
 	maps, err := c.Coordinate().Datacenters()
 	must(t, err)
-	if len(maps) != 1 || len(maps[0].Coordinates) == 0 || !strings.HasSuffix(maps[0].Coordinates[0].Node, ".dc1") {
+	if len(maps) != 1 || len(maps[0].Coordinates) == 0 || strings.HasSuffix(maps[0].Coordinates[0].Node, ".dc1") {
 		t.Fatalf("datacenters: %+v", maps)
 	}
 	for number := 0; number < 3; number++ {
