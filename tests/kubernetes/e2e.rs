@@ -97,7 +97,7 @@ const PHASES: &[Phase] = &[
     Phase("cni", seconds(150), When::Always, transparent::pod_without_rules_does_not_start),
     Phase("old-sidecar", seconds(150), When::Always, old_sidecar::talks_with_new_ones),
     Phase("node-loss", seconds(240), When::Always, faults::datacenter_survives_node_loss),
-    Phase("outage", seconds(240), When::Full, faults::traffic_outlives_the_control_plane),
+    Phase("outage", seconds(360), When::Full, faults::traffic_outlives_the_control_plane),
     Phase("ops-start", seconds(300), When::Full, operations::start),
     Phase("ops-scale", seconds(400), When::Full, operations::scale),
     Phase("ops-update", seconds(400), When::Full, operations::update),

@@ -202,7 +202,8 @@ pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
     harness.eventually("the API server", seconds(60), || harness.kubectl(&["get", "--raw", "/readyz"]))?;
     harness.kubectl(&["scale", "-n", SYSTEM, &servers, "--replicas=3"])?;
     harness.kubectl(&["scale", "-n", SYSTEM, "deployment/lictor-operator", "--replicas=2"])?;
-    harness.eventually("a leader", seconds(90), || scene.ask("/v1/catalog/services"))?;
+    // Kubernetes' controllers back off for up to a minute before they see the API server again.
+    harness.eventually("a leader", seconds(150), || scene.ask("/v1/catalog/services"))?;
 
     // Only a sidecar that has reconnected learns of this.
     harness.kubectl(&["delete", "-n", TRANSPARENT, "serviceintentions/slow-tp"])?;

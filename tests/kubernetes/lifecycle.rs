@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use lictor_tests::sized;
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,6 +15,8 @@ use crate::{
 
 /// Requests per second of each load during the rolling updates.
 const RATE: u32 = 200;
+/// With fewer, the TLS handshakes saturate two cores and the loads fall behind their rate.
+const REQUESTS_PER_CONNECTION: u32 = 5;
 /// The fewest requests of each load.
 const REQUESTS: usize = 5000;
 /// Longer than the 25 s that a sidecar drains by default.
@@ -77,8 +78,10 @@ pub(crate) fn rolling_updates_lose_no_request(scene: &mut Scene) -> Outcome {
     ];
     let mut loads = Vec::new();
     for (namespace, app, client, url) in targets {
-        // 800 TLS handshakes per second would saturate two cores, so connections carry several requests.
-        loads.push((harness.start_load(app, client, url, RATE, sized(5, 2))?, harness.pods(namespace, app)?));
+        loads.push((
+            harness.start_load(app, client, url, RATE, REQUESTS_PER_CONNECTION)?,
+            harness.pods(namespace, app)?,
+        ));
     }
     let begun = Instant::now();
     loads.iter().try_for_each(|(load, _)| load.wait_for(harness, 1))?;
