@@ -36,9 +36,9 @@ async fn blocking_query_waits_for_higher_index() {
         assert_eq!(read(known + 4, mode, WAIT).await, (true, known), "{mode}: it has not changed since, either");
     }
     assert_eq!(
-        read(known + 1_000_000, "default", LONG).await,
-        (false, known),
-        "an index from the future returns immediately"
+        read(known + 1_000_000, "default", WAIT).await,
+        (true, known),
+        "an index above the current one waits, as in Consul"
     );
     assert_eq!(read(known + 1_000_000, "stale", WAIT).await, (true, known), "a server may be behind");
 }

@@ -184,7 +184,7 @@ async fn replication_backs_off_after_rejected_write() {
         if last.0 != told["LastError"] {
             *last = (told["LastError"].clone(), Instant::now());
         }
-        let is_refused = told["LastErrorMessage"].as_str().is_some_and(|it| it.contains("has this SecretID already"));
+        let is_refused = told["LastErrorMessage"].as_str().is_some_and(|it| it.contains("SecretID is already in use"));
         let is_left_alone = is_refused && last.1.elapsed() > Duration::from_secs(4);
         if is_left_alone { Ok(()) } else { Err(told.to_string()) }
     })

@@ -25,13 +25,13 @@ impl Fake {
         let asked = Arc::new(Mutex::new(Vec::new()));
         let requests = asked.clone();
         lictor_runtime::Tasks::new().spawn(async move {
-            loop {
+            // A client may cancel its request, for example a blocking query of a listener that stops.
+            'accept: loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut read = Vec::new();
                 let (head, length) = loop {
                     let mut bytes = [0; 4096];
-                    let count = stream.read(&mut bytes).await.unwrap();
-                    assert!(count > 0, "the request ended early");
+                    let Ok(count @ 1..) = stream.read(&mut bytes).await else { continue 'accept };
                     read.extend_from_slice(&bytes[..count]);
                     let text = String::from_utf8(read.clone()).unwrap();
                     if let Some((head, _)) = text.split_once("\r\n\r\n") {
@@ -45,8 +45,7 @@ impl Fake {
                 };
                 while read.len() < head.len() + 4 + length {
                     let mut bytes = [0; 4096];
-                    let count = stream.read(&mut bytes).await.unwrap();
-                    assert!(count > 0, "the body ended early");
+                    let Ok(count @ 1..) = stream.read(&mut bytes).await else { continue 'accept };
                     read.extend_from_slice(&bytes[..count]);
                 }
                 *bodies.lock().unwrap() = String::from_utf8(read[head.len() + 4..].to_vec()).unwrap();
@@ -55,7 +54,7 @@ impl Fake {
                 let (status, body) = answers.iter().find(|it| it.0 == request).map_or((404, ""), |it| (it.1, it.2));
                 let reply =
                     format!("HTTP/1.1 {status} x\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
-                stream.write_all(reply.as_bytes()).await.unwrap();
+                drop(stream.write_all(reply.as_bytes()).await);
             }
         });
         Self { address, last_body, asked }

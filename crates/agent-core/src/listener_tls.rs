@@ -199,7 +199,7 @@ mod tests {
         let seen = Arc::clone(&shown);
         let told = move |listener, chain: &KeyedChain| seen.lock().push((listener, chain.certificates()[0].clone()));
         let own = Arc::new(OwnCertificate { material: Arc::clone(&material), told: Box::new(told) });
-        let agent = agent(&FakeDatacenter::answering(at(1, Answer::Keys(Vec::new()))), "ports { grpc_tls = 8503 }");
+        let agent = agent(&FakeDatacenter::answering(at(1, Answer::Keys(Vec::new()))), "server = true");
         let tasks = Tasks::new();
         assert!(HTTPS.in_force(&agent, Some(&own), &tasks).unwrap().is_none(), "it is off");
         let in_force = GRPC.in_force(&agent, Some(&own), &tasks).unwrap().unwrap();
