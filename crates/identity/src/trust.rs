@@ -158,7 +158,8 @@ fn plain_words(error: &TlsError) -> Option<&'static str> {
     use AlertDescription as Alert;
     Some(match error {
         TlsError::InvalidCertificate(CertificateError::UnknownIssuer) => {
-            "the server's certificate is signed by an unknown authority; trust its CA with a CA file or SSL_CERT_FILE"
+            "the server's certificate is signed by an unknown authority; trust its CA with a CA file (-ca-file on the \
+             command line) or SSL_CERT_FILE"
         }
         TlsError::InvalidCertificate(CertificateError::Expired) => "the server's certificate has expired",
         TlsError::InvalidCertificate(CertificateError::NotValidYet) => "the server's certificate is not valid yet",

@@ -1,4 +1,4 @@
-//! Reads of the address table, and the permission to write it. Its storage is the KV table: docs/decisions/0066.
+//! Reads of the address table, and the permission to write it. Its storage is the KV table: docs/decisions/0035.
 //!
 //! Invariants
 //! - A read costs what has changed since its cursor, not what the table holds.
