@@ -519,7 +519,7 @@ spec:
                   caSecretName:
                     description: |-
                       A Secret in this namespace with your own CA, in `tls.crt` and `tls.key`. A change of its content starts a
-                      rotation. Use the CA for nothing else: whoever gets a certificate from it can act as a server.
+                      rotation. Use the CA for nothing else: anyone with a certificate from it can act as a server.
                     maxLength: 253
                     minLength: 1
                     nullable: true

@@ -1,6 +1,6 @@
 {{- $name := printf "%s-datacenters" (include "lictor.clusterName" .) }}
 {{- $secrets := printf "%s-secrets" (include "lictor.clusterName" .) }}
-# What the operator needs in the namespace of a datacenter. Whoever may create a StatefulSet can mount any Secret of its
+# What the operator needs in the namespace of a datacenter. A user who may create a StatefulSet can mount any Secret of its
 # namespace, so datacenterNamespaces confines these rules together with those for Secrets.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 ))]
 pub struct Tls {
     /// A Secret in this namespace with your own CA, in `tls.crt` and `tls.key`. A change of its content starts a
-    /// rotation. Use the CA for nothing else: whoever gets a certificate from it can act as a server.
+    /// rotation. Use the CA for nothing else: anyone with a certificate from it can act as a server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub ca_secret_name: Option<String>,
