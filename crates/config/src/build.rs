@@ -113,6 +113,7 @@ pub(crate) fn build(
         session_ttl_min: session_ttl_min(&mut keys),
         translate_wan_addresses: keys.flag("translate_wan_addrs").unwrap_or(false),
         disable_coordinates: keys.flag("disable_coordinates").unwrap_or(false),
+        wan_relay_enabled: keys.flag("enable_wan_relay").unwrap_or(true),
         raft: raft(&mut keys),
         pid_file: keys.path("pid_file"),
         seal_key_file: keys.path("seal_key_file"),

@@ -146,6 +146,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("enable_local_script_checks", Flag),
     ("enable_script_checks", Flag),
     ("enable_syslog", Flag),
+    ("enable_wan_relay", Flag),
     ("encrypt", Text),
     ("encrypt_verify_incoming", Flag),
     ("encrypt_verify_outgoing", Flag),

@@ -2,7 +2,8 @@
 //!
 //! Key names are Consul's. Lictor adds `server_addresses`, `advertise_server_address`, `seal_key_file`, `login`,
 //! `login_token_file`, `limits.dns_max_queries_per_client`, `limits.dns_max_amplification`, `programs`, `insecure`,
-//! `initial_tokens` and `encrypt = "off"`. Later sources win: scalars are replaced, lists are appended, maps are merged.
+//! `initial_tokens`, `enable_wan_relay` and `encrypt = "off"`. Later sources win: scalars are replaced, lists are
+//! appended, maps are merged.
 //!
 //! Invariants
 //! - All errors in all sources are reported together, each with its file and key.
@@ -177,6 +178,8 @@ pub struct Config {
     pub translate_wan_addresses: bool,
     /// Whether network coordinates are disabled.
     pub disable_coordinates: bool,
+    /// Whether a server relays requests through other datacenters, and for them (`enable_wan_relay`).
+    pub wan_relay_enabled: bool,
     /// Raft snapshot and log compaction settings.
     pub raft: RaftLog,
     /// The file to which the process id is written.
