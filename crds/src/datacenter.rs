@@ -5,6 +5,7 @@
 
 mod access;
 mod config;
+mod federation;
 mod inject;
 mod recovery;
 mod rotation;
@@ -14,6 +15,7 @@ mod status;
 
 pub use access::{Acl, Decision, Dns, Expose, ServiceType};
 pub use config::{Config, Mode, Trust};
+pub use federation::{Advertise, FederatedDatacenter, Federation, Primary, Secondary};
 pub use inject::{Binding, Inject, Naming, Redirect};
 pub use recovery::{Recovery, RecoveryPhase, RecoveryStatus};
 pub use rotation::{Gossip, GossipPhase, GossipStatus, IssuerRef, Tls, TlsPhase, TlsStatus};

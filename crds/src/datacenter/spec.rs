@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::{Acl, Dns, Expose};
 use super::config::{Config, Trust};
+use super::federation::Federation;
 use super::inject::{Inject, Naming};
 use super::recovery::Recovery;
 use super::rotation::{Gossip, Tls};
@@ -111,6 +112,10 @@ pub struct ConsulDatacenterSpec {
     /// Recovers a lost quorum from one server, and deletes the volumes of all others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+
+    /// Joins datacenters into one WAN pool, with the primary's ACLs, config entries and mesh root.
+    #[serde(default)]
+    pub federation: Federation,
 
     /// Which pods may get a sidecar, and which service identities their ServiceAccounts may use.
     #[serde(default)]

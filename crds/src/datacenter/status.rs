@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
+use super::federation::FederatedDatacenter;
 use super::recovery::RecoveryStatus;
 use super::rotation::{GossipStatus, TlsStatus};
 
@@ -66,6 +67,12 @@ pub struct ConsulDatacenterStatus {
     /// State of the gossip key, once a rotation has been requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gossip: Option<GossipStatus>,
+
+    /// The other datacenters of the federation.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    #[x_kube(merge_strategy = ListMerge::Map(vec!["datacenter".into()]))]
+    pub federation: Vec<FederatedDatacenter>,
 
     /// State of quorum recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
