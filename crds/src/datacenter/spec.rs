@@ -11,6 +11,7 @@ use super::access::{Acl, Dns, Expose};
 use super::config::{Config, Trust};
 use super::federation::Federation;
 use super::inject::{Inject, Naming};
+use super::monitoring::Monitoring;
 use super::recovery::Recovery;
 use super::rotation::{Gossip, Tls};
 use super::servers::Servers;
@@ -99,6 +100,10 @@ pub struct ConsulDatacenterSpec {
     /// Rotation of the key that encrypts gossip.
     #[serde(default)]
     pub gossip: Gossip,
+
+    /// Scraping, alerts and a dashboard for Prometheus and Grafana.
+    #[serde(default)]
+    pub monitoring: Monitoring,
 
     /// When a rolling update of the servers starts. `OnApproval` waits until the annotation `lictor.dev/approve`
     /// equals `status.pendingRevision`.
