@@ -16,6 +16,7 @@ use super::recovery::Recovery;
 use super::rotation::{Gossip, Tls};
 use super::servers::Servers;
 use super::status::ConsulDatacenterStatus;
+use crate::backup::RestoreFrom;
 
 /// The default of `spec.datacenter`.
 pub const DEFAULT_DATACENTER: &str = "dc1";
@@ -43,6 +44,10 @@ pub const DEFAULT_DATACENTER: &str = "dc1";
     printcolumn(name = "Leader", type_ = "string", json_path = ".status.leader"),
     printcolumn(name = "Quorum", type_ = "string", json_path = ".status.quorum.summary"),
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+    validation = Rule::new(
+        "!has(self.spec.restoreFrom) || (has(oldSelf.spec.restoreFrom) && (self.spec.restoreFrom == \
+         oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt)))"
+    ).message("spec.restoreFrom can only be set at creation: create a ConsulRestore for a running datacenter"),
     validation = Rule::new("self.metadata.name.size() <= 40").message(
         "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
     ),
@@ -113,6 +118,11 @@ pub struct ConsulDatacenterSpec {
     /// Stops all servers and keeps everything else. Pods that need a sidecar are rejected meanwhile.
     #[serde(default)]
     pub hibernate: bool,
+
+    /// The snapshot that a new datacenter starts from. It is restored once, before the first `Ready` and the first
+    /// login. It can only be set at creation, and corrected or removed until `status.restoredAt` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore_from: Option<RestoreFrom>,
 
     /// Recovers a lost quorum from one server, and deletes the volumes of all others.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::federation::FederatedDatacenter;
 use super::recovery::RecoveryStatus;
 use super::rotation::{GossipStatus, TlsStatus};
+use crate::backup::LastBackup;
 
 /// Most recently observed state of the datacenter.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -32,6 +33,18 @@ pub struct ConsulDatacenterStatus {
     /// a missing seal key, server CA or bootstrap token.
     #[serde(default)]
     pub bootstrapped: bool,
+
+    /// Identifies this datacenter. A ConsulRestore repeats it in `spec.confirm`.
+    #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+
+    /// The newest completed ConsulBackup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<LastBackup>,
+
+    /// When the snapshot of `spec.restoreFrom` was restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at: Option<String>,
 
     /// Pod name of the raft leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -79,7 +92,8 @@ pub struct ConsulDatacenterStatus {
     pub recovery: Option<RecoveryStatus>,
 
     /// Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
-    /// `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `Hibernated` and `Paused`.
+    /// `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
+    /// `Hibernated` and `Paused`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
