@@ -29,6 +29,7 @@ pub mod transport;
 pub mod trust;
 pub mod well_known;
 
+mod chain_cache;
 mod pki;
 
 pub use ca_error::CaError;

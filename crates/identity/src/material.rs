@@ -19,6 +19,7 @@ use rustls::{Error as TlsError, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use time::OffsetDateTime;
 
+use crate::chain_cache::ChainCache;
 use crate::pki;
 use crate::spiffe::{SpiffeError, SpiffeId, TrustDomain};
 
@@ -155,6 +156,9 @@ pub struct Roots {
     clients: Arc<dyn ClientCertVerifier>,
     /// The trust domains in the roots' URI SANs.
     trust_domains: Arc<[TrustDomain]>,
+    /// Separate, because a certificate may be valid for only one of the two uses.
+    verified_clients: Arc<ChainCache>,
+    verified_servers: Arc<ChainCache>,
 }
 
 impl Roots {
@@ -175,7 +179,7 @@ impl Roots {
             .clear_root_hint_subjects()
             .build()
             .map_err(|error| MaterialError::UnreadableCertificate(error.to_string()))?;
-        Ok(Self { store, clients, trust_domains })
+        Ok(Self { store, clients, trust_domains, verified_clients: Arc::default(), verified_servers: Arc::default() })
     }
 
     /// Whether any root belongs to `trust_domain`. During a trust domain change there are roots of both domains.
@@ -191,7 +195,7 @@ impl Roots {
     /// Verifies a client's chain against these roots. Does not check names.
     pub(crate) fn verify_client(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), TlsError> {
         let (first, rest) = chain.split_first().ok_or(TlsError::NoCertificatesPresented)?;
-        self.clients.verify_client_cert(first, rest, now).map(|_| ())
+        self.verified_clients.verify((first, rest), now, || self.clients.verify_client_cert(first, rest, now).map(drop))
     }
 
     /// Verifies a server's chain against these roots. Does not check names.
@@ -201,14 +205,15 @@ impl Roots {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), TlsError> {
-        let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(
-            &parsed,
-            &self.store,
-            intermediates,
-            now,
-            provider().signature_verification_algorithms.all,
-        )
+        self.verified_servers.verify((end_entity, intermediates), now, || {
+            rustls::client::verify_server_cert_signed_by_trust_anchor(
+                &rustls::server::ParsedCertificate::try_from(end_entity)?,
+                &self.store,
+                intermediates,
+                now,
+                provider().signature_verification_algorithms.all,
+            )
+        })
     }
 }
 

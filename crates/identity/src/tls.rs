@@ -4,7 +4,7 @@
 //! material. Certificates and roots therefore rotate without a restart.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, ALPN_RPC};
 use lictor_runtime::{Bug, Clock};
@@ -79,7 +79,7 @@ impl Tls {
         protocol: &str,
     ) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = RpcServerVerifier { trust: Arc::clone(trust) };
-        let mut config = self.client(Arc::new(verifier), own)?;
+        let mut config = self.client(provider(), Arc::new(verifier), own)?;
         config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
         Ok(Arc::new(config))
     }
@@ -109,7 +109,7 @@ impl Tls {
     /// The provider lacks TLS 1.3, which aws-lc-rs does not.
     pub fn mesh_client(&self, credential: &Credential, expected: &SpiffeId) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = MeshServerVerifier { roots: credential.roots().clone(), expected: expected.clone() };
-        Ok(Arc::new(self.client(Arc::new(verifier), Some(credential.chain()))?))
+        Ok(Arc::new(self.client(mesh_provider(), Arc::new(verifier), Some(credential.chain()))?))
     }
 
     /// An HTTPS listener for HTTP/2 and HTTP/1.1. Requires a client certificate under `clients`, if given.
@@ -141,10 +141,11 @@ impl Tls {
 
     fn client(
         &self,
+        provider: Arc<CryptoProvider>,
         verifier: Arc<dyn ServerCertVerifier>,
         own: Option<&KeyedChain>,
     ) -> Result<ClientConfig, TlsError> {
-        let builder = ClientConfig::builder_with_details(provider(), self.time())
+        let builder = ClientConfig::builder_with_details(provider, self.time())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
@@ -184,6 +185,16 @@ pub fn mesh_server_name(expected: &SpiffeId) -> Result<ServerName<'static>, Peer
     let SpiffeId::Service { trust_domain, datacenter, service } = expected else { return Err(wanted()) };
     let name = format!("{service}.default.{datacenter}.internal.{trust_domain}");
     ServerName::try_from(name).map_err(|_| wanted())
+}
+
+/// Prefers AES-128-GCM, as Envoy does. It matches the strength of the key exchange, and is the fastest suite.
+fn mesh_provider() -> Arc<CryptoProvider> {
+    static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+        let mut crypto = CryptoProvider::clone(&provider());
+        crypto.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        Arc::new(crypto)
+    });
+    Arc::clone(&PROVIDER)
 }
 
 /// Disables session storage and tickets, because resumption skips certificate verification.
