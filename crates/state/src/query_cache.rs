@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 
 /// Maximum number of rows across all entries. A row takes 2 to 4 KiB including its serialized form.
 const ROWS_MAX: usize = 16_384;
-/// Smaller results are cheaper to compute than to look up.
-const ROWS_MIN: usize = 4;
+/// An eviction visits every entry, so it makes room for many results at once.
+const ROWS_AFTER_EVICTION: usize = ROWS_MAX / 8 * 7;
 
 /// The query cache.
 #[derive(Default)]
@@ -50,7 +50,7 @@ impl Answers {
 
     /// Caches a result computed at `index`, unless a newer one is cached.
     pub(crate) fn keep(&self, query: &ServiceQuery, index: Index, rows: &Rows<CheckServiceNode>) {
-        if rows.len() < ROWS_MIN || rows.len() > ROWS_MAX {
+        if rows.is_empty() || rows.len() > ROWS_MAX {
             return;
         }
         let mut cache = self.cache.lock();
@@ -58,20 +58,37 @@ impl Answers {
             return;
         }
         cache.rows += rows.len();
+        cache.uses += 1;
         let answer = CacheEntry { index, rows: rows.clone(), used: cache.uses };
         if let Some(older) = cache.answers.insert(query.clone(), answer) {
             cache.rows -= older.rows.len();
         }
-        while cache.rows > ROWS_MAX {
-            let last = cache.answers.iter().min_by_key(|(_, answer)| answer.used).map(|(query, _)| query.clone());
-            let Some(gone) = last.and_then(|query| cache.answers.remove(&query)) else { return };
-            cache.rows -= gone.rows.len();
+        if cache.rows > ROWS_MAX {
+            cache.evict();
         }
     }
 
     /// Clears the cache when the state is replaced.
     pub(crate) fn clear(&self) {
         *self.cache.lock() = CacheState::default();
+    }
+}
+
+impl CacheState {
+    /// Removes the least recently used entries, but never the latest.
+    fn evict(&mut self) {
+        let mut by_use: Vec<_> = self.answers.values().map(|answer| (answer.used, answer.rows.len())).collect();
+        by_use.sort_unstable();
+        by_use.pop();
+        let mut evicted_through = 0;
+        for (used, rows) in by_use {
+            if self.rows <= ROWS_AFTER_EVICTION {
+                break;
+            }
+            self.rows -= rows;
+            evicted_through = used;
+        }
+        self.answers.retain(|_, answer| answer.used > evicted_through);
     }
 }
 
@@ -94,13 +111,13 @@ mod tests {
     #[test]
     fn entry_is_served_only_at_its_index() {
         let answers = Answers::default();
-        answers.keep(&query("web"), Index(7), &rows(ROWS_MIN));
+        answers.keep(&query("web"), Index(7), &rows(1));
         assert!(answers.get(&query("web"), Index(7)).is_some());
         assert!(answers.get(&query("web"), Index(8)).is_none());
         assert!(answers.get(&ServiceQuery { passing: true, ..query("web") }, Index(7)).is_none());
         // A result from an older state does not replace a newer one.
-        answers.keep(&query("web"), Index(6), &rows(ROWS_MIN + 1));
-        assert_eq!(answers.get(&query("web"), Index(7)).unwrap().len(), ROWS_MIN);
+        answers.keep(&query("web"), Index(6), &rows(2));
+        assert_eq!(answers.get(&query("web"), Index(7)).unwrap().len(), 1);
         answers.clear();
         assert!(answers.get(&query("web"), Index(7)).is_none());
     }
@@ -113,13 +130,26 @@ mod tests {
             assert!(answers.get(&query(name), Index(1)).is_some());
         }
         assert!(answers.get(&query("a"), Index(1)).is_some());
-        answers.keep(&query("e"), Index(1), &rows(ROWS_MIN));
+        answers.keep(&query("e"), Index(1), &rows(1));
         let there = ["a", "b", "c", "d", "e"].map(|name| answers.get(&query(name), Index(1)).is_some());
         assert_eq!(there, [true, false, true, true, true]);
-        assert_eq!(answers.cache.lock().rows, 3 * ROWS_MAX / 4 + ROWS_MIN);
-        // Results that are too large or too small are not cached.
+        assert_eq!(answers.cache.lock().rows, 3 * ROWS_MAX / 4 + 1);
+        // Results that are too large or empty are not cached.
         answers.keep(&query("f"), Index(1), &rows(ROWS_MAX + 1));
-        answers.keep(&query("g"), Index(1), &rows(ROWS_MIN - 1));
+        answers.keep(&query("g"), Index(1), &rows(0));
         assert!(answers.get(&query("f"), Index(1)).is_none() && answers.get(&query("g"), Index(1)).is_none());
+    }
+
+    #[test]
+    fn eviction_frees_an_eighth_and_spares_the_latest_entry() {
+        let (answers, one) = (Answers::default(), rows(1));
+        (0..=ROWS_MAX).for_each(|number| answers.keep(&query(&format!("s{number}")), Index(1), &one));
+        let size = || {
+            let cache = answers.cache.lock();
+            (cache.answers.len(), cache.rows)
+        };
+        assert_eq!(size(), (ROWS_AFTER_EVICTION, ROWS_AFTER_EVICTION));
+        answers.keep(&query("large"), Index(1), &rows(ROWS_MAX));
+        assert_eq!(size(), (1, ROWS_MAX));
     }
 }
