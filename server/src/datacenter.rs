@@ -571,6 +571,7 @@ fn needs_leader(operation: &Operation) -> bool {
         | Operation::FireEvent(_)
         | Operation::ForceLeave(_)
         | Operation::GossipKeys(_)
+        | Operation::RotatedGossipKeys { .. }
         | Operation::AclBootstrap(_)
         | Operation::AclLogin(_)
         | Operation::AclLogout

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_agent_core::serf::{as_member, as_user_event};
+use lictor_agent_core::serf::{PoolKind, as_member, as_user_event};
 use lictor_gossip::{Change, Event, Gossip, GossipError, KeyOperation, KeyReport};
 use lictor_types::keyring::{KeyringAnswer, KeyringOperation, KeyringRequest};
 use lictor_types::rpc::Report;
@@ -16,6 +16,8 @@ use crate::datacenter::ServerDatacenter;
 
 /// Interval between full member resyncs, which recover missed events.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for a member to refute a force-leave before it counts as gone.
+const FORCE_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Consul's error for listing the keys of an unencrypted pool.
 const NO_KEYS_TO_LIST: &str = "Keyring is empty (encryption not enabled)";
 /// Consul's error for changing the keys of an unencrypted pool.
@@ -60,6 +62,14 @@ impl ServerDatacenter {
         self.require_leader()?;
         let keys = self.pools.keys_in_force().await;
         Ok(Report::GossipKeys(keys.into_iter().map(Credential::new).collect()))
+    }
+
+    /// Returns the keys that a rotation left in one pool. The RPC handler has already checked that a server asks.
+    pub(crate) fn rotated_gossip_keys(&self, wan: bool) -> Result<Report, ApiError> {
+        self.require_leader()?;
+        let keys = self.pools.rotated_keys(if wan { PoolKind::Wan } else { PoolKind::Lan });
+        let keys = keys.map_err(|error| ApiError::failed(error.to_string()))?;
+        Ok(Report::GossipKeys(keys.iter().map(|key| Credential::new(key.expose())).collect()))
     }
 
     /// Lists or changes the keys on every member of both pools, or of the LAN pool only.
@@ -120,21 +130,42 @@ impl ServerDatacenter {
         }
     }
 
-    /// Marks a member as left, so that gossip stops reconnecting to it. If it is not yet known to have failed, it
-    /// leaves once it is; a live member refutes the message.
+    /// Marks a member as left in both pools, so that gossip stops reconnecting to it and keyring operations stop waiting
+    /// for it. A live member refutes that.
     pub(crate) async fn remove_from_pool(&self, node: &str, prune: bool) {
+        self.remove_from_wan(node).await;
         let Some(pool) = self.pools.lan() else { return };
         let members = pool.members().await.unwrap_or_default();
         let gone = members.iter().filter_map(as_member).find(|it| it.name.as_str().eq_ignore_ascii_case(node));
         let Some(gone) = gone else { return };
         let removed = if gone.status == MemberStatus::Alive {
             // Waiting for the broadcast would outlast the refutation, and the caller would never see it as leaving.
-            pool.with_core(move |core, now| core.remove(now, gone.name.as_str(), prune)).await.map(drop)
+            let removed = pool.with_core(move |core, now| {
+                core.remove(now, gone.name.as_str(), prune);
+                core.suspect_within(now, gone.name.as_str(), FORCE_LEAVE_TIMEOUT);
+            });
+            removed.await
         } else {
             pool.remove(gone.name.as_str(), prune).await
         };
         if let Err(error) = removed {
             tracing::warn!(node, %error, "failed to remove the member from the gossip pool");
+        }
+    }
+
+    /// Never prunes, because `force-leave -wan` may follow and must still find the server.
+    async fn remove_from_wan(&self, node: &str) {
+        let Some(pool) = self.pools.wan() else { return };
+        let name = format!("{node}.{}", self.settings.datacenter);
+        let removed = pool.with_core(move |core, now| {
+            let found = core.members().find(|member| member.record.name().eq_ignore_ascii_case(&name));
+            if let Some(member) = found {
+                core.remove(now, member.record.name(), false);
+                core.suspect_within(now, member.record.name(), FORCE_LEAVE_TIMEOUT);
+            }
+        });
+        if let Err(error) = removed.await {
+            tracing::warn!(node, %error, "failed to remove the server from the WAN gossip pool");
         }
     }
 }

@@ -100,6 +100,7 @@ impl ServerDatacenter {
             Operation::FollowEvents(asked) => Ok(Report::Events(self.events.follow(&asked).await)),
             Operation::ForceLeave(what) => self.force_leave(credential, &what).await,
             Operation::GossipKeys(_) => self.gossip_keys().await,
+            Operation::RotatedGossipKeys { wan } => self.rotated_gossip_keys(wan),
             Operation::Keyring(asked) => self.keyring(credential, &asked).await,
             Operation::AclBootstrap(secret) => self.bootstrap_acl(&secret).await,
             Operation::AclLogin(login) => self.log_in(&login).await,

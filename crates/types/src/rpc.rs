@@ -328,6 +328,13 @@ pub enum Operation {
     /// List or change the gossip keys on every member.
     #[n(111)]
     Keyring(#[n(0)] KeyringRequest),
+    /// Get the keys in the leader's keyring file for one pool; none if that pool's keys have never been changed.
+    #[n(112)]
+    RotatedGossipKeys {
+        /// Selects the WAN pool instead of the LAN pool.
+        #[n(0)]
+        wan: bool,
+    },
     /// Create the initial management token, with this secret or a generated one.
     #[n(150)]
     AclBootstrap(#[n(0)] Credential),
@@ -512,7 +519,7 @@ pub enum Report {
     /// Response to `CompareStateV2`. `None` if the server no longer has the hash for that index, or timed out.
     #[n(90)]
     StateHash(#[n(0)] Option<u32>),
-    /// Response to `GossipKeys`: in base64, the primary first; none where gossip is not encrypted.
+    /// Response to `GossipKeys` and `RotatedGossipKeys`: in base64, the primary first; none without encryption.
     #[n(110)]
     GossipKeys(#[n(0)] Vec<Credential>),
     /// Response to `Keyring`: one answer of each pool.

@@ -193,6 +193,7 @@ fn admit(peer: &PeerIdentity, request: &Request) -> Result<(), ApiError> {
         | Operation::ReadIndex
         | Operation::Login(_)
         | Operation::RenewLogin(_)
+        | Operation::RotatedGossipKeys { .. }
         | Operation::Standing(_)
         | Operation::LeaveRaft(_)
         | Operation::CompareState(_)
@@ -254,6 +255,8 @@ mod tests {
         assert!(admit(&client, &request(Operation::Standing("x".into()), false)).is_err());
         let keys_of = |node: &str| request(Operation::GossipKeys(node.parse().unwrap()), false);
         assert!(admit(&client, &keys_of("a")).is_ok() && admit(&client, &keys_of("b")).is_err());
+        let rotated = request(Operation::RotatedGossipKeys { wan: true }, false);
+        assert!(admit(&client, &rotated).is_err() && admit(&PeerIdentity::Server, &rotated).is_ok());
         let asked = StateHash { index: Index(1), hash: 1, leader: "s1".into(), wait_millis: 1 };
         assert!(admit(&client, &request(Operation::CompareStateV2(asked.clone()), false)).is_err());
         assert!(admit(&PeerIdentity::Server, &request(Operation::CompareStateV2(asked), true)).is_ok());

@@ -2,7 +2,9 @@
 //!
 //! A persisted keyring in the data directory takes precedence, followed by the configured key. Otherwise servers derive
 //! a key from the datacenter's seal key and clients fetch it over mTLS, so gossip is encrypted by default. Fetched keys
-//! may be rotated, so they are fetched again at every start and whenever the agent is alone in its pool.
+//! may be rotated, so they are fetched again at every start and whenever the agent is alone in its pool. A server that
+//! missed a rotation, for example because its data directory is new, takes the rotated keys of both pools from the
+//! leader.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_config::{GossipEncryption, GossipKey};
-use lictor_gossip::Keyring;
 use lictor_gossip::keyring::KeyError;
+use lictor_gossip::{Gossip, Keyring};
 use lictor_runtime::fs::{Open, read_all};
 use lictor_runtime::{Backoff, Rng};
 use lictor_types::rpc::{Operation, Report};
@@ -111,34 +113,62 @@ impl Pools {
     /// Keeps unconfigured keys in sync with the leader's. A fresh server knows only the derived key, and an agent that
     /// was offline may have missed a rotation.
     pub(super) async fn follow_the_leaders_keys(self: Arc<Self>, agent: Arc<Agent>) {
-        let Some(setup) = self.setup.as_ref().filter(|setup| setup.has_no_configured_key()) else { return };
+        let Some(setup) = &self.setup else { return };
+        if !setup.has_no_configured_key() {
+            if agent.identity.server {
+                self.follow_rotated_keys(agent, PoolKind::Lan).await;
+            }
+            return;
+        }
         let pool = self.lan_opened().await;
         let is_kept = matches!(setup.persisted_keys(PoolKind::Lan), Ok(Some(_)));
         if agent.identity.server && !is_kept {
-            self.adopt(fetch_keys(&agent).await).await;
+            adopt(&pool, PoolKind::Lan, fetch_keys(&agent).await).await;
         }
         loop {
             tokio::time::sleep(LOOK_INTERVAL).await;
             if is_alone(&pool).await {
-                self.adopt(fetch_keys(&agent).await).await;
+                adopt(&pool, PoolKind::Lan, fetch_keys(&agent).await).await;
             }
         }
     }
 
-    /// Installs the leader's keys in the LAN pool only. Another datacenter may have rotated the WAN pool's keys.
-    async fn adopt(&self, theirs: Vec<GossipKey>) {
-        let keys = Keys { lan: theirs, wan: Vec::new() };
-        let (Some(pool), Ok(Some(keyring))) = (self.lan(), keys.keyring(PoolKind::Lan)) else { return };
-        let adopted = pool.with_core(move |core, now| {
-            let differs = core.keys() != keyring.to_base64();
-            if differs {
-                core.adopt_keys(now, keyring);
-            }
-            differs
-        });
-        if adopted.await.unwrap_or_default() {
-            tracing::info!("installed the leader's gossip keys");
+    /// Gives a server the keys that the leader has from a rotation: once if it has no keyring file, and whenever it is
+    /// alone in the pool. Without a rotation nothing changes, so a new value of `encrypt` still takes effect.
+    pub(super) async fn follow_rotated_keys(self: Arc<Self>, agent: Arc<Agent>, kind: PoolKind) {
+        let pool = match kind {
+            PoolKind::Lan => self.lan_opened().await,
+            PoolKind::Wan => self.wan_opened().await,
+        };
+        if pool.with_core(|core, _| core.keys().is_empty()).await.unwrap_or(true) {
+            return;
         }
+        // New servers that start together are not alone: they share the original key.
+        let mut may_be_stale = self.rotated_keys(kind).is_ok_and(|keys| keys.is_empty());
+        let question = Operation::RotatedGossipKeys { wan: kind == PoolKind::Wan };
+        loop {
+            if may_be_stale || is_alone(&pool).await {
+                match agent.datacenter.operate(&agent.tokens.agent(), question.clone()).await {
+                    Ok(Report::GossipKeys(keys)) => {
+                        may_be_stale = false;
+                        adopt(&pool, kind, keys.iter().map(|key| GossipKey::new(key.secret.clone())).collect()).await;
+                    }
+                    Ok(_) => {}
+                    // A leader of release 0.1.0 does not know the request.
+                    Err(error) => tracing::debug!(%error, pool = ?kind, "failed to fetch the rotated gossip keys"),
+                }
+            }
+            tokio::time::sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    /// Returns the keys in a pool's keyring file, which exists once they have been changed.
+    ///
+    /// # Errors
+    /// The file cannot be used.
+    pub fn rotated_keys(&self, kind: PoolKind) -> Result<Vec<GossipKey>, KeysError> {
+        let Some(setup) = &self.setup else { return Ok(Vec::new()) };
+        Ok(setup.persisted_keys(kind)?.unwrap_or_default())
     }
 
     /// Returns the active LAN keys, for an agent that has none yet.
@@ -147,6 +177,21 @@ impl Pools {
             Some(pool) => pool.with_core(|core, _| core.keys()).await.unwrap_or_default(),
             None => Vec::new(),
         }
+    }
+}
+
+/// Installs the leader's keys in `pool`, unless there are none.
+async fn adopt(pool: &Gossip, kind: PoolKind, theirs: Vec<GossipKey>) {
+    let Ok(Some(keyring)) = (Keys { lan: theirs.clone(), wan: theirs }).keyring(kind) else { return };
+    let adopted = pool.with_core(move |core, now| {
+        let differs = core.keys() != keyring.to_base64();
+        if differs {
+            core.adopt_keys(now, keyring);
+        }
+        differs
+    });
+    if adopted.await.unwrap_or_default() {
+        tracing::info!(pool = ?kind, "installed the leader's gossip keys");
     }
 }
 

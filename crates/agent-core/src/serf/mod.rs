@@ -17,6 +17,7 @@ mod keyring;
 mod members;
 mod metrics;
 mod router;
+mod wan_liveness;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -173,6 +174,12 @@ impl Pools {
             tasks.spawn(router::find_servers(Arc::clone(self), Arc::clone(agent), Arc::clone(forwarder)));
         }
         tasks.spawn(Arc::clone(self).follow_the_leaders_keys(Arc::clone(agent)));
+        if setup.config.wan.is_some() {
+            tasks.spawn(wan_liveness::follow(Arc::clone(self), agent.identity.datacenter.clone()));
+        }
+        if agent.identity.server {
+            tasks.spawn(Arc::clone(self).follow_rotated_keys(Arc::clone(agent), PoolKind::Wan));
+        }
         tasks.spawn(join::keep_wan_joined(Arc::clone(self), Arc::clone(agent), fatal.clone()));
     }
 

@@ -291,6 +291,21 @@ impl Core {
         self.suspicions.insert(place, suspicion);
     }
 
+    /// Suspects a member on evidence from outside this pool, and declares it dead unless it refutes that `within` this
+    /// time. Meanwhile the same node may take the name to a new address.
+    pub fn suspect_within(&mut self, now: Duration, node: &str, within: Duration) {
+        self.pass(now);
+        let Some(place) = self.members.place(node).filter(|place| *place != self.me) else { return };
+        let Some(incarnation) = self.members.get(place).map(|slot| slot.incarnation) else { return };
+        let from = self.config.name.clone();
+        self.suspect_at(place, &Accusation { incarnation, node, from: &from });
+        if let Some(suspicion) = self.suspicions.get_mut(&place) {
+            // The four direct warnings take the second half of the time.
+            *suspicion = Suspicion::new(self.now, &from, 0, within, within, within / 8);
+            self.timers.set(suspicion.due(), Timer::Suspicion(place));
+        }
+    }
+
     /// Handles the suspicion timer: warns the suspect directly, or declares it dead.
     pub(super) fn suspicion_due(&mut self, place: SlotIndex) {
         let Some(suspicion) = self.suspicions.get_mut(&place).filter(|it| it.due() <= self.now) else { return };

@@ -106,6 +106,23 @@ fn node_keeps_name_after_address_change() {
 }
 
 #[test]
+fn outside_suspicion_fails_a_stopped_member_and_spares_a_live_one() {
+    let mut world = World::formed(seed(), 5, Timing::wan(), |_| {});
+    world.run(5 * SECOND);
+    world.kill(3);
+    // Member 4 can only refute through the others.
+    world.severed = Some([0, 4]);
+    for suspect in [0, 3, 4] {
+        world.with(0, |core, now| core.suspect_within(now, &name(suspect), 3 * SECOND));
+    }
+    world.run(5 * SECOND);
+    for by in [0, 1, 2] {
+        let seen = [0, 3, 4].map(|of| status(&world, of, by));
+        assert_eq!(seen, [Status::Alive, Status::Failed, Status::Alive].map(Some), "as {by} sees it");
+    }
+}
+
+#[test]
 fn other_datacenter_is_rejected_and_untagged_member_is_accepted() {
     let mut world = World::formed(seed(), 5, Timing::lan(), |config| {
         config.datacenter = Some("dc1".into());

@@ -25,7 +25,9 @@ pub(crate) async fn force_leave(caller: Caller, PathSuffix(node): PathSuffix) ->
         };
         // WAN member names carry a datacenter suffix.
         let name = if node.contains('.') { node } else { format!("{node}.{datacenter}") };
-        return if remove_failed(&pool, &name, prune).await? { Ok(Response::default()) } else { Err(no_node(&name)) };
+        // A force-leave without `?wan` may already have marked it as left.
+        let is_gone = remove_failed(&pool, &name, prune).await? || has_left(&pool, &name).await;
+        return if is_gone { Ok(Response::default()) } else { Err(no_node(&name)) };
     }
     let node = own_name(&node, datacenter).to_owned();
     match caller.operate(Operation::ForceLeave(ForceLeave { node: node.clone(), prune })).await {
@@ -50,6 +52,11 @@ fn own_name<'a>(node: &'a str, datacenter: &str) -> &'a str {
 
 fn no_node(name: &str) -> HttpError {
     ApiError::failed(format!("agent: No node found with name '{name}'")).into()
+}
+
+async fn has_left(pool: &Gossip, name: &str) -> bool {
+    let members = pool.members().await.unwrap_or_default();
+    members.iter().any(|member| member.status == Status::Left && member.record.name().eq_ignore_ascii_case(name))
 }
 
 /// Marks a failed member of `pool` as left. With `prune`, also accepts one that has already left. Returns false if

@@ -10,6 +10,7 @@ use super::check;
 #[test]
 fn keyring_encoding_is_stable() {
     check("operation-gossip-keys", Operation::GossipKeys("web-1".parse().unwrap()));
+    check("operation-rotated-gossip-keys", Operation::RotatedGossipKeys { wan: true });
     check("report-gossip-keys", Report::GossipKeys(vec![Credential::new("k")]));
     for (name, operation) in [
         ("list", KeyringOperation::List),
