@@ -172,6 +172,34 @@ impl ServerCa {
     /// # Errors
     /// The successor is unreadable or no CA, or this CA is not valid at `now`.
     pub fn cross_sign(&self, successor_pem: &str, now: SystemTime) -> Result<String, CaError> {
+        self.sign_ca(successor_pem, None, now)
+    }
+
+    /// Makes an intermediate CA for another datacenter. A name constraint keeps it from issuing for `excluded_name`,
+    /// the server name of this CA's own datacenter.
+    ///
+    /// # Errors
+    /// A name is not a valid DNS name, key generation failed, or this CA is not valid at `now`.
+    pub fn create_intermediate(
+        &self,
+        datacenter: &str,
+        domain: &str,
+        excluded_name: &str,
+        now: SystemTime,
+    ) -> Result<Self, CaError> {
+        check_dns_name(excluded_name)?;
+        let unsigned = Self::create(datacenter, domain, now)?;
+        let excluded_subtrees = vec![GeneralSubtree::DnsName(excluded_name.to_owned())];
+        let constraints = NameConstraints { permitted_subtrees: Vec::new(), excluded_subtrees };
+        Self::from_pem(&self.sign_ca(unsigned.certificate_pem(), Some(constraints), now)?, unsigned.key_pem())
+    }
+
+    fn sign_ca(
+        &self,
+        successor_pem: &str,
+        constraints: Option<NameConstraints>,
+        now: SystemTime,
+    ) -> Result<String, CaError> {
         let what = "next server CA";
         let der = pki::certificate_from_pem(what, successor_pem)?;
         let successor = pki::parse_certificate(what, &der)?;
@@ -181,6 +209,7 @@ impl ServerCa {
         let mut params = pki::authority_params("", 0);
         // The successor may issue through intermediates of its own.
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.name_constraints = constraints;
         params.distinguished_name = pki::name_of(successor.subject()).ok_or_else(|| {
             CaError::UnreadableCertificate { what, reason: "its subject has repeated or non-text attributes".into() }
         })?;
@@ -364,6 +393,23 @@ mod tests {
         assert!(verifies(&old, &crossed) && verifies(&new, &crossed));
         assert!(!verifies(&old, &issued.chain_pem));
         assert!(matches!(old.cross_sign(&issued.chain_pem, now()), Err(CaError::NotAnAuthority { .. })));
+    }
+
+    #[test]
+    fn intermediate_cannot_issue_for_the_excluded_name() {
+        let root = ServerCa::create("dc1", "consul", now()).unwrap();
+        let intermediate = root.create_intermediate("dc2", "consul", "server.dc1.consul", now()).unwrap();
+        let roots = crate::Roots::from_pem(root.certificate_pem()).unwrap();
+        for (datacenter, is_valid) in [("dc2", true), ("dc1", false)] {
+            let mut request = ServerCertificateRequest::new(datacenter, "consul");
+            request.dns_names = vec!["localhost".into(), "*.lictor-server.ns.svc".into()];
+            request.ip_addresses = vec![[127, 0, 0, 1].into()];
+            let issued = intermediate.sign_server(&request, now()).unwrap();
+            let chain = format!("{}{}", issued.chain_pem, intermediate.certificate_pem());
+            let chain = crate::KeyedChain::from_pem(&chain, &issued.key_pem).unwrap();
+            let verified = roots.verify_client(chain.certificates(), crate::peers::unix_time(now()));
+            assert_eq!(verified.is_ok(), is_valid, "{datacenter}: {verified:?}");
+        }
     }
 
     #[test]
