@@ -52,6 +52,10 @@ pub const DNSPERF: Package = Package {
     libraries: &["libldns3", "libnghttp2-14"],
 };
 
+/// `promtool` of Prometheus 2.42.
+pub const PROMTOOL: Package =
+    Package { name: "prometheus", suite: "bookworm", program: "usr/bin/promtool", libraries: &[] };
+
 /// HashiCorp Serf 0.9.4.
 pub const SERF: Package = Package { name: "serf", suite: "bookworm", program: "usr/bin/serf", libraries: &[] };
 
