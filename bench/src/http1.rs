@@ -14,7 +14,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 /// Maximum number of response headers.
 const HEADERS_MAX: usize = 24;
 /// Minimum read buffer size. Most responses fit.
-const READ_BYTES: usize = 1024;
+const READ_BYTES: usize = 4096;
+/// Read size for a body that is discarded.
+const DISCARD_BYTES: usize = 64 * 1024;
 
 /// A connection with one request at a time.
 pub(crate) struct Http1<S> {
@@ -47,17 +49,47 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http1<S> {
 
     /// Reads the next complete response.
     pub(crate) async fn answer(&mut self) -> anyhow::Result<(StatusCode, Bytes)> {
-        let (status, length) = self.parsed(head).await?;
+        let Head { status, length, .. } = self.parsed(head).await?;
         let Some(length) = length else { return Ok((status, self.chunks().await?)) };
         Ok((status, self.take(length).await?.freeze()))
+    }
+
+    /// Returns the `X-Consul-Index` of the next response, which must be a success, and discards its body.
+    pub(crate) async fn index(&mut self) -> anyhow::Result<u64> {
+        let Head { status, length, index } = self.parsed(head).await?;
+        match length {
+            Some(length) => self.discard(length).await?,
+            None => loop {
+                let length = self.chunk_size().await?;
+                self.discard(length + "\r\n".len()).await?;
+                if length == 0 {
+                    break;
+                }
+            },
+        }
+        index.filter(|_| status.is_success()).with_context(|| format!("{status}, or no index"))
+    }
+
+    async fn discard(&mut self, mut length: usize) -> anyhow::Result<()> {
+        while self.read.len() < length {
+            length -= self.read.len();
+            self.read.clear();
+            self.read_more(length.min(DISCARD_BYTES)).await?;
+        }
+        self.read.advance(length);
+        Ok(())
+    }
+
+    async fn chunk_size(&mut self) -> anyhow::Result<usize> {
+        let length = self.parsed(|read| httparse::parse_chunk_size(read).map_err(|error| anyhow!("{error}")));
+        Ok(usize::try_from(length.await?)?)
     }
 
     /// Reads a chunked body without trailers, as Go sends long responses (RFC 9112, 7.1).
     async fn chunks(&mut self) -> anyhow::Result<Bytes> {
         let mut body = BytesMut::new();
         loop {
-            let length = self.parsed(|read| httparse::parse_chunk_size(read).map_err(|error| anyhow!("{error}")));
-            let length = usize::try_from(length.await?)?;
+            let length = self.chunk_size().await?;
             body.extend_from_slice(&self.take(length + "\r\n".len()).await?[..length]);
             if length == 0 {
                 return Ok(body.freeze());
@@ -94,8 +126,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http1<S> {
     }
 }
 
-/// The status, and the length of the body unless that comes in chunks.
-type Head = (StatusCode, Option<usize>);
+struct Head {
+    status: StatusCode,
+    /// The length of the body, unless that comes in chunks.
+    length: Option<usize>,
+    index: Option<u64>,
+}
 
 fn head(read: &[u8]) -> anyhow::Result<Status<(usize, Head)>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -108,12 +144,26 @@ fn head(read: &[u8]) -> anyhow::Result<Status<(usize, Head)>> {
         None if header("transfer-encoding").is_some() => None,
         None => bail!("{status}, in an answer that ends its connection"),
     };
-    Ok(Status::Complete((end, (status, length))))
+    let index = header("x-consul-index").and_then(|index| str::from_utf8(index.value).ok()?.parse().ok());
+    Ok(Status::Complete((end, Head { status, length, index })))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn index_is_returned_and_bodies_are_discarded() {
+        let responses = "HTTP/1.1 200 OK\r\nX-Consul-Index: 7\r\nContent-Length: 4\r\n\r\ntrue\
+                         HTTP/1.1 200 OK\r\nx-consul-index: 9\r\ntransfer-encoding: chunked\r\n\r\n2\r\nno\r\n0\r\n\r\n\
+                         HTTP/1.1 500 Error\r\nx-consul-index: 9\r\ncontent-length: 0\r\n\r\n";
+        let (near, mut far) = tokio::io::duplex(3);
+        let mut connection = Http1::new(near);
+        let read =
+            async { [connection.index().await.ok(), connection.index().await.ok(), connection.index().await.ok()] };
+        let (indexes, ()) = tokio::join!(read, async move { far.write_all(responses.as_bytes()).await.unwrap() });
+        assert_eq!(indexes, [Some(7), Some(9), None]);
+    }
 
     #[tokio::test]
     async fn fragmented_responses_parse_and_truncated_one_fails() {

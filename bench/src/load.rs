@@ -1,6 +1,8 @@
 //! Closed-loop load generator: keep-alive connections on one thread per two cores, each sending its next request as
 //! soon as the response arrives. It shows the peak rate for that connection count and the latency at that rate.
 
+pub(crate) mod paced;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -15,10 +17,14 @@ use crate::kind::Kind;
 /// Timeout for loading data.
 const FILL_LIMIT: Duration = Duration::from_secs(120);
 
-/// Request sequence number, unique over the run.
-static NEXT: AtomicU64 = AtomicU64::new(0);
+/// A request sequence number that is unique over the run.
+pub(crate) fn next_number() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
 
 /// Result of a load run.
+#[derive(Default)]
 pub(crate) struct Outcome {
     /// Successful requests during the measurement.
     pub(crate) done: usize,
@@ -86,8 +92,7 @@ impl Load {
                 .collect();
             std::thread::sleep(start.saturating_duration_since(Instant::now()));
             let begun = at_start();
-            let mut outcome =
-                Outcome { done: 0, times: Vec::new(), errors: 0, first_error: None, elapsed: self.measured };
+            let mut outcome = Outcome { elapsed: self.measured, ..Outcome::default() };
             for thread in threads {
                 let taken = thread.join().map_err(|_| anyhow::anyhow!("a thread of the load panicked"))??;
                 for one in taken {
@@ -109,8 +114,7 @@ impl Load {
         let mut connection = None;
         while Instant::now() < end {
             let begun = Instant::now();
-            let number = NEXT.fetch_add(1, Ordering::Relaxed);
-            let asked = ask(self.protocol, &self.address, self.kind, number, &mut connection, &tasks);
+            let asked = ask(self.protocol, &self.address, self.kind, next_number(), &mut connection, &tasks);
             let left = end.saturating_duration_since(begun);
             let answered = tokio::time::timeout(left.min(REQUEST_TIMEOUT), asked).await;
             let now = Instant::now();

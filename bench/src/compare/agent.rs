@@ -36,7 +36,7 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
         return Ok(());
     }
     let mut all = Vec::new();
-    for system in SYSTEMS {
+    for system in SYSTEMS.into_iter().filter(|system| plan.systems.contains(system)) {
         comparison.say(&format!("starting three servers and a client agent of {}", system.name()));
         let deployment = start(comparison, system)?;
         load::fill(Protocol::Http, &deployment.agent.http(), Kind::AgentInstance, AGENT_CHECKS, 4)?;
@@ -93,12 +93,7 @@ fn measure(deployment: &Deployment, kind: Kind, measured: Duration) -> anyhow::R
     let (outcome, before) = load.run(look)?;
     let taken = look()?.saturating_sub(before?);
     Ok(Sample {
-        value: outcome.rate(),
-        p50_millis: Some(outcome.quantile(0.5).as_secs_f64() * 1e3),
-        p99_millis: Some(outcome.quantile(0.99).as_secs_f64() * 1e3),
         cost: Some(taken.as_secs_f64() * 1e6 / outcome.done.max(1) as f64),
-        errors: outcome.errors,
-        first_error: outcome.first_error,
-        ..Sample::default()
+        ..Sample::with_latencies(outcome.rate(), outcome)
     })
 }

@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 use crate::agents::cpu_time;
 use crate::compare::results::Sample;
 use crate::compare::rows::Setting;
-use crate::compare::systems::{Group, System};
+use crate::compare::systems::{Group, SERVERS, System};
+use crate::compare::watchers::Watched;
 use crate::compare::{Comparison, watchers};
 use crate::connection::Protocol;
 use crate::kind::Kind;
 use crate::load::{self, Load};
 
 const WARM_UP: Duration = Duration::from_millis(500);
-/// Watchers that wait for one key.
-const WATCHERS: usize = 5000;
+/// Time from the end of the load until memory is measured.
+const REST: Duration = Duration::from_secs(5);
 /// Number of sequential writes in the fsync check.
 const SYNC_WRITES: u64 = 200;
 /// Granularity of the kernel's `write_bytes` accounting.
@@ -42,6 +43,17 @@ fn request(row: &str) -> Option<(Kind, At, usize)> {
         "health-100" => (Kind::Health { service: "hundred", instances: 100 }, At::Leader, 16),
         "health-1000" => (Kind::Health { service: "thousand", instances: 1000 }, At::Leader, 16),
         "register" => (Kind::Register, At::Leader, 64),
+        "leaf" => (Kind::Leaf, At::Leader, 64),
+        _ => return None,
+    })
+}
+
+/// What a row's watchers wait for, and their number.
+fn watchers_of(row: &str) -> Option<(Watched, usize)> {
+    Some(match row {
+        "watchers" => (Watched::Key, 5000),
+        "health-watchers-1000" => (Watched::Health, 1000),
+        "health-watchers-5000" => (Watched::Health, 5000),
         _ => return None,
     })
 }
@@ -59,11 +71,11 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
         return Ok(());
     }
     let mut groups = Vec::new();
-    for system in System::ALL {
+    for &system in &plan.systems {
         comparison.say(&format!("starting three servers of {}", system.name()));
         let group = comparison.start(system)?;
         group.fill()?;
-        if system != System::Etcd && rows.iter().any(|row| row.name.starts_with("health")) {
+        if system != System::Etcd && rows.iter().any(|row| matches!(row.name, "health-100" | "health-1000")) {
             let leader = group.address(group.leader()?);
             for (prefix, count) in [("hundred", 100), ("thousand", 1000)] {
                 load::fill(Protocol::Http, &leader, Kind::Instance { services: 1, prefix }, count, 16)?;
@@ -79,10 +91,14 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
     for round in 1..=plan.rounds {
         for row in &rows {
             for group in &groups {
-                let sample = match request(row.name) {
-                    Some((kind, _, _)) if !has(group.system, kind) => continue,
-                    Some((kind, at, connections)) => measure(group, row.name, kind, at, connections, plan.measured),
-                    None => watch(group),
+                let sample = match (request(row.name), watchers_of(row.name)) {
+                    (Some((kind, at, connections)), _) if has(group.system, kind) => {
+                        measure(group, row.name, kind, at, connections, plan.measured)
+                    }
+                    (_, Some((watched, count))) if group.system != System::Etcd || watched == Watched::Key => {
+                        watch(group, watched, count)
+                    }
+                    _ => continue,
                 };
                 let step = format!("round {round} of {}: {}: {}", plan.rounds, row.title, group.system.name());
                 match sample {
@@ -98,7 +114,19 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
             }
         }
     }
+    if plan.has("memory-follower") {
+        std::thread::sleep(REST);
+        for group in &groups {
+            let memory = group.servers[follower(group.leader()?)].memory()?;
+            comparison.add("memory-follower", group.system, Sample::megabytes(memory));
+        }
+    }
     Ok(())
+}
+
+/// The follower that receives requests.
+fn follower(leader: usize) -> usize {
+    (leader + 1) % SERVERS
 }
 
 fn measure(
@@ -112,7 +140,7 @@ fn measure(
     let leader = group.leader()?;
     let place = match at {
         At::Leader => leader,
-        At::Follower => (leader + 1) % group.servers.len(),
+        At::Follower => follower(leader),
     };
     let address = group.address(place);
     let load = Load { protocol: group.system.protocol(), address, kind, connections, warm_up: WARM_UP, measured };
@@ -121,23 +149,24 @@ fn measure(
     let (servers_after, own_after, now) = look();
     let elapsed = (now - begun).as_secs_f64();
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as f64;
-    let p50 = outcome.quantile(0.5).as_secs_f64() * 1e3;
+    let value = if row == "put-single" { outcome.quantile(0.5).as_secs_f64() * 1e3 } else { outcome.rate() };
     Ok(Sample {
-        value: if row == "put-single" { p50 } else { outcome.rate() },
-        rss: None,
-        p50_millis: Some(p50),
-        p99_millis: Some(outcome.quantile(0.99).as_secs_f64() * 1e3),
         cost: Some((servers_after?.saturating_sub(servers?)).as_secs_f64() * 1e6 / (outcome.rate() * elapsed).max(1.0)),
         own: Some(own_after?.saturating_sub(own?).as_secs_f64() * 100.0 / elapsed / cores),
-        errors: outcome.errors,
-        first_error: outcome.first_error,
+        ..Sample::with_latencies(value, outcome)
     })
 }
 
-fn watch(group: &Group) -> anyhow::Result<Sample> {
+fn watch(group: &Group, watched: Watched, count: usize) -> anyhow::Result<Sample> {
     let leader = group.leader()?;
-    let (woken, ()) = watchers::run(group, leader, WATCHERS, || Ok(()))?;
-    Ok(Sample { errors: woken.errors, first_error: woken.first_error, ..Sample::of(woken.last.as_secs_f64() * 1e3) })
+    let (woken, ()) = watchers::run(group, leader, watched, count, || Ok(()))?;
+    let cost = Some(woken.cpu.as_secs_f64() * 1e6 / count as f64);
+    Ok(Sample {
+        cost,
+        errors: woken.errors,
+        first_error: woken.first_error,
+        ..Sample::of(woken.last.as_secs_f64() * 1e3)
+    })
 }
 
 /// Prints each cluster's idle CPU use, since the two clusters not under test still consume some.

@@ -16,7 +16,7 @@ use crate::agents::eventually;
 use crate::compare::Comparison;
 use crate::compare::results::Sample;
 use crate::compare::rows::Setting;
-use crate::compare::systems::{Group, System};
+use crate::compare::systems::Group;
 use crate::connection::{Connection, Protocol, runtime};
 use crate::etcd;
 
@@ -33,7 +33,7 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
     if plan.rows(Setting::Failover).is_empty() {
         return Ok(());
     }
-    for system in System::ALL {
+    for &system in &plan.systems {
         comparison.say(&format!("starting three servers of {}", system.name()));
         // One system at a time, so that the others' elections do not compete for CPU.
         let mut group = comparison.start(system)?;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! systems: processes ─> cluster: interleaved rounds ┐
+//!                       mesh: large meshes          │
 //!                       failover: kill -9           ├─> results ─> tables, with the targets of rows
 //!                       single: start and memory    │
 //!                       agent: a client agent       ┘
@@ -15,6 +16,7 @@ mod agent;
 mod cluster;
 pub(crate) mod dns;
 mod failover;
+mod mesh;
 mod results;
 mod rows;
 mod single;
@@ -58,6 +60,9 @@ pub(crate) struct Flags {
     /// Only these rows.
     #[arg(long, value_name = "ROW", num_args = 1.., value_parser = rows::parse)]
     only: Vec<&'static str>,
+    /// Only these systems.
+    #[arg(long, value_enum, num_args = 1.., default_values_t = System::ALL)]
+    systems: Vec<System>,
     /// Interleaved rounds, of which the median is printed.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9))]
     rounds: u32,
@@ -67,6 +72,8 @@ pub(crate) struct Flags {
     /// Times that each system's leader is killed.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=100))]
     kills: u32,
+    #[command(flatten)]
+    sizes: mesh::Sizes,
     /// Also write every single measurement as a line of JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -75,6 +82,8 @@ pub(crate) struct Flags {
 /// The selected rows and run lengths.
 pub(crate) struct Plan {
     only: Vec<&'static str>,
+    systems: Vec<System>,
+    sizes: mesh::Sizes,
     rounds: u32,
     kills: u32,
     measured: Duration,
@@ -138,18 +147,19 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         bail!("{} is on tmpfs, which is not durable: choose a disk with --directory", directory.path().display());
     }
     raise_file_limit()?;
-    [System::Ours, System::Consul, System::Etcd]
-        .map(|system| programs.path(system))
-        .into_iter()
-        .try_for_each(evict_from_page_cache)?;
+    let systems: Vec<System> = System::ALL.into_iter().filter(|system| flags.systems.contains(system)).collect();
+    systems.iter().try_for_each(|system| evict_from_page_cache(programs.path(*system)))?;
     let plan = Plan {
         only: flags.only.clone(),
+        systems,
+        sizes: flags.sizes,
         rounds: flags.rounds,
         kills: flags.kills,
         measured: Duration::from_secs(flags.seconds),
     };
     heading(&programs.ours);
-    println!("compared with: {}; {}", programs.version(System::Consul), programs.version(System::Etcd));
+    let versions: Vec<String> = plan.systems.iter().map(|system| programs.version(*system)).collect();
+    println!("systems: {}", versions.join("; "));
     let before = disk::sync_time(directory.path())?;
     let mut comparison = Comparison {
         plan: &plan,
@@ -160,6 +170,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         groups: 0,
     };
     let finished = cluster::run(&mut comparison)
+        .map(|()| mesh::run(&mut comparison))
         .and_then(|()| failover::run(&mut comparison))
         .and_then(|()| single::run(&mut comparison))
         .and_then(|()| agent::run(&mut comparison));
@@ -191,8 +202,11 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
 
 fn programs(flags: &Flags) -> anyhow::Result<Programs> {
     let ours = flags.common.lictor()?;
-    let etcd = binary(flags.etcd.as_deref(), |cache| debian::ETCD.program(cache))?;
-    Ok(Programs { ours, consul: consul_binary(flags.consul.as_deref())?, etcd })
+    // A system that is not selected is not fetched.
+    let is_selected = |system| flags.systems.contains(&system);
+    let consul = is_selected(System::Consul).then(|| consul_binary(flags.consul.as_deref()));
+    let etcd = is_selected(System::Etcd).then(|| binary(flags.etcd.as_deref(), |cache| debian::ETCD.program(cache)));
+    Ok(Programs { ours, consul: consul.transpose()?.unwrap_or_default(), etcd: etcd.transpose()?.unwrap_or_default() })
 }
 
 /// The Consul binary that `--consul` names, or the current release.

@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::agents::Memory;
 use crate::compare::rows::{ROWS, Row};
 use crate::compare::systems::System;
+use crate::load::Outcome;
 use crate::report::median;
 
 /// One measurement of one system.
@@ -31,6 +32,13 @@ pub(crate) struct Sample {
 impl Sample {
     pub(crate) fn of(value: f64) -> Self {
         Self { value, ..Self::default() }
+    }
+
+    /// `value`, with the latencies and errors of a load run.
+    pub(crate) fn with_latencies(value: f64, outcome: Outcome) -> Self {
+        let millis = |share| Some(outcome.quantile(share).as_secs_f64() * 1e3);
+        let (p50_millis, p99_millis) = (millis(0.5), millis(0.99));
+        Self { p50_millis, p99_millis, errors: outcome.errors, first_error: outcome.first_error, ..Self::of(value) }
     }
 
     /// Private memory and RSS in megabytes.
@@ -215,7 +223,7 @@ mod tests {
             results.add("put-leader", system, Sample::of(value));
         }
         let line = results.line(&ROWS[0]);
-        assert!(line.contains("| 60/s | 10/s | 31/s | 6.00 | 1.94 | ≥ 5x Consul, ≥ 2x etcd | **missed** |"), "{line}");
+        assert!(line.contains("| 60/s | 10/s | 31/s | 6.00 | 1.94 | ≥ 8x Consul, ≥ 2x etcd | **missed** |"), "{line}");
     }
 
     #[test]

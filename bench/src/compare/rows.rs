@@ -40,8 +40,12 @@ pub(crate) enum Target {
     ShareOfConsul(f64),
     /// At least this share of Lictor's result in another row.
     ShareOfOwn(f64, &'static str),
+    /// At most this multiple of Lictor's result in another row.
+    TimesOwn(f64, &'static str),
     /// At most this.
     AtMost(f64),
+    /// At least this.
+    AtLeast(f64),
 }
 
 /// Which setting a row is measured in.
@@ -55,6 +59,8 @@ pub(crate) enum Setting {
     Single,
     /// A client agent with three servers behind it.
     Agent,
+    /// Three fresh servers under the load of a large mesh.
+    Mesh,
 }
 
 /// One row.
@@ -71,15 +77,15 @@ const fn row(name: &'static str, title: &'static str, unit: Unit, target: Target
     Row { name, title, unit, target, setting }
 }
 
-use Setting::{Agent, Cluster, Failover, Single};
+use Setting::{Agent, Cluster, Failover, Mesh, Single};
 use Unit::{Kilobytes, Megabytes, Millis, PerSecond, Percent, Seconds};
 
 /// All rows, in table order.
 pub(crate) const ROWS: &[Row] = &[
-    row("put-leader", "PUT at the leader, 64 connections", PerSecond, Target::Both(5.0, 2.0), Cluster),
-    row("put-follower", "PUT via a follower, 64 connections", PerSecond, Target::Consul(8.0), Cluster),
-    row("put-single", "PUT of one client alone at the leader, p50", Millis, Target::ShareOfConsul(0.5), Cluster),
-    row("get-leader", "GET default at the leader, 64 connections", PerSecond, Target::Consul(3.0), Cluster),
+    row("put-leader", "PUT at the leader, 64 connections", PerSecond, Target::Both(8.0, 2.0), Cluster),
+    row("put-follower", "PUT via a follower, 64 connections", PerSecond, Target::Consul(6.0), Cluster),
+    row("put-single", "PUT of one client alone at the leader, p50", Millis, Target::ShareOfConsul(0.25), Cluster),
+    row("get-leader", "GET default at the leader, 64 connections", PerSecond, Target::Consul(5.0), Cluster),
     row("get-follower", "GET default at a follower, 64 connections", PerSecond, Target::Consul(3.0), Cluster),
     row(
         "consistent-leader",
@@ -100,6 +106,35 @@ pub(crate) const ROWS: &[Row] = &[
     row("health-1000", "health read of 1,000 instances, 16 connections", PerSecond, Target::Consul(20.0), Cluster),
     row("register", "catalog registration, 64 connections", PerSecond, Target::Consul(6.0), Cluster),
     row("watchers", "5,000 watchers of one key: write to last answer", Millis, Target::ShareOfConsul(0.5), Cluster),
+    row(
+        "health-watchers-1000",
+        "1,000 watchers of a service's health: write to last answer",
+        Millis,
+        Target::ShareOfConsul(0.2),
+        Cluster,
+    ),
+    row(
+        "health-watchers-5000",
+        "5,000 watchers of a service's health: write to last answer",
+        Millis,
+        Target::ShareOfConsul(0.2),
+        Cluster,
+    ),
+    row("leaf", "leaf certificates at the leader, 64 connections", PerSecond, Target::AtLeast(2000.0), Cluster),
+    row(
+        "memory-follower",
+        "private memory of a follower after that load",
+        Megabytes,
+        Target::ShareOfConsul(0.25),
+        Cluster,
+    ),
+    row("logins", "sidecars that log in at once: time to the last", Seconds, Target::None, Mesh),
+    row("churn", "100 changes/s, HTTP watchers: servers' CPU, share of one core", Percent, Target::None, Mesh),
+    row("churn-interval", "100 changes/s, HTTP watchers: interval between responses", Seconds, Target::None, Mesh),
+    row("sidecar-churn", "100 changes/s, sidecars: servers' CPU, share of one core", Percent, Target::None, Mesh),
+    row("sidecar-churn-interval", "100 changes/s, sidecars: interval between responses", Seconds, Target::None, Mesh),
+    row("put-steady", "PUT at 1,000/s, p99", Millis, Target::None, Mesh),
+    row("put-snapshot", "PUT at 1,000/s during snapshots, p99", Millis, Target::TimesOwn(2.0, "put-steady"), Mesh),
     row("failover", "kill -9 of the leader to next acknowledged write, p99", Seconds, Target::AtMost(1.0), Failover),
     row("start", "start of one empty server to first write", Seconds, Target::AtMost(0.3), Single),
     row("memory-empty", "private memory, empty server", Megabytes, Target::None, Single),
@@ -133,6 +168,8 @@ impl Target {
             Self::Both(consul, etcd) => format!("≥ {consul}x Consul, ≥ {etcd}x etcd"),
             Self::ShareOfConsul(share) => format!("≤ {share} of Consul's"),
             Self::ShareOfOwn(share, row) => format!("≥ {share} of our own {row}"),
+            Self::TimesOwn(times, row) => format!("≤ {times}x our own {row}"),
+            Self::AtLeast(least) => format!("≥ {}", unit.show(least)),
             Self::AtMost(most) => format!("≤ {}", unit.show(most)),
         }
     }
@@ -152,6 +189,8 @@ impl Target {
             Self::Both(consul_times, etcd_times) => ours >= consul_times * consul? && ours >= etcd_times * etcd?,
             Self::ShareOfConsul(share) => ours <= share * consul?,
             Self::ShareOfOwn(share, row) => ours >= share * own(row)?,
+            Self::TimesOwn(times, row) => ours <= times * own(row)?,
+            Self::AtLeast(least) => ours >= least,
             Self::AtMost(most) => ours <= most,
         })
     }
@@ -169,13 +208,14 @@ mod tests {
         assert_eq!(Target::Both(5.0, 2.0).met(Some(50.0), Some(10.0), None, none), None);
         assert_eq!(Target::ShareOfConsul(0.5).met(Some(0.6), Some(1.0), None, none), Some(false));
         assert_eq!(Target::ShareOfOwn(0.8, "get-leader").met(Some(8.0), None, None, |_| Some(10.0)), Some(true));
+        assert_eq!(Target::TimesOwn(2.0, "put-steady").met(Some(21.0), None, None, |_| Some(10.0)), Some(false));
         assert_eq!(Target::AtMost(1.0).met(None, Some(0.5), Some(0.5), none), None);
     }
 
     #[test]
     fn rows_that_targets_refer_to_exist() {
         for row in ROWS {
-            if let Target::ShareOfOwn(_, other) = row.target {
+            if let Target::ShareOfOwn(_, other) | Target::TimesOwn(_, other) = row.target {
                 assert!(find(other).is_some(), "{other}");
             }
         }

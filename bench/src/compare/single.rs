@@ -7,6 +7,7 @@ use anyhow::bail;
 use crate::agents::START_LIMIT;
 use crate::compare::results::Sample;
 use crate::compare::systems::{Group, System};
+use crate::compare::watchers::Watched;
 use crate::compare::{Comparison, watchers};
 use crate::kind::Kind;
 use crate::load;
@@ -23,12 +24,12 @@ const INSTANCES: u64 = 10_000;
 pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
     let plan = comparison.plan;
     for _ in 0..plan.rounds {
-        for system in System::ALL.into_iter().filter(|_| plan.has("start")) {
+        for system in plan.systems.iter().copied().filter(|_| plan.has("start")) {
             let (_group, taken) = comparison.start_one(system)?;
             comparison.add("start", system, Sample::of(taken.as_secs_f64()));
         }
     }
-    for system in System::ALL {
+    for &system in &plan.systems {
         // A failure only blanks that system's row.
         for row in ["memory-watchers", "memory-keys", "memory-instances"] {
             let measured = match row {
@@ -66,7 +67,7 @@ impl Comparison<'_> {
             self.add("memory-empty", system, Sample::megabytes(empty));
         }
         if self.plan.has("memory-watchers") {
-            let (woken, full) = watchers::run(&group, 0, WATCHERS, || group.servers[0].memory())?;
+            let (woken, full) = watchers::run(&group, 0, Watched::Key, WATCHERS, || group.servers[0].memory())?;
             let kilobytes_each = |bytes: f64| bytes / 1e3 / WATCHERS as f64;
             let sample = Sample {
                 value: kilobytes_each(full.private - empty.private),

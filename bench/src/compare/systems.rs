@@ -5,10 +5,10 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::agents::{self, Process, eventually, get};
 use crate::connection::{Protocol, alone, once};
@@ -19,9 +19,13 @@ use crate::kind::{KEYS, Kind};
 pub(crate) const SERVERS: usize = 3;
 /// Per-client connection limit for Consul and Lictor. Consul does not start if the file descriptor limit is lower.
 const CLIENT_CONNECTIONS: u64 = 15_000;
+/// Servers are idle once they use less than a tenth of a core for this long.
+const IDLE_FOR: Duration = Duration::from_secs(1);
+/// Timeout for becoming idle.
+const IDLE_LIMIT: Duration = Duration::from_secs(90);
 
 /// A system under test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum System {
     Ours,
     Consul,
@@ -85,7 +89,7 @@ pub(crate) struct Group {
     pub(crate) system: System,
     pub(crate) servers: Vec<Process>,
     arguments: Vec<Vec<String>>,
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     program: PathBuf,
 }
 
@@ -224,17 +228,49 @@ impl Group {
         self.servers.iter().map(Process::cpu_time).sum()
     }
 
+    /// Like [`Self::cpu_time`], to the nanosecond, for spans in which no thread exits.
+    pub(crate) fn thread_cpu_time(&self) -> anyhow::Result<Duration> {
+        self.servers.iter().map(Process::thread_cpu_time).sum()
+    }
+
+    /// Waits until the servers have finished the work of earlier requests.
+    pub(crate) fn wait_until_idle(&self) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        while begun.elapsed() < IDLE_LIMIT {
+            let before = self.cpu_time()?;
+            std::thread::sleep(IDLE_FOR);
+            if self.cpu_time()?.saturating_sub(before) < IDLE_FOR / 10 {
+                return Ok(());
+            }
+        }
+        bail!("the servers are still busy after {IDLE_LIMIT:?}")
+    }
+
+    /// Reloads Lictor's servers with these additional settings.
+    pub(crate) fn reload(&self, settings: Value) -> anyhow::Result<()> {
+        write_settings(&self.directory, settings)?;
+        self.servers.iter().try_for_each(|server| once(&server.http(), "PUT", "/v1/agent/reload", Vec::new()).map(drop))
+    }
+
     /// Writes the keys that are read and written later.
     pub(crate) fn fill(&self) -> anyhow::Result<()> {
         crate::load::fill(self.system.protocol(), &self.address(self.leader()?), Kind::Put, KEYS, 16)
     }
 }
 
+/// Writes Lictor's configuration file: `settings`, with limits above the load and little logging.
+fn write_settings(directory: &Path, mut settings: Value) -> anyhow::Result<PathBuf> {
+    settings["limits"] = json!({"http_max_conns_per_client": CLIENT_CONNECTIONS});
+    settings["connect"] = json!({"ca_config": {"csr_max_per_second": 0}});
+    settings["log_level"] = "warn".into();
+    let file = directory.join("settings.json");
+    std::fs::write(&file, settings.to_string()).context("failed to write the Lictor configuration")?;
+    Ok(file)
+}
+
 fn ours(directory: &Path, addresses: &[String], place: usize) -> anyhow::Result<Vec<String>> {
     let mut arguments = agents::agent(&format!("server-{}", place + 1), &addresses[place], directory);
-    let settings = directory.join("settings.json");
-    let limits = json!({"limits": {"http_max_conns_per_client": CLIENT_CONNECTIONS}, "log_level": "warn"});
-    std::fs::write(&settings, limits.to_string()).context("failed to write the Lictor configuration")?;
+    let settings = write_settings(directory, json!({}))?;
     arguments.extend(["-server".into(), format!("-bootstrap-expect={}", addresses.len())]);
     arguments.push(format!("-config-file={}", settings.display()));
     arguments.extend(addresses.iter().map(|it| format!("-server-address={it}:8300")));
@@ -248,7 +284,8 @@ fn consul(programs: &Programs, directory: &Path, addresses: &[String], place: us
     arguments.extend(["-server".into(), format!("-bootstrap-expect={}", addresses.len()), "-log-level=warn".into()]);
     arguments.push(format!(
         "-hcl=performance {{ raft_multiplier = 1 }} disable_update_check = true {wal} limits {{ \
-         http_max_conns_per_client = {CLIENT_CONNECTIONS} rpc_max_conns_per_client = {CLIENT_CONNECTIONS} }}"
+         http_max_conns_per_client = {CLIENT_CONNECTIONS} rpc_max_conns_per_client = {CLIENT_CONNECTIONS} }} \
+         connect {{ enabled = true ca_config {{ csr_max_per_second = 0 }} }}"
     ));
     if addresses.len() > 1 {
         arguments.push("-retry-interval=1s".into());

@@ -1,4 +1,4 @@
-//! Many watchers of one key, each on its own connection: a blocking query, or an etcd watch stream.
+//! Many watchers of one key or service, each on its own connection: a blocking query, or an etcd watch stream.
 //!
 //! All watchers wake at once, so the client is minimal: one socket, one write and the response.
 
@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -18,12 +18,12 @@ use lictor_runtime::Tasks;
 use prost::Message;
 use tokio::net::TcpStream;
 
-use crate::agents::get;
 use crate::compare::systems::{Group, System};
-use crate::connection::{Connection, GRPC_PREFIX, Protocol, grpc_frame, grpc_request, runtime};
+use crate::connection::{Connection, GRPC_PREFIX, Protocol, REQUEST_TIMEOUT, alone, grpc_frame, grpc_request, runtime};
 use crate::etcd::{Watch, WatchCreate, WatchResponse};
 use crate::http1::Http1;
-use crate::load::shares;
+use crate::kind::Kind;
+use crate::load::{self, next_number, shares};
 
 /// Timeout for opening all watchers, and again for all responses.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -31,33 +31,84 @@ const LIMIT: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(2);
 /// Connections that one thread opens at a time.
 const AT_ONCE: usize = 32;
+/// The name of the key, and of the service.
 const KEY: &str = "watched";
+/// Instances of the service.
+const INSTANCES: u64 = 3;
+
+/// What the watchers wait for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Watched {
+    Key,
+    /// The passing instances of a service.
+    Health,
+}
+
+impl Watched {
+    fn create(self, group: &Group, place: usize) -> anyhow::Result<()> {
+        if self == Self::Key {
+            return group.write(place, KEY);
+        }
+        load::fill(Protocol::Http, &group.address(place), Kind::Instance { services: 1, prefix: KEY }, INSTANCES, 1)
+    }
+
+    fn change(self, group: &Group, place: usize) -> anyhow::Result<()> {
+        if self == Self::Key {
+            return group.write(place, KEY);
+        }
+        let (address, kind) = (group.address(place), Kind::Change { instances: INSTANCES, prefix: KEY });
+        let (status, _) = alone(Protocol::Http, &address, kind.request(Protocol::Http, &address, next_number())?)?;
+        ensure!(status.is_success(), "failed to change an instance: {status}");
+        Ok(())
+    }
+
+    /// Builds a blocking query for the next change.
+    fn blocking_query(self, address: &str) -> anyhow::Result<Request<Bytes>> {
+        let path = match self {
+            Self::Key => format!("/v1/kv/{KEY}?"),
+            Self::Health => format!("/v1/health/service/{KEY}?passing&"),
+        };
+        let after = |index: u64| {
+            Request::get(format!("{path}index={index}&wait=120s")).header("Host", address).body(Bytes::new())
+        };
+        let current = async {
+            let mut connection = Http1::new(TcpStream::connect(address.parse::<SocketAddr>()?).await?);
+            connection.send(&after(0)?).await?;
+            connection.index().await
+        };
+        let index = runtime()?.block_on(async { tokio::time::timeout(REQUEST_TIMEOUT, current).await });
+        Ok(after(index.context("request timed out")??)?)
+    }
+}
 
 /// Result of waking the watchers.
 pub(crate) struct Woken {
     /// Time from the start of the write to the last response.
     pub(crate) last: Duration,
+    /// The servers' CPU time in that span.
+    pub(crate) cpu: Duration,
     /// Watchers whose response was missing, wrong or earlier than the write.
     pub(crate) errors: u64,
     pub(crate) first_error: Option<String>,
 }
 
-/// Opens `count` watchers on a server, calls `parked`, writes the key and waits for all responses.
+/// Opens `count` watchers on a server, calls `parked`, makes the change and waits for all responses.
 pub(crate) fn run<T>(
     group: &Group,
     place: usize,
+    watched: Watched,
     count: usize,
     parked: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<(Woken, T)> {
-    group.write(place, KEY)?;
+    watched.create(group, place)?;
     let address = group.address(place);
-    let question = if group.system == System::Etcd { None } else { Some(question(&address)?) };
+    let question = if group.system == System::Etcd { None } else { Some(watched.blocking_query(&address)?) };
     std::thread::scope(|scope| {
         let (told, all_parked) = channel();
         let threads: Vec<_> = shares(count)
             .map(|share| {
                 let (told, address, question) = (told.clone(), address.as_str(), question.as_ref());
-                scope.spawn(move || runtime()?.block_on(watch(address, question, share, &told)))
+                scope.spawn(move || runtime()?.block_on(watch(group, address, question, share, &told)))
             })
             .collect();
         drop(told);
@@ -69,37 +120,34 @@ pub(crate) fn run<T>(
         }
         std::thread::sleep(SETTLE);
         let looked = parked();
-        let begun = Instant::now();
-        group.write(place, KEY)?;
-        let (mut times, mut first_error) = (Vec::new(), None);
+        let (before, begun) = (group.thread_cpu_time()?, Instant::now());
+        watched.change(group, place)?;
+        let (mut times, mut first_error, mut cpu) = (Vec::new(), None, Duration::ZERO);
         for thread in threads {
-            let (some, error) = thread.join().map_err(|_| anyhow::anyhow!("a thread of watchers panicked"))??;
+            let ((some, error), after) =
+                thread.join().map_err(|_| anyhow::anyhow!("a thread of watchers panicked"))??;
             times.extend(some);
+            cpu = cpu.max(after.saturating_sub(before));
             first_error = first_error.or(error);
         }
         let good: Vec<_> = times.iter().filter_map(|it| it.checked_duration_since(begun)).collect();
         let Some(last) = good.iter().max().copied() else {
             bail!("no watcher got a response: {}", first_error.unwrap_or_default());
         };
-        Ok((Woken { last, errors: (count - good.len()) as u64, first_error }, looked?))
+        Ok((Woken { last, cpu, errors: (count - good.len()) as u64, first_error }, looked?))
     })
-}
-
-/// Builds a blocking query for the key's next change.
-fn question(address: &str) -> anyhow::Result<Request<Bytes>> {
-    let entries: serde_json::Value = serde_json::from_slice(&get(address, &format!("/v1/kv/{KEY}"))?)?;
-    let index = entries[0]["ModifyIndex"].as_u64().context("an entry without ModifyIndex")?;
-    Ok(Request::get(format!("/v1/kv/{KEY}?index={index}&wait=120s")).header("Host", address).body(Bytes::new())?)
 }
 
 type Answers = (Vec<Instant>, Option<String>);
 
+/// Also returns the servers' CPU time at the last response, before the connections close.
 async fn watch(
+    group: &Group,
     address: &str,
     question: Option<&Request<Bytes>>,
     count: usize,
     told: &Sender<()>,
-) -> anyhow::Result<Answers> {
+) -> anyhow::Result<(Answers, Duration)> {
     let tasks = Tasks::new();
     let opened = stream::iter(0..count).map(|_| Parked::open(address, question, &tasks)).buffer_unordered(AT_ONCE);
     let opened: Vec<_> =
@@ -118,8 +166,9 @@ async fn watch(
     if tokio::time::timeout(LIMIT, all).await.is_err() {
         answers.borrow_mut().1.get_or_insert_with(|| format!("not all watchers got a response within {LIMIT:?}"));
     }
+    let cpu = group.thread_cpu_time()?;
     tasks.cancel();
-    Ok(answers.into_inner())
+    Ok((answers.into_inner(), cpu))
 }
 
 /// A waiting watcher.
