@@ -13,6 +13,7 @@ mod rotation;
 mod servers;
 mod spec;
 mod status;
+mod sync;
 
 pub use access::{Acl, Decision, Dns, Expose, ServiceType};
 pub use config::{Config, Mode, Trust};
@@ -27,3 +28,4 @@ pub use spec::{
     UpdatePolicy,
 };
 pub use status::{ConsulDatacenterStatus, Member, Quorum};
+pub use sync::{CatalogSync, NodePortAddress, SyncProgress, SyncStatus, SyncedServiceType, ToCatalog, ToKubernetes};

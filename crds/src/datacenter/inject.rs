@@ -98,7 +98,7 @@ pub enum Redirect {
 #[derive(JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[allow(dead_code, reason = "only its schema is used: that of `LabelSelector` has unbounded lists")]
-struct SelectorSchema {
+pub(super) struct SelectorSchema {
     /// Labels that a namespace must have.
     match_labels: Option<BTreeMap<String, String>>,
     /// Requirements that a namespace must meet.

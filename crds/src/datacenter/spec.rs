@@ -16,6 +16,7 @@ use super::recovery::Recovery;
 use super::rotation::{Gossip, Tls};
 use super::servers::Servers;
 use super::status::ConsulDatacenterStatus;
+use super::sync::CatalogSync;
 use crate::backup::RestoreFrom;
 
 /// The default of `spec.datacenter`.
@@ -139,6 +140,10 @@ pub struct ConsulDatacenterSpec {
     /// Which namespaces may write config entries through resources such as `ServiceIntentions`.
     #[serde(default)]
     pub config: Config,
+
+    /// Catalog sync: Kubernetes Services in the catalog without a sidecar, and catalog services in Kubernetes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync: Option<CatalogSync>,
 
     /// What happens to the data when this resource is deleted. `Retain` keeps the PersistentVolumeClaims and the
     /// Secrets with the seal key, the server CA and the bootstrap token. `Delete` deletes them.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::federation::FederatedDatacenter;
 use super::recovery::RecoveryStatus;
 use super::rotation::{GossipStatus, TlsStatus};
+use super::sync::SyncStatus;
 use crate::backup::LastBackup;
 
 /// Most recently observed state of the datacenter.
@@ -90,6 +91,10 @@ pub struct ConsulDatacenterStatus {
     /// State of quorum recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<RecoveryStatus>,
+
+    /// State of catalog sync.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncStatus>,
 
     /// Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
     /// `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
