@@ -26,6 +26,8 @@ datacenter:
 datacenterNamespaces: []
 # Further namespaces in which the operator may write the Secret of a ConsulACLToken, if `datacenterNamespaces` is set.
 secretNamespaces: []
+# Further namespaces that `spec.sync.toKubernetes` may name, if `datacenterNamespaces` is set.
+syncNamespaces: []
 
 # The cluster's DNS domain. If empty, the operator reads it from its pod's DNS search list.
 clusterDomain: ""

@@ -11,7 +11,6 @@
 
 mod build;
 mod ranges;
-mod slices;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -22,19 +21,16 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::reflector::{ObjectRef, Store};
-use kube::runtime::watcher;
-use kube::{Api, Client, ResourceExt};
+use kube::{Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_types::address_table::Header;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cache::{Cache, Caches};
+use crate::cache::Caches;
 use crate::names::Names;
 use crate::node_gc::{CompareError, access};
-use slices::CachedSlice;
 use store::Stored;
 
 /// Minimum interval between two writes: changes within it share one.
@@ -53,7 +49,6 @@ struct Publishers {
     client: Client,
     known: Store<ConsulDatacenter>,
     caches: Caches,
-    slices: Cache<CachedSlice>,
     header: watch::Sender<Option<Header>>,
     /// The namespace of a datacenter that needs a table, once there is one.
     needed_in: watch::Sender<Option<String>>,
@@ -62,7 +57,7 @@ struct Publishers {
 /// Publishes the tables while this replica is the leader.
 pub(crate) async fn keep(client: Client, known: Store<ConsulDatacenter>, caches: Caches) {
     let (header, needed_in) = (watch::Sender::new(None), watch::Sender::new(None));
-    let publishers = Publishers { client, known, caches, slices: Cache::default(), header, needed_in };
+    let publishers = Publishers { client, known, caches, header, needed_in };
     tokio::join!(publishers.watch_sources(), publishers.supervise());
 }
 
@@ -70,11 +65,8 @@ impl Publishers {
     async fn watch_sources(&self) {
         // Cannot fail: `self` owns the sender.
         let namespace = self.needed_in.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        let (api, namespace) = (Api::<EndpointSlice>::all(self.client.clone()), namespace.unwrap_or_default());
-        tokio::join!(
-            self.slices.follow(api, watcher::Config::default(), slices::trim),
-            ranges::keep(&self.client, &namespace, &self.header),
-        );
+        let _slices = self.caches.slices.demand();
+        ranges::keep(&self.client, &namespace.unwrap_or_default(), &self.header).await;
     }
 
     /// Runs one publisher per datacenter, so that an unreachable one delays no other.
@@ -147,10 +139,10 @@ impl Publishers {
         let mut header = self.header.subscribe();
         // Cannot fail: `self` owns the sender.
         let _ = header.wait_for(Option::is_some).await;
-        self.slices.synced().await;
+        self.caches.slices.synced().await;
 
-        let Caches { namespaces, services, pods, .. } = &self.caches;
-        let mut changes = (namespaces.changes(), services.changes(), pods.changes(), self.slices.changes());
+        let Caches { namespaces, services, pods, slices, .. } = &self.caches;
+        let mut changes = (namespaces.changes(), services.changes(), pods.changes(), slices.changes());
         let (resync_at, mut check_at) = (Instant::now() + RESYNC_INTERVAL, Instant::now() + CHECK_INTERVAL);
         let mut resolvers = stored.resolvers().await?;
         while let Some(datacenter) = self.known.get(reference).filter(|it| !it.spec.paused) {
@@ -183,7 +175,7 @@ impl Publishers {
         let is_member = |name: &str| {
             self.caches.namespaces.get("", name).is_none_or(|it| datacenter.spec.inject.is_member(name, &it.labels))
         };
-        let (services, slices) = (self.caches.services.all(), self.slices.all());
+        let (services, slices) = (self.caches.services.all(), self.caches.slices.all());
         build::rows(&build::Sources {
             services: &services,
             slices: &slices,

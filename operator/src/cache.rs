@@ -1,4 +1,4 @@
-//! Watch caches of namespaces, Services and injected pods: one per kind, shared by all tasks of a replica.
+//! Watch caches of namespaces, Services, EndpointSlices and injected pods: one per kind, shared by all tasks of a replica.
 //!
 //! Each object is trimmed to the fields that the operator reads, because a complete pod costs tens of kilobytes.
 //!
@@ -7,6 +7,9 @@
 //! - An update that changes no cached field wakes nobody and keeps the object's `Arc`.
 
 mod objects;
+mod on_demand;
+pub(crate) mod slices;
+pub(crate) mod sync_fields;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -14,6 +17,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, Resource, ResourceExt};
@@ -24,6 +28,7 @@ use crate::names::INJECTED_LABEL;
 
 pub(crate) use objects::CachedPod;
 pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort};
+pub(crate) use on_demand::{Demand, OnDemand};
 
 /// Objects per page of a list. A page is decoded in full before it is trimmed.
 const PAGE_SIZE: u32 = 100;
@@ -37,6 +42,8 @@ pub(crate) struct Caches {
     pub services: Cache<CachedService>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
     pub pods: Cache<CachedPod>,
+    /// Filled on the leader only, while the address table or catalog sync needs it.
+    pub slices: OnDemand<slices::CachedSlice>,
 }
 
 /// The trimmed objects of one kind. Clones share them.
@@ -62,6 +69,11 @@ impl Caches {
     pub(crate) async fn watch_pods(&self, client: Client) {
         let config = watcher::Config::default().labels(INJECTED_LABEL).fields(NOT_ENDED);
         self.pods.follow(Api::<Pod>::all(client), config, |it| Some(it.into())).await;
+    }
+
+    /// Fills the EndpointSlice cache on demand. Runs on the leader and never returns.
+    pub(crate) async fn watch_slices(&self, client: Client) {
+        self.slices.serve(Api::<EndpointSlice>::all(client), slices::trim).await;
     }
 }
 

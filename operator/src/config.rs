@@ -20,7 +20,7 @@ mod entries;
 mod entry;
 mod housekeeping;
 pub(crate) mod judge;
-mod owners;
+pub(crate) mod owners;
 pub(crate) mod pass;
 mod plan;
 mod registrations;

@@ -280,7 +280,7 @@ pub(crate) fn on_error(datacenter: Arc<ConsulDatacenter>, error: &Error, context
 }
 
 /// The causes of an error in one line, outermost first.
-fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut messages = Vec::new();
     for cause in causes(error) {
         messages.push(describe(cause));

@@ -41,7 +41,7 @@ pub(crate) use annotations::parse_bool;
 pub(crate) use certificate::SECRET as CERTIFICATE_SECRET;
 pub use decide::{Review, Surroundings, Verdict, review};
 pub use serve::InjectorError;
-pub(crate) use services::name_from_services;
+pub(crate) use services::{name_from_services, parse_tags};
 
 /// The environment variable that the chart sets to `true` if it installs the CNI plugin.
 const CNI_VARIABLE: &str = "LICTOR_CNI";

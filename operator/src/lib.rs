@@ -5,6 +5,7 @@
 //! pod created ─webhook─> decide ─> patch        (every replica)
 //! pod changed ─watch─> readiness, Events        (leader only)
 //! endpoints changed ─watch─> address table      (leader only)
+//! Service, catalog ─watch─> catalog sync        (leader only)
 //! policy resource ─watch─> config entries, ACLs (leader only)
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```
@@ -21,6 +22,7 @@ mod acl;
 mod address_table;
 mod api_client;
 mod cache;
+mod catalog_sync;
 mod cluster;
 mod config;
 mod container;
@@ -199,6 +201,8 @@ async fn lead(
         () = reconciling => {}
         () = uninstall::keep(client.clone(), settings.namespace.clone()) => {}
         () = caches.watch_pods(client.clone()) => {}
+        () = caches.watch_slices(client.clone()) => {}
+        () = catalog_sync::keep(client.clone(), known.clone(), caches.clone(), events.clone()) => {}
         () = address_table::keep(client.clone(), known.clone(), caches.clone()) => {}
         () = readiness::keep(client.clone(), known.clone(), caches.pods.clone()) => {}
         () = config::keep(client.clone(), policy, events.clone()) => {}

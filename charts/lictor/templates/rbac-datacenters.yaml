@@ -1,5 +1,6 @@
 {{- $name := printf "%s-datacenters" (include "lictor.clusterName" .) }}
 {{- $secrets := printf "%s-secrets" (include "lictor.clusterName" .) }}
+{{- $sync := printf "%s-sync" (include "lictor.clusterName" .) }}
 # What the operator needs in the namespace of a datacenter. A user who may create a StatefulSet can mount any Secret of its
 # namespace, so datacenterNamespaces confines these rules together with those for Secrets.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -53,12 +54,27 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, create, patch, delete]
+---
+# What spec.sync.toKubernetes needs in its namespace.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $sync }}
+  labels: {{- include "lictor.labels" . | nindent 4 }}
+rules:
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [create, patch, delete]
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [create, patch, delete]
 {{- /* The namespaces in which each role is bound; "" stands for all. */}}
-{{- $bound := dict $name (list "") $secrets (list "") }}
+{{- $bound := dict $name (list "") $secrets (list "") $sync (list "") }}
 {{- with .Values.datacenterNamespaces }}
 {{- $namespaces := . }}
 {{- if (default (dict) $.Values.datacenter).name }}{{ $namespaces = append $namespaces $.Release.Namespace }}{{ end }}
 {{- $bound = dict $name $namespaces $secrets (concat $namespaces (default (list) $.Values.secretNamespaces)) }}
+{{- $_ := set $bound $sync (concat $namespaces (default (list) $.Values.syncNamespaces)) }}
 {{- end }}
 {{- range $role, $namespaces := $bound }}
 {{- range uniq $namespaces }}

@@ -50,6 +50,10 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [list]
+  # Catalog sync registers a NodePort Service at the addresses of its nodes.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [watch]
   # The operator sets one field in each of these two cluster-scoped objects. It cannot create or delete them.
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]

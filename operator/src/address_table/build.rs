@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use lictor_types::address_table::{EndpointGroup, ExtraPort, MeshPod, PodService, Row, ServicePort};
 
-use super::slices::{CachedEndpoint, CachedSlice};
+use crate::cache::slices::{CachedEndpoint, CachedSlice};
 use crate::cache::{CachedPod, CachedService};
 
 /// The mTLS port of a pod's first service. Service n has this port plus 2n.

@@ -7,7 +7,7 @@ use lictor_types::address_table::{HEADER_KEY, Row, row_key};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cache::CachedPod;
+use crate::cache::{CachedPod, slices};
 
 const CLUSTER_IP: &str = "10.96.0.1";
 

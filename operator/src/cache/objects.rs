@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use lictor_pod::PodConfig;
 
+use super::sync_fields::SyncFields;
 use crate::injector::marks::{DERIVED_NAME, IDENTITY_VOLUME, READINESS, SIDECAR, WARNINGS};
 use crate::injector::parse_bool;
 use crate::names::INJECTED_LABEL;
@@ -51,6 +52,7 @@ pub struct CachedService {
     pub is_node_local: bool,
     /// The TCP ports.
     pub ports: Vec<CachedServicePort>,
+    pub(crate) sync: SyncFields,
 }
 
 /// A TCP port of a Service.
@@ -154,6 +156,7 @@ impl From<&Service> for CachedService {
             has_session_affinity: spec.is_some_and(|spec| spec.session_affinity.as_deref() == Some("ClientIP")),
             is_node_local: spec.is_some_and(|spec| spec.internal_traffic_policy.as_deref() == Some("Local")),
             ports: ports.filter_map(tcp_port).collect(),
+            sync: service.into(),
         }
     }
 }

@@ -11,9 +11,10 @@ use tokio::time::Instant;
 
 use super::judge::{Owner, Owners};
 use super::servers::{CallError, Servers};
+use crate::catalog_sync::MARKER;
 
 /// The endpoint that lists and releases claims.
-pub(super) const CLAIMS: &str = "/v1/operator/service-claims";
+pub(crate) const CLAIMS: &str = "/v1/operator/service-claims";
 /// How long an owner that was read from the catalog is cached.
 const CATALOG_TTL: Duration = Duration::from_secs(30);
 /// Maximum expired owners that one call reads again.
@@ -22,7 +23,7 @@ const REFRESHES_MAX: usize = 10;
 /// A service name that a namespace has claimed.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Claim {
+pub(crate) struct Claim {
     pub service: String,
     pub namespace: String,
 }
@@ -30,7 +31,7 @@ pub(super) struct Claim {
 /// Looks up owners, and caches those from the catalog.
 #[derive(Default)]
 pub(super) struct OwnerLookup {
-    registered: BTreeMap<String, (Owner, Instant)>,
+    registered: BTreeMap<String, (Option<Owner>, Instant)>,
 }
 
 impl OwnerLookup {
@@ -58,15 +59,17 @@ impl OwnerLookup {
             if is_expired.is_none_or(|is_expired| is_expired && refreshes <= REFRESHES_MAX) {
                 let instances = servers.instances(name, &[]).await?;
                 let owner = match instances.iter().find_map(|instance| instance.pod()) {
-                    Some((namespace, _)) => Owner::Namespace(namespace.to_owned()),
+                    Some((namespace, _)) => Some(Owner::Namespace(namespace.to_owned())),
                     // Deregistered since the list.
                     None if instances.is_empty() => continue,
-                    None => Owner::Outside,
+                    // Otherwise any Service could, by its annotation, withdraw the entries of an unclaimed name.
+                    None if instances.iter().all(|instance| instance.meta(MARKER).is_some()) => None,
+                    None => Some(Owner::Outside),
                 };
                 self.registered.insert(name.to_owned(), (owner, Instant::now()));
             }
         }
-        owners.extend(self.registered.iter().map(|(name, (owner, _))| (name.clone(), owner.clone())));
+        owners.extend(self.registered.iter().filter_map(|(name, (owner, _))| Some((name.clone(), owner.clone()?))));
         Ok(owners)
     }
 }

@@ -120,6 +120,10 @@ pub(super) async fn report(
         "metadata": { "name": datacenter.name_any() },
         "status": status,
     });
+    if let Some(fields) = patch["status"].as_object_mut() {
+        // Catalog sync writes this field itself, so the copy here may be outdated.
+        fields.remove("sync");
+    }
     let datacenters = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &Names::of(datacenter).namespace);
     let params = PatchParams::apply(STATUS_MANAGER).force();
     let (name, regarding) = (datacenter.name_any(), datacenter.object_ref(&()));

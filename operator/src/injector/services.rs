@@ -107,9 +107,13 @@ pub(crate) fn name_from_services<'a>(
     choose(&selecting(services, labels), account).map(|service| service.name.as_str())
 }
 
-/// Reads `service-tags`. A backslash escapes a comma.
+/// Reads `service-tags`.
 pub(super) fn tags(annotations: &mut Annotations<'_>) -> Vec<String> {
-    let Some(Annotation { value, .. }) = annotations.get("service-tags") else { return Vec::new() };
+    annotations.get("service-tags").map(|annotation| parse_tags(annotation.value)).unwrap_or_default()
+}
+
+/// Splits the value of `service-tags`. A backslash escapes a comma.
+pub(crate) fn parse_tags(value: &str) -> Vec<String> {
     let mut tags: Vec<String> = Vec::new();
     for part in value.split(',') {
         match tags.last_mut().filter(|tag| tag.ends_with('\\')) {

@@ -17,7 +17,7 @@ use crate::config::enforcement::{is_gateway, not_implemented};
 use crate::config::judge::{Judgement, Owner, Owners, judge};
 use crate::config::resource::{Reason, Resource};
 use crate::config::world::World;
-use crate::injector::{Surroundings, Verdict, review};
+use crate::injector::{Surroundings, Verdict, parse_bool, review};
 
 /// The kinds with pods, and the path of their pod template.
 const WORKLOADS: [(&str, &str); 9] = [
@@ -37,7 +37,8 @@ const WORKLOADS: [(&str, &str); 9] = [
 struct Check {
     world: World,
     services: Vec<Arc<CachedService>>,
-    /// Each pod template and policy resource, with the position of its finding.
+    /// Each Service that requests catalog sync, pod template and policy resource, with the position of its finding.
+    synced: Vec<(usize, Arc<CachedService>)>,
     pods: Vec<(usize, Pod)>,
     resources: BTreeMap<(Kind, String), (usize, Arc<Resource>)>,
     /// One for each manifest. Those without messages are dropped at the end, unless they are policy resources.
@@ -58,6 +59,7 @@ pub fn check(manifests: Vec<Manifest>, namespace: &str) -> Report {
     }
     let owners = check.review_pods();
     check.review_resources(&owners);
+    check.review_synced(&owners);
 
     let resources: BTreeSet<_> = check.resources.values().map(|(at, _)| *at).collect();
     let count = check.findings.len();
@@ -100,10 +102,11 @@ impl Check {
                 self.world.namespaces.insert(namespace.name.clone(), Arc::new(namespace));
             }
             ("", "Service") => {
-                if object["metadata"]["annotations"]["consul.hashicorp.com/service-sync"] == "true" {
-                    finding.note(Outcome::Unsupported, "annotation service-sync: Lictor has no catalog sync");
+                let service = Arc::new(CachedService::from(&Service::deserialize(&object)?));
+                if service.sync.annotations.get("service-sync").and_then(|value| parse_bool(value)) == Some(true) {
+                    self.synced.push((at, service.clone()));
                 }
-                self.services.push(Arc::new(CachedService::from(&Service::deserialize(&object)?)));
+                self.services.push(service);
             }
             (LICTOR_GROUP, "ConsulDatacenter") => self.world.datacenters.push(Arc::new(datacenter(object)?)),
             (_, kind) if Kind::of(&api_version, kind).is_some() => {
@@ -186,6 +189,29 @@ impl Check {
                         finding.note(Outcome::Unsupported, problem.message);
                     }
                     Err(problem) => finding.note(Outcome::Refused, problem.message),
+                }
+            }
+        }
+    }
+
+    fn review_synced(&mut self, owners: &Owners) {
+        let settings: Vec<_> = self.world.datacenters.iter().filter_map(|it| it.spec.sync_to_catalog()).collect();
+        for (at, service) in &self.synced {
+            let undeclared = CachedNamespace { name: service.namespace.clone(), ..CachedNamespace::default() };
+            let namespace = self.world.namespaces.get(&service.namespace).map_or(&undeclared, |it| it.as_ref());
+            let finding = &mut self.findings[*at];
+            match settings.iter().find_map(|it| crate::catalog_sync::review(service, namespace, it).transpose()) {
+                None => finding.note(
+                    Outcome::Warning,
+                    "annotation service-sync: needs a ConsulDatacenter whose spec.sync.toCatalog selects this Service",
+                ),
+                Some(Err(cause)) => finding.note(Outcome::Refused, format!("not synced to the catalog: {cause}")),
+                Some(Ok((name, _))) if owners.contains_key(&name.to_ascii_lowercase()) => {
+                    finding.note(Outcome::Refused, format!("not synced to the catalog: {name:?} is a mesh service"));
+                }
+                Some(Ok((name, warnings))) => {
+                    finding.note(Outcome::Works, format!("is synced to the catalog as {name}"));
+                    warnings.into_iter().for_each(|warning| finding.note(Outcome::Warning, warning));
                 }
             }
         }

@@ -100,6 +100,21 @@ fn each_problem_is_reported_with_its_cause() {
 }
 
 #[test]
+fn service_that_requests_catalog_sync_is_checked_against_the_datacenter() {
+    let service = |annotation: &str| {
+        let annotations = format!("{{consul.hashicorp.com/service-sync: 'true', {annotation}}}");
+        format!("---\n{{apiVersion: v1, kind: Service, metadata: {{name: db, annotations: {annotations}}}}}\n")
+    };
+    let datacenter = "---\n{apiVersion: lictor.dev/v1alpha1, kind: ConsulDatacenter, metadata: {name: dc1}, \
+                      spec: {profile: ConsulK8s, inject: {namespaceSelector: {}}, sync: {toCatalog: {}}}}\n";
+    assert_worst(&service(""), Warning, "spec.sync.toCatalog");
+    assert_worst(&(service("") + datacenter), Works, "is synced to the catalog as db-shop");
+    assert_worst(&(service("consul.hashicorp.com/service-weight: x") + datacenter), Warning, "service-weight");
+    let taken = service("consul.hashicorp.com/service-name: storefront") + datacenter + SHOP;
+    assert_worst(&taken, Refused, "is a mesh service");
+}
+
+#[test]
 fn malformed_objects_are_findings_and_errors_do_not_quote_files() {
     for odd in ["metadata: 5", "metadata: {name: a}, spec: 5", "spec: {template: {spec: {volumes: [5]}}}", "items: 5"] {
         for kind in ["apps/v1, kind: Deployment", "lictor.dev/v1alpha1, kind: ConsulACLToken", "v1, kind: Pod"] {

@@ -80,6 +80,16 @@ async fn entry_is_withdrawn_when_its_service_gets_another_owner() {
 }
 
 #[tokio::test]
+async fn instances_of_catalog_sync_do_not_withdraw_an_entry() {
+    let (cluster, mut job) = (Cluster::new("{}"), job());
+    cluster.apply(ServiceIntentions, "blog/api", ALLOW_WEB);
+    let synced = json!([{ "Node": "k8s-sync", "ServiceMeta": { "lictor-sync": "true", "external-k8s-ns": "shop" } }]);
+    cluster.servers.seed("/v1/catalog/service/api", synced);
+    cluster.settle(&mut job).await;
+    cluster.assert_synced(ServiceIntentions, "blog/api", STORED);
+}
+
+#[tokio::test]
 async fn only_claims_of_deleted_namespaces_are_released() {
     let cluster = Cluster::new("{}");
     assert!(cluster.settle(&mut Claims).await.is_empty(), "servers without the endpoint");

@@ -1,0 +1,39 @@
+//! Objects for the tests of both directions.
+
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Service;
+use lictor_crds::datacenter::ConsulDatacenter;
+use serde_json::{Value, json};
+
+use super::report::Outcome;
+use crate::cache::CachedService;
+
+/// The datacenter `consul/dc1`.
+pub(super) fn datacenter(spec: Value) -> Arc<ConsulDatacenter> {
+    let metadata = json!({ "namespace": "consul", "name": "dc1", "uid": "dc1-uid" });
+    Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).expect("a datacenter"))
+}
+
+/// The Service `namespace/name` with the port `http`, after merging `changes` into it.
+pub(super) fn service(path: &str, changes: Value) -> Arc<CachedService> {
+    let (namespace, name) = path.split_once('/').expect("a namespace");
+    let mut service = json!({
+        "metadata": { "namespace": namespace, "name": name },
+        "spec": { "ports": [{ "name": "http", "port": 80, "nodePort": 30080 }] },
+    });
+    json_patch::merge(&mut service, &changes);
+    cached(service)
+}
+
+pub(super) fn cached(service: Value) -> Arc<CachedService> {
+    Arc::new((&serde_json::from_value::<Service>(service).expect("a Service")).into())
+}
+
+/// Asserts that the problems are exactly those that contain these strings, in order.
+#[track_caller]
+pub(super) fn assert_problems(outcome: &Outcome, expected: &[&str]) {
+    let found: Vec<String> = outcome.problems.iter().map(|it| format!("{:?} {}", it.severity, it.line())).collect();
+    let matches = found.len() == expected.len() && found.iter().zip(expected).all(|(line, part)| line.contains(part));
+    assert!(matches, "expected {expected:#?}, found {found:#?}");
+}
