@@ -14,6 +14,7 @@ mod conditions;
 mod fetch;
 mod gossip;
 mod keys;
+mod members;
 mod memory;
 mod recovery;
 mod rolling_update;
@@ -220,6 +221,7 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
         None => act(&pass, &mut outcome).await?,
         Some(_) => outcome.rows.push(volumes::condition(&pass)),
     }
+    outcome.status.members = members::observe(&pass).await;
     let status = status::status(&pass, &outcome);
     let is_settled = status::is_settled(&status);
     status::report(context, datacenter, status)

@@ -51,6 +51,15 @@ pub struct Servers {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 65536))]
     pub extra_config: Option<String>,
+
+    /// Further networks from which the servers' NetworkPolicy admits RPC and gossip (ports 8300 to 8302), such as those
+    /// of agents or servers outside the cluster.
+    #[serde(default, rename = "allowedCIDRs", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(length(min = 1, max = 49)))]
+    #[x_kube(validation = Rule::new("self.all(block, isCIDR(block) && cidr(block) == cidr(block).masked())").message(
+        "spec.servers.allowedCIDRs must list networks without host bits, such as 10.0.0.0/16"
+    ))]
+    pub allowed_cidrs: Vec<String>,
 }
 
 /// Persistent volume of each server.
@@ -100,6 +109,7 @@ impl Default for Servers {
             allow_single: false,
             pod_template: None,
             extra_config: None,
+            allowed_cidrs: Vec::new(),
         }
     }
 }

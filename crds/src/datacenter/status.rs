@@ -133,4 +133,10 @@ pub struct Member {
     pub voter: bool,
     /// Address at which the other servers reach this one.
     pub address: String,
+    /// The version of Lictor that the server last reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The label `topology.kubernetes.io/zone` of the node on which the server last ran.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }

@@ -21,6 +21,8 @@ pub(super) struct Notes {
     pub applied: BTreeMap<String, (String, Option<String>)>,
     /// When a CA rotation last listed the injected pods.
     pub stale_pods_counted_at: Option<SystemTime>,
+    /// The version and the zone of each server pod, by UID.
+    pub pods: BTreeMap<String, super::members::PodFacts>,
 }
 
 impl Memory {

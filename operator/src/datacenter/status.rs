@@ -8,8 +8,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Resource, ResourceExt};
-use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus, Member, Quorum};
-use serde_json::json;
+use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus, Quorum};
+use serde_json::{Value, json};
 
 use super::conditions::{self, Row};
 use super::servers::Observation;
@@ -60,13 +60,6 @@ impl Outcome {
 pub(super) fn status(pass: &Pass<'_>, outcome: &Outcome) -> ConsulDatacenterStatus {
     let Pass { datacenter, observation, .. } = pass;
     let pods = outcome.stateful_set.as_ref().and_then(|set| set.status.as_ref());
-    let members = observation.servers.iter().map(|server| Member {
-        name: server.name.clone(),
-        healthy: server.has_leader,
-        leader: observation.leader() == Some(server.name.as_str()),
-        voter: observation.voters().any(|peer| peer.node == server.name),
-        address: server.address.clone(),
-    });
     let mut status = ConsulDatacenterStatus {
         observed_generation: datacenter.metadata.generation,
         replicas: pods.map_or(0, |pods| pods.replicas),
@@ -75,7 +68,6 @@ pub(super) fn status(pass: &Pass<'_>, outcome: &Outcome) -> ConsulDatacenterStat
         bootstrapped: outcome.status.bootstrapped || observation.leader().is_some(),
         leader: observation.leader().map(str::to_owned),
         quorum: Some(quorum(datacenter.spec.servers.replicas, observation)),
-        members: members.collect(),
         ..outcome.status.clone()
     };
     for row in conditions::summary(datacenter, &status, outcome).into_iter().chain(outcome.rows.iter().cloned()) {
@@ -132,6 +124,10 @@ pub(super) async fn report(
         Err(kube::Error::Api(error)) if error.message.contains("field not declared in schema") => {
             if let Some(fields) = patch["status"].as_object_mut() {
                 fields.retain(|field, _| FIRST_FIELDS.split(' ').any(|known| known == field));
+                let members = fields.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
+                for member in members.filter_map(Value::as_object_mut) {
+                    member.retain(|field, _| field != "version" && field != "zone");
+                }
             }
             datacenters.patch_status(&name, &params, &Patch::Apply(&patch)).await?;
             let note = "the ConsulDatacenter CRD is older than the operator: apply the chart's crds/ to use new fields";

@@ -4,6 +4,7 @@ mod access;
 mod crashes;
 mod customization;
 mod fake_servers;
+mod members;
 mod platforms;
 mod recovery;
 mod rollout;
@@ -214,6 +215,28 @@ async fn network_policy_allows_rpc_and_gossip_between_servers() {
         assert!(from.contains(&servers), "{port}/{protocol}: {from:?}");
         assert_eq!(from.len() > 1, port == 8300, "sidecars need RPC alone");
     }
+}
+
+#[tokio::test]
+async fn allowed_cidrs_reach_rpc_and_gossip_and_restart_no_server() {
+    let world = World::ready(json!({})).await;
+    world.take_evicted();
+    world.edit(json!({ "servers": { "allowedCIDRs": ["10.8.0.0/16", "fd00::/64"] } }));
+    world.settle().await;
+    world.step().await;
+    let policy = "/apis/networking.k8s.io/v1/namespaces/consul/networkpolicies/dc1-server";
+    let policy = world.api.object(policy).expect("applied");
+    for cidr in ["10.8.0.0/16", "fd00::/64"] {
+        let source = json!({ "ipBlock": { "cidr": cidr } });
+        let rules = policy["spec"]["ingress"].as_array().expect("rules").iter();
+        let rules = rules.filter(|rule| rule["from"].as_array().is_some_and(|from| from.contains(&source)));
+        let ports = rules.flat_map(|rule| rule["ports"].as_array().expect("ports"));
+        let mut ports: Vec<_> = ports.map(|port| (port["port"].as_i64(), port["protocol"].as_str())).collect();
+        ports.sort_unstable();
+        let wanted = [(8300, "TCP"), (8301, "TCP"), (8301, "UDP"), (8302, "TCP"), (8302, "UDP")];
+        assert_eq!(ports, wanted.map(|(port, protocol)| (Some(port), Some(protocol))), "{cidr}");
+    }
+    assert_eq!(world.take_evicted(), [""; 0]);
 }
 
 #[tokio::test]

@@ -22,13 +22,15 @@ pub(crate) fn cel_rules_hold(scene: &mut Scene) -> Outcome {
     for (spec, message) in [
         (json!({"servers": {"replicas": 1}}), Some("needs spec.servers.allowSingle")),
         (json!({"servers": {"replicas": 4}}), Some("must be 1, 3 or 5")),
+        (json!({"servers": {"allowedCIDRs": ["10.0.0.1"]}}), Some("must list networks")),
+        (json!({"servers": {"allowedCIDRs": ["10.0.0.1/8"]}}), Some("without host bits")),
         (json!({"tls": {"caSecretName": "a", "issuerRef": {"name": "b"}}}), Some("exclude each other")),
         (json!({"tls": {"lifetime": "59m"}}), Some("from 1h to 43800h")),
         (json!({"gossip": {"rotateEvery": "10s"}}), Some("at least 1h")),
         (json!({"dns": {"clusterIP": "10.96.0"}}), Some("must be an IP address")),
         (
             json!({
-                "servers": {"replicas": 1, "allowSingle": true},
+                "servers": {"replicas": 1, "allowSingle": true, "allowedCIDRs": ["10.0.0.0/8", "fd00::/64"]},
                 "tls": {"caSecretName": "a", "lifetime": "1h30m", "extraNames": ["*.example.com", "fd00::1"]},
                 "gossip": {"rotateEvery": "720h"},
                 "dns": {"clusterIP": "fd00::35"},

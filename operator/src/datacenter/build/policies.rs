@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
+    IPBlock, NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
 };
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -30,7 +30,7 @@ pub(super) fn disruption_budget(datacenter: &ConsulDatacenter) -> PodDisruptionB
     }
 }
 
-/// Opens gossip to servers only, and RPC to servers and to namespaces that allow injection. HTTPS is open to all,
+/// Opens gossip to servers and `allowedCIDRs`, and RPC also to namespaces that allow injection. HTTPS is open to all,
 /// because it requires an ACL token, and so are HTTP and DNS if the spec enables them.
 ///
 /// Egress stays open: servers talk to the API server, whose address no policy can select.
@@ -40,6 +40,11 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
     let namespaces: BTreeSet<&String> =
         inject.namespaces.iter().chain(inject.bindings.iter().map(|binding| &binding.namespace)).collect();
     let servers = NetworkPolicyPeer { pod_selector: Some(matching(names.selector())), ..NetworkPolicyPeer::default() };
+    let networks = datacenter.spec.servers.allowed_cidrs.iter().map(|cidr| NetworkPolicyPeer {
+        ip_block: Some(IPBlock { cidr: cidr.clone(), except: None }),
+        ..NetworkPolicyPeer::default()
+    });
+    let members: Vec<_> = std::iter::once(servers).chain(networks).collect();
     let sidecars = namespaces.into_iter().map(|namespace| NetworkPolicyPeer {
         namespace_selector: Some(matching(BTreeMap::from([(
             "kubernetes.io/metadata.name".to_owned(),
@@ -72,8 +77,8 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
             pod_selector: Some(matching(names.selector())),
             policy_types: Some(vec!["Ingress".to_owned()]),
             ingress: Some(vec![
-                rule(gossip, Some(vec![servers.clone()])),
-                rule(vec![port(RPC_PORT, "TCP")], Some(std::iter::once(servers).chain(sidecars).collect())),
+                rule(gossip, Some(members.clone())),
+                rule(vec![port(RPC_PORT, "TCP")], Some(members.into_iter().chain(sidecars).collect())),
                 rule(public, None),
             ]),
             ..NetworkPolicySpec::default()

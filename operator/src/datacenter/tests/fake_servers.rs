@@ -42,6 +42,8 @@ pub(super) struct State {
     /// The last log index of each ordinal, 0 by default.
     pub last_index: BTreeMap<i64, u64>,
     pub rejects_token: bool,
+    /// The version that every server reports.
+    pub version: Option<&'static str>,
     /// Makes the recovery Job fail.
     pub is_corrupt: bool,
     /// The gossip keys, the primary first.
@@ -181,7 +183,8 @@ impl State {
             _ if self.rejects_token => return Err((403, "ACL not found")),
             ("GET", "/v1/agent/self") => {
                 let index = self.last_index.get(&ordinal.into()).unwrap_or(&0).to_string();
-                return Ok(json!({ "Stats": { "raft": { "last_log_term": "2", "last_log_index": index } } }));
+                let raft = json!({ "last_log_term": "2", "last_log_index": index });
+                return Ok(json!({ "Stats": { "raft": raft }, "Meta": { "lictor-version": self.version } }));
             }
             _ if self.leader.is_none() => return Err((500, "No cluster leader")),
             ("GET", "/v1/operator/raft/configuration") => {

@@ -1,0 +1,71 @@
+//! The version and the zone of each server, for `status.members`. Both are looked up once per pod.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use lictor_crds::datacenter::Member;
+
+use super::Pass;
+
+const ZONE: &str = "topology.kubernetes.io/zone";
+
+/// What has been learned about one pod.
+#[derive(Clone, Default)]
+pub(super) struct PodFacts {
+    version: Option<String>,
+    /// `Some(None)` if the node has no zone.
+    zone: Option<Option<String>>,
+}
+
+/// The status of every server. One that is down keeps its last version and zone.
+pub(super) async fn observe(pass: &Pass<'_>) -> Vec<Member> {
+    let Pass { context, datacenter, observation, .. } = pass;
+    let known = context.memory.with(datacenter, |notes| notes.pods.clone());
+    let (mut members, mut pods) = (Vec::new(), BTreeMap::new());
+    for (ordinal, server) in (0..).zip(&observation.servers) {
+        let mut facts = PodFacts::default();
+        if let Some((pod, uid)) = pass.found.pod(&server.name).and_then(|pod| Some((pod, pod.uid()?))) {
+            facts = known.get(&uid).cloned().unwrap_or_default();
+            // A terminating pod's successor has the same address.
+            if facts.version.is_none() && server.has_leader && pod.metadata.deletion_timestamp.is_none() {
+                facts.version = version(pass, ordinal).await;
+            }
+            if facts.zone.is_none() {
+                facts.zone = zone(pass, pod).await;
+            }
+            pods.insert(uid, facts.clone());
+        }
+        let before = datacenter.status.iter().flat_map(|status| &status.members).find(|it| it.name == server.name);
+        members.push(Member {
+            name: server.name.clone(),
+            healthy: server.has_leader,
+            leader: observation.leader() == Some(server.name.as_str()),
+            voter: observation.voters().any(|peer| peer.node == server.name),
+            address: server.address.clone(),
+            version: facts.version.or_else(|| before?.version.clone()),
+            zone: facts.zone.unwrap_or_else(|| before?.zone.clone()),
+        });
+    }
+    context.memory.with(datacenter, |notes| notes.pods = pods);
+    members
+}
+
+async fn version(pass: &Pass<'_>, ordinal: i32) -> Option<String> {
+    let agent = pass.servers.as_ref()?.get(ordinal, "/v1/agent/self").await;
+    let agent =
+        agent.inspect_err(|error| tracing::debug!(%error, ordinal, "failed to read a server's version")).ok()?;
+    agent["Stats"]["build"]["lictor"].as_str().or(agent["Meta"]["lictor-version"].as_str()).map(str::to_owned)
+}
+
+/// `None` while the pod is not scheduled, or if its node cannot be read.
+async fn zone(pass: &Pass<'_>, pod: &Pod) -> Option<Option<String>> {
+    let name = pod.spec.as_ref()?.node_name.as_ref()?;
+    // The operator may list nodes, but not get them.
+    let selected = ListParams::default().fields(&format!("metadata.name={name}"));
+    let nodes = Api::<Node>::all(pass.context.client.clone()).list(&selected).await;
+    let nodes = nodes.inspect_err(|error| tracing::debug!(%error, node = name, "failed to read a node's zone")).ok()?;
+    let node = nodes.items.into_iter().find(|node| node.metadata.name.as_ref() == Some(name))?;
+    Some(node.labels().get(ZONE).cloned())
+}
