@@ -40,6 +40,7 @@ mod snapshot;
 mod sync_error;
 mod systemd;
 mod upgrade;
+mod wan_pool;
 mod watches;
 mod zones;
 

@@ -27,7 +27,9 @@ mod routing;
 mod shop;
 mod transparent;
 mod tutorial;
+mod upgrade;
 mod workloads;
+mod writes;
 
 use std::{
     cell::OnceCell,
@@ -100,14 +102,20 @@ const PHASES: &[Phase] = &[
     Phase("outage", seconds(360), When::Full, faults::traffic_outlives_the_control_plane),
     Phase("ops-start", seconds(300), When::Full, operations::start),
     Phase("ops-scale", seconds(400), When::Full, operations::scale),
+    Phase("ops-image", seconds(400), When::Full, operations::new_image),
     Phase("ops-update", seconds(400), When::Full, operations::update),
     Phase("ops-rotate", seconds(500), When::Full, operations::rotate),
+    Phase("ops-drain", seconds(400), When::Full, operations::drain),
+    Phase("ops-partition", seconds(400), When::Full, operations::partition),
+    Phase("ops-power-cut", seconds(400), When::Full, operations::power_cut),
     Phase("ops-hibernate", seconds(200), When::Full, operations::hibernate),
-    Phase("ops-heal", seconds(300), When::Full, operations::heal),
-    Phase("ops-recover", seconds(300), When::Full, operations::recover),
+    Phase("ops-heal", seconds(500), When::Full, operations::heal),
+    Phase("ops-recover", seconds(500), When::Full, operations::recover),
+    Phase("ops-idle", seconds(200), When::Full, operations::writes_nothing_and_stays_small),
     Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
     Phase("ops-stop", seconds(150), When::Full, operations::stop),
     Phase("uninstall", seconds(150), When::Always, install::uninstall),
+    Phase("upgrade", seconds(800), When::Full, upgrade::release_keeps_its_data),
     Phase("tutorial", seconds(240), When::Always, tutorial::commands_print_the_documented_output),
     Phase("shop", seconds(60), When::Always, shop::is_encrypted_and_follows_intentions),
 ];

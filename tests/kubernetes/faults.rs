@@ -122,7 +122,8 @@ fn leader(scene: &Scene) -> Outcome<Pod> {
 }
 
 /// A server's node is partitioned and, in the full run, powered off. The other two servers accept a write meanwhile,
-/// callers avoid the node's pods at once, and the third server catches up when its node returns.
+/// callers avoid the node's pods at once, the third server catches up when its node returns, and no acknowledged
+/// write is lost.
 pub(crate) fn datacenter_survives_node_loss(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
     if harness.nodes() < 3 {
@@ -135,6 +136,7 @@ pub(crate) fn datacenter_survives_node_loss(scene: &mut Scene) -> Outcome {
     let node = victim.ok_or("every server runs on the control plane's node")?.node;
 
     let clients = harness.clients()?;
+    let writes = scene.start_writes("node-loss", &["--connect-timeout", "1"])?;
     harness.partition(&node)?;
     survive_without(scene, &clients, &node, "partitioned")?;
     harness.heal(&node)?;
@@ -146,7 +148,9 @@ pub(crate) fn datacenter_survives_node_loss(scene: &mut Scene) -> Outcome {
         harness.power_on(&node)?;
         wait_for_catch_up(scene, &node, "powered-off")?;
     }
-    install::wait_for_datacenter(scene)
+    install::wait_for_datacenter(scene)?;
+    harness.say(&format!("summary: writes while {node} was lost: {}, none lost", writes.finish(&[])?));
+    Ok(())
 }
 
 /// Starts calling the service that has a pod on every node, with an explicit upstream and transparently.

@@ -19,7 +19,7 @@ const NAME_ANNOTATION: &str = "io.containerd.image.name";
 /// The image that the operator, the servers and the sidecars run.
 pub(crate) struct LictorImage {
     /// `repository:tag`.
-    name: String,
+    pub(crate) name: String,
     /// The OCI archive that holds it; `None` if the test builds the image.
     archive: Option<String>,
 }

@@ -10,10 +10,11 @@ use crate::{
     images::{self, LictorImage},
     manifests::{self, APPS, DATACENTER, SYSTEM, TRANSPARENT, Workload},
     seconds,
+    writes::Writes,
 };
 
 /// The Helm release name, which also names the operator.
-const RELEASE: &str = "lictor";
+pub(crate) const RELEASE: &str = "lictor";
 /// The namespace of the CNI installer, which the operator's restricted namespace would reject.
 pub(crate) const CNI_NAMESPACE: &str = "kube-system";
 /// The namespace of the one workload without a sidecar.
@@ -36,6 +37,17 @@ impl Scene {
     pub(crate) fn servers(&self) -> Outcome<Vec<Pod>> {
         let list = self.harness.kubectl_json(&["get", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR])?;
         Ok(list["items"].as_array().into_iter().flatten().filter_map(|item| Pod::read(item).ok()).collect())
+    }
+
+    pub(crate) fn server_addresses(&self) -> Outcome<Vec<String>> {
+        Ok(self.servers()?.into_iter().map(|server| server.address).collect())
+    }
+
+    /// Starts continuous writes through the client Service.
+    pub(crate) fn start_writes(&self, name: &str, curl_flags: &[&str]) -> Outcome<Writes<'_>> {
+        let (ca, header) = self.credentials()?;
+        let url = format!("https://{DATACENTER}-client.{SYSTEM}.svc.{DOMAIN}:8501");
+        Writes::start(&self.harness, name, &url, &[&["--cacert", &ca, "-H", &header], curl_flags].concat())
     }
 
     fn request(&self, curl_flags: &[&str], method: &str, path: &str, body: Option<&str>) -> Outcome<Answer> {
@@ -192,7 +204,7 @@ fn wait_for_encrypted_gossip(scene: &Scene) -> Outcome {
     })
 }
 
-/// A template change rolls out to every server, with at most one unavailable at a time.
+/// A template change rolls out to every server, with at most one unavailable at a time and no failed write.
 pub(crate) fn servers_are_replaced_one_by_one(scene: &mut Scene) -> Outcome {
     let harness = &scene.harness;
     let look = || -> Outcome<(BTreeSet<String>, usize)> {
@@ -206,6 +218,7 @@ pub(crate) fn servers_are_replaced_one_by_one(scene: &mut Scene) -> Outcome {
         Ok((pods.iter().map(|pod| pod["metadata"]["uid"].to_string()).collect(), ready))
     };
     let (before, _) = look()?;
+    let writes = scene.start_writes("update", &[])?;
     let name = format!("consuldatacenter/{DATACENTER}");
     let change = r#"{"spec":{"servers":{"resources":{"requests":{"cpu":"11m"}}}}}"#;
     harness.kubectl(&["patch", &name, "-n", SYSTEM, "--type=merge", "-p", change])?;
@@ -218,7 +231,10 @@ pub(crate) fn servers_are_replaced_one_by_one(scene: &mut Scene) -> Outcome {
     if fewest < 2 {
         return Err(format!("only {fewest} of three servers were ready during an update"));
     }
-    wait_for_datacenter(scene)
+    wait_for_datacenter(scene)?;
+    let writes = writes.finish(&scene.server_addresses()?)?.without_failures()?;
+    harness.say(&format!("summary: rolling update of the servers: writes: {writes}, none lost"));
+    Ok(())
 }
 
 /// Waits until the datacenter is `Ready` with all of its servers.

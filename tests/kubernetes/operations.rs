@@ -2,17 +2,22 @@
 //!
 //! [`start`] creates it. Every other phase leaves it Ready with three servers, so they run in any order.
 
+mod idle;
 mod install;
+mod nodes;
 mod procedures;
 mod traffic;
 
 use serde_json::{Value, json};
 
+pub(crate) use idle::writes_nothing_and_stays_small;
 pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
-pub(crate) use procedures::{heal, hibernate, recover, rotate, scale, update};
+pub(crate) use nodes::{drain, partition, power_cut};
+pub(crate) use procedures::{heal, hibernate, new_image, recover, rotate, scale, update};
 
 use crate::{
-    harness::{Answer, Harness, Outcome, parse, tail},
+    harness::{Answer, Harness, Outcome, Pod, parse, tail},
+    install::SERVER_SELECTOR,
     seconds,
 };
 
@@ -61,6 +66,27 @@ impl Datacenter<'_> {
 
     fn settle(self) -> Outcome<Value> {
         self.wait(&[("Reconciling", "Settled")])
+    }
+
+    /// The server pods, which must all be running.
+    fn servers(self) -> Outcome<Vec<Pod>> {
+        let list = self.0.kubectl_json(&["-n", NAME, "get", "pods", "-l", SERVER_SELECTOR])?;
+        list["items"].as_array().into_iter().flatten().map(Pod::read).collect()
+    }
+
+    /// Makes the server of this name the leader.
+    fn transfer_leadership(self, name: &str) -> Outcome {
+        self.0.eventually(&format!("{name} to lead"), seconds(30), || {
+            let peers = self.request("GET", "/v1/operator/raft/configuration", "")?;
+            let peer = peers["Servers"].as_array().into_iter().flatten().find(|peer| peer["Node"] == name);
+            let peer = peer.ok_or_else(|| format!("it is not a peer: {peers}"))?;
+            if peer["Leader"] == true {
+                return Ok(());
+            }
+            let id = peer["ID"].as_str().unwrap_or_default();
+            self.request("POST", &format!("/v1/operator/raft/transfer-leader?id={id}"), "")?;
+            Err(format!("the peers are {peers}"))
+        })
     }
 
     /// The URL of the client Service, and curl's argument for the header with the management token.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{Datacenter, NAME, WORKLOADS, expect};
 use crate::{
     Scene,
-    harness::{Harness, Outcome, parse, repository},
+    harness::{CONTROL_PLANE_NODE, Harness, Outcome, parse, repository},
     manifests::{self, INJECT, SYSTEM, Workload},
     seconds,
 };
@@ -84,7 +84,9 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
     let annotations = &[INJECT, ("lictor.dev/upstreams", "api:9090")];
     let web = Workload::injected("web", &["web", "8080", "--api", "127.0.0.1:9090"]);
     let web = Workload { namespace: WORKLOADS, annotations, ..web };
-    harness.apply(&manifests::list([api().account(), api().deployment(1), web.account(), web.deployment(1)]))?;
+    // The other nodes fail in later phases.
+    let [api_pod, web_pod] = [api(), web].map(|workload| deployment_on(&workload, CONTROL_PLANE_NODE));
+    harness.apply(&manifests::list([api().account(), api_pod, web.account(), web_pod]))?;
     set_intention(datacenter, "allow")?;
     wait_for_call(harness, true)?;
 
@@ -171,6 +173,13 @@ pub(crate) fn stop(scene: &mut Scene) -> Outcome {
 
 pub(super) fn api() -> Workload<'static> {
     Workload { namespace: WORKLOADS, ..Workload::injected("api", &["api", "8080"]) }
+}
+
+/// A Deployment of one pod that runs only on `node`.
+pub(super) fn deployment_on(workload: &Workload<'_>, node: &str) -> Value {
+    let mut deployment = workload.deployment(1);
+    deployment["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
+    deployment
 }
 
 pub(super) fn set_intention(datacenter: Datacenter<'_>, action: &str) -> Outcome {

@@ -2,10 +2,17 @@
 
 use serde_json::{Value, json};
 
-use super::{Datacenter, RESOURCE, WORKLOADS, expect, install::wait_for_call, traffic::without_failures};
+use super::{
+    Datacenter, RESOURCE, WORKLOADS, expect,
+    install::wait_for_call,
+    traffic::{without_failures, without_loss},
+};
 use crate::{
     Scene,
     harness::{Outcome, Pod, parse},
+    images,
+    install::SERVER_SELECTOR,
+    seconds,
 };
 
 /// From three servers to five and back, with the leader among those that leave.
@@ -14,15 +21,39 @@ pub(crate) fn scale(scene: &mut Scene) -> Outcome {
     without_failures(datacenter, "scale", || {
         datacenter.kubectl(&["scale", RESOURCE, "--replicas=5"])?;
         expect("the quorum", &datacenter.settle()?["quorum"]["summary"], json!("5/5"))?;
-        let peers = datacenter.request("GET", "/v1/operator/raft/configuration", "")?;
-        let last = peers["Servers"].as_array().into_iter().flatten().find(|peer| peer["Node"] == "ops-server-4");
-        let id = last.and_then(|peer| peer["ID"].as_str()).ok_or("ops-server-4 is not a peer")?;
-        datacenter.request("POST", &format!("/v1/operator/raft/transfer-leader?id={id}"), "")?;
+        datacenter.transfer_leadership("ops-server-4")?;
         datacenter.kubectl(&["scale", RESOURCE, "--replicas=3"])?;
         expect("the quorum", &datacenter.settle()?["quorum"]["summary"], json!("3/3"))
     })?;
+    expect("the members of the gossip pools", &gossip_members(datacenter)?, json!([3, 3]))?;
     let left = datacenter.kubectl(&["get", "pods,pvc", "-o", "name"])?;
     expect(&format!("the count of {left}"), &json!(left.lines().count()), json!(6))
+}
+
+/// The size of the WAN and the LAN pool. The request fails unless every member responds.
+fn gossip_members(datacenter: Datacenter<'_>) -> Outcome<Value> {
+    let pools = datacenter.request("GET", "/v1/operator/keyring", "")?;
+    Ok(pools.as_array().into_iter().flatten().map(|pool| pool["NumNodes"].clone()).collect())
+}
+
+/// Every server moves to an image with another tag, and reports its version and zone.
+pub(crate) fn new_image(scene: &mut Scene) -> Outcome {
+    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+    let image = format!("ci.local/lictor:next-{}", datacenter.get(RESOURCE)?["metadata"]["generation"]);
+    images::load_once(harness, &image, &images::binary("LICTOR_BINARY")?)?;
+    without_failures(datacenter, "image", || {
+        datacenter.edit(json!({"image": image}))?;
+        datacenter.wait(&[("RolloutComplete", "Progressing")])?;
+        datacenter.wait(&[("RolloutComplete", "Complete"), ("Reconciling", "Settled")]).map(drop)
+    })?;
+    let members = datacenter.settle()?["members"].take();
+    for ordinal in 0..3 {
+        let pod = datacenter.get(&format!("pod/ops-server-{ordinal}"))?;
+        expect("a server's image", &pod["spec"]["containers"][0]["image"], json!(image))?;
+        expect("its version", &members[ordinal]["version"], json!(env!("CARGO_PKG_VERSION")))?;
+        expect("its zone", &members[ordinal]["zone"], json!(Pod::read(&pod)?.node.replace('n', "z")))?;
+    }
+    expect("the members of the gossip pools", &gossip_members(datacenter)?, json!([3, 3]))
 }
 
 /// A bad image halts the update at one server. A corrected spec resumes it, once it is approved.
@@ -101,42 +132,55 @@ pub(crate) fn hibernate(scene: &mut Scene) -> Outcome {
 /// The datacenter heals by itself after all its pods are killed at once, and after one volume is lost.
 pub(crate) fn heal(scene: &mut Scene) -> Outcome {
     let datacenter = Datacenter(&scene.harness);
-    datacenter.request("PUT", "/v1/kv/heal", "3")?;
-    datacenter.kubectl(&["delete", "pods", "-l", "app.kubernetes.io/component=server", "--grace-period=1"])?;
-    datacenter.settle()?;
+    without_loss(datacenter, "all-pods", |writes| {
+        datacenter.kubectl(&["delete", "pods", "-l", SERVER_SELECTOR, "--grace-period=1"])?;
+        writes.wait_for_more()?;
+        datacenter.settle().map(drop)
+    })?;
     let id = || -> Outcome<Vec<Value>> {
         let peers = datacenter.request("GET", "/v1/operator/raft/configuration", "")?;
         let named = peers["Servers"].as_array().into_iter().flatten().filter(|peer| peer["Node"] == "ops-server-1");
         Ok(named.map(|peer| peer["ID"].clone()).collect())
     };
     let lost = id()?;
-    datacenter.kubectl(&["delete", "pvc", "data-ops-server-1", "--wait=false"])?;
-    datacenter.kubectl(&["delete", "pod", "ops-server-1"])?;
-    datacenter.wait(&[("Ready", "ServersMissing")])?;
-    datacenter.settle()?;
+    without_loss(datacenter, "one-volume", |_| {
+        datacenter.transfer_leadership("ops-server-1")?;
+        datacenter.kubectl(&["delete", "pvc", "data-ops-server-1", "--wait=false"])?;
+        datacenter.kubectl(&["delete", "pod", "ops-server-1", "--grace-period=1"])?;
+        datacenter.wait(&[("Ready", "ServersMissing")])?;
+        datacenter.settle().map(drop)
+    })?;
     let found = id()?;
     expect(&format!("whether {found:?} replaces {lost:?}"), &json!(found.len() == 1 && found != lost), json!(true))?;
-    expect("the key", &datacenter.request("GET", "/v1/kv/heal?raw", "")?, json!(3))
+    // After `rotate`, the new server starts with a key that nobody else has any longer. Gossip also reserves a failed
+    // member's name for 30 s.
+    scene.harness.eventually("the new server in both gossip pools", seconds(120), || {
+        expect("their members", &gossip_members(datacenter)?, json!([3, 3]))
+    })
 }
 
 /// Two of three volumes are lost. The datacenter waits, refuses a server without data, and recovers from the survivor.
 pub(crate) fn recover(scene: &mut Scene) -> Outcome {
     let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
-    datacenter.request("PUT", "/v1/kv/recover", "2")?;
-    datacenter.kubectl(&["delete", "pvc", "data-ops-server-0", "data-ops-server-2", "--wait=false"])?;
-    datacenter.kubectl(&["delete", "pods", "ops-server-0", "ops-server-2", "--grace-period=1"])?;
-    let mut spent = Value::Null;
-    for member in ["ops-server-0", "ops-server-1"] {
-        spent = harness.eventually("a new challenge", crate::seconds(90), || {
+    let challenge = |spent: &Value| {
+        harness.eventually("a new challenge", seconds(90), || {
             let challenge = datacenter.wait(&[("QuorumHealthy", "Lost")])?["recovery"]["challenge"].take();
-            if challenge.is_string() && challenge != spent { Ok(challenge) } else { Err(challenge.to_string()) }
-        })?;
-        datacenter.edit(json!({"recovery": {"fromMember": member, "confirm": spent}}))?;
-    }
-    expect("the survivor", &datacenter.settle()?["recovery"]["fromMember"], json!("ops-server-1"))?;
+            if challenge.is_string() && challenge != *spent { Ok(challenge) } else { Err(challenge.to_string()) }
+        })
+    };
+    without_loss(datacenter, "two-volumes", |_| {
+        // Only the leader is sure to have every acknowledged write.
+        datacenter.transfer_leadership("ops-server-1")?;
+        datacenter.kubectl(&["delete", "pvc", "data-ops-server-0", "data-ops-server-2", "--wait=false"])?;
+        datacenter.kubectl(&["delete", "pods", "ops-server-0", "ops-server-2", "--grace-period=1"])?;
+        let first = challenge(&Value::Null)?;
+        datacenter.edit(json!({"recovery": {"fromMember": "ops-server-0", "confirm": first}}))?;
+        let second = challenge(&first)?;
+        datacenter.edit(json!({"recovery": {"fromMember": "ops-server-1", "confirm": second}}))?;
+        expect("the survivor", &datacenter.settle()?["recovery"]["fromMember"], json!("ops-server-1"))
+    })?;
     let refusals = datacenter.kubectl(&["get", "events", "--field-selector=reason=RecoveryFailed"])?;
     expect(&format!("whether {refusals} has the refusal"), &json!(refusals.contains("has no data")), json!(true))?;
-    expect("the key", &datacenter.request("GET", "/v1/kv/recover?raw", "")?, json!(2))?;
     // Running sidecars are connected again if they follow a new intention.
     for action in ["deny", "allow"] {
         super::install::set_intention(datacenter, action)?;
