@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use crate::admission::Admission;
 use crate::archive::{self, Archives};
 use crate::csr_rate_limit::SignatureLimit;
+use crate::datacenter::wan_relay::{self, WanRelay};
 use crate::datacenter::{ServerDatacenter, ServerSettings};
 use crate::fsm::Fsm;
 use crate::leader::autopilot::HealthTable;
@@ -150,6 +151,7 @@ impl Core {
             let datacenter = Arc::new(ServerDatacenter {
                 admission: Admission::new(&settings.server.requests, &server_metrics.metrics),
                 others: OtherDatacenters::new(deps.dial_elsewhere, settings.server.hold, Arc::clone(&deps.rng), &tasks),
+                wan_relay: WanRelay::new(!options.is_wan_relay_disabled, &server_metrics.metrics),
                 consensus,
                 published,
                 authorizer: settings.authorizer,
@@ -318,11 +320,12 @@ async fn pass_on_to_leader(datacenter: Arc<ServerDatacenter>, writes: WriteQueue
     write_batcher::run(writes, |writes, deadline| datacenter.ask_leader(&nobody, writes, deadline)).await;
 }
 
-/// Spawns the tasks that follow user events, LAN members and WAN servers.
+/// Spawns the tasks that follow user events, LAN members, WAN servers and the path to the leader.
 fn follow_pools(datacenter: &Arc<ServerDatacenter>, tasks: &Tasks) {
     tasks.spawn(crate::events::follow_leader(Arc::clone(datacenter)));
     tasks.spawn(crate::gossip::follow(Arc::clone(datacenter)));
     tasks.spawn(wan::follow(Arc::clone(datacenter)));
+    tasks.spawn(wan_relay::monitor::run(Arc::clone(datacenter)));
 }
 
 /// Forwards a fatal Raft error, such as a disk failure.

@@ -5,6 +5,7 @@
 //! queries cost the leader nothing.
 
 mod reads;
+pub(crate) mod wan_relay;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,8 +35,8 @@ use lictor_types::rpc::{
 };
 use lictor_types::session::TTL_MIN;
 use lictor_types::{
-    Answer, ApiError, Command, Consistency, Credential, Envelope, Index, Outcome, Query, QueryOptions, Read, RequestId,
-    Requirement, Resource, Timestamp, encoding,
+    Answer, ApiError, Command, Credential, Envelope, Index, Outcome, Query, QueryOptions, Read, RequestId, Requirement,
+    Resource, Timestamp, encoding,
 };
 use minicbor::bytes::ByteVec;
 use parking_lot::Mutex;
@@ -75,6 +76,7 @@ pub struct ServerDatacenter {
     pub(crate) seal: Arc<SealKey>,
     pub(crate) peers: RpcPool,
     pub(crate) others: OtherDatacenters,
+    pub(crate) wan_relay: wan_relay::WanRelay,
     pub(crate) relay: WriteBatcher,
     pub(crate) replication: Replication,
     pub(crate) members: MemberTable,
@@ -97,7 +99,7 @@ pub struct ServerDatacenter {
     pub(crate) probe: tokio::sync::watch::Receiver<lictor_types::rpc::Probe>,
     pub(crate) archives: crate::archive::Archives,
     pub(crate) server_metrics: crate::metrics::ServerMetrics,
-    /// The highest index acknowledged to this server's own agent.
+    /// The highest index acknowledged to this server's own agent, or read through the relay.
     pub(crate) acknowledged: AtomicU64,
 }
 
@@ -417,11 +419,8 @@ impl ServerDatacenter {
         if self.is_led() { self.consensus.leader().borrow().clone() } else { None }
     }
 
-    pub(crate) async fn operate_anywhere(
-        &self,
-        credential: &Credential,
-        operation: Operation,
-    ) -> Result<Report, ApiError> {
+    /// Runs an operation here or at the leader, without the relay.
+    async fn operate_direct(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
         if !needs_leader(&operation) {
             return Box::pin(self.operate_here(credential, operation)).await;
         }
@@ -454,7 +453,8 @@ impl ServerDatacenter {
                 Ok(way) => way.pass_on(&credential, body).await,
                 Err(refusal) => Err(refusal),
             },
-            None => self.serve_here(&credential, body, forwarded).await,
+            None if forwarded => self.serve_here(&credential, body, true).await,
+            None => self.serve_or_relay(&credential, body).await,
         };
         done.unwrap_or_else(|refusal| {
             self.server_metrics.request_errors.increment();
@@ -484,7 +484,7 @@ impl ServerDatacenter {
             RequestBody::Operate(operation) if forwarded => {
                 Box::pin(self.operate_here(credential, operation)).await.map(Response::Report)
             }
-            RequestBody::Operate(operation) => self.operate_anywhere(credential, operation).await.map(Response::Report),
+            RequestBody::Operate(operation) => self.operate_direct(credential, operation).await.map(Response::Report),
         }
     }
 }
@@ -492,7 +492,10 @@ impl ServerDatacenter {
 impl Datacenter for ServerDatacenter {
     fn write<'a>(&'a self, credential: &'a Credential, command: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
         Box::pin(async move {
-            let outcome = self.write_with_id(credential, self.new_request_id(), command).await?;
+            let write = WriteRequest { request_id: self.new_request_id(), command };
+            let copy = self.relay_copy(false, || RequestBody::Write(Box::new(write.clone())));
+            let direct = || self.write_with_id(credential, write.request_id, write.command);
+            let outcome = self.or_relay(credential, copy, direct, written).await?;
             self.acknowledged.fetch_max(outcome.index.0, Ordering::AcqRel);
             Ok(outcome)
         })
@@ -505,12 +508,10 @@ impl Datacenter for ServerDatacenter {
         freshness: QueryOptions,
     ) -> Boxed<'a, Result<Read, ApiError>> {
         Box::pin(async move {
-            if freshness.consistency == Consistency::Stale
-                && let Err(refusal) = self.catch_up(Index(self.acknowledged.load(Ordering::Acquire))).await
-            {
-                tracing::debug!(error = %refusal, "serving a stale read that may lack acknowledged writes");
-            }
-            self.read_here(credential, query, freshness).await
+            let body = || RequestBody::Read(ReadRequest { query: query.clone(), freshness, at_least: None });
+            let copy = self.relay_copy(freshness.block.is_some(), body);
+            let direct = || self.read_own_writes(credential, query, freshness);
+            self.or_relay(credential, copy, direct, wan_relay::read).await
         })
     }
 
@@ -523,13 +524,19 @@ impl Datacenter for ServerDatacenter {
     }
 
     fn standing(&self, credential: &Credential) -> Option<StateVersion> {
-        let version = self.published.version()?;
+        // While requests are relayed, the state changes without this server.
+        let version = self.published.version().filter(|_| !self.wan_relay.is_active())?;
         if self.published.look(|store| store.index()).0 < self.acknowledged.load(Ordering::Acquire) {
             return None;
         }
         // A token can expire without a state change.
         self.rules(credential).ok()?;
         Some(StateVersion { version, last_contact: self.consensus.last_contact() })
+    }
+
+    fn removals(&self) -> u64 {
+        // It changes with every write, which includes every deregistration.
+        self.acknowledged.load(Ordering::Acquire)
     }
 }
 

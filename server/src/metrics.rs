@@ -146,6 +146,7 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
         ("raft.lastIndex", raft.last_log as f64),
         ("raft.term", raft.term as f64),
         ("raft.peers", membership.voters.len() as f64),
+        ("rpc.relay.active", f64::from(u8::from(datacenter.wan_relay.is_active()))),
         ("server.isLeader", is(Role::Leader)),
         ("members.servers", (membership.voters.len() + membership.learners.len()) as f64),
         ("session_ttl.active", datacenter.sessions.count() as f64),

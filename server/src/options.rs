@@ -12,6 +12,8 @@ pub(crate) struct ServerOptions {
     pub(crate) mesh_cluster_id: Option<String>,
     /// `connect.enabled = false`. The mesh CA still exists, because it signs client agents.
     pub(crate) is_mesh_disabled: bool,
+    /// `enable_wan_relay = false`.
+    pub(crate) is_wan_relay_disabled: bool,
 }
 
 impl ServerOptions {
@@ -20,6 +22,7 @@ impl ServerOptions {
             initial_tokens: config.initial_tokens.clone(),
             mesh_cluster_id: config.mesh_cluster_id.clone(),
             is_mesh_disabled: !config.mesh_enabled,
+            is_wan_relay_disabled: !config.wan_relay_enabled,
         }
     }
 

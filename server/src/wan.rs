@@ -12,13 +12,17 @@ use std::time::Duration;
 
 use lictor_agent_core::serf::{self, ServersByDatacenter};
 use lictor_rpc::datacenter::no_path;
-use lictor_rpc::forward::Forwarder;
+use lictor_rpc::forward::{Forwarder, FoundServer, RpcPool};
 use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::ApiError;
 use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
 
 use crate::datacenter::ServerDatacenter;
+
+/// Relayed requests that this server forwards for one datacenter at once. They fit the streams of one connection.
+const FORWARDING_MAX: usize = 4_000;
 
 /// Creates the transport to a datacenter's servers. Returns `None` for an invalid datacenter name.
 pub type Dial = Box<dyn Fn(&str) -> Option<SharedTransport> + Send + Sync>;
@@ -30,10 +34,24 @@ pub(crate) struct OtherDatacenters {
     rng: Arc<dyn Rng>,
     tasks: Tasks,
     ways: Mutex<BTreeMap<String, Way>>,
+    /// Whether `ways` has an entry.
+    exist: watch::Sender<bool>,
+}
+
+/// Another datacenter, as the relay uses it. Clones share the connections and the limit.
+#[derive(Clone)]
+pub(crate) struct Neighbor {
+    pub(crate) name: Arc<str>,
+    /// Its servers that have not left.
+    pub(crate) servers: Arc<[FoundServer]>,
+    /// Separate from the forwarder's connections, so that relayed requests cannot starve `?dc=` requests.
+    pub(crate) pool: Arc<RpcPool>,
+    pub(crate) forwarding: Arc<Semaphore>,
 }
 
 struct Way {
     forwarder: Arc<Forwarder>,
+    neighbor: Neighbor,
     /// Whether gossip reports a live server there.
     is_open: bool,
 }
@@ -41,7 +59,21 @@ struct Way {
 impl OtherDatacenters {
     /// Creates an empty route table. A request waits up to `hold` for a server.
     pub(crate) fn new(dial: Dial, hold: Duration, rng: Arc<dyn Rng>, tasks: &Tasks) -> Self {
-        Self { dial, hold, rng, tasks: tasks.child(), ways: Mutex::default() }
+        Self { dial, hold, rng, tasks: tasks.child(), ways: Mutex::default(), exist: watch::Sender::new(false) }
+    }
+
+    /// Whether the WAN pool has another datacenter.
+    pub(crate) fn exist(&self) -> bool {
+        *self.exist.borrow()
+    }
+
+    pub(crate) async fn until_one_exists(&self) {
+        // This fails only without a sender, and `self` holds it.
+        let _ = self.exist.subscribe().wait_for(|exist| *exist).await;
+    }
+
+    pub(crate) fn neighbors(&self) -> Vec<Neighbor> {
+        self.ways.lock().values().map(|way| way.neighbor.clone()).collect()
     }
 
     /// Returns the forwarder for a datacenter.
@@ -65,32 +97,45 @@ impl OtherDatacenters {
         let mut ways = self.ways.lock();
         let mut known = BTreeMap::new();
         for (name, servers) in others {
-            let forwarder = match ways.remove(name) {
-                Some(way) => way.forwarder,
+            let (forwarder, mut neighbor) = match ways.remove(name) {
+                Some(way) => (way.forwarder, way.neighbor),
                 None => {
                     let Some(transport) = (self.dial)(name) else { continue };
                     tracing::info!(datacenter = name, "discovered a remote datacenter");
-                    Forwarder::new(transport, Vec::new(), self.hold, Arc::clone(&self.rng), &self.tasks)
+                    let neighbor = Neighbor {
+                        name: name.as_str().into(),
+                        servers: Arc::default(),
+                        pool: Arc::new(RpcPool::new(Arc::clone(&transport), &self.tasks)),
+                        forwarding: Arc::new(Semaphore::new(FORWARDING_MAX)),
+                    };
+                    (Forwarder::new(transport, Vec::new(), self.hold, Arc::clone(&self.rng), &self.tasks), neighbor)
                 }
             };
             forwarder.found(servers, rebalance);
-            known.insert(name.clone(), Way { forwarder, is_open: servers.iter().any(|it| it.answers) });
+            neighbor.servers = servers.iter().filter(|it| !it.has_left).cloned().collect();
+            known.insert(name.clone(), Way { forwarder, neighbor, is_open: servers.iter().any(|it| it.answers) });
         }
+        self.exist.send_replace(!known.is_empty());
         *ways = known;
+    }
+}
+
+impl ServerDatacenter {
+    /// Sets the servers of all datacenters, as the WAN pool reports them. With `rebalance`, picks new preferred ones.
+    pub fn set_wan_servers(&self, found: &ServersByDatacenter, rebalance: bool) {
+        self.others.found(&self.settings.datacenter, found, rebalance);
     }
 }
 
 /// Keeps the routes in sync with the WAN pool until dropped.
 pub(crate) async fn follow(datacenter: Arc<ServerDatacenter>) {
     let pool = datacenter.pools.wan_opened().await;
-    let own = &datacenter.settings.datacenter;
-    let tell = |found: &ServersByDatacenter, rebalance| datacenter.others.found(own, found, rebalance);
+    let tell = |found: &ServersByDatacenter, rebalance| datacenter.set_wan_servers(found, rebalance);
     serf::follow_servers(&pool, &*datacenter.rng, tell).await;
 }
 
 #[cfg(test)]
 mod tests {
-    use lictor_rpc::forward::FoundServer;
     use lictor_runtime::SeededRng;
 
     use super::*;

@@ -27,7 +27,7 @@ pub struct Reloaded {
 type Fixed = (&'static str, fn(&Config) -> String);
 
 /// Every setting of [`Config`] that [`taken_over`] does not reload.
-const FIXED: [Fixed; 39] = [
+const FIXED: [Fixed; 40] = [
     ("server", |it| it.server.to_string()),
     ("bootstrap_expect", |it| it.bootstrap_expect.to_string()),
     ("read_replica", |it| it.read_replica.to_string()),
@@ -66,6 +66,7 @@ const FIXED: [Fixed; 39] = [
     ("autopilot", |it| format!("{:?}", it.autopilot)),
     ("session_ttl_min", |it| format!("{:?}", it.session_ttl_min)),
     ("disable_coordinates", |it| it.disable_coordinates.to_string()),
+    ("enable_wan_relay", |it| it.wan_relay_enabled.to_string()),
     ("pid_file", |it| format!("{:?}", it.pid_file)),
     ("seal_key_file", |it| format!("{:?}", it.seal_key_file)),
     ("login.kubernetes.config_file", |it| format!("{:?}", it.kubernetes_login_file)),

@@ -14,6 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::BodyExt;
 use lictor_agent_core::Agent;
 use lictor_rpc::limits::fair_queue;
+use lictor_rpc::relay;
 use lictor_types::ApiError;
 use tokio::time::Instant;
 use tower::ServiceExt;
@@ -33,6 +34,7 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const ENCODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
 const X_CONSUL_DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 const X_CONSUL_TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
+const X_LICTOR_RELAYED_VIA: HeaderName = HeaderName::from_static(relay::HEADER);
 
 /// The HTTP API of `agent`.
 pub fn api(agent: Arc<Agent>) -> Answers {
@@ -68,7 +70,7 @@ impl Api {
             None => self.routes.answer(request, &self.state),
         };
         async move {
-            let mut response = answered.await;
+            let (mut response, relayed_via) = relay::observe(answered).await;
             // A write's response is exempt from the memory budget: an error would imply that nothing was written.
             if is_get {
                 response = counted(response).await.unwrap_or_else(IntoResponse::into_response);
@@ -79,6 +81,9 @@ impl Api {
                 response.headers_mut().insert(header::CONTENT_LENGTH, body.size_hint().lower().into());
             }
             self.complete(response.headers_mut());
+            if let Some(via) = relayed_via.and_then(|via| HeaderValue::from_str(&via).ok()) {
+                response.headers_mut().insert(X_LICTOR_RELAYED_VIA, via);
+            }
             self.agent.figures.http.took(begin.elapsed());
             if encodings.is_empty() || !worth_compressing().should_compress(&response) {
                 return response;

@@ -1,4 +1,5 @@
-//! RPC between agents and servers: one unary gRPC method that carries the `Datacenter` trait's messages as CBOR.
+//! RPC between agents and servers: a unary gRPC method that carries the `Datacenter` trait's messages as CBOR, and one
+//! for [`crate::relay`].
 //!
 //! [`RpcConnection`] is the client, [`serve_connection`] the server. The `login/1` protocol is in [`crate::login`].
 //!
@@ -27,8 +28,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::limits::fair_queue::Source;
+use crate::relay::{self, RelayRequest, RelayResponse};
 
-/// Path of the only gRPC method.
+/// Path of the gRPC method for requests.
 pub const METHOD: &str = "/lictor.Rpc/Call";
 /// Maximum request size: a large KV value plus overhead.
 pub const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -152,21 +154,36 @@ impl RpcConnection {
     /// # Errors
     /// No response was received; see [`RpcError`].
     pub async fn call(&self, request: Request, limit: Duration) -> Result<Response, RpcError> {
+        self.exchange(METHOD, encoding::encode(&request), limit).await
+    }
+
+    /// Like [`Self::call`], for a message of the relay.
+    pub(crate) async fn relay(&self, request: RelayRequest, limit: Duration) -> Result<RelayResponse, RpcError> {
+        self.exchange(relay::METHOD, encoding::encode(&request), limit).await
+    }
+
+    async fn exchange<R>(&self, method: &'static str, bytes: Vec<u8>, limit: Duration) -> Result<R, RpcError>
+    where
+        R: for<'b> Decode<'b, ()> + Send + Sync + 'static,
+    {
         let mut client = tonic::client::Grpc::new(self.channel.clone())
             .max_encoding_message_size(REQUEST_BYTES_MAX)
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
         let address = || self.address.to_string();
-        let bytes = encoding::encode(&request);
         if bytes.len() > REQUEST_BYTES_MAX {
             let reason = format!("request of {} bytes exceeds the limit of {REQUEST_BYTES_MAX} bytes", bytes.len());
             return Err(RpcError::Message { address: address(), reason });
         }
         let exchange = async {
             client.ready().await.map_err(|error| RpcError::Dial { address: address(), reason: innermost(&error) })?;
-            let codec = CborCodec::<Response>::default();
-            let path = PathAndQuery::from_static(METHOD);
+            let codec = CborCodec::<R>::default();
+            let path = PathAndQuery::from_static(method);
             let answered = client.unary(tonic::Request::new(bytes), path, codec).await;
-            answered.map(tonic::Response::into_inner).map_err(|status| self.failure(&status))
+            let response = answered.map_err(|status| self.failure(&status))?;
+            if let Some(via) = response.metadata().get(relay::HEADER).and_then(|via| via.to_str().ok()) {
+                relay::mark(via.into());
+            }
+            Ok(response.into_inner())
         };
         match tokio::time::timeout(limit, exchange).await {
             Ok(answered) => answered,
@@ -200,6 +217,11 @@ pub fn innermost(error: &(dyn Error + 'static)) -> String {
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request from `peer`. The future is dropped if the client disconnects.
     fn handle(&self, peer: PeerIdentity, request: Request) -> Boxed<'_, Response>;
+
+    /// Handles one message of the relay through another datacenter.
+    fn relay(&self, _peer: PeerIdentity, _request: RelayRequest) -> Boxed<'_, RelayResponse> {
+        Box::pin(std::future::ready(Err(ApiError::failed("this server does not relay requests"))))
+    }
 }
 
 /// Serves one connection until it closes, or for at most `valid_for`: the peer's certificate expires then, and the peer
@@ -252,14 +274,18 @@ async fn answer<H: Handler>(
     peer: PeerIdentity,
     request: http::Request<hyper::body::Incoming>,
 ) -> http::Response<tonic::body::Body> {
+    if request.uri().path() == relay::METHOD {
+        return Box::pin(answer_relay(handler, peer, request)).await;
+    }
     if request.uri().path() != METHOD {
-        return Status::unimplemented(format!("unknown method; only {METHOD} is supported")).into_http();
+        return Status::unimplemented(format!("unknown method; requests use {METHOD}")).into_http();
     }
     let method = tower::service_fn(move |request: tonic::Request<Request>| {
         let (handler, peer) = (Arc::clone(&handler), peer.clone());
         async move {
-            let bytes = encoding::encode(&handler.handle(peer, request.into_inner()).await);
-            Ok::<_, Status>(tonic::Response::new(if bytes.len() > RESPONSE_BYTES_MAX {
+            let (response, via) = relay::observe(handler.handle(peer, request.into_inner())).await;
+            let bytes = encoding::encode(&response);
+            let mut response = tonic::Response::new(if bytes.len() > RESPONSE_BYTES_MAX {
                 let text = format!(
                     "response of {} bytes exceeds the limit of {RESPONSE_BYTES_MAX} bytes; narrow the query",
                     bytes.len()
@@ -267,10 +293,33 @@ async fn answer<H: Handler>(
                 encoding::encode(&Response::Refused(ApiError::new(ErrorKind::TooLarge, text)))
             } else {
                 bytes
-            }))
+            });
+            if let Some(via) = via.and_then(|via| via.parse().ok()) {
+                response.metadata_mut().insert(relay::HEADER, via);
+            }
+            Ok::<_, Status>(response)
         }
     });
     tonic::server::Grpc::new(CborCodec::<Request>::default())
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_encoding_message_size(RESPONSE_BYTES_MAX)
+        .unary(method, request)
+        .await
+}
+
+async fn answer_relay<H: Handler>(
+    handler: Arc<H>,
+    peer: PeerIdentity,
+    request: http::Request<hyper::body::Incoming>,
+) -> http::Response<tonic::body::Body> {
+    let method = tower::service_fn(move |request: tonic::Request<RelayRequest>| {
+        let (handler, peer) = (Arc::clone(&handler), peer.clone());
+        async move {
+            let response = handler.relay(peer, request.into_inner()).await;
+            Ok::<_, Status>(tonic::Response::new(encoding::encode(&response)))
+        }
+    });
+    tonic::server::Grpc::new(CborCodec::<RelayRequest>::default())
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(RESPONSE_BYTES_MAX)
         .unary(method, request)

@@ -83,6 +83,8 @@ pub struct Forwarder {
     parked: BlockingLimit,
     /// Batches eligible writes, once enabled.
     relay: OnceLock<WriteBatcher>,
+    /// The datacenter through which the server relayed the last batch. Batches run outside their writers' tasks.
+    batch_relayed_via: Mutex<Option<Arc<str>>>,
 }
 
 impl Forwarder {
@@ -99,6 +101,7 @@ impl Forwarder {
         let metrics = Arc::new(Metrics::default());
         Arc::new(Self {
             relay: OnceLock::new(),
+            batch_relayed_via: Mutex::default(),
             calls: metrics.counter("client.rpc", &[]),
             failed: metrics.counter("client.rpc.failed", &[]),
             exceeded: metrics.counter("client.rpc.exceeded", &[]),
@@ -136,7 +139,12 @@ impl Forwarder {
                 let pass_on = |writes: RequestBody, _| {
                     let forwarder = &forwarder;
                     let nobody = &nobody;
-                    async move { forwarder.ask(&forwarder.own, nobody, Duration::ZERO, |_| writes.clone()).await }
+                    async move {
+                        let sent = forwarder.ask(&forwarder.own, nobody, Duration::ZERO, |_| writes.clone());
+                        let (response, via) = crate::relay::observe(sent).await;
+                        *forwarder.batch_relayed_via.lock() = via;
+                        response
+                    }
                 };
                 write_batcher::run(writes, pass_on).await;
             });
@@ -357,7 +365,12 @@ impl Forwarder {
             Err(error) if error.may_retry() && begun.elapsed() < self.hold.min(UNCERTAIN_RETRY_WINDOW) => {
                 self.write_alone(&self.own, credential, write.write).await
             }
-            written => written.map_err(prefixed),
+            written => {
+                if let Some(via) = self.batch_relayed_via.lock().clone() {
+                    crate::relay::mark(via);
+                }
+                written.map_err(prefixed)
+            }
         }
     }
 

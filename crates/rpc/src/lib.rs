@@ -11,6 +11,7 @@ pub mod enrollment;
 pub mod forward;
 pub mod limits;
 pub mod login;
+pub mod relay;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod wan_addresses;

@@ -1,5 +1,6 @@
 //! The read path: consistency barriers, blocking queries and ACL filtering.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lictor_rpc::limits::{fair_queue, offload};
@@ -52,6 +53,23 @@ impl ServerDatacenter {
                 Err(error) => self.pause_before_retry(deadline, refuse_read(error)).await?,
             }
         }
+    }
+
+    /// Serves a read of this server's own agent. A stale read first waits for the writes acknowledged to that agent,
+    /// unless no leader has been reachable for the hold time.
+    pub(super) async fn read_own_writes(
+        &self,
+        credential: &Credential,
+        query: Query,
+        freshness: QueryOptions,
+    ) -> Result<Read, ApiError> {
+        if freshness.consistency == Consistency::Stale
+            && !self.wan_relay.is_lost_for(self.settings.hold)
+            && let Err(refusal) = self.catch_up(Index(self.acknowledged.load(Ordering::Acquire))).await
+        {
+            tracing::debug!(error = %refusal, "serving a stale read that may lack acknowledged writes");
+        }
+        self.read_here(credential, query, freshness).await
     }
 
     pub(super) async fn read_here(

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use lictor_rpc::connection::{Handler, serve_connection};
 use lictor_rpc::login::LOGIN_LIMIT;
+use lictor_rpc::relay::{RelayRequest, RelayResponse};
 use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, Accepted, Boxed, SharedTransport};
 use lictor_runtime::{AcceptFailures, Bug, PeerIdentity, Tasks};
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
@@ -119,6 +120,10 @@ impl Handler for RpcHandler {
             }
         })
     }
+
+    fn relay(&self, peer: PeerIdentity, request: RelayRequest) -> Boxed<'_, RelayResponse> {
+        Box::pin(self.0.serve_relay(peer, request))
+    }
 }
 
 /// Serves a request from a remote datacenter. An unknown token is treated as anonymous, as in Consul.
@@ -132,8 +137,8 @@ async fn serve_elsewhere(datacenter: &ServerDatacenter, request: Request) -> Res
         )));
     }
     let as_anybody = Request { credential: Credential::anonymous(), ..request.clone() };
-    match datacenter.serve(request).await {
-        Response::Refused(refusal) if refusal == ApiError::acl_not_found() => datacenter.serve(as_anybody).await,
+    match datacenter.serve_remote(request).await {
+        Response::Refused(refusal) if refusal == ApiError::acl_not_found() => datacenter.serve_remote(as_anybody).await,
         response => response,
     }
 }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::Forwarder;
 use crate::datacenter::Datacenter;
+use crate::relay;
 
 /// Interval between keepalives.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,11 +65,12 @@ impl Forwarder {
 
     async fn run_keepalive(&self, credential: Credential, member: Member) {
         let (mut last, mut failures): (Option<String>, u32) = (None, 0);
+        let mut relayed_keepalives = 0;
         while !self.leaving.load(Ordering::Acquire) {
             let address = self.servers.lock().first();
-            let reached = match &address {
-                Some(address) => self.send_keepalive(address, &credential, &member).await,
-                None => false,
+            let (reached, relayed_via) = match &address {
+                Some(address) => relay::observe(self.send_keepalive(address, &credential, &member)).await,
+                None => (false, None),
             };
             self.is_heard.send_replace(reached);
             if !reached {
@@ -83,7 +85,26 @@ impl Forwarder {
                 self.reconnections.send_modify(|count| *count += 1);
                 last = address;
             }
-            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
+            let next = Instant::now() + KEEPALIVE_INTERVAL;
+            if relayed_via.is_some() {
+                self.prefer_server_with_leader(relayed_keepalives).await;
+                relayed_keepalives += 1;
+            }
+            tokio::time::sleep_until(next).await;
+        }
+    }
+
+    /// Tries one of the other servers, a different one in each `round`, and moves to it if it has contact with the
+    /// leader. The current server relays through another datacenter, which is slow and costs WAN traffic.
+    async fn prefer_server_with_leader(&self, round: usize) {
+        let servers = self.servers();
+        let Some(offset) = round.checked_rem(servers.len().saturating_sub(1)) else { return };
+        let address = &servers[1 + offset];
+        let request = Request::new(Credential::anonymous(), RequestBody::Operate(Operation::Status));
+        if let Ok(Response::Report(Report::Status(status))) = self.pool.call(address, request, KEEPALIVE_SILENCE).await
+            && status.leader.is_some()
+        {
+            self.servers.lock().prefer(address);
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::connection::{RpcConnection, RpcError};
+use crate::relay::{RelayRequest, RelayResponse};
 
 /// Maximum pooled addresses. The least recently used is evicted first.
 const ADDRESSES_MAX: usize = 16;
@@ -87,24 +88,45 @@ impl RpcPool {
         limit: Duration,
     ) -> Boxed<'a, Result<Response, RpcError>> {
         // Boxed so that this future does not inflate callers that rarely need to call a server.
-        Box::pin(async move {
-            let start = Instant::now();
-            let slot = self.slot(address, start);
-            let dial_wait = limit.min(DIAL_WAIT);
-            let opened = tokio::time::timeout(dial_wait, self.open(address, &slot)).await;
-            let (connection, generation) = opened.unwrap_or_else(|_| {
-                let reason = format!("dial {address}: timed out after {} ms", dial_wait.as_millis());
-                Err(RpcError::Dial { address: address.into(), reason })
-            })?;
-            let answered = connection.call(request, limit.saturating_sub(start.elapsed())).await;
-            if answered.as_ref().is_err_and(RpcError::breaks_connection) {
-                let mut slot = slot.lock();
-                if slot.generation == generation {
-                    slot.open = None;
-                }
+        Box::pin(self.on_connection(address, limit, |open, left| async move { open.call(request, left).await }))
+    }
+
+    /// Like [`Self::call`], for a message of the relay.
+    ///
+    /// # Errors
+    /// No response was received, or the server does not know the relay.
+    pub fn relay<'a>(
+        &'a self,
+        address: &'a str,
+        request: RelayRequest,
+        limit: Duration,
+    ) -> Boxed<'a, Result<RelayResponse, RpcError>> {
+        Box::pin(self.on_connection(address, limit, |open, left| async move { open.relay(request, left).await }))
+    }
+
+    /// Runs `call` with the connection to `address` and the time that the dial left of `limit`.
+    async fn on_connection<T, F: Future<Output = Result<T, RpcError>>>(
+        &self,
+        address: &str,
+        limit: Duration,
+        call: impl FnOnce(RpcConnection, Duration) -> F,
+    ) -> Result<T, RpcError> {
+        let start = Instant::now();
+        let slot = self.slot(address, start);
+        let dial_wait = limit.min(DIAL_WAIT);
+        let opened = tokio::time::timeout(dial_wait, self.open(address, &slot)).await;
+        let (connection, generation) = opened.unwrap_or_else(|_| {
+            let reason = format!("dial {address}: timed out after {} ms", dial_wait.as_millis());
+            Err(RpcError::Dial { address: address.into(), reason })
+        })?;
+        let answered = call(connection, limit.saturating_sub(start.elapsed())).await;
+        if answered.as_ref().is_err_and(RpcError::breaks_connection) {
+            let mut slot = slot.lock();
+            if slot.generation == generation {
+                slot.open = None;
             }
-            answered
-        })
+        }
+        answered
     }
 
     /// Probes whether the server at `address` responds on the existing connection within its usual latency. A failed

@@ -80,6 +80,13 @@ impl Servers {
         }
     }
 
+    /// Moves `address` to the front, if it is known.
+    pub(super) fn prefer(&mut self, address: &str) {
+        if let Some(at) = self.order.iter().position(|known| known == address) {
+            self.order.rotate_left(at);
+        }
+    }
+
     /// Adopts the server list reported by a server. The current server stays first, and configured addresses stay last
     /// as a fallback.
     pub(super) fn learn(&mut self, learned: Vec<String>, rng: &dyn Rng) {
