@@ -54,6 +54,14 @@ injector:
   # Timeout of the admission webhook, in seconds.
   timeoutSeconds: 5
 
+metrics:
+  # Serve the operator's [metrics](metrics.md#operator) over plain HTTP. The alerts of `spec.monitoring` need them.
+  enabled: true
+  # Port of `/metrics` in the operator pods.
+  port: 8080
+  # The NetworkPolicy peers that may reach that port, such as Prometheus' namespace. If empty, any source may.
+  allowedFrom: []
+
 cni:
   # Install the CNI plugin on every Linux node. It redirects the traffic of pods whose ConsulDatacenter sets
   # `spec.inject.redirect: CNI`, so that they need no `NET_ADMIN`.

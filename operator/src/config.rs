@@ -52,6 +52,7 @@ use self::status::{Outcome, Reporter};
 pub(crate) use self::watches::Watches;
 use self::world::full_name;
 use crate::events::Events;
+use crate::metrics::METRICS;
 
 /// How often the cache is checked for a new datacenter, or for one that has become ready.
 const DATACENTER_POLL: Duration = Duration::from_millis(250);
@@ -112,10 +113,12 @@ async fn run_job(mut job: Box<dyn Job>, uid: &str, watches: &Watches, reporter: 
             tokio::time::sleep(DATACENTER_POLL).await;
             continue;
         }
+        let started = tokio::time::Instant::now();
         let result = match connection.servers(&reporter.client, &datacenter).await {
             Ok(servers) => job.run(&Pass { world: &world, datacenter: &datacenter, servers, reporter }).await,
             Err(error) => Err(error),
         };
+        METRICS.reconciled(job.name(), started, result.is_ok());
         let pause = match result {
             Ok(progress) => {
                 last_error = None;

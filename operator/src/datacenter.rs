@@ -16,6 +16,7 @@ mod gossip;
 mod keys;
 mod members;
 mod memory;
+mod monitoring;
 mod recovery;
 mod rolling_update;
 mod scale;
@@ -46,6 +47,7 @@ pub(crate) use memory::Memory;
 use self::servers::{Observation, Servers};
 use self::status::Outcome;
 use crate::events::Events;
+use crate::metrics::METRICS;
 use crate::names::Names;
 use crate::rbac;
 use crate::server_client::{CallError, ServerApi};
@@ -76,6 +78,8 @@ pub(crate) struct Context {
     pub events: Events,
     /// Notes from earlier reconciles.
     pub memory: Memory,
+    /// Whether the operator has a metrics listener.
+    pub serves_metrics: bool,
 }
 
 /// The reconcile step that failed. No step needs a rollback.
@@ -169,6 +173,13 @@ impl Pass<'_> {
 /// Drives one datacenter towards its spec.
 #[tracing::instrument(skip_all, fields(namespace = cached.namespace(), datacenter = cached.name_any()))]
 pub(crate) async fn reconcile(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
+    let started = tokio::time::Instant::now();
+    let result = reconcile_latest(cached, context).await;
+    METRICS.reconciled("datacenter", started, result.is_ok());
+    result
+}
+
+async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
     context.memory.prune(&context.known);
     // The watch cache may lack `spec.paused`, or the status that the previous reconcile wrote.
     let Names { namespace, name } = Names::of(&cached);
@@ -222,6 +233,9 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
         Some(_) => outcome.rows.push(volumes::condition(&pass)),
     }
     outcome.status.members = members::observe(&pass).await;
+    if outcome.refusal.is_none() {
+        monitoring::step(&pass, &mut outcome).await;
+    }
     let status = status::status(&pass, &outcome);
     let is_settled = status::is_settled(&status);
     status::report(context, datacenter, status)

@@ -80,6 +80,11 @@ impl Tenure {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether this replica is the leader.
+    pub(crate) fn is_held(&self) -> bool {
+        !self.has_expired()
+    }
+
     fn has_expired(&self) -> bool {
         self.deadline().is_none_or(|deadline| deadline <= Instant::now())
     }

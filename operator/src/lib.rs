@@ -30,6 +30,7 @@ mod datacenter;
 mod events;
 mod injector;
 mod leader_election;
+mod metrics;
 pub mod migrate;
 mod names;
 mod node_gc;
@@ -125,8 +126,14 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             });
         let caches = cache::Caches::default();
         let policy = config::Watches::new(known.clone(), caches.namespaces.clone());
-        let injecting =
-            injector::run(client.clone(), settings.clone(), known, caches.clone(), policy.clone(), shutdown.clone());
+        let injecting = injector::run(
+            client.clone(),
+            settings.clone(),
+            known.clone(),
+            caches.clone(),
+            policy.clone(),
+            shutdown.clone(),
+        );
         let injecting = async { injecting.await.map_err(OperatorError::Injector) };
         let tenure = leader_election::Tenure::default();
         let leading = leader_election::while_leading(
@@ -141,6 +148,7 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             () = watching => Ok(()), // A watch with back-off does not end.
             () = caches.watch_for_admission(client.clone()) => Ok(()),
             () = policy.watch(client.clone()) => Ok(()),
+            () = metrics::serve(known, tenure.clone()) => Ok(()),
             ended = both(&shutdown, injecting, leading) => ended,
         }
     })
@@ -188,6 +196,7 @@ async fn lead(
         random: Arc::new(SystemRng),
         events: events.clone(),
         memory: datacenter::Memory::default(),
+        serves_metrics: metrics::is_enabled(),
     });
     let reconciling = controller
         .graceful_shutdown_on(async move { shutdown.cancelled().await })

@@ -44,6 +44,11 @@ impl Names {
         Self { namespace: datacenter.namespace().unwrap_or_default(), name: datacenter.name_any() }
     }
 
+    /// `NAMESPACE/NAME`.
+    pub(crate) fn full_name(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
     /// StatefulSet, headless Service and ServiceAccount of the servers.
     pub(crate) fn server(&self) -> String {
         format!("{}-server", self.name)
@@ -102,6 +107,36 @@ impl Names {
     /// Secret with the token of DNS queries.
     pub(crate) fn dns_token(&self) -> String {
         format!("{}-dns-token", self.name)
+    }
+
+    /// Secret with the token that reads the servers' metrics.
+    pub(crate) fn metrics_token(&self) -> String {
+        format!("{}-metrics-token", self.name)
+    }
+
+    /// ConfigMap with the Grafana dashboard.
+    pub(crate) fn dashboard(&self) -> String {
+        format!("{}-dashboard", self.name)
+    }
+
+    /// ServiceMonitor of the servers.
+    pub(crate) fn servers_monitor(&self) -> String {
+        format!("{}-servers", self.name)
+    }
+
+    /// PodMonitor of the sidecars.
+    pub(crate) fn sidecars_monitor(&self) -> String {
+        format!("{}-sidecars", self.name)
+    }
+
+    /// PodMonitor of the operator.
+    pub(crate) fn operator_monitor(&self) -> String {
+        format!("{}-operator", self.name)
+    }
+
+    /// PrometheusRule with the alerts.
+    pub(crate) fn alerts(&self) -> String {
+        format!("{}-alerts", self.name)
     }
 
     /// The server pod of this ordinal.

@@ -14,6 +14,7 @@ use kube::{Api, Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
 
 use crate::cache::{Cache, CachedPod};
+use crate::metrics::METRICS;
 use crate::names::{INJECTED_LABEL, Names};
 use crate::server_client::{Access, HttpsServers, PodNode};
 
@@ -36,13 +37,16 @@ pub(crate) async fn keep(
         return;
     }
     loop {
-        let seen = uids(&pods);
+        let (seen, mut ghosts) = (uids(&pods), Vec::new());
         for datacenter in known.state() {
-            if let Err(error) = compare(&client, &servers, &pods, &datacenter).await {
+            let mut left = None;
+            if let Err(error) = compare(&client, &servers, &pods, &datacenter, &mut left).await {
                 let datacenter = datacenter.name_any();
                 tracing::debug!(%error, datacenter, "failed to compare catalog nodes with pods");
             }
+            ghosts.extend(left.map(|count| (Names::of(&datacenter), count)));
         }
+        METRICS.set_ghost_nodes(ghosts);
         // Either outcome starts the next comparison.
         let _ = tokio::time::timeout(FULL_PASS_INTERVAL, deletion(&pods, seen)).await;
     }
@@ -88,17 +92,21 @@ pub(crate) async fn access(client: &Client, datacenter: &ConsulDatacenter) -> Re
     Ok(token.map(|token| Access { ca_pem, token: token.trim().to_owned() }))
 }
 
+/// Once the catalog is read, `left` counts its nodes that have no pod and are still registered, also after an error.
 async fn compare(
     client: &Client,
     servers: &HttpsServers,
     pods: &Cache<CachedPod>,
     datacenter: &ConsulDatacenter,
+    left: &mut Option<usize>,
 ) -> Result<(), CompareError> {
     let Some(access) = access(client, datacenter).await? else { return Ok(()) };
     let (names, replicas) = (Names::of(datacenter), datacenter.spec.servers.replicas);
 
     let nodes = servers.pod_nodes(&names, replicas, &access).await?;
-    for node in unseen(&nodes, &pods.all()).into_iter().take(EXAMINED_MAX) {
+    let suspects = unseen(&nodes, &pods.all());
+    let left = left.insert(suspects.len());
+    for node in suspects.into_iter().take(EXAMINED_MAX) {
         let Some((pod, namespace)) = node.node.rsplit_once('.') else {
             tracing::warn!(node = node.node, "skipping node that has a pod-uid but is not named <pod>.<namespace>");
             continue;
@@ -107,6 +115,9 @@ async fn compare(
         if is_gone(node, present.as_ref()) {
             servers.deregister(&names, replicas, &access, &node.node).await?;
             tracing::info!(node = node.node, pod_uid = node.pod_uid, "deregistered node of deleted pod");
+            *left -= 1;
+        } else if present.is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&node.pod_uid)) {
+            *left -= 1; // The cache is behind.
         }
     }
     Ok(())

@@ -7,7 +7,8 @@ use crate::source::{PRODUCT, files, read};
 const PAGE: &str = "docs/reference/metrics.md";
 /// The default of `telemetry.metrics_prefix`, which the page shows and the sources omit.
 const AGENT_PREFIX: &str = "consul.";
-const SIDECAR_PREFIX: &str = "lictor_sidecar_";
+/// The prefixes of names that the sources spell out.
+const OWN_PREFIXES: [&str; 2] = ["lictor_sidecar_", "lictor_operator_"];
 /// A file that holds one of these defines agent metrics.
 const REGISTRATIONS: [&str; 3] = [".counter(", ".sample(", "Gauge {"];
 
@@ -53,7 +54,7 @@ fn metric_names(text: &str) -> Vec<String> {
             let is_dotted = literal.starts_with(char::is_alphabetic)
                 && literal.trim_end_matches('.').contains('.')
                 && literal.chars().all(is_name);
-            if literal.starts_with(SIDECAR_PREFIX) {
+            if OWN_PREFIXES.iter().any(|prefix| literal.starts_with(prefix)) {
                 names.extend(literal.split(|it| !is_name(it)).next().map(str::to_owned));
             } else if is_argument || (registers && is_dotted) {
                 names.push(format!("{AGENT_PREFIX}{literal}"));

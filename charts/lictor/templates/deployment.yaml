@@ -1,4 +1,8 @@
 {{- $port := default 9443 .Values.injector.port | int }}
+{{- /* With --reuse-values, the values of an older release lack this section. */}}
+{{- $metrics := default (dict) .Values.metrics }}
+{{- $metricsPort := ternary (default 8080 $metrics.port | int) 0 (dig "enabled" true $metrics) }}
+{{- if eq $port $metricsPort }}{{ fail "metrics.port and injector.port must differ" }}{{ end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -60,6 +64,10 @@ spec:
                   fieldPath: status.podIP
             - name: LICTOR_LISTEN
               value: "0.0.0.0:{{ $port }}"
+            {{- with $metricsPort }}
+            - name: LICTOR_METRICS_LISTEN
+              value: "0.0.0.0:{{ . }}"
+            {{- end }}
             {{- with .Values.clusterDomain }}
             - name: LICTOR_CLUSTER_DOMAIN
               value: {{ . | quote }}
@@ -82,6 +90,11 @@ spec:
             - name: webhook
               containerPort: {{ $port }}
               protocol: TCP
+            {{- with $metricsPort }}
+            - name: metrics
+              containerPort: {{ . }}
+              protocol: TCP
+            {{- end }}
           # The webhook listens only after it has loaded its certificate and listed the datacenters.
           readinessProbe:
             httpGet:
@@ -124,7 +137,8 @@ spec:
   selector:
     matchLabels: {{- include "lictor.selector" . | nindent 6 }}
 ---
-# Allows ingress only to the webhook port, from any source: a NetworkPolicy cannot select the API server.
+# Allows ingress only to the metrics and the webhook. The webhook is open to any source, because a NetworkPolicy cannot
+# select the API server.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -139,3 +153,11 @@ spec:
     - ports:
         - port: webhook
           protocol: TCP
+    {{- if $metricsPort }}
+    - ports:
+        - port: metrics
+          protocol: TCP
+      {{- with $metrics.allowedFrom }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}

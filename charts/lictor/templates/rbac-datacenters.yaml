@@ -38,6 +38,13 @@ rules:
   - apiGroups: [cert-manager.io]
     resources: [certificates]
     verbs: [get, create, patch, delete]
+  # spec.monitoring.
+  - apiGroups: [monitoring.coreos.com]
+    resources: [servicemonitors, podmonitors, prometheusrules]
+    verbs: [get, create, patch, delete]
+  - apiGroups: [""]
+    resources: [configmaps]
+    verbs: [delete]
   # Rolling updates evict one server at a time, subject to the PodDisruptionBudget.
   - apiGroups: [""]
     resources: [pods/eviction]

@@ -24,6 +24,7 @@ use super::resource::{DATACENTER, Problem, Reason, Resource};
 use super::servers::{Connection, is_bootstrapped};
 use super::watches::Watches;
 use super::world::{World, full_name};
+use crate::metrics::METRICS;
 
 /// Timeout for looking up a service's owner. Without the result, the controller decides later.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,7 +72,7 @@ async fn validate(
             return (StatusCode::BAD_REQUEST, Json(review)).into_response();
         }
     };
-    let mut response = AdmissionResponse::from(&request);
+    let (started, mut response) = (tokio::time::Instant::now(), AdmissionResponse::from(&request));
     if let Some(resource) = changed(&request) {
         watches.synced().await;
         let owners = match tokio::time::timeout(LOOKUP_TIMEOUT, owners(&client, &watches.world(), &resource)).await {
@@ -88,6 +89,7 @@ async fn validate(
             Err(Problem { reason, message }) => response = response.deny(format!("{reason:?}: {message}")),
         }
     }
+    METRICS.admitted("validate", started, &response);
     Json(response.into_review()).into_response()
 }
 

@@ -1,10 +1,11 @@
-//! Keeps the ACL objects behind `spec.acl.anonymousRead` and `spec.dns` in the servers' state.
+//! Keeps the ACL objects behind `spec.acl.anonymousRead`, `spec.dns` and `spec.monitoring` in the servers' state.
 //!
 //! Each is read first and written only if it differs, so a snapshot restore or a manual change is repaired.
 
 use http::Method;
 use serde_json::{Value, json};
 
+use super::digest;
 use super::servers::Servers;
 use crate::server_client::CallError;
 
@@ -12,19 +13,19 @@ const ANONYMOUS_TOKEN: &str = "/v1/acl/token/00000000-0000-0000-0000-00000000000
 /// The accessor of the DNS token. It is fixed, so that the token can be found without its secret.
 const DNS_ACCESSOR: &str = "6c696374-6f72-4000-8000-000000000053";
 
-const ANONYMOUS_READ: Policy = Policy {
+const ANONYMOUS_READ: Policy<'static> = Policy {
     name: "lictor-anonymous-read",
     rules: "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n",
 };
-const DNS: Policy = Policy {
+const DNS: Policy<'static> = Policy {
     name: "lictor-dns",
     rules: "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n\
             query_prefix \"\" { policy = \"read\" }\n",
 };
 
-struct Policy {
-    name: &'static str,
-    rules: &'static str,
+struct Policy<'a> {
+    name: &'a str,
+    rules: &'a str,
 }
 
 /// The ACL API of the leader.
@@ -52,27 +53,55 @@ impl Acls<'_> {
 
     /// Creates the DNS token with `secret`, or revokes it if there is none.
     pub(super) async fn sync_dns_token(&self, secret: Option<&str>) -> Result<(), CallError> {
-        if secret.is_some() {
-            self.sync_policy(&DNS).await?;
+        self.sync_token(DNS_ACCESSOR, "DNS queries to the servers", &DNS, secret).await
+    }
+
+    /// Creates the token that reads the servers' metrics, or removes it and its policy if there is no `secret`. Both
+    /// are named after `datacenter`, because federated datacenters share their ACLs.
+    pub(super) async fn sync_metrics_token(&self, datacenter: &str, secret: Option<&str>) -> Result<(), CallError> {
+        let accessor = format!("6c696374-6f72-4001-8000-{:.12}", digest(&json!(datacenter)));
+        let rules = format!("agent_prefix \"{}-\" {{ policy = \"read\" }}\n", self.servers.names.server());
+        let name = format!("lictor-metrics-{datacenter}");
+        if secret.is_none() {
+            if self.find(&format!("/v1/acl/token/{accessor}")).await?.is_none() {
+                return Ok(());
+            }
+            if let Some(policy) = self.find(&format!("/v1/acl/policy/name/{name}")).await? {
+                let path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap_or_default());
+                self.servers.send(self.leader, Method::DELETE, &path, Value::Null).await?;
+            }
         }
-        let path = format!("/v1/acl/token/{DNS_ACCESSOR}");
+        self.sync_token(&accessor, "Scrapes of the servers", &Policy { name: &name, rules: &rules }, secret).await
+    }
+
+    async fn sync_token(
+        &self,
+        accessor: &str,
+        purpose: &str,
+        policy: &Policy<'_>,
+        secret: Option<&str>,
+    ) -> Result<(), CallError> {
+        if secret.is_some() {
+            self.sync_policy(policy).await?;
+        }
+        let path = format!("/v1/acl/token/{accessor}");
         if let Some(token) = self.find(&path).await? {
-            if token["SecretID"].as_str() == secret && links(&token, &DNS) {
+            if token["SecretID"].as_str() == secret && links(&token, policy) {
                 return Ok(());
             }
             self.servers.send(self.leader, Method::DELETE, &path, Value::Null).await?;
         }
         let Some(secret) = secret else { return Ok(()) };
         let token = json!({
-            "AccessorID": DNS_ACCESSOR,
+            "AccessorID": accessor,
             "SecretID": secret,
-            "Description": "DNS queries to the servers; managed by the Lictor operator",
-            "Policies": [{ "Name": DNS.name }],
+            "Description": format!("{purpose}; managed by the Lictor operator"),
+            "Policies": [{ "Name": policy.name }],
         });
         self.put("/v1/acl/token", token).await
     }
 
-    async fn sync_policy(&self, Policy { name, rules }: &Policy) -> Result<(), CallError> {
+    async fn sync_policy(&self, Policy { name, rules }: &Policy<'_>) -> Result<(), CallError> {
         let path = match self.find(&format!("/v1/acl/policy/name/{name}")).await? {
             Some(found) if found["Rules"] == *rules => return Ok(()),
             Some(found) => format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default()),
@@ -94,6 +123,6 @@ impl Acls<'_> {
     }
 }
 
-fn links(token: &Value, policy: &Policy) -> bool {
+fn links(token: &Value, policy: &Policy<'_>) -> bool {
     token["Policies"].as_array().is_some_and(|links| links.iter().any(|link| link["Name"] == policy.name))
 }

@@ -131,10 +131,15 @@ fn request(datacenter: &ConsulDatacenter) -> ServerCertificateRequest {
             Err(_) => request.dns_names.push(name.clone()),
         }
     }
-    // The CRD's schema admits only valid durations.
-    let lifetime = spec.tls.lifetime.as_deref().and_then(|text| lictor_types::duration::parse(text).ok());
-    request.valid_for = lifetime.unwrap_or(DEFAULT_LIFETIME);
+    request.valid_for = lifetime(datacenter);
     request
+}
+
+/// The lifetime of the servers' certificate.
+pub(super) fn lifetime(datacenter: &ConsulDatacenter) -> Duration {
+    // The CRD's schema admits only valid durations.
+    let lifetime = datacenter.spec.tls.lifetime.as_deref().and_then(|text| lictor_types::duration::parse(text).ok());
+    lifetime.unwrap_or(DEFAULT_LIFETIME)
 }
 
 /// Only the first certificate counts: trusting its parents would let every CA below them appoint servers.

@@ -5,6 +5,7 @@ mod crashes;
 mod customization;
 mod fake_servers;
 mod members;
+mod monitoring;
 mod platforms;
 mod recovery;
 mod rollout;

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt};
-use lictor_identity::{CaError, ServerCa, ServerCertificateRequest};
+use lictor_identity::{CaError, ServerCa, ServerCertificateRequest, certificate_facts};
 use lictor_runtime::Clock;
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject;
@@ -22,6 +22,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
 use tokio::sync::watch;
 
+use crate::metrics::METRICS;
 use crate::names::{FIELD_MANAGER, RENEW_AFTER};
 use crate::settings::OperatorSettings;
 
@@ -94,6 +95,7 @@ async fn take_over(
     match server_config(&data) {
         Some(config) => {
             published.send_replace(Some(Arc::new(config)));
+            METRICS.set_webhook_certificate_expiry(expiry(&data));
             *serving = Some(data);
             tracing::info!("loaded webhook certificate");
         }
@@ -220,6 +222,10 @@ async fn set_bundle(
     configurations.patch(name, &params, &Patch::Apply(&patch)).await?;
     tracing::info!(kind = kind.kind, configuration = name, "updated webhook caBundle");
     Ok(())
+}
+
+fn expiry(data: &BTreeMap<String, ByteString>) -> Option<SystemTime> {
+    Some(certificate_facts(std::str::from_utf8(&data.get("tls.crt")?.0).ok()?).ok()?.not_after)
 }
 
 fn server_config(data: &BTreeMap<String, ByteString>) -> Option<ServerConfig> {

@@ -113,8 +113,16 @@ const KEYS: &[(&str, &[&str])] = &[
 /// Keys that exist only under Lictor's prefix.
 const OWN_KEYS: [&str; 4] = ["inject", "services", "upstreams", "datacenter"];
 /// Keys that the injector writes under Lictor's prefix, and overwrites in a copied pod.
-const OWN_OUTPUTS: [&str; 7] =
-    ["status", "warnings", "readiness-source", "derived-name", "redirect-config", "proxy-id", "server-ca"];
+const OWN_OUTPUTS: [&str; 8] = [
+    "status",
+    "injected-by",
+    "warnings",
+    "readiness-source",
+    "derived-name",
+    "redirect-config",
+    "proxy-id",
+    "server-ca",
+];
 
 /// Keys of gateway pods, which the injector does not support.
 pub(super) const GATEWAY_KEYS: [&str; 7] = [

@@ -6,6 +6,8 @@ pub(crate) const SIDECAR: &str = "lictor-sidecar";
 pub(crate) const IDENTITY_VOLUME: &str = "lictor-identity";
 /// Annotation that marks an injected pod.
 pub(crate) const STATUS: &str = "lictor.dev/status";
+/// Annotation with the `NAMESPACE/NAME` of the pod's ConsulDatacenter.
+pub(crate) const INJECTED_BY: &str = "lictor.dev/injected-by";
 /// Annotation with the injector's warnings, one per line.
 pub(crate) const WARNINGS: &str = "lictor.dev/warnings";
 /// Annotation: `sidecar` if the sidecar runs every probe that readiness depends on, else `operator`.

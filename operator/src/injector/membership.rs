@@ -86,6 +86,5 @@ pub(super) fn permit(
 
 /// `namespace/name`.
 pub(super) fn full_name(datacenter: &ConsulDatacenter) -> String {
-    let names = Names::of(datacenter);
-    format!("{}/{}", names.namespace, names.name)
+    Names::of(datacenter).full_name()
 }

@@ -18,9 +18,9 @@ use serde_json::json;
 
 use super::containers::{self, read_only_mount, variable};
 use super::decide::Injection;
-use super::marks::{DERIVED_NAME, IDENTITY_VOLUME, READINESS, STATUS, WARNINGS};
+use super::marks::{DERIVED_NAME, IDENTITY_VOLUME, INJECTED_BY, READINESS, STATUS, WARNINGS};
 use super::probes;
-use crate::names::INJECTED_LABEL;
+use crate::names::{INJECTED_LABEL, Names};
 
 /// Lifetime of the projected token. The kubelet rotates it before it expires.
 const TOKEN_SECONDS: i64 = 3600;
@@ -80,6 +80,7 @@ fn mark(pod: &mut Pod, injection: &Injection<'_>, warnings: &[String]) {
     let is_mounted = !mounting.is_empty();
     for (key, value) in [
         (STATUS, Some("injected".to_owned())),
+        (INJECTED_BY, Some(Names::of(datacenter).full_name())),
         (READINESS, Some(if needs_operator { "operator" } else { "sidecar" }.to_owned())),
         (WARNINGS, (!warnings.is_empty()).then(|| warnings.join("\n"))),
         (DERIVED_NAME, services.is_name_derived.then(|| name.clone())),

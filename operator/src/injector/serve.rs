@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::certificate::Credential;
 use super::webhook::{self, Webhook};
+use crate::metrics::METRICS;
 use crate::settings::OperatorSettings;
 
 /// Timeout for draining connections at shutdown.
@@ -68,6 +69,7 @@ pub(super) async fn serve(
     let address = settings.listen;
     let listener = TcpListener::bind(address).await.map_err(|source| InjectorError::Listen { address, source })?;
     tracing::info!(%address, "injector listening");
+    METRICS.set_webhook_listening();
     let service = TowerToHyperService::new(router(webhook));
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut failures = AcceptFailures::new("a connection to the injector");

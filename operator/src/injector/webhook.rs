@@ -20,6 +20,7 @@ use super::annotations::INJECT;
 use super::decide::{Review, Surroundings, Verdict, review};
 use super::resources::depends_on_quota;
 use crate::cache::{CachedNamespace, Caches};
+use crate::metrics::METRICS;
 
 /// How long admission waits for a Service, which one `kubectl apply` may create after the Deployment.
 const SERVICE_WAIT: Duration = Duration::from_secs(2);
@@ -62,7 +63,7 @@ impl Webhook {
                 return (StatusCode::BAD_REQUEST, Json(review)).into_response();
             }
         };
-        let mut response = AdmissionResponse::from(&request);
+        let (started, mut response) = (Instant::now(), AdmissionResponse::from(&request));
         if let Some(pod) = &request.object {
             let namespace = request.namespace.as_deref().unwrap_or_default();
             response = match self.namespace(namespace, is_labelled).await {
@@ -70,6 +71,7 @@ impl Webhook {
                 Err(error) => response.deny(format!("failed to read namespace {namespace:?}; try again: {error}")),
             };
         }
+        METRICS.admitted("inject", started, &response);
         Json(response.into_review()).into_response()
     }
 

@@ -208,7 +208,10 @@ impl State {
                 return Ok(self.keyring(method, body["Key"].as_str().unwrap_or_default()));
             }
             ("PUT", "/v1/acl/policy") => {
-                self.acl.insert(format!("{path}/name/{}", body["Name"].as_str().expect("a name")), body);
+                let (name, mut policy) = (body["Name"].as_str().expect("a name"), body.clone());
+                // With this id, a request by id finds the same entry.
+                policy["ID"] = json!(format!("name/{name}"));
+                self.acl.insert(format!("{path}/name/{name}"), policy);
             }
             ("PUT", "/v1/acl/token") => {
                 self.acl.insert(format!("{path}/{}", body["AccessorID"].as_str().expect("an accessor")), body);

@@ -274,6 +274,7 @@ fn context(api: &FakeApi, servers: &Arc<FakeServers>, clock: &Arc<TestClock>, se
         random: Arc::new(SeededRng::new(seed)),
         events: Events::new(api.client(), "operator-0"),
         memory: Memory::default(),
+        serves_metrics: true,
     })
 }
 

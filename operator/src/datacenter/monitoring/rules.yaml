@@ -1,0 +1,158 @@
+# The alerts of one datacenter. The operator fills in its NAMESPACE/NAME. tests/compat/alerts.yaml tests each alert, and
+# docs/how-to/kubernetes/runbook.md has a section for each.
+groups:
+  - name: lictor-servers
+    rules:
+      - alert: LictorQuorumLost
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="QuorumHealthy", status="False"})
+          or max by (lictor_datacenter) (consul_server_isLeader{lictor_datacenter="$datacenter"}) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Datacenter $datacenter has no quorum; writes and new pods fail.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorquorumlost
+      - alert: LictorQuorumAtRisk
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_quorum_margin{lictor_datacenter="$datacenter"}) == 0
+          and max by (lictor_datacenter) (lictor_operator_datacenter_voters{lictor_datacenter="$datacenter"}) > 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Datacenter $datacenter loses its quorum if one more server fails.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorquorumatrisk
+      - alert: LictorServerDown
+        expr: max by (lictor_datacenter, pod) (up{lictor_datacenter="$datacenter", job="lictor-server"}) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape server {{ $labels.pod }} of $datacenter."
+          runbook: docs/how-to/kubernetes/runbook.md#lictorserverdown
+      - alert: LictorLeaderFlapping
+        expr: sum by (lictor_datacenter) (increase(consul_raft_state_leader{lictor_datacenter="$datacenter"}[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Datacenter $datacenter elected more than five leaders in 15 minutes.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorleaderflapping
+      - alert: LictorStateDiverged
+        expr: max by (lictor_datacenter) (consul_state_differing_servers{lictor_datacenter="$datacenter"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The servers of $datacenter hold different data.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorstatediverged
+  - name: lictor-certificates
+    rules:
+      # rules.rs lowers the threshold, 30 days, for a short spec.tls.lifetime.
+      - alert: LictorServerCertificateExpiring
+        expr: min by (lictor_datacenter) (consul_agent_tls_cert_expiry{lictor_datacenter="$datacenter"}) < 2592000
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A server of $datacenter has a certificate whose renewal is overdue.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorservercertificateexpiring
+      - alert: LictorServerCAExpiring
+        expr: >-
+          min by (lictor_datacenter)
+          (lictor_operator_datacenter_ca_expiry_timestamp_seconds{lictor_datacenter="$datacenter"})
+          - time() < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The server CA of $datacenter expires within 30 days.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorservercaexpiring
+      - alert: LictorMeshCAExpiring
+        expr: >-
+          min by (lictor_datacenter) (consul_mesh_active_root_ca_expiry{lictor_datacenter="$datacenter"}) < 30 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The mesh root CA of $datacenter expires within 30 days.
+          runbook: docs/how-to/kubernetes/runbook.md#lictormeshcaexpiring
+      - alert: LictorWebhookCertificateExpiring
+        expr: >-
+          min by (lictor_datacenter)
+          (lictor_operator_webhook_certificate_expiry_timestamp_seconds{lictor_datacenter="$datacenter"})
+          - time() < 14 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of the operator's webhook expires within 14 days.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorwebhookcertificateexpiring
+  - name: lictor-operator
+    rules:
+      - alert: LictorOperatorDown
+        expr: absent(lictor_operator_leader{lictor_datacenter="$datacenter"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No operator replica reconciles $datacenter.
+          runbook: docs/how-to/kubernetes/runbook.md#lictoroperatordown
+      - alert: LictorWebhookDown
+        expr: absent(lictor_operator_webhook_listening{lictor_datacenter="$datacenter"} == 1)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: No operator replica serves the webhook; meshed pods cannot be created.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorwebhookdown
+      - alert: LictorReconcileFailing
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Stalled", status="True"}
+          or lictor_operator_datacenter_condition{lictor_datacenter="$datacenter", type="Reconciling",
+          reason=~"PassFailed|UpdateRefused|AclSyncFailed|AliasTaken|CaUnusable"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The operator cannot apply the spec of $datacenter.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorreconcilefailing
+      - alert: LictorRolloutHalted
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="RolloutComplete", reason="Halted"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The rolling update of $datacenter halted on a server that does not start.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorrollouthalted
+      - alert: LictorBackupStale
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="BackupHealthy", status="False"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The latest backup of $datacenter failed or is overdue.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorbackupstale
+      - alert: LictorGhostInstances
+        expr: max by (lictor_datacenter) (lictor_operator_datacenter_ghost_nodes{lictor_datacenter="$datacenter"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The catalog of $datacenter lists pods that no longer exist.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorghostinstances
+  - name: lictor-mesh
+    rules:
+      - alert: LictorMeshErrors
+        expr: >-
+          sum by (lictor_datacenter, peer) (rate(lictor_sidecar_requests_total{lictor_datacenter="$datacenter",
+          direction="outbound", code=~"5..|0", failure!="cancelled"}[5m]))
+          / sum by (lictor_datacenter, peer) (rate(lictor_sidecar_requests_total{lictor_datacenter="$datacenter",
+          direction="outbound"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than 5 % of the HTTP requests to {{ $labels.peer }} fail."
+          runbook: docs/how-to/kubernetes/runbook.md#lictormesherrors
+      - alert: LictorMeshConnectionsFailing
+        expr: >-
+          sum by (lictor_datacenter, namespace, direction, outcome)
+          (rate(lictor_sidecar_connections_total{lictor_datacenter="$datacenter",
+          outcome=~"closed|full|unreachable"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.direction }} connections in {{ $labels.namespace }} fail: {{ $labels.outcome }}."
+          runbook: docs/how-to/kubernetes/runbook.md#lictormeshconnectionsfailing

@@ -1,0 +1,215 @@
+//! The operator's Prometheus metrics.
+//!
+//! Every controller and webhook records into one registry per process. The gauges of a datacenter are read from its
+//! cached status at scrape time.
+//!
+//! Invariants
+//! - Only the leader exports the gauges of datacenters: it alone keeps their status current, and no sum counts twice.
+//! - Memory is bounded: no label comes from a request.
+
+mod datacenters;
+mod exposition;
+mod listener;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use kube::core::admission::AdmissionResponse;
+use lictor_crds::datacenter::ConsulDatacenter;
+use tokio::time::Instant;
+
+use self::exposition::{Exposition, Histogram};
+pub(crate) use self::listener::{is_enabled, serve};
+use crate::names::Names;
+
+/// The label that names a ConsulDatacenter, as `NAMESPACE/NAME`.
+pub(crate) const DATACENTER_LABEL: &str = "lictor_datacenter";
+
+/// The registry of this process.
+pub(crate) static METRICS: Metrics = Metrics::new();
+
+/// Counters, histograms and the gauges that are not derived from a resource.
+pub(crate) struct Metrics(Mutex<Values>);
+
+struct Values {
+    /// By controller.
+    reconciles: BTreeMap<&'static str, Operations>,
+    /// By webhook.
+    admissions: BTreeMap<&'static str, Operations>,
+    is_webhook_listening: bool,
+    webhook_certificate_expiry: Option<SystemTime>,
+    /// By the value of [`DATACENTER_LABEL`].
+    ghost_nodes: BTreeMap<String, usize>,
+}
+
+/// The count of each result, and the durations of all.
+#[derive(Default)]
+struct Operations {
+    results: BTreeMap<&'static str, u64>,
+    durations: Histogram,
+}
+
+const RECONCILE_RESULTS: &[&str] = &["success", "error"];
+const ADMISSION_RESULTS: &[&str] = &["allowed", "patched", "denied"];
+
+impl Metrics {
+    const fn new() -> Self {
+        Self(Mutex::new(Values {
+            reconciles: BTreeMap::new(),
+            admissions: BTreeMap::new(),
+            is_webhook_listening: false,
+            webhook_certificate_expiry: None,
+            ghost_nodes: BTreeMap::new(),
+        }))
+    }
+
+    /// Records a reconcile of `controller` that ends now.
+    pub(crate) fn reconciled(&self, controller: &'static str, started: Instant, is_success: bool) {
+        let result = if is_success { "success" } else { "error" };
+        self.values().reconciles.entry(controller).or_default().record(result, started.elapsed());
+    }
+
+    /// Records a response of `webhook` that is sent now.
+    pub(crate) fn admitted(&self, webhook: &'static str, started: Instant, response: &AdmissionResponse) {
+        let result = match (response.allowed, &response.patch) {
+            (false, _) => "denied",
+            (true, Some(_)) => "patched",
+            (true, None) => "allowed",
+        };
+        self.values().admissions.entry(webhook).or_default().record(result, started.elapsed());
+    }
+
+    /// Records that the webhook's listener is open.
+    pub(crate) fn set_webhook_listening(&self) {
+        self.values().is_webhook_listening = true;
+    }
+
+    /// Records when the certificate that the webhook serves expires.
+    pub(crate) fn set_webhook_certificate_expiry(&self, expiry: Option<SystemTime>) {
+        self.values().webhook_certificate_expiry = expiry;
+    }
+
+    /// Replaces the counts of catalog nodes without a pod. A datacenter that is not listed has no count.
+    pub(crate) fn set_ghost_nodes(&self, counts: impl IntoIterator<Item = (Names, usize)>) {
+        self.values().ghost_nodes = counts.into_iter().map(|(names, count)| (names.full_name(), count)).collect();
+    }
+
+    /// All metrics in Prometheus' text format.
+    fn render(&self, is_leader: bool, datacenters: &[Arc<ConsulDatacenter>]) -> String {
+        let (values, mut out) = (self.values(), Exposition::default());
+        out.gauge("lictor_operator_leader", &[], u8::from(is_leader));
+        out.gauge("lictor_operator_webhook_listening", &[], u8::from(values.is_webhook_listening));
+        if let Some(Ok(expiry)) = values.webhook_certificate_expiry.map(|at| at.duration_since(SystemTime::UNIX_EPOCH))
+        {
+            out.gauge("lictor_operator_webhook_certificate_expiry_timestamp_seconds", &[], expiry.as_secs());
+        }
+        for (controller, operations) in &values.reconciles {
+            let names = ["lictor_operator_reconciles_total", "lictor_operator_reconcile_duration_seconds"];
+            operations.render(&mut out, names, ("controller", controller), RECONCILE_RESULTS);
+        }
+        // `rate` misses the first admission unless a zero was scraped before it.
+        let idle = Operations::default();
+        for webhook in ["inject", "validate"] {
+            let names = ["lictor_operator_admissions_total", "lictor_operator_admission_duration_seconds"];
+            let operations = values.admissions.get(webhook).unwrap_or(&idle);
+            operations.render(&mut out, names, ("webhook", webhook), ADMISSION_RESULTS);
+        }
+        for datacenter in datacenters.iter().filter(|_| is_leader) {
+            let ghost_nodes = values.ghost_nodes.get(&Names::of(datacenter).full_name());
+            datacenters::render(&mut out, datacenter, ghost_nodes.copied());
+        }
+        out.finish()
+    }
+
+    fn values(&self) -> MutexGuard<'_, Values> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Operations {
+    fn record(&mut self, result: &'static str, duration: Duration) {
+        *self.results.entry(result).or_default() += 1;
+        self.durations.record(duration);
+    }
+
+    fn render(&self, out: &mut Exposition, names: [&'static str; 2], label: (&str, &str), results: &[&str]) {
+        let [counter, histogram] = names;
+        for result in results {
+            out.counter(counter, &[label, ("result", result)], self.results.get(*result).copied().unwrap_or_default());
+        }
+        out.histogram(histogram, &[label], &self.durations);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[track_caller]
+    fn assert_has(text: &str, lines: &[&str]) {
+        for line in lines {
+            assert!(text.lines().any(|it| it == *line), "{line} in\n{text}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reconciles_and_admissions_are_counted_by_result_and_timed() {
+        let (metrics, started) = (Metrics::new(), Instant::now());
+        tokio::time::advance(Duration::from_millis(100)).await;
+        metrics.reconciled("datacenter", started, true);
+        metrics.admitted("inject", started, &AdmissionResponse::invalid("no"));
+        tokio::time::advance(Duration::from_secs(100)).await;
+        metrics.reconciled("datacenter", started, false);
+        assert_has(
+            &metrics.render(false, &[]),
+            &[
+                r#"lictor_operator_reconciles_total{controller="datacenter",result="success"} 1"#,
+                r#"lictor_operator_reconciles_total{controller="datacenter",result="error"} 1"#,
+                r#"lictor_operator_reconcile_duration_seconds_bucket{controller="datacenter",le="0.05"} 0"#,
+                r#"lictor_operator_reconcile_duration_seconds_bucket{controller="datacenter",le="0.1"} 1"#,
+                r#"lictor_operator_reconcile_duration_seconds_bucket{controller="datacenter",le="30"} 1"#,
+                r#"lictor_operator_reconcile_duration_seconds_bucket{controller="datacenter",le="+Inf"} 2"#,
+                r#"lictor_operator_reconcile_duration_seconds_sum{controller="datacenter"} 100.2"#,
+                r#"lictor_operator_admissions_total{webhook="inject",result="denied"} 1"#,
+                r#"lictor_operator_admissions_total{webhook="validate",result="denied"} 0"#,
+            ],
+        );
+    }
+
+    #[test]
+    fn only_the_leader_exports_datacenters() {
+        let datacenter = json!({
+            "metadata": { "name": "dc1", "namespace": "consul" },
+            "spec": {},
+            "status": {
+                "quorum": { "voters": 3, "healthy": 1, "needed": 2, "summary": "1/3" },
+                "tls": { "phase": "Stable", "caNotAfter": "2033-05-18T03:33:20Z" },
+                "lastBackup": { "name": "a", "completedAt": "2030-03-17T17:46:40Z" },
+                "conditions": [{
+                    "type": "Ready", "status": "False", "reason": "NoLeader", "message": "",
+                    "lastTransitionTime": "2030-03-17T17:46:40Z",
+                }],
+            },
+        });
+        let datacenters = [Arc::new(serde_json::from_value(datacenter).expect("a datacenter"))];
+        let metrics = Metrics::new();
+        metrics.set_ghost_nodes([(Names::of(&datacenters[0]), 2)]);
+        assert!(!metrics.render(false, &datacenters).contains(DATACENTER_LABEL));
+        let text = metrics.render(true, &datacenters).replace(r#"lictor_datacenter="consul/dc1""#, "DC");
+        assert_has(
+            &text,
+            &[
+                "lictor_operator_leader 1",
+                "lictor_operator_datacenter_voters{DC} 3",
+                "lictor_operator_datacenter_quorum_margin{DC} -1",
+                "lictor_operator_datacenter_ghost_nodes{DC} 2",
+                "lictor_operator_datacenter_ca_expiry_timestamp_seconds{DC} 2000000000",
+                "lictor_operator_datacenter_last_backup_timestamp_seconds{DC} 1900000000",
+                r#"lictor_operator_datacenter_condition{DC,type="Ready",status="False",reason="NoLeader"} 1"#,
+            ],
+        );
+    }
+}
