@@ -1,5 +1,6 @@
 //! Compatibility tests: unmodified clients against real processes, and responses compared with a real Consul's.
 
+mod alerts;
 mod clients;
 mod compare;
 mod comparison;

@@ -112,6 +112,7 @@ const PHASES: &[Phase] = &[
     Phase("ops-heal", seconds(500), When::Full, operations::heal),
     Phase("ops-recover", seconds(500), When::Full, operations::recover),
     Phase("ops-idle", seconds(200), When::Full, operations::writes_nothing_and_stays_small),
+    Phase("ops-monitor", seconds(500), When::Full, operations::monitor),
     Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
     Phase("ops-stop", seconds(150), When::Full, operations::stop),
     Phase("uninstall", seconds(150), When::Always, install::uninstall),

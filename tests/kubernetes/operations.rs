@@ -4,14 +4,17 @@
 
 mod idle;
 mod install;
+mod monitoring;
 mod nodes;
 mod procedures;
+mod prometheus;
 mod traffic;
 
 use serde_json::{Value, json};
 
 pub(crate) use idle::writes_nothing_and_stays_small;
 pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
+pub(crate) use monitoring::monitor;
 pub(crate) use nodes::{drain, partition, power_cut};
 pub(crate) use procedures::{heal, hibernate, new_image, recover, rotate, scale, update};
 

@@ -1,0 +1,276 @@
+# promtool's unit tests of the alert rules. Each check lists all alerts that fire at its time, so an alert that fires
+# without cause fails it too.
+rule_files: [../../operator/src/datacenter/monitoring/rules.yaml]
+evaluation_interval: 1m
+tests:
+  - name: a server fails, then a second
+    interval: 1m
+    input_series:
+      - &leader
+        series: 'lictor_operator_leader{lictor_datacenter="$datacenter", pod="a"}'
+        values: 1+0x40
+      - &webhook
+        series: 'lictor_operator_webhook_listening{lictor_datacenter="$datacenter", pod="a"}'
+        values: 1+0x40
+      - series: 'lictor_operator_datacenter_voters{lictor_datacenter="$datacenter"}'
+        values: 3+0x20
+      - series: 'lictor_operator_datacenter_quorum_margin{lictor_datacenter="$datacenter"}'
+        values: 1 1 0+0x7 -1+0x10
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="QuorumHealthy", status="False"}
+        values: _x10 1+0x10
+      - series: 'up{lictor_datacenter="$datacenter", job="lictor-server", pod="s-0"}'
+        values: 1+0x20
+      - series: 'up{lictor_datacenter="$datacenter", job="lictor-server", pod="s-1"}'
+        values: 1 1 0+0x18
+      - series: 'up{lictor_datacenter="$datacenter", job="lictor-sidecar", pod="web"}'
+        values: 0+0x20
+    promql_expr_test:
+      - eval_time: 3m
+        expr: &firing count by (alertname, severity, pod, peer, outcome) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 4m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorQuorumAtRisk", severity="warning"}', value: 1}
+      - eval_time: 12m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorQuorumLost", severity="critical"}', value: 1}
+          - {labels: '{alertname="LictorServerDown", severity="warning", pod="s-1"}', value: 1}
+
+  - name: a single server has no margin by design, and another datacenter is not ours
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'lictor_operator_datacenter_voters{lictor_datacenter="$datacenter"}'
+        values: 1+0x10
+      - series: 'lictor_operator_datacenter_quorum_margin{lictor_datacenter="$datacenter"}'
+        values: 0+0x10
+      - series: 'consul_server_isLeader{lictor_datacenter="$datacenter"}'
+        values: 1+0x10
+      - series: 'consul_server_isLeader{lictor_datacenter="other/dc2"}'
+        values: 0+0x10
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples: []
+
+  - name: the servers report a lost quorum without the operator
+    interval: 1m
+    input_series:
+      - series: 'consul_server_isLeader{lictor_datacenter="$datacenter", pod="s-0"}'
+        values: 1 0+0x10
+      - series: 'consul_server_isLeader{lictor_datacenter="$datacenter", pod="s-1"}'
+        values: 0+0x10
+      - series: 'lictor_operator_leader{lictor_datacenter="$datacenter", pod="a"}'
+        values: 0+0x10
+      - series: 'lictor_operator_webhook_listening{lictor_datacenter="$datacenter", pod="a"}'
+        values: 0+0x10
+    promql_expr_test:
+      - eval_time: 1m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 2m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorWebhookDown", severity="critical"}', value: 1}
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorWebhookDown", severity="critical"}', value: 1}
+          - {labels: '{alertname="LictorOperatorDown", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorQuorumLost", severity="critical"}', value: 1}
+
+  - name: a rolling update elects a few leaders, a flapping datacenter many
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'consul_raft_state_leader{lictor_datacenter="$datacenter", pod="s-0"}'
+        values: 1 2 0 1+0x17 2+1x20
+      - series: 'consul_raft_state_leader{lictor_datacenter="$datacenter", pod="s-1"}'
+        values: 0 0 1 0+0x40
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 35m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorLeaderFlapping", severity="warning"}', value: 1}
+
+  - name: replicas diverge
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'consul_state_differing_servers{lictor_datacenter="$datacenter"}'
+        values: 0 0 0 1 1
+    promql_expr_test:
+      - eval_time: 2m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 4m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorStateDiverged", severity="critical"}', value: 1}
+
+  # time() starts at 0. Each value crosses its threshold after ten minutes.
+  - name: certificates near their expiry
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'consul_agent_tls_cert_expiry{lictor_datacenter="$datacenter", pod="s-0"}'
+        values: 2592600-60x20
+      - series: 'consul_agent_tls_cert_expiry{lictor_datacenter="$datacenter", pod="s-1"}'
+        values: 9000000-60x20
+      - series: 'consul_mesh_active_root_ca_expiry{lictor_datacenter="$datacenter"}'
+        values: 2592600-60x20
+      - series: 'lictor_operator_datacenter_ca_expiry_timestamp_seconds{lictor_datacenter="$datacenter"}'
+        values: 2592600+0x20
+      - series: 'lictor_operator_webhook_certificate_expiry_timestamp_seconds{lictor_datacenter="$datacenter"}'
+        values: 1210200+0x20
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 16m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorServerCertificateExpiring", severity="critical"}', value: 1}
+          - {labels: '{alertname="LictorServerCAExpiring", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorMeshCAExpiring", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorWebhookCertificateExpiring", severity="warning"}', value: 1}
+
+  - name: conditions that need no user
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Reconciling", reason="Progressing"}
+        values: 1+0x20
+      - series: 'lictor_operator_datacenter_condition{lictor_datacenter="$datacenter", type="Stalled", status="False"}'
+        values: 1+0x20
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="RolloutComplete", reason="Progressing"}
+        values: 1+0x20
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="BackupHealthy", status="True"}
+        values: 1+0x20
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="QuorumHealthy", status="Unknown"}
+        values: 1+0x20
+      - series: 'lictor_operator_datacenter_ghost_nodes{lictor_datacenter="$datacenter"}'
+        values: 0 3 3 0+0x20
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *firing
+        exp_samples: []
+
+  - name: conditions that need a user
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'lictor_operator_datacenter_condition{lictor_datacenter="$datacenter", type="Stalled", status="True"}'
+        values: 1+0x20
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="RolloutComplete", reason="Halted"}
+        values: 1+0x20
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="BackupHealthy", status="False"}
+        values: 1+0x20
+      - series: 'lictor_operator_datacenter_ghost_nodes{lictor_datacenter="$datacenter"}'
+        values: 2+0x20
+    promql_expr_test:
+      - eval_time: 4m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorReconcileFailing", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorRolloutHalted", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorBackupStale", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorGhostInstances", severity="warning"}', value: 1}
+
+  - name: reconciles keep failing
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Reconciling", reason="PassFailed"}
+        values: 1+0x10
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorReconcileFailing", severity="warning"}', value: 1}
+
+  - name: 10 % of the requests to api fail, 1 % to db, and clients cancel those to feed
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: >-
+          lictor_sidecar_requests_total{lictor_datacenter="$datacenter", direction="outbound",
+          peer="api", code="200"}
+        values: 0+900x20
+      - series: >-
+          lictor_sidecar_requests_total{lictor_datacenter="$datacenter", direction="outbound",
+          peer="api", code="503"}
+        values: 0+100x20
+      - series: >-
+          lictor_sidecar_requests_total{lictor_datacenter="$datacenter", direction="outbound",
+          peer="db", code="200"}
+        values: 0+990x20
+      - series: >-
+          lictor_sidecar_requests_total{lictor_datacenter="$datacenter", direction="outbound",
+          peer="db", code="500"}
+        values: 0+10x20
+      - series: >-
+          lictor_sidecar_requests_total{lictor_datacenter="$datacenter", direction="outbound",
+          peer="feed", code="0", failure="cancelled"}
+        values: 0+100x20
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorMeshErrors", severity="warning", peer="api"}', value: 1}
+
+  - name: unreachable instances are a fault, denied calls are not
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'lictor_sidecar_connections_total{lictor_datacenter="$datacenter", outcome="unreachable"}'
+        values: 0+60x20
+      - series: 'lictor_sidecar_connections_total{lictor_datacenter="$datacenter", outcome="denied"}'
+        values: 0+60x20
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorMeshConnectionsFailing", severity="warning", outcome="unreachable"}', value: 1}
