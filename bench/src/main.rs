@@ -10,6 +10,7 @@
 
 mod address_table;
 mod agents;
+mod catalog_sync;
 mod compare;
 mod connection;
 mod disk;
@@ -19,6 +20,7 @@ mod growth;
 mod http1;
 mod idle;
 mod kind;
+mod kubernetes;
 mod kv;
 mod load;
 mod only;
@@ -56,6 +58,8 @@ enum Bench {
     Idle(Common),
     /// Memory, CPU and lag of the address table with thousands of Services; needs root
     AddressTable(address_table::Flags),
+    /// Lag and idle writes of catalog sync with thousands of Services, in both directions; needs root
+    CatalogSync(catalog_sync::Flags),
     /// Compare a pair of built-in proxies with a pair of Envoys, over TCP and HTTP, with ratios and goals
     Proxy(proxy::Flags),
     /// Time from exec to the first response of `agent -dev`
@@ -101,6 +105,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Growth(flags) => growth::run(&flags),
         Bench::Idle(common) => idle::run(&common),
         Bench::AddressTable(flags) => address_table::run(&flags),
+        Bench::CatalogSync(flags) => catalog_sync::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
         Bench::Start(flags) => start::run(&flags),
     }

@@ -1,4 +1,4 @@
-//! The Services, pods and EndpointSlices of the address table benchmark.
+//! The Services, pods and EndpointSlices of the operator's benchmarks.
 
 use std::net::Ipv4Addr;
 
@@ -11,29 +11,39 @@ const SERVICES: &str = "/api/v1/namespaces/apps/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/apps/endpointslices";
 const FIRST_POD: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 1);
 
-/// Each Service's endpoints, by their number. The first `pods` numbers are injected pods.
-pub(super) struct Workloads {
+/// Each Service's endpoints, by their number. The first `pods` numbers exist from the start.
+pub(crate) struct Workloads {
     endpoints: Vec<Vec<u32>>,
     pods: u32,
+    /// Of the injected pods. Empty if the endpoints have none.
     uids: Vec<std::sync::OnceLock<Value>>,
 }
 
 impl Workloads {
-    pub(super) fn new(services: u32, pods: u32) -> Self {
+    pub(crate) fn new(services: u32, pods: u32) -> Self {
         let endpoints = (0..services).map(|first| (first..pods).step_by(services as usize).collect()).collect();
         Self { endpoints, pods, uids: (0..pods).map(|_| std::sync::OnceLock::new()).collect() }
     }
 
-    pub(super) fn services(&self) -> usize {
+    pub(crate) fn without_pods(services: u32, endpoints: u32) -> Self {
+        Self { uids: Vec::new(), ..Self::new(services, endpoints) }
+    }
+
+    /// The Service and the address of the endpoint that `change` adds.
+    pub(crate) fn added(services: u32, pods: u32, change: u32) -> (String, String) {
+        (format!("service-{}", change % services), address(pods + change))
+    }
+
+    pub(crate) fn services(&self) -> usize {
         self.endpoints.len()
     }
 
     /// Creates one Service with its pods and its slice.
-    pub(super) fn create(&self, service: usize) -> anyhow::Result<()> {
+    pub(crate) fn create(&self, service: usize) -> anyhow::Result<()> {
         let name = format!("service-{service}");
         let spec = json!({ "selector": { "app": name }, "ports": [{ "port": 80, "targetPort": 8080 }] });
         api("POST", SERVICES, &json!({ "metadata": { "name": name }, "spec": spec }))?;
-        for number in &self.endpoints[service] {
+        for number in self.endpoints[service].iter().filter(|_| !self.uids.is_empty()) {
             let mut pod = api("POST", PODS, &pod(&name, *number))?;
             let conditions = json!([{ "type": "Ready", "status": "True" }]);
             pod["status"]["phase"] = "Running".into();
@@ -45,11 +55,11 @@ impl Workloads {
         api("POST", SLICES, &self.slice(service)).map(drop)
     }
 
-    /// Gives one Service a further endpoint, and returns the path and the content of its slice.
-    pub(super) fn add_endpoint(&mut self, change: u32) -> (String, Value) {
+    /// Gives one Service a further endpoint.
+    pub(crate) fn add_endpoint(&mut self, change: u32) -> anyhow::Result<()> {
         let service = change as usize % self.services();
         self.endpoints[service].push(self.pods + change);
-        (format!("{SLICES}/service-{service}"), self.slice(service))
+        api("PUT", &format!("{SLICES}/service-{service}"), &self.slice(service)).map(drop)
     }
 
     fn slice(&self, service: usize) -> Value {

@@ -1,5 +1,5 @@
-//! The processes of the address table benchmark. It stands in for the kubelet, to run the server that the operator has
-//! configured.
+//! The processes of the operator's benchmarks. This module stands in for the kubelet, to run the server that the
+//! operator has configured.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,32 +10,40 @@ use serde_json::{Value, json};
 use crate::agents::{Process, eventually, get};
 use crate::connection;
 
-pub(super) const SIDECAR_HEALTH: &str = "127.0.0.1:20001";
+pub(crate) const SIDECAR_HEALTH: &str = "127.0.0.1:20001";
 /// `kubectl proxy`, which adds TLS and credentials.
-const API: &str = "127.0.0.1:8001";
+pub(crate) const API: &str = "127.0.0.1:8001";
+/// The server's plain HTTP listener.
+pub(crate) const SERVER: &str = "127.0.0.1:8500";
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const SERVER_HOST: &str = "dc1-server-0.dc1-server.lictor.svc.cluster.local";
 /// Everything here runs as root, so the rules exempt it. The server has the usual DNS port.
 const REDIRECT: (&str, &str) = ("LICTOR_REDIRECT", r#"{"proxyUid":0,"dnsPort":8653}"#);
 
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     lictor: PathBuf,
     directory: PathBuf,
 }
 
 /// One request to the API server.
-pub(super) fn api(method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
+pub(crate) fn api(method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
     let body = if body.is_null() { Vec::new() } else { body.to_string().into() };
     Ok(serde_json::from_slice(&connection::once(API, method, path, body)?)?)
 }
 
+pub(crate) fn management_token() -> anyhow::Result<String> {
+    let secret = files(&json!({ "secret": { "secretName": "dc1-bootstrap-token" } }))?;
+    let token = secret.into_iter().find(|(key, _)| key == "token").context("no bootstrap token")?.1;
+    Ok(String::from_utf8(token)?.trim().to_owned())
+}
+
 impl Cluster {
-    pub(super) fn new(lictor: &Path, directory: &Path) -> Self {
+    pub(crate) fn new(lictor: &Path, directory: &Path) -> Self {
         Self { lictor: lictor.into(), directory: directory.into() }
     }
 
-    /// Starts etcd and the API server, which end with the PID namespace, and creates the datacenter.
-    pub(super) fn start_api(&self) -> anyhow::Result<Process> {
+    /// Starts etcd and the API server, which end with the PID namespace, and creates the datacenter with `inject`.
+    pub(crate) fn start_api(&self, inject: Value) -> anyhow::Result<Process> {
         output(Command::new("ip").args(["link", "set", "lo", "up"]))?;
         let hosts = self.directory.join("hosts");
         std::fs::write(&hosts, format!("127.0.0.1 localhost {SERVER_HOST}\n"))?;
@@ -56,14 +64,14 @@ impl Cluster {
             "apiVersion": "lictor.dev/v1alpha1",
             "kind": "ConsulDatacenter",
             "metadata": { "name": "dc1" },
-            "spec": { "servers": { "replicas": 1 }, "inject": { "namespaces": ["apps"], "transparent": true } },
+            "spec": { "servers": { "replicas": 1 }, "inject": inject },
         });
         let path = "/apis/lictor.dev/v1alpha1/namespaces/lictor/consuldatacenters";
         eventually("the datacenter is created", || api("POST", path, &datacenter))?;
         Ok(proxy)
     }
 
-    pub(super) fn start_operator(&self) -> anyhow::Result<Process> {
+    pub(crate) fn start_operator(&self) -> anyhow::Result<Process> {
         let mut command = Command::new(&self.lictor);
         command.arg("operator").env("KUBECONFIG", self.directory.join("kube/pki/admin.kubeconfig"));
         command.envs([("POD_NAMESPACE", "lictor"), ("POD_NAME", "operator"), ("LICTOR_IMAGE", "lictor")]);
@@ -71,7 +79,7 @@ impl Cluster {
     }
 
     /// Runs the StatefulSet's first pod, with its volumes under the benchmark's directory.
-    pub(super) fn start_server(&self) -> anyhow::Result<Process> {
+    pub(crate) fn start_server(&self) -> anyhow::Result<Process> {
         let path = "/apis/apps/v1/namespaces/lictor/statefulsets/dc1-server";
         let set = eventually("the operator creates the StatefulSet", || api("GET", path, &Value::Null))?;
         let (pod, rows) =
@@ -107,12 +115,9 @@ impl Cluster {
     }
 
     /// Sets the rules, and starts a transparent sidecar that logs in with a join token.
-    pub(super) fn start_sidecar(&self) -> anyhow::Result<Process> {
-        let secret = files(&json!({ "secret": { "secretName": "dc1-bootstrap-token" } }))?;
-        let token = secret.into_iter().find(|(key, _)| key == "token").context("no bootstrap token")?.1;
-        let path = format!("/v1/operator/join-token?token={}", String::from_utf8(token)?.trim());
-        let request =
-            || connection::once("127.0.0.1:8500", "PUT", &path, br#"{"Services":["web"],"TTL":"1h"}"#.to_vec());
+    pub(crate) fn start_sidecar(&self) -> anyhow::Result<Process> {
+        let path = format!("/v1/operator/join-token?token={}", management_token()?);
+        let request = || connection::once(SERVER, "PUT", &path, br#"{"Services":["web"],"TTL":"1h"}"#.to_vec());
         let created: Value = serde_json::from_slice(&eventually("the server creates a join token", request)?)?;
         let token_file = self.directory.join("login.token");
         std::fs::write(&token_file, created["SecretID"].as_str().unwrap_or_default())?;
