@@ -12,6 +12,7 @@
 
 mod calls;
 mod capture;
+mod catalog_sync;
 mod faults;
 mod fleet;
 mod harness;
@@ -76,6 +77,7 @@ const PHASES: &[Phase] = &[
     Phase("helm-test", seconds(90), When::Always, operations::helm_test_passes),
     Phase("workloads", seconds(90), When::Always, workloads::become_ready),
     Phase("catalog", seconds(60), When::Always, workloads::appear_in_the_catalog),
+    Phase("sync", seconds(120), When::Always, catalog_sync::works_in_both_directions),
     Phase("call", seconds(60), When::Always, mesh::a_call_needs_an_intention),
     Phase("identity", seconds(60), When::Always, mesh::certificates_carry_the_right_identities),
     Phase("refusal", seconds(90), When::Always, mesh::unauthorized_peers_are_rejected),
