@@ -11,6 +11,7 @@ mod build;
 mod ca_rotation;
 mod certificate;
 mod conditions;
+mod federation;
 mod fetch;
 mod gossip;
 mod keys;
@@ -249,7 +250,8 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
 async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
     let Pass { context, datacenter, found, .. } = pass;
     let Some(authority) = ca_rotation::step(pass, outcome).await? else { return Ok(()) };
-    let keys = keys::complete(datacenter, &found.keys, &authority, context.random.as_ref(), pass.now)?;
+    let mut keys = keys::complete(datacenter, &found.keys, &authority, context.random.as_ref(), pass.now)?;
+    let Some(problems) = federation::prepare(pass, &authority, &mut keys, outcome).await? else { return Ok(()) };
     let is_stopped = datacenter.spec.hibernate || recovery::is_active(datacenter);
     let scaling = (!is_stopped).then(|| scale::next(pass));
     let servers = if let Some(scale::Step::RemovePod(ordinal)) = scaling { ordinal } else { pass.size };
@@ -264,13 +266,15 @@ async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
         outcome.obstacle = Some(("AliasTaken", format!("Service {alias} exists: delete it, or remove the alias")));
     }
     outcome.rows.push(volumes::expand(pass).await);
-    if let Some((servers, leader)) = pass.leader().filter(|_| !is_stopped) {
-        let acls = acl::Acls { servers, leader };
+    if let Some(acls) = acl::Acls::of(pass).filter(|_| !is_stopped) {
         let anonymous = acls.sync_anonymous_read(datacenter.spec.acl.anonymous_read).await;
         if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
-            outcome.obstacle = Some(("AclSyncFailed", format!("failed to apply spec.acl and spec.dns: {error}")));
+            outcome
+                .obstacle
+                .get_or_insert(("AclSyncFailed", format!("failed to apply spec.acl and spec.dns: {error}")));
         }
     }
+    federation::step(pass, &authority, &keys.federation, problems, outcome).await;
     recovery::step(pass, outcome).await?;
     let Some(scaling) = scaling else { return Ok(()) };
     outcome.rows.push(scale::take(pass, &scaling).await?);

@@ -12,6 +12,10 @@ use crate::cluster;
 pub(crate) const FIELD_MANAGER: &str = "lictor-operator";
 /// Port of server RPC.
 pub(crate) const RPC_PORT: i32 = 8300;
+/// Port of WAN gossip.
+pub(crate) const WAN_PORT: u16 = 8302;
+/// The most servers that a datacenter can have.
+pub(crate) const SERVERS_MAX: i32 = 5;
 /// Port of HTTPS.
 pub(crate) const HTTPS_PORT: i32 = 8501;
 /// Port of plain HTTP.
@@ -97,6 +101,26 @@ impl Names {
     /// Secret with the state of gossip key rotation.
     pub(crate) fn gossip(&self) -> String {
         format!("{}-gossip", self.name)
+    }
+
+    /// Secret with the state of federation.
+    pub(crate) fn wan_state(&self) -> String {
+        format!("{}-wan-state", self.name)
+    }
+
+    /// The key of that Secret with the configuration of the server of this ordinal.
+    pub(crate) fn wan_config(&self, ordinal: i32) -> String {
+        format!("{}.json", self.pod(ordinal))
+    }
+
+    /// Service of type `LoadBalancer` for the server of this ordinal.
+    pub(crate) fn wan(&self, ordinal: i32) -> String {
+        format!("{}-wan-{ordinal}", self.name)
+    }
+
+    /// Secret with the credentials of a secondary. Its name may have `_`, which a Secret's may not, and has no `.`.
+    pub(crate) fn federation(&self, secondary: &str) -> String {
+        format!("{}-federation-{}", self.name, secondary.replace('_', "."))
     }
 
     /// Service for DNS queries.

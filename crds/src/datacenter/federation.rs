@@ -87,6 +87,6 @@ pub enum Advertise {
 pub struct FederatedDatacenter {
     /// Its name.
     pub datacenter: String,
-    /// Whether one of its servers is alive in the WAN pool.
+    /// Whether it responds to a request that this datacenter's servers forward.
     pub reachable: bool,
 }

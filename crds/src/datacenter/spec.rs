@@ -49,6 +49,18 @@ pub const DEFAULT_DATACENTER: &str = "dc1";
         "!has(self.spec.restoreFrom) || (has(oldSelf.spec.restoreFrom) && (self.spec.restoreFrom == \
          oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt)))"
     ).message("spec.restoreFrom can only be set at creation: create a ConsulRestore for a running datacenter"),
+    validation = Rule::new(
+        "!has(self.spec.federation.primary) || (self.spec.gossip.rotation == 0 && !has(self.spec.gossip.rotateEvery) \
+         && !self.spec.acl.anonymousRead)"
+    ).message("a secondary has its primary's gossip key and ACLs: set spec.gossip and spec.acl.anonymousRead there"),
+    validation = Rule::new(
+        "(!has(self.spec.federation.primary) || self.spec.federation.primary.datacenter != self.spec.datacenter) && \
+         (!has(self.spec.federation.secondaries) || \
+         self.spec.federation.secondaries.all(it, it.datacenter != self.spec.datacenter))"
+    ).message("spec.federation names this datacenter itself: give each datacenter its own spec.datacenter"),
+    validation = Rule::new("!has(self.spec.federation.secondaries) || !has(self.spec.tls.issuerRef)").message(
+        "a primary signs for its secondaries with the key of its CA: use spec.tls.caSecretName, not issuerRef"
+    ),
     validation = Rule::new("self.metadata.name.size() <= 40").message(
         "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
     ),

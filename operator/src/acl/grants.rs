@@ -2,6 +2,7 @@
 //!
 //! Each ServiceAccount with a grant has one ACL role. The servers link it to a pod's token at login, and the operator
 //! links it to the tokens of pods that logged in earlier. Changing the role therefore reaches all pods at once.
+//! A secondary datacenter in this cluster gets roles of its own, and its pods' tokens are updated through `?dc=`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +16,9 @@ use serde_json::{Value, json};
 use super::{Row, spec};
 use crate::config::pass::{Pass, PassError, refusal};
 use crate::config::resource::{Problem, Reason};
-use crate::config::servers::CallError;
+use crate::config::servers::{CallError, Query};
 use crate::config::status::Outcome;
+use crate::config::world::reaches;
 use crate::names::INJECTED_LABEL;
 
 /// A login token's description is this, followed by its node.
@@ -28,7 +30,7 @@ struct GrantSpec {
     grant_to: Vec<Grantee>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Grantee {
     namespace: String,
@@ -40,6 +42,8 @@ struct Grantee {
 struct Role {
     /// `None` if the role only retains the grants of resources with a bad update.
     grantee: Option<Grantee>,
+    /// The secondary datacenter whose pods get it.
+    secondary: Option<String>,
     policies: BTreeSet<String>,
 }
 
@@ -58,10 +62,14 @@ pub(super) async fn sync(
     for resource in outcomes.iter().filter(|outcome| outcome.synced.is_ok()).map(|outcome| outcome.resource) {
         synced.insert(resource.name.as_str());
         for grantee in spec::<GrantSpec>(resource).grant_to {
-            let name = service_account_role(datacenter, &grantee.namespace, &grantee.service_account);
-            let role = roles.entry(name).or_default();
-            role.policies.insert(resource.name.clone());
-            role.grantee = Some(grantee);
+            let secondaries = pass.world.secondaries_with(pass.datacenter, &grantee.namespace);
+            for secondary in secondaries.into_iter().map(Some).chain([None]) {
+                let home = secondary.unwrap_or(datacenter);
+                let name = service_account_role(home, &grantee.namespace, &grantee.service_account);
+                let role = roles.entry(name).or_default();
+                role.policies.insert(resource.name.clone());
+                (role.grantee, role.secondary) = (Some(grantee.clone()), secondary.map(str::to_owned));
+            }
         }
     }
     // A resource that is not synced keeps its last good grants.
@@ -80,7 +88,10 @@ pub(super) async fn sync(
     for (name, role) in &roles {
         let mut result = write(pass, name, role, &description, stored.iter().find(|it| it.name == *name)).await?;
         if let (Ok(()), Some(grantee)) = (&result, &role.grantee) {
-            result = link_running_pods(pass, name, grantee, tokens).await?;
+            result = match &role.secondary {
+                None => link_running_pods(pass, name, grantee, tokens, &[]).await?,
+                Some(secondary) => link_remote_pods(pass, name, grantee, secondary).await,
+            };
         }
         if let Err(problem) = result {
             let affected = outcomes.iter_mut().filter(|it| role.policies.contains(&it.resource.name));
@@ -114,11 +125,33 @@ async fn write(
     Ok(refusal(pass.servers.put(&path, &[], &request).await)?.map(drop))
 }
 
+/// A secondary that is down does not fail the pass. Its pods get the role once it is back.
+async fn link_remote_pods(pass: &Pass<'_>, role: &str, grantee: &Grantee, secondary: &str) -> Result<(), Problem> {
+    if !reaches(pass.datacenter, secondary) {
+        return Ok(());
+    }
+    let query = [("dc", secondary)];
+    let linked = async {
+        // Until the role is replicated, the secondary refuses a link to it.
+        let roles: Vec<Row> = pass.servers.get("/v1/acl/roles", &query).await?;
+        if !roles.iter().any(|it| it.name == role) {
+            return Ok(Ok(()));
+        }
+        let tokens: Vec<Row> = pass.servers.get("/v1/acl/tokens", &query).await?;
+        link_running_pods(pass, role, grantee, &tokens, &query).await
+    };
+    linked.await.unwrap_or_else(|error| {
+        let message = format!("spec.grantTo: failed to update the tokens of the pods in {secondary}: {error}");
+        Err(Problem::new(Reason::ConsulAgentError, message))
+    })
+}
+
 async fn link_running_pods(
     pass: &Pass<'_>,
     role: &str,
     Grantee { namespace, service_account }: &Grantee,
     tokens: &[Row],
+    query: Query<'_>,
 ) -> Result<Result<(), Problem>, PassError> {
     let (labels, fields) = (format!("{INJECTED_LABEL}=true"), format!("spec.serviceAccountName={service_account}"));
     let selector = ListParams::default().labels(&labels).fields(&fields);
@@ -128,7 +161,7 @@ async fn link_running_pods(
         if !logins.contains(&token.description) || token.roles.iter().any(|link| link.name == role) {
             continue;
         }
-        match link(pass, token, role).await {
+        match link(pass, token, role, query).await {
             // The token is gone, because its pod has left since the list.
             Ok(()) | Err(CallError::Refused { status: 403 | 404, .. }) => {}
             Err(CallError::Refused { message, .. }) => {
@@ -144,13 +177,13 @@ async fn link_running_pods(
     Ok(Ok(()))
 }
 
-async fn link(pass: &Pass<'_>, token: &Row, role: &str) -> Result<(), CallError> {
+async fn link(pass: &Pass<'_>, token: &Row, role: &str, query: Query<'_>) -> Result<(), CallError> {
     let path = format!("/v1/acl/token/{}", token.accessor_id);
-    let mut request: Value = pass.servers.get(&path, &[]).await?;
+    let mut request: Value = pass.servers.get(&path, query).await?;
     let mut roles = request["Roles"].as_array().cloned().unwrap_or_default();
     roles.push(json!({ "Name": role }));
     request["Roles"] = roles.into();
     // An update keeps the stored expiration, which the response shows rounded.
     request["ExpirationTime"] = Value::Null;
-    pass.servers.put(&path, &[], &request).await.map(drop)
+    pass.servers.put(&path, query, &request).await.map(drop)
 }

@@ -52,6 +52,22 @@ async fn grant_reaches_running_pods_and_survives_a_bad_update() {
 }
 
 #[tokio::test]
+async fn grant_reaches_the_pods_of_a_secondary_once_its_role_is_replicated() {
+    const NAME: &str = "kubernetes_dc2_other_api";
+    let (cluster, mut job) = (Cluster::federated(), Acls::default());
+    let pod = json!({ "metadata": { "name": "api-1", "labels": { "lictor.dev/injected": "true" } } });
+    cluster.api.hold("/api/v1/namespaces/other/pods/api-1", pod);
+    let token = json!({ "AccessorID": "a", "Description": "token created via login of api-1.other" });
+    cluster.servers.seed("/dc2/v1/acl/tokens", json!([token]));
+    cluster.servers.seed("/dc2/v1/acl/token/a", token);
+    cluster.apply(AclPolicy, "consul/settings", &GRANTED.replace("shop", "other"));
+    assert_eq!(cluster.settle(&mut job).await.last(), Some(&format!("PUT /v1/acl/role/{NAME}")));
+    cluster.servers.seed("/dc2/v1/acl/roles", json!([{ "Name": NAME }]));
+    assert_eq!(cluster.settle(&mut job).await, ["PUT /dc2/v1/acl/token/a"]);
+    assert_eq!(cluster.servers.row("/dc2/v1/acl/token/a")["Roles"], json!([{ "Name": NAME }]));
+}
+
+#[tokio::test]
 async fn foreign_policy_and_secret_are_never_overwritten() {
     let cluster = Cluster::new("{}");
     cluster.servers.seed(POLICY, json!({ "ID": "settings", "Name": "settings", "Rules": "theirs" }));

@@ -109,5 +109,5 @@ async fn owners(client: &Client, world: &World, resource: &Resource) -> Result<O
     let Some(datacenter) = datacenter else { return Ok(Owners::new()) };
     let mut connection = Connection::default();
     let servers = connection.servers(client, datacenter).await?;
-    Ok(OwnerLookup::default().owners(servers, BTreeSet::from([resource.target.as_str()])).await?)
+    Ok(OwnerLookup::default().owners(datacenter, servers, BTreeSet::from([resource.target.as_str()])).await?)
 }

@@ -78,7 +78,7 @@ impl Entries {
         self.cache.read(pass).await?;
         let restricted = world.resources_of(datacenter, ENTRY_KINDS).filter(|it| depends_on_owner(datacenter, it));
         let names = restricted.map(|resource| resource.target.as_str()).collect();
-        let owners = self.owners.owners(servers, names).await?;
+        let owners = self.owners.owners(datacenter, servers, names).await?;
         let mut plan = plan::plan(world, datacenter, &self.cache.entries, &owners);
 
         let is_deleted = self.attempts.delete(pass, &mut plan).await?;

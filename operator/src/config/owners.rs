@@ -5,12 +5,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use lictor_crds::datacenter::ConsulDatacenter;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::time::Instant;
 
 use super::judge::{Owner, Owners};
 use super::servers::{CallError, Servers};
+use super::world::reaches;
 use crate::catalog_sync::MARKER;
 
 /// The endpoint that lists and releases claims.
@@ -32,12 +34,16 @@ pub(crate) struct Claim {
 #[derive(Default)]
 pub(super) struct OwnerLookup {
     registered: BTreeMap<String, (Option<Owner>, Instant)>,
+    /// The last claims of each secondary datacenter, which stay in force while it is down.
+    remote: BTreeMap<String, Vec<Claim>>,
 }
 
 impl OwnerLookup {
-    /// Returns the owners of those lower-case `names` that have one.
+    /// Returns the owners of those lower-case `names` that have one. A primary's own claims come first, then those of
+    /// its secondaries.
     pub(super) async fn owners(
         &mut self,
+        datacenter: &ConsulDatacenter,
         servers: &dyn Servers,
         mut names: BTreeSet<&str>,
     ) -> Result<Owners, CallError> {
@@ -45,6 +51,17 @@ impl OwnerLookup {
         if !names.is_empty() {
             let claimed = claims(servers).await?.into_iter().filter(|claim| names.remove(claim.service.as_str()));
             owners.extend(claimed.map(|claim| (claim.service, Owner::Namespace(claim.namespace))));
+        }
+        for name in datacenter.spec.federation.secondaries.iter().map(|secondary| &secondary.datacenter) {
+            let known = self.remote.entry(name.clone()).or_default();
+            if !names.is_empty() && reaches(datacenter, name) {
+                match servers.get(CLAIMS, &[("dc", name)]).await {
+                    Ok(claims) => *known = claims,
+                    Err(error) => tracing::debug!(%error, secondary = name, "failed to list the service claims"),
+                }
+            }
+            let claimed = known.iter().filter(|claim| names.remove(claim.service.as_str()));
+            owners.extend(claimed.map(|claim| (claim.service.clone(), Owner::Namespace(claim.namespace.clone()))));
         }
         if !names.is_empty() {
             let services: BTreeMap<String, IgnoredAny> = servers.get("/v1/catalog/services", &[]).await?;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use kube::api::DynamicObject;
+use lictor_crds::datacenter::FederatedDatacenter;
 use lictor_crds::policy::Kind;
 use lictor_runtime::Clock;
 use lictor_runtime::transport::Boxed;
@@ -98,6 +99,16 @@ impl Cluster {
         let status = json!({ "bootstrapped": true, "serverCa": "PEM" });
         let datacenter = json!({ "metadata": { "namespace": "consul", "name": name }, "spec": spec, "status": status });
         self.world.datacenters.push(Arc::new(serde_json::from_value(datacenter).expect("a ConsulDatacenter")));
+    }
+
+    /// `dc1` as the primary of `dc2`, whose member namespace is `other`.
+    pub(crate) fn federated() -> Self {
+        let mut cluster = Self::new("federation: {secondaries: [{datacenter: dc2}]}");
+        let spec = "{federation: {primary: {datacenter: dc1, secretName: s}}, inject: {namespaces: [other]}}";
+        cluster.add_datacenter("dc2", yaml(spec));
+        let status = Arc::make_mut(&mut cluster.world.datacenters[0]).status.as_mut().expect("a status");
+        status.federation = vec![FederatedDatacenter { datacenter: "dc2".to_owned(), reachable: true }];
+        cluster
     }
 
     /// Creates a resource or replaces its spec, like `kubectl apply`.
@@ -203,6 +214,9 @@ impl Servers for FakeServers {
         query: Query<'a>,
     ) -> Boxed<'a, Result<Vec<u8>, CallError>> {
         let cas = query.iter().find(|(key, _)| *key == "cas").map(|(_, index)| index.parse().unwrap());
+        // Another datacenter's rows are seeded below its name.
+        let remote = query.iter().find(|(key, _)| *key == "dc").map(|(_, name)| format!("/{name}{path}"));
+        let path = remote.as_deref().unwrap_or(path);
         let mut state = self.state();
         let response = match method {
             _ if state.is_down => Err(CallError::Unavailable("down".to_owned())),

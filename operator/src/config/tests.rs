@@ -2,6 +2,7 @@
 
 mod catalog;
 mod entries;
+mod federation;
 mod translation;
 mod trust;
 

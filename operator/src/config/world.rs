@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kube::ResourceExt;
-use lictor_crds::datacenter::{ConsulDatacenter, Mode};
+use lictor_crds::datacenter::{ConsulDatacenter, Mode, Secondary};
 use lictor_crds::policy::{CONSUL_GROUP, Kind};
 
 use super::resource::{DATACENTER, Problem, Reason, Resource, split_id};
@@ -42,22 +42,41 @@ pub(crate) enum Tie {
 
 impl World {
     /// Selects the datacenter that the resource or its namespace names, else the only one that knows the namespace,
-    /// else the only one.
+    /// else the only one. A primary stands for its secondaries, which replicate what it stores.
     pub(crate) fn place(&self, resource: &Resource) -> Result<&Arc<ConsulDatacenter>, Problem> {
+        if self.datacenters.is_empty() {
+            return Err(Problem::new(Reason::NoDatacenter, "no ConsulDatacenter exists: create one"));
+        }
         let namespace = self.namespaces.get(&resource.namespace);
         let named = resource.datacenter.as_ref().or_else(|| namespace?.annotations.get(DATACENTER));
-        let matching = |matches: &dyn Fn(&ConsulDatacenter) -> bool| -> Vec<_> {
-            self.datacenters.iter().filter(|datacenter| matches(datacenter)).collect()
+        // The catalog is not replicated.
+        let is_local = resource.kind == Kind::Registration;
+        let stays = is_local && (named.is_some() || resource.consul_datacenter.is_some());
+        let matching = |matches: &dyn Fn(&ConsulDatacenter) -> bool| {
+            let mut found: Vec<&Arc<ConsulDatacenter>> = Vec::new();
+            for datacenter in self.datacenters.iter().filter(|datacenter| matches(datacenter)) {
+                let primary = self.datacenters.iter().find(|other| !stays && is_secondary_of(datacenter, other));
+                let datacenter = primary.unwrap_or(datacenter);
+                if !found.iter().any(|known| Arc::ptr_eq(known, datacenter)) {
+                    found.push(datacenter);
+                }
+            }
+            found
         };
-        let found = match (named, &resource.consul_datacenter, &self.datacenters[..]) {
-            (_, _, []) => return Err(Problem::new(Reason::NoDatacenter, "no ConsulDatacenter exists: create one")),
-            (Some(name), _, _) => matching(&|it| it.name_any() == *name || full_name(it) == *name),
-            (None, Some(name), _) => matching(&|it| it.spec.datacenter == *name),
-            (None, None, [only]) => return Ok(only),
-            (None, None, _) => matching(&|it| is_admin(it, &resource.namespace) || self.is_member(it, resource)),
+        let found = match (named, &resource.consul_datacenter) {
+            (Some(name), _) => matching(&|it| it.name_any() == *name || full_name(it) == *name),
+            (None, Some(name)) => matching(&|it| it.spec.datacenter == *name),
+            (None, None) => Some(matching(&|_| true))
+                .filter(|all| all.len() == 1)
+                .unwrap_or_else(|| matching(&|it| is_admin(it, &resource.namespace) || self.is_member(it, resource))),
         };
         if let [only] = found[..] {
-            return Ok(only);
+            let Some(primary) = only.spec.federation.primary.as_ref().filter(|_| !is_local) else { return Ok(only) };
+            let (secondary, primary) = (full_name(only), &primary.datacenter);
+            let message = format!(
+                "ConsulDatacenter {secondary} is a secondary: create this resource in the cluster of its primary, {primary}"
+            );
+            return Err(Problem::new(Reason::NoDatacenter, message));
         }
         let mut names: Vec<_> = self.datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
         names.sort();
@@ -66,11 +85,24 @@ impl World {
         Err(Problem::new(Reason::NoDatacenter, message))
     }
 
-    /// Whether the resource's namespace is a member of `datacenter`.
+    /// Whether the resource's namespace is a member of `datacenter`, or of one of its secondaries.
     pub(crate) fn is_member(&self, datacenter: &ConsulDatacenter, resource: &Resource) -> bool {
+        let namespace = &resource.namespace;
+        resource.kind.is_namespaced()
+            && (self.admits(datacenter, namespace) || !self.secondaries_with(datacenter, namespace).is_empty())
+    }
+
+    /// The names of the secondaries of `primary` in this cluster that `namespace` is a member of.
+    pub(crate) fn secondaries_with(&self, primary: &ConsulDatacenter, namespace: &str) -> Vec<&str> {
+        let secondaries =
+            self.datacenters.iter().filter(|it| is_secondary_of(it, primary) && self.admits(it, namespace));
+        secondaries.map(|secondary| secondary.spec.datacenter.as_str()).collect()
+    }
+
+    fn admits(&self, datacenter: &ConsulDatacenter, namespace: &str) -> bool {
         let none = BTreeMap::new();
-        let labels = self.namespaces.get(&resource.namespace).map_or(&none, |namespace| &namespace.labels);
-        resource.kind.is_namespaced() && datacenter.spec.inject.is_member(&resource.namespace, labels)
+        let labels = self.namespaces.get(namespace).map_or(&none, |namespace| &namespace.labels);
+        datacenter.spec.inject.is_member(namespace, labels)
     }
 
     /// Whether `datacenter` syncs this kind. By default it leaves consul-k8s' CRDs to consul-k8s.
@@ -124,6 +156,22 @@ pub(crate) fn is_admin(datacenter: &ConsulDatacenter, namespace: &str) -> bool {
 /// `namespace/name`.
 pub(crate) fn full_name(datacenter: &ConsulDatacenter) -> String {
     format!("{}/{}", datacenter.namespace().unwrap_or_default(), datacenter.name_any())
+}
+
+/// Whether the status of `primary` says that its secondary `name` responds. A request to one that does not would hold
+/// up the pass.
+pub(crate) fn reaches(primary: &ConsulDatacenter, name: &str) -> bool {
+    primary.status.iter().flat_map(|status| &status.federation).any(|it| it.datacenter == name && it.reachable)
+}
+
+/// Both must name each other: anyone who may create a ConsulDatacenter can claim a primary.
+fn is_secondary_of(secondary: &ConsulDatacenter, primary: &ConsulDatacenter) -> bool {
+    let is_listed = |listed: &Secondary| {
+        let namespace = listed.namespace.as_ref().or(primary.metadata.namespace.as_ref());
+        listed.datacenter == secondary.spec.datacenter && namespace == secondary.metadata.namespace.as_ref()
+    };
+    secondary.spec.federation.primary.as_ref().is_some_and(|named| named.datacenter == primary.spec.datacenter)
+        && primary.spec.federation.secondaries.iter().any(is_listed)
 }
 
 fn is_same(one: &ConsulDatacenter, other: &ConsulDatacenter) -> bool {

@@ -1,17 +1,22 @@
-//! Keeps the ACL objects behind `spec.acl.anonymousRead`, `spec.dns` and `spec.monitoring` in the servers' state.
+//! Keeps the ACL objects behind `spec.acl`, `spec.dns`, `spec.monitoring` and `spec.federation` in the servers' state.
 //!
-//! Each is read first and written only if it differs, so a snapshot restore or a manual change is repaired.
+//! Each is read first and written only if it differs, so a snapshot restore or a manual change is repaired. In a
+//! secondary datacenter the tokens are local, because replication deletes a global one that the primary lacks.
 
 use http::Method;
 use serde_json::{Value, json};
 
-use super::digest;
 use super::servers::Servers;
+use super::{Pass, digest, federation};
 use crate::server_client::CallError;
 
 const ANONYMOUS_TOKEN: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";
 /// The accessor of the DNS token. It is fixed, so that the token can be found without its secret.
 const DNS_ACCESSOR: &str = "6c696374-6f72-4000-8000-000000000053";
+/// The same in a secondary, which also holds the primary's DNS token.
+const SECONDARY_DNS_ACCESSOR: &str = "6c696374-6f72-4000-8001-000000000053";
+/// The accessor of the operator's token in a secondary.
+const MANAGEMENT_ACCESSOR: &str = "6c696374-6f72-4000-8001-000000000001";
 
 const ANONYMOUS_READ: Policy<'static> = Policy {
     name: "lictor-anonymous-read",
@@ -22,6 +27,13 @@ const DNS: Policy<'static> = Policy {
     rules: "node_prefix \"\" { policy = \"read\" }\nservice_prefix \"\" { policy = \"read\" }\n\
             query_prefix \"\" { policy = \"read\" }\n",
 };
+const REPLICATION: Policy<'static> = Policy {
+    name: "lictor-replication",
+    rules: "acl = \"write\"\nmesh = \"read\"\n\
+            service_prefix \"\" {\n  policy = \"read\"\n  intentions = \"read\"\n}\n",
+};
+/// Built into the servers.
+const MANAGEMENT: Policy<'static> = Policy { name: "global-management", rules: "" };
 
 struct Policy<'a> {
     name: &'a str,
@@ -30,13 +42,26 @@ struct Policy<'a> {
 
 /// The ACL API of the leader.
 pub(super) struct Acls<'a> {
-    pub servers: &'a Servers<'a>,
-    pub leader: i32,
+    servers: Servers<'a>,
+    leader: i32,
+    is_secondary: bool,
 }
 
-impl Acls<'_> {
+impl<'a> Acls<'a> {
+    /// `None` without a leader. A secondary uses its replication token, because only a global token can write a policy.
+    pub(super) fn of(pass: &'a Pass<'a>) -> Option<Self> {
+        let (servers, leader) = pass.leader()?;
+        let replication = federation::replication_token(pass);
+        let servers = servers.with_token(replication.as_ref().unwrap_or(&servers.access.token));
+        Some(Self { servers, leader, is_secondary: replication.is_some() })
+    }
+
     /// Attaches or detaches the read policy of the anonymous token. Its other policies stay.
     pub(super) async fn sync_anonymous_read(&self, is_wanted: bool) -> Result<(), CallError> {
+        // A secondary's anonymous token is a copy of the primary's.
+        if self.is_secondary {
+            return Ok(());
+        }
         if is_wanted {
             self.sync_policy(&ANONYMOUS_READ).await?;
         }
@@ -53,7 +78,19 @@ impl Acls<'_> {
 
     /// Creates the DNS token with `secret`, or revokes it if there is none.
     pub(super) async fn sync_dns_token(&self, secret: Option<&str>) -> Result<(), CallError> {
-        self.sync_token(DNS_ACCESSOR, "DNS queries to the servers", &DNS, secret).await
+        let accessor = if self.is_secondary { SECONDARY_DNS_ACCESSOR } else { DNS_ACCESSOR };
+        self.sync_token(accessor, "DNS queries to the servers", &DNS, secret).await
+    }
+
+    /// Creates the token with which a secondary replicates, or revokes it if there is no `secret`.
+    pub(super) async fn sync_replication_token(&self, secondary: &str, secret: Option<&str>) -> Result<(), CallError> {
+        let accessor = format!("6c696374-6f72-4002-8000-{:.12}", digest(&json!(secondary)));
+        self.sync_token(&accessor, &format!("Replication to {secondary}"), &REPLICATION, secret).await
+    }
+
+    /// Creates the operator's own token in a secondary, whose servers ignore `acl.tokens.initial_management`.
+    pub(super) async fn sync_management_token(&self, secret: &str) -> Result<(), CallError> {
+        self.sync_token(MANAGEMENT_ACCESSOR, "Management of this datacenter", &MANAGEMENT, Some(secret)).await
     }
 
     /// Creates the token that reads the servers' metrics, or removes it and its policy if there is no `secret`. Both
@@ -81,7 +118,7 @@ impl Acls<'_> {
         policy: &Policy<'_>,
         secret: Option<&str>,
     ) -> Result<(), CallError> {
-        if secret.is_some() {
+        if secret.is_some() && policy.name != MANAGEMENT.name {
             self.sync_policy(policy).await?;
         }
         let path = format!("/v1/acl/token/{accessor}");
@@ -97,6 +134,7 @@ impl Acls<'_> {
             "SecretID": secret,
             "Description": format!("{purpose}; managed by the Lictor operator"),
             "Policies": [{ "Name": policy.name }],
+            "Local": self.is_secondary,
         });
         self.put("/v1/acl/token", token).await
     }

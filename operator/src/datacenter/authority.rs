@@ -72,6 +72,8 @@ pub(super) struct Progress {
     pub is_served: bool,
     /// The pods that trust only the old CA, if they were just counted.
     pub stale_pods: Option<i32>,
+    /// Every secondary datacenter has loaded the new CA.
+    pub is_federated: bool,
 }
 
 impl Origin {
@@ -188,7 +190,7 @@ impl Authority {
         match self.record.phase {
             TlsPhase::TrustBoth if progress.is_published && all_accept_next => self.record.phase = TlsPhase::IssueNew,
             TlsPhase::IssueNew if progress.is_served => self.record.phase = TlsPhase::DropOld,
-            TlsPhase::DropOld if is_none_stale => {
+            TlsPhase::DropOld if is_none_stale && progress.is_federated => {
                 if let Some(next) = self.next.take() {
                     self.current = next;
                 }

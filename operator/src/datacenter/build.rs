@@ -7,6 +7,7 @@ mod pod_template;
 mod policies;
 mod recovery_job;
 mod stateful_set;
+mod wan;
 
 use std::collections::BTreeMap;
 
@@ -74,7 +75,8 @@ pub(super) fn check(
 ) -> Result<Vec<String>, ValidationError> {
     stateful_set::template(datacenter, settings, String::new())?;
     let Some(extra) = &datacenter.spec.servers.extra_config else { return Ok(Vec::new()) };
-    extra_config::check(extra, &config::settings(datacenter)).map_err(ValidationError::InvalidConfig)
+    let is_federated = datacenter.spec.federation.is_enabled() || wan::has_config(datacenter);
+    extra_config::check(extra, &config::settings(datacenter), is_federated).map_err(ValidationError::InvalidConfig)
 }
 
 /// Builds every object of `datacenter`.
@@ -86,11 +88,12 @@ pub(super) fn build(
     size: Size,
 ) -> Result<Desired, ValidationError> {
     let names = Names::of(datacenter);
-    let retained_secrets = vec![
+    let mut retained_secrets = vec![
         retained_secret(datacenter, names.server_ca(), &keys.server_ca, &found.keys.server_ca),
         retained_secret(datacenter, names.seal_key(), &keys.seal_key, &found.keys.seal_key),
         retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &found.keys.bootstrap_token),
     ];
+    retained_secrets.extend(wan::secret(datacenter, &keys.federation, &found.keys.wan_state));
     let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
     let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
     server_tls.annotations_mut().extend(annotations);
@@ -101,7 +104,7 @@ pub(super) fn build(
         Object::of(&config::server(datacenter, size.servers)),
         Object::of(&config::login(datacenter)),
         Object::of(&policies::disruption_budget(datacenter)),
-        Object::of(&policies::network_policy(datacenter)),
+        Object::of(&wan::admit_peers(datacenter, &keys.federation, policies::network_policy(datacenter))),
     ];
     if let Some(token) = &keys.dns_token {
         let configuration = json!({ "acl": { "tokens": { "dns": token } } }).to_string();
@@ -110,7 +113,7 @@ pub(super) fn build(
     }
     let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys))?;
     let stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, found.stateful_set.as_ref());
-    let services = network::services(datacenter);
+    let services = [network::services(datacenter), wan::services(datacenter, size.servers)].concat();
     Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
 }
 

@@ -13,7 +13,7 @@ use super::conditions::Row;
 use super::keys::KeysError;
 use super::servers::Servers;
 use super::status::Outcome;
-use super::{ApiError, Error, Pass, apply, certificate, whole_second};
+use super::{ApiError, Error, Pass, apply, certificate, federation, whole_second};
 use crate::names::INJECTED_LABEL;
 use crate::server_client::Access;
 
@@ -35,6 +35,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Optio
     let given = certificate::given_ca(pass.datacenter, &pass.found.keys, pass.now);
     let unusable = given.as_ref().err().map(|why| Row::new("TLSReady", false, "CaUnusable", why));
     let mut stale_pods = outcome.status.tls.as_ref().map_or(0, |tls| tls.stale_pods);
+    let mut lagging = Vec::new();
     let authority = match (stored, given) {
         (None, Ok(given)) => Authority::create(spec, given, pass.now).map_err(in_secret)?,
         (None, Err(why)) => {
@@ -44,7 +45,11 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Optio
         }
         (Some(mut authority), given) => {
             if let Some(next) = authority.next() {
+                if authority.record.phase == TlsPhase::DropOld {
+                    lagging = federation::lagging_secondaries(pass, next).await;
+                }
                 let progress = progress(pass, outcome, next, authority.record.phase).await?;
+                let progress = Progress { is_federated: lagging.is_empty(), ..progress };
                 stale_pods = progress.stale_pods.unwrap_or(stale_pods);
                 authority.advance(progress);
             } else if let Ok(given) = given {
@@ -56,7 +61,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Optio
     let not_after = authority.issuing().0.not_after().map_err(in_secret)?;
     let status =
         TlsStatus { phase: authority.record.phase, ca_not_after: whole_second(not_after).to_string(), stale_pods };
-    outcome.rows.push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING)));
+    outcome.rows.push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging)));
     outcome.status.tls = Some(status);
     outcome.status.server_ca = Some(authority.bundle().trim().to_owned());
     Ok(Some(authority))
@@ -86,14 +91,14 @@ async fn progress(pass: &Pass<'_>, outcome: &Outcome, next: &Ca, phase: TlsPhase
         stale_pods = Some(count_stale_pods(pass, next).await?);
         pass.context.memory.with(pass.datacenter, |notes| notes.stale_pods_counted_at = Some(pass.now));
     }
-    let is_served = phase == TlsPhase::IssueNew && is_served(pass, next).await;
-    Ok(Progress { is_published, is_rolled_out: outcome.is_rolled_out(), is_served, stale_pods })
+    let is_served = phase == TlsPhase::IssueNew && is_served(pass, &next.certificate).await;
+    Ok(Progress { is_published, is_rolled_out: outcome.is_rolled_out(), is_served, stale_pods, is_federated: false })
 }
 
-/// Whether every server completes a request from a client that trusts only `ca`.
-async fn is_served(pass: &Pass<'_>, ca: &Ca) -> bool {
+/// Whether every server completes a request from a client that trusts only `ca_pem`.
+pub(super) async fn is_served(pass: &Pass<'_>, ca_pem: &str) -> bool {
     let Some(Servers { api, names, access }) = &pass.servers else { return false };
-    let access = Access { ca_pem: ca.certificate.clone(), ..access.clone() };
+    let access = Access { ca_pem: ca_pem.to_owned(), ..access.clone() };
     let servers = Servers { api: *api, names: names.clone(), access };
     let responses = join_all((0..pass.size).map(|ordinal| servers.get(ordinal, "/v1/status/leader"))).await;
     responses.iter().all(Result::is_ok)
@@ -126,11 +131,14 @@ async fn count_stale_pods(pass: &Pass<'_>, ca: &Ca) -> Result<i32, ApiError> {
     }
 }
 
-fn condition(TlsStatus { phase, ca_not_after, stale_pods }: &TlsStatus, is_expiring: bool) -> Row {
-    let restart = match stale_pods {
+fn condition(TlsStatus { phase, ca_not_after, stale_pods }: &TlsStatus, is_expiring: bool, lagging: &[String]) -> Row {
+    let mut restart = match stale_pods {
         0 => String::new(),
         count => format!("; {count} injected pods trust only the old CA and need a restart"),
     };
+    if !lagging.is_empty() {
+        restart = format!("{restart}; waiting for {} to load the new federation Secret", lagging.join(", "));
+    }
     let (reason, message) = match phase {
         TlsPhase::Stable if is_expiring => {
             ("CaExpiring", format!("the server CA expires at {ca_not_after}: rotate it"))

@@ -23,7 +23,7 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const RENEW_AT_PERCENT: u32 = 60;
 /// Annotation with a digest of the CA, names and lifetime that the certificate was issued for.
 const ISSUED_FOR: &str = "lictor.dev/issued-for";
-const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
+pub(super) const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// The content of the Secret `NAME-server-tls`.
 #[derive(Clone, PartialEq, Eq)]
@@ -167,7 +167,13 @@ fn issued(
 }
 
 /// Checks that a server would accept a peer with this certificate.
-fn verify(datacenter: &ConsulDatacenter, ca: &str, chain: &str, key: &str, now: SystemTime) -> Result<(), String> {
+pub(super) fn verify(
+    datacenter: &ConsulDatacenter,
+    ca: &str,
+    chain: &str,
+    key: &str,
+    now: SystemTime,
+) -> Result<(), String> {
     let verified = || -> Result<_, Box<dyn std::error::Error>> {
         let trust = RpcTrust::new(Roots::from_pem(ca)?, &datacenter.spec.datacenter, DNS_DOMAIN)?;
         let now = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH)?);

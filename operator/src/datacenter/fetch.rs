@@ -40,6 +40,9 @@ pub(super) struct FoundKeys {
     /// The Secret that cert-manager fills.
     pub issued: Option<FoundSecret>,
     pub gossip: Option<FoundSecret>,
+    pub wan_state: Option<FoundSecret>,
+    /// The Secret that `spec.federation.primary.secretName` names.
+    pub federation: Option<FoundSecret>,
 }
 
 /// A Secret's data, by key.
@@ -72,6 +75,7 @@ impl Observed {
 pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Result<Observed, ApiError> {
     let names = Names::of(datacenter);
     let secrets = Api::<Secret>::namespaced(client.clone(), &names.namespace);
+    let primary = datacenter.spec.federation.primary.as_ref();
     let keys = FoundKeys {
         server_ca: secret(&secrets, Some(names.server_ca())).await?,
         server_tls: secret(&secrets, Some(names.server_tls())).await?,
@@ -81,6 +85,8 @@ pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Res
         own_ca: secret(&secrets, datacenter.spec.tls.ca_secret_name.clone()).await?,
         issued: secret(&secrets, datacenter.spec.tls.issuer_ref.as_ref().map(|_| names.issued())).await?,
         gossip: secret(&secrets, Some(names.gossip())).await?,
+        wan_state: secret(&secrets, Some(names.wan_state())).await?,
+        federation: secret(&secrets, primary.map(|primary| primary.secret_name.clone())).await?,
     };
     let stateful_set = Api::<StatefulSet>::namespaced(client.clone(), &names.namespace)
         .get_opt(&names.server())

@@ -17,7 +17,7 @@ use super::conditions::Row;
 use super::keys::{self, text};
 use super::servers::Servers;
 use super::status::Outcome;
-use super::{ApiError, Pass, apply, whole_second};
+use super::{ApiError, Pass, apply, federation, whole_second};
 use crate::server_client::CallError;
 
 const KEYRING: &str = "/v1/operator/keyring";
@@ -61,10 +61,16 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) 
         && is_calm
         && pass.observation.all_vote()
     {
-        match rotate(servers, leader, key).await {
+        let rotated = match federation::gossip_blocker(pass, servers, leader).await {
+            Some(why) => Err(why),
+            None => rotate(servers, leader, key)
+                .await
+                .map_err(|error| format!("not every member has completed the step: {error}")),
+        };
+        match rotated {
             Ok(GossipPhase::Stable) => (state.key, state.rotated_at) = (None, Some(whole_second(pass.now).to_string())),
             Ok(reached) => (phase, message) = (reached, format!("the gossip key rotation is in phase {reached:?}")),
-            Err(error) => message = format!("not every member has completed the step: {error}"),
+            Err(why) => message = why,
         }
     }
     if state != stored {

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::authority::Authority;
 use super::certificate::{self, Certificate};
+use super::federation;
 use super::fetch::{FoundKeys, FoundSecret, SecretData};
 use crate::names::Names;
 use crate::server_client::Access;
@@ -33,6 +34,8 @@ pub(super) struct Keys {
     pub dns_token: Option<String>,
     /// How often a CA rotation has needed a restart of the servers.
     pub restarts: u32,
+    /// Filled in by [`federation::prepare`].
+    pub federation: federation::State,
 }
 
 /// Keys or certificates could not be loaded or generated.
@@ -94,7 +97,15 @@ pub(super) fn complete(
         found.dns_token.as_ref().and_then(|secret| text(&secret.data, "token")).unwrap_or_else(|| random.uuid())
     });
     let (server_ca, restarts) = ((!is_stored).then(|| authority.data()), authority.record.restarts);
-    Ok(Keys { server_ca, seal_key, bootstrap_token, server_tls, dns_token, restarts })
+    Ok(Keys {
+        server_ca,
+        seal_key,
+        bootstrap_token,
+        server_tls,
+        dns_token,
+        restarts,
+        federation: federation::State::default(),
+    })
 }
 
 /// A new 256-bit key, in base64.

@@ -152,8 +152,8 @@ fn template<T: serde::de::DeserializeOwned>(yaml: &str, names: &Names) -> T {
 
 /// Creates or revokes the token. Without a leader, a later reconcile does.
 async fn sync_token(pass: &Pass<'_>, secret: Option<&str>) -> Result<(), Problem> {
-    let Some((servers, leader)) = pass.leader() else { return Ok(()) };
-    let synced = Acls { servers, leader }.sync_metrics_token(&pass.datacenter.spec.datacenter, secret).await;
+    let Some(acls) = Acls::of(pass) else { return Ok(()) };
+    let synced = acls.sync_metrics_token(&pass.datacenter.spec.datacenter, secret).await;
     synced.map_err(|error| {
         Problem("MonitoringFailed", format!("failed to sync the metrics token: {}", error_chain::format(&error)))
     })

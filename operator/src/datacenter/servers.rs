@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use http::Method;
+use lictor_types::token::ANONYMOUS_SECRET;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -47,7 +48,29 @@ pub(super) struct Peer {
     pub voter: bool,
 }
 
-impl Servers<'_> {
+impl<'a> Servers<'a> {
+    /// The same servers, for requests with another token.
+    pub(super) fn with_token(&self, token: &str) -> Servers<'a> {
+        let access = Access { ca_pem: self.access.ca_pem.clone(), token: token.to_owned() };
+        Servers { api: self.api, names: self.names.clone(), access }
+    }
+
+    /// The same servers, for requests that need no token.
+    pub(super) fn anonymous(&self) -> Servers<'a> {
+        self.with_token(ANONYMOUS_SECRET)
+    }
+
+    /// Sends a request without a body to one server.
+    pub(super) async fn query(
+        &self,
+        ordinal: i32,
+        method: Method,
+        path: &str,
+        query: &[(&str, &str)],
+    ) -> Result<Value, CallError> {
+        self.api.send(&self.names, &self.access, Call { ordinal, method, path, query, body: Value::Null }).await
+    }
+
     /// Sends a GET request to one server.
     pub(super) async fn get(&self, ordinal: i32, path: &str) -> Result<Value, CallError> {
         self.send(ordinal, Method::GET, path, Value::Null).await

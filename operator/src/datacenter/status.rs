@@ -23,8 +23,8 @@ const STATUS_MANAGER: &str = "lictor-operator-status";
 const FIRST_FIELDS: &str =
     "observedGeneration replicas readyReplicas selector bootstrapped leader quorum members serverCa conditions";
 /// The conditions whose every change of reason is an Event. A scale-in publishes its steps itself.
-const OPERATIONS: [&str; 5] =
-    ["ScaleOperationComplete", "RolloutComplete", "TLSReady", "GossipConverged", "Hibernated"];
+const OPERATIONS: [&str; 6] =
+    ["ScaleOperationComplete", "Federated", "RolloutComplete", "TLSReady", "GossipConverged", "Hibernated"];
 /// The reasons of conditions that a user should act on.
 const WARNINGS: &str =
     "PassFailed UpdateRefused AclSyncFailed GrowthRefused AliasTaken Halted ScaleInBlocked CaUnusable CaExpiring";
@@ -144,6 +144,9 @@ pub(super) async fn report(
         match (type_.as_str(), status.as_str()) {
             ("Ready", "True") => context.events.normal(&regarding, "Ready", message).await,
             ("QuorumHealthy", "False") => context.events.warning(&regarding, "QuorumLost", message).await,
+            ("Federated", "False") if before.is_some_and(|before| before.status == "True") => {
+                context.events.warning(&regarding, reason, message).await
+            }
             ("Stalled", "True") => context.events.warning(&regarding, reason, message).await,
             _ if WARNINGS.split(' ').any(|it| it == reason) => {
                 context.events.warning(&regarding, reason, message).await

@@ -4,6 +4,7 @@ mod access;
 mod crashes;
 mod customization;
 mod fake_servers;
+mod federation;
 mod members;
 mod monitoring;
 mod platforms;

@@ -14,6 +14,7 @@ use crate::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metad
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/lictor/config";
 pub(super) const SECRET_CONFIG_DIRECTORY: &str = "/etc/lictor/secret-config";
 pub(super) const DNS_CONFIG_DIRECTORY: &str = "/etc/lictor/dns-config";
+pub(super) const WAN_CONFIG_DIRECTORY: &str = "/etc/lictor/wan-config";
 pub(super) const LOGIN_DIRECTORY: &str = "/etc/lictor/login";
 pub(super) const TLS_DIRECTORY: &str = "/etc/lictor/tls";
 pub(super) const SEAL_DIRECTORY: &str = "/etc/lictor/seal";
@@ -43,12 +44,14 @@ pub(super) fn server(datacenter: &ConsulDatacenter, servers: i32) -> ConfigMap {
 /// A digest of everything that a server reads only at startup. It is part of the pod template, so a change starts a
 /// rolling update. It omits the list of servers: a member of a cluster learns that from Raft.
 pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys) -> String {
-    crate::datacenter::digest(&json!([
+    let mut parts = vec![
         settings(datacenter),
-        datacenter.spec.servers.extra_config,
-        keys.dns_token,
-        keys.restarts
-    ]))
+        json!(datacenter.spec.servers.extra_config),
+        json!(keys.dns_token),
+        json!(keys.restarts),
+    ];
+    parts.extend(keys.federation.restart_key());
+    crate::datacenter::digest(&parts.into())
 }
 
 /// The configuration that all servers share.
@@ -76,6 +79,9 @@ pub(super) fn settings(datacenter: &ConsulDatacenter) -> Value {
     // Without this key, intentions default to the ACL policy.
     if (spec.acl.default_policy, spec.acl.default_intention) != (Decision::Deny, Decision::Deny) {
         settings["default_intention_policy"] = json!(spec.acl.default_intention);
+    }
+    if let Some(primary) = &spec.federation.primary {
+        settings["primary_datacenter"] = json!(primary.datacenter);
     }
     if spec.expose.http {
         settings["addresses"]["http"] = json!(any);

@@ -15,9 +15,15 @@ const RESERVED: &str = "\
     tls.defaults.ca_file tls.defaults.ca_path tls.defaults.cert_file tls.defaults.key_file \
     tls.defaults.verify_incoming tls.https.cert_file tls.https.key_file tls.https.verify_incoming";
 
+/// The same, only for a datacenter that uses `spec.federation`.
+const RESERVED_IF_FEDERATED: &str = "\
+    primary_datacenter acl_datacenter retry_join_wan start_join_wan retry_interval_wan advertise_addr_wan \
+    acl.tokens.replication acl_replication_token";
+
 /// Validates `extra` together with the operator's `settings`. Returns a warning for each key that has no effect.
-pub(super) fn check(extra: &str, settings: &Value) -> Result<Vec<String>, String> {
-    if let Some(key) = reserved_key(&hcl::parse(extra)?, "") {
+pub(super) fn check(extra: &str, settings: &Value, is_federated: bool) -> Result<Vec<String>, String> {
+    let reserved = format!("{RESERVED} {}", if is_federated { RESERVED_IF_FEDERATED } else { "" });
+    if let Some(key) = reserved_key(&hcl::parse(extra)?, "", &reserved) {
         return Err(format!("{key} is set by the operator"));
     }
     let flags = Flags {
@@ -33,12 +39,12 @@ pub(super) fn check(extra: &str, settings: &Value) -> Result<Vec<String>, String
 }
 
 /// HCL turns a repeated block into a list, and keys are case-insensitive.
-fn reserved_key(value: &Value, path: &str) -> Option<String> {
+fn reserved_key(value: &Value, path: &str, reserved: &str) -> Option<String> {
     match value {
-        _ if RESERVED.split_whitespace().any(|key| key == path) => Some(path.to_owned()),
-        Value::Array(blocks) => blocks.iter().find_map(|block| reserved_key(block, path)),
+        _ if reserved.split_whitespace().any(|key| key == path) => Some(path.to_owned()),
+        Value::Array(blocks) => blocks.iter().find_map(|block| reserved_key(block, path, reserved)),
         Value::Object(keys) => keys.iter().find_map(|(key, value)| {
-            reserved_key(value, format!("{path}.{}", key.to_ascii_lowercase()).trim_start_matches('.'))
+            reserved_key(value, format!("{path}.{}", key.to_ascii_lowercase()).trim_start_matches('.'), reserved)
         }),
         _ => None,
     }

@@ -86,6 +86,6 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
     }
 }
 
-fn matching(labels: BTreeMap<String, String>) -> LabelSelector {
+pub(super) fn matching(labels: BTreeMap<String, String>) -> LabelSelector {
     LabelSelector { match_labels: Some(labels), ..LabelSelector::default() }
 }

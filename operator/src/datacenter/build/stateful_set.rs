@@ -21,12 +21,12 @@ use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy}
 
 use super::config::{
     CONFIG_DIRECTORY, DATA_DIRECTORY, DNS_CONFIG_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY, SECRET_CONFIG_DIRECTORY,
-    TLS_DIRECTORY,
+    TLS_DIRECTORY, WAN_CONFIG_DIRECTORY,
 };
 use crate::cluster;
 use crate::container::{BINARY, USER_ID, confined, field, port};
 use crate::datacenter::validate::ValidationError;
-use crate::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
+use crate::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, SERVERS_MAX, owned_metadata};
 use crate::settings::OperatorSettings;
 
 /// File mode of mounted Secrets: readable only by the owner and the servers' group.
@@ -208,6 +208,10 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
         let udp = ContainerPort { protocol: Some("UDP".to_owned()), ..port("dns-udp", DNS_PORT) };
         container.ports.get_or_insert_default().extend([port("dns-tcp", DNS_PORT), udp]);
     }
+    if super::wan::has_config(datacenter) {
+        container.args.get_or_insert_default().push(format!("-config-file={WAN_CONFIG_DIRECTORY}/$(POD_NAME).json"));
+        container.volume_mounts.get_or_insert_default().push(mount("wan-config", WAN_CONFIG_DIRECTORY, true));
+    }
     container
 }
 
@@ -261,6 +265,11 @@ fn volumes(datacenter: &ConsulDatacenter, names: &Names) -> Vec<Volume> {
         secret("seal", names.seal_key(), &["seal.key"]),
     ];
     volumes.extend(datacenter.spec.dns.enabled.then(|| secret("dns-config", names.dns_token(), &["dns.json"])));
+    if super::wan::has_config(datacenter) {
+        // Not the state itself, which holds CA keys.
+        let files: Vec<_> = (0..SERVERS_MAX).map(|ordinal| names.wan_config(ordinal)).collect();
+        volumes.push(secret("wan-config", names.wan_state(), &files.iter().map(String::as_str).collect::<Vec<_>>()));
+    }
     volumes
 }
 

@@ -57,6 +57,8 @@ pub(super) struct State {
     chain: Option<KeyedChain>,
     /// Tokens and policies, by the path that reads them.
     pub acl: BTreeMap<String, Value>,
+    /// Responses about other datacenters, by `PATH?QUERY`. Any other request with `dc` fails.
+    pub remote: BTreeMap<String, Value>,
     /// Requests that changed something, in order.
     pub writes: Vec<String>,
 }
@@ -174,7 +176,13 @@ impl State {
         if method != http::Method::GET {
             self.writes.push(format!("{method} {path}"));
         }
+        let pairs: Vec<_> = query.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        if let Some(response) = self.remote.get(&format!("{path}?{}", pairs.join("&"))) {
+            return Ok(response.clone());
+        }
         match (method.as_str(), path) {
+            _ if query.iter().any(|(key, _)| *key == "dc") => return Err((500, "No path to datacenter")),
+            ("GET", "/v1/catalog/datacenters" | "/v1/agent/members") => return Ok(json!([])),
             ("GET", "/v1/status/leader") => return Ok(json!(self.leader.as_ref().map(address).unwrap_or_default())),
             ("GET", "/v1/status/peers") => {
                 let has_data = self.voters.get(&ordinal.into()) == self.running.get(&ordinal.into());
@@ -203,7 +211,9 @@ impl State {
                 self.elect();
                 assert!(self.leader.is_some(), "the removal lost the quorum");
             }
-            ("PUT", _) if path.starts_with("/v1/agent/force-leave/") => {}
+            ("PUT", _) if path.starts_with("/v1/agent/force-leave/") || path.starts_with("/v1/agent/join/") => {}
+            ("PUT", _) if path.starts_with("/v1/kv/") => drop(self.remote.insert(format!("{path}?raw="), body)),
+            ("GET", _) if path.starts_with("/v1/kv/") => return Err((404, "")),
             (method, "/v1/operator/keyring") => {
                 return Ok(self.keyring(method, body["Key"].as_str().unwrap_or_default()));
             }
@@ -229,7 +239,7 @@ impl State {
 
 impl ServerApi for FakeServers {
     fn send<'a>(&'a self, _: &'a Names, access: &'a Access, call: Call<'a>) -> Boxed<'a, Result<Value, CallError>> {
-        assert_eq!(access.token.len(), 36);
+        assert!(access.token.len() == 36 || access.token == "anonymous");
         let mut state = self.state();
         if call.path == "/v1/operator/raft/peer" {
             assert!(!self.is_endpoint(state.voter(call.query)), "a server is removed while it gets requests");
