@@ -533,11 +533,6 @@ impl Datacenter for ServerDatacenter {
         self.rules(credential).ok()?;
         Some(StateVersion { version, last_contact: self.consensus.last_contact() })
     }
-
-    fn removals(&self) -> u64 {
-        // It changes with every write, which includes every deregistration.
-        self.acknowledged.load(Ordering::Acquire)
-    }
 }
 
 /// Extracts the outcome from the response to a write.

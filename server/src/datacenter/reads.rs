@@ -80,6 +80,9 @@ impl ServerDatacenter {
     ) -> Result<Read, ApiError> {
         self.admission.read()?;
         self.options.admit_query(&query)?;
+        if freshness.consistency == Consistency::Stale {
+            self.refuse_outdated(&query)?;
+        }
         // Boxed, like everything that completes before the query blocks, to keep the waiting future small.
         Box::pin(self.barrier(freshness.consistency)).await?;
         if grows_with_the_state(&query) {

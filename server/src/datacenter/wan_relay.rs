@@ -8,11 +8,13 @@
 //! - Requests use only a route whose last probe reached the leader, so a leaderless datacenter sends only probes.
 //! - A write has one request id and one deadline on all paths, and no home server accepts it after that deadline.
 //! - While a route works, this server's own state serves no read, and never suffices to authorize a token.
+//!   Afterwards it serves no query that the relay has answered with newer data, until it has caught up.
 //! - Only the requests of this datacenter's agents are relayed: never Raft, a leader task's write, or a request that
 //!   another server forwarded or relayed.
 
 mod envelope;
 pub(crate) mod monitor;
+mod outdated;
 mod transit;
 
 use std::sync::atomic::Ordering;
@@ -25,7 +27,7 @@ use lictor_runtime::metrics::{Counter, Metrics};
 use lictor_types::error::ErrorKind;
 use lictor_types::keyring::KeyringOperation;
 use lictor_types::rpc::{Operation, ReadRequest, Report, RequestBody, Response};
-use lictor_types::{ApiError, Consistency, Credential, Read, RequestId, Requirement, Resource};
+use lictor_types::{ApiError, Consistency, Credential, Query, Read, RequestId, Requirement, Resource};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -33,6 +35,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::{ServerDatacenter, needs_leader};
 use crate::wan::Neighbor;
 use envelope::{Call, Reply, Time};
+use outdated::{Fingerprint, OutdatedQueries};
 
 /// Concurrent relayed blocking queries. With [`REQUESTS_MAX`], it leaves streams of the connection free for probes.
 const BLOCKING_MAX: usize = 3_072;
@@ -48,6 +51,7 @@ pub(crate) struct WanRelay {
     /// The origin and the id of the clock in which this server receives deadlines.
     started: Instant,
     clock_id: OnceLock<RequestId>,
+    outdated: OutdatedQueries,
     blocking: BlockingLimit,
     requests: Semaphore,
     relayed: Counter,
@@ -89,6 +93,7 @@ impl WanRelay {
             path: watch::Sender::new(Path::Direct),
             started: Instant::now(),
             clock_id: OnceLock::new(),
+            outdated: OutdatedQueries::default(),
             blocking: BlockingLimit::new(BLOCKING_MAX, exceeded),
             requests: Semaphore::new(REQUESTS_MAX),
             relayed: metrics.counter("rpc.relay.requests", &[]),
@@ -146,6 +151,12 @@ impl ServerDatacenter {
             }
         }
         Box::pin(self.relay_request(credential, *body, begun, is_direct)).await.and_then(unpack)
+    }
+
+    /// Fails if the relay has returned a newer result for `query` than this server's state holds.
+    pub(super) fn refuse_outdated(&self, query: &Query) -> Result<(), ApiError> {
+        let is_outdated = self.wan_relay.outdated.contains(query, || self.published.look(|store| store.index()));
+        if is_outdated { Err(ApiError::no_leader()) } else { Ok(()) }
     }
 
     /// Serves the request of one of this datacenter's client agents.
@@ -248,20 +259,23 @@ impl ServerDatacenter {
         mut body: RequestBody,
         deadline: Instant,
     ) -> Result<Response, ApiError> {
-        // The home server may lag behind this one or behind the previous route's. Its barrier costs little beside the
-        // WAN, and includes every acknowledged write.
-        if let RequestBody::Read(read) = &mut body
-            && read.freshness.consistency == Consistency::Stale
-        {
-            (read.freshness.consistency, read.at_least) = (Consistency::Default, None);
+        let mut query = None;
+        if let RequestBody::Read(read) = &mut body {
+            query = Some(Fingerprint::of(&read.query));
+            // The home server may lag behind this one or behind the previous route's. Its barrier costs little beside
+            // the WAN, and includes every acknowledged write.
+            if read.freshness.consistency == Consistency::Stale {
+                (read.freshness.consistency, read.at_least) = (Consistency::Default, None);
+            }
         }
         let response = self.send_home(route, credential, body, deadline).await?;
         if !matches!(&response, Response::Refused(error) if error.may_retry()) {
             self.wan_relay.relayed.increment();
             lictor_rpc::relay::mark(Arc::clone(&route.neighbor.name));
         }
-        if let Response::Read(read) = &response {
-            // After the partition, stale reads here wait for this index instead of going backwards.
+        if let (Response::Read(read), Some(query)) = (&response, query) {
+            self.wan_relay.outdated.record(query, read.index, self.published.look(|store| store.index()));
+            // After the relay, stale reads here wait for this index, and the DNS cache stays off until then.
             self.acknowledged.fetch_max(read.index.0, Ordering::AcqRel);
         }
         match response {
