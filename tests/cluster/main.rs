@@ -35,6 +35,7 @@ mod programs;
 mod proxies;
 mod recovery;
 mod refusals;
+mod relay;
 mod scaling;
 mod snapshot;
 mod sync_error;

@@ -26,6 +26,7 @@ mod network;
 mod reach;
 mod read_your_writes;
 mod regressions;
+mod relay;
 mod servers;
 mod slow_machines;
 mod state_hash;

@@ -247,6 +247,17 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// A transport that dials from this host with another identity, and accepts nothing.
+    pub(crate) fn dialer(&self, identity: PeerIdentity) -> SharedTransport {
+        Arc::new(Wire {
+            network: self.network.clone(),
+            address: self.address.as_str().into(),
+            identity,
+            alive: Arc::clone(&self.alive),
+            incoming: tokio::sync::Mutex::new(mpsc::channel(1).1),
+        })
+    }
+
     /// Kills the host. Peers see resets or, if `silent`, nothing until it restarts.
     pub(crate) fn kill(&self, silent: bool) {
         self.alive.store(false, Ordering::Relaxed);

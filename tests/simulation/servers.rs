@@ -120,6 +120,7 @@ pub(crate) struct ServerHandle {
 /// The servers. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Servers {
+    datacenter: &'static str,
     machines: Arc<Mutex<Vec<Machine>>>,
     network: Network,
     shape: Shape,
@@ -138,6 +139,7 @@ impl Servers {
         };
         let machines = (0..=shape.servers).map(|_| machine()).collect();
         Self {
+            datacenter: "dc1",
             machines: Arc::new(Mutex::new(machines)),
             network,
             shape,
@@ -146,6 +148,15 @@ impl Servers {
             tasks,
             trace,
         }
+    }
+
+    /// Makes these the servers of another datacenter than dc1.
+    pub(crate) fn in_datacenter(self, datacenter: &'static str) -> Self {
+        Self { datacenter, ..self }
+    }
+
+    pub(crate) fn address(&self, server: usize) -> String {
+        if self.datacenter == "dc1" { address(server) } else { format!("{}-{}", self.datacenter, address(server)) }
     }
 
     /// Starts a server from its disk, unless it is running.
@@ -162,7 +173,8 @@ impl Servers {
         let rng: Arc<dyn Rng> = Arc::new(SeededRng::new(self.rng.next_u64()));
         let directory = DataDirectory::open(Arc::new(disk), Path::new("/data"), &*rng);
         let directory = directory.map_err(|error| format!("server {server} does not start again: {error}"))?;
-        let host = self.network.host(&address(server), PeerIdentity::Server);
+        let host = self.network.host(&self.address(server), PeerIdentity::Server);
+        let wan = host.dialer(PeerIdentity::ServerElsewhere { datacenter: self.datacenter.into() });
         let deps = CoreDeps {
             clock: Arc::new(clock),
             rng,
@@ -170,7 +182,7 @@ impl Servers {
             seal: Arc::clone(&self.seal),
             logins: LoginMethods::default(),
             pools: lictor_agent_core::serf::Pools::none(),
-            dial_elsewhere: Box::new(|_| None),
+            dial_elsewhere: Box::new(move |_| Some(Arc::clone(&wan))),
             trust: None,
             directory: Arc::new(directory),
         };
@@ -189,13 +201,13 @@ impl Servers {
     fn settings(&self, server: usize, id: String) -> CoreSettings {
         let name: lictor_types::NodeName = format!("server-{server}").parse().expect("a legal name");
         CoreSettings {
-            own: ServerAddress { id: id.clone(), name: name.clone(), address: address(server) },
+            own: ServerAddress { id: id.clone(), name: name.clone(), address: self.address(server) },
             member: Member {
                 name,
                 id,
                 address: format!("10.0.0.{}", server + 1),
                 port: 8301,
-                tags: [("role", "consul"), ("dc", "dc1"), ("port", "8300")]
+                tags: [("role", "consul"), ("dc", self.datacenter), ("port", "8300")]
                     .map(|(key, value)| (key.to_owned(), value.to_owned()))
                     .into(),
                 meta: Default::default(),
@@ -203,7 +215,7 @@ impl Servers {
                 protocols: None,
             },
             bootstrap_expect: self.shape.servers as u32,
-            join: (0..self.shape.servers).map(address).collect(),
+            join: (0..self.shape.servers).map(|server| self.address(server)).collect(),
             raft: Settings {
                 drive: Drive::Tasks,
                 kept_short: RaftLog {
@@ -219,7 +231,7 @@ impl Servers {
                 ..Settings::default()
             },
             server: ServerSettings {
-                datacenter: "dc1".into(),
+                datacenter: self.datacenter.into(),
                 primary: None,
                 hold: HOLD,
                 leaf_lifetime: LEAF_LIFETIME,
@@ -238,7 +250,7 @@ impl Servers {
             authorizer: Authorizer {
                 acl_enabled: self.shape.management.is_some(),
                 default_allow: true,
-                datacenter: "dc1".into(),
+                datacenter: self.datacenter.into(),
                 ..Authorizer::default()
             },
             founding: Founding {

@@ -400,7 +400,7 @@ async fn equal(servers: &Servers) -> Result<(), String> {
 }
 
 /// Checks the history against the final state. Returns the number of undecided keys.
-async fn judge(servers: &Servers, history: &History, violations: &mut Vec<String>) -> u64 {
+pub(crate) async fn judge(servers: &Servers, history: &History, violations: &mut Vec<String>) -> u64 {
     let Some(entries) = everything(servers).await else {
         violations.push("the state cannot be read at the end".into());
         return 0;

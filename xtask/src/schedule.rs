@@ -44,6 +44,10 @@ const FULL_ONLY: &[(&str, &str)] = &[
     ("identities::node_id_is_unique", "identities::agent_restarts"),
     // Rolling restarts. It needs the binary of release 0.1.0.
     ("upgrade::", "failover::a_rolling_restart"),
+    // The relay through another datacenter.
+    ("relay::one_way", "relay::cut_off"),
+    ("relay::server_of_0_1_0", "relay::cut_off"),
+    ("relay::switched_off", "relay::cut_off"),
     // Autopilot.
     ("zones::", "scaling::"),
 ];
