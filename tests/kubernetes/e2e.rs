@@ -14,6 +14,7 @@ mod calls;
 mod capture;
 mod catalog_sync;
 mod faults;
+mod federation;
 mod fleet;
 mod harness;
 mod images;
@@ -117,6 +118,14 @@ const PHASES: &[Phase] = &[
     Phase("ops-monitor", seconds(500), When::Full, operations::monitor),
     Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
     Phase("ops-stop", seconds(150), When::Full, operations::stop),
+    Phase("fed-start", seconds(400), When::Full, federation::start),
+    Phase("fed-calls", seconds(240), When::Full, federation::calls_cross_datacenters),
+    Phase("fed-failover", seconds(240), When::Full, federation::resolver_fails_over),
+    Phase("fed-machine", seconds(300), When::Full, federation::machine_joins),
+    Phase("fed-outage", seconds(500), When::Full, federation::secondary_outlives_the_primary),
+    Phase("fed-rotate", seconds(700), When::Full, federation::keys_rotate_everywhere),
+    Phase("fed-balancer", seconds(500), When::Full, federation::servers_advertise_load_balancers),
+    Phase("fed-stop", seconds(300), When::Full, federation::stop),
     Phase("uninstall", seconds(150), When::Always, install::uninstall),
     Phase("upgrade", seconds(800), When::Full, upgrade::release_keeps_its_data),
     Phase("tutorial", seconds(240), When::Always, tutorial::commands_print_the_documented_output),
