@@ -15,6 +15,8 @@ mod job;
 mod report;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 mod to_catalog;
 mod to_kubernetes;
 

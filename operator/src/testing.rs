@@ -35,7 +35,8 @@ impl FakeApi {
             async move {
                 let (parts, body) = request.into_parts();
                 let hangs = api.stored().hanging.as_ref().is_some_and(|part| parts.uri.path().contains(part));
-                if hangs {
+                // A watch reports no change.
+                if hangs || parts.uri.query().is_some_and(|query| query.contains("watch=true")) {
                     std::future::pending::<()>().await;
                 }
                 let bytes = body.collect().await.expect("a whole body").to_bytes();
@@ -159,7 +160,8 @@ impl Stored {
                 && wanted.all(|(key, value)| object["metadata"]["labels"][key] == value)
         };
         let items: Vec<_> = self.objects.iter().filter(is_listed).map(|(_, object)| object).collect();
-        Some((200, json!({ "apiVersion": "v1", "kind": "List", "metadata": {}, "items": items })))
+        let metadata = json!({ "resourceVersion": self.changes.to_string() });
+        Some((200, json!({ "apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items })))
     }
 
     fn delete(&mut self, path: &str, options: &Value) -> (u16, Value) {

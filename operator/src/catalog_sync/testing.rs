@@ -3,11 +3,23 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
+use kube::runtime::{reflector, watcher};
 use lictor_crds::datacenter::ConsulDatacenter;
 use serde_json::{Value, json};
 
+use super::Context;
 use super::report::Outcome;
-use crate::cache::CachedService;
+use crate::cache::{CachedService, Caches, OnDemand};
+use crate::events::Events;
+use crate::testing::FakeApi;
+
+/// A context that knows `datacenter`, and whose caches have no list yet.
+pub(super) fn context(api: &FakeApi, datacenter: &ConsulDatacenter) -> Context {
+    let (known, mut writer) = reflector::store();
+    writer.apply_watcher_event(&watcher::Event::Apply(datacenter.clone()));
+    let events = Events::new(api.client(), "operator");
+    Context { client: api.client(), known, caches: Caches::default(), nodes: OnDemand::default(), events }
+}
 
 /// The datacenter `consul/dc1`.
 pub(super) fn datacenter(spec: Value) -> Arc<ConsulDatacenter> {

@@ -8,7 +8,9 @@ use super::plan::{Holder, Namespaces, Owners, Plan, Sources, Taken, plan};
 use super::store::{Stored, next_transaction};
 use crate::cache::sync_fields::CachedNode;
 use crate::cache::{CachedNamespace, CachedService, slices};
-use crate::catalog_sync::testing::{assert_problems, service};
+use crate::catalog_sync::job::{Direction, Job, SyncError};
+use crate::catalog_sync::testing::{assert_problems, context, datacenter, service};
+use crate::testing::FakeApi;
 
 /// The inputs of a plan. `shop/web` has a ready endpoint on `n1`, and unready ones on `n1` and `n2`.
 #[derive(Default)]
@@ -232,6 +234,30 @@ fn selector_replaces_the_default_namespaces() {
     assert_eq!(select(json!({})), Ok(json!(["kube-system", "shop"])));
     assert_eq!(select(json!({ "matchLabels": { "name": "kube-system" } })), Ok(json!(["kube-system"])));
     assert!(select(json!({ "matchExpressions": [{ "key": "name", "operator": "In" }] })).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn there_is_no_plan_before_every_list_is_complete() {
+    let (api, datacenter) = (FakeApi::default(), datacenter(json!({ "sync": { "toCatalog": {} } })));
+    api.hold("/api/v1/namespaces/shop", json!({ "metadata": { "name": "shop" } }));
+    let web = json!({ "metadata": { "namespace": "shop", "name": "web" }, "spec": { "type": "NodePort" } });
+    api.hold("/api/v1/namespaces/shop/services/web", web);
+    let context = context(&api, &datacenter);
+    let job = Job::new(&context, datacenter.clone(), Direction::ToCatalog);
+    let missing = async || {
+        let settings = datacenter.spec.sync_to_catalog().unwrap();
+        match super::plan(&job, settings, &Taken::new(), &mut super::Memory::default()).await {
+            Err(SyncError::NotListed(kind)) => kind,
+            other => panic!("{other:?}"),
+        }
+    };
+    let (caches, second) = (&context.caches, std::time::Duration::from_secs(1));
+    assert_eq!(missing().await, "EndpointSlices");
+    let _slices = caches.slices.demand();
+    tokio::time::timeout(second, caches.watch_slices(api.client())).await.unwrap_err();
+    assert_eq!(missing().await, "namespaces");
+    tokio::time::timeout(second, caches.watch_for_admission(api.client())).await.unwrap_err();
+    assert_eq!(missing().await, "nodes");
 }
 
 /// The transactions that turn the node with these rows into `plan`.

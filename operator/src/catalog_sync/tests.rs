@@ -1,0 +1,57 @@
+//! Tests of what runs, and when.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::testing::{context, datacenter};
+use super::{supervise, to_kubernetes};
+use crate::testing::FakeApi;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[tokio::test(start_paused = true)]
+async fn endpoint_slices_are_watched_only_for_a_direction_that_needs_them() {
+    for (spec, expected) in [
+        (json!({}), false),
+        (json!({ "sync": { "toKubernetes": {} } }), false),
+        (json!({ "sync": { "toCatalog": {} }, "paused": true }), false),
+        (json!({ "sync": { "toCatalog": {} } }), true),
+        (json!({ "sync": { "toKubernetes": { "type": "ClusterIP" } } }), true),
+    ] {
+        let api = FakeApi::default();
+        let context = context(&api, &datacenter(spec.clone()));
+        let running = async { tokio::join!(supervise(&context), context.caches.watch_slices(api.client())) };
+        timeout(MINUTE, running).await.expect_err("it never returns");
+        assert_eq!(context.caches.slices.listed().is_some(), expected, "{spec}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lasting_error_is_written_to_the_status_once() {
+    const PATH: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
+    let (api, datacenter) = (FakeApi::default(), datacenter(json!({ "sync": { "toCatalog": {} } })));
+    api.hold(PATH, json!(*datacenter));
+    timeout(MINUTE, supervise(&context(&api, &datacenter))).await.expect_err("it never returns");
+    assert_eq!(api.take_writes(), [format!("PATCH {PATH}")]);
+    let status = &api.object(PATH).unwrap()["status"]["sync"];
+    assert_eq!(status["toCatalog"]["error"], "waiting for the servers to elect a leader");
+    assert_eq!(status["toKubernetes"], Value::Null);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sweep_deletes_only_the_mirrors_of_a_stopped_sync() {
+    let api = FakeApi::default();
+    for (name, owner) in [("wanted", Some("consul/dc1")), ("orphan", Some("consul/deleted")), ("foreign", None)] {
+        let marks =
+            owner.map(|it| json!({ "lictor.dev/sync-owner": it, "lictor.dev/sync-object": format!("consul/{name}") }));
+        let service = json!({ "metadata": { "namespace": "consul", "name": name, "annotations": marks } });
+        api.hold(&format!("/api/v1/namespaces/consul/services/{name}"), service);
+    }
+    let context = context(&api, &datacenter(json!({ "sync": { "toKubernetes": {} } })));
+    let running =
+        async { tokio::join!(to_kubernetes::sweep(&context), context.caches.watch_for_admission(api.client())) };
+    timeout(MINUTE, running).await.expect_err("it never returns");
+    assert_eq!(api.take_writes(), ["DELETE /api/v1/namespaces/consul/services/orphan"]);
+}
