@@ -19,6 +19,7 @@ mod members;
 mod memory;
 mod monitoring;
 mod recovery;
+mod restore;
 mod rolling_update;
 mod scale;
 mod servers;
@@ -81,6 +82,8 @@ pub(crate) struct Context {
     pub memory: Memory,
     /// Whether the operator has a metrics listener.
     pub serves_metrics: bool,
+    /// Caches of the backups and their schedules.
+    pub backups: crate::backup::Watches,
 }
 
 /// The reconcile step that failed. No step needs a rollback.
@@ -117,7 +120,7 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     /// For `map_err`: the error of `verb` on the object `name`.
-    fn of(verb: &str, name: &str) -> impl FnOnce(kube::Error) -> Self + use<> {
+    pub(crate) fn of(verb: &str, name: &str) -> impl FnOnce(kube::Error) -> Self + use<> {
         let operation = format!("{verb} {name}");
         |source| {
             let is_rbac = matches!(&source, kube::Error::Api(status) if status.code == 403)
@@ -237,6 +240,7 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
     if outcome.refusal.is_none() {
         monitoring::step(&pass, &mut outcome).await;
     }
+    restore::report(&pass, &mut outcome);
     let status = status::status(&pass, &outcome);
     let is_settled = status::is_settled(&status);
     status::report(context, datacenter, status)
@@ -249,6 +253,9 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
 /// Does all the writing of a reconcile, except for the status.
 async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
     let Pass { context, datacenter, found, .. } = pass;
+    if !Box::pin(restore::step(pass, outcome)).await? {
+        return Ok(());
+    }
     let Some(authority) = ca_rotation::step(pass, outcome).await? else { return Ok(()) };
     let mut keys = keys::complete(datacenter, &found.keys, &authority, context.random.as_ref(), pass.now)?;
     let Some(problems) = federation::prepare(pass, &authority, &mut keys, outcome).await? else { return Ok(()) };
@@ -321,12 +328,12 @@ fn as_kube_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a
 }
 
 /// A short, stable digest of `value`.
-fn digest(value: &serde_json::Value) -> String {
+pub(crate) fn digest(value: &serde_json::Value) -> String {
     Sha256::digest(value.to_string()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Truncates to seconds, as Kubernetes does, so that a timestamp read back equals the one written.
-fn whole_second(moment: SystemTime) -> Timestamp {
+pub(crate) fn whole_second(moment: SystemTime) -> Timestamp {
     let seconds = moment.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
     Timestamp::from_second(i64::try_from(seconds).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }

@@ -7,6 +7,7 @@
 //! endpoints changed ─watch─> address table      (leader only)
 //! Service, catalog ─watch─> catalog sync        (leader only)
 //! policy resource ─watch─> config entries, ACLs (leader only)
+//! backup, restore ─watch─> Job ─> status        (leader only)
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```
 //!
@@ -21,6 +22,7 @@
 mod acl;
 mod address_table;
 mod api_client;
+mod backup;
 mod cache;
 mod catalog_sync;
 mod cluster;
@@ -55,6 +57,7 @@ use lictor_runtime::transport::Boxed;
 use lictor_runtime::{SystemClock, SystemRng};
 use tokio_util::sync::CancellationToken;
 
+pub use backup::worker::{SnapshotInfo, backup_job};
 pub use cluster::{ClusterError, detect_cluster};
 pub use injector::InjectorError;
 pub use self_test::self_test;
@@ -187,6 +190,8 @@ async fn lead(
     let known = controller.store();
     let events = events::Events::new(client.clone(), &settings.pod_name);
     let servers = Arc::new(server_client::HttpsServers);
+    let (backups, image, clock) = (backup::Watches::default(), settings.image.clone(), Arc::new(SystemClock));
+    let backing_up = backup::Context { client: client.clone(), image, events: events.clone(), clock };
     let context = Arc::new(datacenter::Context {
         client: client.clone(),
         settings: settings.clone(),
@@ -197,6 +202,7 @@ async fn lead(
         events: events.clone(),
         memory: datacenter::Memory::default(),
         serves_metrics: metrics::is_enabled(),
+        backups: backups.clone(),
     });
     let reconciling = controller
         .graceful_shutdown_on(async move { shutdown.cancelled().await })
@@ -208,6 +214,7 @@ async fn lead(
         });
     tokio::select! {
         () = reconciling => {}
+        () = backup::keep(backing_up, backups) => {}
         () = uninstall::keep(client.clone(), settings.namespace.clone()) => {}
         () = caches.watch_pods(client.clone()) => {}
         () = caches.watch_slices(client.clone()) => {}

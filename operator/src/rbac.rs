@@ -14,6 +14,7 @@ use kube::{Api, Client};
 use lictor_crds::datacenter::ConsulDatacenter;
 use serde_json::json;
 
+use crate::backup::awaits_restore;
 use crate::names::{FIELD_MANAGER, Names};
 use crate::settings::OperatorSettings;
 
@@ -33,7 +34,8 @@ pub(crate) async fn keep(client: Client, settings: Arc<OperatorSettings>, known:
     }
 }
 
-/// Sets the binding's subjects to exactly the server ServiceAccounts of all known datacenters.
+/// Sets the binding's subjects to exactly the server ServiceAccounts of all known datacenters. One that awaits its
+/// `spec.restoreFrom` is left out, so that no pod gets a certificate from a mesh CA that the restore replaces.
 pub(crate) async fn bind_servers(
     client: &Client,
     settings: &OperatorSettings,
@@ -42,6 +44,7 @@ pub(crate) async fn bind_servers(
     let accounts: BTreeSet<(String, String)> = known
         .state()
         .iter()
+        .filter(|datacenter| !awaits_restore(datacenter))
         .map(|datacenter| Names::of(datacenter))
         .map(|names| (names.namespace.clone(), names.server()))
         .collect();

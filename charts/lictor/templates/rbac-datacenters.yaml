@@ -31,7 +31,7 @@ rules:
   - apiGroups: [""]
     resources: [pods]
     verbs: [patch]
-  # Quorum recovery.
+  # Quorum recovery, backups and restores.
   - apiGroups: [batch]
     resources: [jobs]
     verbs: [get, create, delete]

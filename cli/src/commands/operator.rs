@@ -46,6 +46,9 @@ enum OperatorCommand {
     Crds,
     /// Check the webhook and every datacenter, from the pod that `helm test` starts
     SelfTest,
+    /// Move one snapshot between the servers and a store, in a Job of the operator
+    #[command(hide = true)]
+    BackupJob,
     /// Show usage statistics of the catalog
     #[command(subcommand)]
     Usage(super::usage::UsageCommand),
@@ -62,6 +65,10 @@ pub(super) fn run(flags: OperatorFlags) -> Result<Output, Failure> {
         Some(OperatorCommand::Raft(command)) => return run_here(raft::run_raft(command)),
         Some(OperatorCommand::Autopilot(command)) => return run_here(raft::run_autopilot(command)),
         Some(OperatorCommand::Recover(flags)) => return recover::run(flags),
+        Some(OperatorCommand::BackupJob) => {
+            let job = lictor_operator::backup_job(super::snapshot::describe);
+            return run_here(async { job.await.map(Output::line).map_err(Failure::new) });
+        }
         Some(OperatorCommand::SelfTest) | None => {}
     }
     let settings = OperatorSettings::from_environment(|name| std::env::var(name).ok()).map_err(|error| {

@@ -234,6 +234,12 @@ fn verified(path: &Path) -> Result<Verified, ArchiveError> {
     }
 }
 
+/// Verifies a snapshot file for the operator's backup Jobs.
+pub(super) fn describe(path: &Path) -> Result<lictor_operator::SnapshotInfo, String> {
+    let meta = verified(path).map_err(|error| error.to_string())?.contents.meta;
+    Ok(lictor_operator::SnapshotInfo::new(meta.index, meta.lictor.map(|origin| origin.seal_key_id)))
+}
+
 /// Converts a Consul snapshot in memory, sealing its secrets with a throwaway key.
 fn carried(path: &Path) -> Result<Carried, ArchiveError> {
     let seal = SealKey::generate(&SystemRng).map_err(io::Error::other)?;

@@ -35,7 +35,7 @@ pub struct ConsulDatacenterStatus {
     #[serde(default)]
     pub bootstrapped: bool,
 
-    /// Identifies this datacenter. A ConsulRestore repeats it in `spec.confirm`.
+    /// The UID of this resource. A ConsulRestore repeats it in `spec.confirm`.
     #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
 

@@ -26,8 +26,8 @@ const FIRST_FIELDS: &str =
 const OPERATIONS: [&str; 6] =
     ["ScaleOperationComplete", "Federated", "RolloutComplete", "TLSReady", "GossipConverged", "Hibernated"];
 /// The reasons of conditions that a user should act on.
-const WARNINGS: &str =
-    "PassFailed UpdateRefused AclSyncFailed GrowthRefused AliasTaken Halted ScaleInBlocked CaUnusable CaExpiring";
+const WARNINGS: &str = "PassFailed UpdateRefused AclSyncFailed GrowthRefused AliasTaken Halted ScaleInBlocked CaUnusable CaExpiring \
+     BackupOverdue";
 
 /// The result of a reconcile, from which the status is computed.
 #[derive(Default)]

@@ -9,6 +9,7 @@ mod members;
 mod monitoring;
 mod platforms;
 mod recovery;
+mod restore;
 mod rollout;
 mod rotation;
 mod scale;

@@ -32,6 +32,9 @@ pub(crate) enum ValidationError {
     /// An alias has the name of another Service of the datacenter.
     #[error("invalid spec.expose.aliases: the operator uses the name {0} for another Service")]
     InvalidAlias(String),
+    /// `spec.restoreFrom` cannot be restored.
+    #[error("spec.restoreFrom: {}", .0.message)]
+    Restore(crate::backup::task::Problem),
 }
 
 impl ValidationError {
@@ -43,6 +46,7 @@ impl ValidationError {
             Self::InvalidPodTemplate(_) => "InvalidPodTemplate",
             Self::InvalidConfig(_) => "InvalidConfig",
             Self::InvalidAlias(_) => "InvalidAlias",
+            Self::Restore(problem) => problem.reason.as_str(),
         }
     }
 }

@@ -275,6 +275,7 @@ fn context(api: &FakeApi, servers: &Arc<FakeServers>, clock: &Arc<TestClock>, se
         events: Events::new(api.client(), "operator-0"),
         memory: Memory::default(),
         serves_metrics: true,
+        backups: crate::backup::Watches::default(),
     })
 }
 
