@@ -114,9 +114,12 @@ const PHASES: &[Phase] = &[
     Phase("ops-hibernate", seconds(200), When::Full, operations::hibernate),
     Phase("ops-heal", seconds(500), When::Full, operations::heal),
     Phase("ops-recover", seconds(500), When::Full, operations::recover),
+    Phase("ops-backup", seconds(700), When::Full, operations::back_up),
     Phase("ops-idle", seconds(200), When::Full, operations::writes_nothing_and_stays_small),
     Phase("ops-monitor", seconds(500), When::Full, operations::monitor),
     Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
+    // After the audit, because the operator loses its permissions with the namespace.
+    Phase("ops-restore", seconds(700), When::Full, operations::survive_loss_of_namespace),
     Phase("ops-stop", seconds(150), When::Full, operations::stop),
     Phase("fed-start", seconds(400), When::Full, federation::start),
     Phase("fed-calls", seconds(240), When::Full, federation::calls_cross_datacenters),

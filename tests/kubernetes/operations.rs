@@ -2,6 +2,7 @@
 //!
 //! [`start`] creates it. Every other phase leaves it Ready with three servers, so they run in any order.
 
+mod backup;
 mod idle;
 mod install;
 mod monitoring;
@@ -12,6 +13,7 @@ mod traffic;
 
 use serde_json::{Value, json};
 
+pub(crate) use backup::{back_up, survive_loss_of_namespace};
 pub(crate) use idle::writes_nothing_and_stays_small;
 pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
 pub(crate) use monitoring::monitor;

@@ -195,7 +195,7 @@ pub(super) fn wait_for_call(harness: &Harness, succeeds: bool) -> Outcome {
     })
 }
 
-fn confine(harness: &Harness, namespaces: &str) -> Outcome {
+pub(super) fn confine(harness: &Harness, namespaces: &str) -> Outcome {
     let (chart, value) =
         (repository().join("charts/lictor").display().to_string(), format!("datacenterNamespaces={namespaces}"));
     let upgrade = ["helm", "upgrade", "lictor", &chart, "-n", SYSTEM, "--reuse-values", "--set", &value];
