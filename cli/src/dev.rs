@@ -7,6 +7,8 @@
 //!       curl ──> web ──> its sidecar ════════ mutual TLS ════════ its sidecar ──> api
 //! ```
 //!
+//! With `-datacenters=2` it adds dc2, with one server and another `api`, and switches for faults.
+//!
 //! Invariants
 //! - Every component runs the same code as `lictor agent` and `lictor sidecar`. Nothing is faked.
 //! - No file outside the data directory is read or written, including the user's certificates and state.
@@ -15,6 +17,7 @@
 mod banner;
 mod data_dir;
 mod datacenter;
+mod faults;
 mod ports;
 mod sample;
 
@@ -33,9 +36,9 @@ use crate::output::{Failure, Output};
 use crate::runtime::{AGENT_BLOCKING_THREADS, Signals, run_on_threads};
 use data_dir::DataDir;
 use datacenter::Datacenter;
-use ports::{PORT_OFFSET_MAX, Plan};
+use ports::{FederationPorts, PORT_OFFSET_MAX, Plan};
 
-/// Startup timeout. Startup takes about two seconds on an idle machine.
+/// Startup timeout. Startup takes about two seconds on an idle machine, and ten more with dc2.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// Flags of `lictor dev`.
@@ -44,6 +47,9 @@ pub(crate) struct DevFlags {
     /// Directory to persist data in. Defaults to a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIRECTORY")]
     data_dir: Option<PathBuf>,
+    /// Number of datacenters. 2 adds dc2, and commands that show federation, failover and the relay.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
+    datacenters: u8,
     /// Offset added to every port, so that several instances can run side by side.
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=PORT_OFFSET_MAX))]
     port_offset: u16,
@@ -69,7 +75,8 @@ fn loopback(port: u16) -> SocketAddr {
 /// Startup fails, or a component fails fatally.
 pub(crate) fn run(flags: DevFlags) -> Result<Output, Failure> {
     let begun = Instant::now();
-    let plan = Plan::new(flags.port_offset, flags.http_port, flags.dns_port);
+    let federation = (flags.datacenters > 1).then(|| FederationPorts::new(flags.port_offset));
+    let plan = Plan { federation, ..Plan::new(flags.port_offset, flags.http_port, flags.dns_port) };
     plan.check()?;
     logging::begin_beside_text(flags.log_level)?;
     let home = DataDir::open(flags.data_dir, flags.port_offset, &SystemRng)?;
@@ -87,8 +94,8 @@ async fn serve(plan: &Plan, home: &DataDir, begun: Instant) -> Result<Output, Fa
         resolver: Resolver::from_system(),
         state_base: Some(home.certificates()),
     };
-    say(&banner::starting());
-    let mut datacenter = Datacenter::new(deps);
+    say(&banner::starting(plan));
+    let mut datacenter = Datacenter::new(deps, plan);
     let started = tokio::select! {
         started = tokio::time::timeout(START_LIMIT, datacenter.start(plan, home)) => {
             started.unwrap_or_else(|_| {

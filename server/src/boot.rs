@@ -173,13 +173,30 @@ impl RunningAgent {
 pub fn run_agent(config: Config, deps: ServerDeps) -> Boxed<'static, Result<RunningAgent, StartError>> {
     Box::pin(async move {
         if config.server {
-            let server = Server::start(config, deps).await?;
-            let (agent, listeners) = (Arc::clone(&server.agent), server.doors.clone());
-            return Ok(RunningAgent { agent, doors: listeners, mode: Mode::Server(Box::new(server)) });
+            return run_server_through(config, deps, Arc::new(std::convert::identity)).await;
         }
         let client = start_client(config, deps).await?;
         let (agent, listeners) = (Arc::clone(&client.agent), client.doors.clone());
         Ok(RunningAgent { agent, doors: listeners, mode: Mode::Client(client) })
+    })
+}
+
+/// Wraps a server's transport within its datacenter.
+pub type WrapTransport = Arc<dyn Fn(SharedTransport) -> SharedTransport + Send + Sync>;
+
+/// Starts a server whose transport passes through `wrap`, with which `lictor dev` cuts it off from its peers.
+///
+/// # Errors
+/// As for [`run_agent`].
+pub fn run_server_through(
+    config: Config,
+    deps: ServerDeps,
+    wrap: WrapTransport,
+) -> Boxed<'static, Result<RunningAgent, StartError>> {
+    Box::pin(async move {
+        let server = Server::start_through(config, deps, &wrap).await?;
+        let (agent, listeners) = (Arc::clone(&server.agent), server.doors.clone());
+        Ok(RunningAgent { agent, doors: listeners, mode: Mode::Server(Box::new(server)) })
     })
 }
 
@@ -221,15 +238,19 @@ impl Server {
     /// # Errors
     /// Names what cannot be used and how to fix it. Nothing is left running.
     pub async fn start(config: Config, deps: ServerDeps) -> Result<Self, StartError> {
-        match Self::attempt(config.clone(), deps.clone()).await {
-            Err(error) if quarantine::put_aside(&config, &error) => Self::attempt(config, deps).await,
+        Self::start_through(config, deps, &(Arc::new(std::convert::identity) as WrapTransport)).await
+    }
+
+    async fn start_through(config: Config, deps: ServerDeps, wrap: &WrapTransport) -> Result<Self, StartError> {
+        match Self::attempt(config.clone(), deps.clone(), wrap).await {
+            Err(error) if quarantine::put_aside(&config, &error) => Self::attempt(config, deps, wrap).await,
             attempted => attempted,
         }
     }
 
-    async fn attempt(config: Config, deps: ServerDeps) -> Result<Self, StartError> {
+    async fn attempt(config: Config, deps: ServerDeps, wrap: &WrapTransport) -> Result<Self, StartError> {
         let tasks = Tasks::new();
-        let started = start(config, deps, &tasks).await;
+        let started = start(config, deps, wrap, &tasks).await;
         if let Ok(server) = &started {
             server.reconfigure();
         } else {
@@ -272,7 +293,7 @@ impl Server {
     }
 }
 
-async fn start(config: Config, deps: ServerDeps, tasks: &Tasks) -> Result<Server, StartError> {
+async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &Tasks) -> Result<Server, StartError> {
     let ServerDeps { clock, rng, resolver, state_base } = deps;
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let material = ServerMaterial::load(&config, state_base.as_deref(), clock.now(), &*rng)?;
@@ -314,7 +335,7 @@ async fn start(config: Config, deps: ServerDeps, tasks: &Tasks) -> Result<Server
             clock: Arc::clone(&clock),
             rng: Arc::clone(&rng),
             directory,
-            transport: Arc::new(transport),
+            transport: wrap(Arc::new(transport)),
             seal: material.seal,
             logins: login_methods(&config, &resolver),
             pools: Arc::clone(&pools),

@@ -28,7 +28,9 @@ pub(crate) struct Dev {
     pub(crate) web: u16,
     pub(crate) upstream: u16,
     pub(crate) api_inbound: u16,
-    offset: u16,
+    /// Further flags.
+    pub(crate) flags: &'static [&'static str],
+    pub(crate) offset: u16,
     directory: tempfile::TempDir,
     child: Option<Child>,
 }
@@ -44,6 +46,7 @@ impl Dev {
             web: 9090 + offset,
             upstream: 9191 + offset,
             api_inbound: 21_001 + offset,
+            flags: &[],
             offset,
             directory: tempfile::tempdir().expect("a temporary directory"),
             child: None,
@@ -88,6 +91,7 @@ impl Dev {
         let mut command = Command::new(lictor());
         let offset = self.offset.to_string();
         command.args(["dev", "--log-level", "info", "--port-offset", &offset, "--data-dir"]).arg(self.data());
+        command.args(self.flags);
         // It must use neither: all of its state belongs in the data directory.
         command.env("HOME", "/nowhere").env("XDG_STATE_HOME", "/nowhere").stdin(Stdio::null());
         command

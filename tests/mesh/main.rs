@@ -1,5 +1,6 @@
 //! `lictor dev` as a new user sees it: startup, the six suggested commands, and shutdown.
 
+mod datacenters;
 mod dev;
 
 use std::io::{Read, Write};

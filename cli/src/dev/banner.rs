@@ -1,20 +1,22 @@
-//! The startup banner: all addresses, and six examples that run as printed.
+//! The startup banner: all addresses, and examples that run as printed.
 
 use std::fmt::Write;
 use std::time::Duration;
 
 use super::data_dir::DataDir;
 use super::datacenter::StartInfo;
-use super::ports::{Plan, SERVERS};
+use super::ports::{FederationPorts, Plan, SERVERS};
 
 /// Printed before startup.
-pub(super) fn starting() -> String {
-    format!("Starting {SERVERS} servers, a client agent, and the services web and api with a sidecar each ...\n")
+pub(super) fn starting(plan: &Plan) -> String {
+    let dc2 =
+        if plan.federation.is_some() { ",\nthen dc2 with a server and another api, which takes 10 s more" } else { "" };
+    format!("Starting {SERVERS} servers, a client agent, and the services web and api with a sidecar each{dc2} ...\n")
 }
 
 /// Printed once everything is ready.
 pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Duration) -> String {
-    let Plan { servers, http, dns, web, api, upstream, web_inbound, api_inbound } = plan;
+    let Plan { servers, http, dns, web, api, upstream, web_inbound, api_inbound, federation } = plan;
     let servers: Vec<String> = servers
         .iter()
         .map(|port| {
@@ -22,6 +24,10 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
             if address == found.leader { format!("{address} (leader)") } else { address }
         })
         .collect();
+    let (dc2, examples) = match federation {
+        Some(ports) => (federation_addresses(ports), federation_examples(plan, ports).to_vec()),
+        None => (String::new(), things_to_try(plan).to_vec()),
+    };
     let kept = if home.is_temporary() { "removed on exit" } else { "kept" };
     let mut text = format!(
         "Ready in {:.2} s. Ctrl-C stops everything.\n\n\
@@ -31,6 +37,7 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
          \x20 servers   {}\n\
          \x20 web       http://127.0.0.1:{web}  sidecar 127.0.0.1:{web_inbound}, calls api at 127.0.0.1:{upstream}\n\
          \x20 api       http://127.0.0.1:{api}  sidecar 127.0.0.1:{api_inbound}\n\
+         {dc2}\
          \x20 data      {} ({kept})\n\n\
          ACLs are on, with default deny. The HTTP API uses a management token for requests without a token\n\
          (its acl.tokens.default, from the file management-token there), so these commands need none.\n\n\
@@ -39,7 +46,7 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
         servers.join(", "),
         home.path().display(),
     );
-    for (at, (what, commands)) in (1..).zip(things_to_try(plan)) {
+    for (at, (what, commands)) in (1..).zip(examples) {
         // Writing to a string cannot fail.
         let _ = write!(text, "\n  {at}. {what}\n     {}\n", commands.join("\n     "));
     }
@@ -49,6 +56,52 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
         );
     }
     text
+}
+
+fn federation_addresses(ports: &FederationPorts) -> String {
+    let FederationPorts { server_3_http, dc2_server, dc2_http, faults, .. } = ports;
+    format!(
+        "  server-3  http://127.0.0.1:{server_3_http}\n\
+         \x20 dc2       http://127.0.0.1:{dc2_http}  server 127.0.0.1:{dc2_server}\n\
+         \x20 faults    http://127.0.0.1:{faults}\n"
+    )
+}
+
+/// The examples for two datacenters.
+fn federation_examples(plan: &Plan, ports: &FederationPorts) -> [(&'static str, Vec<String>); 5] {
+    let (Plan { http, dns, web, .. }, FederationPorts { server_3_http, dc2_http, faults, .. }) = (plan, ports);
+    let api = format!("http://127.0.0.1:{http}/v1");
+    let call = format!("curl http://127.0.0.1:{web}/api");
+    let fault = |path: &str| format!("curl -X PUT http://127.0.0.1:{faults}/{path}");
+    let resolver = r#"{"Kind":"service-resolver","Name":"api","Failover":{"*":{"Datacenters":["dc2"]}}}"#;
+    [
+        (
+            "Write a key in dc2 through dc1, read it in dc2, and look up its api in DNS.",
+            vec![
+                format!("curl -X PUT -d hello '{api}/kv/greeting?dc=dc2'; echo"),
+                format!("curl 'http://127.0.0.1:{dc2_http}/v1/kv/greeting?raw'; echo"),
+                format!("dig @127.0.0.1 -p {dns} api.service.dc2.consul SRV"),
+            ],
+        ),
+        (
+            "Let api fail over to dc2, and stop it in dc1. Once its check fails, dc2 answers.",
+            vec![
+                format!("curl -X PUT -d '{resolver}' {api}/config; echo"),
+                fault("api/stop"),
+                format!("sleep 3; {call}"),
+            ],
+        ),
+        ("Start it again, and the calls return to dc1.", vec![fault("api/start"), format!("sleep 3; {call}")]),
+        (
+            "Cut server-3 off from its peers. It relays through dc2: see the header x-lictor-relayed-via.",
+            vec![
+                fault("server-3/cut"),
+                format!("curl -i -X PUT -d relayed http://127.0.0.1:{server_3_http}/v1/kv/path; echo"),
+                format!("curl '{api}/kv/path?raw'; echo"),
+            ],
+        ),
+        ("Reconnect it.", vec![fault("server-3/reconnect")]),
+    ]
 }
 
 /// Each example's title and commands.

@@ -7,6 +7,8 @@
 //!
 //! The client and sidecars wait for a leader because login requires one, and a failed login would back off.
 
+mod secondary;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
@@ -20,7 +22,7 @@ use lictor_config::{Config, Flags, Host};
 use lictor_identity::loopback::LoopbackMaterial;
 use lictor_rpc::enrollment::Proof;
 use lictor_runtime::{Rng, Tasks};
-use lictor_server::boot::{RunningAgent, ServerDeps, run_agent};
+use lictor_server::boot::{RunningAgent, ServerDeps, run_agent, run_server_through};
 use lictor_server::material;
 use lictor_sidecar::{ServiceCheck, ServiceSpec, Sidecar, SidecarSettings, UpstreamSpec};
 use lictor_types::{Credential, Query, QueryOptions};
@@ -29,6 +31,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use super::data_dir::DataDir;
+use super::faults::Faults;
 use super::loopback;
 use super::ports::{Plan, SERVERS};
 use super::sample::Sample;
@@ -60,6 +63,7 @@ pub(super) struct Datacenter {
     deps: ServerDeps,
     stage: &'static str,
     samples: Tasks,
+    faults: Arc<Faults>,
     servers: Vec<RunningAgent>,
     client: Option<RunningAgent>,
     /// Ordered with callers before their upstreams.
@@ -68,11 +72,13 @@ pub(super) struct Datacenter {
 
 impl Datacenter {
     /// Creates a datacenter with nothing running.
-    pub(super) fn new(deps: ServerDeps) -> Self {
+    pub(super) fn new(deps: ServerDeps, plan: &Plan) -> Self {
+        let samples = Tasks::new();
         Self {
             deps,
             stage: "about to start",
-            samples: Tasks::new(),
+            faults: Faults::new(plan.api, &samples),
+            samples,
             servers: Vec::new(),
             client: None,
             sidecars: Vec::new(),
@@ -90,14 +96,10 @@ impl Datacenter {
     /// A component fails to start.
     pub(super) async fn start(&mut self, plan: &Plan, home: &DataDir) -> Result<StartInfo, Failure> {
         self.stage = "starting web and api";
-        for (sample, port) in [(Sample::Api, plan.api), (Sample::Web(loopback(plan.upstream)), plan.web)] {
-            let listener = TcpListener::bind(loopback(port)).await;
-            let listener = listener.map_err(Failure::because(format!("cannot listen on port {port}")))?;
-            sample.serve(listener, &self.samples);
-        }
+        self.faults.start_api().await.map_err(Failure::because(format!("cannot listen on port {}", plan.api)))?;
+        Sample::Web(loopback(plan.upstream)).serve(listen(plan.web).await?.1, &self.samples);
         // Only the mesh dials the canary, so the kernel chooses its ports.
-        let listener = TcpListener::bind(loopback(0)).await.and_then(|it| Ok((it.local_addr()?.port(), it)));
-        let (canary, listener) = listener.map_err(Failure::because("cannot listen for api-v2"))?;
+        let (canary, listener) = listen(0).await?;
         Sample::Canary.serve(listener, &self.samples);
         self.stage = "starting the servers";
         let servers = (1..=SERVERS).map(|number| server(plan, home, number)).collect::<Result<Vec<_>, _>>()?;
@@ -105,7 +107,13 @@ impl Datacenter {
         let shared =
             material::loopback(&servers[0], self.deps.state_base.as_deref(), self.deps.clock.now(), &*self.deps.rng)
                 .map_err(|error| Failure::of(&error))?;
-        let starting = servers.into_iter().map(|config| run_agent(config, self.deps.clone()));
+        let starting = servers.into_iter().zip(1..).map(|(config, number)| {
+            if plan.federation.is_none() || number != SERVERS {
+                return run_agent(config, self.deps.clone());
+            }
+            let faults = Arc::clone(&self.faults);
+            run_server_through(config, self.deps.clone(), Arc::new(move |transport| faults.with_switch(transport)))
+        });
         self.servers = try_join_all(starting).await.map_err(|error| Failure::of(&error))?;
         self.stage = "waiting for a leader";
         let management = Credential::new(home.token());
@@ -120,14 +128,7 @@ impl Datacenter {
         let allowed = until(|| allow_unless_decided(&api, "api")).await;
         until(|| allow_unless_decided(&api, CANARY)).await;
         self.stage = "starting the sidecars";
-        for settings in sidecars(plan, canary, home, &*self.deps.rng, &shared)? {
-            let ServerDeps { clock, rng, resolver, .. } = self.deps.clone();
-            let sidecar = Sidecar::start(settings, ClientDeps { clock, rng, resolver }).await;
-            self.sidecars.push(sidecar.map_err(|error| Failure::of(&error))?);
-        }
-        for started in join_all(self.sidecars.iter().map(Sidecar::started)).await {
-            started.map_err(Failure::new)?;
-        }
+        self.start_sidecars(sidecars(plan, canary, home, &*self.deps.rng, &shared)?).await?;
         self.stage = "waiting for the checks of web and api";
         for service in ["web", "api", CANARY] {
             until(|| passing(&api, service)).await;
@@ -140,8 +141,23 @@ impl Datacenter {
             let web = self::api(plan.web)?;
             until(|| web.get_bytes("/api", &[])).await;
         }
+        if let Some(ports) = &plan.federation {
+            self.start_secondary(plan, ports, home).await?;
+        }
         let leader = until(|| leader(&api)).await;
         Ok(StartInfo { leader, allowed })
+    }
+
+    async fn start_sidecars(&mut self, sidecars: impl IntoIterator<Item = SidecarSettings>) -> Result<(), Failure> {
+        for settings in sidecars {
+            let ServerDeps { clock, rng, resolver, .. } = self.deps.clone();
+            let sidecar = Sidecar::start(settings, ClientDeps { clock, rng, resolver }).await;
+            self.sidecars.push(sidecar.map_err(|error| Failure::of(&error))?);
+        }
+        for started in join_all(self.sidecars.iter().map(Sidecar::started)).await {
+            started.map_err(Failure::new)?;
+        }
+        Ok(())
     }
 
     /// Waits for a fatal error in any component and returns its description.
@@ -186,6 +202,12 @@ async fn until<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(mut at
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Listens on `port`, or on any for 0, and returns the port.
+async fn listen(port: u16) -> Result<(u16, TcpListener), Failure> {
+    let listener = TcpListener::bind(loopback(port)).await.and_then(|it| Ok((it.local_addr()?.port(), it)));
+    listener.map_err(Failure::because(format!("cannot listen on port {port}")))
 }
 
 fn api(port: u16) -> Result<Client, Failure> {
@@ -245,7 +267,10 @@ fn agent(plan: &Plan, home: &DataDir, name: &str, tokens: &str) -> Flags {
 
 fn server(plan: &Plan, home: &DataDir, number: usize) -> Result<Config, Failure> {
     let tokens = format!("initial_management = {0:?} agent = {0:?}", home.token());
-    let flags = Flags {
+    // The server that can be cut off has an HTTP API, which needs no token, like the client's.
+    let has_api = plan.federation.is_some() && number == SERVERS;
+    let tokens = if has_api { format!("{tokens} default = {:?}", home.token()) } else { tokens };
+    let mut flags = Flags {
         server: Some(true),
         bootstrap_expect: u32::try_from(SERVERS).ok(),
         server_port: Some(plan.servers[number - 1].into()),
@@ -254,6 +279,9 @@ fn server(plan: &Plan, home: &DataDir, number: usize) -> Result<Config, Failure>
         grpc_tls_port: Some(-1),
         ..agent(plan, home, &format!("server-{number}"), &tokens)
     };
+    if let Some(ports) = &plan.federation {
+        secondary::federate(&mut flags, ports, number);
+    }
     Config::load(&flags, &Host::default()).map_err(|error| Failure::of(&error))
 }
 
@@ -275,41 +303,49 @@ fn sidecars(
     rng: &dyn Rng,
     shared: &LoopbackMaterial,
 ) -> Result<[SidecarSettings; 2], Failure> {
-    let name = |name: &str| name.parse().map_err(Failure::because("invalid sample service name"));
-    let settings = |service: &str, port: u16, inbound: u16, upstreams: Vec<UpstreamSpec>| {
-        Ok::<_, Failure>(SidecarSettings {
-            node: format!("{service}-1").parse().map_err(Failure::because("invalid sample node name"))?,
-            // The catalog binds a node name to one ID, so persist the ID across runs.
-            node_id: Some(home.persistent_uuid(&format!("{service}-node-id"), rng)?.to_string()),
-            node_meta: BTreeMap::new(),
-            address: IpAddr::V4(Ipv4Addr::LOCALHOST),
-            datacenter: "dc1".into(),
-            server_addresses: plan.servers.iter().map(|port| loopback(*port).to_string()).collect(),
-            ca_pem: shared.server_ca_pem.clone(),
-            login_token: Proof::Secret(shared.join_token.to_string()),
-            services: vec![ServiceSpec {
-                name: name(service)?,
-                port,
-                inbound_address: loopback(inbound),
-                check: ServiceCheck::Tcp,
-            }],
-            upstreams,
-            local_address: IpAddr::V4(Ipv4Addr::LOCALHOST),
-            health_address: None,
-            http_address: None,
-            dns_address: None,
-            drain_limit: DRAIN_LIMIT,
-        })
-    };
-    let upstream = UpstreamSpec { service: name("api")?, datacenter: None, local: loopback(plan.upstream) };
-    let mut of_api = settings("api", plan.api, plan.api_inbound, Vec::new())?;
-    of_api.services.push(ServiceSpec {
-        name: name(CANARY)?,
-        port: canary,
-        inbound_address: loopback(0),
-        check: ServiceCheck::Tcp,
-    });
-    Ok([settings("web", plan.web, plan.web_inbound, vec![upstream])?, of_api])
+    let servers: Vec<String> = plan.servers.iter().map(|port| loopback(*port).to_string()).collect();
+    let of_api = vec![service("api", plan.api, plan.api_inbound)?, service(CANARY, canary, 0)?];
+    let upstream = UpstreamSpec { service: of_api[0].name.clone(), datacenter: None, local: loopback(plan.upstream) };
+    let web = sidecar("web-1", vec![service("web", plan.web, plan.web_inbound)?], home, rng, shared)?;
+    let api = sidecar("api-1", of_api, home, rng, shared)?;
+    Ok([
+        SidecarSettings { upstreams: vec![upstream], server_addresses: servers.clone(), ..web },
+        SidecarSettings { server_addresses: servers, ..api },
+    ])
+}
+
+fn service(name: &str, port: u16, inbound: u16) -> Result<ServiceSpec, Failure> {
+    let name = name.parse().map_err(Failure::because("invalid sample service name"))?;
+    Ok(ServiceSpec { name, port, inbound_address: loopback(inbound), check: ServiceCheck::Tcp })
+}
+
+/// A sidecar of dc1 on the node `node`, without servers or upstreams.
+fn sidecar(
+    node: &str,
+    services: Vec<ServiceSpec>,
+    home: &DataDir,
+    rng: &dyn Rng,
+    shared: &LoopbackMaterial,
+) -> Result<SidecarSettings, Failure> {
+    // The catalog binds a node name to one ID, so persist the ID across runs.
+    let node_id = home.persistent_uuid(&format!("{}-node-id", node.trim_end_matches("-1")), rng)?;
+    Ok(SidecarSettings {
+        node: node.parse().map_err(Failure::because("invalid sample node name"))?,
+        node_id: Some(node_id.to_string()),
+        node_meta: BTreeMap::new(),
+        address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+        datacenter: "dc1".into(),
+        server_addresses: Vec::new(),
+        ca_pem: shared.server_ca_pem.clone(),
+        login_token: Proof::Secret(shared.join_token.to_string()),
+        services,
+        upstreams: Vec::new(),
+        local_address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+        health_address: None,
+        http_address: None,
+        dns_address: None,
+        drain_limit: DRAIN_LIMIT,
+    })
 }
 
 #[cfg(test)]
@@ -326,6 +362,9 @@ mod tests {
             configs.iter().all(|config| config.acl.initial_management.is_some() && config.addresses.http.is_empty())
         );
         configs.push(client(&plan, &home).unwrap());
+        let ports = crate::dev::ports::FederationPorts::new(0);
+        configs.push(secondary::server(&plan, &ports, &home).unwrap());
+        configs.push(server(&Plan { federation: Some(ports), ..plan.clone() }, &home, SERVERS).unwrap());
         for config in configs {
             assert!(config.is_trial() && config.acl.enabled && !config.acl.default_allow);
             assert!(!config.default_intention_allow);

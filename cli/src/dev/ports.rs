@@ -30,6 +30,49 @@ pub(super) struct Plan {
     pub(super) web_inbound: u16,
     /// The inbound mTLS listener of `api`.
     pub(super) api_inbound: u16,
+    /// The further ports of two datacenters.
+    pub(super) federation: Option<FederationPorts>,
+}
+
+/// The ports that `-datacenters=2` adds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct FederationPorts {
+    /// WAN gossip of each server of dc1.
+    pub(super) wan: [u16; SERVERS],
+    /// HTTP of the server that can be cut off.
+    pub(super) server_3_http: u16,
+    pub(super) dc2_server: u16,
+    pub(super) dc2_wan: u16,
+    pub(super) dc2_http: u16,
+    /// The switches for faults.
+    pub(super) faults: u16,
+}
+
+impl FederationPorts {
+    pub(super) fn new(offset: u16) -> Self {
+        Self {
+            wan: [8302, 8312, 8322].map(|port| port + offset),
+            server_3_http: 8520 + offset,
+            dc2_server: 8330 + offset,
+            dc2_wan: 8332 + offset,
+            dc2_http: 8530 + offset,
+            faults: 9099 + offset,
+        }
+    }
+
+    fn gossip(&self) -> impl Iterator<Item = u16> {
+        self.wan.into_iter().chain([self.dc2_wan])
+    }
+
+    /// Each port with its purpose.
+    fn ports(&self) -> impl Iterator<Item = (u16, &'static str)> {
+        self.gossip().map(|port| (port, "WAN gossip")).chain([
+            (self.server_3_http, "the HTTP API of server 3"),
+            (self.dc2_server, "the server of dc2"),
+            (self.dc2_http, "the HTTP API of dc2"),
+            (self.faults, "the fault switches"),
+        ])
+    }
 }
 
 impl Plan {
@@ -44,6 +87,7 @@ impl Plan {
             upstream: 9191 + offset,
             web_inbound: 21_000 + offset,
             api_inbound: 21_001 + offset,
+            federation: None,
         }
     }
 
@@ -60,6 +104,9 @@ impl Plan {
             (self.web_inbound, "the sidecar of web", OFFSET),
             (self.api_inbound, "the sidecar of api", OFFSET),
         ];
+        let federation =
+            self.federation.iter().flat_map(FederationPorts::ports).map(|(port, what)| (port, what, OFFSET));
+        let others = others.into_iter().chain(federation);
         servers.chain(others.map(|(port, what, flag)| (port, what.to_owned(), flag))).collect()
     }
 
@@ -77,8 +124,9 @@ impl Plan {
                 )));
             }
             let free = TcpListener::bind(loopback(*port)).map(drop);
-            let free =
-                if *port == self.dns { free.and_then(|()| UdpSocket::bind(loopback(*port)).map(drop)) } else { free };
+            let has_udp =
+                self.federation.iter().flat_map(FederationPorts::gossip).chain([self.dns]).any(|it| it == *port);
+            let free = if has_udp { free.and_then(|()| UdpSocket::bind(loopback(*port)).map(drop)) } else { free };
             free.map_err(|error| match error.kind() {
                 io::ErrorKind::AddrInUse => Failure::new(format!(
                     "port {port}, for {what}, is in use by another process: stop that one, or choose other ports with {flag}"
@@ -107,6 +155,7 @@ mod tests {
             upstream: ports[7],
             web_inbound: ports[8],
             api_inbound: ports[9],
+            federation: None,
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -33,6 +34,8 @@ pub(super) enum Sample {
     Api,
     /// Returns another greeting.
     Canary,
+    /// The instance of `api` in dc2, whose greeting says so.
+    RemoteApi,
     /// Calls `api` at this address.
     Web(SocketAddr),
 }
@@ -40,35 +43,13 @@ pub(super) enum Sample {
 impl Sample {
     /// Serves `listener` until `tasks` are stopped.
     pub(super) fn serve(self, listener: TcpListener, tasks: &Tasks) {
-        tasks.spawn(self.accept(listener, tasks.clone()));
-    }
-
-    async fn accept(self, listener: TcpListener, tasks: Tasks) {
-        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let mut failures = AcceptFailures::new("a call to the sample");
-        loop {
-            let (stream, _) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    failures.rest(&error).await;
-                    continue;
-                }
-            };
-            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
-            tasks.spawn(async move {
-                let _permit = permit;
-                let answer = service_fn(move |request| async move { Ok::<_, Infallible>(self.answer(request).await) });
-                let mut server = http1::Builder::new();
-                server.timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT);
-                // Errors are client disconnects, including TCP health checks.
-                let _ = server.serve_connection(TokioIo::new(stream), answer).await;
-            });
-        }
+        serve_http(listener, tasks, move |request| self.answer(request));
     }
 
     async fn answer(self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         match (self, request.uri().path()) {
             (Self::Api, "/") => text(StatusCode::OK, "hello from api\n"),
+            (Self::RemoteApi, "/") => text(StatusCode::OK, "hello from api in dc2\n"),
             (Self::Canary, "/") => text(StatusCode::OK, "hello from api-v2\n"),
             (Self::Web(_), "/") => text(StatusCode::OK, "hello from web; GET /api makes me call api\n"),
             (Self::Web(upstream), "/api") => match tokio::time::timeout(CALL_LIMIT, call(upstream)).await {
@@ -81,7 +62,39 @@ impl Sample {
     }
 }
 
-fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
+/// Serves `listener` with `handler` until `tasks` are stopped.
+pub(super) fn serve_http<H, F>(listener: TcpListener, tasks: &Tasks, handler: H)
+where
+    H: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    F: Future<Output = Response<Full<Bytes>>> + Send + 'static,
+{
+    let (owner, tasks) = (tasks, tasks.clone());
+    owner.spawn(async move {
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let mut failures = AcceptFailures::new("a call to the sample");
+        loop {
+            let (stream, _) = match listener.accept().await {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    failures.rest(&error).await;
+                    continue;
+                }
+            };
+            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
+            let handler = handler.clone();
+            tasks.spawn(async move {
+                let _permit = permit;
+                let answer = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
+                let mut server = http1::Builder::new();
+                server.timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT);
+                // Errors are client disconnects, including TCP health checks.
+                let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+            });
+        }
+    });
+}
+
+pub(super) fn text(status: StatusCode, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
     response
