@@ -34,6 +34,10 @@ pub(crate) fn simulation(context: &Context) -> Result<Outcome> {
 }
 
 pub(crate) fn cluster(context: &Context) -> Result<Outcome> {
+    // Only root can create the network namespaces of the relay's tests.
+    if process::is_root() {
+        install::debian(&["ip"], &["iproute2"])?;
+    }
     let tests = libtest::list(&mut system_test(context, "cluster")?)?;
     let schedule = schedule::cluster(tests, context.options.full)?;
     let mut tally = Tally::default();
