@@ -26,7 +26,7 @@ use k8s_openapi::api::core::v1::Service;
 use lictor_crds::datacenter::Advertise;
 
 pub(super) use self::primary::{gossip_blocker, lagging_secondaries};
-pub(super) use self::secondary::replication_token;
+pub(super) use self::secondary::{is_joining, replication_token};
 pub(super) use self::state::State;
 use super::authority::Authority;
 use super::conditions::Row;

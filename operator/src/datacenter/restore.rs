@@ -13,7 +13,7 @@ use serde_json::json;
 use super::conditions::Row;
 use super::status::Outcome;
 use super::validate::ValidationError;
-use super::{ApiError, Pass, digest, whole_second};
+use super::{ApiError, Pass, digest, federation, whole_second};
 use crate::backup::awaits_restore;
 use crate::backup::job::{self, Jobs, Progress};
 use crate::backup::restores::{SEAL_KEY, locate, seal_key_id};
@@ -105,6 +105,9 @@ async fn verify(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiErro
 async fn restore(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiError> {
     if pass.datacenter.status.as_ref().is_none_or(|status| status.leader.is_none()) {
         return Ok(Progress::Running("waiting for the servers to elect a leader".to_owned()));
+    }
+    if federation::is_joining(pass) {
+        return Ok(Progress::Running("waiting for this secondary to reach its primary".to_owned()));
     }
     let servers = job::servers(pass.datacenter);
     match stored_key(pass).map(|key| seal_key_id(&pass.names.seal_key(), key)).transpose() {

@@ -37,9 +37,17 @@ pub(super) fn fingerprint(pem: &str) -> String {
 
 /// The stored replication token, if this datacenter is a secondary.
 pub(in crate::datacenter) fn replication_token(pass: &Pass<'_>) -> Option<String> {
+    Some(stored_state(pass)?.credentials?.replication_token)
+}
+
+/// Whether this datacenter is a secondary in which the operator's token is not valid yet.
+pub(in crate::datacenter) fn is_joining(pass: &Pass<'_>) -> bool {
+    stored_state(pass).is_some_and(|state| state.joined_with.is_none())
+}
+
+fn stored_state(pass: &Pass<'_>) -> Option<State> {
     pass.datacenter.spec.federation.primary.as_ref()?;
-    let state = State::read(&pass.found.keys.wan_state.as_ref()?.data).ok()?;
-    Some(state.credentials?.replication_token)
+    State::read(&pass.found.keys.wan_state.as_ref()?.data).ok()
 }
 
 /// Copies the primary's Secret into `state`. An invalid one leaves the last valid copy in place.
