@@ -3,7 +3,11 @@
 use serde_json::json;
 
 use super::{LOCAL_API, REMOTE_API, Site, expect, sites, wait_for_remote_writes};
-use crate::{Scene, harness::Outcome, manifests, seconds};
+use crate::{
+    Scene,
+    harness::{DOMAIN, Outcome},
+    manifests, seconds,
+};
 
 pub(crate) fn calls_cross_datacenters(scene: &mut Scene) -> Outcome {
     let both @ [primary, secondary] = sites(scene);
@@ -30,6 +34,12 @@ pub(crate) fn calls_cross_datacenters(scene: &mut Scene) -> Outcome {
         let found = harness.run(seconds(15), &["dig", &dns, "+short", &name])?;
         expect(&name, &json!(found.trim()), json!(harness.pod(other.apps, "api")?.address))?;
     }
+
+    // OpenSSL must not trip over the longer chain that a secondary presents.
+    let ca =
+        harness.write("dc2-ca.pem", &secondary.kubectl(&["get", "cdc/dc2", "-o", "jsonpath={.status.serverCa}"])?)?;
+    let url = format!("https://dc2-client.{}.svc.{DOMAIN}:8501/v1/status/leader", secondary.namespace);
+    expect("the status over HTTPS", &json!(harness.curl(&["--cacert", &ca, &url])?.status), json!(200))?;
 
     // A resource in a namespace that only the secondary has as a member goes to the primary, and comes back.
     harness.apply(&manifests::config("ServiceDefaults", secondary.apps, "cart", json!({"protocol": "http"})))?;
