@@ -1,4 +1,4 @@
-//! `docs/reference/crd.md`, from the OpenAPI schema of the CRD.
+//! `docs/reference/crd.md` and `backup-resources.md`, from the OpenAPI schemas of the CRDs.
 
 use lictor_reference::{header, row};
 use serde_json::Value;
@@ -15,6 +15,13 @@ API version `lictor.dev/v1alpha1`, namespaced, short name `cdc`.
 [Troubleshoot](../how-to/kubernetes/troubleshoot.md#conditions) explains the conditions and their reasons.
 ";
 
+const BACKUP_INTRODUCTION: &str = "\
+# Backup resources
+
+API version `lictor.dev/v1alpha1`, in the namespace of their ConsulDatacenter.
+[Back up](../how-to/kubernetes/backup.md) and [Restore](../how-to/kubernetes/restore.md) have examples and explain the reasons.
+";
+
 /// Its items are Kubernetes' standard `Condition`, whose fields the page omits.
 const CONDITIONS: &str = "status.conditions";
 
@@ -26,12 +33,26 @@ struct Field<'a> {
 }
 
 pub(crate) fn page() -> String {
-    let definition: Value = serde_saphyr::from_str(&lictor_crds::yaml()).expect("the generated YAML parses");
+    INTRODUCTION.to_owned() + &sections(&lictor_crds::yaml(), "##")
+}
+
+pub(crate) fn backup_page() -> String {
+    let (mut page, files) = (BACKUP_INTRODUCTION.to_owned(), lictor_crds::files());
+    for kind in ["ConsulBackup", "ConsulBackupSchedule", "ConsulRestore"] {
+        let name = format!("lictor.dev_{}s.yaml", kind.to_lowercase());
+        let (_, yaml) = files.iter().find(|(file, _)| *file == name).expect("the kind has a CRD");
+        page.push_str(&format!("\n## {kind}\n{}", sections(yaml, "###")));
+    }
+    page
+}
+
+/// The tables of one CRD, under headings that begin with `level`.
+fn sections(yaml: &str, level: &str) -> String {
+    let definition: Value = serde_saphyr::from_str(yaml).expect("the generated YAML parses");
     let root = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     let spec = fields("spec", &root["properties"]["spec"]);
-    let mut page = INTRODUCTION.to_owned();
 
-    page.push_str("\n## Spec\n\n");
+    let mut page = format!("\n{level} Spec\n\n");
     page.push_str(&header(&["field", "type", "default", "description"]));
     for Field { path, schema, is_required } in &spec {
         let default = match &schema["default"] {
@@ -43,15 +64,17 @@ pub(crate) fn page() -> String {
         page.push_str(&row(&[&format!("`{path}`"), &type_of(schema), &default, description(schema)]));
     }
 
-    page.push_str("\n## Validation\n\nThe API server rejects a resource that breaks one of these rules.\n\n");
+    page.push_str(&format!(
+        "\n{level} Validation\n\nThe API server rejects a resource that breaks one of these rules.\n\n"
+    ));
     page.push_str(&header(&["message", "CEL rule"]));
-    for schema in std::iter::once(root).chain(spec.iter().map(|field| field.schema)) {
+    for schema in [root, &root["properties"]["spec"]].into_iter().chain(spec.iter().map(|field| field.schema)) {
         for rule in schema["x-kubernetes-validations"].as_array().into_iter().flatten() {
             page.push_str(&row(&[rule["message"].as_str().expect("every rule has a message"), &code(&rule["rule"])]));
         }
     }
 
-    page.push_str("\n## Status\n\n");
+    page.push_str(&format!("\n{level} Status\n\n"));
     page.push_str(&header(&["field", "type", "description"]));
     for Field { path, schema, .. } in fields("status", &root["properties"]["status"]) {
         page.push_str(&row(&[&format!("`{path}`"), &type_of(schema), description(schema)]));

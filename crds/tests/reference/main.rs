@@ -28,6 +28,11 @@ fn crd_page_is_current() {
 }
 
 #[test]
+fn backup_page_is_current() {
+    check("docs/reference/backup-resources.md", "crds/src/backup", &crd::backup_page());
+}
+
+#[test]
 fn policy_page_is_current() {
     check("docs/reference/policy-fields.md", "crds/src/policy", &policy::page());
 }
