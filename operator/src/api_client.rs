@@ -24,7 +24,7 @@ pub(crate) fn connect(mut config: kube::Config) -> Result<Client, kube::Error> {
 }
 
 /// Wraps `client` so that each call fails after `timeout`.
-pub(crate) fn with_deadline(client: Client, timeout: Duration) -> Client {
+pub fn with_deadline(client: Client, timeout: Duration) -> Client {
     let namespace = client.default_namespace().to_owned();
     let service = tower::service_fn(move |request: Request<Body>| {
         let client = client.clone();

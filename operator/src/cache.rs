@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use crate::names::INJECTED_LABEL;
 
 pub(crate) use objects::CachedPod;
-pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort};
+pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort, datacenter_of};
 pub(crate) use on_demand::{Demand, OnDemand};
 
 /// Objects per page of a list. A page is decoded in full before it is trimmed.

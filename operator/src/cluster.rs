@@ -50,6 +50,11 @@ pub fn detect_cluster() -> Result<(), ClusterError> {
     Ok(())
 }
 
+/// Sets the DNS domain for a process outside the cluster. It has no effect once the domain has been read.
+pub fn assume_domain(domain: &str) {
+    CURRENT.get_or_init(|| Cluster { domain: domain.to_owned(), ..Cluster::default() });
+}
+
 /// The detected cluster, or the default one if none was detected.
 pub(crate) fn current() -> &'static Cluster {
     #[cfg(test)]

@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cache::Caches;
 use crate::settings::OperatorSettings;
 
-pub(crate) use annotations::parse_bool;
+pub use annotations::parse_bool;
 pub(crate) use certificate::SECRET as CERTIFICATE_SECRET;
 pub use decide::{Review, Surroundings, Verdict, review};
 pub use serve::InjectorError;

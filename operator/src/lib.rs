@@ -71,6 +71,16 @@ pub mod admission {
     pub use crate::injector::{Review, Surroundings, Verdict, review};
 }
 
+/// Names and conventions that `kubectl lictor` must share with the operator.
+pub mod shared {
+    pub use crate::api_client::with_deadline;
+    pub use crate::cache::datacenter_of;
+    pub use crate::cluster::assume_domain;
+    pub use crate::injector::marks::{HEALTH_PORT, SIDECAR};
+    pub use crate::injector::parse_bool;
+    pub use crate::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
+}
+
 /// Maximum concurrent reconciles.
 const CONCURRENT_DATACENTERS: u16 = 4;
 

@@ -3,6 +3,7 @@
 //! It runs the injector's and the controller's own decisions, and changes nothing.
 
 mod check;
+mod report;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -12,8 +13,8 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde_json::Value;
 
-pub use check::check;
-pub use sources::{parse, read_cluster, read_files};
+pub use check::{check, pod_of};
+pub use sources::{parse, read_cluster, read_cluster_of, read_files, read_paths};
 
 /// One Kubernetes object, or a file that could not be parsed.
 #[derive(Clone, Debug)]
@@ -21,6 +22,21 @@ pub struct Manifest {
     /// The file that it came from; empty for an object of the cluster.
     source: String,
     object: Result<Value, String>,
+}
+
+impl Manifest {
+    /// The file that it came from.
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// The object.
+    ///
+    /// # Errors
+    /// The file could not be parsed.
+    pub fn object(&self) -> Result<&Value, &str> {
+        self.object.as_ref().map_err(String::as_str)
+    }
 }
 
 /// The result of a check.
@@ -82,6 +98,9 @@ pub enum ReadError {
         /// The cause.
         source: std::io::Error,
     },
+    /// The paths hold no object.
+    #[error("No Kubernetes objects found: -f reads .yaml, .yml and .json files with a kind")]
+    Empty,
     /// There is no usable kubeconfig.
     #[error("failed to connect to a cluster: set KUBECONFIG, or name manifests with -f")]
     Client(#[source] Box<kube::Error>),

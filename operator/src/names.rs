@@ -19,23 +19,23 @@ pub(crate) const SERVERS_MAX: i32 = 5;
 /// Port of HTTPS.
 pub(crate) const HTTPS_PORT: i32 = 8501;
 /// Port of plain HTTP.
-pub(crate) const HTTP_PORT: i32 = 8500;
+pub const HTTP_PORT: i32 = 8500;
 /// Port of DNS.
 pub(crate) const DNS_PORT: i32 = 8600;
 /// The domain of service DNS names.
-pub(crate) const DNS_DOMAIN: &str = "consul";
+pub const DNS_DOMAIN: &str = "consul";
 /// Label selector for resources that the operator manages.
 pub(crate) const MANAGED_SELECTOR: &str = "app.kubernetes.io/managed-by=lictor-operator";
 /// The label that tells which tool manages an object.
 pub(crate) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 /// Label of pods that have a sidecar.
-pub(crate) const INJECTED_LABEL: &str = "lictor.dev/injected";
+pub const INJECTED_LABEL: &str = "lictor.dev/injected";
 /// Annotation with the renewal time of the certificate in a Secret.
 pub(crate) const RENEW_AFTER: &str = "lictor.dev/renew-after";
 
 /// The names of everything that belongs to one `ConsulDatacenter`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Names {
+pub struct Names {
     /// Namespace of the resource and all its objects.
     pub namespace: String,
     /// Name of the resource.
@@ -44,7 +44,7 @@ pub(crate) struct Names {
 
 impl Names {
     /// The names that belong to `datacenter`.
-    pub(crate) fn of(datacenter: &ConsulDatacenter) -> Self {
+    pub fn of(datacenter: &ConsulDatacenter) -> Self {
         Self { namespace: datacenter.namespace().unwrap_or_default(), name: datacenter.name_any() }
     }
 
@@ -54,7 +54,7 @@ impl Names {
     }
 
     /// StatefulSet, headless Service and ServiceAccount of the servers.
-    pub(crate) fn server(&self) -> String {
+    pub fn server(&self) -> String {
         format!("{}-server", self.name)
     }
 
@@ -84,12 +84,12 @@ impl Names {
     }
 
     /// Secret with the key that decrypts sealed state.
-    pub(crate) fn seal_key(&self) -> String {
+    pub fn seal_key(&self) -> String {
         format!("{}-seal-key", self.name)
     }
 
     /// Secret with the initial management token.
-    pub(crate) fn bootstrap_token(&self) -> String {
+    pub fn bootstrap_token(&self) -> String {
         format!("{}-bootstrap-token", self.name)
     }
 
@@ -210,7 +210,7 @@ impl Names {
     }
 
     /// The selector as a string.
-    pub(crate) fn selector_text(&self) -> String {
+    pub fn selector_text(&self) -> String {
         self.selector().iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
     }
 

@@ -1,10 +1,9 @@
 //! `lictor migrate check`: reports what Lictor would do with manifests that were written for consul-k8s.
 
-use std::io::Read;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use lictor_operator::migrate::{self, Finding, Manifest, Outcome, Report};
+use lictor_operator::migrate;
 
 use crate::output::{Failure, Output};
 use crate::runtime::run_here;
@@ -41,60 +40,17 @@ enum Format {
 
 pub(super) fn run(MigrateCommand::Check(flags): MigrateCommand) -> Result<Output, Failure> {
     run_here(async move {
-        let report = migrate::check(read(&flags.filename).await?, &flags.namespace);
+        let manifests = match flags.filename.is_empty() {
+            true => migrate::read_cluster().await,
+            false => migrate::read_paths(&flags.filename),
+        };
+        let report = migrate::check(manifests.map_err(|error| Failure::of(&error))?, &flags.namespace);
         let output = match flags.output {
-            Format::Text => Output::lines(lines(&report)),
+            Format::Text => Output::lines(report.lines()),
             Format::Json => Output::json(&report, 2)?,
         };
-        let is_blocked = report.findings.iter().any(|finding| finding.result > Outcome::Warning);
-        Ok(output.with_code(if is_blocked { 2 } else { 0 }))
+        Ok(output.with_code(if report.is_blocked() { 2 } else { 0 }))
     })
-}
-
-async fn read(paths: &[PathBuf]) -> Result<Vec<Manifest>, Failure> {
-    if paths.is_empty() {
-        return migrate::read_cluster().await.map_err(|error| Failure::of(&error));
-    }
-    let mut manifests = Vec::new();
-    for path in paths {
-        if path.as_os_str() == "-" {
-            let mut bytes = Vec::new();
-            std::io::stdin().read_to_end(&mut bytes).map_err(Failure::because("Error reading stdin"))?;
-            manifests.extend(migrate::parse("stdin", &bytes));
-        } else {
-            manifests.extend(migrate::read_files(path).map_err(|error| Failure::of(&error))?);
-        }
-    }
-    if manifests.is_empty() {
-        return Err(Failure::new("No Kubernetes objects found: -f reads .yaml, .yml and .json files with a kind"));
-    }
-    Ok(manifests)
-}
-
-fn lines(report: &Report) -> Vec<String> {
-    const LABELS: [(Outcome, &str); 4] = [
-        (Outcome::Works, "works"),
-        (Outcome::Warning, "warning"),
-        (Outcome::Unsupported, "unsupported"),
-        (Outcome::Refused, "refused"),
-    ];
-    let (mut lines, mut counts) = (Vec::new(), Vec::new());
-    if report.assumes_datacenter {
-        lines.push("Assuming a ConsulDatacenter with profile ConsulK8s for all namespaces.".to_owned());
-    }
-    for (outcome, label) in LABELS.into_iter().rev() {
-        let findings: Vec<_> = report.findings.iter().filter(|finding| finding.result == outcome).collect();
-        counts.push(format!("{label}: {}", findings.len()));
-        for Finding { kind, namespace, name, source, messages, .. } in findings {
-            let name = if namespace.is_empty() { name.clone() } else { format!("{namespace}/{name}") };
-            let source = if source.is_empty() { String::new() } else { format!("({source})") };
-            let object: Vec<_> = [kind, &name, &source].into_iter().filter(|it| !it.is_empty()).cloned().collect();
-            lines.push(format!("{label:<12} {}", object.join(" ")));
-            lines.extend(messages.iter().map(|message| format!("{:<12}   {message}", "")));
-        }
-    }
-    lines.push(format!("{}, not in the mesh: {}", counts.join(", "), report.unaffected));
-    lines
 }
 
 #[cfg(test)]

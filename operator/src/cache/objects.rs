@@ -208,7 +208,7 @@ impl From<&Pod> for CachedPod {
 }
 
 /// Reads the datacenter from the audience of the pod's token: `lictor://NAMESPACE/NAME[/services/...]`.
-fn datacenter_of(pod: &Pod) -> Option<(String, String)> {
+pub fn datacenter_of(pod: &Pod) -> Option<(String, String)> {
     let volume = pod.spec.as_ref()?.volumes.iter().flatten().find(|volume| volume.name == IDENTITY_VOLUME)?;
     let token = volume.projected.as_ref()?.sources.as_ref()?.first()?.service_account_token.as_ref()?;
     let mut segments = token.audience.as_ref()?.strip_prefix("lictor://")?.split('/');

@@ -1,7 +1,7 @@
 //! The names that the injector writes into a pod, and that other parts of the operator read back.
 
 /// Name of the sidecar's container.
-pub(crate) const SIDECAR: &str = "lictor-sidecar";
+pub const SIDECAR: &str = "lictor-sidecar";
 /// Name of the volume with the pod's token.
 pub(crate) const IDENTITY_VOLUME: &str = "lictor-identity";
 /// Annotation that marks an injected pod.
@@ -18,7 +18,7 @@ pub(crate) const DERIVED_NAME: &str = "lictor.dev/derived-name";
 /// Inbound mTLS port of the first service. Service n listens on this port plus 2n.
 pub(super) const INBOUND_PORT: u16 = 20_000;
 /// Port for kubelet probes and hooks.
-pub(super) const HEALTH_PORT: u16 = 20_001;
+pub const HEALTH_PORT: u16 = 20_001;
 
 /// The inbound mTLS ports of a pod with this many services.
 pub(super) fn inbound_ports(services: usize) -> impl Iterator<Item = u16> {

@@ -95,7 +95,6 @@ impl Check {
         let api_version = object["apiVersion"].as_str().unwrap_or_default().to_owned();
         let group = api_version.rsplit_once('/').map_or("", |(group, _)| group);
         let class = object["spec"]["gatewayClassName"].as_str().unwrap_or_default();
-        let template = WORKLOADS.iter().find(|(kind, _)| *kind == finding.kind).and_then(|(_, at)| object.pointer(at));
         match (group, &*finding.kind) {
             ("", "Namespace") => {
                 let namespace = CachedNamespace::from(&Namespace::deserialize(&object)?);
@@ -120,11 +119,7 @@ impl Check {
             ("gateway.networking.k8s.io", "Gateway") if class.contains("consul") => {
                 finding.note(Outcome::Unsupported, "Lictor does not implement the Gateway API");
             }
-            _ => {
-                if let Some(template) = template.filter(|template| template.is_object()) {
-                    self.pods.push((at, pod(template.clone())?));
-                }
-            }
+            _ => self.pods.extend(pod_of(&object).transpose()?.map(|pod| (at, pod))),
         }
         Ok(())
     }
@@ -257,7 +252,12 @@ fn datacenter(mut object: Value) -> Result<ConsulDatacenter, serde_json::Error> 
     Ok(datacenter)
 }
 
-/// The pod that a workload creates from `template`.
+/// The pod that `object` is or would create, as far as injection reads it. `None` for a kind without pods.
+pub fn pod_of(object: &Value) -> Option<Result<Pod, serde_json::Error>> {
+    let (_, path) = WORKLOADS.iter().find(|(kind, _)| object["kind"] == *kind)?;
+    object.pointer(path).filter(|template| template.is_object()).map(|template| pod(template.clone()))
+}
+
 fn pod(mut template: Value) -> Result<Pod, serde_json::Error> {
     (template["apiVersion"], template["kind"]) = (json!("v1"), json!("Pod"));
     // Injection reads only the names of volumes, whose modes are often octal numbers that YAML 1.2 lacks.

@@ -1,5 +1,6 @@
 //! Reads manifests from files or from a cluster.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -67,10 +68,36 @@ pub fn read_files(path: &Path) -> Result<Vec<Manifest>, ReadError> {
     read_path(path, 0)
 }
 
+/// Reads each path as [`read_files`] does, and stdin for `-`.
+///
+/// # Errors
+/// A path cannot be read, or there is no object in any.
+pub fn read_paths(paths: &[PathBuf]) -> Result<Vec<Manifest>, ReadError> {
+    let mut manifests = Vec::new();
+    for path in paths {
+        if path.as_os_str() == "-" {
+            let mut bytes = Vec::new();
+            std::io::stdin()
+                .read_to_end(&mut bytes)
+                .map_err(|source| ReadError::File { path: "stdin".into(), source })?;
+            manifests.extend(parse("stdin", &bytes));
+        } else {
+            manifests.extend(read_files(path)?);
+        }
+    }
+    if manifests.is_empty() { Err(ReadError::Empty) } else { Ok(manifests) }
+}
+
 /// Lists the relevant objects of the cluster that `KUBECONFIG` selects.
 pub fn read_cluster() -> Boxed<'static, Result<Vec<Manifest>, ReadError>> {
     Box::pin(async {
-        let client = Client::try_default().await.map_err(|error| ReadError::Client(Box::new(error)))?;
+        read_cluster_of(Client::try_default().await.map_err(|error| ReadError::Client(Box::new(error)))?).await
+    })
+}
+
+/// Lists the relevant objects of the cluster of `client`.
+pub fn read_cluster_of(client: Client) -> Boxed<'static, Result<Vec<Manifest>, ReadError>> {
+    Box::pin(async move {
         let mut objects = Vec::new();
         for (api_version, kind, plural) in LISTED {
             objects.extend(list(&client, api_version, kind, plural).await?);
