@@ -22,8 +22,8 @@ fn only_the_operator_uses_kube() {
     must_be_absent(
         PRODUCT,
         &["kube::", "k8s_openapi"],
-        &["operator", "crds"],
-        "nothing outside operator and crds names kube",
+        &["operator", "plugin", "crds"],
+        "nothing outside operator, plugin and crds names kube",
     );
 }
 

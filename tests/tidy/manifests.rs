@@ -48,6 +48,7 @@ fn crates_depend_in_one_direction_only() {
             ],
         ),
         ("crds", &[]),
+        ("plugin", &["types", "runtime", "client", "pod", "redirect", "crds", "operator"]),
         ("fuzz", &["runtime"]),
         ("operator", &["types", "config", "crds", "client", "identity", "runtime", "pod", "redirect"]),
     ];

@@ -1,7 +1,11 @@
 //! Support for the tests that generate the pages in `docs/reference`: the staleness check and Markdown tables.
 
+mod commands;
+
 use std::path::{Path, PathBuf};
 use std::{env, fs};
+
+pub use commands::Commands;
 
 /// A generated page that is committed to the repository.
 #[derive(Clone, Copy, Debug)]

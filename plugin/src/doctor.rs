@@ -1,0 +1,95 @@
+//! `doctor`: checks the installation, each datacenter, its pods, and the policy resources.
+
+mod conditions;
+mod installation;
+mod pods;
+mod policies;
+
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
+
+use crate::checks::{self, Check, Outcome};
+use crate::cluster::Cluster;
+use crate::datacenter::Datacenter;
+use crate::dns::{COREDNS, CoreDns};
+use crate::output::OutputFlags;
+use crate::{Error, Report, Result, status};
+
+pub(crate) async fn run(cluster: &Cluster, output: OutputFlags) -> Result<Report> {
+    // Without an API server, every check would fail for the same reason.
+    cluster.client.apiserver_version().await.map_err(Error::during("call the API server"))?;
+    let mut checks = Vec::new();
+    let mut add = |name: &'static str, found: Result<Vec<Check>>| {
+        checks.extend(found.unwrap_or_else(|error| {
+            let result = if error.is_forbidden() { Outcome::Skipped } else { Outcome::Failed };
+            vec![Check::new(name, result, error.to_string())]
+        }));
+    };
+    add("crds", installation::definitions(cluster).await);
+    add("operator", installation::operator(cluster).await);
+    add("webhook", installation::webhook(cluster).await);
+    let datacenters = cluster.datacenters().await;
+    for datacenter in datacenters.iter().flatten() {
+        add("datacenter", Ok(conditions::check(datacenter)));
+        add("seal-key", seal_key(cluster, datacenter).await);
+        add("backups", backups(cluster, datacenter).await);
+        add("dns", dns(cluster, datacenter).await);
+        add("sidecars", pods::sidecars(cluster, datacenter).await);
+        add("catalog", pods::catalog(cluster, datacenter).await);
+    }
+    add("datacenter", datacenters.map(|_| Vec::new()));
+    add("injection", pods::uninjected(cluster).await);
+    add("policies", policies::check(cluster).await);
+
+    let count = |result| checks.iter().filter(|check| check.result == result).count();
+    let [ok, warnings, failed, skipped] = [Outcome::Ok, Outcome::Warning, Outcome::Failed, Outcome::Skipped].map(count);
+    checks::report(output, &checks, &format!("ok: {ok}, warnings: {warnings}, failed: {failed}, skipped: {skipped}"))
+}
+
+async fn seal_key(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+    let (namespace, name) = (&datacenter.names.namespace, datacenter.names.seal_key());
+    let secret = Api::<Secret>::namespaced(cluster.client.clone(), namespace).get_metadata_opt(&name).await;
+    Ok(vec![match secret.map_err(Error::during(format!("read Secret {name}")))? {
+        Some(_) => {
+            let reminder = "no backup holds it and none works without it, so keep a copy outside the cluster";
+            Check::ok("seal-key", format!("Secret {namespace}/{name} exists; {reminder}"))
+        }
+        None if datacenter.status.bootstrapped => Check::failed(
+            "seal-key",
+            format!("Secret {namespace}/{name} is missing, so no server can restart"),
+            "restore it from your copy; the operator never regenerates it",
+        ),
+        None => Check::new("seal-key", Outcome::Skipped, format!("{datacenter} has not started yet")),
+    }])
+}
+
+async fn backups(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+    if datacenter.condition("BackupHealthy").is_some_and(|condition| condition.status == "False") {
+        let command = format!("kubectl -n {} get consulbackups,consulbackupschedules", datacenter.names.namespace);
+        let fix = "read the reason of the failed backup or schedule";
+        return Ok(vec![Check::failed("backups", datacenter.message("BackupHealthy"), fix).with_command(command)]);
+    }
+    let is_scheduled = status::schedules(cluster, datacenter).await?.iter().any(|schedule| !schedule.spec.suspend);
+    let last =
+        datacenter.status.last_backup.as_ref().map(|last| format!("the last completed at {}", last.completed_at.0));
+    let last = last.unwrap_or_else(|| "none has completed".to_owned());
+    Ok(vec![match is_scheduled {
+        true => Check::ok("backups", format!("backups are scheduled; {last}")),
+        false => Check::warning("backups", format!("no backup is scheduled; {last}"), "create a ConsulBackupSchedule"),
+    }])
+}
+
+async fn dns(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+    let Some(address) = &datacenter.status.dns_address else { return Ok(Vec::new()) };
+    Ok(vec![match CoreDns::read(cluster, COREDNS).await? {
+        None => Check::new("dns", Outcome::Skipped, format!("there is no Corefile in the ConfigMap {COREDNS}")),
+        Some(coredns) if coredns.forwards_to(address) => {
+            Check::ok("dns", format!("CoreDNS forwards consul to {address}"))
+        }
+        Some(_) => {
+            let message = format!("CoreDNS does not forward consul to {address}");
+            let fix = "if pods without a transparent sidecar look up .consul names, add the stub domain";
+            Check::warning("dns", message, fix).with_command(datacenter.command("dns install"))
+        }
+    }])
+}

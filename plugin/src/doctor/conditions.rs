@@ -1,0 +1,101 @@
+//! Turns a datacenter's conditions into findings with a fix. Pure.
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+
+use crate::checks::Check;
+use crate::datacenter::Datacenter;
+
+pub(super) fn check(datacenter: &Datacenter) -> Vec<Check> {
+    let mut checks = vec![summary(datacenter)];
+    checks.extend(datacenter.status.conditions.iter().filter_map(|condition| finding(datacenter, condition)));
+    checks
+}
+
+fn summary(datacenter: &Datacenter) -> Check {
+    const NAME: &str = "datacenter";
+    let message = format!("{datacenter}: {}", datacenter.message("Ready"));
+    if !datacenter.is_observed {
+        let message = format!("{datacenter}: the operator has not seen the current spec");
+        return Check::warning(NAME, message, "if this lasts, read the operator's log");
+    }
+    match datacenter.reason("Ready") {
+        _ if datacenter.holds("Ready") => Check::ok(NAME, message),
+        _ if datacenter.holds("Stalled") => Check::failed(NAME, message, "correct what the message names"),
+        "Hibernated" => Check::warning(NAME, message, "to start the servers, set spec.hibernate to false"),
+        _ => Check::failed(NAME, message, "find the server that is not ready, and read its Events and log")
+            .with_command(format!(
+                "kubectl -n {} describe pods -l {}",
+                datacenter.names.namespace,
+                datacenter.names.selector_text()
+            )),
+    }
+}
+
+fn finding(datacenter: &Datacenter, Condition { type_, status, reason, message, .. }: &Condition) -> Option<Check> {
+    const WAIT: &str = "wait for the operator";
+    Some(match (type_.as_str(), status.as_str(), reason.as_str()) {
+        ("QuorumHealthy", "False", _) => {
+            let fix = "bring back the servers' nodes and volumes; only if most volumes are gone for good, recover";
+            Check::failed("quorum", message, fix).with_command(datacenter.command("recover"))
+        }
+        ("QuorumHealthy", _, "Degraded") => Check::warning("quorum", message, "bring back the server that is down"),
+        ("RolloutComplete", _, "Halted") => Check::failed("rollout", message, "correct or revert the spec"),
+        ("RolloutComplete", _, "AwaitingApproval") => {
+            Check::warning("rollout", "an update of the servers is pending", "approve it")
+                .with_command(datacenter.command("approve"))
+        }
+        ("RolloutComplete", "False", _) => Check::warning("rollout", message, WAIT),
+        ("ScaleOperationComplete", _, "ScaleInBlocked") => {
+            Check::failed("scaling", message, "make every server healthy")
+        }
+        ("ScaleOperationComplete", "False", _) => Check::warning("scaling", message, WAIT),
+        ("StorageReady", "False", _) => Check::failed("storage", message, "check the claims and their StorageClass")
+            .with_command(format!("kubectl -n {} describe pvc", datacenter.names.namespace)),
+        ("TLSReady", "True", _) => Check::ok("server-ca", message),
+        ("TLSReady", _, "CaUnusable") => Check::failed("server-ca", message, "correct the CA that spec.tls names"),
+        ("TLSReady", _, "CaExpiring") => {
+            Check::warning("server-ca", message, "rotate it").with_command(datacenter.command("rotate ca"))
+        }
+        ("TLSReady", "False", _) => Check::warning("server-ca", message, "restart the pods that trust only the old CA"),
+        ("GossipConverged", "False", _) => Check::warning("gossip", message, WAIT),
+        ("Federated", "True", _) => Check::ok("federation", message),
+        ("Federated", "False", _) => {
+            Check::failed("federation", message, "check the other datacenter and the network to it")
+        }
+        ("Paused", "True", _) => Check::warning("paused", "the operator changes nothing", "set spec.paused to false"),
+        ("Reconciling", "True", "Progressing" | "Recovering") => return None,
+        ("Reconciling", "True", _) => {
+            Check::failed("reconcile", format!("{reason}: {message}"), "remove the cause; the operator retries")
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::checks::Outcome;
+    use crate::testing::{condition, datacenter};
+
+    #[test]
+    fn only_conditions_that_need_a_user_fail() {
+        for (type_, status, reason, expected) in [
+            ("QuorumHealthy", "True", "Healthy", None),
+            ("QuorumHealthy", "True", "Degraded", Some(Outcome::Warning)),
+            ("QuorumHealthy", "False", "Lost", Some(Outcome::Failed)),
+            ("RolloutComplete", "False", "AwaitingApproval", Some(Outcome::Warning)),
+            ("RolloutComplete", "False", "Halted", Some(Outcome::Failed)),
+            ("TLSReady", "False", "DropOld", Some(Outcome::Warning)),
+            ("Federated", "False", "Unreachable", Some(Outcome::Failed)),
+            ("Reconciling", "True", "Progressing", None),
+            ("Reconciling", "True", "PassFailed", Some(Outcome::Failed)),
+            ("Stalled", "False", "NotStalled", None),
+        ] {
+            let conditions = [condition("Ready", "True", "AllServersVote"), condition(type_, status, reason)];
+            let checks = check(&datacenter(json!({}), json!({"conditions": conditions})));
+            assert_eq!((checks[0].result, checks.get(1).map(|it| it.result)), (Outcome::Ok, expected), "{reason}");
+        }
+    }
+}

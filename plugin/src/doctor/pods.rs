@@ -1,0 +1,211 @@
+//! Checks of the workloads: sidecars that are stale or stuck, missing sidecars, and the catalog against the pods.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use k8s_openapi::api::core::v1::{Namespace, Pod};
+use kube::api::ListParams;
+use kube::core::PartialObjectMeta;
+use kube::{Api, ResourceExt};
+use lictor_crds::datacenter::TlsPhase;
+use lictor_operator::shared::{INJECTED_LABEL, parse_bool};
+use lictor_runtime::{Clock, SystemClock};
+use lictor_types::address_table::POD_UID_META;
+use serde::Deserialize;
+
+use crate::Result;
+use crate::checks::{Check, Outcome};
+use crate::cluster::{Cluster, list};
+use crate::datacenter::Datacenter;
+use crate::output::{counted, some_of};
+use crate::servers::Servers;
+use crate::sidecar::{Sidecar, UNFINISHED, restart_commands};
+
+/// The sidecar's startup probe gives up after this long.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const INJECT: &str = "lictor.dev/inject";
+/// The annotations that request or decline a sidecar.
+const REQUESTS: [&str; 3] = [INJECT, "lictor.dev/connect-inject", "consul.hashicorp.com/connect-inject"];
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Node {
+    node: String,
+    meta: Option<BTreeMap<String, String>>,
+}
+
+pub(super) async fn sidecars(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+    let (pods, image) = (Sidecar::all(cluster, datacenter).await?, datacenter.image(cluster).await?);
+    Ok(judge_sidecars(datacenter, &pods, image.as_deref(), SystemClock.now()))
+}
+
+fn judge_sidecars(datacenter: &Datacenter, pods: &[Sidecar], image: Option<&str>, now: SystemTime) -> Vec<Check> {
+    const NAME: &str = "sidecars";
+    let select =
+        |test: &dyn Fn(&Sidecar) -> bool| Vec::from_iter(pods.iter().filter(|it| !it.is_terminating() && test(it)));
+    let restart = |pods: &[&Sidecar]| restart_commands(pods.iter().map(|it| &it.pod));
+    let mut checks = Vec::new();
+
+    let is_late = |pod: &Pod| pod.creation_timestamp().is_some_and(|at| SystemTime::from(at.0) + START_TIMEOUT < now);
+    let stuck = select(&|it| !it.has_started() && is_late(&it.pod));
+    if let Some(first) = stuck.first() {
+        let message = format!("the sidecar has not started in {}", some_of(&stuck));
+        checks.push(
+            Check::failed(NAME, message, "read the pod's Events and the sidecar's log")
+                .with_command(first.logs_command()),
+        );
+    }
+    let stale = select(&|it| !it.trusts(datacenter.status.server_ca.as_deref().unwrap_or_default()));
+    if !stale.is_empty() {
+        // During a rotation, the old CA still works.
+        let is_rotating = datacenter.status.tls.as_ref().is_some_and(|tls| tls.phase != TlsPhase::Stable);
+        let result = if is_rotating { Outcome::Warning } else { Outcome::Failed };
+        let check =
+            Check::failed(NAME, format!("the current server CA is unknown to {}", some_of(&stale)), "restart them");
+        checks.push(Check { result, ..check }.with_command(restart(&stale)));
+    }
+    let outdated = select(&|it| image.is_some_and(|image| image != it.image()));
+    if let Some(image) = image.filter(|_| !outdated.is_empty()) {
+        let message = format!("the image is not {image} in {}", some_of(&outdated));
+        checks.push(Check::warning(NAME, message, "restart them").with_command(restart(&outdated)));
+    }
+    let warned = select(&|it| it.pod.annotations().contains_key("lictor.dev/warnings"));
+    if !warned.is_empty() {
+        let message = format!("some settings have no effect in {}", some_of(&warned));
+        checks.push(Check::warning(NAME, message, "read their annotation lictor.dev/warnings"));
+    }
+    if checks.is_empty() {
+        checks.push(Check::ok(NAME, format!("{}, none stale or stuck", counted(pods.len(), "pod"))));
+    }
+    checks
+}
+
+pub(super) async fn catalog(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
+    if datacenter.status.leader.is_none() {
+        return Ok(vec![Check::new("catalog", Outcome::Skipped, format!("{datacenter} has no leader"))]);
+    }
+    let servers = Servers::connect(cluster, datacenter).await?;
+    let before = Sidecar::all(cluster, datacenter).await?;
+    let nodes: Vec<Node> = servers.get("/v1/catalog/nodes", &[]).await?;
+    Ok(judge_catalog(&before, &nodes, &Sidecar::all(cluster, datacenter).await?))
+}
+
+/// The pods are listed before and after the catalog, so that one that starts or stops meanwhile is no finding.
+fn judge_catalog(before: &[Sidecar], nodes: &[Node], after: &[Sidecar]) -> Vec<Check> {
+    let registered: BTreeMap<&str, &str> =
+        nodes.iter().filter_map(|it| Some((it.meta.as_ref()?.get(POD_UID_META)?.as_str(), it.node.as_str()))).collect();
+    fn uid(sidecar: &Sidecar) -> &str {
+        sidecar.pod.metadata.uid.as_deref().unwrap_or_default()
+    }
+    let is_serving = |it: &&Sidecar| it.has_started() && !it.is_terminating();
+    let served: BTreeSet<&str> = before.iter().filter(is_serving).map(uid).collect();
+    let is_missing = |it: &&Sidecar| served.contains(uid(it)) && !registered.contains_key(uid(it));
+    let missing: Vec<&Sidecar> = after.iter().filter(is_serving).filter(is_missing).collect();
+    let existing: BTreeSet<&str> = before.iter().chain(after).map(uid).collect();
+    let ghosts: Vec<&str> =
+        registered.iter().filter(|(uid, _)| !existing.contains(*uid)).map(|(_, node)| *node).collect();
+
+    let mut checks = Vec::new();
+    if let Some(first) = missing.first() {
+        let message = format!("the catalog lacks {}", some_of(&missing));
+        checks.push(Check::failed("catalog", message, "read the sidecar's log").with_command(first.logs_command()));
+    }
+    if !ghosts.is_empty() {
+        let message = format!("the catalog has nodes whose pod is gone: {}", some_of(ghosts));
+        checks.push(Check::warning(
+            "catalog",
+            message,
+            "the operator removes them within a minute, unless it is down or paused",
+        ));
+    }
+    if checks.is_empty() {
+        checks.push(Check::ok("catalog", format!("it agrees with the pods, and lists {}", registered.len())));
+    }
+    checks
+}
+
+/// Finds pods that request a sidecar and have none, because they are older than the request or the operator.
+pub(super) async fn uninjected(cluster: &Cluster) -> Result<Vec<Check>> {
+    let labelled = ListParams::default().labels(&format!("{INJECT}=enabled"));
+    let namespaces = list(&Api::<Namespace>::all(cluster.client.clone()), labelled, "namespaces").await?;
+    let namespaces: BTreeSet<String> = namespaces.iter().map(ResourceExt::name_any).collect();
+    // Pods of consul-k8s have the second label.
+    let plain = format!("!{INJECTED_LABEL},!consul.hashicorp.com/connect-inject-status");
+    let params = ListParams::default().labels(&plain).fields(UNFINISHED);
+    let api = Api::<PartialObjectMeta<Pod>>::all(cluster.client.clone());
+    let mut pods = list(&api, params, "pods").await?;
+    pods.retain(|pod| requests_sidecar(pod.annotations(), namespaces.contains(&pod.namespace().unwrap_or_default())));
+    if pods.is_empty() {
+        return Ok(vec![Check::ok("injection", "every pod that requests a sidecar has one")]);
+    }
+    let names = some_of(pods.iter().map(|pod| format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any())));
+    let (message, fix) = (
+        format!("a sidecar is requested but absent in {names}"),
+        "restart them, unless the chart excludes their namespace",
+    );
+    Ok(vec![Check::warning("injection", message, fix).with_command(restart_commands(&pods))])
+}
+
+fn requests_sidecar(annotations: &BTreeMap<String, String>, is_labelled: bool) -> bool {
+    let wishes = REQUESTS.map(|key| annotations.get(key).and_then(|value| parse_bool(value)));
+    wishes.contains(&Some(true)) || is_labelled && !wishes.contains(&Some(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::{assert_has, certificate, datacenter, pod};
+
+    fn sidecar(name: &str) -> Sidecar {
+        Sidecar::of(pod(name, &[], None)).unwrap()
+    }
+
+    fn text(checks: &[Check]) -> String {
+        checks.iter().map(Check::text).collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn stale_ca_warns_during_a_rotation_and_fails_after_it() {
+        let judged = |cas: &[&str], phase: &str, image| {
+            let bundle: String = cas.iter().map(|it| certificate(it)).collect();
+            let status = json!({"serverCa": bundle.trim(), "tls": {"phase": phase, "caNotAfter": ""}});
+            text(&judge_sidecars(&datacenter(json!({}), status), &[sidecar("web")], Some(image), SystemClock.now()))
+        };
+        assert_has(&judged(&["old"], "Stable", "lictor:1"), "ok ");
+        assert_has(
+            &judged(&["old", "new"], "DropOld", "lictor:1"),
+            "WARN  sidecars     the current server CA is unknown",
+        );
+        assert_has(&judged(&["new"], "Stable", "lictor:1"), "FAIL ");
+        assert_has(&judged(&["old"], "Stable", "lictor:2"), "kubectl -n demo rollout restart deployment/web");
+    }
+
+    #[test]
+    fn sidecar_is_stuck_only_after_its_start_timeout() {
+        let mut starting = sidecar("web");
+        starting.pod.status = None;
+        let created = SystemTime::from(starting.pod.creation_timestamp().unwrap().0);
+        let judged = |age| {
+            judge_sidecars(&datacenter(json!({}), json!({})), std::slice::from_ref(&starting), None, created + age)
+        };
+        assert_eq!(
+            [START_TIMEOUT / 2, START_TIMEOUT * 2].map(|age| judged(age)[0].result),
+            [Outcome::Ok, Outcome::Failed]
+        );
+    }
+
+    #[test]
+    fn pods_that_come_or_go_during_the_comparison_are_no_finding() {
+        let node =
+            |uid: &str| Node { node: format!("{uid}.demo"), meta: Some([(POD_UID_META.into(), uid.into())].into()) };
+        let (before, after) = (["steady", "lost", "left"].map(sidecar), ["steady", "lost", "new"].map(sidecar));
+        let checks = judge_catalog(&before, &[node("steady"), node("left"), node("ghost")], &after);
+        let messages: Vec<_> = checks.iter().map(|check| check.message.as_str()).collect();
+        assert_eq!(
+            messages,
+            ["the catalog lacks demo/lost-5d-x", "the catalog has nodes whose pod is gone: ghost.demo"]
+        );
+    }
+}

@@ -1,0 +1,52 @@
+//! Checks that every policy resource is synced and enforced.
+
+use futures_util::future::try_join_all;
+use kube::ResourceExt;
+use kube::api::DynamicObject;
+use lictor_crds::policy::Kind;
+
+use crate::Result;
+use crate::checks::{Check, Outcome};
+use crate::cluster::{Cluster, false_condition};
+use crate::output::counted;
+
+/// Maximum findings, beyond which they are only counted.
+const FINDINGS_MAX: usize = 20;
+
+pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
+    let lists = try_join_all(Kind::ALL.iter().map(|kind| cluster.policies(*kind, None))).await?;
+    let resources = Kind::ALL.iter().zip(&lists).flat_map(|(kind, list)| list.iter().map(move |it| (*kind, it)));
+    let mut checks: Vec<Check> = resources.filter_map(|(kind, resource)| finding(kind, resource)).collect();
+    // Failures first, so that the cut never hides the last of them.
+    checks.sort_by_key(|check| check.result != Outcome::Failed);
+    if checks.len() > FINDINGS_MAX {
+        let more = checks.split_off(FINDINGS_MAX).len();
+        let check = Check::warning("policies", format!("{more} more resources have a problem"), "list them");
+        checks.push(check.with_command("kubectl get lictor -A"));
+    }
+    if checks.is_empty() {
+        let count = counted(lists.iter().map(Vec::len).sum(), "resource");
+        checks.push(Check::ok("policies", format!("{count}, all synced and enforced")));
+    }
+    Ok(checks)
+}
+
+fn finding(kind: Kind, resource: &DynamicObject) -> Option<Check> {
+    let place = resource.namespace().map(|namespace| format!("{namespace}/")).unwrap_or_default();
+    let name = format!("{} {place}{}", kind.name(), resource.name_any());
+    if let Some(why) = false_condition(resource, "Synced") {
+        return Some(Check::failed(
+            "policies",
+            format!("{name} is not synced: {why}"),
+            "correct what the message names",
+        ));
+    }
+    if let Some(why) = false_condition(resource, "Enforced") {
+        let fix = "restart the pods, or remove the field, that the message names";
+        return Some(Check::warning("policies", format!("{name} is not enforced: {why}"), fix));
+    }
+    let fix = "if this lasts, check that the operator runs and that spec.config.mode is not Ignore";
+    resource.data["status"]["conditions"]
+        .is_null()
+        .then(|| Check::warning("policies", format!("{name} has no status"), fix))
+}

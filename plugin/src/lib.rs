@@ -1,0 +1,87 @@
+//! `kubectl lictor`: inspects and operates a datacenter from a workstation.
+//!
+//! ```text
+//! status, doctor, why, inject, migrate      ─read─> API server ─port-forward─> a server's HTTP API
+//! backup, restore, recover, rotate, approve ─write one resource or field─> operator ─status─> progress
+//! ```
+//!
+//! Invariants
+//! - It acts with the user's kubeconfig, and does nothing that `kubectl` could not.
+//! - The operator carries out every operation, so one that outlasts this process or its timeout still completes.
+//! - A destructive verb asks on a terminal, and refuses elsewhere unless it has `--yes`.
+//! - No token is printed or put on a command line.
+
+mod approve;
+mod arguments;
+mod backup;
+mod checks;
+mod cluster;
+mod connection;
+mod datacenter;
+mod dns;
+mod doctor;
+mod error;
+mod follow;
+mod inject;
+mod migrate;
+mod output;
+mod recover;
+mod release;
+mod rotate;
+mod run;
+mod servers;
+mod sidecar;
+mod status;
+#[cfg(test)]
+mod testing;
+mod tunnel;
+mod ui;
+mod why;
+
+use std::ffi::OsString;
+use std::pin::Pin;
+
+use arguments::{Arguments, Verb};
+use cluster::Cluster;
+pub use error::Error;
+use error::Result;
+pub use output::Report;
+
+/// The file name under which `kubectl` finds the plugin.
+pub const FILE_NAME: &str = "kubectl-lictor";
+
+/// Prints one line of progress, or a warning, to stderr.
+pub type Note = fn(&str);
+
+/// Runs a command line, whose first word is the binary's name. Text from the cluster reaches `note`, the report and the
+/// error unescaped.
+pub fn run(arguments: Vec<OsString>, note: Note) -> Pin<Box<dyn Future<Output = Result<Report, Error>>>> {
+    Box::pin(async move {
+        match arguments::parse(arguments) {
+            Ok(arguments) => dispatch(arguments, note).await,
+            Err(usage) if usage.use_stderr() => Err(Error::new(usage.render().to_string().trim_end())),
+            Err(help) => Ok(Report::text(help.render().to_string().trim_end())),
+        }
+    })
+}
+
+async fn dispatch(Arguments { kube, verb }: Arguments, note: Note) -> Result<Report> {
+    let connect = || Cluster::connect(&kube, note);
+    match verb {
+        Verb::Status(flags) => status::run(&connect().await?, flags).await,
+        Verb::Doctor(flags) => doctor::run(&connect().await?, flags).await,
+        Verb::Why(flags) => why::run(&connect().await?, flags).await,
+        Verb::Ui(flags) => ui::run(&connect().await?, flags).await,
+        Verb::Run(flags) => run::run(&connect().await?, flags).await,
+        Verb::Inject(flags) => inject::run(&kube, note, flags).await,
+        Verb::Backup(flags) => backup::back_up(&connect().await?, *flags).await,
+        Verb::Restore(flags) => backup::restore(&connect().await?, *flags).await,
+        Verb::Recover(flags) => recover::run(&connect().await?, flags).await,
+        Verb::Rotate(key) => rotate::run(&connect().await?, key).await,
+        Verb::Approve(flags) => approve::run(&connect().await?, flags).await,
+        Verb::Release(flags) => release::run(&connect().await?, flags).await,
+        Verb::Dns(verb) => dns::run(&connect().await?, verb).await,
+        Verb::Migrate(verb) => migrate::run(&kube, note, verb).await,
+        Verb::Version => Ok(Report::text(concat!("Lictor v", env!("CARGO_PKG_VERSION")))),
+    }
+}

@@ -1,0 +1,182 @@
+//! `recover`: answers the operator's challenge, and follows the recovery.
+
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use lictor_crds::datacenter::RecoveryStatus;
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Consent};
+use crate::datacenter::Datacenter;
+use crate::follow::{Progress, UNOBSERVED, Wait};
+use crate::output::some_of;
+use crate::servers::{self, Servers};
+use crate::{Error, Report, Result};
+
+/// Timeout of each request to a server. One without a leader can hold a request for long.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Args)]
+pub(crate) struct Flags {
+    /// The server pod whose data survives. Defaults to the running server with the newest data.
+    #[arg(long, value_name = "POD")]
+    from: Option<String>,
+    #[command(flatten)]
+    consent: Consent,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// A running server that has Raft data.
+#[derive(Clone, Debug)]
+struct Survivor {
+    name: String,
+    /// Term and index of its last log entry, if it reports them.
+    last_entry: Option<(u64, u64)>,
+}
+
+pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
+    let datacenter = cluster.datacenter().await?;
+    let (datacenter, _) = flags.wait.follow_datacenter(cluster, &datacenter, &challenged).await?;
+    let before = datacenter.status.recovery.clone().unwrap_or_default();
+    if before.phase.is_some() {
+        (cluster.note)("A recovery is already in progress.");
+    } else {
+        let member = match flags.from {
+            Some(member) if datacenter.status.members.iter().any(|it| it.name == member) => member,
+            Some(member) => {
+                let names = some_of(datacenter.status.members.iter().map(|it| &it.name));
+                return Err(Error::new(format!("{member} is no server of {datacenter}, which has {names}")));
+            }
+            None => newest(survivors(cluster, &datacenter).await?)?,
+        };
+        let others = datacenter.status.members.iter().map(|it| &it.name).filter(|name| **name != member);
+        let consequence = format!(
+            "This keeps the data of {member} in datacenter {datacenter}, and DELETES the volumes of {}. Writes that \
+             {member} has not received are lost.",
+            Vec::from_iter(others.map(String::as_str)).join(", ")
+        );
+        cluster.confirm(flags.consent, &consequence)?;
+        let recovery = json!({ "fromMember": member, "confirm": before.challenge });
+        cluster.patch(&datacenter, json!({ "spec": { "recovery": recovery } })).await?;
+    }
+    let (_, message) = flags.wait.follow_datacenter(cluster, &datacenter, &|now| recovered(&before, now)).await?;
+    Ok(Report::text(message))
+}
+
+/// Done once there is a challenge.
+fn challenged(datacenter: &Datacenter) -> Progress {
+    match (&datacenter.status.leader, datacenter.status.recovery.as_ref().and_then(|it| it.challenge.as_ref())) {
+        (_, Some(_)) => Progress::Done(String::new()),
+        (Some(leader), None) => {
+            Progress::Failed(format!("datacenter {datacenter} needs no recovery: {leader} is its leader"))
+        }
+        (None, None) if !datacenter.status.bootstrapped => {
+            Progress::Failed(format!("datacenter {datacenter} has never had a leader, so there is nothing to recover"))
+        }
+        (None, None) => Progress::Waiting("waiting for the operator to confirm that the quorum is lost".to_owned()),
+    }
+}
+
+/// Judges the attempt that answers the challenge of `before`. The operator replaces a challenge when it has spent it.
+fn recovered(before: &RecoveryStatus, datacenter: &Datacenter) -> Progress {
+    let now = datacenter.status.recovery.clone().unwrap_or_default();
+    if now.challenge == before.challenge {
+        let state = if now.phase.is_some() { datacenter.message("Reconciling") } else { UNOBSERVED };
+        return Progress::Waiting(state.to_owned());
+    }
+    if now.recovered_at == before.recovered_at {
+        let why = now.last_failure.filter(|_| datacenter.status.leader.is_none());
+        let why = why.unwrap_or_else(|| "the servers elected a leader by themselves".to_owned());
+        return Progress::Failed(format!("no volume was deleted: {why}"));
+    }
+    let (member, ready) = (now.from_member.unwrap_or_default(), datacenter.message("Ready"));
+    match datacenter.holds("Ready") {
+        true => Progress::Done(format!("Recovered {datacenter} from {member}: {ready}.")),
+        false => Progress::Waiting(ready.to_owned()),
+    }
+}
+
+async fn survivors(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Survivor>> {
+    let token = servers::token(cluster, datacenter).await?;
+    let names = datacenter.status.members.iter().map(|member| &member.name);
+    let probes = join_all(names.clone().map(|name| probe(cluster, datacenter, name, &token))).await;
+    let mut survivors = Vec::new();
+    for (name, probed) in names.zip(probes) {
+        let state = match &probed {
+            Ok(Some(Survivor { last_entry: Some((term, index)), .. })) => {
+                format!("has data up to index {index} of term {term}")
+            }
+            Ok(Some(_)) => "has data".to_owned(),
+            Ok(None) => "has no data".to_owned(),
+            Err(error) if error.is_forbidden() => {
+                return Err(Error::new(format!("{error}; name the survivor with --from")));
+            }
+            Err(error) => format!("does not respond: {error}"),
+        };
+        (cluster.note)(&format!("{name} {state}"));
+        survivors.extend(probed.ok().flatten());
+    }
+    Ok(survivors)
+}
+
+async fn probe(cluster: &Cluster, datacenter: &Datacenter, name: &str, token: &str) -> Result<Option<Survivor>> {
+    let remote = servers::remote(datacenter, Some(name.to_owned()));
+    let server = Servers::connect_to(cluster, remote, Some(token.to_owned())).await?;
+    let get = async |path: &str| -> Result<Value> {
+        let response = tokio::time::timeout(PROBE_TIMEOUT, server.get(path, &[])).await;
+        response.map_err(Error::during(format!("read {path}")))?
+    };
+    // A server with an empty volume knows no peers.
+    if get("/v1/status/peers").await?.as_array().is_none_or(Vec::is_empty) {
+        return Ok(None);
+    }
+    // Without a leader, the server may be unable to authorize this request. The operator compares the logs again.
+    let last_entry = get("/v1/agent/self").await.ok().and_then(|agent| {
+        let number = |key: &str| agent["Stats"]["raft"][key].as_str()?.parse::<u64>().ok();
+        number("last_log_term").zip(number("last_log_index"))
+    });
+    Ok(Some(Survivor { name: name.to_owned(), last_entry }))
+}
+
+fn newest(survivors: Vec<Survivor>) -> Result<String> {
+    let newest = survivors.into_iter().max_by_key(|survivor| survivor.last_entry);
+    newest.map(|survivor| survivor.name).ok_or_else(|| {
+        Error::new("no running server has data: bring back one whose volume is intact, or restore a backup")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{assert_has, condition, datacenter};
+
+    #[test]
+    fn attempt_is_judged_by_its_own_challenge_not_by_earlier_results() {
+        let earlier = json!({"challenge": "c1", "lastFailure": "old", "recoveredAt": "t0", "fromMember": "s0"});
+        let before = serde_json::from_value(earlier.clone()).unwrap();
+        let judged = |recovery: Value, ready: &str, leader: Option<&str>| {
+            let conditions = [condition("Ready", ready, "R"), condition("Reconciling", "True", "Recovering")];
+            let status = json!({"recovery": recovery, "leader": leader, "conditions": conditions});
+            format!("{:?}", recovered(&before, &datacenter(json!({}), status)))
+        };
+        let (stopping, done) =
+            (json!({"challenge": "c1", "phase": "Stopping"}), json!({"recoveredAt": "t1", "fromMember": "s1"}));
+        let refused = json!({"challenge": "c2", "lastFailure": "s2 has newer data", "recoveredAt": "t0"});
+        assert_has(&judged(earlier, "False", None), "Waiting(\"waiting for the operator");
+        assert_has(&judged(stopping, "False", None), "Waiting(\"message of Recovering");
+        assert_has(&judged(refused, "False", None), "Failed(\"no volume was deleted: s2 has newer data");
+        assert_has(&judged(json!({"lastFailure": "old", "recoveredAt": "t0"}), "True", Some("s0")), "by themselves");
+        assert_has(&judged(done.clone(), "False", None), "Waiting(");
+        assert_has(&judged(done, "True", Some("s1")), "Done(\"Recovered consul/dc1 from s1");
+    }
+
+    #[test]
+    fn higher_term_wins_over_higher_index() {
+        let survivor = |name: &str, last_entry| Survivor { name: name.to_owned(), last_entry };
+        let survivors = vec![survivor("a", Some((2, 90))), survivor("b", Some((3, 80))), survivor("c", None)];
+        assert_eq!(newest(survivors).unwrap(), "b");
+        assert_has(&newest(Vec::new()).unwrap_err().to_string(), "restore a backup");
+    }
+}

@@ -1,0 +1,152 @@
+//! What a pod's manifest and status say about its sidecar.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use lictor_operator::shared::{INJECTED_LABEL, Names, SIDECAR, datacenter_of};
+use lictor_pod::PodConfig;
+use lictor_redirect::RedirectConfig;
+
+use crate::Result;
+use crate::cluster::{Cluster, list};
+use crate::datacenter::Datacenter;
+
+/// Field selector of the pods that have not terminated.
+pub(crate) const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
+
+/// An injected pod. Displays as `namespace/name`.
+#[derive(Clone, Debug)]
+pub(crate) struct Sidecar {
+    pub pod: Pod,
+    pub datacenter: Names,
+    container: Container,
+}
+
+/// A local port that leads to a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Upstream {
+    pub name: String,
+    pub address: IpAddr,
+    pub port: u16,
+    pub datacenter: Option<String>,
+    /// Whether `name` is that of a prepared query.
+    pub is_query: bool,
+}
+
+impl Sidecar {
+    pub(crate) fn of(pod: Pod) -> Option<Self> {
+        let (namespace, name) = datacenter_of(&pod)?;
+        let container = pod.spec.as_ref()?.init_containers.iter().flatten().find(|it| it.name == SIDECAR)?.clone();
+        Some(Self { pod, datacenter: Names { namespace, name }, container })
+    }
+
+    /// The datacenter's unfinished pods in all namespaces.
+    pub(crate) async fn all(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Self>> {
+        let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
+        let pods = list(&Api::<Pod>::all(cluster.client.clone()), params, "the injected pods").await?;
+        Ok(pods.into_iter().filter_map(Self::of).filter(|it| it.datacenter == datacenter.names).collect())
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        self.pod.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn image(&self) -> &str {
+        self.container.image.as_deref().unwrap_or_default()
+    }
+
+    /// The first service, under whose identity the pod calls others.
+    pub(crate) fn service(&self) -> &str {
+        self.flags("-service=").next().and_then(|flag| flag.split(':').next()).unwrap_or_default()
+    }
+
+    pub(crate) fn upstreams(&self) -> Vec<Upstream> {
+        // A pod of release 0.1.0 has no such variable.
+        let config = self.variable(lictor_pod::CONFIG_VARIABLE).and_then(|text| serde_json::from_str(text).ok());
+        let config: PodConfig = config.unwrap_or_default();
+        let upstream = |flag: &str| {
+            let mut parts = flag.split(':');
+            let (name, port) = (parts.next()?.to_owned(), parts.next()?.parse().ok()?);
+            let address = config.upstream_addresses.get(&port).copied().unwrap_or(IpAddr::from([127, 0, 0, 1]));
+            let (datacenter, is_query) = (parts.next().map(str::to_owned), config.prepared_queries.contains(&port));
+            Some(Upstream { name, address, port, datacenter, is_query })
+        };
+        self.flags("-upstream=").filter_map(upstream).collect()
+    }
+
+    /// The rules of a transparent pod.
+    pub(crate) fn redirect(&self) -> Option<RedirectConfig> {
+        serde_json::from_str(self.variable(lictor_redirect::CONFIG_VARIABLE)?).ok()
+    }
+
+    /// Whether the sidecar has every certificate of this PEM bundle.
+    pub(crate) fn trusts(&self, bundle: &str) -> bool {
+        let own = self.variable("LICTOR_CA_PEM").unwrap_or_default();
+        bundle.split_inclusive("-----END CERTIFICATE-----").all(|certificate| own.contains(certificate.trim()))
+    }
+
+    /// Whether the sidecar has logged in and registered.
+    pub(crate) fn has_started(&self) -> bool {
+        self.state().is_some_and(|state| state.started == Some(true))
+    }
+
+    /// Whether it also holds valid leaf certificates and is not draining.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.state().is_some_and(|state| state.ready)
+    }
+
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.pod.metadata.deletion_timestamp.is_some()
+    }
+
+    pub(crate) fn logs_command(&self) -> String {
+        format!("kubectl -n {} logs {} -c {SIDECAR}", self.namespace(), self.pod.name_any())
+    }
+
+    fn state(&self) -> Option<&ContainerStatus> {
+        self.pod.status.as_ref()?.init_container_statuses.iter().flatten().find(|state| state.name == SIDECAR)
+    }
+
+    fn flags(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
+        self.container.args.iter().flatten().filter_map(move |flag| flag.strip_prefix(prefix))
+    }
+
+    fn variable(&self, name: &str) -> Option<&str> {
+        self.container.env.iter().flatten().find(|variable| variable.name == name)?.value.as_deref()
+    }
+}
+
+impl fmt::Display for Sidecar {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.namespace(), self.pod.name_any())
+    }
+}
+
+/// The controller that `kubectl rollout restart` takes, such as `deployment/web`.
+pub(crate) fn workload(pod: &impl ResourceExt) -> Option<String> {
+    let owner = pod.owner_references().iter().find(|owner| owner.controller == Some(true))?;
+    match owner.kind.as_str() {
+        "ReplicaSet" => {
+            let name = owner.name.strip_suffix(pod.labels().get("pod-template-hash")?)?.strip_suffix('-')?;
+            Some(format!("deployment/{name}"))
+        }
+        "StatefulSet" | "DaemonSet" => Some(format!("{}/{}", owner.kind.to_lowercase(), owner.name)),
+        _ => None,
+    }
+}
+
+/// The commands that replace these pods, one per line. A pod that no rollout replaces gets a comment.
+pub(crate) fn restart_commands<'a, P: ResourceExt + 'a>(pods: impl IntoIterator<Item = &'a P>) -> String {
+    let command = |pod: &P| {
+        let namespace = pod.namespace().unwrap_or_default();
+        match workload(pod) {
+            Some(workload) => format!("kubectl -n {namespace} rollout restart {workload}"),
+            None => format!("# recreate the pod {namespace}/{}", pod.name_any()),
+        }
+    };
+    Vec::from_iter(pods.into_iter().map(command).collect::<BTreeSet<_>>()).join("\n")
+}
