@@ -117,6 +117,8 @@ const PHASES: &[Phase] = &[
     Phase("ops-backup", seconds(700), When::Full, operations::back_up),
     Phase("ops-idle", seconds(200), When::Full, operations::writes_nothing_and_stays_small),
     Phase("ops-monitor", seconds(500), When::Full, operations::monitor),
+    Phase("ops-plugin", seconds(500), When::Full, operations::plugin_inspects),
+    Phase("ops-plugin-write", seconds(900), When::Full, operations::plugin_operates),
     Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
     // After the audit, because the operator loses its permissions with the namespace.
     Phase("ops-restore", seconds(700), When::Full, operations::survive_loss_of_namespace),

@@ -7,6 +7,7 @@ mod idle;
 mod install;
 mod monitoring;
 mod nodes;
+mod plugin;
 mod procedures;
 mod prometheus;
 mod traffic;
@@ -18,6 +19,7 @@ pub(crate) use idle::writes_nothing_and_stays_small;
 pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
 pub(crate) use monitoring::monitor;
 pub(crate) use nodes::{drain, partition, power_cut};
+pub(crate) use plugin::{plugin_inspects, plugin_operates};
 pub(crate) use procedures::{heal, hibernate, new_image, recover, rotate, scale, update};
 
 use crate::{
