@@ -6,7 +6,7 @@
 //! ```
 //!
 //! When invoked as `consul` it behaves the same, except for the first line of `version`. As `lictor-cni` it is a CNI
-//! plugin.
+//! plugin, and as `kubectl-lictor` a kubectl plugin.
 //!
 //! Invariants
 //! - Results go to stdout and errors to stderr. The exit code is 0 or 1, and 2 only where Consul uses it.
@@ -40,6 +40,9 @@ fn main() -> ExitCode {
     if rustls::crypto::aws_lc_rs::default_provider().install_default().is_err() {
         eprintln!("a TLS provider was installed before main began");
         return ExitCode::FAILURE;
+    }
+    if commands::plugin::is_kubectl_call() {
+        return report(commands::plugin::run());
     }
     match arguments::parse(std::env::args_os().collect()) {
         Parsed::Command { command, called_consul } => report(commands::run(*command, called_consul)),

@@ -23,6 +23,7 @@ mod membership;
 mod migrate;
 mod monitor;
 mod operator;
+pub(crate) mod plugin;
 mod raft;
 mod recover;
 pub(crate) mod redirect;
