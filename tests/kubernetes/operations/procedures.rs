@@ -159,7 +159,8 @@ pub(crate) fn heal(scene: &mut Scene) -> Outcome {
     })
 }
 
-/// Two of three volumes are lost. The datacenter waits, refuses a server without data, and recovers from the survivor.
+/// Two of three volumes are lost. The datacenter waits and refuses a server without data. `kubectl lictor recover` finds
+/// the survivor.
 pub(crate) fn recover(scene: &mut Scene) -> Outcome {
     let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
     let challenge = |spent: &Value| {
@@ -175,8 +176,8 @@ pub(crate) fn recover(scene: &mut Scene) -> Outcome {
         datacenter.kubectl(&["delete", "pods", "ops-server-0", "ops-server-2", "--grace-period=1"])?;
         let first = challenge(&Value::Null)?;
         datacenter.edit(json!({"recovery": {"fromMember": "ops-server-0", "confirm": first}}))?;
-        let second = challenge(&first)?;
-        datacenter.edit(json!({"recovery": {"fromMember": "ops-server-1", "confirm": second}}))?;
+        challenge(&first)?;
+        super::plugin::lictor(harness, seconds(300), &["recover", "-n", super::NAME, "--yes"])?;
         expect("the survivor", &datacenter.settle()?["recovery"]["fromMember"], json!("ops-server-1"))
     })?;
     let refusals = datacenter.kubectl(&["get", "events", "--field-selector=reason=RecoveryFailed"])?;
