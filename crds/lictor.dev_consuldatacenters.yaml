@@ -193,6 +193,87 @@ spec:
                     description: Serves the web UI at `/ui/`.
                     type: boolean
                 type: object
+              federation:
+                default:
+                  advertise: PodIP
+                description: >-
+                  Joins datacenters into one WAN pool, with the primary's ACLs, config entries
+                  and mesh root.
+                properties:
+                  advertise:
+                    default: PodIP
+                    description: |-
+                      The address at which other datacenters reach each server: its pod's, or that of a Service of type
+                      `LoadBalancer` for each server.
+                    enum:
+                    - PodIP
+                    - LoadBalancer
+                    type: string
+                  annotations:
+                    additionalProperties:
+                      type: string
+                    description: Annotations of those Services, for example to ask for an internal load balancer.
+                    type: object
+                  primary:
+                    description: Makes this datacenter a secondary. It can be set only at creation.
+                    nullable: true
+                    properties:
+                      datacenter:
+                        description: The primary's `spec.datacenter`. Immutable.
+                        maxLength: 63
+                        minLength: 1
+                        pattern: ^[a-z0-9]([-a-z0-9_]*[a-z0-9])?$
+                        type: string
+                        x-kubernetes-validations:
+                        - message: spec.federation.primary.datacenter is immutable
+                          rule: self == oldSelf
+                      secretName:
+                        description: >-
+                          The Secret in this namespace that the primary's operator made for this
+                          datacenter, or a copy of it.
+                        maxLength: 253
+                        minLength: 1
+                        type: string
+                    required:
+                    - datacenter
+                    - secretName
+                    type: object
+                  secondaries:
+                    description: |-
+                      Makes this datacenter the primary of these. For each, the operator keeps a Secret
+                      `NAME-federation-DATACENTER` with what it needs to join.
+                    items:
+                      description: A secondary datacenter, as its primary lists it.
+                      properties:
+                        datacenter:
+                          description: The secondary's `spec.datacenter`.
+                          maxLength: 63
+                          minLength: 1
+                          pattern: ^[a-z0-9]([-a-z0-9_]*[a-z0-9])?$
+                          type: string
+                        namespace:
+                          description: >-
+                            Namespace of its Secret, by default this one. It must be one of the chart's
+                            `datacenterNamespaces`.
+                          maxLength: 63
+                          minLength: 1
+                          nullable: true
+                          pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                      required:
+                      - datacenter
+                      type: object
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - datacenter
+                    x-kubernetes-list-type: map
+                type: object
+                x-kubernetes-validations:
+                - message: "spec.federation.primary can be set only at creation, and not removed: joining replaces ACLs and config entries"
+                  rule: has(self.primary) == has(oldSelf.primary)
+                - message: "spec.federation.primary and spec.federation.secondaries exclude each other: a federation has one primary"
+                  rule: "!has(self.primary) || !has(self.secondaries)"
               gossip:
                 default:
                   rotation: 0
@@ -384,6 +465,26 @@ spec:
                     nullable: true
                     type: boolean
                 type: object
+              monitoring:
+                default:
+                  enabled: false
+                description: Scraping, alerts and a dashboard for Prometheus and Grafana.
+                properties:
+                  enabled:
+                    default: false
+                    description: |-
+                      Creates a ServiceMonitor for the servers, a PodMonitor for the sidecars and a PrometheusRule with alerts, where
+                      the Prometheus Operator's CRDs exist; the ConfigMap `NAME-dashboard` for Grafana; and the Secret
+                      `NAME-metrics-token`, whose token reads the servers' metrics. Turning it off deletes them and revokes the token.
+                    type: boolean
+                  labels:
+                    additionalProperties:
+                      type: string
+                    description: >-
+                      Labels of the monitors, the rule and the dashboard, such as the one that your
+                      Prometheus selects them by.
+                    type: object
+                type: object
               paused:
                 default: false
                 description: >-
@@ -419,6 +520,131 @@ spec:
                 - confirm
                 - fromMember
                 type: object
+              restoreFrom:
+                description: |-
+                  The snapshot that a new datacenter starts from. It is restored once, before the first `Ready` and the first
+                  login. It can only be set at creation, and corrected or removed until `status.restoredAt` is set.
+                nullable: true
+                properties:
+                  sealKeySecretName:
+                    description: |-
+                      A Secret in this namespace with the old datacenter's seal key, which is copied to `NAME-seal-key`. Not needed
+                      if that Secret itself was restored, or for a snapshot of Consul.
+                    maxLength: 253
+                    minLength: 1
+                    nullable: true
+                    type: string
+                  source:
+                    description: "The snapshot: either `backupName`, or `store` and `key`."
+                    properties:
+                      backupName:
+                        description: A completed ConsulBackup in this namespace.
+                        maxLength: 253
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      key:
+                        description: The file's name below the store's `path` or `prefix`.
+                        maxLength: 512
+                        minLength: 1
+                        nullable: true
+                        type: string
+                      store:
+                        description: Where the snapshot is stored.
+                        nullable: true
+                        properties:
+                          pvc:
+                            description: A directory on a PersistentVolumeClaim.
+                            nullable: true
+                            properties:
+                              claimName:
+                                description: A claim in this namespace.
+                                maxLength: 253
+                                minLength: 1
+                                type: string
+                              path:
+                                description: A directory relative to the volume's root, created if missing.
+                                maxLength: 512
+                                nullable: true
+                                type: string
+                                x-kubernetes-validations:
+                                - message: store.pvc.path must be relative to the volume's root and must not contain ..
+                                  rule: "!self.startsWith('/') && !('/' + self + '/').contains('/../')"
+                            required:
+                            - claimName
+                            type: object
+                          s3:
+                            description: A bucket of Amazon S3 or of a compatible server.
+                            nullable: true
+                            properties:
+                              bucket:
+                                description: An existing bucket.
+                                maxLength: 255
+                                minLength: 1
+                                pattern: ^[-._A-Za-z0-9]+$
+                                type: string
+                              caSecretName:
+                                description: A Secret whose `ca.crt` verifies the server. By default the public CAs do.
+                                maxLength: 253
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              credentialsSecretName:
+                                description: >-
+                                  A Secret with `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and optionally
+                                  `AWS_SESSION_TOKEN`.
+                                maxLength: 253
+                                minLength: 1
+                                nullable: true
+                                type: string
+                              endpoint:
+                                description: The server's URL, by default `https://s3.REGION.amazonaws.com`.
+                                maxLength: 512
+                                nullable: true
+                                pattern: ^https?://[^@?# ]+$
+                                type: string
+                              forcePathStyle:
+                                default: false
+                                description: >-
+                                  Puts the bucket into the URL's path instead of its host name. Most self-hosted
+                                  servers need this.
+                                type: boolean
+                              prefix:
+                                description: A directory within the bucket, such as `lictor/production`.
+                                maxLength: 512
+                                nullable: true
+                                type: string
+                              region:
+                                description: The bucket's region, by default `us-east-1`.
+                                maxLength: 63
+                                nullable: true
+                                pattern: ^[-_A-Za-z0-9]+$
+                                type: string
+                              serviceAccountName:
+                                description: |-
+                                  A ServiceAccount whose pods get `AWS_ROLE_ARN` and `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service
+                                  accounts on EKS.
+                                maxLength: 253
+                                minLength: 1
+                                nullable: true
+                                type: string
+                            required:
+                            - bucket
+                            type: object
+                            x-kubernetes-validations:
+                            - message: store.s3 needs exactly one of credentialsSecretName and serviceAccountName
+                              rule: has(self.credentialsSecretName) != has(self.serviceAccountName)
+                        type: object
+                        x-kubernetes-validations:
+                        - message: store needs exactly one of pvc and s3
+                          rule: has(self.pvc) != has(self.s3)
+                    type: object
+                    x-kubernetes-validations:
+                    - message: a source needs either backupName, or store and key
+                      rule: "has(self.backupName) ? !has(self.store) && !has(self.key) : has(self.store) && has(self.key)"
+                required:
+                - source
+                type: object
               servers:
                 default:
                   allowSingle: false
@@ -432,6 +658,21 @@ spec:
                     default: false
                     description: Allows scaling in to one server.
                     type: boolean
+                  allowedCIDRs:
+                    description: |-
+                      Further networks from which the servers' NetworkPolicy admits RPC and gossip (ports 8300 to 8302), such as those
+                      of agents or servers outside the cluster.
+                    items:
+                      maxLength: 49
+                      minLength: 1
+                      type: string
+                    maxItems: 64
+                    type: array
+                    x-kubernetes-validations:
+                    - message: >-
+                        spec.servers.allowedCIDRs must list networks without host bits, such as
+                        10.0.0.0/16
+                      rule: self.all(block, isCIDR(block) && cidr(block) == cidr(block).masked())
                   extraConfig:
                     description: |-
                       More agent configuration, as JSON or HCL. It is stored in a ConfigMap, so it must not hold secrets. It cannot
@@ -511,6 +752,131 @@ spec:
                   rule: >-
                     self.replicas != 1 || oldSelf.replicas == 1 || (has(self.allowSingle) &&
                     self.allowSingle)
+              sync:
+                description: "Catalog sync: Kubernetes Services in the catalog without a sidecar, and catalog services in Kubernetes."
+                nullable: true
+                properties:
+                  toCatalog:
+                    description: >-
+                      Registers Kubernetes Services in the catalog. Removing the field deregisters
+                      them.
+                    nullable: true
+                    properties:
+                      byDefault:
+                        default: true
+                        description: Whether a Service without the annotation `service-sync` is synced.
+                        type: boolean
+                      clusterIP:
+                        default: true
+                        description: >-
+                          Whether Services of type `ClusterIP` are synced. Their instances are pod
+                          addresses.
+                        type: boolean
+                      loadBalancerEndpoints:
+                        default: false
+                        description: >-
+                          Registers the endpoints of a `LoadBalancer` Service instead of its ingress
+                          addresses.
+                        type: boolean
+                      namespaceSelector:
+                        description: >-
+                          The namespaces whose Services are synced. Defaults to all but `kube-system` and
+                          `kube-public`.
+                        nullable: true
+                        properties:
+                          matchExpressions:
+                            description: Requirements that a namespace must meet.
+                            items:
+                              description: A requirement on one label.
+                              properties:
+                                key:
+                                  description: The label.
+                                  type: string
+                                operator:
+                                  description: "`In`, `NotIn`, `Exists` or `DoesNotExist`."
+                                  pattern: ^(In|NotIn|Exists|DoesNotExist)$
+                                  type: string
+                                values:
+                                  description: The values for `In` and `NotIn`.
+                                  items:
+                                    type: string
+                                  maxItems: 256
+                                  nullable: true
+                                  type: array
+                              required:
+                              - key
+                              - operator
+                              type: object
+                            maxItems: 32
+                            nullable: true
+                            type: array
+                          matchLabels:
+                            additionalProperties:
+                              type: string
+                            description: Labels that a namespace must have.
+                            nullable: true
+                            type: object
+                        type: object
+                      namespaceSuffix:
+                        default: true
+                        description: Appends `-NAMESPACE` to each service name.
+                        type: boolean
+                      nodeName:
+                        default: k8s-sync
+                        description: The catalog node that holds the instances. It must not be an agent's.
+                        maxLength: 63
+                        minLength: 1
+                        pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                        type: string
+                      nodePortAddress:
+                        default: ExternalFirst
+                        description: Which address of a node is registered for a `NodePort` Service.
+                        enum:
+                        - ExternalFirst
+                        - ExternalOnly
+                        - InternalOnly
+                        type: string
+                      prefix:
+                        description: Prefix of each service name.
+                        maxLength: 63
+                        pattern: ^[-a-zA-Z0-9_]*$
+                        type: string
+                      tag:
+                        default: k8s
+                        description: Tag of each instance. `toKubernetes` leaves out services with this tag.
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                    type: object
+                  toKubernetes:
+                    description: >-
+                      Creates a Kubernetes Service for each catalog service. Removing the field
+                      deletes them.
+                    nullable: true
+                    properties:
+                      namespace:
+                        description: Namespace of the Services. It must exist. Defaults to the datacenter's.
+                        maxLength: 63
+                        minLength: 1
+                        nullable: true
+                        pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                        type: string
+                      prefix:
+                        description: Prefix of each Service's name.
+                        maxLength: 62
+                        pattern: ^([a-z][-a-z0-9]*)?$
+                        type: string
+                      type:
+                        default: ExternalName
+                        description: |-
+                          `ExternalName` points to `NAME.service.consul`, which the cluster's DNS must resolve. `ClusterIP` has
+                          EndpointSlices of the passing instances.
+                        enum:
+                        - ExternalName
+                        - ClusterIP
+                        type: string
+                    type: object
+                type: object
               tls:
                 default:
                   rotation: 0
@@ -594,10 +960,15 @@ spec:
                   True once the first leader has been elected, and never reset. From then on the operator does not regenerate
                   a missing seal key, server CA or bootstrap token.
                 type: boolean
+              clusterID:
+                description: The UID of this resource. A ConsulRestore repeats it in `spec.confirm`.
+                nullable: true
+                type: string
               conditions:
                 description: |-
                   Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
-                  `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `Hibernated` and `Paused`.
+                  `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
+                  `MonitoringReady`, `Federated`, `Hibernated` and `Paused`.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -643,7 +1014,7 @@ spec:
                   - status
                   - type
                   type: object
-                maxItems: 16
+                maxItems: 32
                 type: array
                 x-kubernetes-list-map-keys:
                 - type
@@ -652,6 +1023,26 @@ spec:
                 description: Cluster IP of the Service `NAME-dns`, if `spec.dns.enabled` is set.
                 nullable: true
                 type: string
+              federation:
+                description: The other datacenters of the federation.
+                items:
+                  description: Status of another datacenter of the federation.
+                  properties:
+                    datacenter:
+                      description: Its name.
+                      type: string
+                    reachable:
+                      description: Whether it responds to a request that this datacenter's servers forward.
+                      type: boolean
+                  required:
+                  - datacenter
+                  - reachable
+                  type: object
+                maxItems: 64
+                type: array
+                x-kubernetes-list-map-keys:
+                - datacenter
+                x-kubernetes-list-type: map
               gossip:
                 description: State of the gossip key, once a rotation has been requested.
                 nullable: true
@@ -670,6 +1061,21 @@ spec:
                     type: string
                 required:
                 - phase
+                type: object
+              lastBackup:
+                description: The newest completed ConsulBackup.
+                nullable: true
+                properties:
+                  completedAt:
+                    description: When it completed.
+                    format: date-time
+                    type: string
+                  name:
+                    description: Name of the ConsulBackup.
+                    type: string
+                required:
+                - completedAt
+                - name
                 type: object
               leader:
                 description: Pod name of the raft leader.
@@ -692,9 +1098,19 @@ spec:
                     name:
                       description: Pod name, which is also the server's node name.
                       type: string
+                    version:
+                      description: The version of Lictor that the server last reported.
+                      nullable: true
+                      type: string
                     voter:
                       description: Whether the server is a raft voter.
                       type: boolean
+                    zone:
+                      description: >-
+                        The label `topology.kubernetes.io/zone` of the node on which the server last
+                        ran.
+                      nullable: true
+                      type: string
                   required:
                   - address
                   - healthy
@@ -784,6 +1200,10 @@ spec:
                 description: Number of server pods.
                 format: int32
                 type: integer
+              restoredAt:
+                description: When the snapshot of `spec.restoreFrom` was restored.
+                nullable: true
+                type: string
               selector:
                 description: Label selector of the server pods, for the scale subresource.
                 nullable: true
@@ -794,6 +1214,73 @@ spec:
                   rotation it holds both CAs.
                 nullable: true
                 type: string
+              sync:
+                description: State of catalog sync.
+                nullable: true
+                properties:
+                  toCatalog:
+                    description: State of the sync to the catalog, until its instances are deregistered.
+                    nullable: true
+                    properties:
+                      error:
+                        description: Why the sync is not running. What it has written stays in place.
+                        nullable: true
+                        type: string
+                      nodeName:
+                        description: The catalog node that holds the instances. Only in `toCatalog`.
+                        nullable: true
+                        type: string
+                      problems:
+                        description: >-
+                          The first 20 services that are skipped or synced in part, with the causes. Each
+                          is also an Event.
+                        items:
+                          type: string
+                        maxItems: 20
+                        type: array
+                      services:
+                        default: 0
+                        description: Number of synced Kubernetes Services.
+                        format: int32
+                        type: integer
+                      skipped:
+                        default: 0
+                        description: Number of services that should be synced and cannot be.
+                        format: int32
+                        type: integer
+                    type: object
+                  toKubernetes:
+                    description: State of the sync to Kubernetes.
+                    nullable: true
+                    properties:
+                      error:
+                        description: Why the sync is not running. What it has written stays in place.
+                        nullable: true
+                        type: string
+                      nodeName:
+                        description: The catalog node that holds the instances. Only in `toCatalog`.
+                        nullable: true
+                        type: string
+                      problems:
+                        description: >-
+                          The first 20 services that are skipped or synced in part, with the causes. Each
+                          is also an Event.
+                        items:
+                          type: string
+                        maxItems: 20
+                        type: array
+                      services:
+                        default: 0
+                        description: Number of synced Kubernetes Services.
+                        format: int32
+                        type: integer
+                      skipped:
+                        default: 0
+                        description: Number of services that should be synced and cannot be.
+                        format: int32
+                        type: integer
+                    type: object
+                type: object
               tls:
                 description: State of the server CA.
                 nullable: true
@@ -826,6 +1313,17 @@ spec:
         title: ConsulDatacenter
         type: object
         x-kubernetes-validations:
+        - message: "spec.restoreFrom can only be set at creation: create a ConsulRestore for a running datacenter"
+          rule: "!has(self.spec.restoreFrom) || (has(oldSelf.spec.restoreFrom) && (self.spec.restoreFrom == oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt)))"
+        - message: "a secondary has its primary's gossip key and ACLs: set spec.gossip and spec.acl.anonymousRead there"
+          rule: "!has(self.spec.federation.primary) || (self.spec.gossip.rotation == 0 && !has(self.spec.gossip.rotateEvery) && !self.spec.acl.anonymousRead)"
+        - message: "spec.federation names this datacenter itself: give each datacenter its own spec.datacenter"
+          rule: >-
+            (!has(self.spec.federation.primary) || self.spec.federation.primary.datacenter
+            != self.spec.datacenter) && (!has(self.spec.federation.secondaries) ||
+            self.spec.federation.secondaries.all(it, it.datacenter != self.spec.datacenter))
+        - message: "a primary signs for its secondaries with the key of its CA: use spec.tls.caSecretName, not issuerRef"
+          rule: "!has(self.spec.federation.secondaries) || !has(self.spec.tls.issuerRef)"
         - message: "metadata.name must have at most 40 characters: pod names and DNS records are derived from it"
           rule: self.metadata.name.size() <= 40
         - message: "metadata.name must be lowercase letters, digits and dashes, and begin with a letter: it becomes a DNS label"
