@@ -147,6 +147,8 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             policy.clone(),
             shutdown.clone(),
         );
+        // Boxed, because an unoptimised build puts many copies of each nested future on the stack, which overflows.
+        let injecting = Box::pin(injecting);
         let injecting = async { injecting.await.map_err(OperatorError::Injector) };
         let tenure = leader_election::Tenure::default();
         let leading = leader_election::while_leading(
@@ -155,14 +157,20 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             &settings.namespace,
             &settings.pod_name,
             shutdown.clone(),
-            lead(tenure.fence(client.clone()), settings.clone(), caches.clone(), policy.clone(), shutdown.clone()),
+            Box::pin(lead(
+                tenure.fence(client.clone()),
+                settings.clone(),
+                caches.clone(),
+                policy.clone(),
+                shutdown.clone(),
+            )),
         );
         tokio::select! {
             () = watching => Ok(()), // A watch with back-off does not end.
             () = caches.watch_for_admission(client.clone()) => Ok(()),
             () = policy.watch(client.clone()) => Ok(()),
             () = metrics::serve(known, tenure.clone()) => Ok(()),
-            ended = both(&shutdown, injecting, leading) => ended,
+            ended = both(&shutdown, injecting, Box::pin(leading)) => ended,
         }
     })
 }
