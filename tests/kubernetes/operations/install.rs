@@ -63,6 +63,8 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
     let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
     harness.apply(&manifests::list([manifests::namespace(NAME), manifests::namespace(WORKLOADS)]))?;
     confine(harness, &format!("{{{SYSTEM},{NAME}}}"))?;
+    // The default only prefers to spread, and the node faults need one server per node.
+    let spread = json!({"topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"});
     harness.apply(&resource(
         NAME,
         NAME,
@@ -71,7 +73,7 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
             "deletionPolicy": "Delete",
             "servers": {
                 "storage": {"size": "1Gi"},
-                "podTemplate": {"metadata": {"labels": {"team": "mesh"}}},
+                "podTemplate": {"metadata": {"labels": {"team": "mesh"}}, "spec": {"topologySpreadConstraints": [spread]}},
                 "extraConfig": "autopilot { server_stabilization_time = \"2s\" }",
             },
             "acl": {"anonymousRead": true},
