@@ -46,6 +46,7 @@ use self::task::{Problem, Reason};
 use crate::cache::Cache;
 use crate::datacenter::{ApiError, chain, whole_second};
 use crate::events::Events;
+use crate::metrics::METRICS;
 
 /// The time between passes while a Job runs or a resource waits.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -170,6 +171,7 @@ impl Watches {
 /// Takes one step for every resource of a namespace. Returns the time until the next pass.
 #[tracing::instrument(name = "backups", skip(context))]
 async fn reconcile(context: &Context, namespace: &str) -> Duration {
+    let started = Instant::now();
     let results = match read(context, namespace).await {
         Ok(pass) => {
             let mut results = Box::pin(backups::reconcile(&pass)).await;
@@ -181,6 +183,7 @@ async fn reconcile(context: &Context, namespace: &str) -> Duration {
         }
         Err(error) => vec![Err(error)],
     };
+    METRICS.reconciled("backups", started, results.iter().all(Result::is_ok));
     let retry = |error: ApiError| {
         tracing::warn!(error = chain(&error), "failed to reconcile backups; retrying");
         RETRY_INTERVAL
