@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs};
 
 use serde_json::{Value, json};
 
-use super::{Datacenter, NAME, expect, install::wait_for_call, prometheus::Prometheus};
+use super::{Datacenter, NAME, WORKLOADS, expect, install::wait_for_call, prometheus::Prometheus};
 use crate::{
     Scene,
     harness::{Harness, Outcome, parse},
@@ -24,6 +24,9 @@ pub(crate) fn monitor(scene: &mut Scene) -> Outcome {
     let fixtures = harness.write("monitoring.json", &manifests::list(fixtures()).to_string())?;
     harness.kubectl(&["apply", "-f", &fixtures])?;
     datacenter.request("PUT", "/v1/config", r#"{"Kind": "service-defaults", "Name": "api", "Protocol": "http"}"#)?;
+    // The operator's current replicas may not have admitted a pod yet.
+    harness.kubectl(&["delete", "pods", "-n", WORKLOADS, "-l", "app=api"])?;
+    wait_for_call(harness, true)?;
     datacenter.wait(&[("MonitoringReady", "Applied")])?;
     let audited = requests(harness)?.len();
 
@@ -31,6 +34,7 @@ pub(crate) fn monitor(scene: &mut Scene) -> Outcome {
     for (job, count) in [("server", 3), ("sidecar", 2), ("operator", 2)] {
         prometheus.wait_for(&format!(r#"count(up{{job="lictor-{job}"}} == 1) == {count}"#))?;
     }
+    prometheus.wait_for(r#"lictor_operator_admissions_total{webhook="inject", result="patched"} > 0"#)?;
     every_query_finds_data(datacenter, &prometheus)?;
     let foreign = prometheus.query(r#"{__name__=~".+", lictor_datacenter!="ops/ops"}"#)?;
     expect("the series of other datacenters", &json!(foreign), json!([]))?;
