@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use super::report::{Outcome, Report};
 use super::{Context, SPEC_INTERVAL};
-use crate::cache::Cache;
+use crate::cache::slices::CachedSlice;
+use crate::cache::{Cache, CachedService};
 use crate::datacenter::chain;
 use crate::names::Names;
 use crate::node_gc::access;
@@ -64,6 +65,23 @@ pub(super) struct Job<'a> {
     pub datacenter: Arc<ConsulDatacenter>,
     pub direction: Direction,
     pub report: watch::Sender<Report>,
+}
+
+/// The Kubernetes objects that a pass reads.
+#[derive(Debug)]
+pub(super) struct Objects {
+    pub services: Vec<Arc<CachedService>>,
+    pub slices: Vec<Arc<CachedSlice>>,
+}
+
+impl Objects {
+    /// Most changes in a cluster concern other objects, and need no pass. An unchanged object keeps its `Arc`.
+    pub(super) fn is_same_as(&self, other: Option<&Self>) -> bool {
+        fn same<T>(one: &[Arc<T>], other: &[Arc<T>]) -> bool {
+            one.iter().map(Arc::as_ptr).eq(other.iter().map(Arc::as_ptr))
+        }
+        other.is_some_and(|other| same(&self.services, &other.services) && same(&self.slices, &other.slices))
+    }
 }
 
 impl Direction {

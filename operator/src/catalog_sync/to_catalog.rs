@@ -19,13 +19,13 @@ use lictor_crds::datacenter::{ConsulDatacenter, ToCatalog};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::job::{Direction, Job, SyncError, listed};
+use super::job::{Direction, Job, Objects, SyncError, listed};
 use super::{DEBOUNCE, SPEC_INTERVAL, report};
 use crate::cache::sync_fields::ServiceKind;
 use crate::cache::{Caches, Demand};
 use crate::names::Names;
 pub(crate) use definition::review;
-use plan::{Namespaces, Owners, Plan, Sources, Taken};
+use plan::{Namespaces, Owners, Sources, Taken};
 use store::Stored;
 
 /// Interval at which the names of others and the node's index are read.
@@ -77,24 +77,34 @@ async fn attempt(job: &Job<'_>, settings: Option<&ToCatalog>, memory: &mut Memor
 
 async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut Memory) -> Result<(), SyncError> {
     let Caches { namespaces, services, slices, .. } = &job.context.caches;
-    let mut changes = (namespaces.changes(), services.changes(), slices.changes(), job.context.nodes.changes());
+    let nodes = &job.context.nodes;
+    let mut changes = (namespaces.changes(), services.changes(), slices.changes(), nodes.changes());
     let mut stored = read(server, settings, memory).await?;
     let mut taken = stored.taken(server).await?;
     let (mut read_at, mut checked_at) = (Instant::now(), Instant::now());
-    let (mut is_outdated, mut is_busy) = (true, false);
+    // The objects of the last pass; `None` after a change of any other input.
+    let mut synced: Option<Objects> = None;
+    let (mut has_changed, mut is_busy) = (true, false);
     while job.is_current() {
-        if is_outdated {
-            let mut plan = plan(job, settings, &taken, memory).await?;
+        let objects = if has_changed || synced.is_none() { Some(objects(job, settings, memory).await?) } else { None };
+        if let Some(objects) = objects.filter(|objects| !objects.is_same_as(synced.as_ref())) {
+            let (services, slices, node) = (&objects.services, &objects.slices, |name: &str| nodes.get("", name));
+            let plan_with = |taken: &Taken| {
+                plan::plan(&Sources { settings, services, slices, node: &node, taken, owners: &memory.owners })
+            };
+            let mut plan = plan_with(&taken);
             if stored.lacks_name_of(&plan) {
                 // The name may have been taken since the last check.
                 let before = std::mem::replace(&mut taken, stored.taken(server).await?);
                 if before != taken {
-                    plan = self::plan(job, settings, &taken, memory).await?;
+                    plan = plan_with(&taken);
                 }
             }
             is_busy |= stored.write(server, &plan).await?;
-            memory.owners = plan.owners;
+            (memory.owners, synced) = (plan.owners, Some(objects));
             job.succeeded(plan.outcome);
+        }
+        if has_changed {
             sleep(DEBOUNCE).await;
         }
         let change = async {
@@ -102,17 +112,17 @@ async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut
                 () = changes.0.next() => {}
                 () = changes.1.next() => {}
                 () = changes.2.next() => {}
-                () = changes.3.next() => {}
+                () = changes.3.next() => synced = None,
             }
         };
-        is_outdated = timeout(SPEC_INTERVAL, change).await.is_ok();
+        has_changed = timeout(SPEC_INTERVAL, change).await.is_ok();
         if checked_at.elapsed() >= CHECK_INTERVAL {
             let interval = if std::mem::take(&mut is_busy) { BUSY_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
             if read_at.elapsed() >= interval && stored.has_changed(server).await? {
-                (stored, read_at, is_outdated) = (read(server, settings, memory).await?, Instant::now(), true);
+                (stored, read_at, synced) = (read(server, settings, memory).await?, Instant::now(), None);
             }
             let before = std::mem::replace(&mut taken, stored.taken(server).await?);
-            is_outdated |= before != taken;
+            synced = synced.filter(|_| before == taken);
             checked_at = Instant::now();
         }
     }
@@ -131,26 +141,20 @@ async fn read(server: &Client, settings: &ToCatalog, memory: &mut Memory) -> Res
     Ok(stored)
 }
 
-async fn plan(job: &Job<'_>, settings: &ToCatalog, taken: &Taken, memory: &mut Memory) -> Result<Plan, SyncError> {
+/// The objects of the synced namespaces, without mirrors. Also starts or stops the watch of nodes.
+async fn objects(job: &Job<'_>, settings: &ToCatalog, memory: &mut Memory) -> Result<Objects, SyncError> {
     let (caches, nodes) = (&job.context.caches, &job.context.nodes);
     let selector = Namespaces::of(settings).map_err(SyncError::Selector)?;
-    let slices = listed(&caches.slices, "EndpointSlices").await?;
+    let mut slices = listed(&caches.slices, "EndpointSlices").await?;
     let namespaces = selector.select(&listed(&caches.namespaces, "namespaces").await?);
     let mut services = listed(&caches.services, "Services").await?;
-    services.retain(|service| namespaces.contains(&service.namespace));
+    services.retain(|service| service.sync.mirror.is_none() && namespaces.contains(&service.namespace));
+    slices.retain(|slice| slice.mirror.is_none() && namespaces.contains(&slice.namespace));
     if services.iter().any(|it| it.sync.kind == ServiceKind::NodePort && definition::is_selected(it, settings)) {
         memory.nodes.get_or_insert_with(|| nodes.demand());
         listed(nodes, "nodes").await?;
     } else {
         memory.nodes = None;
     }
-    let node = |name: &str| nodes.get("", name);
-    Ok(plan::plan(&Sources {
-        settings,
-        services: &services,
-        slices: &slices,
-        node: &node,
-        taken,
-        owners: &memory.owners,
-    }))
+    Ok(Objects { services, slices })
 }

@@ -19,7 +19,7 @@ use lictor_crds::datacenter::{ConsulDatacenter, SyncedServiceType, ToKubernetes}
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::job::{Job, SyncError, listed};
+use super::job::{Job, Objects, SyncError, listed};
 use super::{Context, DEBOUNCE, SPEC_INTERVAL};
 use crate::cache::{CachedService, Caches};
 use catalog::Catalog;
@@ -69,19 +69,28 @@ async fn mirror(
     let Caches { namespaces, services, slices, .. } = &job.context.caches;
     let has_slices = settings.service_type == SyncedServiceType::ClusterIp;
     let namespace = namespace_of(&job.datacenter, settings);
-    let (mut changes, mut is_outdated) = ((services.changes(), slices.changes()), true);
+    let (mut changes, mut has_changed) = ((services.changes(), slices.changes()), true);
+    // The catalog and the objects of the last pass.
+    let mut synced: Option<(Arc<Catalog>, Objects)> = None;
     listed(namespaces, "namespaces").await?;
     while let Some(datacenter) = job.current() {
+        let is_due = writer.is_due(Instant::now());
         let catalog = catalogs.borrow_and_update().clone();
-        if let Some(catalog) = catalog.filter(|_| is_outdated) {
+        let previous = synced.as_ref().filter(|(old, _)| catalog.as_ref().is_some_and(|new| Arc::ptr_eq(old, new)));
+        let previous = previous.filter(|_| !is_due).map(|(_, objects)| objects);
+        if let Some(catalog) = catalog.filter(|_| has_changed || previous.is_none()) {
             namespaces.get("", &namespace).ok_or_else(|| SyncError::NoNamespace(namespace.clone()))?;
-            let mut slices = if has_slices { listed(slices, "EndpointSlices").await? } else { Vec::new() };
-            let mut services = listed(services, "Services").await?;
-            services.retain(|service| service.namespace == namespace);
-            slices.retain(|slice| slice.namespace == namespace);
-            let (datacenter, catalog, services, slices) = (&*datacenter, &*catalog, &services[..], &slices[..]);
-            let plan = plan::plan(&Sources { datacenter, settings, namespace: &namespace, catalog, services, slices });
-            job.succeeded(writer.apply(&job.context.client, &namespace, plan).await);
+            let slices = if has_slices { listed(slices, "EndpointSlices").await? } else { Vec::new() };
+            let mut objects = Objects { services: listed(services, "Services").await?, slices };
+            objects.services.retain(|service| service.namespace == namespace);
+            objects.slices.retain(|slice| slice.namespace == namespace);
+            if !objects.is_same_as(previous) {
+                let (datacenter, services, slices) = (&*datacenter, &objects.services[..], &objects.slices[..]);
+                let sources =
+                    Sources { datacenter, settings, namespace: &namespace, catalog: &catalog, services, slices };
+                job.succeeded(writer.apply(&job.context.client, &namespace, plan::plan(&sources)).await);
+                synced = Some((catalog, objects));
+            }
             sleep(DEBOUNCE).await;
         }
         let change = async {
@@ -91,7 +100,7 @@ async fn mirror(
                 () = changes.1.next(), if has_slices => {}
             }
         };
-        is_outdated = timeout(SPEC_INTERVAL, change).await.is_ok() || writer.is_due(Instant::now());
+        has_changed = timeout(SPEC_INTERVAL, change).await.is_ok();
     }
     Ok(())
 }

@@ -90,11 +90,9 @@ pub(super) async fn follow(
         hasher.write(&body);
         if digest.replace(hasher.finish()) != digest {
             let catalog = decode(&body, service_type, tag)?;
-            latest.send_if_modified(|latest| {
-                let is_new = latest.as_deref() != Some(&catalog);
-                *latest = Some(Arc::new(catalog));
-                is_new
-            });
+            if latest.borrow().as_deref() != Some(&catalog) {
+                latest.send_replace(Some(Arc::new(catalog)));
+            }
         }
         let backoff = Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND_MAX).max(DEBOUNCE);
         drop(body);
