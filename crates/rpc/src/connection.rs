@@ -7,6 +7,8 @@
 //! - The server takes the caller's identity from the connection, never from the message.
 //! - Every call has a deadline, every message has a size limit, and both sides detect a dead peer.
 
+mod response;
+
 use std::convert::Infallible;
 use std::error::Error;
 use std::io;
@@ -25,10 +27,11 @@ use lictor_types::{ApiError, encoding};
 use minicbor::Decode;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::{Code, Status, Streaming};
 
 use crate::limits::fair_queue::Source;
 use crate::relay::{self, RelayRequest, RelayResponse};
+use response::ResponseBody;
 
 /// Path of the gRPC method for requests.
 pub const METHOD: &str = "/lictor.Rpc/Call";
@@ -280,31 +283,25 @@ async fn answer<H: Handler>(
     if request.uri().path() != METHOD {
         return Status::unimplemented(format!("unknown method; requests use {METHOD}")).into_http();
     }
-    let method = tower::service_fn(move |request: tonic::Request<Request>| {
-        let (handler, peer) = (Arc::clone(&handler), peer.clone());
-        async move {
-            let (response, via) = relay::observe(handler.handle(peer, request.into_inner())).await;
-            let bytes = encoding::encode(&response);
-            let mut response = tonic::Response::new(if bytes.len() > RESPONSE_BYTES_MAX {
-                let text = format!(
-                    "response of {} bytes exceeds the limit of {RESPONSE_BYTES_MAX} bytes; narrow the query",
-                    bytes.len()
-                );
-                encoding::encode(&Response::Refused(ApiError::new(ErrorKind::TooLarge, text)))
-            } else {
-                bytes
-            });
-            if let Some(via) = via.and_then(|via| via.parse().ok()) {
-                response.metadata_mut().insert(relay::HEADER, via);
-            }
-            Ok::<_, Status>(response)
-        }
-    });
-    tonic::server::Grpc::new(CborCodec::<Request>::default())
-        .max_decoding_message_size(REQUEST_BYTES_MAX)
-        .max_encoding_message_size(RESPONSE_BYTES_MAX)
-        .unary(method, request)
-        .await
+    let request = match receive(request.into_body()).await {
+        Ok(request) => request,
+        Err(status) => return status.into_http(),
+    };
+    let (response, via) = relay::observe(handler.handle(peer, request)).await;
+    let mut response = http::Response::new(tonic::body::Body::new(ResponseBody::new(response)));
+    response.headers_mut().insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+    if let Some(via) = via.and_then(|via| via.parse().ok()) {
+        response.headers_mut().insert(relay::HEADER, via);
+    }
+    response
+}
+
+/// Reads the only message of a call.
+async fn receive(body: hyper::body::Incoming) -> Result<Request, Status> {
+    let mut messages = Streaming::new_request(CborCodec::<Request>::default(), body, None, Some(REQUEST_BYTES_MAX));
+    let request = messages.message().await?.ok_or_else(|| Status::internal("the call has no request message"))?;
+    messages.trailers().await?;
+    Ok(request)
 }
 
 async fn answer_relay<H: Handler>(
