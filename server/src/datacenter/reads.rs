@@ -6,7 +6,7 @@ use std::time::Duration;
 use lictor_rpc::limits::{fair_queue, offload};
 use lictor_runtime::Bug;
 use lictor_types::error::ErrorKind;
-use lictor_types::{ApiError, Consistency, Credential, Index, Query, QueryOptions, Read};
+use lictor_types::{Answer, ApiError, Consistency, Credential, Index, Query, QueryOptions, Read};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::ServerDatacenter;
@@ -16,6 +16,9 @@ use crate::raft::ReadError;
 const WATCH_PAUSE: Duration = Duration::from_millis(10);
 /// How long a stale read waits for writes that were already acknowledged to its caller.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
+/// The watchers of a service with at most this many instances wake without fair queuing, which would cost more than
+/// their responses.
+const UNQUEUED_INSTANCES_MAX: usize = 16;
 
 impl ServerDatacenter {
     /// Waits until this server has applied `at_least`, or everything that the leader has committed.
@@ -112,6 +115,10 @@ impl ServerDatacenter {
             if is_due && now >= rested {
                 return Ok(read);
             }
+            let is_small = matches!(
+                (&query, &read.answer),
+                (Query::HealthService(_), Answer::CheckServiceNodes(rows)) if rows.len() <= UNQUEUED_INSTANCES_MAX
+            );
             // While blocked, hold neither the response, which may be large, nor a fair-queue permit.
             drop(read);
             fair_queue::give_back();
@@ -122,8 +129,8 @@ impl ServerDatacenter {
                 let _place = self.admission.park()?;
                 timeout_at(deadline, watch.changed()).await.is_err()
             };
-            if grows_with_the_state(&query) {
-                fair_queue::take().await?;
+            if grows_with_the_state(&query) && !is_small {
+                fair_queue::resume().await?;
             }
             if is_over {
                 return self.answer_offloaded(credential, query).await;

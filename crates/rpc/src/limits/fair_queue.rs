@@ -16,8 +16,8 @@
 //!
 //! Invariants
 //! - While no task waits for a worker, a permit costs only a counter update.
-//! - At most [`WAITING_MAX`] requests per source are queued, each for at most `WAIT_MAX`. Excess requests fail with
-//!   429.
+//! - At most [`WAITING_MAX`] new requests per source are queued, each for at most `WAIT_MAX`. Excess requests fail with
+//!   429. Blocking queries that wake do not count: they were admitted, and have their own limit.
 
 mod memory_budget;
 
@@ -96,13 +96,13 @@ impl Source {
     }
 
     /// Acquires a permit, and returns whether the request had to queue for it.
-    async fn turn(&self) -> Result<(OwnedSemaphorePermit, bool), ApiError> {
+    async fn turn(&self, is_new: bool) -> Result<(OwnedSemaphorePermit, bool), ApiError> {
         let turns = &self.0.turns;
         if let Ok(turn) = Arc::clone(turns).try_acquire_owned() {
             return Ok((turn, false));
         }
-        let waiting = Waiting::begin(&self.0.waiting);
-        if waiting.others >= WAITING_MAX {
+        let waiting = is_new.then(|| Waiting::begin(&self.0.waiting));
+        if waiting.as_ref().is_some_and(|waiting| waiting.others >= WAITING_MAX) {
             return Err(refused(&format!("this client already has {WAITING_MAX} queued requests")));
         }
         match tokio::time::timeout(WAIT_MAX, Arc::clone(turns).acquire_owned()).await {
@@ -145,9 +145,21 @@ impl Drop for Waiting<'_> {
 /// # Errors
 /// 429: the source's queue is full, or the request timed out in it.
 pub async fn take() -> Result<(), ApiError> {
+    acquire(true).await
+}
+
+/// Like [`take`], for a blocking query that has woken. One change may wake more of them than the queue admits.
+///
+/// # Errors
+/// 429: the request timed out in the queue.
+pub async fn resume() -> Result<(), ApiError> {
+    acquire(false).await
+}
+
+async fn acquire(is_new: bool) -> Result<(), ApiError> {
     let wanted = |it: &UnderWay| it.turn.borrow().is_none().then(|| it.source.clone());
     let Ok(Some(source)) = UNDER_WAY.try_with(wanted) else { return Ok(()) };
-    let (turn, waited) = source.turn().await?;
+    let (turn, waited) = source.turn(is_new).await?;
     UNDER_WAY.with(|it| *it.turn.borrow_mut() = Some(turn));
     // A queued request is woken by its predecessor and would run before requests arriving from the network.
     if waited || source.saturates_runtime() {
@@ -256,7 +268,8 @@ mod tests {
         let refusal = source.clone().works(take()).await.unwrap_err();
         assert!(refusal.text.contains(&WAITING_MAX.to_string()), "{refusal}");
         assert_eq!(source.0.waiting.load(Ordering::Relaxed), WAITING_MAX, "a rejected request leaves the queue");
-        drop(all);
+        let (resumed, ()) = tokio::join!(biased; source.clone().works(resume()), async { drop(all) });
+        assert_eq!(resumed, Ok(()), "a full queue does not reject a blocking query that wakes");
         source.clone().works(take()).await.unwrap();
     }
 }
