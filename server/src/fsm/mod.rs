@@ -9,6 +9,7 @@ use lictor_runtime::{Bug, Rng};
 use lictor_state::published::Published;
 use lictor_state::{Changes, Store};
 use lictor_types::{Command, Envelope, KvVerb, Outcome, encoding};
+use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::monotonic_time::MonotonicTime;
 use crate::raft::{SnapshotView, StateMachine};
@@ -31,7 +32,7 @@ impl Fsm {
     }
 }
 
-/// Returns whether a command changes few enough rows that readers may block on it.
+/// Returns whether a command changes few enough rows that readers and heartbeats may wait for it.
 fn takes_a_moment(command: &Command) -> bool {
     match command {
         Command::Kv(it) => it.verb != KvVerb::DeleteTree,
@@ -78,12 +79,20 @@ impl StateMachine for Fsm {
                 .unwrap_or_else(|error| panic!("a committed command cannot be read by this release: {error}"))
         };
         let mut envelopes: Vec<Envelope> = envelopes.iter().map(read).collect();
-        if !envelopes.iter().all(|envelope| takes_a_moment(&envelope.command)) {
-            // Publish a snapshot first, so that concurrent readers see the previous state instead of blocking.
-            self.published.load();
-        }
+        let is_quick = envelopes.iter().all(|envelope| takes_a_moment(&envelope.command));
         let rounds = self.faults.rounds();
-        (0..rounds).map(|round| self.apply_once(&mut envelopes, round)).last().unwrap_or_default()
+        let mut apply = || (0..rounds).map(|round| self.apply_once(&mut envelopes, round)).last().unwrap_or_default();
+        if is_quick {
+            return apply();
+        }
+        // Publish a snapshot first, so that concurrent readers see the previous state instead of blocking.
+        self.published.load();
+        // Another thread takes over Raft's tasks meanwhile. A single-threaded runtime, as in the simulation, has none.
+        if Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread) {
+            tokio::task::block_in_place(apply)
+        } else {
+            apply()
+        }
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {

@@ -93,7 +93,12 @@ impl RaftStateMachine<Types> for Applier {
     where
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + Send,
     {
+        let mut is_first = true;
         while let Some(next) = entries.next().await {
+            // Heartbeats run on this thread too, and a backlog can take seconds.
+            if !std::mem::take(&mut is_first) {
+                tokio::task::yield_now().await;
+            }
             let (entry, responder) = next?;
             let outcomes = match &entry.payload {
                 Payload::Blank => Vec::new(),
@@ -182,7 +187,15 @@ impl RaftSnapshotBuilder<Types> for Builder {
             })
             .await?;
             match built {
-                Ok(snapshot) => return Ok(Snapshot { meta: self.meta.clone(), snapshot }),
+                Ok(snapshot) => {
+                    // Dropping the view frees every row that has changed since it was taken.
+                    blocking(self.drive, move || {
+                        drop(kept);
+                        Ok(())
+                    })
+                    .await?;
+                    return Ok(Snapshot { meta: self.meta.clone(), snapshot });
+                }
                 // Returning an error would stop Raft, and a full disk may be temporary.
                 Err(error) if is_full_disk(&error) && attempts < FULL_DISK_ATTEMPTS => {
                     tracing::error!(%error, "failed to write a Raft snapshot because the disk is full; retrying");

@@ -11,9 +11,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Drive;
 
-/// One thread may apply a large entry while the other sends heartbeats.
-const WORKERS: usize = 2;
-/// For writing and installing snapshots.
+/// An entry passes through about ten tasks. A second worker would be woken for most of these steps.
+const WORKERS: usize = 1;
+/// For writing and installing snapshots, and for taking over from a worker that applies a slow command.
 const BLOCKING_THREADS: usize = 4;
 
 /// Raft's runtime. With [`Drive::Tasks`] it is the caller's.
