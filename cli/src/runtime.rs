@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use lictor_sidecar::Workers;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -18,12 +19,12 @@ use stalls::{StallWatch, Threads};
 /// Size of an agent's blocking pool, used for file I/O and system DNS resolution.
 pub(crate) const AGENT_BLOCKING_THREADS: usize = 32;
 /// Size of a sidecar's blocking pool, which is almost unused.
-pub(crate) const SIDECAR_BLOCKING_THREADS: usize = 2;
+const SIDECAR_BLOCKING_THREADS: usize = 2;
 /// Target file descriptor limit. It covers all of an agent's connection limits combined, yet is low enough that check
 /// scripts that iterate over every possible descriptor stay fast.
 const DESCRIPTORS: u64 = 65_536;
-/// Default worker threads of a sidecar, which shares its node with many others.
-pub(crate) const SIDECAR_WORKERS: usize = 2;
+/// Default threads that carry a proxy's connections. A second one costs wake-ups, and helps only once the first is busy.
+pub(crate) const SIDECAR_WORKERS: usize = 1;
 /// Time allowed for blocking tasks to finish at shutdown.
 const END_LIMIT: Duration = Duration::from_secs(1);
 
@@ -55,6 +56,22 @@ pub(crate) fn run_on_watched_threads<S: Future<Output = Result<Output, Failure>>
     let watch = StallWatch::begin(runtime.handle(), threads, Arc::clone(&stalled));
     let _until_the_end = watch.map_err(Failure::because("failed to start the stall watchdog"))?;
     run_to_end(runtime, Box::pin(service(stalled)))
+}
+
+/// Runs a proxy: `service` on one thread, and the connections on `workers` others.
+///
+/// # Errors
+/// The service fails, or a runtime cannot be started.
+pub(crate) fn run_proxy<S: Future<Output = Result<Output, Failure>>>(
+    workers: usize,
+    service: impl FnOnce(Workers) -> S,
+) -> Result<Output, Failure> {
+    let mut builder = builder(Some(workers), SIDECAR_BLOCKING_THREADS);
+    builder.thread_name("lictor-proxy");
+    let carrier = build(builder)?;
+    let result = run_on_threads(Some(1), SIDECAR_BLOCKING_THREADS, service(Workers::on(carrier.handle().clone())));
+    carrier.shutdown_timeout(END_LIMIT);
+    result
 }
 
 /// The future is boxed so that `block_on` is not monomorphized for every service.

@@ -43,6 +43,7 @@ mod stream;
 mod tests;
 mod transparent;
 mod upstream;
+mod workers;
 
 #[cfg(test)]
 mod testing;
@@ -52,3 +53,4 @@ pub use pod::PodSettings;
 pub use proxy::{Proxy, ProxyGroup, ProxySettings};
 pub use settings::{DEFAULT_DRAIN_LIMIT, ServiceCheck, ServiceSpec, SettingsError, SidecarSettings, UpstreamSpec};
 pub use sidecar::{Sidecar, SidecarAddresses, StartError};
+pub use workers::Workers;

@@ -7,6 +7,7 @@ use lictor_types::service::Upstream;
 
 use crate::register::catalog_upstream;
 use crate::settings::{SidecarSettings, UpstreamSpec};
+use crate::workers::Workers;
 
 /// What the injector and the kubelet pass besides [`SidecarSettings`]. The default is a sidecar outside Kubernetes.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,8 @@ pub struct PodSettings {
     pub redirect: Option<RedirectConfig>,
     /// The region and zone of the pod's node.
     pub locality: Option<Locality>,
+    /// Where connections are carried.
+    pub workers: Workers,
 }
 
 impl PodSettings {

@@ -27,6 +27,7 @@ use crate::register::catalog_upstream;
 use crate::settings::UpstreamSpec;
 use crate::sidecar::{StartError, bind};
 use crate::upstream::Upstream;
+use crate::workers::Workers;
 
 /// Settings of a standalone proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,11 +43,12 @@ pub struct ProxySettings {
 /// A running proxy.
 pub struct Proxy(Tasks);
 
-/// What the proxies of one process share: their source of plans, connection limits and metrics.
+/// What the proxies of one process share: their source of plans, connection limits, metrics and workers.
 #[derive(Clone)]
 pub struct ProxyGroup {
     plans: Arc<dyn PlanSource>,
     metrics: Metrics,
+    workers: Workers,
 }
 
 impl Proxy {
@@ -77,7 +79,14 @@ impl ProxyGroup {
         Self {
             plans,
             metrics: Metrics { inbound: side(inbound::MAX_CONNECTIONS), outbound: side(outbound::MAX_CONNECTIONS) },
+            workers: Workers::default(),
         }
+    }
+
+    /// Carries the connections of the group's proxies on `workers`.
+    #[must_use]
+    pub fn on(self, workers: Workers) -> Self {
+        Self { workers, ..self }
     }
 
     /// Binds all ports, waits for the certificate and the inbound plan, and starts proxying.
@@ -90,7 +99,7 @@ impl ProxyGroup {
         credentials: Credentials,
         deps: ClientDeps,
     ) -> Boxed<'static, Result<Proxy, StartError>> {
-        let Self { plans, metrics } = self.clone();
+        let Self { plans, metrics, workers } = self.clone();
         Box::pin(async move {
             let ClientDeps { clock, rng, resolver } = deps;
             let ProxySettings { service, inbound, upstreams } = settings;
@@ -125,8 +134,8 @@ impl ProxyGroup {
                     tasks: tasks.clone(),
                 };
                 let (what, address) = (format!("the upstream {spec}"), port.address());
-                let listener = port.listen().map_err(|source| StartError::Bind { what, address, source })?;
-                tasks.spawn(Outbound { upstream, dialer }.serve(listener));
+                port.serve_on(&workers, &tasks, |listener| Outbound { upstream, dialer }.serve(listener))
+                    .map_err(|source| StartError::Bind { what, address, source })?;
             }
             if let Some((port, application)) = accepts {
                 let (publisher, intentions) = Intentions::closed();
@@ -147,9 +156,9 @@ impl ProxyGroup {
                 };
                 half.ready().await;
                 let (what, address) = (format!("the service {service}"), port.address());
-                let listener = port.listen().map_err(|source| StartError::Bind { what, address, source })?;
-                tasks.spawn(exposed::keep(half.clone(), address.ip(), Some(metrics)));
-                tasks.spawn(half.serve(listener));
+                port.serve_on(&workers, &tasks, |listener| half.clone().serve(listener))
+                    .map_err(|source| StartError::Bind { what, address, source })?;
+                tasks.spawn(exposed::keep(half, address.ip(), Some(metrics)));
             }
             Ok(Proxy(tasks))
         })

@@ -4,8 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use lictor_runtime::Tasks;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+use crate::workers::Workers;
 
 /// Idle time before the first keepalive probe.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
@@ -95,6 +98,16 @@ impl BoundPort {
     /// Starts listening.
     pub(crate) fn listen(self) -> io::Result<TcpListener> {
         self.socket.listen(BACKLOG)
+    }
+
+    /// Starts listening, and runs `serve` on `workers` as one of `tasks`.
+    pub(crate) fn serve_on<F: Future<Output = ()> + Send + 'static>(
+        self,
+        workers: &Workers,
+        tasks: &Tasks,
+        serve: impl FnOnce(TcpListener) -> F,
+    ) -> io::Result<()> {
+        workers.run(|| self.listen().map(|listener| tasks.spawn(serve(listener))))
     }
 }
 

@@ -44,6 +44,7 @@ use crate::outbound::Dialer;
 use crate::settings::SidecarSettings;
 use crate::sidecar::StartError;
 use crate::socket::BoundPort;
+use crate::workers::Workers;
 use dns::DnsSockets;
 use outbound::Redirected;
 use plain::PlainInbound;
@@ -110,11 +111,12 @@ impl Transparent {
         watcher: &QueryWatcher,
         dialer: &Dialer,
         own: SpiffeId,
+        workers: &Workers,
     ) -> io::Result<()> {
         let redirected =
             Redirected::start(dialer.clone(), watcher.clone(), own, self.table.subscribe(), self.policy.subscribe());
         for port in self.outbound.drain(..) {
-            dialer.tasks.spawn(Arc::clone(&redirected).serve(port.listen()?));
+            port.serve_on(workers, &dialer.tasks, |listener| Arc::clone(&redirected).serve(listener))?;
         }
         dns::serve(std::mem::take(&mut self.dns), agent, &dialer.tasks)
     }
@@ -127,6 +129,7 @@ impl Transparent {
         counters: Arc<Counters>,
         drain: Drain,
         tasks: &Tasks,
+        workers: &Workers,
     ) -> io::Result<()> {
         let inbound = Arc::new(PlainInbound {
             services: self.services,
@@ -137,7 +140,7 @@ impl Transparent {
             tasks: tasks.clone(),
         });
         for port in self.plain {
-            tasks.spawn(Arc::clone(&inbound).serve(port.listen()?));
+            port.serve_on(workers, tasks, |listener| Arc::clone(&inbound).serve(listener))?;
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ use super::key_value;
 use crate::input::variable;
 use crate::logging::{self, Level};
 use crate::output::{Failure, Output};
-use crate::runtime::{SIDECAR_BLOCKING_THREADS, SIDECAR_WORKERS, Signals, run_on_threads};
+use crate::runtime::{SIDECAR_WORKERS, Signals, run_proxy};
 
 /// Timeout for `drain` to connect to the sidecar in the same pod.
 const DRAIN_CONNECT_LIMIT: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ pub(crate) struct SidecarFlags {
     /// Output logs in JSON format.
     #[arg(long)]
     log_json: bool,
-    /// Number of worker threads.
+    /// Number of threads that carry connections. The agent has one more.
     #[arg(long, value_name = "COUNT", default_value_t = SIDECAR_WORKERS)]
     worker_threads: usize,
 }
@@ -187,10 +187,13 @@ pub(super) fn run(flags: SidecarFlags) -> Result<Output, Failure> {
     }
     let (level, json, workers) = (flags.log_level, flags.log_json, flags.worker_threads);
     let settings = settings(flags, &variable, &Host::of_this_machine())?;
-    let pod = pod::settings(&variable)?;
+    let mut pod = pod::settings(&variable)?;
     pod::verify_redirection(&pod)?;
     logging::begin(level, json)?;
-    run_on_threads(Some(workers), SIDECAR_BLOCKING_THREADS, serve(settings, pod))
+    run_proxy(workers, |workers| {
+        pod.workers = workers;
+        serve(settings, pod)
+    })
 }
 
 async fn serve(settings: SidecarSettings, pod: PodSettings) -> Result<Output, Failure> {

@@ -65,7 +65,7 @@ impl Shared {
     async fn try_boot(&self, ports: Ports) -> Result<(), BootError> {
         let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent } = ports;
         let (session, granted) = self.login(Arc::clone(&transport), material).await;
-        let trust_domain = granted.trust_domain.clone();
+        let (trust_domain, workers) = (granted.trust_domain.clone(), &self.pod.workers);
         let default_allow = granted.grant.default_intention_allow;
 
         let member = self.join(&granted, transport, &inbound)?;
@@ -107,7 +107,7 @@ impl Shared {
             self.step.send_replace(Step::AwaitingAddressTable);
             transparent.loaded().await;
             let id = identity(first.name.as_str(), None)?;
-            transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id).map_err(redirected)?;
+            transparent.open_outbound(&member.agent, &watcher, &self.dialer(own), id, workers).map_err(redirected)?;
         }
         self.step.send_replace(Step::AwaitingIntentions);
         // The first service's settings decide where the pod's metrics are served besides the health port.
@@ -119,15 +119,15 @@ impl Shared {
             half.ready().await;
             let what = format!("the service {}", half.service);
             self.inbound_tasks.spawn(exposed::keep(half.clone(), port.address().ip(), metrics.take()));
-            let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
-            self.inbound_tasks.spawn(half.serve(listener));
+            port.serve_on(workers, &self.inbound_tasks, |listener| half.serve(listener))
+                .map_err(|source| BootError::Listen { what, source })?;
         }
         self.step.send_replace(Step::Registering);
         member.registrations.register(&member.agent.local, &watcher).await;
         if let Some(transparent) = transparent {
             let (connections, counters) = (self.inbound_connections.clone(), Arc::clone(&self.inbound_counters));
             transparent
-                .open_plain(connections, counters, self.drain.clone(), &self.inbound_tasks)
+                .open_plain(connections, counters, self.drain.clone(), &self.inbound_tasks, workers)
                 .map_err(redirected)?;
         }
         if let Some(readiness) = self.pod.config.readiness.clone() {
@@ -269,8 +269,9 @@ impl Shared {
                 tracing::warn!(service = %upstream.service(), "timed out waiting for upstream instances; continuing");
             }
             let what = format!("the upstream {}", upstream.service());
-            let listener = port.listen().map_err(|source| BootError::Listen { what, source })?;
-            self.outbound_tasks.spawn(Outbound { upstream, dialer: self.dialer(own) }.serve(listener));
+            let outbound = Outbound { upstream, dialer: self.dialer(own) };
+            port.serve_on(&self.pod.workers, &self.outbound_tasks, |listener| outbound.serve(listener))
+                .map_err(|source| BootError::Listen { what, source })?;
         }
         Ok(())
     }

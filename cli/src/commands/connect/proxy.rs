@@ -20,7 +20,7 @@ use lictor_identity::{Credentials, CredentialsPublisher};
 use lictor_rpc::{Datacenter, SharedDatacenter};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Backoff, Clock, Resolver, SystemClock, SystemRng, Tasks};
-use lictor_sidecar::{ProxySettings, UpstreamSpec};
+use lictor_sidecar::{ProxySettings, UpstreamSpec, Workers};
 use lictor_types::intention::{Action, WILDCARD};
 use lictor_types::query::IntentionMatch;
 use lictor_types::rpc::{Operation, Report};
@@ -37,7 +37,7 @@ use crate::api::{Api, ApiFlags};
 use crate::input::variable;
 use crate::logging::{self, Level};
 use crate::output::{Failure, Output};
-use crate::runtime::{SIDECAR_BLOCKING_THREADS, SIDECAR_WORKERS, Signals, run_on_threads};
+use crate::runtime::{SIDECAR_WORKERS, Signals, run_proxy};
 use listeners::ProxyListeners;
 
 /// Wait time of blocking queries. Must stay below the client's one-minute timeout.
@@ -87,6 +87,9 @@ pub(crate) struct ProxyFlags {
     /// Output logs in JSON format.
     #[arg(long)]
     log_json: bool,
+    /// Number of threads that carry connections (Lictor extension).
+    #[arg(long, value_name = "COUNT", default_value_t = SIDECAR_WORKERS)]
+    worker_threads: usize,
     #[command(flatten)]
     api: ApiFlags,
 }
@@ -114,10 +117,10 @@ async fn of_flag(flag: &str, text: &str) -> Result<SocketAddr, Failure> {
 
 pub(super) fn run(flags: ProxyFlags) -> Result<Output, Failure> {
     logging::begin(flags.log_level, flags.log_json)?;
-    run_on_threads(Some(SIDECAR_WORKERS), SIDECAR_BLOCKING_THREADS, serve(flags))
+    run_proxy(flags.worker_threads, |workers| serve(flags, workers))
 }
 
-async fn serve(flags: ProxyFlags) -> Result<Output, Failure> {
+async fn serve(flags: ProxyFlags, workers: Workers) -> Result<Output, Failure> {
     let mut signals = Signals::take()?;
     let agent = AgentApi(Api::connect(&flags.api)?.client().clone());
     let (settings, followed) = settings(&flags, &agent, &variable).await?;
@@ -130,7 +133,7 @@ async fn serve(flags: ProxyFlags) -> Result<Output, Failure> {
     upkeep.spawn(agent.clone().keep_credential(settings.service.clone(), publisher));
     let deps = ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
     let (client, id) = (agent.0.clone(), followed.as_ref().and_then(|registered| registered.id.clone()));
-    let mut carried = ProxyListeners::new(agent, followed, credentials, deps);
+    let mut carried = ProxyListeners::new(agent, followed, credentials, deps, workers);
     tokio::select! {
         started = carried.change(&settings) => started.map_err(|error| Failure::new(error.to_string()))?,
         _ = signals.stop() => return Ok(Output::default()),

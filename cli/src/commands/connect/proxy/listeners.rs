@@ -8,7 +8,7 @@ use lictor_agent::client::ClientDeps;
 use lictor_client::{Client, encode_path};
 use lictor_identity::Credentials;
 use lictor_runtime::SystemRng;
-use lictor_sidecar::{Proxy, ProxyGroup, ProxySettings, StartError, TcpPlans};
+use lictor_sidecar::{Proxy, ProxyGroup, ProxySettings, StartError, TcpPlans, Workers};
 use lictor_types::NodeService;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -35,10 +35,12 @@ impl ProxyListeners {
         registered: Option<NodeService>,
         credentials: Credentials,
         deps: ClientDeps,
+        workers: Workers,
     ) -> Self {
         let (registration, current) = watch::channel(registered);
         let fallback = TcpPlans::new(Arc::new(agent.clone()), Arc::clone(&deps.rng));
-        let group = ProxyGroup::new(Arc::new(AgentPlans { agent: agent.0, registration: current, fallback }));
+        let group =
+            ProxyGroup::new(Arc::new(AgentPlans { agent: agent.0, registration: current, fallback })).on(workers);
         Self { group, registration, credentials, deps, parts: Vec::new() }
     }
 
@@ -172,7 +174,7 @@ mod tests {
         let agent = fake.api().client().clone();
         let deps =
             ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
-        let mut carried = ProxyListeners::new(AgentApi(agent.clone()), None, credentials(), deps);
+        let mut carried = ProxyListeners::new(AgentApi(agent.clone()), None, credentials(), deps, Workers::default());
         // The proxy blocks on the second hash only after applying that registration.
         let is_taken_up = async {
             while !fake.asked().iter().any(|request| request.contains("hash=2")) {

@@ -1,0 +1,20 @@
+//! The runtime that carries connections, apart from the agent's, so that a large plan or a scrape delays no request.
+
+use tokio::runtime::Handle;
+
+/// Where the proxy's listeners and their connections run. The default is the runtime that starts the proxy.
+#[derive(Clone, Debug, Default)]
+pub struct Workers(Option<Handle>);
+
+impl Workers {
+    /// Runs them on `runtime`, which must outlive the proxy.
+    pub fn on(runtime: Handle) -> Self {
+        Self(Some(runtime))
+    }
+
+    /// Calls `start`. The listeners that it opens and the tasks that it spawns belong to the workers.
+    pub(crate) fn run<T>(&self, start: impl FnOnce() -> T) -> T {
+        let _entered = self.0.as_ref().map(Handle::enter);
+        start()
+    }
+}
