@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use crate::outbound::{CallError, Dialer, Hello};
 use crate::race::{Attempt, hedge};
 use crate::stream::Stream;
 use crate::upstream::{Tables, Upstream};
+use crate::wake_filter::when_woken;
 
 /// One connection of the application.
 pub(crate) struct Call {
@@ -132,9 +134,10 @@ impl Call {
         count(&counters.carried);
         let server =
             Server { handler: self, client: Arc::new(client), counters, tasks: tasks.clone(), head_max: HEAD_MAX };
+        let stopping = pin!(tasks.stopping());
         tokio::select! {
             biased;
-            () = tasks.stopping() => {}
+            () = when_woken(stopping) => {}
             () = server.serve(application, Box::pin(pending())) => {}
         }
     }

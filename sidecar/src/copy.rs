@@ -9,13 +9,14 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::buffer::Buffer;
+use crate::wake_filter::when_woken;
 
 /// Byte counters, shared by all connections of one listener.
 #[derive(Debug, Default)]
@@ -65,9 +66,10 @@ pub(crate) async fn copy_counted(
         let back = back.poll(cx, dialled, dialler, &traffic.back)?;
         if forth.is_ready() && back.is_ready() { Poll::Ready(io::Result::Ok(())) } else { Poll::Pending }
     });
+    let cancelled = pin!(cancelled);
     let end = tokio::select! {
         biased;
-        () = cancelled => End::Cancelled,
+        () = when_woken(cancelled) => End::Cancelled,
         copied = copying => copied.map_or_else(End::Broken, |()| End::Finished),
     };
     (end, (forth.copied, back.copied))

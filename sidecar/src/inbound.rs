@@ -8,6 +8,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use crate::intention::{Intentions, Rules};
 use crate::mesh_ports::{MeshPorts, port_protocol};
 use crate::metrics::{Counters, count};
 use crate::stream::{ReadAhead, Stream};
+use crate::wake_filter::when_woken;
 use crate::{memory, socket};
 
 /// TLS handshake timeout.
@@ -223,10 +225,11 @@ impl Inbound {
             head_max: rules.settings.max_headers_kb.map_or(HEAD_MAX, |limit| limit as usize * 1024),
         };
         drop((rules, own));
+        let (ended, refusing) = (pin!(self.ended()), pin!(self.drain.reached(Phase::Refusing)));
         tokio::select! {
             biased;
-            () = self.ended() => {}
-            () = server.serve(stream, Box::pin(self.drain.reached(Phase::Refusing))) => {}
+            () = when_woken(ended) => {}
+            () = server.serve(stream, Box::pin(when_woken(refusing))) => {}
         }
     }
 

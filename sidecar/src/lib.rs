@@ -43,6 +43,7 @@ mod stream;
 mod tests;
 mod transparent;
 mod upstream;
+mod wake_filter;
 mod workers;
 
 #[cfg(test)]

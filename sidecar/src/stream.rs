@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
@@ -27,7 +27,13 @@ pub(crate) struct Stream {
 
 enum Transport {
     Plain(TcpStream),
-    Tls(Box<TlsStream<ReadAhead>>),
+    Tls(Box<Tls>),
+}
+
+struct Tls {
+    stream: TlsStream<ReadAhead>,
+    /// An error that followed the bytes of the last read.
+    error: Option<io::Error>,
 }
 
 /// A socket beneath rustls, which would otherwise make a system call for every 4 KiB.
@@ -44,7 +50,7 @@ impl From<TcpStream> for Stream {
 
 impl From<TlsStream<ReadAhead>> for Stream {
     fn from(stream: TlsStream<ReadAhead>) -> Self {
-        Self { transport: Transport::Tls(Box::new(stream)), peeked: Bytes::new() }
+        Self { transport: Transport::Tls(Box::new(Tls { stream, error: None })), peeked: Bytes::new() }
     }
 }
 
@@ -53,7 +59,7 @@ impl Stream {
     pub(crate) fn socket(&self) -> &TcpStream {
         match &self.transport {
             Transport::Plain(socket) => socket,
-            Transport::Tls(stream) => &stream.get_ref().0.socket,
+            Transport::Tls(tls) => &tls.stream.get_ref().0.socket,
         }
     }
 
@@ -61,14 +67,14 @@ impl Stream {
     pub(crate) fn peer_certificates(&self) -> &[rustls::pki_types::CertificateDer<'static>] {
         match &self.transport {
             Transport::Plain(_) => &[],
-            Transport::Tls(stream) => stream.get_ref().1.peer_certificates().unwrap_or_default(),
+            Transport::Tls(tls) => tls.stream.get_ref().1.peer_certificates().unwrap_or_default(),
         }
     }
 
     /// The SNI of an accepted mTLS connection.
     pub(crate) fn server_name(&self) -> Option<&str> {
-        let Transport::Tls(stream) = &self.transport else { return None };
-        let TlsStream::Server(stream) = &**stream else { return None };
+        let Transport::Tls(tls) = &self.transport else { return None };
+        let TlsStream::Server(stream) = &tls.stream else { return None };
         stream.get_ref().1.server_name()
     }
 
@@ -97,7 +103,7 @@ impl Stream {
     fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         match &mut self.transport {
             Transport::Plain(socket) => Pin::new(socket),
-            Transport::Tls(stream) => Pin::new(&mut **stream),
+            Transport::Tls(tls) => Pin::new(&mut tls.stream),
         }
     }
 }
@@ -123,7 +129,7 @@ impl AsyncRead for Transport {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let reader: Pin<&mut (dyn AsyncRead + Unpin)> = match self.get_mut() {
             Self::Plain(socket) => Pin::new(socket),
-            Self::Tls(stream) => Pin::new(&mut **stream),
+            Self::Tls(tls) => Pin::new(&mut **tls),
         };
         let before = space.filled().len();
         if memory::was_short() {
@@ -145,6 +151,37 @@ impl AsyncRead for Transport {
     }
 }
 
+impl AsyncRead for Tls {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { stream, error } = self.get_mut();
+        error.take().map_or(Ok(()), Err)?;
+        let before = space.filled().len();
+        while space.remaining() > 0 {
+            let has_read = space.filled().len() > before;
+            let (beneath, session) = stream.get_ref();
+            // Most polls find nothing, and asking the socket is much cheaper than asking rustls.
+            let is_idle =
+                session.wants_read() && beneath.buffer.is_none() && beneath.socket.poll_read_ready(cx).is_pending();
+            match if is_idle { Poll::Pending } else { Pin::new(&mut *stream).poll_fill_buf(cx) } {
+                Poll::Ready(Ok([])) => break,
+                Poll::Ready(Ok(bytes)) => {
+                    let count = bytes.len().min(space.remaining());
+                    space.put_slice(&bytes[..count]);
+                    Pin::new(&mut *stream).consume(count);
+                }
+                Poll::Ready(Err(failure)) if has_read => {
+                    *error = Some(failure);
+                    break;
+                }
+                Poll::Ready(Err(failure)) => return Poll::Ready(Err(failure)),
+                Poll::Pending if has_read => break,
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.get_mut().writer().poll_write(cx, bytes)
@@ -155,7 +192,10 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().writer().poll_write_vectored(cx, parts)
+        match &mut self.get_mut().transport {
+            Transport::Plain(socket) => poll_send(socket, cx, parts),
+            Transport::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, parts),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -169,6 +209,25 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.get_mut().writer().poll_shutdown(cx)
     }
+}
+
+/// Writes `parts`. `writev` passes through the file system layer and copies its vector, so `send` is cheaper for one
+/// part, or for a few small ones joined.
+fn poll_send(socket: &mut TcpStream, cx: &mut Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    const JOINED_MAX: usize = 1024;
+    let socket = Pin::new(socket);
+    if let [only] = parts {
+        return socket.poll_write(cx, only);
+    }
+    let (mut joined, mut length) = ([0; JOINED_MAX], 0);
+    for part in parts {
+        let Some(space) = joined.get_mut(length..length + part.len()) else {
+            return socket.poll_write_vectored(cx, parts);
+        };
+        space.copy_from_slice(part);
+        length += part.len();
+    }
+    socket.poll_write(cx, &joined[..length])
 }
 
 impl From<TcpStream> for ReadAhead {
@@ -201,7 +260,7 @@ impl AsyncWrite for ReadAhead {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, parts)
+        poll_send(&mut self.socket, cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {

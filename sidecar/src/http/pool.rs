@@ -30,6 +30,7 @@ use super::request_body::RequestBody;
 use super::server::{CONNECTION_WINDOW, SEND_BUFFER, STREAM_WINDOW};
 use crate::socket;
 use crate::stream::Stream;
+use crate::wake_filter::WakeFilter;
 
 /// How often idle connections are checked. After one interval, an HTTP/1.1 connection also frees hyper's buffers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,6 +82,7 @@ struct Http1 {
     sender: http1::SendRequest<RequestBody>,
     /// `None` once it has closed.
     connection: Option<http1::Connection<TokioIo<Stream>, RequestBody>>,
+    wakes: WakeFilter,
     /// The stream after a 101.
     upgraded: Option<Stream>,
     pool: Weak<Pool>,
@@ -183,7 +185,14 @@ impl Pool {
         let handshake = builder.handshake(TokioIo::new(stream)).now_or_never().ok_or(io::ErrorKind::WouldBlock)?;
         let (sender, connection) = handshake.map_err(io::Error::other)?;
         let (pool, tasks) = (Arc::downgrade(self), tasks.clone());
-        Ok(Box::new(Http1 { sender, connection: Some(connection), upgraded: None, pool, tasks }))
+        Ok(Box::new(Http1 {
+            sender,
+            connection: Some(connection),
+            wakes: WakeFilter::new(),
+            upgraded: None,
+            pool,
+            tasks,
+        }))
     }
 
     /// Adds a connection, and starts the sweeper unless it runs.
@@ -256,7 +265,7 @@ impl Http1 {
     /// Moves bytes in both directions. The response and its body report errors.
     fn drive(&mut self, cx: &mut Context<'_>) {
         let Some(connection) = &mut self.connection else { return };
-        let Poll::Ready(ended) = connection.poll_without_shutdown(cx) else { return };
+        let Poll::Ready(ended) = self.wakes.poll(cx, |cx| connection.poll_without_shutdown(cx)) else { return };
         // Dropping hyper's state fails whatever still waits for it.
         if let Some(parts) = self.connection.take().filter(|_| ended.is_ok()).map(http1::Connection::into_parts) {
             let mut stream = parts.io.into_inner();
@@ -297,7 +306,8 @@ impl Connection {
                 let mut response = pin!(http1.sender.try_send_request(request));
                 poll_fn(|cx| {
                     http1.drive(cx);
-                    response.as_mut().poll(cx)
+                    // Only `drive` completes the response, so a wake-up from it would poll this task again for nothing.
+                    response.as_mut().poll(&mut Context::from_waker(Waker::noop()))
                 })
                 .await
             }
@@ -319,6 +329,8 @@ impl Connection {
     /// Returns the connection to its pool after a complete response, unless the request is still being sent.
     pub(super) fn release(self) {
         let Kind::Http1(mut http1) = self.kind else { return };
+        // Dropping the response's body wakes the connection, which is no longer this task's concern.
+        http1.wakes.detach();
         if !http1.sender.is_ready() {
             http1.drive(&mut Context::from_waker(Waker::noop()));
         }
