@@ -34,6 +34,8 @@ struct Tls {
     stream: TlsStream<ReadAhead>,
     /// An error that followed the bytes of the last read.
     error: Option<io::Error>,
+    /// Whether a large record has grown rustls's buffer. Only a read that finds nothing shrinks it again.
+    has_grown: bool,
 }
 
 /// A socket beneath rustls, which would otherwise make a system call for every 4 KiB.
@@ -50,7 +52,10 @@ impl From<TcpStream> for Stream {
 
 impl From<TlsStream<ReadAhead>> for Stream {
     fn from(stream: TlsStream<ReadAhead>) -> Self {
-        Self { transport: Transport::Tls(Box::new(Tls { stream, error: None })), peeked: Bytes::new() }
+        Self {
+            transport: Transport::Tls(Box::new(Tls { stream, error: None, has_grown: false })),
+            peeked: Bytes::new(),
+        }
     }
 }
 
@@ -153,18 +158,19 @@ impl AsyncRead for Transport {
 
 impl AsyncRead for Tls {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { stream, error } = self.get_mut();
+        let Self { stream, error, has_grown } = self.get_mut();
         error.take().map_or(Ok(()), Err)?;
         let before = space.filled().len();
         while space.remaining() > 0 {
             let has_read = space.filled().len() > before;
             let (beneath, session) = stream.get_ref();
             // Most polls find nothing, and asking the socket is much cheaper than asking rustls.
-            let is_idle =
-                session.wants_read() && beneath.buffer.is_none() && beneath.socket.poll_read_ready(cx).is_pending();
+            let is_empty = !*has_grown && session.wants_read() && beneath.buffer.is_none();
+            let is_idle = is_empty && beneath.socket.poll_read_ready(cx).is_pending();
             match if is_idle { Poll::Pending } else { Pin::new(&mut *stream).poll_fill_buf(cx) } {
                 Poll::Ready(Ok([])) => break,
                 Poll::Ready(Ok(bytes)) => {
+                    *has_grown |= bytes.len() >= BULK / 2;
                     let count = bytes.len().min(space.remaining());
                     space.put_slice(&bytes[..count]);
                     Pin::new(&mut *stream).consume(count);
@@ -174,8 +180,10 @@ impl AsyncRead for Tls {
                     break;
                 }
                 Poll::Ready(Err(failure)) => return Poll::Ready(Err(failure)),
-                Poll::Pending if has_read => break,
-                Poll::Pending => return Poll::Pending,
+                Poll::Pending => {
+                    *has_grown = false;
+                    return if has_read { Poll::Ready(Ok(())) } else { Poll::Pending };
+                }
             }
         }
         Poll::Ready(Ok(()))
