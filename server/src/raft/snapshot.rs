@@ -24,6 +24,8 @@ use super::types::SnapshotMeta;
 
 /// The chunk size for reading, writing and sending.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
+/// How much of a snapshot is written between two fsyncs. The log's fsync waits for the disk to finish such a piece.
+const SYNC_BYTES: u64 = 2 << 20;
 /// The maximum metadata size. It holds only a membership.
 const META_LIMIT: u32 = 1 << 20;
 
@@ -88,9 +90,13 @@ struct Sink<'a> {
 
 impl Write for Sink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min((SYNC_BYTES - self.at % SYNC_BYTES) as usize)];
         self.file.write_all_at(bytes, self.at)?;
         self.at += bytes.len() as u64;
         self.sum = crc32c::crc32c_append(self.sum, bytes);
+        if self.at.is_multiple_of(SYNC_BYTES) {
+            self.file.sync_data()?;
+        }
         Ok(bytes.len())
     }
 
