@@ -283,3 +283,42 @@ impl AsyncWrite for ReadAhead {
         Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use lictor_identity::mesh_server_name;
+    use lictor_runtime::SystemClock;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio::time::timeout;
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+    use super::*;
+    use crate::testing::{LIMIT, authority, certificate, spiffe_id};
+
+    #[tokio::test]
+    async fn corrupt_record_after_data_is_an_error() {
+        let (authority, tls, web) = (authority(), lictor_identity::Tls::new(Arc::new(SystemClock)), spiffe_id("web"));
+        let acceptor = TlsAcceptor::from(tls.mesh_server(&certificate(&authority, "web")).unwrap());
+        let connector = TlsConnector::from(tls.mesh_client(&certificate(&authority, "api"), &web).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        socket.set_nodelay(true).unwrap();
+        let accepted = ReadAhead::from(listener.accept().await.unwrap().0);
+        let (client, server) =
+            tokio::join!(connector.connect(mesh_server_name(&web).unwrap(), socket), acceptor.accept(accepted));
+        let (mut client, mut server) = (client.unwrap(), Stream::from(TlsStream::Server(server.unwrap())));
+
+        // This record fills one 4 KiB read of rustls, so the corrupt one fails after the data has been copied.
+        let data = [7; 4096 - 22];
+        client.write_all(&data).await.unwrap();
+        client.get_mut().0.write_all(&[&[23, 3, 3, 0, 32][..], &[0; 32]].concat()).await.unwrap();
+
+        let mut space = [0; 8192];
+        assert_eq!(server.read(&mut space).await.unwrap(), data.len());
+        let error = timeout(LIMIT, server.read(&mut space)).await.expect("the error is reported").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+    }
+}
