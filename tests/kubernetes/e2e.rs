@@ -132,9 +132,9 @@ const PHASES: &[Phase] = &[
     Phase("fed-balancer", seconds(500), When::Full, federation::servers_advertise_load_balancers),
     Phase("fed-stop", seconds(300), When::Full, federation::stop),
     Phase("uninstall", seconds(150), When::Always, install::uninstall),
-    Phase("upgrade", seconds(800), When::Full, upgrade::release_keeps_its_data),
     Phase("tutorial", seconds(240), When::Always, tutorial::commands_print_the_documented_output),
     Phase("shop", seconds(60), When::Always, shop::is_encrypted_and_follows_intentions),
+    Phase("upgrade", seconds(800), When::Full, upgrade::release_keeps_its_data),
 ];
 
 #[test]

@@ -54,6 +54,8 @@ pub(crate) struct Answer {
 }
 
 pub(crate) struct Harness {
+    /// The DNS domain of the cluster that is started next, and then of the running one.
+    pub(crate) domain: &'static str,
     script: PathBuf,
     run: PathBuf,
     nodes: usize,
@@ -67,6 +69,7 @@ impl Harness {
         let now = Instant::now();
         let nodes = env::var("LICTOR_KUBE_NODES").map_or(Ok(DEFAULT_NODES), |count| count.parse());
         Self {
+            domain: DOMAIN,
             script: repository().join("tests/kubernetes/node/kube"),
             run: env::var_os("KUBE_RUN").map_or_else(|| PathBuf::from(DEFAULT_RUN), PathBuf::from),
             nodes: nodes.expect("LICTOR_KUBE_NODES must be a number from 1 to 9"),
@@ -156,7 +159,7 @@ impl Harness {
             .args(arguments)
             .env("KUBE_RUN", &self.run)
             .env("KUBE_NODES", self.nodes.to_string())
-            .env("KUBE_DOMAIN", DOMAIN)
+            .env("KUBE_DOMAIN", self.domain)
             .stdin(Stdio::null());
         command
     }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     Scene,
-    harness::{Answer, DOMAIN, Outcome, Pod, parse, repository, tail},
+    harness::{Answer, Outcome, Pod, parse, repository, tail},
     images::{self, LictorImage},
     manifests::{self, APPS, DATACENTER, SYSTEM, TRANSPARENT, Workload},
     seconds,
@@ -46,13 +46,13 @@ impl Scene {
     /// Starts continuous writes through the client Service.
     pub(crate) fn start_writes(&self, name: &str, curl_flags: &[&str]) -> Outcome<Writes<'_>> {
         let (ca, header) = self.credentials()?;
-        let url = format!("https://{DATACENTER}-client.{SYSTEM}.svc.{DOMAIN}:8501");
+        let url = format!("https://{DATACENTER}-client.{SYSTEM}.svc.{}:8501", self.harness.domain);
         Writes::start(&self.harness, name, &url, &[&["--cacert", &ca, "-H", &header], curl_flags].concat())
     }
 
     fn request(&self, curl_flags: &[&str], method: &str, path: &str, body: Option<&str>) -> Outcome<Answer> {
         let (ca, header) = self.credentials()?;
-        let url = format!("https://{DATACENTER}-server.{SYSTEM}.svc.{DOMAIN}:8501{path}");
+        let url = format!("https://{DATACENTER}-server.{SYSTEM}.svc.{}:8501{path}", self.harness.domain);
         let mut words = vec!["--cacert", &ca, "-H", &header, "-X", method];
         if let Some(body) = body {
             words.extend(["--data-binary", body]);

@@ -1,6 +1,6 @@
 //! An installation of release 0.1.0, with its own chart, CRD and binary, is upgraded by `helm upgrade` alone.
 //!
-//! It installs its own operator, so this phase runs after `uninstall`, and ends with another one.
+//! That release works only with the DNS domain `cluster.local`, so this phase replaces the cluster and runs last.
 
 use std::{env, process::Command};
 
@@ -27,6 +27,9 @@ pub(crate) fn release_keeps_its_data(scene: &mut Scene) -> Outcome {
     };
     // The cached token is that of the previous datacenter.
     scene.token.take();
+    scene.harness.script(seconds(60), &["stop"])?;
+    scene.harness.domain = "cluster.local";
+    install::node(scene)?;
     install_release(&scene.harness, &binary)?;
     install::wait_for_datacenter(scene)?;
     workloads::become_ready(scene)?;
