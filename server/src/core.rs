@@ -10,6 +10,7 @@ use lictor_agent_core::serf::Pools;
 use lictor_identity::RpcTrust;
 use lictor_identity::seal::SealKey;
 use lictor_rpc::forward::RpcPool;
+use lictor_rpc::request_ids::RequestIds;
 use lictor_rpc::write_batcher::{self, WriteBatcher, WriteQueue};
 use lictor_runtime::transport::{Boxed, SharedTransport};
 use lictor_runtime::{Clock, Rng, Tasks};
@@ -171,6 +172,7 @@ impl Core {
                 clock: deps.clock,
                 time,
                 rng: deps.rng,
+                request_ids: RequestIds::default(),
                 logins: deps.logins,
                 settings: settings.server,
                 options,

@@ -20,6 +20,7 @@ use lictor_config::RequestLimits;
 use lictor_identity::seal::SealKey;
 use lictor_rpc::forward::RpcPool;
 use lictor_rpc::limits::offload;
+use lictor_rpc::request_ids::RequestIds;
 use lictor_rpc::write_batcher::{self, WriteBatcher};
 use lictor_rpc::{Datacenter, SharedDatacenter, StateVersion};
 use lictor_runtime::transport::Boxed;
@@ -92,6 +93,7 @@ pub struct ServerDatacenter {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) time: Arc<MonotonicTime>,
     pub(crate) rng: Arc<dyn Rng>,
+    pub(crate) request_ids: RequestIds,
     pub(crate) logins: LoginMethods,
     pub(crate) settings: ServerSettings,
     pub(crate) options: crate::options::ServerOptions,
@@ -143,6 +145,11 @@ impl ServerDatacenter {
     }
 
     pub(crate) fn new_request_id(&self) -> RequestId {
+        self.request_ids.next(&*self.rng)
+    }
+
+    /// 128 random bits.
+    pub(crate) fn nonce(&self) -> [u8; 16] {
         let mut id = [0; 16];
         self.rng.fill(&mut id);
         id

@@ -37,6 +37,7 @@ use crate::connection::{CONCURRENT_CALLS_MAX, RpcError};
 use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::limits::blocking_limit::BlockingLimit;
 use crate::limits::token_bucket::{Exceeded, TokenBucket};
+use crate::request_ids::RequestIds;
 use crate::write_batcher::{self, WriteBatcher};
 use remote_dc::{DatacenterRoute, Others, RemoteDatacenter};
 use servers::Servers;
@@ -62,6 +63,7 @@ pub struct Forwarder {
     pool: RpcPool,
     servers: Mutex<Servers>,
     rng: Arc<dyn Rng>,
+    request_ids: RequestIds,
     hold: Duration,
     /// Timeout of a non-blocking call.
     answer_limit: Mutex<Duration>,
@@ -114,6 +116,7 @@ impl Forwarder {
             pool: RpcPool::new(transport, &tasks),
             servers: Mutex::new(Servers::new(addresses, &*rng)),
             rng,
+            request_ids: RequestIds::default(),
             hold,
             answer_limit: Mutex::new(hold + CALL_SLACK),
             tasks,
@@ -322,8 +325,7 @@ impl Forwarder {
         credential: &Credential,
         command: Command,
     ) -> Result<Outcome, ApiError> {
-        let mut request_id = [0; 16];
-        self.rng.fill(&mut request_id);
+        let request_id = self.request_ids.next(&*self.rng);
         let removes = matches!(command, Command::Deregister(_) | Command::Transaction(_));
         let together = datacenter.name.is_none() && is_decided_here(&command);
         let write = WriteRequest { request_id, command };

@@ -12,6 +12,7 @@ pub mod forward;
 pub mod limits;
 pub mod login;
 pub mod relay;
+pub mod request_ids;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod wan_addresses;

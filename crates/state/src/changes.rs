@@ -1,7 +1,5 @@
 //! The keys that an apply touched, used to wake watches.
 
-use std::collections::BTreeSet;
-
 use lictor_types::{Index, Timestamp};
 use minicbor::{Decode, Encode};
 
@@ -80,14 +78,15 @@ impl Table {
 /// The keys that one or more commands touched.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
-    keys: BTreeSet<(Table, Key)>,
+    /// Unordered, and with repetitions.
+    keys: Vec<(Table, Key)>,
     everything: bool,
 }
 
 impl Changes {
     /// Everything may have changed: the state was replaced by a snapshot.
     pub(crate) fn everything() -> Self {
-        Self { keys: BTreeSet::new(), everything: true }
+        Self { keys: Vec::new(), everything: true }
     }
 
     /// Adds the changes of another command.
@@ -105,8 +104,12 @@ impl Changes {
         self.everything
     }
 
+    /// Each touched key once, in order.
     pub(crate) fn keys(&self) -> impl Iterator<Item = (Table, &str)> {
-        self.keys.iter().map(|(table, key)| (*table, &**key))
+        let mut keys: Vec<_> = self.keys.iter().map(|(table, key)| (*table, &**key)).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys.into_iter()
     }
 }
 
@@ -128,6 +131,6 @@ impl Commit {
     }
 
     pub(crate) fn touch(&mut self, table: Table, key: Key) {
-        self.changes.keys.insert((table, key));
+        self.changes.keys.push((table, key));
     }
 }

@@ -4,17 +4,16 @@
 //! - An outcome is retained for at least [`AGE_MIN`], regardless of the write rate.
 //! - Eviction is by generation and depends only on state time and count, so it is identical on every server.
 //! - The wording of an error is not part of the state hash, so a release may change it.
-//!
-//! At peak write rates this is the largest table. A row is therefore only 32 bytes: a request ID, an index, and an
-//! effect that needs no allocation for `Effect::Applied`.
 
-use std::sync::Arc;
+mod outcomes;
+
 use std::time::Duration;
 
-use imbl::OrdMap;
 use lictor_types::command::Effect;
-use lictor_types::{ApiError, Index, Outcome, RequestId, Timestamp, encoding};
+use lictor_types::{ApiError, Outcome, RequestId, Timestamp, encoding};
 use minicbor::{Decode, Encode};
+
+use outcomes::Outcomes;
 
 /// Minimum retention, which exceeds a request's lifetime: an agent retries for at most 12 s, and a server holds a
 /// request for 7 s.
@@ -65,90 +64,65 @@ impl Reply {
     }
 }
 
-/// A request ID as an integer, which sorts like its bytes and compares faster.
-type Id = u128;
-
-#[derive(Clone)]
-struct StoredOutcome {
-    index: Index,
-    /// `None` for `Effect::Applied`.
-    effect: Option<Arc<Effect>>,
-}
-
-impl StoredOutcome {
-    fn outcome(&self) -> Outcome {
-        Outcome { index: self.index, effect: self.effect.as_deref().cloned().unwrap_or(Effect::Applied) }
-    }
-}
-
 /// A two-generation cache. New outcomes enter the young generation; on rotation the old one is dropped entirely.
 #[derive(Clone, Default)]
 pub(crate) struct Replies {
-    young: OrdMap<Id, StoredOutcome>,
+    young: Outcomes,
     /// When the young generation began.
     begin: Timestamp,
-    old: OrdMap<Id, StoredOutcome>,
+    old: Outcomes,
 }
 
 impl Replies {
     /// The cached form of an outcome. The results of a large transaction are returned only once.
-    fn remembered(outcome: &Outcome) -> StoredOutcome {
+    fn remembered(outcome: &Outcome) -> Outcome {
         let effect = match &outcome.effect {
-            Effect::Applied => None,
             Effect::Transaction(it) if encoding::encode(&**it).len() > REPLY_BYTES_MAX => {
                 let index = outcome.index;
-                Some(Effect::Refused(ApiError::failed(if it.errors.is_empty() {
+                Effect::Refused(ApiError::failed(if it.errors.is_empty() {
                     format!(
                         "the transaction was applied at index {index}, but its results were too large to cache for this retry: read them again"
                     )
                 } else {
                     "the transaction was rolled back, but its errors were too large to cache for this retry".to_owned()
-                })))
+                }))
             }
-            other => Some(other.clone()),
+            other => other.clone(),
         };
-        StoredOutcome { index: outcome.index, effect: effect.map(Arc::new) }
+        Outcome { index: outcome.index, effect }
     }
 
     pub(crate) fn get(&self, request_id: &RequestId) -> Option<Outcome> {
-        let id = Id::from_be_bytes(*request_id);
-        self.young.get(&id).or_else(|| self.old.get(&id)).map(StoredOutcome::outcome)
+        self.young.get(request_id).or_else(|| self.old.get(request_id))
     }
 
-    /// Caches an outcome, first rotating the generations if the young one is old enough.
+    /// Caches the outcome of a new request, first rotating the generations if the young one is old enough.
     pub(crate) fn insert(&mut self, request_id: RequestId, now: Timestamp, outcome: &Outcome) {
         let age = now.since(self.begin);
         if age >= IDLE_RETENTION || (age >= AGE_MIN && self.young.len() >= FEW) {
             self.old = std::mem::take(&mut self.young);
         }
-        if self.young.is_empty() {
+        if self.young.len() == 0 {
             self.begin = now;
         }
-        self.young.insert(Id::from_be_bytes(request_id), Self::remembered(outcome));
+        self.young.insert(&request_id, Self::remembered(outcome));
     }
 
     /// Inserts an outcome from a snapshot.
     pub(crate) fn restore(&mut self, reply: Reply) {
-        let (id, stored) = (Id::from_be_bytes(reply.request_id), Self::remembered(&reply.outcome));
+        let (id, stored) = (&reply.request_id, Self::remembered(&reply.outcome));
         if reply.is_old == Some(true) {
             self.old.insert(id, stored);
             return;
         }
-        if self.young.is_empty() {
+        if self.young.len() == 0 {
             self.begin = reply.time;
         }
         self.young.insert(id, stored);
     }
 
     pub(crate) fn rows(&self) -> impl ExactSizeIterator<Item = Reply> {
-        let row = |is_old| {
-            move |(id, stored): (&Id, &StoredOutcome)| Reply {
-                request_id: id.to_be_bytes(),
-                time: self.begin,
-                outcome: stored.outcome(),
-                is_old,
-            }
-        };
+        let row = |is_old| move |(request_id, outcome)| Reply { request_id, time: self.begin, outcome, is_old };
         let rows = self.old.iter().map(row(Some(true))).chain(self.young.iter().map(row(None)));
         Counted { rows, left: self.old.len() + self.young.len() }
     }
@@ -177,6 +151,8 @@ impl<I: Iterator> ExactSizeIterator for Counted<I> {}
 
 #[cfg(test)]
 mod tests {
+    use lictor_types::Index;
+
     use super::*;
 
     fn id(number: u64) -> RequestId {
@@ -188,11 +164,6 @@ mod tests {
 
     fn applied(index: u64) -> Outcome {
         Outcome { index: Index(index), effect: Effect::Applied }
-    }
-
-    #[test]
-    fn row_is_32_bytes() {
-        assert_eq!(size_of::<(Id, StoredOutcome)>(), 32);
     }
 
     #[test]

@@ -100,7 +100,7 @@ impl ServerDatacenter {
         call: &Call,
         limit: Duration,
     ) -> Result<(Reply, String), ApiError> {
-        let salt = self.new_request_id();
+        let salt = self.nonce();
         let key = ExchangeKey::new(&self.seal, &self.settings.datacenter, &salt)?;
         let hop = Hop::Outbound { home: home.map(str::to_owned), timeout_millis: millis(limit) };
         let request = RelayRequest { salt, sealed: key.seal_call(call)?, hop };

@@ -101,7 +101,7 @@ impl ServerDatacenter {
     }
 
     fn relay_time(&self) -> Time {
-        let clock_id = *self.wan_relay.clock_id.get_or_init(|| self.new_request_id());
+        let clock_id = *self.wan_relay.clock_id.get_or_init(|| self.nonce());
         Time { clock_id, millis: 0 }.after(self.wan_relay.started.elapsed())
     }
 
