@@ -168,7 +168,7 @@ fn clean_path(request: &mut Request) -> Option<Response> {
 }
 
 fn cleaned(path: &str) -> Option<String> {
-    if !path.contains("//") && !path.contains("/.") {
+    if !path.as_bytes().windows(2).any(|pair| matches!(pair, b"//" | b"/.")) {
         return None;
     }
     let mut kept: Vec<&str> = Vec::new();

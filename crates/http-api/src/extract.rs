@@ -422,7 +422,12 @@ impl Meta {
         headers.insert(X_CONSUL_INDEX, self.index.0.max(1).into());
         headers
             .insert(X_CONSUL_KNOWN_LEADER, HeaderValue::from_static(if self.known_leader { "true" } else { "false" }));
-        headers.insert(X_CONSUL_LAST_CONTACT, self.last_contact_millis.into());
+        let last_contact = match self.last_contact_millis {
+            // On the leader, without an allocation.
+            0 => const { HeaderValue::from_static("0") },
+            millis => millis.into(),
+        };
+        headers.insert(X_CONSUL_LAST_CONTACT, last_contact);
         headers.insert(X_CONSUL_CONSISTENCY, HeaderValue::from_static(consistency));
         headers.insert(X_CONSUL_BACKEND, HeaderValue::from_static("blocking-query"));
         if let Some(cached) = self.cached {

@@ -5,6 +5,7 @@
 
 use std::net::IpAddr;
 
+use http::HeaderName;
 use http::request::Parts;
 use lictor_agent_core::client_address::ClientAddress;
 use lictor_filter::{Fields, Filter};
@@ -13,9 +14,11 @@ use lictor_types::{ApiError, Merge, Near, NodeName, Query, Selection};
 
 use crate::params::Params;
 
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
 /// The address of the client: the first of `X-Forwarded-For`, else that of its connection.
 pub(crate) fn client_address(parts: &Parts) -> Option<IpAddr> {
-    let forwarded = parts.headers.get("x-forwarded-for").and_then(|value| value.to_str().ok());
+    let forwarded = parts.headers.get(X_FORWARDED_FOR).and_then(|value| value.to_str().ok());
     let first = forwarded.and_then(|list| list.split(',').next()).and_then(|it| it.trim().parse().ok());
     first.or_else(|| parts.extensions.get::<ClientAddress>().map(|it| it.0))
 }

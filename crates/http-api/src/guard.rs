@@ -29,7 +29,8 @@ pub(crate) fn refused(config: &HttpConfig, request: &Request) -> Option<Response
         return Some(response);
     }
     // Match on the decoded path, as handlers do: `%73` must not bypass a rule for `s`.
-    let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
+    let path = request.uri().path();
+    let path = if path.contains('%') { percent_decode_str(path).decode_utf8_lossy() } else { path.into() };
     if !config.unprintable_paths && !path.chars().all(is_printable) {
         return Some(text(StatusCode::BAD_REQUEST, "the path contains unprintable characters"));
     }

@@ -2,6 +2,8 @@
 
 use std::io::{self, Write};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter, Serializer};
 
@@ -39,6 +41,18 @@ impl<F: Formatter> Formatter for GoFormatter<F> {
         begin_array(), end_array(), begin_array_value(first: bool), end_array_value(),
         begin_object(), end_object(), begin_object_key(first: bool), end_object_key(),
         begin_object_value(), end_object_value(),
+    }
+
+    /// Bytes are a base64 string, which needs no escaping.
+    fn write_byte_array<W: ?Sized + Write>(&mut self, writer: &mut W, bytes: &[u8]) -> io::Result<()> {
+        writer.write_all(b"\"")?;
+        // Whole groups of three bytes, so that only the last chunk is padded.
+        let mut encoded = [0; 1024];
+        for chunk in bytes.chunks(encoded.len() / 4 * 3) {
+            let length = STANDARD.encode_slice(chunk, &mut encoded).map_err(io::Error::other)?;
+            writer.write_all(&encoded[..length])?;
+        }
+        writer.write_all(b"\"")
     }
 
     fn write_string_fragment<W: ?Sized + Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {

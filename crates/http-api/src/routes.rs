@@ -7,6 +7,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::handler::Handler;
 use axum::response::Response;
+use foldhash::fast::RandomState;
 use http::{HeaderValue, Method, StatusCode, Uri, header};
 use lictor_runtime::transport::Boxed;
 use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
@@ -104,7 +105,7 @@ pub(crate) struct NameAt(pub(crate) usize);
 
 /// Endpoints by path, or by prefix for routes with a path parameter. `None` marks a path that lacks only its trailing
 /// slash.
-pub(crate) struct Routes(HashMap<&'static str, Option<Endpoint>>);
+pub(crate) struct Routes(HashMap<&'static str, Option<Endpoint>, RandomState>);
 
 impl Routes {
     pub(crate) fn new() -> Self {
@@ -120,7 +121,7 @@ impl Routes {
             access_control(),
         ];
         let paths = tables.into_iter().flatten().map(|(path, it)| (path.strip_suffix(NAME).unwrap_or(path), Some(it)));
-        let mut routes: HashMap<&'static str, Option<Endpoint>> = paths.collect();
+        let mut routes: HashMap<&'static str, Option<Endpoint>, RandomState> = paths.collect();
         let without_slash: Vec<&'static str> =
             routes.keys().copied().filter_map(|path| path.strip_suffix('/')).collect();
         for path in without_slash {
@@ -135,7 +136,8 @@ impl Routes {
             return Some((endpoint, path.len()));
         }
         // The longest prefix wins: `/v1/acl/policy/name/` over `/v1/acl/policy/`.
-        let folders = path.match_indices('/').skip(1).take(FOLDERS_MAX).map(|(slash, _)| slash + 1);
+        let folders = (1..).zip(path.bytes()).filter(|(_, byte)| *byte == b'/').map(|(end, _)| end);
+        let folders = folders.skip(1).take(FOLDERS_MAX);
         folders.filter_map(|end| self.0.get(&path[..end]).map(|endpoint| (endpoint, end))).last()
     }
 

@@ -297,6 +297,8 @@ type Served<'a> = Pin<&'a mut (dyn GracefulConnection<Error = hyper::Error, Outp
 
 /// Drives a connection until it closes, or for [`DRAIN_LIMIT`] after shutdown begins.
 async fn drive(mut connection: Served<'_>, tasks: &Tasks) -> hyper::Result<()> {
+    // Every wakeup polls `stopping`, which takes two locks. Those of the parent are shared by all connections.
+    let tasks = tasks.child();
     tokio::select! {
         ended = connection.as_mut() => return ended,
         () = tasks.stopping() => {}

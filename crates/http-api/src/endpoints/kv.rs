@@ -7,7 +7,8 @@ use lictor_types::command::KvCommand;
 use lictor_types::error::ErrorKind;
 use lictor_types::kv::KEY_BYTES_MAX;
 use lictor_types::query::KeysQuery;
-use lictor_types::{Answer, ApiError, Command, Index, KvVerb, Query};
+use lictor_types::{Answer, ApiError, Command, Index, KvEntry, KvVerb, Query};
+use serde::{Serialize, Serializer};
 
 use crate::body::ValueBody;
 use crate::error::{HandlerResult, text, unexpected};
@@ -22,6 +23,7 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
     }
     if ctx.params.has("recurse") {
         let (meta, Answer::KvEntries(entries)) = ctx.read(Query::KvList(key)).await? else { return unexpected() };
+        let entries: Vec<EntryJson<'_>> = entries.iter().map(EntryJson::of).collect();
         return if entries.is_empty() { Ok(ReadContext::absent(meta)) } else { ctx.answer(meta, &entries) };
     }
     check_key(&key)?;
@@ -29,8 +31,34 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
     match entry {
         None => Ok(ReadContext::absent(meta)),
         Some(entry) if ctx.params.has("raw") => Ok(meta.onto(raw(entry.value))),
-        Some(entry) => ctx.answer(meta, &[entry]),
+        Some(entry) => ctx.answer(meta, &[EntryJson::of(&entry)]),
     }
+}
+
+/// The JSON of a [`KvEntry`], whose own serializer would scan the base64 of the value twice for characters to escape.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct EntryJson<'a> {
+    lock_index: u64,
+    key: &'a str,
+    flags: u64,
+    #[serde(serialize_with = "bytes_or_null")]
+    value: &'a [u8],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session: Option<&'a str>,
+    create_index: Index,
+    modify_index: Index,
+}
+
+impl<'a> EntryJson<'a> {
+    fn of(entry: &'a KvEntry) -> Self {
+        let KvEntry { lock_index, ref key, flags, ref value, ref session, create_index, modify_index } = *entry;
+        Self { lock_index, key, flags, value, session: session.as_deref(), create_index, modify_index }
+    }
+}
+
+fn bytes_or_null<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    if bytes.is_empty() { serializer.serialize_none() } else { serializer.serialize_bytes(bytes) }
 }
 
 /// A raw value, with headers that stop browsers from rendering it as a page of this origin.
@@ -140,6 +168,24 @@ mod tests {
             assert_eq!(api.get(&format!("/v1/kv/a?keys&{name}=/")).await.body, r#"["a/"]"#);
             let (_, query, _) = api.fake.asked.lock().reads.remove(0);
             assert_eq!(query, Query::KvKeys(KeysQuery { prefix: "a".into(), separator: "/".into() }), "{name}");
+        }
+    }
+
+    #[test]
+    fn entry_json_equals_that_of_the_entry() {
+        for (length, is_pretty) in [0, 1, 2, 3, 767, 768, 769, 5000].into_iter().zip([false, true].into_iter().cycle())
+        {
+            let entry = KvEntry {
+                lock_index: 1,
+                key: "a<\"".into(),
+                flags: 2,
+                value: (0..=u8::MAX).rev().cycle().take(length).collect(),
+                session: (length % 3 == 0).then(|| "holder".into()),
+                create_index: Index(3),
+                modify_index: Index(4),
+            };
+            let expected = crate::json::to_bytes(&entry, is_pretty).unwrap();
+            assert_eq!(crate::json::to_bytes(&EntryJson::of(&entry), is_pretty).unwrap(), expected, "{length} bytes");
         }
     }
 

@@ -3,9 +3,10 @@
 //! explanation, and replaces hyper's empty responses to malformed requests.
 //!
 //! hyper reads ahead into a buffer of 8 to 16 KiB that each request allocates and that a blocking query holds for
-//! minutes. This wrapper needs a few bytes.
+//! minutes. This wrapper holds only what has arrived, up to [`PIECE_BYTES`].
 
 use std::io::{self, IoSlice};
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -13,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::closing_response;
 
-/// Chunk size for scanning the request line.
+/// Chunk size for reading ahead.
 const PIECE_BYTES: usize = 512;
 /// The start of hyper's own response to oversized or too many headers.
 const TOO_LARGE: &[u8] = b"HTTP/1.1 431 Request Header Fields Too Large\r\nconnection: close\r\ncontent-length: 0\r\n";
@@ -117,13 +118,18 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
         if self.is_awaited || !self.early.is_empty() || self.withheld.is_some() {
             return Ok(());
         }
-        let mut byte = [0];
-        let mut into = ReadBuf::new(&mut byte);
+        // Room for a whole request, which then needs no second read.
+        let mut piece = [MaybeUninit::uninit(); PIECE_BYTES];
+        let mut into = ReadBuf::uninit(&mut piece);
         match Pin::new(&mut self.stream).poll_read(context, &mut into) {
             Poll::Pending => Ok(()),
             Poll::Ready(read) => {
                 read?;
-                self.early.extend_from_slice(into.filled());
+                if self.is_first_line {
+                    self.take_typed(into.filled());
+                } else {
+                    self.early.extend_from_slice(into.filled());
+                }
                 if self.early.is_empty() { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
             }
         }

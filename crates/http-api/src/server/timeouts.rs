@@ -17,6 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Idle timeout, before the first request and between requests. It exceeds the longest blocking query, and is not a
@@ -31,23 +32,29 @@ const PREFACE_BYTES: u64 = 24;
 
 /// The timeout state of one connection.
 #[derive(Clone, Default)]
-pub(crate) struct Timeouts {
+pub(crate) struct Timeouts(Arc<State>);
+
+#[derive(Default)]
+struct State {
     /// Bytes received.
-    heard: Arc<AtomicU64>,
+    heard: AtomicU64,
     /// Whether hyper has already waited for a request's headers.
-    spoken: Arc<AtomicBool>,
+    spoken: AtomicBool,
+    /// The timer of every request's headers. Postponing a timer takes no lock, whereas starting or dropping one takes
+    /// a lock that all workers share.
+    timer: Mutex<Option<Pin<Box<tokio::time::Sleep>>>>,
 }
 
 impl Timeouts {
     /// Wraps `stream` to count received bytes and to enforce the write timeout.
     pub(crate) fn with<S>(&self, stream: S) -> WriteTimeout<S> {
-        WriteTimeout { stream, heard: Arc::clone(&self.heard), limit: None }
+        WriteTimeout { stream, state: Arc::clone(&self.0), limit: None }
     }
 
     /// Completes after the idle timeout if the client has not sent a full preface by then.
     pub(crate) async fn with_silence(&self) {
         tokio::time::sleep(IDLE_LIMIT).await;
-        if self.heard.load(Ordering::Relaxed) >= PREFACE_BYTES {
+        if self.0.heard.load(Ordering::Relaxed) >= PREFACE_BYTES {
             std::future::pending().await
         }
     }
@@ -61,10 +68,9 @@ impl Timer for Timeouts {
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
         // Protocol detection has already read the start of the first request.
-        let is_first = !self.spoken.swap(true, Ordering::Relaxed);
-        let before = if is_first { 0 } else { self.heard.load(Ordering::Relaxed) };
-        let limit = Box::pin(tokio::time::sleep_until(deadline.into()));
-        Box::pin(Waiting { heard: Arc::clone(&self.heard), before: Some(before), limit })
+        let is_first = !self.0.spoken.swap(true, Ordering::Relaxed);
+        let before = if is_first { 0 } else { self.0.heard.load(Ordering::Relaxed) };
+        Box::pin(Waiting { state: Arc::clone(&self.0), before: Some(before), deadline: deadline.into() })
     }
 
     fn now(&self) -> Instant {
@@ -74,10 +80,10 @@ impl Timer for Timeouts {
 
 /// The timeout for one request's headers.
 struct Waiting {
-    heard: Arc<AtomicU64>,
+    state: Arc<State>,
     /// Bytes received before this request; `None` once the request has started.
     before: Option<u64>,
-    limit: Pin<Box<tokio::time::Sleep>>,
+    deadline: tokio::time::Instant,
 }
 
 impl Sleep for Waiting {}
@@ -86,18 +92,23 @@ impl Future for Waiting {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.before.is_some_and(|before| before < self.heard.load(Ordering::Relaxed)) {
+        if self.before.is_some_and(|before| before < self.state.heard.load(Ordering::Relaxed)) {
             self.before = None;
-            self.limit.as_mut().reset(tokio::time::Instant::now() + HEAD_LIMIT);
+            self.deadline = tokio::time::Instant::now() + HEAD_LIMIT;
         }
-        self.limit.as_mut().poll(context)
+        let mut timer = self.state.timer.lock();
+        let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(self.deadline)));
+        if timer.deadline() != self.deadline {
+            timer.as_mut().reset(self.deadline);
+        }
+        timer.as_mut().poll(context)
     }
 }
 
 /// A stream with a write timeout.
 pub(crate) struct WriteTimeout<S> {
     stream: S,
-    heard: Arc<AtomicU64>,
+    state: Arc<State>,
     /// Set while a write is pending.
     limit: Option<Pin<Box<tokio::time::Sleep>>>,
 }
@@ -124,7 +135,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
-        self.heard.fetch_add((into.filled().len() - before) as u64, Ordering::Relaxed);
+        self.state.heard.fetch_add((into.filled().len() - before) as u64, Ordering::Relaxed);
         read
     }
 }
@@ -212,6 +223,17 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(8)).await;
         stream.write_all(&REQUEST[20..21]).await.unwrap();
         assert_eq!(closed_after(&mut stream).await.as_secs(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn header_timeout_of_one_request_does_not_apply_to_the_next() {
+        let tasks = Tasks::new();
+        let mut stream = connect(&tasks);
+        stream.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        stream.write_all(b"Host: x\r\n\r\n").await.unwrap();
+        assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
+        assert_eq!(closed_after(&mut stream).await.as_secs(), IDLE_LIMIT.as_secs());
     }
 
     #[tokio::test(start_paused = true)]
