@@ -86,6 +86,10 @@ impl Timeouts {
 }
 
 fn decayed((timeout, at): (Duration, Instant)) -> Duration {
+    // On a healthy machine, for every message.
+    if timeout.is_zero() {
+        return timeout;
+    }
     timeout.mul_f64(0.5_f64.powf(at.elapsed().div_duration_f64(HALF_LIFE)))
 }
 

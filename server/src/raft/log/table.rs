@@ -8,6 +8,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+/// The most entries that stay cached once written. Only a follower that lags needs older ones, and the page cache has them.
+const CACHED_MAX: usize = 128;
+
 /// Where an entry is on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Location {
@@ -16,11 +19,12 @@ pub(super) struct Location {
     pub size: u32,
 }
 
+/// A cached entry.
 struct Slot {
     /// Distinguishes this entry from one that had the same index before a truncation.
     serial: u64,
     location: Option<Location>,
-    cached: Option<Bytes>,
+    body: Bytes,
 }
 
 /// An entry as far as the table knows it.
@@ -35,45 +39,47 @@ pub(super) enum EntrySource {
 /// The index and cache of the log's entries.
 pub(super) struct Table {
     first: u64,
-    slots: VecDeque<Slot>,
+    /// The entries from `first` on that are only on disk.
+    evicted: VecDeque<Location>,
+    /// The entries that follow them.
+    cached: VecDeque<Slot>,
     purged: Option<u64>,
     next_serial: u64,
     cached_bytes: usize,
     cache_limit: usize,
-    /// The lowest index that may be in memory.
-    evict_next: u64,
 }
 
 impl Table {
     pub(super) fn new(cache_limit: usize) -> Self {
-        Self {
-            first: 0,
-            slots: VecDeque::new(),
-            purged: None,
-            next_serial: 0,
-            cached_bytes: 0,
-            cache_limit,
-            evict_next: 0,
-        }
+        let (evicted, cached) = (VecDeque::new(), VecDeque::new());
+        Self { first: 0, evicted, cached, purged: None, next_serial: 0, cached_bytes: 0, cache_limit }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.evicted.is_empty() && self.cached.is_empty()
     }
 
     /// The index after the last entry; `None` in a log that never held one.
     pub(super) fn next(&self) -> Option<u64> {
-        if self.slots.is_empty() { self.purged.map(|purged| purged + 1) } else { Some(self.end()) }
+        if self.is_empty() { self.purged.map(|purged| purged + 1) } else { Some(self.end()) }
     }
 
     fn end(&self) -> u64 {
-        self.first + self.slots.len() as u64
+        self.first_cached() + self.cached.len() as u64
+    }
+
+    fn first_cached(&self) -> u64 {
+        self.first + self.evicted.len() as u64
     }
 
     /// The index of the last entry that is held.
     pub(super) fn last(&self) -> Option<u64> {
-        (!self.slots.is_empty()).then(|| self.end() - 1)
+        (!self.is_empty()).then(|| self.end() - 1)
     }
 
     /// The index of the first entry that is held.
     pub(super) fn first(&self) -> Option<u64> {
-        (!self.slots.is_empty()).then_some(self.first)
+        (!self.is_empty()).then_some(self.first)
     }
 
     /// Whether an entry of this index would leave no hole.
@@ -83,83 +89,70 @@ impl Table {
 
     /// Adds an entry and returns its serial.
     pub(super) fn push(&mut self, index: u64, body: Bytes, location: Option<Location>) -> u64 {
-        if self.slots.is_empty() {
+        if self.is_empty() {
             self.first = index;
-            self.evict_next = index;
         }
         let serial = self.next_serial;
         self.next_serial += 1;
         self.cached_bytes += body.len();
-        self.slots.push_back(Slot { serial, location, cached: Some(body) });
+        self.cached.push_back(Slot { serial, location, body });
         self.evict();
         serial
     }
 
     /// Notes where an entry was written, unless it was truncated meanwhile.
     pub(super) fn written(&mut self, index: u64, serial: u64, location: Location) {
-        if let Some(slot) = self.slot(index)
-            && self.slots[slot].serial == serial
-        {
-            self.slots[slot].location = Some(location);
+        let slot = index.checked_sub(self.first_cached()).and_then(|at| self.cached.get_mut(at as usize));
+        if let Some(slot) = slot.filter(|slot| slot.serial == serial) {
+            slot.location = Some(location);
         }
     }
 
-    /// Evicts written entries, oldest first, until the cache is within its limit.
+    /// Evicts written entries, oldest first, until the cache is within its limits.
     pub(super) fn evict(&mut self) {
-        while self.cached_bytes > self.cache_limit {
-            let Some(at) = self.slot(self.evict_next) else { return };
-            let slot = &mut self.slots[at];
-            if slot.location.is_none() {
-                return;
-            }
-            if let Some(body) = slot.cached.take() {
-                self.cached_bytes -= body.len();
-            }
-            self.evict_next += 1;
+        while self.cached_bytes > self.cache_limit || self.cached.len() > CACHED_MAX {
+            let Some(Slot { location: Some(location), body, .. }) = self.cached.front() else { return };
+            self.cached_bytes -= body.len();
+            self.evicted.push_back(*location);
+            self.cached.pop_front();
         }
-    }
-
-    fn slot(&self, index: u64) -> Option<usize> {
-        let at = index.checked_sub(self.first)? as usize;
-        (at < self.slots.len()).then_some(at)
     }
 
     /// Removes the entries from `from` on.
     pub(super) fn truncate(&mut self, from: u64) {
-        while self.slots.back().is_some() && self.end() > from {
-            if let Some(body) = self.slots.pop_back().and_then(|slot| slot.cached) {
-                self.cached_bytes -= body.len();
-            }
-        }
-        self.evict_next = self.evict_next.min(self.end());
+        let (evicted, cached) = self.before(from);
+        self.evicted.truncate(evicted);
+        self.cached_bytes -= self.cached.drain(cached..).map(|slot| slot.body.len()).sum::<usize>();
     }
 
     /// Removes the entries up to and including `through`.
     pub(super) fn purge(&mut self, through: u64) {
-        while !self.slots.is_empty() && self.first <= through {
-            if let Some(body) = self.slots.pop_front().and_then(|slot| slot.cached) {
-                self.cached_bytes -= body.len();
-            }
-            self.first += 1;
-        }
-        self.evict_next = self.evict_next.max(self.first);
+        let (evicted, cached) = self.before(through.saturating_add(1));
+        self.evicted.drain(..evicted);
+        self.evicted.shrink_to(2 * self.evicted.len());
+        self.cached_bytes -= self.cached.drain(..cached).map(|slot| slot.body.len()).sum::<usize>();
+        self.first += (evicted + cached) as u64;
         self.purged = self.purged.max(Some(through));
+    }
+
+    /// How many evicted and how many cached entries precede `index`.
+    fn before(&self, index: u64) -> (usize, usize) {
+        let count = (index.clamp(self.first, self.end()) - self.first) as usize;
+        (count.min(self.evicted.len()), count.saturating_sub(self.evicted.len()))
     }
 
     /// The entries of `range` that are held, in order, up to about `byte_limit` bytes but at least one.
     pub(super) fn read(&self, from: u64, to: u64, byte_limit: usize) -> Vec<(u64, EntrySource)> {
         let mut found = Vec::new();
         let mut bytes = 0;
-        if self.slots.is_empty() {
-            return found;
-        }
         for index in from.max(self.first)..to.min(self.end()) {
-            let slot = &self.slots[(index - self.first) as usize];
-            let (entry, size) = match (&slot.cached, slot.location) {
-                (Some(body), _) => (EntrySource::Cached(body.clone()), body.len()),
-                (None, Some(location)) => (EntrySource::At(location), location.size as usize),
-                // Unreachable: an entry is evicted only after it is written.
-                (None, None) => break,
+            let at = (index - self.first) as usize;
+            let (entry, size) = match self.evicted.get(at) {
+                Some(location) => (EntrySource::At(*location), location.size as usize),
+                None => {
+                    let body = &self.cached[at - self.evicted.len()].body;
+                    (EntrySource::Cached(body.clone()), body.len())
+                }
             };
             if !found.is_empty() && bytes + size > byte_limit {
                 break;
@@ -201,6 +194,29 @@ mod tests {
         table.written(2, 1, PLACE);
         table.evict();
         assert!(!cached(&table, 2));
+    }
+
+    #[test]
+    fn truncate_and_purge_span_evicted_and_cached_entries() {
+        let end = 11 + CACHED_MAX as u64;
+        let written = || {
+            let mut table = table(usize::MAX, 1..end);
+            (1..end).for_each(|index| table.written(index, index - 1, Location { offset: index, ..PLACE }));
+            table.evict();
+            table
+        };
+        assert!(!cached(&written(), 10) && cached(&written(), 11));
+        for at in [1, 5, 10, 11, 12, end - 1] {
+            let (mut truncated, mut purged) = (written(), written());
+            truncated.truncate(at + 1);
+            assert_eq!((truncated.last(), truncated.cached_bytes as u64), (Some(at), 10 * at.saturating_sub(10)));
+            purged.purge(at - 1);
+            assert_eq!((purged.first(), purged.cached_bytes as u64), (Some(at), 10 * (end - at.max(11))));
+            match purged.read(0, end, 1)[0] {
+                (index, EntrySource::At(location)) => assert_eq!((index, location.offset), (at, at)),
+                (index, EntrySource::Cached(_)) => assert!(index == at && at > 10),
+            }
+        }
     }
 
     #[test]
