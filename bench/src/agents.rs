@@ -70,6 +70,13 @@ impl Process {
         Ok(line.context("no count of written bytes")?.parse()?)
     }
 
+    /// Whether the process has a file open that has been removed.
+    pub(crate) fn has_removed_file_open(&self) -> anyhow::Result<bool> {
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fd", self.child.id()))?.flatten();
+        let mut targets = descriptors.filter_map(|descriptor| std::fs::read_link(descriptor.path()).ok());
+        Ok(targets.any(|target| target.to_string_lossy().ends_with(" (deleted)")))
+    }
+
     /// Address of the HTTP API.
     pub(crate) fn http(&self) -> String {
         format!("{}:8500", self.address)

@@ -151,6 +151,11 @@ pub trait File: Send + Sync {
     /// process,
     /// the cache may hold data that never reached the disk. This is a hint that some file systems ignore.
     fn forget_cached(&self) {}
+
+    /// Whether the file is known to have no name left, so that closing it frees its space.
+    fn is_unlinked(&self) -> bool {
+        false
+    }
 }
 
 /// Fills `buffer` from `offset`.
@@ -321,6 +326,10 @@ impl File for RealFile {
         use rustix::fs::{Advice, fadvise};
         // Best-effort: on failure, reads use the page cache.
         let _ = fadvise(&self.0, 0, None, Advice::DontNeed);
+    }
+
+    fn is_unlinked(&self) -> bool {
+        self.0.metadata().is_ok_and(|metadata| metadata.nlink() == 0)
     }
 }
 

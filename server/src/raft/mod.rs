@@ -17,6 +17,7 @@ mod batch;
 mod codec;
 mod contact;
 mod data_directory;
+mod disk_pacing;
 mod election;
 mod error;
 mod executor;

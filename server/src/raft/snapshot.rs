@@ -14,18 +14,19 @@ mod crashes;
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use lictor_runtime::fs::{File, Fs, Open, read_exact_at};
 use parking_lot::Mutex;
 
 use super::codec::{self, SnapshotForm};
+use super::disk_pacing::{self, WRITTEN_AT_ONCE};
 use super::types::SnapshotMeta;
 
-/// The chunk size for reading, writing and sending.
+/// The chunk size for reading and sending.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
-/// How much of a snapshot is written between two fsyncs. The log's fsync waits for the disk to finish such a piece.
-const SYNC_BYTES: u64 = 2 << 20;
+/// The write buffer. It is smaller than a paced piece, so that encoding is paced too.
+const BUFFER_BYTES: usize = 64 << 10;
 /// The maximum metadata size. It holds only a membership.
 const META_LIMIT: u32 = 1 << 20;
 
@@ -81,7 +82,7 @@ impl Read for Section<'_> {
     }
 }
 
-/// Writes sequentially to a file and checksums the bytes.
+/// Writes sequentially to a file, in paced pieces, and checksums the bytes.
 struct Sink<'a> {
     file: &'a dyn File,
     at: u64,
@@ -90,12 +91,13 @@ struct Sink<'a> {
 
 impl Write for Sink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min((SYNC_BYTES - self.at % SYNC_BYTES) as usize)];
+        let bytes = &bytes[..bytes.len().min((WRITTEN_AT_ONCE - self.at % WRITTEN_AT_ONCE) as usize)];
         self.file.write_all_at(bytes, self.at)?;
         self.at += bytes.len() as u64;
         self.sum = crc32c::crc32c_append(self.sum, bytes);
-        if self.at.is_multiple_of(SYNC_BYTES) {
+        if self.at.is_multiple_of(WRITTEN_AT_ONCE) {
             self.file.sync_data()?;
+            disk_pacing::pause();
         }
         Ok(bytes.len())
     }
@@ -112,6 +114,8 @@ pub(super) struct SnapshotStore {
     directory: PathBuf,
     /// Guards listing and renaming files: a later snapshot may be received while one is being written.
     names: Arc<Mutex<()>>,
+    /// The file of each [`SnapshotFile`].
+    opened: Arc<Mutex<Vec<Weak<dyn File>>>>,
 }
 
 fn damaged(path: &Path, why: &str) -> io::Error {
@@ -126,7 +130,7 @@ impl SnapshotStore {
                 fs.remove(&directory.join(name))?;
             }
         }
-        Ok(Self { fs, directory, names: Arc::default() })
+        Ok(Self { fs, directory, names: Arc::default(), opened: Arc::default() })
     }
 
     /// The latest snapshot; a damaged one is an error, since the log before it is gone.
@@ -181,7 +185,7 @@ impl SnapshotStore {
         head.extend_from_slice(&description);
         file.write_all_at(&head, 0)?;
         let start = head.len() as u64;
-        let mut sink = io::BufWriter::with_capacity(CHUNK_BYTES, Sink { file: &*file, at: start, sum: 0 });
+        let mut sink = io::BufWriter::with_capacity(BUFFER_BYTES, Sink { file: &*file, at: start, sum: 0 });
         write(&mut sink)?;
         let sink = sink.into_inner().map_err(io::IntoInnerError::into_error)?;
         let mut tail = Vec::with_capacity(TAIL as usize);
@@ -208,10 +212,24 @@ impl SnapshotStore {
             self.fs.sync_dir(&self.directory)?;
         }
         let names = self.fs.list(&self.directory)?;
+        let mut removed = Vec::new();
         for older in names.iter().rev().filter(|name| name.ends_with(SUFFIX)).skip(1) {
-            self.fs.remove(&self.directory.join(older))?;
+            let older = self.directory.join(older);
+            // Without a handle, removing the file frees it at once.
+            if older != path && self.is_only_open(snapshot) {
+                removed.extend(self.fs.open(&older, Open::Existing).ok());
+            }
+            self.fs.remove(&older)?;
         }
-        self.fs.sync_dir(&self.directory)
+        self.fs.sync_dir(&self.directory)?;
+        disk_pacing::free(removed);
+        Ok(())
+    }
+
+    /// Whether no other snapshot is open. One that is on its way to a follower must stay readable after its removal.
+    fn is_only_open(&self, snapshot: &SnapshotFile) -> bool {
+        let own = Arc::downgrade(&snapshot.file);
+        self.opened.lock().iter().all(|file| file.strong_count() == 0 || file.ptr_eq(&own))
     }
 
     fn verify(&self, path: PathBuf) -> io::Result<(SnapshotMeta, SnapshotFile)> {
@@ -255,6 +273,9 @@ impl SnapshotStore {
             return Err(damaged(&path, "the checksum of its content does not match"));
         }
         let form: SnapshotForm = codec::decode("description of a snapshot", &description)?;
+        let mut opened = self.opened.lock();
+        opened.retain(|file| file.strong_count() > 0);
+        opened.push(Arc::downgrade(&file));
         Ok((form.try_into()?, SnapshotFile { file, path, len, content: start..len - TAIL }))
     }
 }
@@ -300,10 +321,11 @@ impl Drop for Incoming {
 
 #[cfg(test)]
 mod tests {
-    use lictor_runtime::fs::{Crash, MemoryFs};
+    use lictor_runtime::fs::{Crash, MemoryFs, RealFs};
     use openraft::vote::leader_id_adv::LeaderId;
 
     use super::*;
+    use crate::raft::disk_pacing::tests::{LARGE, assert_freed};
     use crate::raft::types::{LogId, ServerId};
 
     fn store(fs: &MemoryFs) -> SnapshotStore {
@@ -324,6 +346,29 @@ mod tests {
         let mut bytes = Vec::new();
         snapshot.reader().read_to_end(&mut bytes).unwrap();
         bytes
+    }
+
+    #[test]
+    fn replaced_snapshot_is_freed_gradually_unless_it_is_being_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SnapshotStore::open(Arc::new(RealFs), directory.path().to_owned()).unwrap();
+        let large = vec![1; LARGE];
+        build(&store, 1, &large).unwrap();
+        let (_, being_sent) = store.latest().unwrap().unwrap();
+        build(&store, 2, &large).unwrap();
+        // Writing another snapshot takes longer than freeing would.
+        let elsewhere = self::store(&MemoryFs::new());
+        build(&elsewhere, 1, &large).unwrap();
+        assert!(content(&being_sent) == large);
+        drop(being_sent);
+        // A snapshot that finishes after a later one is removed by its own installation.
+        let late = build(&store, 1, &large).unwrap();
+        build(&elsewhere, 2, &large).unwrap();
+        assert!(content(&late) == large);
+        drop(late);
+        let observer = RealFs.open(&store.path_of(&meta(2)), Open::Existing).unwrap();
+        build(&store, 3, b"small").unwrap();
+        assert_freed(&*observer);
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use serde_json::json;
 
+use crate::agents::eventually;
 use crate::compare::Comparison;
 use crate::compare::results::Sample;
 use crate::compare::systems::{Group, System};
@@ -33,15 +34,20 @@ pub(super) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
     for _ in 0..plan.rounds {
         set_threshold(NEVER)?;
         group.wait_until_idle()?;
+        eventually("the servers have freed their removed files", || {
+            ensure!(!is_freeing(&group)?, "a server still has one open");
+            Ok(())
+        })?;
         let (leader, before) = (group.address(group.leader()?), snapshots(&group)?);
         let quiet = paced::run(&leader, Kind::Put, WRITES_PER_SECOND, |elapsed| Ok(elapsed >= plan.measured))?;
         ensure!(snapshots(&group)? == before, "a server wrote a snapshot during the measurement without one");
         comparison.add("put-steady", System::Ours, sample(quiet));
         set_threshold(CONTINUOUSLY)?;
-        // The end of a snapshot, with its fsync, belongs to the measurement.
+        // The end of a snapshot, with its fsync and the removal of its predecessor, belongs to the measurement.
         let busy = paced::run(&leader, Kind::Put, WRITES_PER_SECOND, |elapsed| {
             ensure!(elapsed < SNAPSHOT_LIMIT, "a server completed no snapshot within {SNAPSHOT_LIMIT:?}");
-            Ok(elapsed >= plan.measured && snapshots(&group)?.iter().zip(&before).all(|(now, before)| now > before))
+            let is_written = snapshots(&group)?.iter().zip(&before).all(|(now, before)| now > before);
+            Ok(elapsed >= plan.measured && is_written && !is_freeing(&group)?)
         })?;
         comparison.add("put-snapshot", System::Ours, sample(busy));
     }
@@ -56,6 +62,11 @@ fn snapshots(group: &Group) -> anyhow::Result<Vec<Option<OsString>>> {
         Ok(names.filter(|name| name.to_string_lossy().ends_with(".snapshot")).max())
     };
     group.servers.iter().map(|server| latest(&server.name)).collect()
+}
+
+/// Whether a server is still freeing the space of a removed snapshot or log segment.
+fn is_freeing(group: &Group) -> anyhow::Result<bool> {
+    group.servers.iter().try_fold(false, |found, server| Ok(found || server.has_removed_file_open()?))
 }
 
 fn sample(outcome: Outcome) -> Sample {

@@ -15,6 +15,7 @@ use super::segment::{self, HEAD, Segment};
 use super::slow_syncs::SlowSyncs;
 use super::table::Location;
 use super::{Change, Completion, FULL_DISK_RETRY, LogError, MARK_DELAY, SYNC, Shared, io_error};
+use crate::raft::disk_pacing;
 
 /// A segment is pre-zeroed in this many parts, 256 KiB each by default.
 const PARTS: u64 = 256;
@@ -360,7 +361,7 @@ impl Flusher {
     /// Removes the oldest segments as long as all their entries are purged, durably.
     fn remove_purged(&mut self) {
         let Some(current) = self.current.as_ref().map(|current| current.number) else { return };
-        let removable: Vec<u64> = {
+        let removable: Vec<(u64, Segment)> = {
             let mut state = self.shared.state.lock();
             let Some((through, _)) = self.written.purged else { return };
             let numbers: Vec<u64> = state
@@ -371,22 +372,24 @@ impl Flusher {
                 })
                 .map(|(number, _)| *number)
                 .collect();
-            for number in &numbers {
-                state.segments.remove(number);
-            }
-            numbers
+            numbers.iter().filter_map(|number| state.segments.remove_entry(number)).collect()
         };
-        for number in &removable {
+        for (number, _) in &removable {
             let path = segment::path(&self.directory, *number);
             if let Err(error) = self.fs.remove(&path) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove a purged log segment");
                 return;
             }
         }
-        if !removable.is_empty()
-            && let Err(error) = self.fs.sync_dir(&self.directory)
-        {
-            tracing::warn!(path = %self.directory.display(), %error, "failed to fsync the log directory after removing segments");
+        if removable.is_empty() {
+            return;
+        }
+        match self.fs.sync_dir(&self.directory) {
+            // Only now: after a crash, a shortened segment that still had its name would count as damage.
+            Ok(()) => disk_pacing::free(removable.into_iter().map(|(_, segment)| segment.file).collect()),
+            Err(error) => {
+                tracing::warn!(path = %self.directory.display(), %error, "failed to fsync the log directory after removing segments");
+            }
         }
     }
 

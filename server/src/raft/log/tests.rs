@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::sync::atomic::AtomicUsize;
 
-use lictor_runtime::fs::{Crash, Fault, MemoryFs, Open, read_all};
+use lictor_runtime::fs::{Crash, Fault, MemoryFs, Open, RealFs, read_all};
 use lictor_runtime::{Rng as _, SeededRng};
 
 use super::flusher::Progress;
 use super::*;
+use crate::raft::disk_pacing::tests::{LARGE, assert_freed};
 
 const DIRECTORY: &str = "/log";
 
@@ -315,6 +316,23 @@ fn segments_rotate_and_are_removed_when_purged() {
     put(&log, &mut flusher, 6001..6010);
 }
 
+#[test]
+fn purged_segment_is_freed_gradually() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = LogOptions { segment_bytes: LARGE as u64, ..options() };
+    let (log, mut flusher) = Log::open(Arc::new(RealFs), directory.path(), options).unwrap();
+    let body = Bytes::from(vec![1; LARGE / 4 * 3]);
+    for index in [1, 2] {
+        log.append(vec![(index, body.clone())], nothing()).unwrap();
+        flush(&mut flusher);
+    }
+    let observer = RealFs.open(&segment::path(directory.path(), 1), Open::Existing).unwrap();
+    log.purge(1, Bytes::from_static(b"mark"), nothing()).unwrap();
+    flush(&mut flusher);
+    assert_freed(&*observer);
+    assert!(held(&log) == [(2, body)]);
+}
+
 /// Lost and misdirected writes.
 #[test]
 fn a_sector_that_was_lost_or_written_to_the_wrong_place_is_found() {
@@ -536,7 +554,7 @@ fn injected_faults_lose_completed_changes() {
 #[test]
 fn the_thread_writes_and_ends() {
     let directory = std::env::temp_dir().join(format!("lictor-log-{}", std::process::id()));
-    let fs = Arc::new(lictor_runtime::fs::RealFs);
+    let fs = Arc::new(RealFs);
     fs.create_dir_all(&directory).unwrap();
     let (log, flusher) = Log::open(fs.clone(), &directory, options()).unwrap();
     flusher.drive_on_thread().unwrap();
