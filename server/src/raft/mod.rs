@@ -161,8 +161,9 @@ impl Consensus {
         let config = Arc::new(settings.raft().validate().map_err(|error| StartError::Settings(error.to_string()))?);
         let timeouts = Arc::new(Timeouts::new(&settings));
         let store = LogStore::new(log.clone(), timeouts.clone());
-        let links = Links::new(directory.clone(), transport, tasks.clone(), timeouts);
-        let (threads, dialler) = (Threads::start(settings.drive).map_err(StartError::Thread)?, Dialler(links.clone()));
+        let threads = Threads::start(settings.drive).map_err(StartError::Thread)?;
+        let links = Links::new(directory.clone(), transport, tasks.clone(), threads.handle.clone(), timeouts);
+        let dialler = Dialler(links.clone());
         let built = threads
             .run(async move { Raft::build(id, config, dialler, store, applier).await.inspect(|raft| raft.run()) });
         let raft = built.await.map_err(StartError::Thread)?.map_err(|error| StartError::Raft(error.to_string()))?;
@@ -182,8 +183,6 @@ impl Consensus {
             }
             .run(),
         );
-        let handle = threads.handle.clone();
-        let _spawn_on_raft_threads = handle.enter();
         let service = Arc::new(Service {
             raft: raft.clone(),
             directory,
@@ -198,7 +197,11 @@ impl Consensus {
         let (leader_sender, leader) = watch::channel(None);
         let (fatal_sender, fatal) = watch::channel(None);
         let reverted = service.reverted.subscribe();
-        tasks.spawn(status::watch_leader(raft.clone(), log.clone(), reverted, leader_sender, fatal_sender, roles));
+        let watch_leader =
+            status::watch_leader(raft.clone(), log.clone(), reverted, leader_sender, fatal_sender, roles);
+        threads::spawn_on(&threads.handle, &tasks, watch_leader);
+        // Batches form on the caller's runtime, after the requests that are ready there. Raft's thread would wake for
+        // the first request and send it alone.
         let (proposals, waiting) = mpsc::channel(settings.proposal_queue);
         tasks.spawn(proposer::run(raft.clone(), waiting, settings.entry_bytes, settings.deadline));
         let (waiters, waiting) = mpsc::channel(READ_QUEUE);
@@ -212,7 +215,7 @@ impl Consensus {
         };
         tasks.spawn(reads.run(waiting));
         let kept_short = watch::Sender::new(settings.kept_short);
-        tasks.spawn(shorten_log(raft.clone(), kept_short.subscribe()));
+        threads::spawn_on(&threads.handle, &tasks, shorten_log(raft.clone(), kept_short.subscribe()));
         let metrics = raft.metrics();
         let transferring = watch::Sender::new(None);
         let consensus = Self {
@@ -235,7 +238,8 @@ impl Consensus {
                 tasks,
             }),
         };
-        consensus.inner.tasks.spawn(step_aside_when_full(Arc::downgrade(&consensus.inner)));
+        let inner = &consensus.inner;
+        threads::spawn_on(&inner.threads.handle, &inner.tasks, step_aside_when_full(Arc::downgrade(inner)));
         Ok(consensus)
     }
 

@@ -31,6 +31,7 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
@@ -40,6 +41,7 @@ use super::codec;
 use super::contact::Contact;
 use super::data_directory::DataDirectory;
 use super::snapshot::SnapshotFile;
+use super::threads::spawn_on;
 use super::timeouts::Timeouts;
 use super::types::{LogId, Server, ServerId, Types, Vote};
 use super::wire::{self, PIPELINE, Reply, Request};
@@ -149,6 +151,8 @@ pub(super) struct Links {
     directory: Arc<DataDirectory>,
     transport: SharedTransport,
     tasks: Tasks,
+    /// Raft's runtime. It owns every stream, because one that a reader dialed may carry heartbeats later.
+    runtime: Handle,
     pub(super) timeouts: Arc<Timeouts>,
     pub(super) contact: Contact,
     pub(super) followers: Followers,
@@ -166,6 +170,7 @@ impl Links {
         directory: Arc<DataDirectory>,
         transport: SharedTransport,
         tasks: Tasks,
+        runtime: Handle,
         timeouts: Arc<Timeouts>,
     ) -> Arc<Self> {
         let own = directory.server_id();
@@ -175,6 +180,7 @@ impl Links {
             directory,
             transport,
             tasks,
+            runtime,
             timeouts,
             contact: Contact::new(),
             followers: Followers::default(),
@@ -239,7 +245,7 @@ impl Links {
         let links = self.clone();
         // Dial in a separate task, so that a caller that times out leaves the stream for the next one. Otherwise no
         // dial might ever complete on a slow machine.
-        self.tasks.spawn(async move {
+        spawn_on(&self.runtime, &self.tasks, async move {
             let outcome = links.dial(target, &address).await;
             if outcome.is_err() {
                 links.places.tried(target, &address, false);

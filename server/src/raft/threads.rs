@@ -5,6 +5,7 @@
 
 use std::io;
 
+use lictor_runtime::Tasks;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
@@ -48,6 +49,12 @@ impl Threads {
             runtime.shutdown_background();
         }
     }
+}
+
+/// Adds `task` to `tasks`, on the runtime of `handle` instead of the caller's.
+pub(super) fn spawn_on(handle: &Handle, tasks: &Tasks, task: impl Future<Output = ()> + Send + 'static) {
+    let _entered = handle.enter();
+    tasks.spawn(task);
 }
 
 impl Drop for Threads {

@@ -387,21 +387,6 @@ async fn a_disk_that_fails_is_fatal_and_the_others_go_on() {
     nodes[1].leader_not(Some(nodes[0].id)).await;
 }
 
-/// The test's runtime stands for the request workers, and a blocking sleep for a request that computes for long.
-#[tokio::test]
-async fn leader_keeps_its_lease_while_the_request_threads_are_blocked() {
-    // The multiplier gives a busy machine a lease of two seconds.
-    let (_network, nodes) = three(Settings { drive: Drive::Threads, raft_multiplier: 5, ..settings() }).await;
-    nodes[0].propose("before").await.unwrap();
-    // Opens the heartbeats' connections, which the request workers accept.
-    nodes[0].consensus.read_barrier().await.unwrap();
-    std::thread::sleep(Duration::from_millis(2_200));
-    assert!(nodes[0].consensus.lease_valid());
-    for node in &nodes {
-        node.consensus.shutdown().await;
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn excessive_proposals_are_rejected() {
     let settings = Settings { proposal_queue: 4, ..settings() };

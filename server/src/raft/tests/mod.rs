@@ -6,4 +6,5 @@ pub(super) mod crash_points;
 mod golden;
 mod regressions;
 mod store;
+mod threads;
 mod world;

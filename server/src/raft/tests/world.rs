@@ -1,6 +1,6 @@
 //! A cluster in one process, on one thread.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::pin::Pin;
@@ -124,6 +124,7 @@ struct Wires {
     isolated: Vec<String>,
     silent: Vec<String>,
     links: Vec<(String, String, Arc<Damage>)>,
+    dialing_threads: BTreeSet<String>,
 }
 
 impl Wires {
@@ -172,8 +173,14 @@ impl Network {
         self.0.lock().isolated.clear();
     }
 
+    /// The names of the threads that have dialed.
+    pub(super) fn dialing_threads(&self) -> BTreeSet<String> {
+        self.0.lock().dialing_threads.clone()
+    }
+
     fn dial(&self, from: &str, to: &str) -> io::Result<(mpsc::Sender<Stream>, Stream, Stream)> {
         let mut wires = self.0.lock();
+        wires.dialing_threads.insert(std::thread::current().name().unwrap_or_default().to_owned());
         if wires.isolated.iter().any(|isolated| isolated == from || isolated == to) {
             return Err(io::ErrorKind::HostUnreachable.into());
         }
