@@ -33,9 +33,12 @@ struct Many {
     base: Index,
     /// Applied writes, with their distance from `base`. Sorted.
     applied: Vec<(u8, i16)>,
-    /// Outcomes with another effect or at a greater distance. `None` stands for `Effect::Applied`. Sorted.
-    others: Vec<(u8, (Index, Option<Arc<Effect>>))>,
+    /// Outcomes with another effect or at a greater distance. Sorted.
+    others: Vec<(u8, StoredOutcome)>,
 }
+
+/// An index and an effect, where `None` stands for `Effect::Applied`.
+type StoredOutcome = (Index, Option<Arc<Effect>>);
 
 impl Outcomes {
     pub(super) fn len(&self) -> usize {
