@@ -50,6 +50,10 @@ impl Federation {
         for agent in servers.iter().chain([&remote]) {
             until(agent, "GET /v1/agent/members?wan=1", |it| it.body.matches("\"Status\":1").count() == 4).await;
         }
+        // A server acts on the WAN pool a moment later, and does not relay a write that began before.
+        for server in &servers {
+            until(server, "GET /v1/status/leader?dc=dc2", |it| it.status == 200).await;
+        }
         let used = server_used_by(&remote, &servers).await;
         servers.rotate_left(used);
         let [cut, first, second] = servers;
