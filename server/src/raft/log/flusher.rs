@@ -385,7 +385,7 @@ impl Flusher {
             return;
         }
         match self.fs.sync_dir(&self.directory) {
-            // Only now: after a crash, a shortened segment that still had its name would count as damage.
+            // Only now, so that no crash leaves a shortened segment that still has its name.
             Ok(()) => disk_pacing::free(removable.into_iter().map(|(_, segment)| segment.file).collect()),
             Err(error) => {
                 tracing::warn!(path = %self.directory.display(), %error, "failed to fsync the log directory after removing segments");
