@@ -1,8 +1,8 @@
 //! Generates the IDs by which servers recognize a retried write.
 //!
 //! IDs come in series of 256 that share 120 random bits and differ in the last byte. Servers store the outcomes of a
-//! series together, in a fraction of the memory. Whoever could guess an ID could suppress its write, so each series has
-//! new random bits.
+//! series together, in a fraction of the memory. A client that predicted an ID could get that write dropped as a
+//! duplicate, so each series has a new random prefix.
 
 use lictor_runtime::Rng;
 use lictor_types::RequestId;

@@ -36,10 +36,9 @@ pub(crate) struct Timeouts(Arc<State>);
 
 #[derive(Default)]
 struct State {
-    /// Bytes received.
-    heard: AtomicU64,
+    bytes_received: AtomicU64,
     /// Whether hyper has already waited for a request's headers.
-    spoken: AtomicBool,
+    has_waited: AtomicBool,
     /// The timer of every request's headers. Postponing a timer takes no lock, whereas starting or dropping one takes
     /// a lock that all workers share.
     timer: Mutex<Option<Pin<Box<tokio::time::Sleep>>>>,
@@ -54,7 +53,7 @@ impl Timeouts {
     /// Completes after the idle timeout if the client has not sent a full preface by then.
     pub(crate) async fn with_silence(&self) {
         tokio::time::sleep(IDLE_LIMIT).await;
-        if self.0.heard.load(Ordering::Relaxed) >= PREFACE_BYTES {
+        if self.0.bytes_received.load(Ordering::Relaxed) >= PREFACE_BYTES {
             std::future::pending().await
         }
     }
@@ -68,8 +67,8 @@ impl Timer for Timeouts {
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
         // Protocol detection has already read the start of the first request.
-        let is_first = !self.0.spoken.swap(true, Ordering::Relaxed);
-        let before = if is_first { 0 } else { self.0.heard.load(Ordering::Relaxed) };
+        let is_first = !self.0.has_waited.swap(true, Ordering::Relaxed);
+        let before = if is_first { 0 } else { self.0.bytes_received.load(Ordering::Relaxed) };
         Box::pin(Waiting { state: Arc::clone(&self.0), before: Some(before), deadline: deadline.into() })
     }
 
@@ -92,7 +91,7 @@ impl Future for Waiting {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.before.is_some_and(|before| before < self.state.heard.load(Ordering::Relaxed)) {
+        if self.before.is_some_and(|before| before < self.state.bytes_received.load(Ordering::Relaxed)) {
             self.before = None;
             self.deadline = tokio::time::Instant::now() + HEAD_LIMIT;
         }
@@ -135,7 +134,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
-        self.state.heard.fetch_add((into.filled().len() - before) as u64, Ordering::Relaxed);
+        self.state.bytes_received.fetch_add((into.filled().len() - before) as u64, Ordering::Relaxed);
         read
     }
 }
