@@ -5,14 +5,14 @@ use std::path::Path;
 use crate::source::{assert_exists, files, read, root};
 
 const REGRESSIONS: &str = "docs/explanation/testing.md";
+const DECISION_INDEX: &str = "docs/decisions/README.md";
 
 #[test]
 fn listed_regressions_have_their_tests() {
     let page = read(REGRESSIONS);
     let named = tests_named_in(&page);
     assert!(named.len() >= 40, "{REGRESSIONS} names only {} tests", named.len());
-    let tested = page.split("## Not run").next().unwrap_or_default();
-    let rows = tested.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| Fault "));
+    let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| Fault "));
     let mut unmatched = Vec::new();
     for row in rows {
         let headers: Vec<String> = tests_named_in(row).into_iter().map(|(path, name)| header(path, name)).collect();
@@ -63,8 +63,10 @@ fn header(path: &str, name: &str) -> String {
 }
 
 #[test]
-fn every_decision_has_its_four_parts() {
-    for (path, text) in files("docs/decisions", &["md"]) {
+fn every_decision_has_its_four_parts_and_is_in_the_index() {
+    let index = read(DECISION_INDEX);
+    for (path, text) in files("docs/decisions", &["md"]).into_iter().filter(|(path, _)| path != DECISION_INDEX) {
+        assert!(index.contains(path.trim_start_matches("docs/decisions/")), "{DECISION_INDEX} lacks {path}");
         for part in ["## Context", "## Decision", "## Consequences", "## What would change our mind"] {
             assert!(text.contains(part), "{path} lacks {part:?}");
         }
