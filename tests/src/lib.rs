@@ -12,9 +12,8 @@ pub mod relay;
 pub mod size;
 pub mod skip;
 pub mod tools;
-pub mod wait;
 
+pub use lictor_eventually::{blocking, eventually, holds};
 pub use process::{Agent, TestCluster};
 pub use size::sized;
 pub use skip::skipped;
-pub use wait::eventually;
