@@ -10,10 +10,10 @@
 //! - Gauges are computed on scrape and are never stale.
 
 mod filter;
+pub mod prometheus;
 mod statsd;
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -22,6 +22,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 pub use filter::PrefixFilter;
+use prometheus::{Encoder, Family};
 pub use statsd::{Change, Changes, Dialect};
 
 /// Cache lines that a counter is spread over.
@@ -361,42 +362,27 @@ impl Metrics {
 
     /// All metrics in the Prometheus text format.
     pub fn prometheus(&self, naming: &Naming) -> String {
-        let mut text = String::new();
+        // As in Consul, a metric's help text is its name.
+        let mut encoder = Encoder::default();
         for Gauge { name, value } in self.gauges() {
             let name = naming.of_gauge(name);
-            if !naming.filter.lets(&name) {
-                continue;
+            if naming.filter.lets(&name) {
+                let name = underscored(&name);
+                encoder.gauge(Family::new(&name, &name), &[], value);
             }
-            let name = underscored(&name);
-            line(&mut text, format_args!("# HELP {name} {name}\n# TYPE {name} gauge\n{name} {value}"));
         }
-        let mut last = "";
         let is_exported = |name: &str| naming.filter.lets(&naming.of(name));
         for ((name, labels), counter) in self.counters.read().iter().filter(|((name, _), _)| is_exported(name)) {
-            let shown = underscored(&naming.of(name));
-            if last != *name {
-                line(&mut text, format_args!("# HELP {shown} {shown}\n# TYPE {shown} counter"));
-                last = name;
-            }
-            line(&mut text, format_args!("{shown}{} {}", braces(labels, None), counter.total()));
+            let name = underscored(&naming.of(name));
+            encoder.counter(Family::new(&name, &name), labels, counter.total());
         }
-        last = "";
         for ((name, labels), sample) in self.samples.read().iter().filter(|((name, _), _)| is_exported(name)) {
-            let shown = underscored(&naming.of(name));
-            if last != *name {
-                line(&mut text, format_args!("# HELP {shown} {shown}\n# TYPE {shown} summary"));
-                last = name;
-            }
+            let name = underscored(&naming.of(name));
             let (window, count, sum) = sample.gathered();
-            for (part, word) in [(0.5, "0.5"), (0.9, "0.9"), (0.99, "0.99")] {
-                let value = window.quantile(part);
-                let value = if value.is_nan() { "NaN".to_owned() } else { value.to_string() };
-                line(&mut text, format_args!("{shown}{} {value}", braces(labels, Some(word))));
-            }
-            line(&mut text, format_args!("{shown}_sum{} {sum}", braces(labels, None)));
-            line(&mut text, format_args!("{shown}_count{} {count}", braces(labels, None)));
+            let quantiles = [0.5, 0.9, 0.99].map(|quantile| (quantile, window.quantile(quantile)));
+            encoder.summary(Family::new(&name, &name), labels, &quantiles, sum, count);
         }
-        text
+        encoder.finish_unsorted()
     }
 }
 
@@ -435,20 +421,8 @@ fn owned(labels: &[(&'static str, &'static str)]) -> BTreeMap<String, String> {
     labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-fn line(text: &mut String, words: std::fmt::Arguments<'_>) {
-    // Writing to a String cannot fail.
-    let _ = writeln!(text, "{words}");
-}
-
 fn underscored(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || c == ':' { c } else { '_' }).collect()
-}
-
-fn braces(labels: &[(&'static str, &'static str)], quantile: Option<&str>) -> String {
-    let quantile = quantile.map(|part| ("quantile", part));
-    let pairs: Vec<String> =
-        labels.iter().copied().chain(quantile).map(|(key, value)| format!("{key}=\"{value}\"")).collect();
-    if pairs.is_empty() { String::new() } else { format!("{{{}}}", pairs.join(",")) }
 }
 
 #[cfg(test)]
@@ -485,6 +459,29 @@ mod tests {
         tokio::time::advance(3 * INTERVAL).await;
         assert_eq!(of(&metrics), None);
         assert!(metrics.prometheus(&naming).contains("consul_raft_commitTime_count 100\n"));
+    }
+
+    #[test]
+    fn prometheus_lists_gauges_then_counters_then_summaries() {
+        let metrics = Metrics::default();
+        metrics.sample("api.http", &[("method", "GET")]);
+        metrics.counter("rpc.request", &[]).add(2);
+        metrics.collect(|gauges| gauges.push(Gauge { name: "version", value: 1.0 }));
+        let expected = r#"# HELP consul_version consul_version
+# TYPE consul_version gauge
+consul_version 1
+# HELP consul_rpc_request consul_rpc_request
+# TYPE consul_rpc_request counter
+consul_rpc_request 2
+# HELP consul_api_http consul_api_http
+# TYPE consul_api_http summary
+consul_api_http{method="GET",quantile="0.5"} NaN
+consul_api_http{method="GET",quantile="0.9"} NaN
+consul_api_http{method="GET",quantile="0.99"} NaN
+consul_api_http_sum{method="GET"} 0
+consul_api_http_count{method="GET"} 0
+"#;
+        assert_eq!(metrics.prometheus(&Naming::default()), expected);
     }
 
     #[test]
