@@ -3,22 +3,19 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
-use hyper_util::rt::TokioIo;
+use lictor_client::one_shot::{self, TlsError};
 use lictor_identity::files::authority_files;
 use lictor_identity::trust;
 use lictor_runtime::Resolver;
 use lictor_runtime::transport::Stream;
 use rustls::RootCertStore;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 /// Maximum response size, enough for several hundred pods.
 const REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -69,16 +66,11 @@ pub(crate) fn roots_in(path: &Path) -> Result<RootCertStore, String> {
 }
 
 /// Performs a TLS handshake, verifying `host` against `roots`.
-async fn secured(tcp: TcpStream, host: &str, roots: RootCertStore) -> Result<TlsStream<TcpStream>, String> {
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(trust::verifier(roots)?)
-        .with_no_client_auth();
-    let name = host.trim_matches(['[', ']']).to_owned();
-    let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-    TlsConnector::from(Arc::new(tls)).connect(name, tcp).await.map_err(|error| trust::explain(&error))
+async fn secured(tcp: TcpStream, host: &str, roots: RootCertStore) -> Result<Stream, String> {
+    one_shot::tls(tcp, one_shot::tls_config(roots)?, host).await.map_err(|error| match error {
+        TlsError::Name(error) => error.to_string(),
+        TlsError::Handshake(error) => trust::explain(&error),
+    })
 }
 
 /// Sends one request on a new connection and returns the status and body. The caller must apply a timeout.
@@ -151,19 +143,18 @@ async fn send(
     let is_plain = uri.scheme_str() == Some("http") && bearer.is_empty() && body.is_empty();
     let host = uri.host().filter(|_| is_plain || uri.scheme_str() == Some("https"));
     let host = host.ok_or_else(|| failed("invalid URL", &"must begin with https:// and a host"))?;
-    let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_plain { 80 } else { 443 }));
-    let addresses = resolver.resolve(&address).await.map_err(|error| failed("DNS lookup", &error))?;
+    let port = uri.port_u16().unwrap_or(if is_plain { 80 } else { 443 });
+    let addresses = one_shot::resolve(resolver, host, port).await.map_err(|error| failed("DNS lookup", &error))?;
     if is_redirected && addresses.iter().any(is_link_local) {
         return Err(failed("refusing a redirect", &"the address is link-local"));
     }
-    let tcp = TcpStream::connect(&addresses[..]).await.map_err(|error| failed("connecting", &error))?;
+    let tcp = one_shot::connect(&addresses, None).await.map_err(|error| failed("connecting", &error))?;
     let stream: Stream = if is_plain {
         Box::new(tcp)
     } else {
-        Box::new(secured(tcp, host, roots).await.map_err(|error| failed("TLS", &error))?)
+        secured(tcp, host, roots).await.map_err(|error| failed("TLS", &error))?
     };
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed("HTTP", &error))?;
+    let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| failed("HTTP", &error))?;
     let path = uri.path_and_query().map_or("/", |it| it.as_str());
     let mut request = Request::builder()
         .method(method)
@@ -180,16 +171,8 @@ async fn send(
         let body = Limited::new(body, REPLY_BYTES_MAX).collect().await;
         Ok(Response::from_parts(head, body.map_err(|error| failed("reading the response", &error))?.to_bytes()))
     };
-    // The connection lives no longer than the exchange.
-    let mut exchange = std::pin::pin!(exchange);
-    tokio::select! {
-        done = &mut exchange => done,
-        ended = connection => match ended {
-            // The server closed the connection after sending its response.
-            Ok(()) => exchange.await,
-            Err(error) => Err(failed("connection", &error)),
-        },
-    }
+    let result = connection.drive(exchange).await;
+    result.map_err(|failure| failure.connection.map_or(failure.error, |error| failed("connection", &error)))
 }
 
 #[cfg(test)]

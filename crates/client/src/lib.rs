@@ -1,10 +1,12 @@
-//! Typed client of the public HTTP API, for the command line and the operator.
+//! Typed client of the public HTTP API, for the command line and the operator. [`one_shot`] has the steps of a single
+//! request to any other HTTP server.
 //!
-//! Invariants
+//! Invariants of [`Client`]
 //! - Every request has a deadline, and every reply a size limit.
 //! - A token goes into a header, never into a URL, a log or an error.
 
 mod connect;
+pub mod one_shot;
 pub mod stream;
 mod tls;
 

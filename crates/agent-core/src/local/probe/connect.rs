@@ -2,12 +2,11 @@
 
 use std::net::SocketAddr;
 
+use lictor_client::one_shot::{self, TlsError};
 use lictor_config::registration::target::forbidden;
 use lictor_identity::trust::explain;
 use lictor_runtime::{Resolver, Stream};
-use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use crate::local::check_tls::Trust;
 
@@ -45,32 +44,29 @@ pub(in crate::local) struct Tls {
 
 /// Resolves a host. Fails if any of its addresses is forbidden.
 pub(super) async fn addresses(host: &str, port: u16, dialler: &Dialler) -> Result<Vec<SocketAddr>, String> {
-    let found = dialler.resolver.resolve_host(host).await.map_err(|error| error.to_string())?;
-    match found.iter().find_map(|address| forbidden(*address)) {
+    let addresses = one_shot::resolve(&dialler.resolver, host, port).await.map_err(|error| error.to_string())?;
+    match addresses.iter().find_map(|address| forbidden(address.ip())) {
         Some(reason) => Err(reason),
-        None => Ok(found.into_iter().map(|address| SocketAddr::new(address, port)).collect()),
+        None => Ok(addresses),
     }
 }
 
 /// Connects to the first address that accepts.
 pub(super) async fn connect(host: &str, port: u16, dialler: &Dialler) -> Result<TcpStream, String> {
-    let mut problem = format!("{host} has no addresses");
-    for address in addresses(host, port, dialler).await? {
-        match TcpStream::connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => problem = format!("dial tcp {address}: connect: {error}"),
-        }
-    }
-    Err(problem)
+    let addresses = addresses(host, port, dialler).await?;
+    one_shot::connect(&addresses, None).await.map_err(|error| match error.address {
+        Some(address) => format!("dial tcp {address}: connect: {error}"),
+        None => format!("{host} has no addresses"),
+    })
 }
 
 /// Performs the TLS handshake. With `http2`, ALPN offers only `h2`.
 async fn handshake(stream: TcpStream, tls: &Tls, host: &str, http2: bool, trust: &Trust) -> Result<Stream, String> {
     let name = if tls.server_name.is_empty() { host } else { &tls.server_name };
-    let name = ServerName::try_from(name.to_owned()).map_err(|error| format!("TLS name {name:?}: {error}"))?;
-    let connector = TlsConnector::from(trust.config(tls.skip_verify, http2)?);
-    let stream = connector.connect(name, stream).await;
-    Ok(Box::new(stream.map_err(|error| format!("TLS handshake: {}", explain(&error)))?))
+    one_shot::tls(stream, trust.config(tls.skip_verify, http2)?, name).await.map_err(|error| match error {
+        TlsError::Name(error) => format!("TLS name {name:?}: {error}"),
+        TlsError::Handshake(error) => format!("TLS handshake: {}", explain(&error)),
+    })
 }
 
 /// The host and port at which a proxy exposes a check.

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http1::SendRequest;
+use lictor_client::one_shot;
 use lictor_config::registration::target::split_host_port;
 use lictor_runtime::Stream;
 use lictor_types::CheckStatus;
@@ -102,7 +102,7 @@ async fn call<T>(
 ) -> Result<T, String> {
     let failed = |problem: &dyn std::fmt::Display| format!("Docker at {}: {problem}", daemon.address);
     let stream = daemon.connect().await.map_err(|problem| failed(&problem))?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(&error))?;
+    let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| failed(&error))?;
     let exchange = async {
         let response = send(&mut sender, path, body).await?;
         let status = response.status();
@@ -113,13 +113,7 @@ async fn call<T>(
         let message = json_of(problem).ok().and_then(|it| it["message"].as_str().map(str::to_owned));
         Err(message.unwrap_or_else(|| status.to_string()))
     };
-    let mut exchange = std::pin::pin!(exchange);
-    let mut connection = std::pin::pin!(connection);
-    let done = tokio::select! {
-        done = &mut exchange => done,
-        _ = &mut connection => exchange.await,
-    };
-    done.map_err(|problem| failed(&problem))
+    connection.drive(exchange).await.map_err(|failure| failed(&failure.error))
 }
 
 async fn send(

@@ -8,7 +8,8 @@ use http::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION, USER_AGENT};
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::http1;
+use lictor_client::one_shot;
 use lictor_config::CheckDefinition;
 use lictor_config::registration::target::HttpTarget;
 use lictor_rpc::connection::innermost;
@@ -120,16 +121,17 @@ impl HttpProbe {
             None => reach(&target.host, target.port, tls, false, dialler).await?,
         };
         let request = self.request(target, method)?;
-        let stream = TokioIo::new(HeaderCase::new(stream, self.headers.keys().cloned().collect()));
+        let stream = Box::new(HeaderCase::new(stream, self.headers.keys().cloned().collect()));
         // Only the status counts, so unusual headers must not fail a check.
-        let handshake = hyper::client::conn::http1::Builder::new()
+        let mut builder = http1::Builder::new();
+        builder
             .title_case_headers(true)
             .allow_spaces_after_header_name_in_responses(true)
             .allow_obsolete_multiline_headers_in_responses(true)
             .ignore_invalid_headers_in_responses(true)
-            .max_headers(HEADERS_MAX)
-            .handshake(stream);
-        let (mut sender, connection) = handshake.await.map_err(|error| innermost(&error))?;
+            .max_headers(HEADERS_MAX);
+        let (mut sender, connection) =
+            one_shot::handshake_with(&builder, stream).await.map_err(|error| innermost(&error))?;
         let exchange = async {
             let response = sender.send_request(request).await.map_err(|error| innermost(&error))?;
             let status = response.status();
@@ -137,17 +139,8 @@ impl HttpProbe {
                 response.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into());
             Ok::<_, String>(Heard { status, location, body: read_capped(response.into_body(), kept, until).await })
         };
-        // Drive the connection in this task, so that no task is leaked.
-        let mut connection = std::pin::pin!(connection);
-        let mut exchange = std::pin::pin!(exchange);
-        tokio::select! {
-            done = &mut exchange => done,
-            // If the connection broke, its error has the cause.
-            ended = &mut connection => match (exchange.await, ended) {
-                (Err(_), Err(error)) => Err(innermost(&error)),
-                (done, _) => done,
-            },
-        }
+        let result = connection.drive(exchange).await;
+        result.map_err(|failure| failure.connection.map_or(failure.error, |error| innermost(&error)))
     }
 
     fn request(&self, target: &HttpTarget, method: &Method) -> Result<Request<Full<Bytes>>, String> {
