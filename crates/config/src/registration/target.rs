@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn link_local_addresses_are_forbidden() {
-        for address in ["169.254.169.254", "fe80::1", "::ffff:169.254.169.254"] {
+        for address in ["169.254.0.9", "fe80::1", "::ffff:169.254.0.9"] {
             assert!(forbidden(address.parse().unwrap()).is_some(), "{address}");
         }
         assert_eq!(forbidden("10.0.0.1".parse().unwrap()), None);

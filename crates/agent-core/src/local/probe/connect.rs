@@ -2,24 +2,29 @@
 
 use std::net::SocketAddr;
 
-use lictor_client::one_shot::{self, TlsError};
+use lictor_client::one_shot::{self, ConnectError, TlsError};
 use lictor_config::registration::target::forbidden;
 use lictor_identity::trust::explain;
+use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Stream};
 use tokio::net::TcpStream;
 
 use crate::local::check_tls::Trust;
 
+/// Opens a TCP connection to one of the addresses.
+type Dial = fn(&[SocketAddr]) -> Boxed<'_, Result<TcpStream, ConnectError>>;
+
 /// The resolver and TLS configuration of checks.
 #[derive(Debug)]
 pub(in crate::local) struct Dialler {
     resolver: Resolver,
+    dial: Dial,
     pub(in crate::local) trust: Trust,
 }
 
 impl Dialler {
     pub(in crate::local) fn new(resolver: Resolver, trust: Trust) -> Self {
-        Self { resolver, trust }
+        Self { resolver, dial: |addresses| Box::pin(one_shot::connect(addresses, None)), trust }
     }
 
     /// Creates a dialler that does not use the agent's TLS files.
@@ -27,9 +32,14 @@ impl Dialler {
         Self::new(resolver, Trust::default())
     }
 
+    /// Creates a dialler that panics instead of dialling beyond loopback, so a broken address guard reaches no host.
     #[cfg(test)]
-    pub(super) fn of_system() -> Self {
-        Self::plain(Resolver::from_system())
+    pub(super) fn loopback_only() -> Self {
+        let dial: Dial = |addresses| {
+            assert!(addresses.iter().all(|address| address.ip().is_loopback()), "refusing to dial {addresses:?}");
+            Box::pin(one_shot::connect(addresses, None))
+        };
+        Self { dial, ..Self::plain(Resolver::from_system()) }
     }
 }
 
@@ -54,7 +64,7 @@ pub(super) async fn addresses(host: &str, port: u16, dialler: &Dialler) -> Resul
 /// Connects to the first address that accepts.
 pub(super) async fn connect(host: &str, port: u16, dialler: &Dialler) -> Result<TcpStream, String> {
     let addresses = addresses(host, port, dialler).await?;
-    one_shot::connect(&addresses, None).await.map_err(|error| match error.address {
+    (dialler.dial)(&addresses).await.map_err(|error| match error.address {
         Some(address) => format!("dial tcp {address}: connect: {error}"),
         None => format!("{host} has no addresses"),
     })
@@ -90,5 +100,20 @@ pub(super) async fn reach(
     match tls {
         Some(tls) => handshake(stream, tls, host, http2, &dialler.trust).await,
         None => Ok(Box::new(stream)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn link_local_addresses_are_rejected_on_resolution() {
+        let dialler = Dialler::loopback_only();
+        for host in ["169.254.0.9", "::ffff:169.254.0.9", "fe80::9", "[fe80::9]"] {
+            let error = addresses(host, 80, &dialler).await.unwrap_err();
+            assert!(error.contains("is link-local"), "{host}: {error}");
+        }
+        assert_eq!(addresses("localhost", 80, &dialler).await, Ok(vec![([127, 0, 0, 1], 80).into()]));
     }
 }

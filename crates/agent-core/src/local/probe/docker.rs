@@ -237,7 +237,7 @@ mod tests {
     async fn container_exit_code_sets_status() {
         let directory = tempfile::tempdir().unwrap();
         let (tasks, asked) = (Tasks::new(), Arc::new(Mutex::new(Vec::new())));
-        let dialler = Dialler::of_system();
+        let dialler = Dialler::loopback_only();
         let command = command("/bin/bash", &["curl".into(), "-s".into(), "localhost".into()]);
         for address in daemon(directory.path(), 1, Arc::clone(&asked), &tasks).await {
             let daemon = Daemon::of(&address, "", &dialler).unwrap();
@@ -261,7 +261,7 @@ mod tests {
 
     #[tokio::test]
     async fn tls_daemon_is_rejected_and_unix_socket_is_accepted() {
-        let dialler = Dialler::of_system();
+        let dialler = Dialler::loopback_only();
         let of = |host| Daemon::of(host, "1", &dialler).map(|daemon| daemon.address);
         assert!(of("tcp://docker:2376").unwrap_err().contains("DOCKER_TLS_VERIFY is set"));
         assert_eq!(of(""), Ok("unix:///var/run/docker.sock".into()));

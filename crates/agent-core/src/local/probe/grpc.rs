@@ -225,7 +225,7 @@ mod tests {
 
     #[tokio::test]
     async fn grpc_health_response_sets_status() {
-        let (tasks, dialler) = (Tasks::new(), Dialler::of_system());
+        let (tasks, dialler) = (Tasks::new(), Dialler::loopback_only());
         for (answer, expected) in [
             (Ok(&[0, 0, 0, 0, 2, 8, 1][..]), Ok("success")),
             (Ok(&[0, 0, 0, 0, 2, 8, 2]), Err("NOT_SERVING")),
@@ -275,7 +275,7 @@ mod tests {
 
     #[tokio::test]
     async fn tcp_grpc_and_ping_checks_use_tls_when_configured() {
-        let (tasks, dialler) = (Tasks::new(), Dialler::of_system());
+        let (tasks, dialler) = (Tasks::new(), Dialler::loopback_only());
         let address = secured(&tasks).await;
         for (trusts_anybody, expected) in [(true, CheckStatus::Passing), (false, CheckStatus::Critical)] {
             let of = |kind: &str, key: &str| {
@@ -294,7 +294,7 @@ mod tests {
 
     #[tokio::test]
     async fn ping_passes_only_against_http2_server() {
-        let (tasks, dialler) = (Tasks::new(), Dialler::of_system());
+        let (tasks, dialler) = (Tasks::new(), Dialler::loopback_only());
         let probe = PingProbe { address: server(&tasks, Err("5")).await, tls: None };
         assert_eq!(probe.run(&dialler).await, Ok((CheckStatus::Passing, "HTTP2 ping was successful".into())));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -205,7 +205,7 @@ mod tests {
     async fn run(definition: &CheckDefinition) -> Finding {
         let probe = Probe::of(definition).unwrap();
         let limit = Duration::from_secs(20);
-        probe.run(&Dialler::of_system(), limit, Programs::default(), OUTPUT_BYTES_MAX).await
+        probe.run(&Dialler::loopback_only(), limit, Programs::default(), OUTPUT_BYTES_MAX).await
     }
 
     /// Serves one request and returns it.
@@ -309,7 +309,7 @@ mod tests {
         assert!(output.ends_with("/old: 200 OK Output: fine"), "{output}");
         assert!(request.starts_with("GET /new HTTP/1.1\r\n"), "{request}");
         let away = CheckDefinition { method: String::new(), body: String::new(), ..definition };
-        let moved = "HTTP/1.1 302 Found\r\nlocation: http://169.254.169.254/\r\ncontent-length: 0\r\n\r\n";
+        let moved = "HTTP/1.1 302 Found\r\nlocation: http://[fe80::9]/\r\ncontent-length: 0\r\n\r\n";
         let ((status, output), _) = tokio::join!(run(&away), answer(&listener, moved));
         assert_eq!(status, CheckStatus::Critical);
         assert!(output.contains("link-local"), "{output}");
@@ -323,7 +323,7 @@ mod tests {
         let definition = CheckDefinition { http: format!("http://{written}/health"), ..CheckDefinition::default() };
         let mut probe = Probe::of(&definition).unwrap();
         probe.set_proxy(Some(("127.0.0.1".into(), port)));
-        let (dialler, limit) = (Dialler::of_system(), Duration::from_secs(20));
+        let (dialler, limit) = (Dialler::loopback_only(), Duration::from_secs(20));
         let run = || probe.run(&dialler, limit, Programs::default(), OUTPUT_BYTES_MAX);
         let fine = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nfine";
         let ((status, output), request) = tokio::join!(run(), answer(&proxy, fine));
@@ -346,7 +346,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/events", listener.local_addr().unwrap());
         let probe = Probe::of(&CheckDefinition { http: url, ..CheckDefinition::default() }).unwrap();
-        let dialler = Dialler::of_system();
+        let dialler = Dialler::loopback_only();
         let run = probe.run(&dialler, Duration::from_secs(3), Programs::default(), OUTPUT_BYTES_MAX);
         let far_end = async {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -361,9 +361,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cloud_metadata_address_is_never_dialled() {
-        let definition =
-            CheckDefinition { http: "http://169.254.169.254/latest/".into(), ..CheckDefinition::default() };
+    async fn link_local_address_is_never_dialled() {
+        let definition = CheckDefinition { http: "http://[fe80::9]/".into(), ..CheckDefinition::default() };
         let (status, output) = run(&definition).await;
         assert_eq!(status, CheckStatus::Critical);
         assert!(output.contains("link-local"), "{output}");

@@ -54,7 +54,7 @@ mod tests {
 
     #[tokio::test]
     async fn exit_code_sets_status_and_timeout_applies() {
-        let dialler = Dialler::of_system();
+        let dialler = Dialler::loopback_only();
         for (script, limit, expected) in [
             ("echo fine", 20_000, (CheckStatus::Passing, "fine\n")),
             ("echo slow; exit 1", 20_000, (CheckStatus::Warning, "slow\n")),

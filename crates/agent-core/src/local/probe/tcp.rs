@@ -27,7 +27,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let definition = CheckDefinition { tcp: address.clone(), ..CheckDefinition::default() };
-        let (probe, dialler) = (Probe::of(&definition).unwrap(), Dialler::of_system());
+        let (probe, dialler) = (Probe::of(&definition).unwrap(), Dialler::loopback_only());
         let run = || probe.run(&dialler, Duration::from_secs(10), Programs::default(), 4096);
         assert_eq!(run().await, (CheckStatus::Passing, format!("TCP connect {address}: Success")));
         drop(listener);

@@ -40,7 +40,7 @@ mod tests {
         // A dedicated address, so that no other test reuses the port once it is closed.
         let open = UdpSocket::bind("127.87.12.3:0").await.unwrap();
         let address = open.local_addr().unwrap().to_string();
-        let dialler = Dialler::of_system();
+        let dialler = Dialler::loopback_only();
         let run = || run(&address, Duration::from_millis(200), &dialler);
         assert_eq!(run().await, Ok((CheckStatus::Passing, format!("UDP connect {address}: Success"))));
         drop(open);
