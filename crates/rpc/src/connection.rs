@@ -14,6 +14,7 @@ use std::error::Error;
 use std::io;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
@@ -28,6 +29,7 @@ use minicbor::Decode;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
+use tracing::{Instrument, Span};
 
 use crate::limits::fair_queue::Source;
 use crate::relay::{self, RelayRequest, RelayResponse};
@@ -287,7 +289,7 @@ async fn answer<H: Handler>(
         Ok(request) => request,
         Err(status) => return status.into_http(),
     };
-    let (response, via) = relay::observe(handler.handle(peer, request)).await;
+    let (response, via) = relay::observe(in_span(call_span(&peer), handler.handle(peer, request))).await;
     let mut response = http::Response::new(tonic::body::Body::new(ResponseBody::new(response)));
     response.headers_mut().insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     if let Some(via) = via.and_then(|via| via.parse().ok()) {
@@ -312,7 +314,7 @@ async fn answer_relay<H: Handler>(
     let method = tower::service_fn(move |request: tonic::Request<RelayRequest>| {
         let (handler, peer) = (Arc::clone(&handler), peer.clone());
         async move {
-            let response = handler.relay(peer, request.into_inner()).await;
+            let response = in_span(call_span(&peer), handler.relay(peer, request.into_inner())).await;
             Ok::<_, Status>(tonic::Response::new(encoding::encode(&response)))
         }
     });
@@ -321,6 +323,17 @@ async fn answer_relay<H: Handler>(
         .max_encoding_message_size(RESPONSE_BYTES_MAX)
         .unary(method, request)
         .await
+}
+
+/// The span of one served call. Its ID is unique in this process, and is drawn only at the debug level.
+fn call_span(peer: &PeerIdentity) -> Span {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+    tracing::debug_span!("rpc", id = NEXT_ID.fetch_add(1, Ordering::Relaxed), ?peer)
+}
+
+/// Runs `call` in `span`. A disabled span is dropped here, so it costs a blocking query no memory and a poll no time.
+fn in_span<'a, T: 'a>(span: Span, call: Boxed<'a, T>) -> Boxed<'a, T> {
+    if span.is_disabled() { call } else { Box::pin(call.instrument(span)) }
 }
 
 /// CBOR codec that decodes `R`. It sends pre-encoded bytes, so that the size can be checked before sending.

@@ -3,6 +3,10 @@
 use lictor_types::command::KvCommand;
 use lictor_types::rpc::{Operation, Report, RequestBody, WriteRequest};
 use lictor_types::{Command, Credential, KvVerb};
+use tracing::{Dispatch, Level};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
 
 use super::*;
 use crate::testing::Network;
@@ -22,6 +26,20 @@ impl Handler for Echo {
     }
 }
 
+/// Captures log output.
+#[derive(Clone, Default)]
+struct Log(Arc<parking_lot::Mutex<Vec<u8>>>);
+
+impl io::Write for Log {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 fn operation(operation: Operation) -> Request {
     Request::new(Credential::anonymous(), RequestBody::Operate(operation))
 }
@@ -38,6 +56,48 @@ async fn peer_identity_comes_from_connection() {
     let answer = connection.call(operation(Operation::Probe), Duration::from_secs(1)).await.unwrap();
     let Response::Refused(refusal) = answer else { panic!("{answer:?}") };
     assert_eq!(refusal.text, "Client { node: \"n1\" }");
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_call_has_a_span_with_its_id_and_peer_only_at_the_debug_level() {
+    /// Logs one line for each call.
+    struct Logging;
+
+    impl Handler for Logging {
+        fn handle(&self, _: PeerIdentity, _: Request) -> Boxed<'_, Response> {
+            Box::pin(async {
+                tracing::info!("handled");
+                Response::Report(Report::Done)
+            })
+        }
+    }
+
+    // Both exist up front: with one subscriber, tracing lets another test's thread disable a call site for all threads.
+    let logs = [Level::INFO, Level::DEBUG].map(|level| {
+        let log = Log::default();
+        let writer = log.clone();
+        let layer = tracing_subscriber::fmt::layer().without_time().with_level(false).with_target(false);
+        let layer = layer.with_ansi(false).with_writer(move || writer.clone());
+        let filter = Targets::new().with_target("lictor", level);
+        (log, Dispatch::new(tracing_subscriber::registry().with(layer.with_filter(filter))))
+    });
+    for (_, subscriber) in &logs {
+        let _default = tracing::dispatcher::set_default(subscriber);
+        let (network, tasks) = (Network::default(), Tasks::new());
+        network.serve("server:1", PeerIdentity::Client { node: "n1".into() }, Arc::new(Logging), &tasks);
+        let connection = RpcConnection::connect(&network.transport(), "server:1", &tasks).await.unwrap();
+        for _ in 0..2 {
+            connection.call(operation(Operation::Status), Duration::from_secs(1)).await.unwrap();
+        }
+    }
+    let [info, debug] = logs.each_ref().map(|(log, _)| String::from_utf8(log.0.lock().clone()).unwrap());
+    assert_eq!(info, "handled\nhandled\n");
+    let id = |line: &str| {
+        let id = line.strip_prefix("rpc{id=")?.strip_suffix(" peer=Client { node: \"n1\" }}: handled")?;
+        id.parse::<u64>().ok()
+    };
+    let ids: Vec<_> = debug.lines().filter_map(id).collect();
+    assert!(matches!(ids[..], [first, second] if first != second), "{debug}");
 }
 
 #[tokio::test(start_paused = true)]
