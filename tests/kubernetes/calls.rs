@@ -110,14 +110,14 @@ impl Tally {
     fn parse(output: &str) -> Outcome<Self> {
         let slowest = output.lines().find_map(|line| line.strip_prefix("slowest_ms ")?.parse().ok());
         let slowest = Duration::from_millis(slowest.ok_or_else(|| format!("the load printed no result: {output}"))?);
-        let rows = |outcome: &str| {
-            let row = |line: &str| {
+        let entries = |outcome: &str| {
+            let entry = |line: &str| {
                 let (count, rest) = line.split_once(' ')?;
                 Some((count.parse().ok()?, rest.strip_prefix(outcome)?.trim().to_owned()))
             };
-            output.lines().filter_map(row).collect()
+            output.lines().filter_map(entry).collect()
         };
-        Ok(Self { responses: rows("ok"), failures: rows("failed"), slowest })
+        Ok(Self { responses: entries("ok"), failures: entries("failed"), slowest })
     }
 
     /// The successful requests whose response contains `text`.

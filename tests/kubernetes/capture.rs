@@ -55,7 +55,7 @@ pub(crate) fn post_and_find_no_plain_text(
     if markers > 0 || captured < hops * payload.len() {
         return Err(format!("{result}; expected at least {} bytes and no marker", hops * payload.len()));
     }
-    harness.say(&format!("summary: {result}"));
+    harness.log(&format!("summary: {result}"));
     Ok(response)
 }
 

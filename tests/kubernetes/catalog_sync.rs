@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    Scene,
+    Fixture,
     harness::Outcome,
     manifests::{self, APPS, DATACENTER, SYSTEM},
     seconds,
@@ -14,8 +14,8 @@ const MIRRORS: &str = "mirrors";
 /// The catalog node of the services outside Kubernetes.
 const MACHINE: &str = "machine";
 
-pub(crate) fn works_in_both_directions(scene: &mut Scene) -> Outcome {
-    let (scene, harness) = (&*scene, &scene.harness);
+pub(crate) fn works_in_both_directions(fixture: &Fixture) -> Outcome {
+    let (fixture, harness) = (&*fixture, &fixture.harness);
     let pod = harness.pod(APPS, "api")?;
     let mut node_port = manifests::service(APPS, "edge", "api", 80, 8080);
     node_port["spec"]["type"] = "NodePort".into();
@@ -26,90 +26,99 @@ pub(crate) fn works_in_both_directions(scene: &mut Scene) -> Outcome {
     let backend = manifests::service(APPS, "backend", "api", 80, 8080);
     harness.apply(&manifests::list([manifests::namespace(MIRRORS), backend, node_port, foreign]))?;
     let foreign = harness.kubectl_json(&["get", "service/taken", "-n", MIRRORS])?;
-    register(scene, "legacy", &pod.address, "passing")?;
-    register(scene, "taken", &pod.address, "passing")?;
+    register(fixture, "legacy", &pod.address, "passing")?;
+    register(fixture, "taken", &pod.address, "passing")?;
     let selected = json!({"key": "kubernetes.io/metadata.name", "operator": "In", "values": [APPS, MIRRORS]});
     let to_catalog = json!({"namespaceSelector": {"matchExpressions": [selected]}});
-    set(scene, json!({"toCatalog": to_catalog, "toKubernetes": {"namespace": MIRRORS, "type": "ClusterIP"}}))?;
+    set(fixture, json!({"toCatalog": to_catalog, "toKubernetes": {"namespace": MIRRORS, "type": "ClusterIP"}}))?;
 
     let node_port = harness.kubectl_json(&["get", "service/edge", "-n", APPS])?["spec"]["ports"][0]["nodePort"].take();
     let node = harness.kubectl(&["get", "pod", &pod.name, "-n", APPS, "-o", "jsonpath={.status.hostIP}"])?;
-    wait_for(scene, "backend-apps", || passing(scene, "backend-apps"), json!([[pod.address, 8080]]))?;
-    wait_for(scene, "edge-apps", || passing(scene, "edge-apps"), json!([[node, node_port]]))?;
+    wait_for(fixture, "backend-apps", || passing(fixture, "backend-apps"), json!([[pod.address, 8080]]))?;
+    wait_for(fixture, "edge-apps", || passing(fixture, "edge-apps"), json!([[node, node_port]]))?;
     harness.eventually("a call through the mirror of legacy", seconds(30), || {
         let address = harness.kubectl(&["get", "service/legacy", "-n", MIRRORS, "-o", "jsonpath={.spec.clusterIP}"])?;
-        let answer = harness.curl(&["--connect-timeout", "1", &format!("http://{address}:8080/")])?;
-        if answer.body.contains(&pod.name) { Ok(()) } else { Err(answer.body) }
+        let response = harness.curl(&["--connect-timeout", "1", &format!("http://{address}:8080/")])?;
+        if response.body.contains(&pod.name) { Ok(()) } else { Err(response.body) }
     })?;
-    let skipped = || status(scene).map(|it| json!([it["toCatalog"]["skipped"], it["toKubernetes"]["skipped"]]));
-    wait_for(scene, "the numbers of skipped services", skipped, json!([1, 1]))?;
+    let skipped = || status(fixture).map(|it| json!([it["toCatalog"]["skipped"], it["toKubernetes"]["skipped"]]));
+    wait_for(fixture, "the numbers of skipped services", skipped, json!([1, 1]))?;
     harness.eventually("an Event about the mesh service's name", seconds(30), || {
         let events = harness.kubectl(&["get", "events", "-n", MIRRORS, "--field-selector", "reason=SyncSkipped"])?;
         if events.contains("\"api\" is a mesh service of the namespace \"apps\"") { Ok(()) } else { Err(events) }
     })?;
-    wait_for(scene, "api", || passing(scene, "api"), json!([[pod.address, 8080]]))?;
+    wait_for(fixture, "api", || passing(fixture, "api"), json!([[pod.address, 8080]]))?;
 
-    register(scene, "legacy", &pod.address, "critical")?;
+    register(fixture, "legacy", &pod.address, "critical")?;
     harness.kubectl(&["delete", "service/backend", "-n", APPS])?;
-    let synced = || scene.ask("/v1/catalog/services?node-meta=lictor-sync:true");
-    wait_for(scene, "the synced services", synced, json!({"edge-apps": ["k8s"]}))?;
+    let synced = || fixture.get_json("/v1/catalog/services?node-meta=lictor-sync:true");
+    wait_for(fixture, "the synced services", synced, json!({"edge-apps": ["k8s"]}))?;
     let slices = ["api.ipv4-8080-0", "consul.ipv4-8300-0", "web.ipv4-8080-0"];
-    wait_for(scene, "the EndpointSlices", || names(scene, "endpointslices"), json!(slices))?;
+    wait_for(fixture, "the EndpointSlices", || names(fixture, "endpointslices"), json!(slices))?;
 
-    set(scene, Value::Null)?;
-    wait_for(scene, "the sync node", || scene.ask("/v1/catalog/node/k8s-sync"), Value::Null)?;
-    wait_for(scene, "the Services", || names(scene, "services"), json!(["taken"]))?;
-    wait_for(scene, "the status", || status(scene), json!({}))?;
-    wait_for(scene, "the foreign Service", || harness.kubectl_json(&["get", "service/taken", "-n", MIRRORS]), foreign)?;
-    wait_for(scene, "the foreign instance", || passing(scene, "taken"), json!([[pod.address, 8080]]))?;
-    put(scene, "/v1/catalog/deregister", json!({"Node": MACHINE}))?;
+    set(fixture, Value::Null)?;
+    wait_for(fixture, "the sync node", || fixture.get_json("/v1/catalog/node/k8s-sync"), Value::Null)?;
+    wait_for(fixture, "the Services", || names(fixture, "services"), json!(["taken"]))?;
+    wait_for(fixture, "the status", || status(fixture), json!({}))?;
+    wait_for(
+        fixture,
+        "the foreign Service",
+        || harness.kubectl_json(&["get", "service/taken", "-n", MIRRORS]),
+        foreign,
+    )?;
+    wait_for(fixture, "the foreign instance", || passing(fixture, "taken"), json!([[pod.address, 8080]]))?;
+    put(fixture, "/v1/catalog/deregister", json!({"Node": MACHINE}))?;
     harness.kubectl(&["delete", "service/edge", "-n", APPS])?;
     harness.kubectl(&["delete", "namespace", MIRRORS, "--wait=false"]).map(drop)
 }
 
-fn set(scene: &Scene, sync: Value) -> Outcome {
+fn set(fixture: &Fixture, sync: Value) -> Outcome {
     let patch = json!({"spec": {"sync": sync}}).to_string();
-    scene.harness.kubectl(&["patch", "cdc", DATACENTER, "-n", SYSTEM, "--type=merge", "-p", &patch]).map(drop)
+    fixture.harness.kubectl(&["patch", "cdc", DATACENTER, "-n", SYSTEM, "--type=merge", "-p", &patch]).map(drop)
 }
 
-fn status(scene: &Scene) -> Outcome<Value> {
-    Ok(scene.harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"]["sync"].take())
+fn status(fixture: &Fixture) -> Outcome<Value> {
+    Ok(fixture.harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"]["sync"].take())
 }
 
-fn register(scene: &Scene, service: &str, address: &str, status: &str) -> Outcome {
+fn register(fixture: &Fixture, service: &str, address: &str, status: &str) -> Outcome {
     let registration = json!({
         "Node": MACHINE,
         "Address": address,
         "Service": {"Service": service, "Port": 8080},
         "Check": {"Name": service, "ServiceID": service, "Status": status},
     });
-    put(scene, "/v1/catalog/register", registration)
+    put(fixture, "/v1/catalog/register", registration)
 }
 
-fn put(scene: &Scene, path: &str, body: Value) -> Outcome {
-    let answer = scene.consul("PUT", path, Some(&body.to_string()))?;
-    if answer.status == 200 { Ok(()) } else { Err(format!("PUT {path}: status {}: {}", answer.status, answer.body)) }
+fn put(fixture: &Fixture, path: &str, body: Value) -> Outcome {
+    let response = fixture.consul("PUT", path, Some(&body.to_string()))?;
+    if response.status == 200 {
+        Ok(())
+    } else {
+        Err(format!("PUT {path}: status {}: {}", response.status, response.body))
+    }
 }
 
 /// Address and port of each passing instance.
-fn passing(scene: &Scene, service: &str) -> Outcome<Value> {
-    let rows = scene.ask(&format!("/v1/health/service/{service}?passing"))?;
-    let target = |row: &Value| {
-        let holder = if row["Service"]["Address"] == "" { "Node" } else { "Service" };
-        json!([row[holder]["Address"], row["Service"]["Port"]])
+fn passing(fixture: &Fixture, service: &str) -> Outcome<Value> {
+    let entries = fixture.get_json(&format!("/v1/health/service/{service}?passing"))?;
+    let target = |entry: &Value| {
+        let holder = if entry["Service"]["Address"] == "" { "Node" } else { "Service" };
+        json!([entry[holder]["Address"], entry["Service"]["Port"]])
     };
-    Ok(rows.as_array().into_iter().flatten().map(target).collect())
+    Ok(entries.as_array().into_iter().flatten().map(target).collect())
 }
 
 /// The names of the objects of one kind in the mirrors' namespace.
-fn names(scene: &Scene, kind: &str) -> Outcome<Value> {
-    let names = scene.harness.kubectl(&["get", kind, "-n", MIRRORS, "-o", "jsonpath={.items[*].metadata.name}"])?;
+fn names(fixture: &Fixture, kind: &str) -> Outcome<Value> {
+    let names = fixture.harness.kubectl(&["get", kind, "-n", MIRRORS, "-o", "jsonpath={.items[*].metadata.name}"])?;
     Ok(names.split_whitespace().collect())
 }
 
-fn wait_for(scene: &Scene, what: &str, look: impl Fn() -> Outcome<Value>, wanted: Value) -> Outcome {
-    scene.harness.eventually(&format!("{what} to be {wanted}"), seconds(30), || {
-        let found = look()?;
-        if found == wanted { Ok(()) } else { Err(format!("found {found}; status.sync is {}", status(scene)?)) }
+fn wait_for(fixture: &Fixture, what: &str, attempt: impl Fn() -> Outcome<Value>, expected: Value) -> Outcome {
+    fixture.harness.eventually(&format!("{what} to be {expected}"), seconds(30), || {
+        let actual = attempt()?;
+        if actual == expected { Ok(()) } else { Err(format!("found {actual}; status.sync is {}", status(fixture)?)) }
     })
 }

@@ -43,7 +43,7 @@ use harness::{Harness, Outcome};
 use lictor_tests::size::is_full_run;
 
 /// A phase's name, timeout, runs and function.
-struct Phase(&'static str, Duration, When, fn(&mut Scene) -> Outcome);
+struct Phase(&'static str, Duration, When, fn(&Fixture) -> Outcome);
 
 /// The runs that include a phase, unless `LICTOR_E2E_ONLY` selects the phases.
 #[derive(Clone, Copy)]
@@ -55,7 +55,7 @@ enum When {
 }
 
 /// State shared by the phases.
-struct Scene {
+struct Fixture {
     harness: Harness,
     /// The bootstrap token, set once it and the datacenter's CA have been fetched.
     token: OnceCell<String>,
@@ -143,25 +143,25 @@ fn lictor_on_a_real_node() {
     let only = env::var("LICTOR_E2E_ONLY").ok();
     let phases = select(only.as_deref(), env::var("LICTOR_E2E_UNTIL").ok().as_deref());
     let keep = only.is_some() || env::var_os("LICTOR_E2E_KEEP").is_some_and(|value| value == "1");
-    let mut scene = Scene { harness: Harness::new(keep), token: OnceCell::new() };
+    let mut fixture = Fixture { harness: Harness::new(keep), token: OnceCell::new() };
     if phases.iter().any(|phase| phase.0 == "node") {
         // A killed or kept run leaves its cluster behind.
-        scene.harness.allow(seconds(30));
-        scene.harness.script(seconds(30), &["stop"]).and_then(|_| scene.harness.clear_scratch()).unwrap();
+        fixture.harness.allow(seconds(30));
+        fixture.harness.script(seconds(30), &["stop"]).and_then(|_| fixture.harness.clear_scratch()).unwrap();
     }
     for Phase(name, limit, _, run) in &phases {
         let begun = Instant::now();
-        scene.harness.say(&format!("{name}: begins"));
-        scene.harness.allow(*limit);
-        if let Err(error) = run(&mut scene) {
-            scene.harness.say(&format!("{name}: FAILED after {:.1} s", begun.elapsed().as_secs_f32()));
+        fixture.harness.log(&format!("{name}: begins"));
+        fixture.harness.allow(*limit);
+        if let Err(error) = run(&mut fixture) {
+            fixture.harness.log(&format!("{name}: FAILED after {:.1} s", begun.elapsed().as_secs_f32()));
             println!("{error}");
-            scene.harness.report_failure();
+            fixture.harness.report_failure();
             panic!("phase {name}: {error}");
         }
-        scene.harness.say(&format!("{name}: ok ({:.1} s)", begun.elapsed().as_secs_f32()));
+        fixture.harness.log(&format!("{name}: ok ({:.1} s)", begun.elapsed().as_secs_f32()));
     }
-    println!("summary: {} phases on a real cluster of {} node(s)", phases.len(), scene.harness.nodes());
+    println!("summary: {} phases on a real cluster of {} node(s)", phases.len(), fixture.harness.nodes());
 }
 
 /// The phases that `only` lists, in its order, or else those of this run up to `until`.

@@ -6,7 +6,7 @@ use lictor_tests::size::is_full_run;
 use serde_json::json;
 
 use crate::{
-    Scene,
+    Fixture,
     calls::Job,
     fleet::{Clients, SPREAD_UPSTREAM},
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, Pod},
@@ -18,7 +18,7 @@ use crate::{
 /// Acknowledged writes before the leader is killed, and again afterwards.
 const ENOUGH_WRITES: usize = 300;
 /// Maximum gap between acknowledged writes around the kill.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const LONGEST_STALL: Duration = Duration::from_secs(5);
 /// Maximum time that a new connection waits for another instance when a node is lost.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(1);
 /// Requests per second during a fault, each on a new connection.
@@ -33,24 +33,24 @@ type Acknowledged = (String, Duration);
 
 fn acknowledged(harness: &Harness) -> Outcome<Vec<Acknowledged>> {
     let log = harness.kubectl(&["logs", "-n", APPS, "deployment/writer", "-c", "writer"])?;
-    let rows = log.lines().filter_map(|line| {
-        let mut words = line.strip_prefix("acknowledged ")?.split(' ');
-        Some((words.next()?.to_owned(), Duration::from_millis(words.next()?.parse().ok()?)))
+    let writes = log.lines().filter_map(|line| {
+        let mut fields = line.strip_prefix("acknowledged ")?.split(' ');
+        Some((fields.next()?.to_owned(), Duration::from_millis(fields.next()?.parse().ok()?)))
     });
-    Ok(rows.collect())
+    Ok(writes.collect())
 }
 
 /// Waits until the writer has `count` acknowledged writes.
 fn wait_for_writes(harness: &Harness, count: usize) -> Outcome<Vec<Acknowledged>> {
     harness.eventually(&format!("{count} acknowledged writes"), seconds(40), || {
-        let rows = acknowledged(harness)?;
-        if rows.len() >= count { Ok(rows) } else { Err(format!("there are {}", rows.len())) }
+        let writes = acknowledged(harness)?;
+        if writes.len() >= count { Ok(writes) } else { Err(format!("there are {}", writes.len())) }
     })
 }
 
-pub(crate) fn no_acknowledged_write_is_lost_with_the_leader(scene: &mut Scene) -> Outcome {
-    let token = scene.token()?;
-    let harness = &scene.harness;
+pub(crate) fn no_acknowledged_write_is_lost_with_the_leader(fixture: &Fixture) -> Outcome {
+    let token = fixture.token()?;
+    let harness = &fixture.harness;
     harness.kubectl(&[
         "create",
         "secret",
@@ -71,23 +71,23 @@ pub(crate) fn no_acknowledged_write_is_lost_with_the_leader(scene: &mut Scene) -
     harness.kubectl(&["rollout", "status", "-n", APPS, "deployment/writer", "--timeout=25s"])?;
     let before = wait_for_writes(harness, ENOUGH_WRITES)?.len();
 
-    let leader = leader(scene)?;
-    scene.harness.containerd(&leader.node, &["tasks", "kill", "-s", "SIGKILL", &leader.container])?;
-    let at_kill = acknowledged(&scene.harness)?.len();
-    let rows = wait_for_writes(&scene.harness, at_kill + ENOUGH_WRITES)?;
+    let leader = leader(fixture)?;
+    fixture.harness.containerd(&leader.node, &["tasks", "kill", "-s", "SIGKILL", &leader.container])?;
+    let at_kill = acknowledged(&fixture.harness)?.len();
+    let writes = wait_for_writes(&fixture.harness, at_kill + ENOUGH_WRITES)?;
 
-    let mut times: Vec<Duration> = rows.iter().map(|(_, time)| *time).collect();
+    let mut times: Vec<Duration> = writes.iter().map(|(_, time)| *time).collect();
     times.sort_unstable();
-    let pause = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap_or_default();
-    let keys = scene.ask(&format!("/v1/kv/{PREFIX}?keys&consistent"))?;
+    let stall = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max().unwrap_or_default();
+    let keys = fixture.get_json(&format!("/v1/kv/{PREFIX}?keys&consistent"))?;
     let present: BTreeSet<&str> = keys.as_array().into_iter().flatten().filter_map(|key| key.as_str()).collect();
-    let lost: Vec<&str> = rows.iter().map(|(key, _)| key.as_str()).filter(|key| !present.contains(key)).collect();
-    scene.harness.say(&format!(
-        "summary: leader {} killed: {before} acknowledged before, {} after, {} lost, longest pause {} ms",
+    let lost: Vec<&str> = writes.iter().map(|(key, _)| key.as_str()).filter(|key| !present.contains(key)).collect();
+    fixture.harness.log(&format!(
+        "summary: leader {} killed: {before} acknowledged before, {} after, {} lost, longest stall {} ms",
         leader.name,
-        rows.len() - at_kill,
+        writes.len() - at_kill,
         lost.len(),
-        pause.as_millis()
+        stall.as_millis()
     ));
     if !lost.is_empty() {
         return Err(format!(
@@ -96,60 +96,60 @@ pub(crate) fn no_acknowledged_write_is_lost_with_the_leader(scene: &mut Scene) -
             &lost[..lost.len().min(10)]
         ));
     }
-    if pause > LONGEST_PAUSE {
-        return Err(format!("writes stalled for {pause:?}; the limit is {LONGEST_PAUSE:?}"));
+    if stall > LONGEST_STALL {
+        return Err(format!("writes stalled for {stall:?}; the limit is {LONGEST_STALL:?}"));
     }
-    for (key, _) in rows.iter().rev().take(3) {
-        let answer = scene.consul("GET", &format!("/v1/kv/{key}?raw"), None)?;
-        if answer.body != *key {
-            return Err(format!("{key} should hold its own name; status {}: {}", answer.status, answer.body));
+    for (key, _) in writes.iter().rev().take(3) {
+        let response = fixture.consul("GET", &format!("/v1/kv/{key}?raw"), None)?;
+        if response.body != *key {
+            return Err(format!("{key} should hold its own name; status {}: {}", response.status, response.body));
         }
     }
-    scene.harness.kubectl(&["delete", "deployment", "writer", "-n", APPS, "--timeout=20s"])?;
-    install::wait_for_datacenter(scene)?;
-    mesh::wait_for_call(&scene.harness, seconds(10))
+    fixture.harness.kubectl(&["delete", "deployment", "writer", "-n", APPS, "--timeout=20s"])?;
+    install::wait_for_datacenter(fixture)?;
+    mesh::wait_for_call(&fixture.harness, seconds(10))
 }
 
 /// Returns the leader's pod.
-fn leader(scene: &Scene) -> Outcome<Pod> {
-    let address = scene.ask("/v1/status/leader")?;
+fn leader(fixture: &Fixture) -> Outcome<Pod> {
+    let address = fixture.get_json("/v1/status/leader")?;
     let address = address.as_str().unwrap_or_default().to_owned();
-    scene
+    fixture
         .servers()?
         .into_iter()
         .find(|pod| address.starts_with(&format!("{}.", pod.name)) || address.starts_with(&format!("{}:", pod.address)))
-        .ok_or_else(|| format!("/v1/status/leader says {address:?}, which is no server's pod"))
+        .ok_or_else(|| format!("/v1/status/leader returned {address:?}, which is no server's pod"))
 }
 
 /// A server's node is partitioned and, in the full run, powered off. The other two servers accept a write meanwhile,
 /// callers avoid the node's pods at once, the third server catches up when its node returns, and no acknowledged
 /// write is lost.
-pub(crate) fn datacenter_survives_node_loss(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn datacenter_survives_node_loss(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     if harness.nodes() < 3 {
-        harness.say("summary: node loss skipped: it needs LICTOR_KUBE_NODES=3");
+        harness.log("summary: node loss skipped: it needs LICTOR_KUBE_NODES=3");
         return Ok(());
     }
     // The leader if possible, because losing it also forces an election.
-    let mut candidates = std::iter::once(leader(scene)?).chain(scene.servers()?);
+    let mut candidates = std::iter::once(leader(fixture)?).chain(fixture.servers()?);
     let victim = candidates.find(|pod| pod.node != CONTROL_PLANE_NODE);
     let node = victim.ok_or("every server runs on the control plane's node")?.node;
 
     let clients = harness.clients()?;
-    let writes = scene.start_writes("node-loss", &["--connect-timeout", "1"])?;
+    let writes = fixture.start_writes("node-loss", &["--connect-timeout", "1"])?;
     harness.partition(&node)?;
-    survive_without(scene, &clients, &node, "partitioned")?;
+    survive_without(fixture, &clients, &node, "partitioned")?;
     harness.heal(&node)?;
-    wait_for_catch_up(scene, &node, "partitioned")?;
+    wait_for_catch_up(fixture, &node, "partitioned")?;
 
     if is_full_run() {
         harness.power_off(&node)?;
-        survive_without(scene, &clients, &node, "powered-off")?;
+        survive_without(fixture, &clients, &node, "powered-off")?;
         harness.power_on(&node)?;
-        wait_for_catch_up(scene, &node, "powered-off")?;
+        wait_for_catch_up(fixture, &node, "powered-off")?;
     }
-    install::wait_for_datacenter(scene)?;
-    harness.say(&format!("summary: writes while {node} was lost: {}, none lost", writes.finish(&[])?));
+    install::wait_for_datacenter(fixture)?;
+    harness.log(&format!("summary: writes while {node} was lost: {}, none lost", writes.finish(&[])?));
     Ok(())
 }
 
@@ -162,10 +162,10 @@ fn start_loads(harness: &Harness, clients: &Clients) -> Outcome<[Job; 2]> {
 }
 
 /// The loads start after the fault: a request that was in flight to the lost node cannot be saved.
-fn survive_without(scene: &Scene, clients: &Clients, node: &str, state: &str) -> Outcome {
-    let harness = &scene.harness;
+fn survive_without(fixture: &Fixture, clients: &Clients, node: &str, state: &str) -> Outcome {
+    let harness = &fixture.harness;
     let loads = start_loads(harness, clients)?;
-    write_on_surviving_server(scene, node, state)?;
+    write_on_surviving_server(fixture, node, state)?;
     for load in loads {
         load.wait_for(harness, 3 * RATE as usize)?;
         let name = load.name.clone();
@@ -173,17 +173,17 @@ fn survive_without(scene: &Scene, clients: &Clients, node: &str, state: &str) ->
         if tally.slowest > FAILOVER_LIMIT {
             return Err(format!("{name} calls with {node} {state}: {tally}; the limit is {FAILOVER_LIMIT:?}"));
         }
-        harness.say(&format!("summary: {name} calls with {node} {state}: {tally}"));
+        harness.log(&format!("summary: {name} calls with {node} {state}: {tally}"));
     }
     Ok(())
 }
 
 /// The operator, then the servers, then the API server stop while calls continue. Afterwards policy changes apply again.
-pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn traffic_outlives_the_control_plane(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let clients = harness.clients()?;
     let loads = start_loads(harness, &clients)?;
-    let keep_calling = |time: usize| {
+    let wait_for_calls = |time: usize| {
         loads
             .iter()
             .map(Job::sent)
@@ -192,7 +192,7 @@ pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
             .zip(&loads)
             .try_for_each(|(sent, load)| load.wait_for(harness, sent + time * RATE as usize))
     };
-    keep_calling(1)?;
+    wait_for_calls(1)?;
     let servers = format!("statefulset/{DATACENTER}-server");
     for (workload, selector) in
         [("deployment/lictor-operator", install::OPERATOR_SELECTOR), (&servers, install::SERVER_SELECTOR)]
@@ -201,13 +201,13 @@ pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
         harness.kubectl(&["delete", "pods", "-n", SYSTEM, "-l", selector, "--grace-period=1", "--timeout=25s"])?;
     }
     harness.script(seconds(10), &["kill", "kube-apiserver"])?;
-    keep_calling(OUTAGE_SECONDS)?;
+    wait_for_calls(OUTAGE_SECONDS)?;
     harness.script(seconds(10), &["up", "kube-apiserver"])?;
     harness.eventually("the API server", seconds(60), || harness.kubectl(&["get", "--raw", "/readyz"]))?;
     harness.kubectl(&["scale", "-n", SYSTEM, &servers, "--replicas=3"])?;
     harness.kubectl(&["scale", "-n", SYSTEM, "deployment/lictor-operator", "--replicas=2"])?;
     // Kubernetes' controllers back off for up to a minute before they see the API server again.
-    harness.eventually("a leader", seconds(150), || scene.ask("/v1/catalog/services"))?;
+    harness.eventually("a leader", seconds(150), || fixture.get_json("/v1/catalog/services"))?;
 
     // Only a sidecar that has reconnected learns of this.
     harness.kubectl(&["delete", "-n", TRANSPARENT, "serviceintentions/slow-tp"])?;
@@ -216,60 +216,60 @@ pub(crate) fn traffic_outlives_the_control_plane(scene: &mut Scene) -> Outcome {
     })?;
     for load in loads {
         let name = load.name.clone();
-        harness.say(&format!("summary: {name} calls without a control plane: {}", load.stop_without_loss(harness)?));
+        harness.log(&format!("summary: {name} calls without a control plane: {}", load.stop_without_loss(harness)?));
     }
     harness.apply(&manifests::allow(TRANSPARENT, "slow-tp", crate::fleet::CLIENTS))
 }
 
-fn write_on_surviving_server(scene: &Scene, lost_node: &str, value: &str) -> Outcome {
-    let survivor = scene.servers()?.into_iter().find(|pod| pod.node != lost_node);
+fn write_on_surviving_server(fixture: &Fixture, lost_node: &str, value: &str) -> Outcome {
+    let survivor = fixture.servers()?.into_iter().find(|pod| pod.node != lost_node);
     let survivor = survivor.ok_or_else(|| format!("every server runs on {lost_node}"))?;
-    scene.harness.eventually(&format!("a write while {lost_node} is {value}"), seconds(30), || {
-        let response = scene.consul_at(&survivor, "PUT", NODE_LOSS_KEY, Some(value))?;
+    fixture.harness.eventually(&format!("a write while {lost_node} is {value}"), seconds(30), || {
+        let response = fixture.consul_at(&survivor, "PUT", NODE_LOSS_KEY, Some(value))?;
         if response.body.trim() == "true" { Ok(()) } else { Err(format!("{} {}", response.status, response.body)) }
     })
 }
 
 /// Waits until a stale read, which the server on `node` serves from its own state, returns `value`.
-fn wait_for_catch_up(scene: &Scene, node: &str, value: &str) -> Outcome {
-    scene.harness.eventually(&format!("the server on {node} to catch up"), seconds(90), || {
+fn wait_for_catch_up(fixture: &Fixture, node: &str, value: &str) -> Outcome {
+    fixture.harness.eventually(&format!("the server on {node} to catch up"), seconds(90), || {
         // A reboot gives the pod a new address.
-        let server = scene.servers()?.into_iter().find(|pod| pod.node == node);
+        let server = fixture.servers()?.into_iter().find(|pod| pod.node == node);
         let server = server.ok_or_else(|| format!("no server runs on {node}"))?;
-        let response = scene.consul_at(&server, "GET", &format!("{NODE_LOSS_KEY}?raw&stale"), None)?;
+        let response = fixture.consul_at(&server, "GET", &format!("{NODE_LOSS_KEY}?raw&stale"), None)?;
         if response.body == value { Ok(()) } else { Err(format!("{} {}", response.status, response.body)) }
     })
 }
 
 /// Deletes a pod gracefully and then by force. It must leave the catalog and DNS, and its replacement must register.
-pub(crate) fn deleted_pod_is_deregistered(scene: &mut Scene) -> Outcome {
-    let web = scene.harness.pod(APPS, "web")?;
-    let process = scene.harness.process(&web)?;
+pub(crate) fn deleted_pod_is_deregistered(fixture: &Fixture) -> Outcome {
+    let web = fixture.harness.pod(APPS, "web")?;
+    let process = fixture.harness.process(&web)?;
 
-    let api = scene.harness.pod(APPS, "api")?;
-    scene.harness.kubectl(&["scale", "deployment/api", "-n", APPS, "--replicas=0", "--timeout=20s"])?;
-    wait_until_deregistered(scene, &api)?;
-    scene.wait_for_dns(&process, "api", &[])?;
-    scene.harness.kubectl(&["scale", "deployment/api", "-n", APPS, "--replicas=1"])?;
-    scene.harness.kubectl(&["rollout", "status", "-n", APPS, "deployment/api", "--timeout=25s"])?;
-    mesh::wait_for_call(&scene.harness, seconds(15))?;
+    let api = fixture.harness.pod(APPS, "api")?;
+    fixture.harness.kubectl(&["scale", "deployment/api", "-n", APPS, "--replicas=0", "--timeout=20s"])?;
+    wait_until_deregistered(fixture, &api)?;
+    fixture.wait_for_dns(&process, "api", &[])?;
+    fixture.harness.kubectl(&["scale", "deployment/api", "-n", APPS, "--replicas=1"])?;
+    fixture.harness.kubectl(&["rollout", "status", "-n", APPS, "deployment/api", "--timeout=25s"])?;
+    mesh::wait_for_call(&fixture.harness, seconds(15))?;
 
-    let api = scene.harness.pod(APPS, "api")?;
-    scene.harness.kubectl(&["delete", "pod", &api.name, "-n", APPS, "--grace-period=0", "--force"])?;
-    wait_until_deregistered(scene, &api)?;
-    scene.harness.kubectl(&["rollout", "status", "-n", APPS, "deployment/api", "--timeout=25s"])?;
-    scene.wait_for_instance("api")?;
-    let successor = scene.harness.pod(APPS, "api")?;
-    scene.wait_for_dns(&process, "api", &[&successor.address])?;
-    mesh::wait_for_call(&scene.harness, seconds(15))
+    let api = fixture.harness.pod(APPS, "api")?;
+    fixture.harness.kubectl(&["delete", "pod", &api.name, "-n", APPS, "--grace-period=0", "--force"])?;
+    wait_until_deregistered(fixture, &api)?;
+    fixture.harness.kubectl(&["rollout", "status", "-n", APPS, "deployment/api", "--timeout=25s"])?;
+    fixture.wait_for_instance("api")?;
+    let successor = fixture.harness.pod(APPS, "api")?;
+    fixture.wait_for_dns(&process, "api", &[&successor.address])?;
+    mesh::wait_for_call(&fixture.harness, seconds(15))
 }
 
-fn wait_until_deregistered(scene: &mut Scene, pod: &Pod) -> Outcome {
+fn wait_until_deregistered(fixture: &Fixture, pod: &Pod) -> Outcome {
     let node = format!("{}.{APPS}", pod.name);
     let deadline = std::time::Instant::now() + seconds(30);
     loop {
-        let nodes = scene.ask("/v1/catalog/nodes")?;
-        let instances = scene.ask("/v1/catalog/service/api")?;
+        let nodes = fixture.get_json("/v1/catalog/nodes")?;
+        let instances = fixture.get_json("/v1/catalog/service/api")?;
         if !mesh::names_node(&nodes, &node) && !mesh::names_node(&instances, &node) {
             return Ok(());
         }

@@ -13,8 +13,8 @@ pub(crate) use machine::machine_joins;
 pub(crate) use operations::{keys_rotate_everywhere, servers_advertise_load_balancers};
 
 use crate::{
-    Scene,
-    harness::{Answer, Harness, Outcome, parse, tail},
+    Fixture,
+    harness::{Harness, Outcome, Response, parse, tail},
     manifests::{self, API, INJECT, Workload},
     seconds,
 };
@@ -38,8 +38,8 @@ struct Site<'a> {
 }
 
 /// The primary and the secondary.
-fn sites(scene: &Scene) -> [Site<'_>; 2] {
-    let harness = &scene.harness;
+fn sites(fixture: &Fixture) -> [Site<'_>; 2] {
+    let harness = &fixture.harness;
     [
         Site { harness, name: "dc1", namespace: "east", apps: "east-apps", other: "dc2" },
         Site { harness, name: "dc2", namespace: "west", apps: "west-apps", other: "dc1" },
@@ -47,10 +47,10 @@ fn sites(scene: &Scene) -> [Site<'_>; 2] {
 }
 
 /// Creates the secondary first, which must wait for its Secret.
-pub(crate) fn start(scene: &mut Scene) -> Outcome {
-    let both @ [primary, secondary] = sites(scene);
+pub(crate) fn start(fixture: &Fixture) -> Outcome {
+    let both @ [primary, secondary] = sites(fixture);
     let namespaces = both.iter().flat_map(|site| [site.namespace, site.apps]);
-    scene.harness.apply(&manifests::list(namespaces.map(manifests::namespace)))?;
+    fixture.harness.apply(&manifests::list(namespaces.map(manifests::namespace)))?;
     secondary.create(json!({"federation": {"primary": {"datacenter": "dc1", "secretName": "dc1-federation-dc2"}}}))?;
     secondary.wait(&[("Federated", "SecretMissing")])?;
     let secondaries = json!([{"datacenter": "dc2", "namespace": secondary.namespace}]);
@@ -62,7 +62,12 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
         let annotations = [INJECT, ("lictor.dev/upstreams", upstreams.as_str())];
         let api = Workload { namespace: site.apps, ..Workload::injected("api", API) };
         let web = Workload { namespace: site.apps, annotations: &annotations, ..Workload::injected("web", API) };
-        scene.harness.apply(&manifests::list([api.account(), api.deployment(1), web.account(), web.deployment(1)]))?;
+        fixture.harness.apply(&manifests::list([
+            api.account(),
+            api.deployment(1),
+            web.account(),
+            web.deployment(1),
+        ]))?;
     }
     for (site, spec, message) in [
         (secondary, json!({"federation": null}), "only at creation"),
@@ -83,20 +88,20 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
 }
 
 /// Removes the secondary from the federation, and deletes both.
-pub(crate) fn stop(scene: &mut Scene) -> Outcome {
-    let both @ [primary, secondary] = sites(scene);
+pub(crate) fn stop(fixture: &Fixture) -> Outcome {
+    let both @ [primary, secondary] = sites(fixture);
     for site in both {
-        scene.harness.kubectl(&["delete", "deployments,serviceintentions", "--all", "-n", site.apps])?;
+        fixture.harness.kubectl(&["delete", "deployments,serviceintentions", "--all", "-n", site.apps])?;
     }
     secondary.kubectl(&["delete", "cdc/dc2"])?;
     primary.edit(json!({"federation": {"secondaries": null}}))?;
-    scene.harness.eventually("dc1 to forget dc2", seconds(240), || {
+    fixture.harness.eventually("dc1 to forget dc2", seconds(240), || {
         expect("status.federation", &primary.get("cdc/dc1")?["status"]["federation"], Value::Null)
     })?;
     expect("the datacenters", &primary.request("GET", "/v1/catalog/datacenters", "")?, json!(["dc1"]))?;
     primary.kubectl(&["delete", "cdc/dc1"])?;
     both.iter().try_for_each(|site| {
-        scene.harness.eventually("the servers, volumes and keys to be gone", seconds(90), || {
+        fixture.harness.eventually("the servers, volumes and keys to be gone", seconds(90), || {
             let left = site.kubectl(&["get", "pods,pvc,secrets,services", "-o", "name"])?;
             if left.trim().is_empty() { Ok(()) } else { Err(left) }
         })
@@ -139,11 +144,19 @@ impl Site<'_> {
             std::thread::sleep(seconds(1));
             let mut resource = self.get(&format!("cdc/{}", self.name))?;
             let status = resource["status"].take();
-            let rows = status["conditions"].as_array().into_iter().flatten();
-            let rows: Vec<_> = rows.map(|row| json!([row["type"], row["reason"], row["message"]])).collect();
-            let holds = |(type_, reason): &(&str, &str)| rows.iter().any(|row| row[0] == *type_ && row[1] == *reason);
+            let conditions = status["conditions"].as_array().into_iter().flatten();
+            let conditions: Vec<_> = conditions
+                .map(|condition| json!([condition["type"], condition["reason"], condition["message"]]))
+                .collect();
+            let holds = |(type_, reason): &(&str, &str)| {
+                conditions.iter().any(|condition| condition[0] == *type_ && condition[1] == *reason)
+            };
             let is_current = status["observedGeneration"] == resource["metadata"]["generation"];
-            if is_current && reasons.iter().all(holds) { Ok(status) } else { Err(tail(&json!(rows).to_string(), 2500)) }
+            if is_current && reasons.iter().all(holds) {
+                Ok(status)
+            } else {
+                Err(tail(&json!(conditions).to_string(), 2500))
+            }
         })
     }
 
@@ -170,8 +183,8 @@ impl Site<'_> {
         let header = self.harness.write("federation.header", &format!("X-Consul-Token: {}\n", owner.api()?.1))?;
         let (header, url) = (format!("@{header}"), format!("{}{path}", self.api()?.0));
         match self.harness.curl(&["-H", &header, "-X", method, "--data-binary", body, &url])? {
-            Answer { status: 200, body } => parse(&body),
-            Answer { status, body } => Err(format!("{method} {path} at {}: status {status}: {body}", self.name)),
+            Response { status: 200, body } => parse(&body),
+            Response { status, body } => Err(format!("{method} {path} at {}: status {status}: {body}", self.name)),
         }
     }
 
@@ -223,6 +236,6 @@ fn wait_for_remote_writes(both @ [primary, _]: [Site<'_>; 2]) -> Outcome {
     })
 }
 
-fn expect(what: &str, found: &Value, wanted: Value) -> Outcome {
-    if *found == wanted { Ok(()) } else { Err(format!("{what} is {found}, not {wanted}")) }
+fn expect(what: &str, actual: &Value, expected: Value) -> Outcome {
+    if *actual == expected { Ok(()) } else { Err(format!("{what} is {actual}, not {expected}")) }
 }

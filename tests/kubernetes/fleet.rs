@@ -3,7 +3,7 @@
 //! | namespace | workload | purpose |
 //! |---|---|---|
 //! | `apps` | `loader` | pure client with explicit upstreams |
-//! | `apps` | `quick`, `slow` | exit at SIGTERM without `preStop`; `slow` also answers 503 while it warms up |
+//! | `apps` | `quick`, `slow` | exit at SIGTERM without `preStop`; `slow` also returns 503 while it warms up |
 //! | `transparent` | `caller` | pure client that dials Service names |
 //! | `transparent` | `quick-tp`, `slow-tp` | like `quick` and `slow` |
 //! | `transparent` | `spread` | one pod on each node |
@@ -12,7 +12,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    Scene,
+    Fixture,
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, Process},
     manifests::{self, API, APPS, TRANSPARENT, Workload, allow},
     seconds,
@@ -60,8 +60,8 @@ impl Harness {
 }
 
 /// Deploys everything at once. Pods without a port, `"True"` and injection by namespace label must all work for that.
-pub(crate) fn deploy(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn deploy(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let annotations = &[
         ("consul.hashicorp.com/connect-inject", "True"),
         ("consul.hashicorp.com/connect-service-upstreams", UPSTREAMS),

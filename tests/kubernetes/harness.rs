@@ -3,7 +3,7 @@
 //! Invariants
 //! - Every process and every wait is bounded by its own timeout and by the phase's deadline.
 //! - A failure reports the expected and the actual state.
-//! - Dropping the harness stops the cluster, unless it was told to keep it.
+//! - Dropping the harness stops the cluster, unless the run keeps it.
 
 use std::{
     env,
@@ -48,7 +48,7 @@ pub(crate) struct CommandOutput {
 }
 
 /// An HTTP response, as reported by curl.
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) body: String,
 }
@@ -113,7 +113,7 @@ impl Harness {
         self.deadline = Instant::now() + limit;
     }
 
-    pub(crate) fn say(&self, text: &str) {
+    pub(crate) fn log(&self, text: &str) {
         println!("[{:7.1} s] {text}", self.begun.elapsed().as_secs_f32());
     }
 
@@ -149,8 +149,8 @@ impl Harness {
 
     /// Calls the node's script; it must succeed.
     pub(crate) fn script(&self, limit: Duration, arguments: &[&str]) -> Outcome<String> {
-        let said = wait(self.command(arguments), self.left(limit))?;
-        require(&format!("kube {}", arguments.join(" ")), said)
+        let output = wait(self.command(arguments), self.left(limit))?;
+        require(&format!("kube {}", arguments.join(" ")), output)
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -172,9 +172,9 @@ impl Harness {
     fn try_run_on(&self, node: &str, limit: Duration, arguments: &[&str]) -> Outcome<CommandOutput> {
         let limit = self.left(limit);
         let seconds = format!("{:.1}", limit.as_secs_f32().max(0.1));
-        let mut words = vec!["exec", "-n", node, "timeout", "-k", "1", &seconds];
-        words.extend(arguments);
-        wait(self.command(&words), limit + MARGIN)
+        let mut argv = vec!["exec", "-n", node, "timeout", "-k", "1", &seconds];
+        argv.extend(arguments);
+        wait(self.command(&argv), limit + MARGIN)
     }
 
     /// Runs a command in the node's namespaces; it must succeed.
@@ -195,9 +195,9 @@ impl Harness {
     /// Starts a background process in a node's namespaces.
     pub(crate) fn start(&self, node: &str, limit: Duration, arguments: &[&str]) -> Outcome<Background> {
         let seconds = format!("{:.1}", self.left(limit).as_secs_f32().max(0.1));
-        let mut words = vec!["exec", "-n", node, "timeout", "-s", "INT", "-k", "1", &seconds];
-        words.extend(arguments);
-        let mut command = self.command(&words);
+        let mut argv = vec!["exec", "-n", node, "timeout", "-s", "INT", "-k", "1", &seconds];
+        argv.extend(arguments);
+        let mut command = self.command(&argv);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let child = command.spawn().map_err(|error| format!("cannot run {}: {error}", arguments.join(" ")))?;
         Ok(Background(child))
@@ -217,16 +217,16 @@ impl Harness {
         self.kubectl(&["apply", "-f", &file]).map(drop)
     }
 
-    /// Polls until `look` succeeds. On timeout, returns its last error.
+    /// Polls until `attempt` succeeds. On timeout, returns its last error.
     pub(crate) fn eventually<T>(
         &self,
         what: &str,
         limit: Duration,
-        mut look: impl FnMut() -> Outcome<T>,
+        mut attempt: impl FnMut() -> Outcome<T>,
     ) -> Outcome<T> {
         let (begun, limit) = (Instant::now(), self.left(limit));
         loop {
-            match look() {
+            match attempt() {
                 Ok(value) => return Ok(value),
                 Err(reason) if begun.elapsed() >= limit => {
                     return Err(format!("timed out after {:.0} s waiting for {what}: {reason}", limit.as_secs_f32()));
@@ -237,14 +237,14 @@ impl Harness {
     }
 
     /// Sends a request with curl from the node. Fails only if there is no response, never on an HTTP status.
-    pub(crate) fn curl(&self, arguments: &[&str]) -> Outcome<Answer> {
-        read_answer(self.try_run(COMMAND_LIMIT, &[CURL, arguments].concat())?)
+    pub(crate) fn curl(&self, arguments: &[&str]) -> Outcome<Response> {
+        read_response(self.try_run(COMMAND_LIMIT, &[CURL, arguments].concat())?)
     }
 
     /// Like [`curl`](Self::curl), from a pod's network namespace.
-    pub(crate) fn curl_in_pod(&self, process: &Process, arguments: &[&str]) -> Outcome<Answer> {
+    pub(crate) fn curl_in_pod(&self, process: &Process, arguments: &[&str]) -> Outcome<Response> {
         let command = [&["nsenter", "-t", process.pid.as_str(), "-n"], CURL, arguments].concat();
-        read_answer(self.try_run_on(&process.node, COMMAND_LIMIT, &command)?)
+        read_response(self.try_run_on(&process.node, COMMAND_LIMIT, &command)?)
     }
 
     /// Calls `ctr` of a node's containerd.
@@ -272,8 +272,8 @@ impl Harness {
         let tasks = self.containerd(&pod.node, &["tasks", "list"])?;
         let mut lines = tasks.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
         lines
-            .find(|words| words.first() == Some(&pod.container.as_str()))
-            .and_then(|words| words.get(1).map(|pid| Process { node: pod.node.clone(), pid: (*pid).to_owned() }))
+            .find(|argv| argv.first() == Some(&pod.container.as_str()))
+            .and_then(|argv| argv.get(1).map(|pid| Process { node: pod.node.clone(), pid: (*pid).to_owned() }))
             .ok_or_else(|| format!("containerd has no task {} of pod {}: {tasks}", pod.container, pod.name))
     }
 
@@ -284,8 +284,8 @@ impl Harness {
         }
         self.allow(Duration::from_secs(60));
         let mut text = String::new();
-        let mut add = |title: &str, said: Outcome<String>| {
-            text.push_str(&format!("==== {title}\n{}\n", said.unwrap_or_else(|error| error)));
+        let mut add = |title: &str, output: Outcome<String>| {
+            text.push_str(&format!("==== {title}\n{}\n", output.unwrap_or_else(|error| error)));
         };
         add("nodes", self.kubectl(&["get", "nodes"]));
         add("pods", self.kubectl(&["get", "pods", "-A", "-o", "wide"]));
@@ -325,13 +325,13 @@ impl Drop for Harness {
 /// Common curl flags: silent except for errors, with the status on the last line.
 const CURL: &[&str] = &["curl", "-sS", "--connect-timeout", "3", "--max-time", "15", "-w", "\n%{http_code}"];
 
-fn read_answer(said: CommandOutput) -> Outcome<Answer> {
-    if !said.success {
-        return Err(format!("no answer: {}", said.err.trim()));
+fn read_response(output: CommandOutput) -> Outcome<Response> {
+    if !output.success {
+        return Err(format!("no response: {}", output.err.trim()));
     }
-    let (body, status) = said.out.rsplit_once('\n').ok_or("curl printed no status")?;
+    let (body, status) = output.out.rsplit_once('\n').ok_or("curl printed no status")?;
     let status = status.parse().map_err(|_| format!("curl printed {status:?} as the status"))?;
-    Ok(Answer { status, body: body.to_owned() })
+    Ok(Response { status, body: body.to_owned() })
 }
 
 /// The fields of a pod that the tests use.
@@ -405,11 +405,11 @@ pub(crate) fn tail(text: &str, length: usize) -> String {
     if from == 0 { text.to_owned() } else { format!("…{}", &text[from..]) }
 }
 
-fn require(what: &str, said: CommandOutput) -> Outcome<String> {
-    if said.success {
-        return Ok(said.out);
+fn require(what: &str, output: CommandOutput) -> Outcome<String> {
+    if output.success {
+        return Ok(output.out);
     }
-    Err(format!("{what} failed: {}", tail(&format!("{}{}", said.out, said.err), SHOWN).trim()))
+    Err(format!("{what} failed: {}", tail(&format!("{}{}", output.out, output.err), SHOWN).trim()))
 }
 
 /// Runs a process until it exits or `limit` passes.
@@ -438,7 +438,7 @@ fn wait(mut command: Command, limit: Duration) -> Outcome<CommandOutput> {
     match status {
         Some(status) => Ok(CommandOutput { success: status.success(), out, err }),
         None => Err(format!(
-            "{command:?} did not end within {:.0} s; it said: {}",
+            "{command:?} did not end within {:.0} s; its output: {}",
             limit.as_secs_f32(),
             tail(&format!("{out}{err}"), SHOWN)
         )),

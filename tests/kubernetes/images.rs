@@ -5,7 +5,7 @@ use std::{env, process::Command};
 use lictor_tests::tools;
 
 use crate::{
-    Scene,
+    Fixture,
     harness::{Harness, Outcome, parse},
     manifests::SAMPLE_IMAGE,
     seconds,
@@ -46,8 +46,8 @@ impl LictorImage {
 }
 
 /// Builds the images; running nodes load them at once, and the others when they start.
-pub(crate) fn build(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn build(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     if LictorImage::from_env()?.archive.is_none() {
         build_image(harness, "image", DEV_IMAGE, &binary("LICTOR_BINARY")?, "/lictor")?;
     }
@@ -64,7 +64,7 @@ pub(crate) fn load(harness: &Harness) -> Outcome {
     let LictorImage { name, archive } = LictorImage::from_env()?;
     if let Some(archive) = archive {
         harness.script(seconds(60), &["load", &archive])?;
-        harness.say(&format!("summary: testing the packaged image {name}"));
+        harness.log(&format!("summary: testing the packaged image {name}"));
     }
     for node in harness.node_names() {
         let loaded = harness.containerd(&node, &["images", "list", "--quiet"])?;
@@ -89,6 +89,6 @@ fn build_image(harness: &Harness, command: &str, image: &str, binary: &str, entr
     tools::captured(Command::new("strip").args(["--strip-debug", "-o", stripped.as_str(), binary]), seconds(30))?;
     let file = format!("{stripped}={entrypoint}");
     let arguments = [command, image, "--user", "65532", "--entrypoint", entrypoint, &file];
-    harness.say(harness.script(seconds(60), &arguments)?.trim());
+    harness.log(harness.script(seconds(60), &arguments)?.trim());
     Ok(())
 }

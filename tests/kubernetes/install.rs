@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::{
-    Scene,
-    harness::{Answer, Outcome, Pod, parse, repository, tail},
+    Fixture,
+    harness::{Outcome, Pod, Response, parse, repository, tail},
     images::{self, LictorImage},
     manifests::{self, APPS, DATACENTER, SYSTEM, TRANSPARENT, Workload},
     seconds,
@@ -22,14 +22,14 @@ const PLAIN: &str = "plain";
 pub(crate) const OPERATOR_SELECTOR: &str = "app.kubernetes.io/name=lictor-operator";
 pub(crate) const SERVER_SELECTOR: &str = "app.kubernetes.io/component=server";
 
-impl Scene {
+impl Fixture {
     /// A request to the servers' HTTPS port with the bootstrap token.
-    pub(crate) fn consul(&self, method: &str, path: &str, body: Option<&str>) -> Outcome<Answer> {
+    pub(crate) fn consul(&self, method: &str, path: &str, body: Option<&str>) -> Outcome<Response> {
         self.request(&[], method, path, body)
     }
 
     /// The same request to one particular server.
-    pub(crate) fn consul_at(&self, server: &Pod, method: &str, path: &str, body: Option<&str>) -> Outcome<Answer> {
+    pub(crate) fn consul_at(&self, server: &Pod, method: &str, path: &str, body: Option<&str>) -> Outcome<Response> {
         self.request(&["--connect-to", &format!("::{}:", server.address)], method, path, body)
     }
 
@@ -50,25 +50,25 @@ impl Scene {
         Writes::start(&self.harness, name, &url, &[&["--cacert", &ca, "-H", &header], curl_flags].concat())
     }
 
-    fn request(&self, curl_flags: &[&str], method: &str, path: &str, body: Option<&str>) -> Outcome<Answer> {
+    fn request(&self, curl_flags: &[&str], method: &str, path: &str, body: Option<&str>) -> Outcome<Response> {
         let (ca, header) = self.credentials()?;
         let url = format!("https://{DATACENTER}-server.{SYSTEM}.svc.{}:8501{path}", self.harness.domain);
-        let mut words = vec!["--cacert", &ca, "-H", &header, "-X", method];
+        let mut argv = vec!["--cacert", &ca, "-H", &header, "-X", method];
         if let Some(body) = body {
-            words.extend(["--data-binary", body]);
+            argv.extend(["--data-binary", body]);
         }
-        words.extend(curl_flags);
-        words.push(&url);
-        self.harness.curl(&words)
+        argv.extend(curl_flags);
+        argv.push(&url);
+        self.harness.curl(&argv)
     }
 
     /// Sends a GET request that must return 200 and JSON.
-    pub(crate) fn ask(&self, path: &str) -> Outcome<Value> {
-        let answer = self.consul("GET", path, None)?;
-        if answer.status != 200 {
-            return Err(format!("GET {path}: status {}: {}", answer.status, answer.body));
+    pub(crate) fn get_json(&self, path: &str) -> Outcome<Value> {
+        let response = self.consul("GET", path, None)?;
+        if response.status != 200 {
+            return Err(format!("GET {path}: status {}: {}", response.status, response.body));
         }
-        parse(&answer.body)
+        parse(&response.body)
     }
 
     /// Returns curl's arguments for the server CA file and the token header file.
@@ -96,43 +96,43 @@ impl Scene {
     }
 }
 
-pub(crate) fn node(scene: &mut Scene) -> Outcome {
-    let said = scene.harness.script(seconds(110), &["start"])?;
-    scene.harness.say(said.trim().lines().last().unwrap_or_default());
-    images::load(&scene.harness)
+pub(crate) fn node(fixture: &Fixture) -> Outcome {
+    let output = fixture.harness.script(seconds(110), &["start"])?;
+    fixture.harness.log(output.trim().lines().last().unwrap_or_default());
+    images::load(&fixture.harness)
 }
 
 /// Runs a pod without Lictor, so that a failure here points to the node or the image.
-pub(crate) fn sample(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn sample(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     harness.apply(&manifests::namespace(PLAIN))?;
     harness.apply(&manifests::service_account(PLAIN, "api"))?;
     let workload = Workload { namespace: PLAIN, annotations: &[], ..Workload::injected("api", &["api", "8080"]) };
     harness.apply(&workload.deployment(1))?;
     harness.kubectl(&["rollout", "status", "-n", PLAIN, "deployment/api", "--timeout=45s"])?;
     let pod = harness.pod(PLAIN, "api")?;
-    let answer = harness.curl(&[&format!("http://{}:8080/", pod.address)])?;
-    if answer.body.trim() != format!("api on {}", pod.name) {
-        return Err(format!("the sample answered {}: {}", answer.status, answer.body));
+    let response = harness.curl(&[&format!("http://{}:8080/", pod.address)])?;
+    if response.body.trim() != format!("api on {}", pod.name) {
+        return Err(format!("the sample returned {}: {}", response.status, response.body));
     }
     let process = harness.process(&pod)?;
-    let answer = harness.curl_in_pod(&process, &["--data-binary", "echo", "http://127.0.0.1:8080/"])?;
-    if answer.body != "echo" {
-        return Err(format!("from within its network it answered {}: {}", answer.status, answer.body));
+    let response = harness.curl_in_pod(&process, &["--data-binary", "echo", "http://127.0.0.1:8080/"])?;
+    if response.body != "echo" {
+        return Err(format!("from within its network it returned {}: {}", response.status, response.body));
     }
     harness.kubectl(&["delete", "namespace", PLAIN, "--wait=false"]).map(drop)
 }
 
-pub(crate) fn custom_resources(scene: &mut Scene) -> Outcome {
+pub(crate) fn custom_resources(fixture: &Fixture) -> Outcome {
     let folder = repository().join("crds").display().to_string();
-    let harness = &scene.harness;
+    let harness = &fixture.harness;
     harness.kubectl(&["apply", "--server-side", "-f", &folder])?;
     let name = "crd/consuldatacenters.lictor.dev";
     harness.kubectl(&["wait", "--for=condition=Established", name, "--timeout=20s"]).map(drop)
 }
 
-pub(crate) fn chart(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn chart(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     harness.apply(&manifests::namespace(SYSTEM))?;
     let chart = repository().join("charts/lictor").display().to_string();
     let image = LictorImage::from_env()?.helm_values()?;
@@ -151,13 +151,13 @@ pub(crate) fn chart(scene: &mut Scene) -> Outcome {
 }
 
 /// Pods that request injection are admitted throughout a rolling restart of the operator.
-pub(crate) fn no_pod_is_refused_while_the_operator_restarts(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn no_pod_is_refused_while_the_operator_restarts(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let replicas = || -> Outcome<BTreeSet<String>> {
         let names = harness.kubectl(&["get", "pods", "-n", SYSTEM, "-l", OPERATOR_SELECTOR, "-o", "name"])?;
         Ok(names.lines().map(str::to_owned).collect())
     };
-    let file = harness.write("asking.yaml", &Workload::injected("web", &["api", "8080"]).pod().to_string())?;
+    let file = harness.write("injected.yaml", &Workload::injected("web", &["api", "8080"]).pod().to_string())?;
     let before = replicas()?;
     harness.kubectl(&["rollout", "restart", "deployment/lictor-operator", "-n", SYSTEM])?;
     let mut admitted = 0;
@@ -165,85 +165,88 @@ pub(crate) fn no_pod_is_refused_while_the_operator_restarts(scene: &mut Scene) -
         harness.kubectl(&["create", "--dry-run=server", "-f", &file])?;
         admitted += 1;
     }
-    harness.say(&format!("{admitted} pods were admitted meanwhile"));
+    harness.log(&format!("{admitted} pods were admitted meanwhile"));
     harness.kubectl(&["rollout", "status", "deployment/lictor-operator", "-n", SYSTEM, "--timeout=25s"]).map(drop)
 }
 
-pub(crate) fn datacenter(scene: &mut Scene) -> Outcome {
-    scene.harness.apply(&manifests::datacenter())?;
-    wait_for_datacenter(scene)?;
-    let table = scene.harness.kubectl(&["get", "consuldatacenters", "-n", SYSTEM])?;
-    scene.harness.say(&format!("\n{}", table.trim()));
-    let peers = scene.ask("/v1/status/peers")?;
+pub(crate) fn datacenter(fixture: &Fixture) -> Outcome {
+    fixture.harness.apply(&manifests::datacenter())?;
+    wait_for_datacenter(fixture)?;
+    let table = fixture.harness.kubectl(&["get", "consuldatacenters", "-n", SYSTEM])?;
+    fixture.harness.log(&format!("\n{}", table.trim()));
+    let peers = fixture.get_json("/v1/status/peers")?;
     if peers.as_array().map(Vec::len) != Some(3) {
-        return Err(format!("three servers were asked for; /v1/status/peers says {peers}"));
+        return Err(format!("expected three servers; /v1/status/peers returned {peers}"));
     }
-    wait_for_encrypted_gossip(scene)
+    wait_for_encrypted_gossip(fixture)
 }
 
 /// The servers' topology spread constraints are `ScheduleAnyway`: servers share a node only if there are too few.
-pub(crate) fn servers_spread_across_nodes(scene: &mut Scene) -> Outcome {
-    let servers = scene.servers()?;
+pub(crate) fn servers_spread_across_nodes(fixture: &Fixture) -> Outcome {
+    let servers = fixture.servers()?;
     let placement: Vec<String> = servers.iter().map(|pod| format!("{} on {}", pod.name, pod.node)).collect();
     let placement = placement.join(", ");
     let nodes: BTreeSet<&str> = servers.iter().map(|pod| pod.node.as_str()).collect();
-    let expected = scene.harness.nodes().min(3);
+    let expected = fixture.harness.nodes().min(3);
     if servers.len() != 3 || nodes.len() != expected {
         return Err(format!("expected 3 servers on {expected} nodes, found: {placement}"));
     }
-    scene.harness.say(&placement);
+    fixture.harness.log(&placement);
     Ok(())
 }
 
 /// Waits until all three servers gossip with encryption, although no key was configured.
-fn wait_for_encrypted_gossip(scene: &Scene) -> Outcome {
-    scene.harness.eventually("three servers in an encrypted gossip pool", seconds(20), || {
-        let pool = scene.ask("/v1/agent/self")?["Stats"]["serf_lan"].take();
+fn wait_for_encrypted_gossip(fixture: &Fixture) -> Outcome {
+    fixture.harness.eventually("three servers in an encrypted gossip pool", seconds(20), || {
+        let pool = fixture.get_json("/v1/agent/self")?["Stats"]["serf_lan"].take();
         let is_right = pool["members"] == "3" && pool["encrypted"] == "true";
-        if is_right { Ok(()) } else { Err(format!("/v1/agent/self says {pool}")) }
+        if is_right { Ok(()) } else { Err(format!("/v1/agent/self returned {pool}")) }
     })
 }
 
 /// A template change rolls out to every server, with at most one unavailable at a time and no failed write.
-pub(crate) fn servers_are_replaced_one_by_one(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
-    let look = || -> Outcome<(BTreeSet<String>, usize)> {
+pub(crate) fn servers_are_replaced_one_by_one(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    let attempt = || -> Outcome<(BTreeSet<String>, usize)> {
         let list = harness.kubectl_json(&["get", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR])?;
         let pods = list["items"].as_array().cloned().unwrap_or_default();
         let is_ready = |pod: &&Value| {
             let conditions = pod["status"]["conditions"].as_array();
-            conditions.into_iter().flatten().any(|row| row["type"] == "Ready" && row["status"] == "True")
+            conditions
+                .into_iter()
+                .flatten()
+                .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
         };
         let ready = pods.iter().filter(is_ready).count();
         Ok((pods.iter().map(|pod| pod["metadata"]["uid"].to_string()).collect(), ready))
     };
-    let (before, _) = look()?;
-    let writes = scene.start_writes("update", &[])?;
+    let (before, _) = attempt()?;
+    let writes = fixture.start_writes("update", &[])?;
     let name = format!("consuldatacenter/{DATACENTER}");
     let change = r#"{"spec":{"servers":{"resources":{"requests":{"cpu":"11m"}}}}}"#;
     harness.kubectl(&["patch", &name, "-n", SYSTEM, "--type=merge", "-p", change])?;
     let mut fewest = usize::MAX;
     harness.eventually("three other servers", seconds(150), || {
-        let (now, ready) = look()?;
+        let (now, ready) = attempt()?;
         fewest = fewest.min(ready);
         if before.is_disjoint(&now) { Ok(()) } else { Err(format!("{ready} are ready, and not all are replaced")) }
     })?;
     if fewest < 2 {
         return Err(format!("only {fewest} of three servers were ready during an update"));
     }
-    wait_for_datacenter(scene)?;
-    let writes = writes.finish(&scene.server_addresses()?)?.without_failures()?;
-    harness.say(&format!("summary: rolling update of the servers: writes: {writes}, none lost"));
+    wait_for_datacenter(fixture)?;
+    let writes = writes.finish(&fixture.server_addresses()?)?.without_failures()?;
+    harness.log(&format!("summary: rolling update of the servers: writes: {writes}, none lost"));
     Ok(())
 }
 
 /// Waits until the datacenter is `Ready` with all of its servers.
-pub(crate) fn wait_for_datacenter(scene: &Scene) -> Outcome {
+pub(crate) fn wait_for_datacenter(fixture: &Fixture) -> Outcome {
     let name = format!("consuldatacenter/{DATACENTER}");
-    scene.harness.eventually("a datacenter with three ready servers", seconds(100), || {
-        let resource = scene.harness.kubectl_json(&["get", &name, "-n", SYSTEM])?;
+    fixture.harness.eventually("a datacenter with three ready servers", seconds(100), || {
+        let resource = fixture.harness.kubectl_json(&["get", &name, "-n", SYSTEM])?;
         let conditions = resource["status"]["conditions"].as_array().cloned().unwrap_or_default();
-        let ready = conditions.iter().any(|row| row["type"] == "Ready" && row["status"] == "True");
+        let ready = conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
         if ready && resource["status"]["readyReplicas"] == 3 {
             return Ok(());
         }
@@ -251,8 +254,8 @@ pub(crate) fn wait_for_datacenter(scene: &Scene) -> Outcome {
     })
 }
 
-pub(crate) fn uninstall(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn uninstall(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     // Their sidecars would keep retrying, and take CPU from the next installation.
     for namespace in [APPS, TRANSPARENT] {
         let kinds = "deployments,daemonsets,statefulsets,serviceintentions,pods";

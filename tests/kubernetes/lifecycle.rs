@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::{
-    Scene,
+    Fixture,
     calls::Job,
     fleet::{CLIENTS, LINGERING_UPSTREAM, QUICK_UPSTREAM, SLOW_UPSTREAM},
     harness::{Harness, Outcome, Pod},
@@ -23,8 +23,8 @@ const REQUESTS: usize = 5000;
 const DRAINED_FOR: Duration = seconds(28);
 
 /// A pod that fails its readiness probe gets no traffic, and gets it again when it recovers.
-pub(crate) fn unready_pod_gets_no_traffic(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn unready_pod_gets_no_traffic(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let clients = harness.clients()?;
     let mut cases = Vec::new();
     for (namespace, app, client, url) in [
@@ -66,8 +66,8 @@ impl Harness {
 }
 
 /// Four Deployments roll at once, each under its own load. Meanwhile a deleted pod drains for longer than 25 s.
-pub(crate) fn rolling_updates_lose_no_request(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn rolling_updates_lose_no_request(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let clients = harness.clients()?;
     let drain = Drain::start(harness)?;
     let targets = [
@@ -95,7 +95,7 @@ pub(crate) fn rolling_updates_lose_no_request(scene: &mut Scene) -> Outcome {
     // A machine that is too slow for the schedule shows here.
     let rate =
         loads.iter().map(|(load, _)| load.sent()).sum::<Outcome<usize>>()? as f32 / 4.0 / begun.elapsed().as_secs_f32();
-    harness.say(&format!("summary: the rollouts took {} s, at {rate:.0} requests/s each", begun.elapsed().as_secs()));
+    harness.log(&format!("summary: the rollouts took {} s, at {rate:.0} requests/s each", begun.elapsed().as_secs()));
     loads.iter().try_for_each(|(load, _)| load.wait_for(harness, REQUESTS))?;
 
     let mut errors = Vec::new();
@@ -105,7 +105,7 @@ pub(crate) fn rolling_updates_lose_no_request(scene: &mut Scene) -> Outcome {
             Ok(tally) if tally.responses.len() != 2 * old.len() => {
                 errors.push(format!("load {name} did not reach every old and new pod: {:?}", tally.responses));
             }
-            Ok(tally) => harness.say(&format!("summary: rolling update of {name}: {tally}")),
+            Ok(tally) => harness.log(&format!("summary: rolling update of {name}: {tally}")),
             Err(error) => errors.push(error),
         }
     }
@@ -137,7 +137,7 @@ impl Drain {
         let elapsed = self.deleted_at.elapsed().as_secs();
         Self::wait_for_data(harness, &self.stream)
             .map_err(|it| format!("{elapsed} s after the pod's deletion: {it}"))?;
-        harness.say(&format!("summary: a connection still carried data {elapsed} s after its pod's deletion"));
+        harness.log(&format!("summary: a connection still carried data {elapsed} s after its pod's deletion"));
         self.stream.stop(harness)?;
         harness.kubectl(&["delete", "pod", "lingering", "-n", APPS, "--grace-period=0", "--force"]).map(drop)
     }
@@ -155,8 +155,8 @@ impl Drain {
 
 /// A Job completes although it has a sidecar, and its init container already reaches the mesh at its first attempt.
 /// A Guaranteed pod fits a quota on limits and stays Guaranteed.
-pub(crate) fn jobs_and_quotas_work(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn jobs_and_quotas_work(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let batch = Workload::transparent("batch", &["get", "http://spread"]).pure_client();
     let mut template = batch.template();
     template["spec"]["restartPolicy"] = "Never".into();

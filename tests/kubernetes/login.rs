@@ -9,7 +9,7 @@ use lictor_tests::size::is_full_run;
 use serde_json::json;
 
 use crate::{
-    Scene,
+    Fixture,
     harness::{CONTROL_PLANE_NODE, DOMAIN, Outcome, parse, tail},
     images,
     manifests::{self, APPS, DATACENTER, OUTSIDE, SYSTEM, Workload},
@@ -25,14 +25,14 @@ const WATCHED: Duration = seconds(4);
 const SECOND_FAILURE: &str = "attempt=2";
 
 /// The parameters of a ServiceAccount token.
-struct Proof<'a> {
+struct TokenRequest<'a> {
     namespace: &'a str,
     audience: &'a str,
 }
 
-impl Scene {
-    fn proof(&self, proof: &Proof<'_>) -> Outcome<String> {
-        let Proof { namespace, audience } = proof;
+impl Fixture {
+    fn account_token(&self, request: &TokenRequest<'_>) -> Outcome<String> {
+        let TokenRequest { namespace, audience } = request;
         let bound = ["--bound-object-kind=Pod", &format!("--bound-object-name={VISITOR}"), "--duration=10m"];
         let create = ["create", "token", VISITOR, "-n", namespace, &format!("--audience={audience}")];
         self.harness.kubectl(&[&create[..], &bound].concat())
@@ -50,13 +50,13 @@ impl Scene {
     ) -> Outcome<(bool, String)> {
         let token = self.harness.write("login.token", token.trim())?;
         let path = |name: &str| self.harness.scratch(name).map(|path| path.display().to_string());
-        let (program, ca, output) = (images::binary("LICTOR_BINARY")?, path("server-ca.crt")?, path("login.txt")?);
+        let (binary, ca, output) = (images::binary("LICTOR_BINARY")?, path("server-ca.crt")?, path("login.txt")?);
         let process = path("login.pid")?;
         let server = format!("{DATACENTER}-server.{SYSTEM}.svc.{DOMAIN}:8300");
         let line = format!(
             "echo $$ >{process}; LICTOR_CA_PEM=\"$(cat {ca})\" \
              POD_NAME={VISITOR} POD_NAMESPACE={namespace} POD_IP=127.0.0.1 POD_UID=by-hand \
-             NODE_NAME=n1 exec {program} sidecar -datacenter=dc1 -server-address={server} -login-token-file={token} \
+             NODE_NAME=n1 exec {binary} sidecar -datacenter=dc1 -server-address={server} -login-token-file={token} \
              -service={service}:8080 -inbound-address=127.0.0.1:21000 -health-address={HEALTH} \
              -http-address=127.0.0.1:21500 -dns-address=127.0.0.1:21600 >{output} 2>&1"
         );
@@ -67,8 +67,8 @@ impl Scene {
         let begun = Instant::now();
         let mut started = false;
         while !started && begun.elapsed() < limit && !stop_at.is_some_and(has_logged) {
-            let answer = self.harness.curl(&["--max-time", "1", &format!("http://{HEALTH}/started")]);
-            started = answer.is_ok_and(|answer| answer.status == 200);
+            let response = self.harness.curl(&["--max-time", "1", &format!("http://{HEALTH}/started")]);
+            started = response.is_ok_and(|response| response.status == 200);
             thread::sleep(Duration::from_millis(200));
         }
         let stop = format!("kill -INT $(cat {process})");
@@ -79,65 +79,66 @@ impl Scene {
     }
 }
 
-pub(crate) fn only_valid_tokens_log_in(scene: &mut Scene) -> Outcome {
+pub(crate) fn only_valid_tokens_log_in(fixture: &Fixture) -> Outcome {
     // Fetches the server CA's file.
-    scene.token()?;
+    fixture.token()?;
     let ours = format!("lictor://{SYSTEM}/{DATACENTER}");
     for namespace in [APPS, OUTSIDE] {
-        scene.harness.apply(&manifests::namespace(namespace))?;
-        scene.harness.apply(&manifests::service_account(namespace, VISITOR))?;
+        fixture.harness.apply(&manifests::namespace(namespace))?;
+        fixture.harness.apply(&manifests::service_account(namespace, VISITOR))?;
         let workload = Workload { namespace, annotations: &[], ..Workload::injected(VISITOR, &["api", "8080"]) };
-        scene.harness.apply(&workload.pod())?;
+        fixture.harness.apply(&workload.pod())?;
     }
     for namespace in [APPS, OUTSIDE] {
         let wait = ["wait", "-n", namespace, "--for=condition=Ready", "pod/visitor", "--timeout=20s"];
-        scene.harness.kubectl(&wait)?;
+        fixture.harness.kubectl(&wait)?;
     }
-    let right = scene.proof(&Proof { namespace: APPS, audience: &ours })?;
+    let right = fixture.account_token(&TokenRequest { namespace: APPS, audience: &ours })?;
     // Not used while its pod exists, because the API server caches successful reviews for ten seconds.
-    let unseen = scene.proof(&Proof { namespace: APPS, audience: &ours })?;
-    let elsewhere = scene.proof(&Proof { namespace: OUTSIDE, audience: &ours })?;
-    let for_others = scene.proof(&Proof { namespace: APPS, audience: "https://kubernetes.default.svc" })?;
+    let unseen = fixture.account_token(&TokenRequest { namespace: APPS, audience: &ours })?;
+    let other_namespace = fixture.account_token(&TokenRequest { namespace: OUTSIDE, audience: &ours })?;
+    let for_others =
+        fixture.account_token(&TokenRequest { namespace: APPS, audience: "https://kubernetes.default.svc" })?;
 
-    let (started, output) = scene.log_in(&right, APPS, VISITOR, seconds(12), None)?;
+    let (started, output) = fixture.log_in(&right, APPS, VISITOR, seconds(12), None)?;
     if !started {
         return Err(format!(
             "the control failed: a valid token should log in; the sidecar logged: {}",
             tail(&output, 2500)
         ));
     }
-    must_fail(scene, "a service of another ServiceAccount", &right, APPS, "api")?;
-    must_fail(scene, "the same name in another namespace", &elsewhere, OUTSIDE, VISITOR)?;
-    must_fail(scene, "a token for another audience", &for_others, APPS, VISITOR)?;
-    scene.harness.kubectl(&["delete", "pod", VISITOR, "-n", APPS, "--timeout=20s"])?;
-    must_fail(scene, "the token of a deleted pod", &unseen, APPS, VISITOR)
+    must_fail(fixture, "a service of another ServiceAccount", &right, APPS, "api")?;
+    must_fail(fixture, "the same name in another namespace", &other_namespace, OUTSIDE, VISITOR)?;
+    must_fail(fixture, "a token for another audience", &for_others, APPS, VISITOR)?;
+    fixture.harness.kubectl(&["delete", "pod", VISITOR, "-n", APPS, "--timeout=20s"])?;
+    must_fail(fixture, "the token of a deleted pod", &unseen, APPS, VISITOR)
 }
 
-fn must_fail(scene: &Scene, what: &str, token: &str, namespace: &str, service: &str) -> Outcome {
+fn must_fail(fixture: &Fixture, what: &str, token: &str, namespace: &str, service: &str) -> Outcome {
     let stop_at = (!is_full_run()).then_some(SECOND_FAILURE);
-    let (started, output) = scene.log_in(token, namespace, service, WATCHED, stop_at)?;
+    let (started, output) = fixture.log_in(token, namespace, service, WATCHED, stop_at)?;
     if started {
-        return Err(format!("{what} was let in; the sidecar said: {}", tail(&output, 2500)));
+        return Err(format!("{what} was let in; the sidecar logged: {}", tail(&output, 2500)));
     }
     if output.trim().is_empty() {
         return Err(format!("{what} was refused, but the sidecar did not say so"));
     }
-    scene.harness.say(&format!("{what}: {}", output.trim().lines().last().unwrap_or_default()));
+    fixture.harness.log(&format!("{what}: {}", output.trim().lines().last().unwrap_or_default()));
     Ok(())
 }
 
 /// Logs in as consul-k8s init containers do: with a pod's token and a Kubernetes auth method.
-pub(crate) fn auth_method_accepts_service_accounts(scene: &mut Scene) -> Outcome {
+pub(crate) fn auth_method_accepts_service_accounts(fixture: &Fixture) -> Outcome {
     const REVIEWER: &str = "reviewer";
-    scene.harness.apply(&manifests::service_account(SYSTEM, REVIEWER))?;
+    fixture.harness.apply(&manifests::service_account(SYSTEM, REVIEWER))?;
     let account = format!("--serviceaccount={SYSTEM}:{REVIEWER}");
     let bindings = [("reviewer-of-tokens", "system:auth-delegator"), ("reviewer-of-accounts", "view")];
     for (binding, role) in bindings {
         let role = format!("--clusterrole={role}");
-        scene.harness.kubectl(&["create", "clusterrolebinding", binding, &role, &account])?;
+        fixture.harness.kubectl(&["create", "clusterrolebinding", binding, &role, &account])?;
     }
-    let reviewer = scene.harness.kubectl(&["create", "token", REVIEWER, "-n", SYSTEM, "--duration=1h"])?;
-    let ca = scene.harness.kubectl_json(&["get", "configmap", "kube-root-ca.crt", "-n", SYSTEM])?;
+    let reviewer = fixture.harness.kubectl(&["create", "token", REVIEWER, "-n", SYSTEM, "--duration=1h"])?;
+    let ca = fixture.harness.kubectl_json(&["get", "configmap", "kube-root-ca.crt", "-n", SYSTEM])?;
     let method = json!({"Name": "kubernetes", "Type": "kubernetes", "Config": {
         "Host": "https://kubernetes.default.svc", "CACert": ca["data"]["ca.crt"], "ServiceAccountJWT": reviewer.trim(),
     }});
@@ -146,18 +147,18 @@ pub(crate) fn auth_method_accepts_service_accounts(scene: &mut Scene) -> Outcome
         "Selector": format!("serviceaccount.namespace == \"{APPS}\" and serviceaccount.name != default"),
     });
     for (path, body) in [("/v1/acl/auth-method", method), ("/v1/acl/binding-rule", rule)] {
-        let answer = scene.consul("PUT", path, Some(&body.to_string()))?;
-        if answer.status != 200 {
-            return Err(format!("{path}: {} {}", answer.status, answer.body));
+        let response = fixture.consul("PUT", path, Some(&body.to_string()))?;
+        if response.status != 200 {
+            return Err(format!("{path}: {} {}", response.status, response.body));
         }
     }
     let log_in = |namespace: &str, account: &str| {
-        let token = scene.harness.kubectl(&["create", "token", account, "-n", namespace])?;
+        let token = fixture.harness.kubectl(&["create", "token", account, "-n", namespace])?;
         let body = json!({"AuthMethod": "kubernetes", "BearerToken": token.trim()}).to_string();
-        scene.consul("POST", "/v1/acl/login", Some(&body))
+        fixture.consul("POST", "/v1/acl/login", Some(&body))
     };
     // The reviewer's RBAC bindings take a moment to apply.
-    scene.harness.eventually("a ServiceAccount to be the service of its name", seconds(10), || {
+    fixture.harness.eventually("a ServiceAccount to be the service of its name", seconds(10), || {
         let granted = log_in(APPS, VISITOR)?;
         let is_it = granted.status == 200 && parse(&granted.body)?["ServiceIdentities"][0]["ServiceName"] == VISITOR;
         if is_it { Ok(()) } else { Err(format!("{} {}", granted.status, granted.body)) }
@@ -169,7 +170,7 @@ pub(crate) fn auth_method_accepts_service_accounts(scene: &mut Scene) -> Outcome
         }
     }
     for (binding, _) in bindings {
-        scene.harness.kubectl(&["delete", "clusterrolebinding", binding])?;
+        fixture.harness.kubectl(&["delete", "clusterrolebinding", binding])?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::env;
 
 use crate::{
-    Scene,
+    Fixture,
     fleet::{CLIENTS, OLD_UPSTREAM},
     harness::Outcome,
     images,
@@ -12,10 +12,10 @@ use crate::{
 
 const OLD_IMAGE: &str = "ci.local/lictor:old";
 
-pub(crate) fn talks_with_new_ones(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn talks_with_new_ones(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let Ok(binary) = env::var("LICTOR_OLD_BINARY") else {
-        harness.say("summary: old sidecars skipped: LICTOR_OLD_BINARY is not set");
+        harness.log("summary: old sidecars skipped: LICTOR_OLD_BINARY is not set");
         return Ok(());
     };
     images::load_once(harness, OLD_IMAGE, &binary)?;

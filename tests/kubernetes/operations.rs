@@ -23,7 +23,7 @@ pub(crate) use plugin::{plugin_inspects, plugin_operates};
 pub(crate) use procedures::{heal, hibernate, new_image, recover, rotate, scale, update};
 
 use crate::{
-    harness::{Answer, Harness, Outcome, Pod, parse, tail},
+    harness::{Harness, Outcome, Pod, Response, parse, tail},
     install::SERVER_SELECTOR,
     seconds,
 };
@@ -60,14 +60,16 @@ impl Datacenter<'_> {
             let status = resource["status"].take();
             let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
             let holds = |(type_, reason): &(&str, &str)| {
-                conditions.iter().any(|row| row["type"] == *type_ && row["reason"] == *reason)
+                conditions.iter().any(|condition| condition["type"] == *type_ && condition["reason"] == *reason)
             };
             if status["observedGeneration"] == resource["metadata"]["generation"] && reasons.iter().all(holds) {
                 return Ok(status);
             }
-            let rows: Vec<_> =
-                conditions.iter().map(|row| json!([row["type"], row["reason"], row["message"]])).collect();
-            Err(tail(&json!(rows).to_string(), 2500))
+            let summaries: Vec<_> = conditions
+                .iter()
+                .map(|condition| json!([condition["type"], condition["reason"], condition["message"]]))
+                .collect();
+            Err(tail(&json!(summaries).to_string(), 2500))
         })
     }
 
@@ -109,12 +111,12 @@ impl Datacenter<'_> {
     fn request(self, method: &str, path: &str, body: &str) -> Outcome<Value> {
         let (url, header) = self.api()?;
         match self.0.curl(&["-H", &header, "-X", method, "--data-binary", body, &format!("{url}{path}")])? {
-            Answer { status: 200, body } => parse(&body),
-            Answer { status, body } => Err(format!("{method} {path}: status {status}: {body}")),
+            Response { status: 200, body } => parse(&body),
+            Response { status, body } => Err(format!("{method} {path}: status {status}: {body}")),
         }
     }
 }
 
-fn expect(what: &str, found: &Value, wanted: Value) -> Outcome {
-    if *found == wanted { Ok(()) } else { Err(format!("{what} is {found}, not {wanted}")) }
+fn expect(what: &str, actual: &Value, expected: Value) -> Outcome {
+    if *actual == expected { Ok(()) } else { Err(format!("{what} is {actual}, not {expected}")) }
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::{
-    Scene,
+    Fixture,
     fleet::{CLIENTS, QUICK_TP_UPSTREAM},
     harness::{Harness, Outcome, Process},
     manifests::{TRANSPARENT, allow, config},
@@ -16,8 +16,8 @@ const CANARY: &str = "slow-tp";
 const SPLIT_REQUESTS: usize = 400;
 const CANARY_REQUESTS: std::ops::RangeInclusive<usize> = 12..=74;
 
-pub(crate) fn resources_split_retry_and_authorize(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn resources_split_retry_and_authorize(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let clients = harness.clients()?;
     let callers = [(&clients.explicit, QUICK_TP_UPSTREAM), (&clients.transparent, "http://quick-tp")];
     let http = [SERVICE, CANARY].map(|name| config("ServiceDefaults", TRANSPARENT, name, json!({"protocol": "http"})));
@@ -44,7 +44,7 @@ fn split(harness: &Harness, callers: &[(&Process, &str)]) -> Outcome {
         if !CANARY_REQUESTS.contains(&tally.count(CANARY)) {
             return Err(format!("{result}; its weight is 10 %"));
         }
-        harness.say(&format!("summary: {result}"));
+        harness.log(&format!("summary: {result}"));
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::{
-    Scene, capture,
+    Fixture, capture,
     harness::{Harness, Outcome, repository},
     images::LictorImage,
     manifests::{API, SYSTEM, Workload},
@@ -20,8 +20,8 @@ const DENY_LIMIT: Duration = seconds(2);
 const STARTS: usize = 7;
 
 /// Runs after the tutorial, on the shop that it has deployed.
-pub(crate) fn is_encrypted_and_follows_intentions(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn is_encrypted_and_follows_intentions(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let shopper = harness.process_of(NAMESPACE, "shopper")?;
     // Four calls, and the database's echo.
     require_complete(&capture::post_and_find_no_plain_text(harness, &shopper, FRONTEND, 5)?)?;
@@ -33,14 +33,14 @@ pub(crate) fn is_encrypted_and_follows_intentions(scene: &mut Scene) -> Outcome 
     if begun.elapsed() > DENY_LIMIT {
         return Err(format!("{result}; the limit is {DENY_LIMIT:?}"));
     }
-    harness.say(&format!("summary: {result}"));
+    harness.log(&format!("summary: {result}"));
     harness.kubectl(&["apply", "-f", &example("shop.yaml")])?;
     harness.wait_for_response(&shopper, FRONTEND, "db on db-")
 }
 
 fn require_complete(tree: &str) -> Outcome {
     let is_complete = ["frontend on", "orders on", "payments on", "db on"].iter().all(|line| tree.contains(line));
-    if is_complete { Ok(()) } else { Err(format!("the shop answered:\n{tree}")) }
+    if is_complete { Ok(()) } else { Err(format!("the shop returned:\n{tree}")) }
 }
 
 fn example(file: &str) -> String {
@@ -48,12 +48,12 @@ fn example(file: &str) -> String {
 }
 
 /// Measures on an empty cluster that already has the images, and asserts no limit.
-pub(crate) fn benchmark(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn benchmark(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let chart = repository().join("charts/lictor").display().to_string();
     let (values, image) = (example("values.yaml"), LictorImage::from_env()?.helm_values()?);
     let begun = Instant::now();
-    let report = |what: &str| harness.say(&format!("summary: {what}: {:.1} s", begun.elapsed().as_secs_f32()));
+    let report = |what: &str| harness.log(&format!("summary: {what}: {:.1} s", begun.elapsed().as_secs_f32()));
     let install = ["helm", "install", "lictor", &chart, "-n", SYSTEM, "--create-namespace", "-f", &values, "--wait"];
     harness.run(seconds(120), &[&install[..], &["--set", &image]].concat())?;
     report("helm install to a ready operator");
@@ -75,7 +75,7 @@ pub(crate) fn benchmark(scene: &mut Scene) -> Outcome {
         let mut times = (0..STARTS).map(|_| time_pod_start(harness, annotations)).collect::<Outcome<Vec<_>>>()?;
         times.sort_unstable();
         let [fastest, median, slowest] = [0, STARTS / 2, STARTS - 1].map(|index| times[index].as_millis());
-        harness.say(&format!("summary: pod start, {mode}: median {median} ms ({fastest} to {slowest}) of {STARTS}"));
+        harness.log(&format!("summary: pod start, {mode}: median {median} ms ({fastest} to {slowest}) of {STARTS}"));
     }
     Ok(())
 }

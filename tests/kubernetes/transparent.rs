@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::{
-    Scene, capture,
+    Fixture, capture,
     fleet::CLIENTS,
     harness::{CONTROL_PLANE_NODE, DOMAIN, Harness, Outcome, Pod},
     install::CNI_NAMESPACE,
@@ -14,8 +14,8 @@ use crate::{
 const CNI_LIST: &str = "/etc/cni/net.d/10-kube.conflist";
 
 /// Every target closes plain connections, so each response came through mTLS.
-pub(crate) fn every_kind_of_address_reaches_the_mesh(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn every_kind_of_address_reaches_the_mesh(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let caller = harness.clients()?.transparent;
     for (url, expected) in [
         (format!("http://spread.{TRANSPARENT}.svc.{DOMAIN}"), "api on spread-"),
@@ -32,10 +32,10 @@ pub(crate) fn every_kind_of_address_reaches_the_mesh(scene: &mut Scene) -> Outco
 
     // `api` serves only `web`. Without redirection the call would reach its open port.
     harness.apply(&Workload::injected("api", API).service())?;
-    let resolved = |said: &Outcome<String>| !said.as_ref().is_err_and(|error| error.contains("lookup"));
+    let resolved = |output: &Outcome<String>| !output.as_ref().is_err_and(|error| error.contains("lookup"));
     let first = harness.eventually("the new Service to resolve", seconds(15), || {
-        let said = harness.get(&caller, "http://api.apps", &[]);
-        if resolved(&said) { Ok(said) } else { said.map(Ok) }
+        let output = harness.get(&caller, "http://api.apps", &[]);
+        if resolved(&output) { Ok(output) } else { output.map(Ok) }
     })?;
     let later = harness.burst(&caller, "http://api.apps", 100)?;
     if first.is_ok() || later.count("") > 0 {
@@ -45,11 +45,11 @@ pub(crate) fn every_kind_of_address_reaches_the_mesh(scene: &mut Scene) -> Outco
 }
 
 /// A plain connection to a pod's own address is closed, except while its service is permissive.
-pub(crate) fn plain_access_needs_permissive_mode(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn plain_access_needs_permissive_mode(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let url = format!("http://{}:8080/", harness.pod(TRANSPARENT, "slow-tp")?.address);
     let is_closed = || match harness.curl(&["--max-time", "3", &url]) {
-        Ok(answer) => Err(format!("{url} answered a plain request: {} {}", answer.status, answer.body)),
+        Ok(response) => Err(format!("{url} answered a plain request: {} {}", response.status, response.body)),
         Err(_) => Ok(()),
     };
     let mode = |mode: &str| config("ServiceDefaults", TRANSPARENT, "slow-tp", json!({"mutualTLSMode": mode}));
@@ -57,16 +57,16 @@ pub(crate) fn plain_access_needs_permissive_mode(scene: &mut Scene) -> Outcome {
     let mesh = config("Mesh", SYSTEM, "mesh", json!({"allowEnablingPermissiveMutualTLS": true}));
     harness.apply_config([mesh, mode("permissive")])?;
     harness.eventually("a plain request in permissive mode", seconds(10), || {
-        let answer = harness.curl(&["--max-time", "3", &url])?;
-        if answer.body.starts_with("api on slow-tp-") { Ok(()) } else { Err(answer.body) }
+        let response = harness.curl(&["--max-time", "3", &url])?;
+        if response.body.starts_with("api on slow-tp-") { Ok(()) } else { Err(response.body) }
     })?;
     harness.apply_config([mode("strict")])?;
     harness.eventually("strict mode", seconds(10), is_closed)
 }
 
 /// The installer repairs a rewritten list and removes its files when it stops. Without it, an application does not start.
-pub(crate) fn pod_without_rules_does_not_start(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn pod_without_rules_does_not_start(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let shell = |line: &str| harness.run(seconds(10), &["sh", "-ec", line]);
     let installed = format!("grep -q lictor-cni {CNI_LIST} && test -x /opt/cni/bin/lictor-cni");
     let mut list = crate::harness::parse(&shell(&format!("cat {CNI_LIST}"))?)?;

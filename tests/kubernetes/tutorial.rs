@@ -8,7 +8,7 @@
 use std::{fs, time::Duration};
 
 use crate::{
-    Scene,
+    Fixture,
     harness::{Harness, Outcome, repository},
     images::LictorImage,
     seconds,
@@ -33,8 +33,8 @@ struct Step {
     output: String,
 }
 
-pub(crate) fn commands_print_the_documented_output(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn commands_print_the_documented_output(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let page = read(PAGE)?;
     let tutorial = steps(&page);
     check_quickstart(&tutorial)?;
@@ -43,10 +43,10 @@ pub(crate) fn commands_print_the_documented_output(scene: &mut Scene) -> Outcome
 
     let mut count = 0;
     for Step { command, output } in &tutorial {
-        if SKIPPED.iter().any(|program| command.starts_with(program)) {
+        if SKIPPED.iter().any(|binary| command.starts_with(binary)) {
             continue;
         }
-        harness.say(&format!("$ {command}"));
+        harness.log(&format!("$ {command}"));
         let mut command = command.clone();
         if command.starts_with("helm install ") {
             command = format!("{command} --set {image}");
@@ -57,7 +57,7 @@ pub(crate) fn commands_print_the_documented_output(scene: &mut Scene) -> Outcome
     if count == 0 {
         return Err(format!("{PAGE} has no commands"));
     }
-    harness.say(&format!("summary: ran {count} commands of {PAGE}"));
+    harness.log(&format!("summary: ran {count} commands of {PAGE}"));
     Ok(())
 }
 

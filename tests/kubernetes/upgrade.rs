@@ -8,7 +8,7 @@ use lictor_tests::tools;
 use serde_json::json;
 
 use crate::{
-    Scene,
+    Fixture,
     harness::{Harness, Outcome, repository},
     images::{self, LictorImage},
     install::{self, RELEASE, SERVER_SELECTOR},
@@ -20,41 +20,41 @@ const COMMIT: &str = "8a3edec";
 const OLD_REPOSITORY: &str = "ci.local/lictor";
 const OLD_TAG: &str = "old";
 
-pub(crate) fn release_keeps_its_data(scene: &mut Scene) -> Outcome {
+pub(crate) fn release_keeps_its_data(fixture: &Fixture) -> Outcome {
     let Ok(binary) = env::var("LICTOR_OLD_BINARY") else {
-        scene.harness.say("summary: the upgrade from 0.1.0 was skipped: LICTOR_OLD_BINARY is not set");
+        fixture.harness.log("summary: the upgrade from 0.1.0 was skipped: LICTOR_OLD_BINARY is not set");
         return Ok(());
     };
     // The cached token is that of the previous datacenter.
-    scene.token.take();
-    scene.harness.script(seconds(60), &["stop"])?;
-    scene.harness.domain = "cluster.local";
-    install::node(scene)?;
-    install_release(&scene.harness, &binary)?;
-    install::wait_for_datacenter(scene)?;
-    workloads::become_ready(scene)?;
-    scene.intention("allow")?;
-    mesh::wait_for_call(&scene.harness, seconds(60))?;
-    let roots = scene.ask("/v1/connect/ca/roots")?["ActiveRootID"].take();
+    fixture.token.take();
+    fixture.harness.script(seconds(60), &["stop"])?;
+    fixture.harness.domain = "cluster.local";
+    install::node(fixture)?;
+    install_release(&fixture.harness, &binary)?;
+    install::wait_for_datacenter(fixture)?;
+    workloads::become_ready(fixture)?;
+    fixture.intention("allow")?;
+    mesh::wait_for_call(&fixture.harness, seconds(60))?;
+    let roots = fixture.get_json("/v1/connect/ca/roots")?["ActiveRootID"].take();
 
-    upgrade_under_writes(scene)?;
-    if scene.ask("/v1/connect/ca/roots")?["ActiveRootID"] != roots {
+    upgrade_under_writes(fixture)?;
+    if fixture.get_json("/v1/connect/ca/roots")?["ActiveRootID"] != roots {
         return Err("the upgrade replaced the mesh CA".to_owned());
     }
     // The old sidecars still have the intention, and follow the new servers.
-    mesh::wait_for_call(&scene.harness, seconds(10))?;
-    scene.intention("deny")?;
-    scene.harness.eventually("a deny to reach the old sidecars", seconds(60), || {
-        mesh::wait_for_call(&scene.harness, seconds(5)).map_or(Ok(()), |()| Err("calls succeed".to_owned()))
+    mesh::wait_for_call(&fixture.harness, seconds(10))?;
+    fixture.intention("deny")?;
+    fixture.harness.eventually("a deny to reach the old sidecars", seconds(60), || {
+        mesh::wait_for_call(&fixture.harness, seconds(5)).map_or(Ok(()), |()| Err("calls succeed".to_owned()))
     })?;
 
     let crds = repository().join("crds").display().to_string();
-    scene.harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &crds])?;
-    scene.harness.eventually("a status with the fields of the new CRD", seconds(60), || {
-        let status = scene.harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"].take();
+    fixture.harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &crds])?;
+    fixture.harness.eventually("a status with the fields of the new CRD", seconds(60), || {
+        let status = fixture.harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"].take();
         if status["members"][0]["version"].is_string() { Ok(()) } else { Err(status.to_string()) }
     })?;
-    install::uninstall(scene)
+    install::uninstall(fixture)
 }
 
 /// Installs the release's CRD and chart, as the repository's history has them, and creates a datacenter.
@@ -76,9 +76,9 @@ fn install_release(harness: &Harness, binary: &str) -> Outcome {
 }
 
 /// Writes may fail, because server pods of 0.1.0 stop without draining.
-fn upgrade_under_writes(scene: &Scene) -> Outcome {
-    let harness = &scene.harness;
-    let writes = scene.start_writes("upgrade", &["--connect-timeout", "1"])?;
+fn upgrade_under_writes(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    let writes = fixture.start_writes("upgrade", &["--connect-timeout", "1"])?;
     let (chart, image) = (repository().join("charts/lictor").display().to_string(), LictorImage::from_env()?);
     let upgrade = ["helm", "upgrade", RELEASE, &chart, "-n", SYSTEM, "--reuse-values", "--wait", "--set"];
     harness.run(seconds(150), &[&upgrade[..], &[&image.helm_values()?]].concat())?;
@@ -87,8 +87,8 @@ fn upgrade_under_writes(scene: &Scene) -> Outcome {
         let images = harness.kubectl(&["get", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR, "-o", column])?;
         if images.split(' ').eq([image.name.as_str(); 3]) { Ok(()) } else { Err(images) }
     })?;
-    install::wait_for_datacenter(scene)?;
-    let writes = writes.finish(&scene.server_addresses()?)?;
-    harness.say(&format!("summary: upgrade from 0.1.0: writes: {writes}, none lost"));
+    install::wait_for_datacenter(fixture)?;
+    let writes = writes.finish(&fixture.server_addresses()?)?;
+    harness.log(&format!("summary: upgrade from 0.1.0: writes: {writes}, none lost"));
     Ok(())
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::{
-    Scene,
+    Fixture,
     harness::{Outcome, Process},
     manifests::{self, API, APPS, INJECT, OUTSIDE, Workload},
     seconds,
@@ -11,8 +11,8 @@ use crate::{
 
 const WEB_ARGUMENTS: &[&str] = &["web", "8080", "--api", "127.0.0.1:9090"];
 
-pub(crate) fn become_ready(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn become_ready(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     let annotations = &[INJECT, ("lictor.dev/upstreams", "api:9090")];
     let (api, web) =
         (Workload::injected("api", API), Workload { annotations, ..Workload::injected("web", WEB_ARGUMENTS) });
@@ -21,18 +21,18 @@ pub(crate) fn become_ready(scene: &mut Scene) -> Outcome {
     harness.wait_for_rollouts(APPS, &["deployment/api", "deployment/web"])
 }
 
-impl Scene {
+impl Fixture {
     /// Returns the only healthy instance of a service in the catalog.
-    pub(crate) fn healthy_instance(&mut self, service: &str) -> Outcome<Value> {
-        let rows = self.ask(&format!("/v1/health/service/{service}?passing"))?;
-        match rows.as_array().map(Vec::as_slice) {
-            Some([row]) => Ok(row.clone()),
-            _ => Err(format!("not one healthy instance of {service} but {rows}")),
+    pub(crate) fn healthy_instance(&self, service: &str) -> Outcome<Value> {
+        let instances = self.get_json(&format!("/v1/health/service/{service}?passing"))?;
+        match instances.as_array().map(Vec::as_slice) {
+            Some([instance]) => Ok(instance.clone()),
+            _ => Err(format!("not one healthy instance of {service} but {instances}")),
         }
     }
 
     /// Waits until a service's only healthy instance is its running pod.
-    pub(crate) fn wait_for_instance(&mut self, service: &str) -> Outcome {
+    pub(crate) fn wait_for_instance(&self, service: &str) -> Outcome {
         let deadline = std::time::Instant::now() + seconds(30);
         loop {
             let reason = match self.check_instance(service) {
@@ -46,24 +46,28 @@ impl Scene {
         }
     }
 
-    fn check_instance(&mut self, service: &str) -> Outcome {
+    fn check_instance(&self, service: &str) -> Outcome {
         let pod = self.harness.pod(APPS, service)?;
-        let row = self.healthy_instance(service)?;
-        let checks = row["Checks"].as_array().map_or(0, Vec::len);
-        let found = (&row["Node"]["Node"], &row["Service"]["Address"], &row["Service"]["Port"], checks > 0);
+        let instance = self.healthy_instance(service)?;
+        let checks = instance["Checks"].as_array().map_or(0, Vec::len);
+        let actual =
+            (&instance["Node"]["Node"], &instance["Service"]["Address"], &instance["Service"]["Port"], checks > 0);
         let node = format!("{}.{APPS}", pod.name);
-        if *found.0 == node && *found.1 == pod.address && *found.2 == 8080 && found.3 {
+        if *actual.0 == node && *actual.1 == pod.address && *actual.2 == 8080 && actual.3 {
             return Ok(());
         }
-        Err(format!("{service} should be on node {node} at {}:8080 with checks; the catalog has {row}", pod.address))
+        Err(format!(
+            "{service} should be on node {node} at {}:8080 with checks; the catalog has {instance}",
+            pod.address
+        ))
     }
 
     /// Waits until a pod's sidecar resolves a service to these addresses. Its answers may lag behind the servers.
     pub(crate) fn wait_for_dns(&self, process: &Process, service: &str, addresses: &[&str]) -> Outcome {
-        let wanted = if addresses.is_empty() { "NXDOMAIN" } else { "NOERROR" };
-        self.harness.eventually(&format!("{wanted} {addresses:?} from DNS for {service}"), seconds(10), || {
-            let (status, found) = self.dns_in_pod(process, service)?;
-            if status == wanted && found == addresses { Ok(()) } else { Err(format!("{status} {found:?}")) }
+        let expected = if addresses.is_empty() { "NXDOMAIN" } else { "NOERROR" };
+        self.harness.eventually(&format!("{expected} {addresses:?} from DNS for {service}"), seconds(10), || {
+            let (status, actual) = self.dns_in_pod(process, service)?;
+            if status == expected && actual == addresses { Ok(()) } else { Err(format!("{status} {actual:?}")) }
         })
     }
 
@@ -74,33 +78,33 @@ impl Scene {
         let text = self.harness.run_in_pod(process, seconds(10), &query)?;
         let status = text.split("status: ").nth(1).and_then(|rest| rest.split(',').next()).unwrap_or("none");
         let addresses = text.lines().filter(|line| !line.starts_with(';')).filter_map(|line| {
-            let words: Vec<&str> = line.split_whitespace().collect();
-            (words.get(3) == Some(&"A")).then(|| words.last().map(|word| (*word).to_owned())).flatten()
+            let parts: Vec<&str> = line.split_whitespace().collect();
+            (parts.get(3) == Some(&"A")).then(|| parts.last().map(|part| (*part).to_owned())).flatten()
         });
         Ok((status.to_owned(), addresses.collect()))
     }
 }
 
-pub(crate) fn appear_in_the_catalog(scene: &mut Scene) -> Outcome {
+pub(crate) fn appear_in_the_catalog(fixture: &Fixture) -> Outcome {
     for service in ["web", "api"] {
-        scene.wait_for_instance(service)?;
-        let rows = scene.ask(&format!("/v1/catalog/service/{service}-sidecar-proxy"))?;
-        if rows[0]["ServicePort"] != 20000 {
-            return Err(format!("the sidecar of {service} should be in the catalog with port 20000, not {rows}"));
+        fixture.wait_for_instance(service)?;
+        let instances = fixture.get_json(&format!("/v1/catalog/service/{service}-sidecar-proxy"))?;
+        if instances[0]["ServicePort"] != 20000 {
+            return Err(format!("the sidecar of {service} should be in the catalog with port 20000, not {instances}"));
         }
     }
-    let (web, api) = (scene.harness.pod(APPS, "web")?, scene.harness.pod(APPS, "api")?);
-    let process = scene.harness.process(&web)?;
+    let (web, api) = (fixture.harness.pod(APPS, "web")?, fixture.harness.pod(APPS, "api")?);
+    let process = fixture.harness.process(&web)?;
     let url = "http://127.0.0.1:8500/v1/catalog/service/api";
-    let answer = scene.harness.curl_in_pod(&process, &[url])?;
-    if answer.status != 200 || !answer.body.contains(&api.address) {
-        return Err(format!("the sidecar's own HTTP API answered {}: {}", answer.status, answer.body));
+    let response = fixture.harness.curl_in_pod(&process, &[url])?;
+    if response.status != 200 || !response.body.contains(&api.address) {
+        return Err(format!("the sidecar's own HTTP API returned {}: {}", response.status, response.body));
     }
-    scene.wait_for_dns(&process, "api", &[&api.address])
+    fixture.wait_for_dns(&process, "api", &[&api.address])
 }
 
 /// A manifest written for Consul on Kubernetes.
-pub(crate) fn consul_annotations_work(scene: &mut Scene) -> Outcome {
+pub(crate) fn consul_annotations_work(fixture: &Fixture) -> Outcome {
     let annotations = &[
         ("consul.hashicorp.com/connect-inject", "true"),
         ("consul.hashicorp.com/connect-service", "legacy"),
@@ -108,15 +112,15 @@ pub(crate) fn consul_annotations_work(scene: &mut Scene) -> Outcome {
         ("consul.hashicorp.com/connect-service-upstreams", "api:9090"),
     ];
     let workload = Workload { annotations, with_port: false, ..Workload::injected("legacy", WEB_ARGUMENTS) };
-    scene.harness.apply(&manifests::list([workload.account(), workload.pod()]))?;
-    scene.harness.kubectl(&["wait", "-n", APPS, "--for=condition=Ready", "pod/legacy", "--timeout=25s"])?;
-    scene.wait_for_instance("legacy")?;
-    scene.harness.kubectl(&["delete", "pod", "legacy", "-n", APPS, "--wait=false"]).map(drop)
+    fixture.harness.apply(&manifests::list([workload.account(), workload.pod()]))?;
+    fixture.harness.kubectl(&["wait", "-n", APPS, "--for=condition=Ready", "pod/legacy", "--timeout=25s"])?;
+    fixture.wait_for_instance("legacy")?;
+    fixture.harness.kubectl(&["delete", "pod", "legacy", "-n", APPS, "--wait=false"]).map(drop)
 }
 
 /// The webhook rejects invalid injection requests with an error that names the fix.
-pub(crate) fn invalid_pods_are_rejected(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn invalid_pods_are_rejected(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     harness.apply(&manifests::namespace(OUTSIDE))?;
     harness.apply(&manifests::service_account(OUTSIDE, "api"))?;
     harness.apply(&manifests::service_account(OUTSIDE, "web"))?;
@@ -138,16 +142,16 @@ pub(crate) fn invalid_pods_are_rejected(scene: &mut Scene) -> Outcome {
             &["default", "serviceAccountName"],
         ),
     ];
-    for (what, workload, words) in cases {
+    for (what, workload, parts) in cases {
         let file = harness.write("manifest.yaml", &workload.pod().to_string())?;
-        let said = harness.try_run(seconds(20), &["kubectl", "create", "-f", &file])?;
-        if said.success {
+        let output = harness.try_run(seconds(20), &["kubectl", "create", "-f", &file])?;
+        if output.success {
             return Err(format!("a pod with {what} was admitted"));
         }
-        if let Some(word) = words.iter().find(|word| !said.err.contains(**word)) {
-            return Err(format!("a pod with {what} was rejected, but the error lacks {word:?}: {}", said.err));
+        if let Some(part) = parts.iter().find(|part| !output.err.contains(**part)) {
+            return Err(format!("a pod with {what} was rejected, but the error lacks {part:?}: {}", output.err));
         }
-        harness.say(&format!("{what}: {}", said.err.trim()));
+        harness.log(&format!("{what}: {}", output.err.trim()));
     }
     // The webhook ignores pods that do not request injection.
     let file = harness

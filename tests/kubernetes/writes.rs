@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, fmt, fs};
 
 use crate::{
-    harness::{Answer, Background, CONTROL_PLANE_NODE, Harness, Outcome, parse},
+    harness::{Background, CONTROL_PLANE_NODE, Harness, Outcome, Response, parse},
     seconds,
 };
 
@@ -49,10 +49,10 @@ impl<'a> Load<'a> {
 
     /// Waits for further successes, and returns all results so far.
     pub(crate) fn wait_for_more(&self) -> Outcome<Results> {
-        let wanted = self.results()?.succeeded.len() + REQUESTS_MIN;
-        self.harness.eventually(&format!("{wanted} successes in {}", self.log), seconds(120), || {
+        let expected = self.results()?.succeeded.len() + REQUESTS_MIN;
+        self.harness.eventually(&format!("{expected} successes in {}", self.log), seconds(120), || {
             let results = self.results()?;
-            if results.succeeded.len() >= wanted {
+            if results.succeeded.len() >= expected {
                 return Ok(results);
             }
             Err(format!("{results}; the last failure is {:?}", results.failed.last()))
@@ -127,8 +127,8 @@ impl<'a> Writes<'a> {
         let url = format!("{}/v1/kv/{}?keys&{consistency}", self.url, self.prefix);
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
         match self.load.harness.curl(&[&flags[..], more, &[&url]].concat())? {
-            Answer { status: 200, body } => serde_json::from_value(parse(&body)?).map_err(|error| error.to_string()),
-            Answer { status, body } => Err(format!("GET {url}: status {status}: {body}")),
+            Response { status: 200, body } => serde_json::from_value(parse(&body)?).map_err(|error| error.to_string()),
+            Response { status, body } => Err(format!("GET {url}: status {status}: {body}")),
         }
     }
 }

@@ -56,8 +56,8 @@ pub(crate) fn run_in_background(commands: Vec<Command>) {
 
 /// Formats a command line for the log.
 pub(crate) fn display(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
+    let argv = std::iter::once(command.get_program()).chain(command.get_args());
+    argv.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
 
 /// Looks up an executable in `PATH`.

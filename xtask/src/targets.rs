@@ -62,8 +62,8 @@ mod tests {
 
     #[test]
     fn crate_tests_belong_to_the_unit_level() {
-        let found = flags(&[("a", "integration"), ("b", "integration"), ("b", "pool"), (SYSTEM_PACKAGE, "cluster")]);
-        assert_eq!(found.unwrap(), ["--lib", "--bins", "--test=integration", "--test=pool"]);
+        let unit = flags(&[("a", "integration"), ("b", "integration"), ("b", "pool"), (SYSTEM_PACKAGE, "cluster")]);
+        assert_eq!(unit.unwrap(), ["--lib", "--bins", "--test=integration", "--test=pool"]);
     }
 
     #[test]

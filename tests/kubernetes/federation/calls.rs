@@ -4,14 +4,14 @@ use serde_json::json;
 
 use super::{LOCAL_API, REMOTE_API, Site, expect, sites, wait_for_remote_writes};
 use crate::{
-    Scene,
+    Fixture,
     harness::{DOMAIN, Outcome},
     manifests, seconds,
 };
 
-pub(crate) fn calls_cross_datacenters(scene: &mut Scene) -> Outcome {
-    let both @ [primary, secondary] = sites(scene);
-    let harness = &scene.harness;
+pub(crate) fn calls_cross_datacenters(fixture: &Fixture) -> Outcome {
+    let both @ [primary, secondary] = sites(fixture);
+    let harness = &fixture.harness;
     secondary.wait_for_call(REMOTE_API, primary)?;
     primary.wait_for_call(REMOTE_API, secondary)?;
     // One resource in the primary governs both datacenters.
@@ -31,8 +31,8 @@ pub(crate) fn calls_cross_datacenters(scene: &mut Scene) -> Outcome {
     for (site, other) in [(primary, secondary), (secondary, primary)] {
         expect("the other's write", &site.request("GET", "/v1/kv/from?raw", "")?, json!(other.name))?;
         let (dns, name) = (dns_server(site)?, format!("api.service.{}.consul", other.name));
-        let found = harness.run(seconds(15), &["dig", &dns, "+short", &name])?;
-        expect(&name, &json!(found.trim()), json!(harness.pod(other.apps, "api")?.address))?;
+        let actual = harness.run(seconds(15), &["dig", &dns, "+short", &name])?;
+        expect(&name, &json!(actual.trim()), json!(harness.pod(other.apps, "api")?.address))?;
     }
 
     // OpenSSL must not trip over the longer chain that a secondary presents.
@@ -50,21 +50,21 @@ pub(crate) fn calls_cross_datacenters(scene: &mut Scene) -> Outcome {
     harness.kubectl(&["delete", "servicedefaults/cart", "-n", secondary.apps]).map(drop)
 }
 
-pub(crate) fn resolver_fails_over(scene: &mut Scene) -> Outcome {
-    let [primary, secondary] = sites(scene);
+pub(crate) fn resolver_fails_over(fixture: &Fixture) -> Outcome {
+    let [primary, secondary] = sites(fixture);
     let failover = json!({"failover": {"*": {"datacenters": ["dc2"]}}});
-    scene.harness.apply(&manifests::config("ServiceResolver", primary.apps, "api", failover))?;
+    fixture.harness.apply(&manifests::config("ServiceResolver", primary.apps, "api", failover))?;
     primary.wait_for_call(LOCAL_API, primary)?;
     primary.scale_api(0)?;
     primary.wait_for_call(LOCAL_API, secondary)?;
     primary.scale_api(1)?;
     primary.wait_for_call(LOCAL_API, primary)?;
-    scene.harness.kubectl(&["delete", "serviceresolver/api", "-n", primary.apps]).map(drop)
+    fixture.harness.kubectl(&["delete", "serviceresolver/api", "-n", primary.apps]).map(drop)
 }
 
 /// With the primary down, the secondary's server restarts, and a new pod logs in, registers and gets a certificate.
-pub(crate) fn secondary_outlives_the_primary(scene: &mut Scene) -> Outcome {
-    let both @ [primary, secondary] = sites(scene);
+pub(crate) fn secondary_outlives_the_primary(fixture: &Fixture) -> Outcome {
+    let both @ [primary, secondary] = sites(fixture);
     primary.edit(json!({"hibernate": true}))?;
     primary.wait(&[("Hibernated", "Asked")])?;
     let status = secondary.wait(&[("Federated", "Unreachable"), ("Reconciling", "Settled")])?;
@@ -72,11 +72,11 @@ pub(crate) fn secondary_outlives_the_primary(scene: &mut Scene) -> Outcome {
     secondary.wait_for_call(LOCAL_API, secondary)?;
 
     secondary.restart_server()?;
-    scene.harness.kubectl(&["delete", "pod", "-n", secondary.apps, "-l", "app=api", "--wait=false"])?;
+    fixture.harness.kubectl(&["delete", "pod", "-n", secondary.apps, "-l", "app=api", "--wait=false"])?;
     secondary.wait_for_call(LOCAL_API, secondary)?;
     secondary.request("PUT", "/v1/kv/alone", "1")?;
-    let found = scene.harness.run(seconds(15), &["dig", &dns_server(secondary)?, "+short", "web.service.consul"])?;
-    expect("web.service.consul", &json!(found.trim()), json!(scene.harness.pod(secondary.apps, "web")?.address))?;
+    let actual = fixture.harness.run(seconds(15), &["dig", &dns_server(secondary)?, "+short", "web.service.consul"])?;
+    expect("web.service.consul", &json!(actual.trim()), json!(fixture.harness.pod(secondary.apps, "web")?.address))?;
 
     // Both servers now have new addresses.
     primary.edit(json!({"hibernate": false}))?;
@@ -85,7 +85,7 @@ pub(crate) fn secondary_outlives_the_primary(scene: &mut Scene) -> Outcome {
     primary.wait_for_call(REMOTE_API, secondary)
 }
 
-/// The argument that makes `dig` ask the datacenter's DNS Service.
+/// The argument that makes `dig` query the datacenter's DNS Service.
 fn dns_server(site: Site<'_>) -> Outcome<String> {
     site.kubectl(&["get", "cdc", site.name, "-o", "jsonpath={.status.dnsAddress}"]).map(|address| format!("@{address}"))
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{LEGACY, Site, expect, sites};
 use crate::{
-    Scene,
+    Fixture,
     harness::{Background, CONTROL_PLANE_NODE, Harness, Outcome, tail},
     images, manifests, seconds,
 };
@@ -21,10 +21,10 @@ struct Daemon<'a> {
     process: Background,
 }
 
-pub(crate) fn machine_joins(scene: &mut Scene) -> Outcome {
-    let [primary, site] = sites(scene);
+pub(crate) fn machine_joins(fixture: &Fixture) -> Outcome {
+    let [primary, site] = sites(fixture);
     let (harness, lictor, sample) =
-        (&scene.harness, images::binary("LICTOR_BINARY")?, images::binary("SAMPLE_BINARY")?);
+        (&fixture.harness, images::binary("LICTOR_BINARY")?, images::binary("SAMPLE_BINARY")?);
     site.edit(json!({"servers": {"allowedCIDRs": [format!("{MACHINE}/32")]}}))?;
     // Only an admin namespace may write for a service outside Kubernetes.
     harness.apply(&manifests::allow(primary.namespace, "legacy", &["web"]))?;

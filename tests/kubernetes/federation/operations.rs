@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use super::{REMOTE_API, Site, expect, sites, wait_for_remote_writes};
-use crate::{Scene, harness::Outcome, seconds};
+use crate::{Fixture, harness::Outcome, seconds};
 
 /// The primary rotates both keys. The gossip key waits for a secondary that is down.
-pub(crate) fn keys_rotate_everywhere(scene: &mut Scene) -> Outcome {
-    let both @ [primary, secondary] = sites(scene);
+pub(crate) fn keys_rotate_everywhere(fixture: &Fixture) -> Outcome {
+    let both @ [primary, secondary] = sites(fixture);
     let (old_keys, resource) = (gossip_keys(secondary)?, primary.get("cdc/dc1")?);
     let next = |field: &str| json!({"rotation": resource["spec"][field]["rotation"].as_i64().unwrap_or_default() + 1});
     secondary.edit(json!({"hibernate": true}))?;
@@ -15,7 +15,7 @@ pub(crate) fn keys_rotate_everywhere(scene: &mut Scene) -> Outcome {
     primary.edit(json!({"tls": next("tls"), "gossip": next("gossip")}))?;
     primary.wait(&[("TLSReady", "DropOld"), ("GossipConverged", "Rotating")])?;
     expect("the keys while dc2 is down", &gossip_keys(primary)?, old_keys.clone())?;
-    scene.harness.kubectl(&["rollout", "restart", "deployment", "-n", primary.apps])?;
+    fixture.harness.kubectl(&["rollout", "restart", "deployment", "-n", primary.apps])?;
 
     secondary.edit(json!({"hibernate": false}))?;
     let status = primary.wait(&[("TLSReady", "Stable"), ("GossipConverged", "Stable")])?;
@@ -30,8 +30,8 @@ pub(crate) fn keys_rotate_everywhere(scene: &mut Scene) -> Outcome {
 }
 
 /// The cluster has no load balancer controller. kube-proxy routes an address that the test writes into the status.
-pub(crate) fn servers_advertise_load_balancers(scene: &mut Scene) -> Outcome {
-    let both @ [primary, secondary] = sites(scene);
+pub(crate) fn servers_advertise_load_balancers(fixture: &Fixture) -> Outcome {
+    let both @ [primary, secondary] = sites(fixture);
     let addresses = [(primary, "10.240.0.201"), (secondary, "10.240.0.202")];
     for (site, address) in addresses {
         site.edit(json!({"federation": {"advertise": "LoadBalancer"}}))?;
@@ -40,16 +40,16 @@ pub(crate) fn servers_advertise_load_balancers(scene: &mut Scene) -> Outcome {
         let service = format!("service/{}-wan-0", site.name);
         site.kubectl(&["patch", &service, "--subresource=status", "--type=merge", "-p", &status])?;
     }
-    let wanted = json!(addresses.map(|(site, address)| json!([format!("{0}-server-0.{0}", site.name), address, 1])));
+    let expected = json!(addresses.map(|(site, address)| json!([format!("{0}-server-0.{0}", site.name), address, 1])));
     for site in both {
-        scene.harness.eventually(
+        fixture.harness.eventually(
             &format!("the load balancers in the WAN pool of {}", site.name),
             seconds(240),
             || {
                 let members = site.request("GET", "/v1/agent/members?wan=1", "")?;
-                let rows =
+                let entries =
                     members.as_array().into_iter().flatten().map(|it| json!([it["Name"], it["Addr"], it["Status"]]));
-                expect("the members", &rows.collect(), wanted.clone())
+                expect("the members", &entries.collect(), expected.clone())
             },
         )?;
     }

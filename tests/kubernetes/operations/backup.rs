@@ -13,7 +13,7 @@ use super::{
     traffic::without_failures,
 };
 use crate::{
-    Scene,
+    Fixture,
     harness::{Outcome, tail},
     images,
     manifests::{self, SYSTEM},
@@ -22,11 +22,11 @@ use crate::{
 };
 
 /// The Secrets that the how-to says to keep.
-const KEPT_SECRETS: [&str; 3] = ["ops-seal-key", "ops-server-ca", "ops-bootstrap-token"];
+const SAVED_SECRETS: [&str; 3] = ["ops-seal-key", "ops-server-ca", "ops-bootstrap-token"];
 
 /// A backup to a volume and its restore in place, a schedule with retention, and the failures that change nothing.
-pub(crate) fn back_up(scene: &mut Scene) -> Outcome {
-    let datacenter = Datacenter(&scene.harness);
+pub(crate) fn back_up(fixture: &Fixture) -> Outcome {
+    let datacenter = Datacenter(&fixture.harness);
     datacenter.kubectl(&["delete", "consulbackupschedules,consulrestores,consulbackups", "--all"])?;
     let mut s3 = S3::start(datacenter.0)?;
     s3.create_secret(datacenter)?;
@@ -63,8 +63,8 @@ pub(crate) fn back_up(scene: &mut Scene) -> Outcome {
 }
 
 /// Backs up to S3 under writes, deletes the namespace, and restores into a new datacenter, which the running pods join.
-pub(crate) fn survive_loss_of_namespace(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn survive_loss_of_namespace(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let s3 = S3::start(harness)?;
     s3.create_secret(datacenter)?;
     let token = datacenter.request("PUT", "/v1/acl/token", r#"{"ServiceIdentities": [{"ServiceName": "db"}]}"#)?;
@@ -75,7 +75,7 @@ pub(crate) fn survive_loss_of_namespace(scene: &mut Scene) -> Outcome {
         key = wait_for_end(datacenter, "consulbackup/last", "Completed")?["key"].take();
         Ok(())
     })?;
-    let secrets = KEPT_SECRETS.map(|name| datacenter.get(&format!("secret/{name}")));
+    let secrets = SAVED_SECRETS.map(|name| datacenter.get(&format!("secret/{name}")));
     let mut spec = datacenter.get(RESOURCE)?["spec"].take();
     let containers = containers(datacenter)?;
     let web = format!("http://{}:8080/api#[1-99999]", harness.pod(WORKLOADS, "web")?.address);
@@ -86,7 +86,7 @@ pub(crate) fn survive_loss_of_namespace(scene: &mut Scene) -> Outcome {
     // The RoleBindings went with the namespace.
     confine(harness, &format!("{{{SYSTEM},{NAME}}}"))?;
     s3.create_secret(datacenter)?;
-    for (name, secret) in ["old-seal-key", KEPT_SECRETS[1], KEPT_SECRETS[2]].into_iter().zip(secrets) {
+    for (name, secret) in ["old-seal-key", SAVED_SECRETS[1], SAVED_SECRETS[2]].into_iter().zip(secrets) {
         let metadata = json!({"name": name, "namespace": NAME});
         harness.apply(&json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": secret?["data"]}))?;
     }
@@ -113,7 +113,7 @@ pub(crate) fn survive_loss_of_namespace(scene: &mut Scene) -> Outcome {
     set_intention(datacenter, "allow")?;
     wait_for_call(harness, true)?;
     expect("the workloads' containers", &self::containers(datacenter)?, containers)?;
-    harness.say(&format!("summary: restore: {} keys restored; mesh calls throughout: {calls}", keys.len()));
+    harness.log(&format!("summary: restore: {} keys restored; mesh calls throughout: {calls}", keys.len()));
 
     // A new pod logs in, and the old caller finds it.
     replace_api(datacenter)?;
@@ -221,15 +221,15 @@ fn wait_for_end(datacenter: Datacenter<'_>, object: &str, reason: &str) -> Outco
         if status["phase"] == "Completed" || status["phase"] == "Failed" { Ok(status) } else { Err(status.to_string()) }
     })?;
     let ready = &status["conditions"][0];
-    datacenter.0.say(&format!("{object}: {}: {}", ready["reason"], ready["message"]));
+    datacenter.0.log(&format!("{object}: {}: {}", ready["reason"], ready["message"]));
     expect(&format!("the reason of {object}"), &ready["reason"], json!(reason))?;
     Ok(status)
 }
 
-fn expect_value(datacenter: Datacenter<'_>, wanted: &str) -> Outcome {
+fn expect_value(datacenter: Datacenter<'_>, expected: &str) -> Outcome {
     let (url, header) = datacenter.api()?;
     let value = datacenter.0.curl(&["-H", &header, &format!("{url}/v1/kv/backup/value?raw&consistent")])?.body;
-    expect("backup/value", &json!(value), json!(wanted))
+    expect("backup/value", &json!(value), json!(expected))
 }
 
 fn expect_error(outcome: Outcome, message: &str) -> Outcome {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Datacenter, NAME, expect};
 use crate::{
-    Scene,
+    Fixture,
     harness::{Harness, Outcome, Pod, parse},
     install::OPERATOR_SELECTOR,
     manifests::SYSTEM,
@@ -17,8 +17,8 @@ use crate::{
 const MEMORY_MAX_BYTES: u64 = 30_000_000;
 
 /// By the audit log, reconciles of a settled datacenter write nothing in its namespace.
-pub(crate) fn writes_nothing_and_stays_small(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn writes_nothing_and_stays_small(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     Datacenter(harness).settle()?;
     // The reconcile that settled it may still be publishing Events.
     reconciles(harness, 1)?;
@@ -37,7 +37,7 @@ pub(crate) fn writes_nothing_and_stays_small(scene: &mut Scene) -> Outcome {
         let process = harness.process(&pod)?;
         let status = harness.run_on(&process.node, seconds(10), &["cat", &format!("/proc/{}/status", process.pid)])?;
         let (private, resident) = (kibibytes(&status, "RssAnon:")?, kibibytes(&status, "VmRSS:")?);
-        harness.say(&format!("summary: idle {}: RssAnon {private} KiB, RSS {resident} KiB", pod.name));
+        harness.log(&format!("summary: idle {}: RssAnon {private} KiB, RSS {resident} KiB", pod.name));
         if private * 1024 > MEMORY_MAX_BYTES {
             return Err(format!("{} has {private} KiB of private memory; the limit is 30 MB", pod.name));
         }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Datacenter, NAME, WORKLOADS, expect};
 use crate::{
-    Scene,
+    Fixture,
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, parse, repository},
     manifests::{self, INJECT, SYSTEM, Workload},
     seconds,
@@ -15,8 +15,8 @@ use crate::{
 const OPERATOR: &str = "system:serviceaccount:lictor-system:lictor-operator";
 
 /// Every CEL rule of the servers, TLS, gossip and DNS accepts what it should and names what it rejects.
-pub(crate) fn cel_rules_hold(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn cel_rules_hold(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     harness.apply(&resource("default", "rules", json!({"paused": true})))?;
     let kubectl = |arguments: &[&str]| harness.kubectl(&[&["-n", "default"], arguments].concat());
     for (spec, message) in [
@@ -51,16 +51,16 @@ pub(crate) fn cel_rules_hold(scene: &mut Scene) -> Outcome {
     kubectl(&["delete", "cdc/rules"]).map(drop)
 }
 
-pub(crate) fn helm_test_passes(scene: &mut Scene) -> Outcome {
-    let log = scene.harness.run(seconds(60), &["helm", "test", "lictor", "-n", SYSTEM, "--logs"])?;
-    scene.harness.kubectl(&["delete", "pod", "lictor-self-test", "-n", SYSTEM])?;
+pub(crate) fn helm_test_passes(fixture: &Fixture) -> Outcome {
+    let log = fixture.harness.run(seconds(60), &["helm", "test", "lictor", "-n", SYSTEM, "--logs"])?;
+    fixture.harness.kubectl(&["delete", "pod", "lictor-self-test", "-n", SYSTEM])?;
     let is_complete = log.contains("responds with a trusted certificate") && log.contains("is Ready");
     if is_complete { Ok(()) } else { Err(format!("helm test did not check the webhook and a datacenter: {log}")) }
 }
 
 /// Confines the operator, and creates a datacenter that uses the optional fields, with two workloads.
-pub(crate) fn start(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn start(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     harness.apply(&manifests::list([manifests::namespace(NAME), manifests::namespace(WORKLOADS)]))?;
     confine(harness, &format!("{{{SYSTEM},{NAME}}}"))?;
     // The default only prefers to spread, and the node faults need one server per node.
@@ -96,9 +96,9 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
     expect("the count of pods with the template's label", &json!(labelled.lines().count()), json!(3))?;
     let alias = datacenter.kubectl(&["get", "service/consul-ui", "-o", "jsonpath={.spec.clusterIP}"])?;
     for (path, status, text) in [("/ui/", 200, "<html"), ("/v1/catalog/services", 200, "api"), ("/v1/kv/a", 403, "")] {
-        let answer = harness.curl(&[&format!("http://{alias}{path}")])?;
-        if answer.status != status || !answer.body.contains(text) {
-            return Err(format!("GET {path} without a token: status {}: {}", answer.status, answer.body));
+        let response = harness.curl(&[&format!("http://{alias}{path}")])?;
+        if response.status != status || !response.body.contains(text) {
+            return Err(format!("GET {path} without a token: status {}: {}", response.status, response.body));
         }
     }
     // Without anonymous reads, only the DNS token can resolve the name.
@@ -110,8 +110,8 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
         (format!("@{}", status["dnsAddress"].as_str().unwrap_or_default()), harness.pod(WORKLOADS, "api")?);
     for transport in ["+notcp", "+tcp"] {
         harness.eventually("the address of api from DNS", seconds(20), || {
-            let found = harness.run(seconds(10), &["dig", &server, "+short", transport, "api.service.consul"])?;
-            expect("api.service.consul", &json!(found.trim()), json!(pod.address))
+            let actual = harness.run(seconds(10), &["dig", &server, "+short", transport, "api.service.consul"])?;
+            expect("api.service.consul", &json!(actual.trim()), json!(pod.address))
         })?;
     }
     Ok(())
@@ -119,8 +119,8 @@ pub(crate) fn start(scene: &mut Scene) -> Outcome {
 
 /// By the audit log, the operator was denied nothing, and the phases before this one used every permission that it has
 /// in the namespace of a datacenter.
-pub(crate) fn rbac_is_minimal(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn rbac_is_minimal(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     datacenter.edit(json!({"expose": {"aliases": null}}))?;
     datacenter.settle()?;
     for (verb, resource) in [("get", "secrets"), ("create", "statefulsets"), ("patch", "pods")] {
@@ -158,12 +158,12 @@ pub(crate) fn rbac_is_minimal(scene: &mut Scene) -> Outcome {
             }
         }
     }
-    harness.say(&format!("summary: the operator has {} permissions in a datacenter's namespace", granted.len()));
+    harness.log(&format!("summary: the operator has {} permissions in a datacenter's namespace", granted.len()));
     expect("the list of unused permissions", &json!(granted.difference(&used).collect::<Vec<_>>()), json!([]))
 }
 
-pub(crate) fn stop(scene: &mut Scene) -> Outcome {
-    let harness = &scene.harness;
+pub(crate) fn stop(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
     harness.kubectl(&["delete", "deployments", "--all", "-n", WORKLOADS])?;
     Datacenter(harness).kubectl(&["delete", super::RESOURCE])?;
     harness.eventually("the servers, volumes and keys to be gone", seconds(60), || {
@@ -192,8 +192,12 @@ pub(super) fn set_intention(datacenter: Datacenter<'_>, action: &str) -> Outcome
 /// Waits until `web` reaches `api`, or until it responds that it cannot.
 pub(super) fn wait_for_call(harness: &Harness, succeeds: bool) -> Outcome {
     harness.eventually(&format!("a call from web to api to succeed: {succeeds}"), seconds(60), || {
-        let answer = harness.curl(&[&format!("http://{}:8080/api", harness.pod(WORKLOADS, "web")?.address)])?;
-        if (answer.status == 200) == succeeds { Ok(()) } else { Err(format!("{}: {}", answer.status, answer.body)) }
+        let response = harness.curl(&[&format!("http://{}:8080/api", harness.pod(WORKLOADS, "web")?.address)])?;
+        if (response.status == 200) == succeeds {
+            Ok(())
+        } else {
+            Err(format!("{}: {}", response.status, response.body))
+        }
     })
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Datacenter, NAME, WORKLOADS, expect, install::wait_for_call, prometheus::Prometheus};
 use crate::{
-    Scene,
+    Fixture,
     harness::{Harness, Outcome, parse},
     manifests, seconds,
 };
@@ -17,8 +17,8 @@ const KINDS: [&str; 3] = ["ServiceMonitor", "PodMonitor", "PrometheusRule"];
 const OBJECTS: [&str; 6] =
     ["ops-metrics-token", "ops-dashboard", "ops-servers", "ops-sidecars", "ops-operator", "ops-alerts"];
 
-pub(crate) fn monitor(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn monitor(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     datacenter.edit(json!({"monitoring": {"enabled": true}}))?;
     datacenter.wait(&[("MonitoringReady", "CrdsMissing")])?;
     let fixtures = harness.write("monitoring.json", &manifests::list(fixtures()).to_string())?;
@@ -82,7 +82,7 @@ fn every_query_finds_data(datacenter: Datacenter<'_>, prometheus: &Prometheus<'_
     for query in &panels {
         prometheus.wait_for(&query.replace("$__rate_interval", "5m").replace("$namespace", ".*"))?;
     }
-    harness.say(&format!("summary: Prometheus has all {} metrics, and data for {} panels", names.len(), panels.len()));
+    harness.log(&format!("summary: Prometheus has all {} metrics, and data for {} panels", names.len(), panels.len()));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use super::{
     traffic::{without_failures, without_loss},
 };
 use crate::{
-    Scene,
+    Fixture,
     harness::{CONTROL_PLANE_NODE, Harness, Outcome, Pod},
     manifests::Workload,
     seconds,
@@ -16,9 +16,9 @@ use crate::{
 
 /// The node also runs an instance of `api`. Its server waits for it, because the volume is local, and no second server
 /// can be evicted meanwhile.
-pub(crate) fn drain(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
-    let Some(leader) = lead_from_a_worker_node(datacenter, "drain")? else { return Ok(()) };
+pub(crate) fn drain(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
+    let Some(leader) = move_leader_to_a_worker_node(datacenter, "drain")? else { return Ok(()) };
     harness.apply(&deployment_on(&Workload { name: "api-drained", ..api() }, &leader.node))?;
     let web = format!("http://{}:8080/api", harness.pod(WORKLOADS, "web")?.address);
     harness.eventually("a call to reach the instance on that node", seconds(90), || {
@@ -41,12 +41,12 @@ pub(crate) fn drain(scene: &mut Scene) -> Outcome {
     harness.kubectl(&["delete", "deployment/api-drained", "-n", WORKLOADS, "--cascade=foreground"]).map(drop)
 }
 
-pub(crate) fn partition(scene: &mut Scene) -> Outcome {
-    lose_node(Datacenter(&scene.harness), "partition", Harness::partition, Harness::heal)
+pub(crate) fn partition(fixture: &Fixture) -> Outcome {
+    lose_node(Datacenter(&fixture.harness), "partition", Harness::partition, Harness::heal)
 }
 
-pub(crate) fn power_cut(scene: &mut Scene) -> Outcome {
-    lose_node(Datacenter(&scene.harness), "power-cut", Harness::power_off, Harness::power_on)
+pub(crate) fn power_cut(fixture: &Fixture) -> Outcome {
+    lose_node(Datacenter(&fixture.harness), "power-cut", Harness::power_off, Harness::power_on)
 }
 
 type NodeAction = fn(&Harness, &str) -> Outcome;
@@ -54,7 +54,7 @@ type NodeAction = fn(&Harness, &str) -> Outcome;
 /// Unlike in the phase `node-loss`, the node stays away until Kubernetes has evicted the server.
 fn lose_node(datacenter: Datacenter<'_>, name: &str, fail: NodeAction, repair: NodeAction) -> Outcome {
     let harness = datacenter.0;
-    let Some(leader) = lead_from_a_worker_node(datacenter, name)? else { return Ok(()) };
+    let Some(leader) = move_leader_to_a_worker_node(datacenter, name)? else { return Ok(()) };
     let pod = format!("pod/{}", leader.name);
     without_loss(datacenter, name, |writes| {
         fail(harness, &leader.node)?;
@@ -73,9 +73,9 @@ fn lose_node(datacenter: Datacenter<'_>, name: &str, fail: NodeAction, repair: N
 }
 
 /// Moves leadership to a server that is alone on a node that can fail, and returns it. `None` on a small cluster.
-fn lead_from_a_worker_node(datacenter: Datacenter<'_>, phase: &str) -> Outcome<Option<Pod>> {
+fn move_leader_to_a_worker_node(datacenter: Datacenter<'_>, phase: &str) -> Outcome<Option<Pod>> {
     if datacenter.0.nodes() < 3 {
-        datacenter.0.say(&format!("summary: {phase} skipped: it needs LICTOR_KUBE_NODES=3"));
+        datacenter.0.log(&format!("summary: {phase} skipped: it needs LICTOR_KUBE_NODES=3"));
         return Ok(None);
     }
     let servers = datacenter.servers()?;

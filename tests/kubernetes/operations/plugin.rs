@@ -9,8 +9,8 @@ use super::{
     install::{api, set_intention, wait_for_call},
 };
 use crate::{
-    Scene,
-    harness::{Answer, CONTROL_PLANE_NODE, CommandOutput, Harness, Outcome, parse},
+    Fixture,
+    harness::{CONTROL_PLANE_NODE, CommandOutput, Harness, Outcome, Response, parse},
     images,
     manifests::{self, INJECT, Workload},
     seconds,
@@ -22,8 +22,8 @@ const QUICK: Duration = seconds(60);
 const WITH_PATH: &str = r#"PATH="$0:$PATH" exec "$@""#;
 
 /// The verbs that read, and those that change only the plugin's own test objects.
-pub(crate) fn plugin_inspects(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn plugin_inspects(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let leader = datacenter.settle()?["leader"].take();
     let status = parse(&check(harness, "status -n ops -o json", 0, "")?)?;
     expect("the leader in the status", &status["datacenters"][0]["status"]["leader"], leader)?;
@@ -45,8 +45,8 @@ pub(crate) fn plugin_inspects(scene: &mut Scene) -> Outcome {
 }
 
 /// The verbs that start an operation and follow it.
-pub(crate) fn plugin_operates(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn plugin_operates(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let follow = |line: &str, text: &str| check_within(harness, seconds(400), line, 0, text);
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     harness.apply(&manifests::object("v1", "PersistentVolumeClaim", NAME, "plugin", claim))?;
@@ -104,8 +104,8 @@ fn ui_is_forwarded(harness: &Harness) -> Outcome {
         ["sh", "-c", WITH_PATH, &directory, "kubectl", "lictor", "ui", "-n", NAME, "--no-browser", "--port=18500"];
     let _ui = harness.start(CONTROL_PLANE_NODE, seconds(30), &command)?;
     harness.eventually("the UI", seconds(25), || match harness.curl(&["http://127.0.0.1:18500/ui/"])? {
-        Answer { status: 200, body } if body.contains("<html") => Ok(()),
-        Answer { status, body } => Err(format!("status {status}: {body}")),
+        Response { status: 200, body } if body.contains("<html") => Ok(()),
+        Response { status, body } => Err(format!("status {status}: {body}")),
     })?;
     let status = harness.curl(&["http://127.0.0.1:18500/v1/kv/plugin/key"])?.status;
     expect("the status of a request without a token through the port-forward", &json!(status), json!(403))
@@ -145,8 +145,8 @@ fn stub_domain_resolves(datacenter: Datacenter<'_>) -> Outcome {
     let _coredns = harness.start(CONTROL_PLANE_NODE, seconds(30), &["coredns", "-conf", &file])?;
     let address = harness.pod(WORKLOADS, "api")?.address;
     harness.eventually("the address of api from CoreDNS", seconds(25), || {
-        let found = harness.run(seconds(10), &["dig", "@127.0.0.1", "-p", "15353", "+short", "api.service.consul"])?;
-        expect("api.service.consul", &json!(found.trim()), json!(address))
+        let actual = harness.run(seconds(10), &["dig", "@127.0.0.1", "-p", "15353", "+short", "api.service.consul"])?;
+        expect("api.service.consul", &json!(actual.trim()), json!(address))
     })?;
     check(harness, "dns uninstall --yes", 0, "")?;
     expect("the Corefile after the removal", &json!(corefile()?), json!(COREFILE))?;
@@ -236,13 +236,13 @@ fn doctor_finds_what_is_broken(harness: &Harness) -> Outcome {
     let router = json!({"routes": [{"destination": {"service": "web"}}]});
     harness.apply(&manifests::config("ServiceRouter", WORKLOADS, "api", router))?;
     set_port(444)?;
-    let found = harness.eventually("doctor to report both faults", seconds(120), || {
+    let actual = harness.eventually("doctor to report both faults", seconds(120), || {
         let report = check(harness, "doctor -n ops", 1, "FAIL  webhook")?;
         if report.contains("ServiceRouter ops-apps/api is not synced") { Ok(()) } else { Err(report) }
     });
     set_port(443)?;
     harness.kubectl(&["delete", "servicerouter/api", "-n", WORKLOADS])?;
-    found
+    actual
 }
 
 /// Applies the manifest of the step at which the call must stop.
@@ -259,12 +259,12 @@ fn check(harness: &Harness, line: &str, code: u8, text: &str) -> Outcome<String>
 
 /// Runs a command line, which must exit with `code` and print `text`. Returns stdout.
 fn check_within(harness: &Harness, limit: Duration, line: &str, code: u8, text: &str) -> Outcome<String> {
-    let (found, CommandOutput { out, err, .. }) = run(harness, limit, &Vec::from_iter(line.split(' ')))?;
-    if found == code && (out.contains(text) || err.contains(text)) {
+    let (actual, CommandOutput { out, err, .. }) = run(harness, limit, &Vec::from_iter(line.split(' ')))?;
+    if actual == code && (out.contains(text) || err.contains(text)) {
         return Ok(out);
     }
     Err(format!(
-        "kubectl lictor {line} should exit with {code} and print {text:?}, but exited with {found}:\n{err}{out}"
+        "kubectl lictor {line} should exit with {code} and print {text:?}, but exited with {actual}:\n{err}{out}"
     ))
 }
 

@@ -8,7 +8,7 @@ use super::{
     traffic::{without_failures, without_loss},
 };
 use crate::{
-    Scene,
+    Fixture,
     harness::{Outcome, Pod, parse},
     images,
     install::SERVER_SELECTOR,
@@ -16,8 +16,8 @@ use crate::{
 };
 
 /// From three servers to five and back, with the leader among those that leave.
-pub(crate) fn scale(scene: &mut Scene) -> Outcome {
-    let datacenter = Datacenter(&scene.harness);
+pub(crate) fn scale(fixture: &Fixture) -> Outcome {
+    let datacenter = Datacenter(&fixture.harness);
     without_failures(datacenter, "scale", || {
         datacenter.kubectl(&["scale", RESOURCE, "--replicas=5"])?;
         expect("the quorum", &datacenter.settle()?["quorum"]["summary"], json!("5/5"))?;
@@ -37,8 +37,8 @@ fn gossip_members(datacenter: Datacenter<'_>) -> Outcome<Value> {
 }
 
 /// Every server moves to an image with another tag, and reports its version and zone.
-pub(crate) fn new_image(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn new_image(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let image = format!("ci.local/lictor:next-{}", datacenter.get(RESOURCE)?["metadata"]["generation"]);
     images::load_once(harness, &image, &images::binary("LICTOR_BINARY")?)?;
     without_failures(datacenter, "image", || {
@@ -57,8 +57,8 @@ pub(crate) fn new_image(scene: &mut Scene) -> Outcome {
 }
 
 /// A bad image halts the update at one server. A corrected spec resumes it, once it is approved.
-pub(crate) fn update(scene: &mut Scene) -> Outcome {
-    let datacenter = Datacenter(&scene.harness);
+pub(crate) fn update(fixture: &Fixture) -> Outcome {
+    let datacenter = Datacenter(&fixture.harness);
     without_failures(datacenter, "update", || {
         datacenter.edit(json!({"image": "ci.local/missing:1"}))?;
         expect("the ready servers", &datacenter.wait(&[("RolloutComplete", "Halted")])?["readyReplicas"], json!(2))?;
@@ -72,15 +72,15 @@ pub(crate) fn update(scene: &mut Scene) -> Outcome {
     let (_, header) = datacenter.api()?;
     for server in ["pod/ops-server-0", "pod/ops-server-1", "pod/ops-server-2"] {
         let url = format!("http://{}:8500/v1/agent/self", Pod::read(&datacenter.get(server)?)?.address);
-        let agent = parse(&scene.harness.curl(&["-H", &header, &url])?.body)?;
+        let agent = parse(&fixture.harness.curl(&["-H", &header, &url])?.body)?;
         expect(&format!("the new setting of {server}"), &agent["Meta"]["release"], json!("second"))?;
     }
     datacenter.edit(json!({"updatePolicy": null}))
 }
 
 /// Rotates the server CA and the gossip key together. Sidecars that trust only the old CA keep working.
-pub(crate) fn rotate(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn rotate(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let keys = || -> Outcome<Vec<String>> {
         let pools = datacenter.request("GET", "/v1/operator/keyring", "")?;
         let pools = pools.as_array().into_iter().flatten();
@@ -113,8 +113,8 @@ pub(crate) fn rotate(scene: &mut Scene) -> Outcome {
 }
 
 /// All servers stop at once and come back with their data. No pod is admitted meanwhile.
-pub(crate) fn hibernate(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn hibernate(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     datacenter.request("PUT", "/v1/kv/hibernate", "1")?;
     datacenter.edit(json!({"hibernate": true}))?;
     datacenter.wait(&[("Hibernated", "Asked")])?;
@@ -130,8 +130,8 @@ pub(crate) fn hibernate(scene: &mut Scene) -> Outcome {
 }
 
 /// The datacenter heals by itself after all its pods are killed at once, and after one volume is lost.
-pub(crate) fn heal(scene: &mut Scene) -> Outcome {
-    let datacenter = Datacenter(&scene.harness);
+pub(crate) fn heal(fixture: &Fixture) -> Outcome {
+    let datacenter = Datacenter(&fixture.harness);
     without_loss(datacenter, "all-pods", |writes| {
         datacenter.kubectl(&["delete", "pods", "-l", SERVER_SELECTOR, "--grace-period=1"])?;
         writes.wait_for_more()?;
@@ -150,19 +150,19 @@ pub(crate) fn heal(scene: &mut Scene) -> Outcome {
         datacenter.wait(&[("Ready", "ServersMissing")])?;
         datacenter.settle().map(drop)
     })?;
-    let found = id()?;
-    expect(&format!("whether {found:?} replaces {lost:?}"), &json!(found.len() == 1 && found != lost), json!(true))?;
-    // After `rotate`, the new server starts with a key that nobody else has any longer. Gossip also reserves a failed
+    let actual = id()?;
+    expect(&format!("whether {actual:?} replaces {lost:?}"), &json!(actual.len() == 1 && actual != lost), json!(true))?;
+    // After `rotate`, the new server starts with a key that no other member has any longer. Gossip also reserves a failed
     // member's name for 30 s.
-    scene.harness.eventually("the new server in both gossip pools", seconds(120), || {
+    fixture.harness.eventually("the new server in both gossip pools", seconds(120), || {
         expect("their members", &gossip_members(datacenter)?, json!([3, 3]))
     })
 }
 
 /// Two of three volumes are lost. The datacenter waits and refuses a server without data. `kubectl lictor recover` finds
 /// the survivor.
-pub(crate) fn recover(scene: &mut Scene) -> Outcome {
-    let (harness, datacenter) = (&scene.harness, Datacenter(&scene.harness));
+pub(crate) fn recover(fixture: &Fixture) -> Outcome {
+    let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let challenge = |spent: &Value| {
         harness.eventually("a new challenge", seconds(90), || {
             let challenge = datacenter.wait(&[("QuorumHealthy", "Lost")])?["recovery"]["challenge"].take();
@@ -180,8 +180,8 @@ pub(crate) fn recover(scene: &mut Scene) -> Outcome {
         super::plugin::lictor(harness, seconds(300), &["recover", "-n", super::NAME, "--yes"])?;
         expect("the survivor", &datacenter.settle()?["recovery"]["fromMember"], json!("ops-server-1"))
     })?;
-    let refusals = datacenter.kubectl(&["get", "events", "--field-selector=reason=RecoveryFailed"])?;
-    expect(&format!("whether {refusals} has the refusal"), &json!(refusals.contains("has no data")), json!(true))?;
+    let events = datacenter.kubectl(&["get", "events", "--field-selector=reason=RecoveryFailed"])?;
+    expect(&format!("whether {events} has the rejection"), &json!(events.contains("has no data")), json!(true))?;
     // Running sidecars are connected again if they follow a new intention.
     for action in ["deny", "allow"] {
         super::install::set_intention(datacenter, action)?;

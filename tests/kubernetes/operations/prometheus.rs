@@ -39,19 +39,19 @@ impl<'a> Prometheus<'a> {
         }
         let (data, listen) =
             (format!("--storage.tsdb.path={}", data.display()), format!("--web.listen-address={ADDRESS}"));
-        let program = lictor_tests::conda::program(&cache(), "prometheus", CONDA_VERSION, "prometheus")?;
-        let (program, log) = (program.display().to_string(), harness.write("prometheus.log", "")?);
+        let binary = lictor_tests::conda::program(&cache(), "prometheus", CONDA_VERSION, "prometheus")?;
+        let (binary, log) = (binary.display().to_string(), harness.write("prometheus.log", "")?);
         let command =
-            ["sh", "-c", r#"exec "$@" 2>"$0""#, &log, &program, &config, &data, &listen, "--web.enable-lifecycle"];
+            ["sh", "-c", r#"exec "$@" 2>"$0""#, &log, &binary, &config, &data, &listen, "--web.enable-lifecycle"];
         Ok(Self { harness, _process: harness.start(CONTROL_PLANE_NODE, seconds(900), &command)? })
     }
 
     /// The `data` of a response of the HTTP API.
     pub(super) fn get(&self, path: &str, arguments: &[&str]) -> Outcome<Value> {
-        let answer = self.harness.curl(&[arguments, &["-G", &format!("http://{ADDRESS}/api/v1/{path}")]].concat())?;
-        match answer.status {
-            200 => Ok(parse(&answer.body)?["data"].take()),
-            status => Err(format!("{path} {arguments:?}: status {status}: {}", answer.body)),
+        let response = self.harness.curl(&[arguments, &["-G", &format!("http://{ADDRESS}/api/v1/{path}")]].concat())?;
+        match response.status {
+            200 => Ok(parse(&response.body)?["data"].take()),
+            status => Err(format!("{path} {arguments:?}: status {status}: {}", response.body)),
         }
     }
 

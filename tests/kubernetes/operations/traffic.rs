@@ -13,7 +13,7 @@ pub(super) fn without_failures(datacenter: Datacenter<'_>, name: &str, operation
     operation()?;
     let calls = calls.wait_for_more()?.without_failures()?;
     let writes = writes.finish(&addresses(datacenter)?)?.without_failures()?;
-    harness.say(&format!("summary: {name}: writes: {writes}, none lost; mesh calls: {calls}"));
+    harness.log(&format!("summary: {name}: writes: {writes}, none lost; mesh calls: {calls}"));
     Ok(())
 }
 
@@ -26,7 +26,7 @@ pub(super) fn without_loss(datacenter: Datacenter<'_>, name: &str, fault: impl F
     fault(&writes)?;
     let calls = calls.wait_for_more()?.without_failures()?;
     let writes = writes.finish(&addresses(datacenter)?)?;
-    harness.say(&format!("summary: {name}: writes: {writes}, none lost; mesh calls: {calls}"));
+    harness.log(&format!("summary: {name}: writes: {writes}, none lost; mesh calls: {calls}"));
     Ok(())
 }
 

@@ -117,14 +117,14 @@ pub(super) mod tests {
 
     /// Returns the path, mode, and content or link target of each entry.
     pub(in crate::package) fn entries(tar: &[u8]) -> Vec<(String, u32, Vec<u8>)> {
-        let mut found = Vec::new();
+        let mut listed = Vec::new();
         for entry in tar::Archive::new(tar).entries().unwrap() {
             let mut entry = entry.unwrap();
             let mut bytes = entry.link_name_bytes().unwrap_or_default().into_owned();
             entry.read_to_end(&mut bytes).unwrap();
-            found.push((entry.path().unwrap().display().to_string(), entry.header().mode().unwrap(), bytes));
+            listed.push((entry.path().unwrap().display().to_string(), entry.header().mode().unwrap(), bytes));
         }
-        found
+        listed
     }
 
     #[test]
@@ -138,8 +138,8 @@ pub(super) mod tests {
             ("top/bin/kubectl-lictor", 0o777, "lictor"),
             ("top/bin/lictor", 0o755, "ELF"),
         ];
-        let found = entries(&gunzip(&archive.below("top").to_tar_gz().unwrap()));
-        assert_eq!(found, expected.map(|(path, mode, content)| (path.into(), mode, content.into())));
+        let listed = entries(&gunzip(&archive.below("top").to_tar_gz().unwrap()));
+        assert_eq!(listed, expected.map(|(path, mode, content)| (path.into(), mode, content.into())));
     }
 
     #[test]

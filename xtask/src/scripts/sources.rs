@@ -39,9 +39,9 @@ impl Sources {
     }
 
     /// Returns the files of one language that are not exempt.
-    pub(super) fn checked(&self, workspace: &Workspace, wanted: Language) -> Vec<&str> {
-        let is_wanted = |path: &&str| language(path, &first_line(&workspace.root.join(path))) == Some(wanted);
-        self.tracked.iter().map(String::as_str).filter(|path| !self.is_exempt(path)).filter(is_wanted).collect()
+    pub(super) fn checked(&self, workspace: &Workspace, selected: Language) -> Vec<&str> {
+        let is_selected = |path: &&str| language(path, &first_line(&workspace.root.join(path))) == Some(selected);
+        self.tracked.iter().map(String::as_str).filter(|path| !self.is_exempt(path)).filter(is_selected).collect()
     }
 
     pub(super) fn is_exempt(&self, path: &str) -> bool {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::super::Datacenter;
 use crate::{
-    harness::{Answer, Background, CONTROL_PLANE_NODE, Harness, Outcome, parse},
+    harness::{Background, CONTROL_PLANE_NODE, Harness, Outcome, Response, parse},
     seconds,
 };
 
@@ -52,7 +52,7 @@ impl<'a> S3<'a> {
         let (ca, url) = (format!("{}/tls.crt", server.directory), format!("https://{ADDRESS}:8334/backups/first"));
         harness.eventually("the S3 server to deny an unsigned request", seconds(120), || {
             server.write("first", "x")?;
-            let Answer { status, body } = harness.curl(&["--cacert", &ca, &url])?;
+            let Response { status, body } = harness.curl(&["--cacert", &ca, &url])?;
             if status == 403 { Ok(()) } else { Err(format!("status {status}: {body}")) }
         })?;
         Ok(server)
