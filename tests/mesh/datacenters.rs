@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use lictor_tests::http::{Response, send};
-use lictor_tests::size::is_full_run;
 use lictor_tests::{dns, eventually};
 
 use crate::CALLED;
@@ -25,10 +24,8 @@ async fn web_says(dev: &Dev, wanted: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: dc2 takes 10 s to adopt the root"]
 async fn two_datacenters_federate_fail_over_and_relay() {
-    if !is_full_run() {
-        return println!("\nsummary: lictor dev -datacenters=2 is left to --full: dc2 takes 10 s to adopt the root");
-    }
     let mut dev = Dev::prepare();
     dev.flags = &["-datacenters=2"];
     dev.start_again();

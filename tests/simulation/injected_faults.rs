@@ -105,7 +105,7 @@ fn caught(
 #[test]
 fn every_injected_bug_is_caught() {
     if number("LICTOR_SEED").is_some() {
-        return;
+        return lictor_tests::skip::test_not_run("LICTOR_SEED selects one seed to replay");
     }
     type Outcome = (usize, String, Result<(u64, String), String>);
     let (next, outcomes, baseline) = (AtomicUsize::new(0), Mutex::new(Vec::<Outcome>::new()), Baseline::default());

@@ -166,7 +166,7 @@ fn every_seed_upholds_invariants() {
 #[test]
 fn a_seed_run_twice_gives_the_same_trace() {
     if number("LICTOR_SEED").is_some() {
-        return;
+        return lictor_tests::skip::test_not_run("LICTOR_SEED selects one seed to replay");
     }
     let seeds = number("LICTOR_TWICE").unwrap_or(sized(TWICE_SMALL, TWICE));
     let (next, events, different) = (AtomicU64::new(1), AtomicU64::new(0), Mutex::new(Vec::<String>::new()));

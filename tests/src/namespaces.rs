@@ -35,12 +35,12 @@ impl Namespaces {
         }
         if let Err(reason) = tools::captured(Command::new("unshare").args(["--net", "sh", "-ec", PREPARE]), STEP_LIMIT)
         {
-            skipped(test, &reason);
+            skipped("network namespaces", &reason);
             return None;
         }
         let mut again = Command::new("unshare");
         again.arg("--net").arg(std::env::current_exe().expect("the test's path"));
-        again.args(["--exact", test, "--nocapture"]).env(INSIDE, "1");
+        again.args(["--exact", test, "--nocapture", "--include-ignored"]).env(INSIDE, "1");
         let output = tools::captured(&mut again, RUN_LIMIT).unwrap_or_else(|error| panic!("{error}"));
         assert!(output.contains("test result: ok. 1 passed"), "the test did not run in its namespace:\n{output}");
         output.lines().filter(|line| line.starts_with("summary: ")).for_each(|line| println!("\n{line}"));

@@ -1,4 +1,4 @@
-//! Runs `cargo test` and extracts counts, durations and `summary:` notes from libtest's output.
+//! Runs `cargo test` and extracts counts, durations, `summary:` notes and `not run:` lines from libtest's output.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -16,18 +16,39 @@ pub(crate) struct Tally {
     pub(crate) failed: u64,
     /// The names of the failed tests, where the output has them.
     pub(crate) failures: Vec<String>,
+    /// Ignored tests, tests that returned early, and parts of tests. None of them counts as passed.
+    pub(crate) not_run: Vec<NotRun>,
     /// What tests printed after `summary:`.
     pub(crate) notes: Vec<String>,
     /// Wall-clock time by test name.
     pub(crate) durations: Vec<(Duration, String)>,
 }
 
+/// A test or a level that did not run.
+#[derive(Debug, PartialEq)]
+pub(crate) struct NotRun {
+    pub(crate) name: String,
+    pub(crate) reason: String,
+}
+
+impl NotRun {
+    pub(crate) fn new(name: &str, reason: &str) -> Self {
+        Self { name: name.to_owned(), reason: reason.to_owned() }
+    }
+
+    /// One that only `--full` includes.
+    pub(crate) fn deferred(name: &str) -> Self {
+        Self::new(name, "left to --full")
+    }
+}
+
 impl Tally {
     pub(crate) fn add(&mut self, other: Self) {
-        let Self { passed, failed, failures, notes, durations } = other;
+        let Self { passed, failed, failures, not_run, notes, durations } = other;
         self.passed += passed;
         self.failed += failed;
         self.failures.extend(failures);
+        self.not_run.extend(not_run);
         self.notes.extend(notes);
         self.durations.extend(durations);
     }
@@ -36,7 +57,7 @@ impl Tally {
 /// Runs tests on `threads` threads and echoes their output. `command` must already contain the `--` separator.
 pub(crate) fn run(command: &mut Command, threads: usize) -> Result<Tally> {
     let tally = run_allowing_none(command, threads)?;
-    ensure!(tally.passed + tally.failed > 0, "no test ran");
+    ensure!(tally.passed + tally.failed > 0 || !tally.not_run.is_empty(), "found no test");
     Ok(tally)
 }
 
@@ -77,6 +98,7 @@ pub(crate) fn cores() -> usize {
 ///
 /// Stable libtest prints no durations. It starts tests in name order, one whenever a thread becomes free, so the
 /// times at which results arrive determine when each test started.
+#[derive(Default)]
 struct Parser {
     threads: usize,
     tally: Tally,
@@ -84,13 +106,17 @@ struct Parser {
     started: Duration,
     /// The tests of the current binary, in the order they finished.
     finished: Vec<(String, Duration)>,
+    /// The tests of the current binary that libtest reported as `ok`.
+    reported_ok: Vec<String>,
+    /// The `not run:` lines of the current binary, one for each name.
+    skips: Vec<NotRun>,
     /// The test whose name was printed, but whose own output precedes its result.
     pending: Option<String>,
 }
 
 impl Parser {
     fn new(threads: usize) -> Self {
-        Self { threads, tally: Tally::default(), started: Duration::ZERO, finished: Vec::new(), pending: None }
+        Self { threads, ..Self::default() }
     }
 
     fn push(&mut self, line: &str, now: Duration) {
@@ -98,7 +124,14 @@ impl Parser {
         if let Some((_, note)) = line.split_once("summary: ") {
             self.tally.notes.push(note.trim().to_owned());
         }
-        if line.starts_with("running ") && (line.ends_with(" tests") || line.ends_with(" test")) {
+        if let Some((name, reason)) = line.strip_prefix("not run: ").and_then(|rest| rest.split_once(": ")) {
+            if self.skips.iter().all(|skip| skip.name != name) {
+                self.skips.push(NotRun::new(name, reason));
+            }
+        } else if line.starts_with("running ") && (line.ends_with(" tests") || line.ends_with(" test")) {
+            // A binary that crashed has printed no counts to correct.
+            self.tally.not_run.append(&mut self.skips);
+            self.reported_ok.clear();
             (self.started, self.finished, self.pending) = (now, Vec::new(), None);
         } else if let Some(counts) = line.strip_prefix("test result: ") {
             self.finish_binary(counts);
@@ -113,8 +146,10 @@ impl Parser {
     fn finish_test(&mut self, result: &str, now: Duration) {
         let is_result = matches!(result, "ok" | "FAILED" | "ignored") || result.starts_with("ignored, ");
         let Some(name) = self.pending.take_if(|_| is_result) else { return };
-        if result == "FAILED" {
-            self.tally.failures.push(name.clone());
+        match result {
+            "ok" => self.reported_ok.push(name.clone()),
+            "FAILED" => self.tally.failures.push(name.clone()),
+            ignored => self.tally.not_run.push(NotRun::new(&name, ignored.trim_start_matches("ignored, "))),
         }
         self.finished.push((name, now));
     }
@@ -124,7 +159,11 @@ impl Parser {
             let number = counts.split(';').find_map(|part| part.strip_suffix(label)?.rsplit(' ').next());
             number.and_then(|number| number.parse::<u64>().ok()).unwrap_or_default()
         };
-        self.tally.passed += count(" passed");
+        let returned_early = self.skips.iter().filter(|skip| self.reported_ok.contains(&skip.name)).count();
+        self.tally.passed += count(" passed").saturating_sub(returned_early as u64);
+        // A test that failed after it skipped a part has run.
+        self.skips.retain(|skip| !self.tally.failures.contains(&skip.name));
+        self.tally.not_run.append(&mut self.skips);
         self.tally.failed += count(" failed");
         let finished = std::mem::take(&mut self.finished);
         let starts = std::iter::repeat_n(self.started, self.threads).chain(finished.iter().map(|(_, end)| *end));
@@ -161,6 +200,56 @@ mod tests {
         let tally = parse(2, &lines);
         assert_eq!(seconds(&tally), [("a", 9), ("b", 2), ("c", 3)]);
         assert_eq!((tally.passed, tally.failed, tally.failures), (2, 1, vec!["c".to_owned()]));
+    }
+
+    fn parse_output(output: &str) -> Tally {
+        parse(2, &output.lines().map(|line| (0, line.trim())).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn ignored_test_is_not_run_with_its_reason() {
+        let tally = parse_output(
+            "running 3 tests
+             test a ... ignored, left to --full: slow
+             test b ... ignored
+             test c ... ok
+             test result: ok. 1 passed; 0 failed; 2 ignored; 0 measured; 0 filtered out; finished in 0.00s",
+        );
+        assert_eq!(tally.passed, 1);
+        assert_eq!(tally.not_run, [NotRun::new("a", "left to --full: slow"), NotRun::new("b", "ignored")]);
+    }
+
+    #[test]
+    fn test_that_returns_early_counts_once_as_not_run_and_only_in_its_binary() {
+        let tally = parse_output(
+            "running 2 tests
+             not run: disk::a: mount failed: no root
+             test b ... ok
+             not run: disk::a: another reason
+             test disk::a ... ok
+             test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s
+             running 1 test
+             test disk::a ... ok
+             test result: ok. 1 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s",
+        );
+        assert_eq!((tally.passed, tally.not_run), (2, vec![NotRun::new("disk::a", "mount failed: no root")]));
+    }
+
+    #[test]
+    fn part_that_did_not_run_leaves_the_result_of_its_test() {
+        let tally = parse_output(
+            "running 2 tests
+             test backup ... starting
+             not run: backup/stop: backup/start failed
+             not run: backup: no S3 server
+             FAILED
+             test mesh ... starting
+             not run: mesh/outage: left to --full
+             ok
+             test result: FAILED. 1 passed; 1 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.00s",
+        );
+        assert_eq!((tally.passed, tally.failed), (1, 1));
+        assert_eq!(tally.not_run, [NotRun::new("backup/stop", "backup/start failed"), NotRun::deferred("mesh/outage")]);
     }
 
     #[test]

@@ -34,7 +34,9 @@ impl Namespace {
         BufReader::new(namespace.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
         if line.is_empty() {
             assert!(std::env::var_os("CI").is_none(), "CI is set and no network namespace can be created");
-            println!("\nsummary: redirection rules skipped: they need root and iproute2");
+            // `cargo xtask test` reads this line, which libtest would capture from `println!`.
+            let line = format!("\nnot run: {}: needs root and iproute2\n", std::thread::current().name().unwrap());
+            std::io::Write::write_all(&mut std::io::stdout(), line.as_bytes()).unwrap();
             return None;
         }
         Some(namespace)
