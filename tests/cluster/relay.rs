@@ -7,6 +7,7 @@ use lictor_tests::dns::srv_ports;
 use lictor_tests::http::{self, Response};
 use lictor_tests::namespaces::Namespaces;
 use lictor_tests::process::lictor;
+use lictor_tests::released::{V0_1_0, V0_2_0};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
@@ -278,11 +279,23 @@ async fn switched_off_on_the_way() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.1.0"]
 async fn server_of_0_1_0_on_the_way_refuses() {
-    let Some(old) = std::env::var_os("LICTOR_OLD_BINARY").map(PathBuf::from) else {
-        assert!(!lictor_tests::size::is_full_run(), "a full run needs LICTOR_OLD_BINARY, the binary of commit 8a3edec");
-        return println!("\nsummary: the relay beside 0.1.0 was not run: LICTOR_OLD_BINARY is not set");
-    };
+    let old = V0_1_0.binary();
     let Some(network) = Namespaces::enter("relay::server_of_0_1_0_on_the_way_refuses") else { return };
     nothing_is_relayed(Federation::start(network, &["-log-level=debug"], &[], old).await, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.2.0"]
+async fn server_of_0_2_0_on_the_way_relays() {
+    let old = V0_2_0.binary();
+    let Some(network) = Namespaces::enter("relay::server_of_0_2_0_on_the_way_relays") else { return };
+    let federation = Federation::start(network, &[], &[], old).await;
+    let Federation { cut, peers, remote, .. } = &federation;
+    federation.links_to_peers(cut, Namespaces::cut);
+    assert_eq!(send(cut, ROOT, "PUT /v1/kv/a", "relayed").await.with_relay(), (200, "true", Some("dc2")));
+    assert_eq!(send(cut, ROOT, "GET /v1/kv/a?raw&consistent", "").await.with_relay(), (200, "relayed", Some("dc2")));
+    assert_eq!(send(&peers[0], ROOT, "GET /v1/kv/a?raw", "").await.with_relay(), (200, "relayed", None));
+    assert!(metric(remote, "consul_rpc_relay_forwarded").await >= 2);
 }

@@ -1,9 +1,9 @@
-//! A rolling upgrade from release 0.1.0, whose binary `LICTOR_OLD_BINARY` names.
+//! A rolling upgrade from each earlier release.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
@@ -54,11 +54,19 @@ async fn compare_states_at(leader: &Agent) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.1.0"]
 async fn three_servers_upgrade_from_0_1_0_under_writes_without_reporting_divergence() {
-    let Some(old) = std::env::var_os("LICTOR_OLD_BINARY").map(PathBuf::from) else {
-        assert!(!lictor_tests::size::is_full_run(), "a full run needs LICTOR_OLD_BINARY, the binary of commit 8a3edec");
-        return println!("\nsummary: the upgrade from 0.1.0 was not run: LICTOR_OLD_BINARY is not set");
-    };
+    upgrade_under_writes(V0_1_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.2.0"]
+async fn three_servers_upgrade_from_0_2_0_under_writes_without_reporting_divergence() {
+    upgrade_under_writes(V0_2_0).await;
+}
+
+async fn upgrade_under_writes(release: Release) {
+    let old = release.binary();
     let directory = tempfile::tempdir().expect("a temporary directory");
     let addresses = [(); 3].map(|()| next_address());
     let mut arguments: Vec<String> = addresses.iter().map(|it| format!("-server-address={it}:8300")).collect();
@@ -92,5 +100,5 @@ async fn three_servers_upgrade_from_0_1_0_under_writes_without_reporting_diverge
     for server in &servers {
         assert!(!server.log().contains("differ"), "{} reports divergence", server.name);
     }
-    println!("summary: rolling upgrade from 0.1.0: {} writes, 0 failed", acknowledged.len());
+    println!("summary: rolling upgrade from {}: {} writes, 0 failed", release.version, acknowledged.len());
 }

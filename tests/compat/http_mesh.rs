@@ -9,7 +9,7 @@ mod streams;
 mod table;
 mod topology;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use lictor_tests::process::lictor;
 
@@ -40,11 +40,24 @@ pub(crate) async fn run(cache: &Path, directory: &Path) -> String {
     )
 }
 
-/// The proxy of release 0.1.0 carries only TCP. What works through it must work with a current proxy at either end.
-pub(crate) async fn run_mixed(old: PathBuf, directory: &Path) {
+/// Routing, retries and L7 intentions work with the proxy of release 0.2.0 at either end, or at both.
+pub(crate) async fn run_mixed(old: &Path, directory: &Path) {
     let ours = lictor();
     let mesh =
-        Mesh::unrouted(&[(Kind::Lictor, Carrier::BuiltIn(&ours)), (Kind::Released, Carrier::BuiltIn(&old))], directory);
+        Mesh::start(&[(Kind::Lictor, Carrier::BuiltIn(&ours)), (Kind::Released, Carrier::BuiltIn(old))], directory);
+    for pair in mesh.pairs() {
+        pair.ready().await;
+        let failures = [table::check(&pair).await, streams::check(&pair).await].concat();
+        assert!(failures.is_empty(), "{:?} calls {:?}: {failures:#?}", pair.caller, pair.service);
+    }
+    assert_eq!(mesh.application.forbidden(), Vec::<String>::new(), "refused requests reached the application");
+}
+
+/// The proxy of release 0.1.0 carries only TCP. What works through it must work with a current proxy at either end.
+pub(crate) async fn run_mixed_unrouted(old: &Path, directory: &Path) {
+    let ours = lictor();
+    let mesh =
+        Mesh::unrouted(&[(Kind::Lictor, Carrier::BuiltIn(&ours)), (Kind::Released, Carrier::BuiltIn(old))], directory);
     for pair in mesh.pairs() {
         pair.ready().await;
         let failures = [table::check_unrouted(&pair).await, streams::check_transport(&pair).await].concat();

@@ -24,6 +24,7 @@ mod web_ui;
 use std::path::PathBuf;
 
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
+use lictor_tests::released::{V0_1_0, V0_2_0};
 use lictor_tests::{TestCluster, eventually, tools};
 use serde_json::Value;
 
@@ -141,12 +142,17 @@ async fn builtin_proxy_and_envoy_treat_requests_alike() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn released_and_current_proxies_carry_each_others_traffic() {
-    let Some(old) = std::env::var_os("LICTOR_OLD_BINARY") else {
-        return println!("\nsummary: proxies of release 0.1.0 not run: LICTOR_OLD_BINARY is not set");
-    };
+#[ignore = "left to --full: needs the binary of release 0.1.0"]
+async fn proxies_of_0_1_0_and_current_ones_carry_each_others_traffic() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    http_mesh::run_mixed(old.into(), directory.path()).await;
+    http_mesh::run_mixed_unrouted(&V0_1_0.binary(), directory.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.2.0"]
+async fn proxies_of_0_2_0_and_current_ones_route_each_others_requests() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    http_mesh::run_mixed(&V0_2_0.binary(), directory.path()).await;
 }
 
 #[test]

@@ -9,6 +9,7 @@ pub mod linearizability;
 pub mod namespaces;
 pub mod process;
 pub mod relay;
+pub mod released;
 pub mod size;
 pub mod skip;
 pub mod tools;

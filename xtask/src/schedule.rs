@@ -42,11 +42,11 @@ const FULL_ONLY: &[(&str, &str)] = &[
     ("recovery::recovery_from_newest_survivor", "peers_file::"),
     // Node identity.
     ("identities::node_id_is_unique", "identities::agent_restarts"),
-    // Rolling restarts. It needs the binary of release 0.1.0.
+    // Rolling restarts. They need the binaries of earlier releases.
     ("upgrade::", "failover::a_rolling_restart"),
     // The relay through another datacenter.
     ("relay::one_way", "relay::cut_off"),
-    ("relay::server_of_0_1_0", "relay::cut_off"),
+    ("relay::server_of_", "relay::cut_off"),
     ("relay::switched_off", "relay::cut_off"),
     // Autopilot.
     ("zones::", "scaling::"),

@@ -24,7 +24,7 @@ const UPSTREAMS: [&str; 5] = ["api", "rpc", "db", "moved", "spare"];
 pub(super) enum Kind {
     Lictor,
     Envoy,
-    /// The built-in proxy of release 0.1.0.
+    /// The built-in proxy of an earlier release.
     Released,
 }
 

@@ -1,0 +1,35 @@
+//! The earlier releases, for the tests that upgrade from them or run beside them.
+//!
+//! `xtask/src/released.rs` builds their binaries and sets the variables; add a release to both files.
+
+use std::path::PathBuf;
+
+/// A released commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Release {
+    /// The version in the changelog.
+    pub version: &'static str,
+    /// The abbreviated commit.
+    pub commit: &'static str,
+    /// The environment variable with the path of its `lictor` binary.
+    pub variable: &'static str,
+}
+
+/// Proxies only TCP, and has neither the relay nor transparent mode.
+pub const V0_1_0: Release = Release { version: "0.1.0", commit: "8a3edec", variable: "LICTOR_BINARY_0_1_0" };
+/// Its binary and its chart report the version 0.1.0.
+pub const V0_2_0: Release = Release { version: "0.2.0", commit: "db16e002", variable: "LICTOR_BINARY_0_2_0" };
+
+impl Release {
+    /// Whether the path of the binary is set.
+    pub fn is_available(self) -> bool {
+        std::env::var_os(self.variable).is_some()
+    }
+
+    /// Returns the path of the binary. Panics if it is not set.
+    pub fn binary(self) -> PathBuf {
+        let Self { version, commit, variable } = self;
+        let path = std::env::var_os(variable);
+        path.unwrap_or_else(|| panic!("set {variable} to the binary of release {version} (commit {commit})")).into()
+    }
+}
