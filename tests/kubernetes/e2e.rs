@@ -1,14 +1,15 @@
-//! End-to-end test on a real Kubernetes cluster: chart, datacenter, injection, mTLS, faults and uninstall.
+//! End-to-end tests on real Kubernetes clusters. Each test is a suite with a cluster of its own.
 //!
-//! It needs root, the output of `node/kube build` and two binaries, so it is ignored by default:
+//! They need root, the output of `node/kube build` and two binaries, so they are ignored by default:
 //!
 //! ```text
+//! cargo xtask test kubernetes mesh
 //! LICTOR_BINARY=…/lictor SAMPLE_BINARY=…/sample \
-//!   cargo test -p lictor-tests --test kubernetes -- --ignored --nocapture
+//!   cargo test -p lictor-tests --test kubernetes -- --ignored --nocapture --exact mesh
 //! ```
 //!
-//! Phases depend on earlier ones and run in the order of [`PHASES`]. `README.md` lists the variables that select
-//! phases and keep the cluster.
+//! The phases of a suite depend on earlier ones and run in order. `README.md` lists the variables that select phases
+//! and keep the cluster. `xtask/src/kubernetes.rs` says which suites the default run includes.
 
 mod calls;
 mod capture;
@@ -27,34 +28,20 @@ mod old_sidecar;
 mod operations;
 mod routing;
 mod shop;
+mod suite;
 mod transparent;
 mod tutorial;
 mod upgrade;
 mod workloads;
 mod writes;
 
-use std::{
-    cell::OnceCell,
-    env,
-    time::{Duration, Instant},
-};
+use std::{cell::OnceCell, time::Duration};
 
-use harness::{Harness, Outcome};
-use lictor_tests::size::is_full_run;
+use harness::{DOMAIN, Harness};
+use lictor_tests::released::{V0_1_0, V0_2_0};
+use suite::{Phase, phase};
 
-/// A phase's name, timeout, runs and function.
-struct Phase(&'static str, Duration, When, fn(&Fixture) -> Outcome);
-
-/// The runs that include a phase, unless `LICTOR_E2E_ONLY` selects the phases.
-#[derive(Clone, Copy)]
-enum When {
-    Always,
-    /// With `LICTOR_FULL=1`.
-    Full,
-    Never,
-}
-
-/// State shared by the phases.
+/// State shared by the phases of a suite.
 struct Fixture {
     harness: Harness,
     /// The bootstrap token, set once it and the datacenter's CA have been fetched.
@@ -65,120 +52,163 @@ const fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-const PHASES: &[Phase] = &[
-    Phase("images", seconds(120), When::Always, images::build),
-    Phase("node", seconds(120), When::Always, install::node),
-    Phase("benchmark", seconds(400), When::Never, shop::benchmark),
-    Phase("sample", seconds(60), When::Full, install::sample),
-    Phase("crds", seconds(30), When::Always, install::custom_resources),
-    Phase("chart", seconds(120), When::Always, install::chart),
-    Phase("datacenter", seconds(120), When::Always, install::datacenter),
-    Phase("spread", seconds(30), When::Always, install::servers_spread_across_nodes),
-    Phase("rules", seconds(30), When::Always, operations::cel_rules_hold),
-    Phase("helm-test", seconds(90), When::Always, operations::helm_test_passes),
-    Phase("workloads", seconds(90), When::Always, workloads::become_ready),
-    Phase("catalog", seconds(60), When::Always, workloads::appear_in_the_catalog),
-    Phase("sync", seconds(120), When::Always, catalog_sync::works_in_both_directions),
-    Phase("call", seconds(60), When::Always, mesh::a_call_needs_an_intention),
-    Phase("identity", seconds(60), When::Always, mesh::certificates_carry_the_right_identities),
-    Phase("refusal", seconds(90), When::Always, mesh::unauthorized_peers_are_rejected),
-    Phase("deny", seconds(90), When::Always, mesh::a_deny_stops_calls_within_a_second),
-    Phase("capture", seconds(60), When::Always, mesh::traffic_is_encrypted),
-    Phase("synonyms", seconds(60), When::Full, workloads::consul_annotations_work),
-    Phase("admission", seconds(60), When::Always, workloads::invalid_pods_are_rejected),
-    Phase("restart", seconds(90), When::Full, install::no_pod_is_refused_while_the_operator_restarts),
-    Phase("update", seconds(150), When::Always, install::servers_are_replaced_one_by_one),
-    Phase("login", seconds(90), When::Always, login::only_valid_tokens_log_in),
-    Phase("auth-method", seconds(60), When::Always, login::auth_method_accepts_service_accounts),
-    Phase("leader", seconds(150), When::Always, faults::no_acknowledged_write_is_lost_with_the_leader),
-    Phase("deletion", seconds(150), When::Full, faults::deleted_pod_is_deregistered),
-    Phase("fleet", seconds(240), When::Always, fleet::deploy),
-    Phase("addresses", seconds(120), When::Always, transparent::every_kind_of_address_reaches_the_mesh),
-    Phase("permissive", seconds(90), When::Always, transparent::plain_access_needs_permissive_mode),
-    Phase("readiness", seconds(90), When::Always, lifecycle::unready_pod_gets_no_traffic),
-    Phase("jobs", seconds(120), When::Always, lifecycle::jobs_and_quotas_work),
-    Phase("rolling", seconds(240), When::Always, lifecycle::rolling_updates_lose_no_request),
-    Phase("routing", seconds(120), When::Always, routing::resources_split_retry_and_authorize),
-    Phase("cni", seconds(150), When::Always, transparent::pod_without_rules_does_not_start),
-    Phase("old-sidecar", seconds(150), When::Always, old_sidecar::talks_with_new_ones),
-    Phase("node-loss", seconds(240), When::Always, faults::datacenter_survives_node_loss),
-    Phase("outage", seconds(360), When::Full, faults::traffic_outlives_the_control_plane),
-    Phase("ops-start", seconds(300), When::Full, operations::start),
-    Phase("ops-scale", seconds(400), When::Full, operations::scale),
-    Phase("ops-image", seconds(400), When::Full, operations::new_image),
-    Phase("ops-update", seconds(400), When::Full, operations::update),
-    Phase("ops-rotate", seconds(500), When::Full, operations::rotate),
-    Phase("ops-drain", seconds(400), When::Full, operations::drain),
-    Phase("ops-partition", seconds(400), When::Full, operations::partition),
-    Phase("ops-power-cut", seconds(400), When::Full, operations::power_cut),
-    Phase("ops-hibernate", seconds(200), When::Full, operations::hibernate),
-    Phase("ops-heal", seconds(500), When::Full, operations::heal),
-    Phase("ops-recover", seconds(500), When::Full, operations::recover),
-    Phase("ops-backup", seconds(700), When::Full, operations::back_up),
-    Phase("ops-idle", seconds(200), When::Full, operations::writes_nothing_and_stays_small),
-    Phase("ops-monitor", seconds(500), When::Full, operations::monitor),
-    Phase("ops-plugin", seconds(500), When::Full, operations::plugin_inspects),
-    Phase("ops-plugin-write", seconds(900), When::Full, operations::plugin_operates),
-    Phase("ops-rbac", seconds(90), When::Full, operations::rbac_is_minimal),
-    // After the audit, because the operator loses its permissions with the namespace.
-    Phase("ops-restore", seconds(700), When::Full, operations::survive_loss_of_namespace),
-    Phase("ops-stop", seconds(150), When::Full, operations::stop),
-    Phase("fed-start", seconds(400), When::Full, federation::start),
-    Phase("fed-calls", seconds(240), When::Full, federation::calls_cross_datacenters),
-    Phase("fed-failover", seconds(240), When::Full, federation::resolver_fails_over),
-    Phase("fed-machine", seconds(300), When::Full, federation::machine_joins),
-    Phase("fed-outage", seconds(500), When::Full, federation::secondary_outlives_the_primary),
-    Phase("fed-rotate", seconds(700), When::Full, federation::keys_rotate_everywhere),
-    Phase("fed-balancer", seconds(500), When::Full, federation::servers_advertise_load_balancers),
-    Phase("fed-stop", seconds(300), When::Full, federation::stop),
-    Phase("uninstall", seconds(150), When::Always, install::uninstall),
-    Phase("tutorial", seconds(240), When::Always, tutorial::commands_print_the_documented_output),
-    Phase("shop", seconds(60), When::Always, shop::is_encrypted_and_follows_intentions),
-    Phase("upgrade", seconds(800), When::Full, upgrade::release_keeps_its_data),
-];
+const IMAGES: Phase = phase("images", 120, images::build);
+const NODE: Phase = phase("node", 120, install::node);
+const CRDS: Phase = phase("crds", 30, install::custom_resources);
+const CHART: Phase = phase("chart", 120, install::chart);
+const UNINSTALL: Phase = phase("uninstall", 150, install::uninstall);
+const OPS_START: Phase = phase("ops-start", 300, operations::start);
+const OPS_STOP: Phase = phase("ops-stop", 150, operations::stop);
 
 #[test]
-#[ignore = "needs root and a Kubernetes node built by tests/kubernetes/node/kube: see tests/kubernetes/README.md"]
-fn lictor_on_a_real_node() {
-    let only = env::var("LICTOR_E2E_ONLY").ok();
-    let phases = select(only.as_deref(), env::var("LICTOR_E2E_UNTIL").ok().as_deref());
-    let keep = only.is_some() || env::var_os("LICTOR_E2E_KEEP").is_some_and(|value| value == "1");
-    let mut fixture = Fixture { harness: Harness::new(keep), token: OnceCell::new() };
-    if phases.iter().any(|phase| phase.0 == "node") {
-        // A killed or kept run leaves its cluster behind.
-        fixture.harness.allow(seconds(30));
-        fixture.harness.script(seconds(30), &["stop"]).and_then(|_| fixture.harness.clear_scratch()).unwrap();
-    }
-    for Phase(name, limit, _, run) in &phases {
-        let begun = Instant::now();
-        fixture.harness.log(&format!("{name}: begins"));
-        fixture.harness.allow(*limit);
-        if let Err(error) = run(&mut fixture) {
-            fixture.harness.log(&format!("{name}: FAILED after {:.1} s", begun.elapsed().as_secs_f32()));
-            println!("{error}");
-            fixture.harness.report_failure();
-            panic!("phase {name}: {error}");
-        }
-        fixture.harness.log(&format!("{name}: ok ({:.1} s)", begun.elapsed().as_secs_f32()));
-    }
-    println!("summary: {} phases on a real cluster of {} node(s)", phases.len(), fixture.harness.nodes());
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn mesh() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("sample", 60, install::sample).full_only(),
+        CRDS,
+        CHART,
+        phase("datacenter", 120, install::datacenter),
+        phase("spread", 30, install::servers_spread_across_nodes),
+        phase("rules", 30, operations::cel_rules_hold),
+        phase("helm-test", 90, operations::helm_test_passes),
+        phase("workloads", 90, workloads::become_ready),
+        phase("catalog", 60, workloads::appear_in_the_catalog),
+        phase("sync", 120, catalog_sync::works_in_both_directions),
+        phase("call", 60, mesh::a_call_needs_an_intention),
+        phase("identity", 60, mesh::certificates_carry_the_right_identities),
+        phase("rejection", 90, mesh::unauthorized_peers_are_rejected),
+        phase("deny", 90, mesh::a_deny_stops_calls_within_a_second),
+        phase("capture", 60, mesh::traffic_is_encrypted),
+        phase("synonyms", 60, workloads::consul_annotations_work).full_only(),
+        phase("admission", 60, workloads::invalid_pods_are_rejected),
+        phase("restart", 90, install::no_pod_is_refused_while_the_operator_restarts).full_only(),
+        phase("update", 150, install::servers_are_replaced_one_by_one),
+        phase("login", 90, login::only_valid_tokens_log_in),
+        phase("auth-method", 60, login::auth_method_accepts_service_accounts),
+        phase("leader", 150, faults::no_acknowledged_write_is_lost_with_the_leader),
+        phase("deletion", 150, faults::deleted_pod_is_deregistered).full_only(),
+        phase("fleet", 240, fleet::deploy),
+        phase("addresses", 120, transparent::every_kind_of_address_reaches_the_mesh),
+        phase("permissive", 90, transparent::plain_access_needs_permissive_mode),
+        phase("readiness", 90, lifecycle::unready_pod_gets_no_traffic),
+        phase("jobs", 120, lifecycle::jobs_and_quotas_work),
+        phase("rolling", 240, lifecycle::rolling_updates_lose_no_request),
+        phase("routing", 120, routing::resources_split_retry_and_authorize),
+        phase("cni", 150, transparent::pod_without_rules_does_not_start),
+        phase("sidecar-0.1.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_1_0)).needs(V0_1_0),
+        phase("sidecar-0.2.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_2_0)).needs(V0_2_0),
+        phase("node-loss", 240, faults::datacenter_survives_node_loss).needs_three_nodes(),
+        phase("outage", 420, faults::traffic_outlives_the_control_plane).full_only(),
+        UNINSTALL,
+    ];
+    suite::run("mesh", DOMAIN, &phases);
 }
 
-/// The phases that `only` lists, in its order, or else those of this run up to `until`.
-fn select(only: Option<&str>, until: Option<&str>) -> Vec<&'static Phase> {
-    let position = |name: &str| {
-        PHASES.iter().position(|phase| phase.0 == name).unwrap_or_else(|| {
-            let known: Vec<&str> = PHASES.iter().map(|phase| phase.0).collect();
-            panic!("there is no phase {name:?}; the phases are {}", known.join(", "))
-        })
-    };
-    if let Some(names) = only {
-        return names.split(',').map(|name| &PHASES[position(name)]).collect();
-    }
-    let is_included = |phase: &&Phase| match phase.2 {
-        When::Always => true,
-        When::Full => is_full_run(),
-        When::Never => false,
-    };
-    PHASES[..=until.map_or(PHASES.len() - 1, position)].iter().filter(is_included).collect()
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn tutorial() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("benchmark", 400, shop::benchmark).only_when_named(),
+        phase("tutorial", 240, tutorial::commands_print_the_documented_output),
+        phase("shop", 60, shop::is_encrypted_and_follows_intentions),
+    ];
+    suite::run("tutorial", DOMAIN, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn operations() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        OPS_START,
+        phase("ops-scale", 400, operations::scale),
+        phase("ops-image", 400, operations::new_image),
+        phase("ops-update", 400, operations::update),
+        phase("ops-rotate", 500, operations::rotate),
+        phase("ops-drain", 400, operations::drain).needs_three_nodes(),
+        phase("ops-partition", 400, operations::partition).needs_three_nodes(),
+        phase("ops-power-cut", 400, operations::power_cut).needs_three_nodes(),
+        phase("ops-hibernate", 200, operations::hibernate),
+        phase("ops-heal", 500, operations::heal),
+        phase("ops-recover", 500, operations::recover),
+        phase("ops-idle", 200, operations::writes_nothing_and_stays_small),
+        phase("ops-monitor", 500, operations::monitor),
+        phase("ops-plugin", 500, operations::plugin_inspects),
+        phase("ops-plugin-write", 900, operations::plugin_operates),
+        phase("ops-rbac", 90, operations::rbac_is_minimal),
+        phase("ops-lease", 240, operations::operator_survives_loss_of_lease),
+        OPS_STOP,
+    ];
+    suite::run("operations", DOMAIN, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn backup() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        OPS_START,
+        phase("ops-backup", 700, operations::back_up),
+        phase("ops-restore", 700, operations::survive_loss_of_namespace),
+        OPS_STOP,
+    ];
+    suite::run("backup", DOMAIN, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn federation() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        phase("fed-start", 400, federation::start),
+        phase("fed-calls", 240, federation::calls_cross_datacenters),
+        phase("fed-failover", 240, federation::resolver_fails_over),
+        phase("fed-machine", 300, federation::machine_joins),
+        phase("fed-outage", 500, federation::secondary_outlives_the_primary),
+        phase("fed-rotate", 700, federation::keys_rotate_everywhere),
+        phase("fed-balancer", 500, federation::servers_advertise_load_balancers),
+        phase("fed-stop", 300, federation::stop),
+    ];
+    suite::run("federation", DOMAIN, &phases);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.1.0: see tests/kubernetes/README.md"]
+fn upgrade_0_1_0() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("release", 400, upgrade::install_0_1_0),
+        phase("upgrade", 700, upgrade::from_0_1_0),
+        UNINSTALL,
+    ];
+    // Release 0.1.0 works with no other DNS domain.
+    suite::run("upgrade_0_1_0", "cluster.local", &phases);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.2.0: see tests/kubernetes/README.md"]
+fn upgrade_0_2_0() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("release", 500, upgrade::install_0_2_0),
+        phase("upgrade", 700, upgrade::from_0_2_0),
+        phase("old-backup", 300, upgrade::backup_of_0_2_0_is_restored),
+        UNINSTALL,
+    ];
+    suite::run("upgrade_0_2_0", DOMAIN, &phases);
 }

@@ -126,10 +126,6 @@ fn leader(fixture: &Fixture) -> Outcome<Pod> {
 /// write is lost.
 pub(crate) fn datacenter_survives_node_loss(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    if harness.nodes() < 3 {
-        harness.log("summary: node loss skipped: it needs LICTOR_KUBE_NODES=3");
-        return Ok(());
-    }
     // The leader if possible, because losing it also forces an election.
     let mut candidates = std::iter::once(leader(fixture)?).chain(fixture.servers()?);
     let victim = candidates.find(|pod| pod.node != CONTROL_PLANE_NODE);
@@ -218,7 +214,8 @@ pub(crate) fn traffic_outlives_the_control_plane(fixture: &Fixture) -> Outcome {
         let name = load.name.clone();
         harness.log(&format!("summary: {name} calls without a control plane: {}", load.stop_without_loss(harness)?));
     }
-    harness.apply(&manifests::allow(TRANSPARENT, "slow-tp", crate::fleet::CLIENTS))
+    harness.apply(&manifests::allow(TRANSPARENT, "slow-tp", crate::fleet::CLIENTS))?;
+    install::wait_for_datacenter(fixture)
 }
 
 fn write_on_surviving_server(fixture: &Fixture, lost_node: &str, value: &str) -> Outcome {
@@ -266,16 +263,10 @@ pub(crate) fn deleted_pod_is_deregistered(fixture: &Fixture) -> Outcome {
 
 fn wait_until_deregistered(fixture: &Fixture, pod: &Pod) -> Outcome {
     let node = format!("{}.{APPS}", pod.name);
-    let deadline = std::time::Instant::now() + seconds(30);
-    loop {
+    fixture.harness.eventually(&format!("pod {} to leave the catalog", pod.name), seconds(30), || {
         let nodes = fixture.get_json("/v1/catalog/nodes")?;
         let instances = fixture.get_json("/v1/catalog/service/api")?;
-        if !mesh::names_node(&nodes, &node) && !mesh::names_node(&instances, &node) {
-            return Ok(());
-        }
-        if std::time::Instant::now() >= deadline {
-            return Err(format!("30 s after its end pod {} is still in the catalog: {nodes} {instances}", pod.name));
-        }
-        std::thread::sleep(Duration::from_millis(200));
-    }
+        let is_listed = mesh::names_node(&nodes, &node) || mesh::names_node(&instances, &node);
+        if is_listed { Err(format!("{nodes} {instances}")) } else { Ok(()) }
+    })
 }

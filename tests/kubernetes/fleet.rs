@@ -20,7 +20,7 @@ use crate::{
 
 const SLOW: &[&str] = &["api", "8080", "--warm-up", "3"];
 /// A client that idles: the test makes its calls.
-const IDLE: &[&str] = &["client", "http://127.0.0.1:1"];
+pub(crate) const IDLE: &[&str] = &["client", "http://127.0.0.1:1"];
 /// Kubernetes' default.
 const GRACE_SECONDS: u32 = 30;
 const UPSTREAMS: &str = "quick:9001,slow:9002,spread:9003,quick-tp:9004,lingering:9005,old:9006";

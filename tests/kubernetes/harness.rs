@@ -18,20 +18,21 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lictor_tests::blocking;
 use serde_json::Value;
 
 pub(crate) type Outcome<T = ()> = Result<T, String>;
 
-/// Poll interval.
-const POLL: Duration = Duration::from_millis(100);
 /// Default timeout for a command.
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 /// Grace period beyond the `timeout` that wraps a command inside the node.
 const MARGIN: Duration = Duration::from_secs(5);
 /// Command output in error messages is truncated to this length.
 const SHOWN: usize = 4000;
-/// A path that no other cluster on the machine uses.
-const DEFAULT_RUN: &str = "/run/lictor-kube-ci";
+/// With the name of the suite, the state directory unless `KUBE_RUN` is set. Its last part also names the cgroups.
+const RUN_PREFIX: &str = "/run/lictor-kube-";
+/// The large parts of the state directory, which are removed when the cluster stops. The logs stay.
+const STATE: [&str; 4] = ["nodes", "images", "volumes", "etcd"];
 /// Nodes of the cluster unless `LICTOR_KUBE_NODES` is set: one for each server.
 const DEFAULT_NODES: usize = 3;
 /// The node that runs the control plane and the test's own commands. It cannot be partitioned or powered off.
@@ -54,7 +55,7 @@ pub(crate) struct Response {
 }
 
 pub(crate) struct Harness {
-    /// The DNS domain of the cluster that is started next, and then of the running one.
+    /// The cluster's DNS domain.
     pub(crate) domain: &'static str,
     script: PathBuf,
     run: PathBuf,
@@ -65,13 +66,15 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
-    pub(crate) fn new(keep: bool) -> Self {
+    pub(crate) fn new(suite: &str, domain: &'static str, keep: bool) -> Self {
         let now = Instant::now();
         let nodes = env::var("LICTOR_KUBE_NODES").map_or(Ok(DEFAULT_NODES), |count| count.parse());
+        // The kubelet reserves `_` in the names of cgroups.
+        let default_run = || format!("{RUN_PREFIX}{}", suite.replace('_', "-")).into();
         Self {
-            domain: DOMAIN,
+            domain,
             script: repository().join("tests/kubernetes/node/kube"),
-            run: env::var_os("KUBE_RUN").map_or_else(|| PathBuf::from(DEFAULT_RUN), PathBuf::from),
+            run: env::var_os("KUBE_RUN").map_or_else(default_run, PathBuf::from),
             nodes: nodes.expect("LICTOR_KUBE_NODES must be a number from 1 to 9"),
             begun: now,
             deadline: now,
@@ -217,23 +220,9 @@ impl Harness {
         self.kubectl(&["apply", "-f", &file]).map(drop)
     }
 
-    /// Polls until `attempt` succeeds. On timeout, returns its last error.
-    pub(crate) fn eventually<T>(
-        &self,
-        what: &str,
-        limit: Duration,
-        mut attempt: impl FnMut() -> Outcome<T>,
-    ) -> Outcome<T> {
-        let (begun, limit) = (Instant::now(), self.left(limit));
-        loop {
-            match attempt() {
-                Ok(value) => return Ok(value),
-                Err(reason) if begun.elapsed() >= limit => {
-                    return Err(format!("timed out after {:.0} s waiting for {what}: {reason}", limit.as_secs_f32()));
-                }
-                Err(_) => thread::sleep(POLL),
-            }
-        }
+    /// Polls until `attempt` succeeds, for `limit` or until the phase's deadline.
+    pub(crate) fn eventually<T>(&self, what: &str, limit: Duration, attempt: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+        blocking::eventually(what, self.left(limit), attempt)
     }
 
     /// Sends a request with curl from the node. Fails only if there is no response, never on an HTTP status.
@@ -282,7 +271,7 @@ impl Harness {
         if self.keep {
             return;
         }
-        self.allow(Duration::from_secs(60));
+        self.allow(Duration::from_secs(90));
         let mut text = String::new();
         let mut add = |title: &str, output: Outcome<String>| {
             text.push_str(&format!("==== {title}\n{}\n", output.unwrap_or_else(|error| error)));
@@ -294,7 +283,9 @@ impl Harness {
             "events",
             self.kubectl(&["get", "events", "-A", "--sort-by=.metadata.creationTimestamp"]).map(|t| tail(&t, 6000)),
         );
-        for (namespace, lines) in [("lictor-system", "60"), ("apps", "25"), ("transparent", "25"), ("shop", "25")] {
+        let workloads = ["apps", "transparent", "shop", "ops-apps", "east-apps", "west-apps"].map(|name| (name, "25"));
+        let datacenters = ["lictor-system", "ops", "east", "west"].map(|name| (name, "60"));
+        for (namespace, lines) in datacenters.into_iter().chain(workloads) {
             let names = self.kubectl(&["get", "pods", "-n", namespace, "-o", "name"]).unwrap_or_default();
             for name in names.lines() {
                 let logs = ["logs", "-n", namespace, name, "--all-containers", "--prefix", "--tail", lines];
@@ -315,9 +306,14 @@ impl Drop for Harness {
         self.allow(Duration::from_secs(30));
         if self.keep {
             let (run, script) = (self.run.display(), self.script.display());
-            println!("the cluster stays: KUBE_RUN={run} {script} exec kubectl get pods -A; stop it with {script} stop");
+            println!("the cluster stays: export KUBE_RUN={run}; {script} exec kubectl get pods -A; {script} stop");
         } else if let Err(error) = self.script(COMMAND_LIMIT, &["stop"]) {
             println!("{error}");
+        } else {
+            for directory in STATE {
+                // It does not exist if the cluster never started, and the next start removes what is left.
+                let _ = fs::remove_dir_all(self.run.join(directory));
+            }
         }
     }
 }
@@ -368,14 +364,11 @@ pub(crate) struct Background(Child);
 impl Background {
     /// Waits for the process to exit.
     pub(crate) fn finish(&mut self, limit: Duration) -> Outcome {
-        let begun = Instant::now();
-        while begun.elapsed() < limit {
-            if self.0.try_wait().map_err(|error| error.to_string())?.is_some() {
-                return Ok(());
-            }
-            thread::sleep(Duration::from_millis(10));
-        }
-        Err(format!("it still runs after {:.1} s", limit.as_secs_f32()))
+        blocking::eventually("the process to exit", limit, || match self.0.try_wait() {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => Err("it still runs".to_owned()),
+            Err(error) => Err(error.to_string()),
+        })
     }
 }
 

@@ -1,8 +1,8 @@
 //! The container images under test: built from local binaries, or imported from the archive of `cargo xtask package`.
 
-use std::{env, process::Command};
+use std::{env, fs, process::Command};
 
-use lictor_tests::tools;
+use lictor_tests::{released::Release, tools};
 
 use crate::{
     Fixture,
@@ -45,7 +45,7 @@ impl LictorImage {
     }
 }
 
-/// Builds the images; running nodes load them at once, and the others when they start.
+/// Builds the images; the cluster's running nodes load them at once, and the others when they start.
 pub(crate) fn build(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     if LictorImage::from_env()?.archive.is_none() {
@@ -57,6 +57,13 @@ pub(crate) fn build(fixture: &Fixture) -> Outcome {
 /// Loads an image of another `lictor` binary into the running nodes only.
 pub(crate) fn load_once(harness: &Harness, image: &str, binary: &str) -> Outcome {
     build_image(harness, "image-once", image, binary, "/lictor")
+}
+
+/// Loads an image of an earlier release into the running nodes.
+pub(crate) fn load_release(harness: &Harness, release: Release) -> Outcome<LictorImage> {
+    let name = format!("ci.local/lictor:release-{}", release.version);
+    load_once(harness, &name, &binary(release.variable)?)?;
+    Ok(LictorImage { name, archive: None })
 }
 
 /// Imports the archive, if there is one, into the running cluster and checks that every node has both images.
@@ -90,5 +97,5 @@ fn build_image(harness: &Harness, command: &str, image: &str, binary: &str, entr
     let file = format!("{stripped}={entrypoint}");
     let arguments = [command, image, "--user", "65532", "--entrypoint", entrypoint, &file];
     harness.log(harness.script(seconds(60), &arguments)?.trim());
-    Ok(())
+    fs::remove_file(&stripped).map_err(|error| format!("cannot remove {stripped}: {error}"))
 }

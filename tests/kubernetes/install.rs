@@ -256,7 +256,7 @@ pub(crate) fn wait_for_datacenter(fixture: &Fixture) -> Outcome {
 
 pub(crate) fn uninstall(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    // Their sidecars would keep retrying, and take CPU from the next installation.
+    // Their sidecars would keep retrying without servers.
     for namespace in [APPS, TRANSPARENT] {
         let kinds = "deployments,daemonsets,statefulsets,serviceintentions,pods";
         harness.kubectl(&["delete", kinds, "--all", "-n", namespace, "--grace-period=1", "--wait=false"])?;
@@ -284,7 +284,7 @@ pub(crate) fn uninstall(fixture: &Fixture) -> Outcome {
             harness.run_on(&node, seconds(5), &["sh", "-c", is_clean])
         })?;
     }
-    // The tutorial must start from nothing: an uninstall keeps the data and the CRDs.
+    // An uninstall keeps the data and the CRDs. No finalizer may block their deletion.
     harness.kubectl(&["delete", "pvc,secrets", "--all", "-n", SYSTEM, "--timeout=25s"])?;
     harness.kubectl(&["delete", "-f", &repository().join("crds").display().to_string(), "--timeout=25s"])?;
     let file = harness.write("manifest.yaml", &Workload::injected("api", &["api", "8080"]).pod().to_string())?;

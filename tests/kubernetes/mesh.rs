@@ -186,11 +186,11 @@ fn files(fixture: &Fixture, name: &str, certificates: &str, key: &str) -> Outcom
     let rest = certificates.replacen(leaf, "", 1);
     let certificate = fixture.harness.write(&format!("{name}-leaf.crt"), leaf)?;
     let key = fixture.harness.write(&format!("{name}-leaf.key"), key)?;
-    let mut fields = vec!["-cert".to_owned(), certificate, "-key".to_owned(), key];
+    let mut flags = vec!["-cert".to_owned(), certificate, "-key".to_owned(), key];
     if rest.contains("BEGIN CERTIFICATE") {
-        fields.extend(["-cert_chain".to_owned(), fixture.harness.write(&format!("{name}-chain.crt"), &rest)?]);
+        flags.extend(["-cert_chain".to_owned(), fixture.harness.write(&format!("{name}-chain.crt"), &rest)?]);
     }
-    Ok(fields)
+    Ok(flags)
 }
 
 pub(crate) fn a_deny_stops_calls_within_a_second(fixture: &Fixture) -> Outcome {

@@ -1,6 +1,6 @@
-//! A pod with the sidecar of release 0.1.0 calls new sidecars and is called by them.
+//! A pod with the sidecar of an earlier release calls new sidecars and is called by them.
 
-use std::env;
+use lictor_tests::released::Release;
 
 use crate::{
     Fixture,
@@ -10,26 +10,20 @@ use crate::{
     manifests::{self, API, APPS, INJECT, Workload, allow},
 };
 
-const OLD_IMAGE: &str = "ci.local/lictor:old";
-
-pub(crate) fn talks_with_new_ones(fixture: &Fixture) -> Outcome {
+pub(crate) fn talks_with_new_ones(fixture: &Fixture, release: Release) -> Outcome {
     let harness = &fixture.harness;
-    let Ok(binary) = env::var("LICTOR_OLD_BINARY") else {
-        harness.log("summary: old sidecars skipped: LICTOR_OLD_BINARY is not set");
-        return Ok(());
-    };
-    images::load_once(harness, OLD_IMAGE, &binary)?;
+    let image = images::load_release(harness, release)?.name;
     let annotations = &[INJECT, ("lictor.dev/upstreams", "quick:9001,spread:9002")];
     let workload = Workload { annotations, ..Workload::injected("old", API) };
     harness.apply(&manifests::list([workload.account(), workload.service(), allow(APPS, "old", CLIENTS)]))?;
     // The injector leaves a pod alone that already has its sidecar.
     let file = harness.write("old.json", &workload.pod().to_string())?;
     let mut pod = harness.kubectl_json(&["create", "--dry-run=server", "-f", &file])?;
-    pod["spec"]["initContainers"][0]["image"] = OLD_IMAGE.into();
+    pod["spec"]["initContainers"][0]["image"] = image.as_str().into();
     harness.apply(&pod)?;
     harness.kubectl(&["wait", "-n", APPS, "--for=condition=Ready", "pod/old", "--timeout=28s"])?;
     let running = harness.kubectl_json(&["get", "-n", APPS, "pod/old"])?;
-    if running["spec"]["initContainers"][0]["image"] != OLD_IMAGE {
+    if running["spec"]["initContainers"][0]["image"] != image {
         return Err(format!("the pod does not run the old sidecar: {}", running["spec"]));
     }
 

@@ -5,6 +5,7 @@
 mod backup;
 mod idle;
 mod install;
+mod lease;
 mod monitoring;
 mod nodes;
 mod plugin;
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 pub(crate) use backup::{back_up, survive_loss_of_namespace};
 pub(crate) use idle::writes_nothing_and_stays_small;
 pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
+pub(crate) use lease::operator_survives_loss_of_lease;
 pub(crate) use monitoring::monitor;
 pub(crate) use nodes::{drain, partition, power_cut};
 pub(crate) use plugin::{plugin_inspects, plugin_operates};

@@ -2,8 +2,6 @@
 //!
 //! In a `console` block, a line that starts with `$ ` is a command and the lines below it are its output. The test
 //! adds only Lictor's image name to `helm install`, and skips the commands that build and load the images.
-//!
-//! The tutorial installs its own operator, so this phase runs after `uninstall`.
 
 use std::{fs, time::Duration};
 

@@ -1,84 +1,156 @@
-//! An installation of release 0.1.0, with its own chart, CRD and binary, is upgraded by `helm upgrade` alone.
-//!
-//! That release works only with the DNS domain `cluster.local`, so this phase replaces the cluster and runs last.
+//! An installation of an earlier release, with its own chart, CRDs and binary, is upgraded with `helm upgrade`.
 
-use std::{env, process::Command};
+use std::process::Command;
 
-use lictor_tests::tools;
-use serde_json::json;
+use lictor_tests::{
+    released::{Release, V0_1_0, V0_2_0},
+    tools,
+};
+use serde_json::{Value, json};
 
 use crate::{
     Fixture,
+    fleet::{CLIENTS, IDLE},
     harness::{Harness, Outcome, repository},
     images::{self, LictorImage},
-    install::{self, RELEASE, SERVER_SELECTOR},
-    manifests::{self, APPS, DATACENTER, SYSTEM},
+    install::{self, CNI_NAMESPACE, RELEASE, SERVER_SELECTOR},
+    manifests::{self, API, APPS, DATACENTER, SYSTEM, TRANSPARENT, Workload},
     mesh, seconds, workloads,
 };
 
-const COMMIT: &str = "8a3edec";
-const OLD_REPOSITORY: &str = "ci.local/lictor";
-const OLD_TAG: &str = "old";
+const API_VERSION: &str = "lictor.dev/v1alpha1";
+/// The name of the volume, the backup that release 0.2.0 writes to it, and its restore.
+const BACKUP: &str = "before-upgrade";
+/// A key that changes after that backup.
+const KEY: &str = "/v1/kv/backup-marker";
+/// The Secrets that the operator of release 0.2.0 generates, without the datacenter's prefix.
+const SECRETS: [&str; 3] = ["seal-key", "server-ca", "bootstrap-token"];
 
-pub(crate) fn release_keeps_its_data(fixture: &Fixture) -> Outcome {
-    let Ok(binary) = env::var("LICTOR_OLD_BINARY") else {
-        fixture.harness.log("summary: the upgrade from 0.1.0 was skipped: LICTOR_OLD_BINARY is not set");
-        return Ok(());
-    };
-    // The cached token is that of the previous datacenter.
-    fixture.token.take();
-    fixture.harness.script(seconds(60), &["stop"])?;
-    fixture.harness.domain = "cluster.local";
-    install::node(fixture)?;
-    install_release(&fixture.harness, &binary)?;
-    install::wait_for_datacenter(fixture)?;
-    workloads::become_ready(fixture)?;
-    fixture.intention("allow")?;
-    mesh::wait_for_call(&fixture.harness, seconds(60))?;
-    let roots = fixture.get_json("/v1/connect/ca/roots")?["ActiveRootID"].take();
-
-    upgrade_under_writes(fixture)?;
-    if fixture.get_json("/v1/connect/ca/roots")?["ActiveRootID"] != roots {
-        return Err("the upgrade replaced the mesh CA".to_owned());
-    }
-    // The old sidecars still have the intention, and follow the new servers.
-    mesh::wait_for_call(&fixture.harness, seconds(10))?;
-    fixture.intention("deny")?;
-    fixture.harness.eventually("a deny to reach the old sidecars", seconds(60), || {
-        mesh::wait_for_call(&fixture.harness, seconds(5)).map_or(Ok(()), |()| Err("calls succeed".to_owned()))
-    })?;
-
-    let crds = repository().join("crds").display().to_string();
-    fixture.harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &crds])?;
-    fixture.harness.eventually("a status with the fields of the new CRD", seconds(60), || {
-        let status = fixture.harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"].take();
-        if status["members"][0]["version"].is_string() { Ok(()) } else { Err(status.to_string()) }
-    })?;
-    install::uninstall(fixture)
+/// Installs release 0.1.0, with two workloads that call each other.
+pub(crate) fn install_0_1_0(fixture: &Fixture) -> Outcome {
+    install_chart(&fixture.harness, V0_1_0, &[])?;
+    let spec = json!({"servers": {"storage": {"size": "1Gi"}}, "inject": {"namespaces": [APPS]}});
+    fixture.harness.apply(&manifests::object(API_VERSION, "ConsulDatacenter", SYSTEM, DATACENTER, spec))?;
+    start_workloads(fixture)
 }
 
-/// Installs the release's CRD and chart, as the repository's history has them, and creates a datacenter.
-fn install_release(harness: &Harness, binary: &str) -> Outcome {
-    images::load_once(harness, &format!("{OLD_REPOSITORY}:{OLD_TAG}"), binary)?;
+/// Helm alone upgrades it; the CRDs follow afterwards.
+pub(crate) fn from_0_1_0(fixture: &Fixture) -> Outcome {
+    // Writes may fail, because server pods of 0.1.0 stop without draining.
+    let writes = fixture.start_writes("upgrade", &["--connect-timeout", "1"])?;
+    upgrade_chart(fixture)?;
+    let writes = writes.finish(&fixture.server_addresses()?)?;
+    fixture.harness.log(&format!("summary: upgrade from 0.1.0: writes: {writes}, none lost"));
+    old_sidecars_follow_new_servers(fixture)?;
+    upgrade_crds(&fixture.harness)?;
+    wait_for_reported_version(&fixture.harness)
+}
+
+/// Installs release 0.2.0, also with the CNI plugin, transparent workloads and a ServiceIntentions, and takes a backup.
+pub(crate) fn install_0_2_0(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    install_chart(harness, V0_2_0, &["--set", &format!("cni.enabled=true,cni.namespace={CNI_NAMESPACE}")])?;
+    harness.apply(&manifests::datacenter())?;
+    start_workloads(fixture)?;
+
+    let (caller, quick) = (Workload::transparent("caller", IDLE).pure_client(), Workload::transparent("quick-tp", API));
+    harness.apply(&manifests::list([
+        manifests::namespace(TRANSPARENT),
+        caller.account(),
+        caller.deployment(1),
+        quick.account(),
+        quick.service(),
+        quick.deployment(1),
+        manifests::allow(TRANSPARENT, quick.name, CLIENTS),
+    ]))?;
+    harness.wait_for_rollouts(TRANSPARENT, &["deployment/caller", "deployment/quick-tp"])?;
+    wait_for_transparent_call(harness)?;
+
+    set_key(fixture, "1")?;
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    harness.apply(&manifests::object("v1", "PersistentVolumeClaim", SYSTEM, BACKUP, claim))?;
+    complete(harness, "ConsulBackup", json!({"datacenterName": DATACENTER, "store": {"pvc": {"claimName": BACKUP}}}))?;
+    set_key(fixture, "2")
+}
+
+/// Follows the upgrade guide: the CRDs, the chart, and then a workload. No write fails, and no Secret changes.
+pub(crate) fn from_0_2_0(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    let secrets = secret_contents(harness)?;
+    let writes = fixture.start_writes("upgrade", &[])?;
+    upgrade_crds(harness)?;
+    upgrade_chart(fixture)?;
+    let writes = writes.finish(&fixture.server_addresses()?)?.without_failures()?;
+    harness.log(&format!("summary: upgrade from 0.2.0: writes: {writes}, none lost"));
+    wait_for_reported_version(harness)?;
+    if secret_contents(harness)? != secrets {
+        return Err(format!("the upgrade changed one of the Secrets {SECRETS:?}"));
+    }
+    old_sidecars_follow_new_servers(fixture)?;
+
+    // The old caller reaches a pod with the new sidecar, which the new CNI plugin has redirected.
+    wait_for_transparent_call(harness)?;
+    harness.kubectl(&["rollout", "restart", "-n", TRANSPARENT, "deployment/quick-tp"])?;
+    harness.wait_for_rollouts(TRANSPARENT, &["deployment/quick-tp"])?;
+    wait_for_transparent_call(harness)?;
+    // The new operator owns the config entry that the old one wrote.
+    harness.kubectl(&["delete", "-n", TRANSPARENT, "serviceintentions/quick-tp", "--timeout=25s"])?;
+    let caller = harness.process_of(TRANSPARENT, "caller")?;
+    harness.eventually("a deleted intention to stop calls", seconds(60), || {
+        harness.get(&caller, "http://quick-tp", &[]).map_or(Ok(()), Err)
+    })
+}
+
+pub(crate) fn backup_of_0_2_0_is_restored(fixture: &Fixture) -> Outcome {
+    let harness = &fixture.harness;
+    let expect_key = |expected: u64| {
+        harness.eventually(&format!("{KEY} to hold {expected}"), seconds(30), || {
+            let actual = fixture.get_json(&format!("{KEY}?raw&consistent"))?;
+            if actual == expected { Ok(()) } else { Err(actual.to_string()) }
+        })
+    };
+    expect_key(2)?;
+    let confirm = harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"]["clusterID"].take();
+    let spec = json!({"datacenterName": DATACENTER, "source": {"backupName": BACKUP}, "confirm": confirm});
+    complete(harness, "ConsulRestore", spec)?;
+    expect_key(1)?;
+    // The pods of their Jobs hold the volume.
+    harness.kubectl(&["delete", "consulrestores,consulbackups", "--all", "-n", SYSTEM]).map(drop)
+}
+
+/// Installs the release's CRDs and chart, as the repository's history has them.
+fn install_chart(harness: &Harness, release: Release, helm_flags: &[&str]) -> Outcome {
+    let image = images::load_release(harness, release)?;
     let (archive, scratch) = (harness.scratch("release.tar")?, harness.scratch("")?);
     let mut export = Command::new("git");
     export.current_dir(repository()).args(["archive", "--prefix=release/", "--output"]).arg(&archive);
-    tools::captured(export.args([COMMIT, "charts", "crds"]), seconds(30))?;
+    tools::captured(export.args([release.commit, "charts", "crds"]), seconds(30))?;
     tools::captured(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&scratch), seconds(30))?;
     let [crds, chart] = ["release/crds", "release/charts/lictor"].map(|path| scratch.join(path).display().to_string());
     harness.kubectl(&["apply", "--server-side", "-f", &crds])?;
     harness.kubectl(&["wait", "--for=condition=Established", "crd/consuldatacenters.lictor.dev", "--timeout=20s"])?;
     harness.apply(&manifests::namespace(SYSTEM))?;
-    let image = format!("image.repository={OLD_REPOSITORY},image.tag={OLD_TAG}");
-    harness.run(seconds(150), &["helm", "install", RELEASE, &chart, "-n", SYSTEM, "--set", &image, "--wait"])?;
-    let spec = json!({"servers": {"storage": {"size": "1Gi"}}, "inject": {"namespaces": [APPS]}});
-    harness.apply(&manifests::object("lictor.dev/v1alpha1", "ConsulDatacenter", SYSTEM, DATACENTER, spec))
+    let install = ["helm", "install", RELEASE, &chart, "-n", SYSTEM, "--set", &image.helm_values()?, "--wait"];
+    harness.run(seconds(150), &[&install[..], helm_flags].concat()).map(drop)
 }
 
-/// Writes may fail, because server pods of 0.1.0 stop without draining.
-fn upgrade_under_writes(fixture: &Fixture) -> Outcome {
+fn start_workloads(fixture: &Fixture) -> Outcome {
+    install::wait_for_datacenter(fixture)?;
+    workloads::become_ready(fixture)?;
+    fixture.intention("allow")?;
+    mesh::wait_for_call(&fixture.harness, seconds(60))
+}
+
+fn upgrade_crds(harness: &Harness) -> Outcome {
+    let crds = repository().join("crds").display().to_string();
+    harness.kubectl(&["apply", "--server-side", "--force-conflicts", "-f", &crds]).map(drop)
+}
+
+/// Returns once every server runs the new image. The mesh CA must stay the same.
+fn upgrade_chart(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
-    let writes = fixture.start_writes("upgrade", &["--connect-timeout", "1"])?;
+    let root = || fixture.get_json("/v1/connect/ca/roots").map(|mut roots| roots["ActiveRootID"].take());
+    let before = root()?;
     let (chart, image) = (repository().join("charts/lictor").display().to_string(), LictorImage::from_env()?);
     let upgrade = ["helm", "upgrade", RELEASE, &chart, "-n", SYSTEM, "--reuse-values", "--wait", "--set"];
     harness.run(seconds(150), &[&upgrade[..], &[&image.helm_values()?]].concat())?;
@@ -87,8 +159,52 @@ fn upgrade_under_writes(fixture: &Fixture) -> Outcome {
         let images = harness.kubectl(&["get", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR, "-o", column])?;
         if images.split(' ').eq([image.name.as_str(); 3]) { Ok(()) } else { Err(images) }
     })?;
+    // The datacenter's status can still describe the last pod's predecessor.
+    let ready = ["kubectl", "wait", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR, "--for=condition=Ready"];
+    harness.run(seconds(105), &[&ready[..], &["--timeout=100s"]].concat())?;
     install::wait_for_datacenter(fixture)?;
-    let writes = writes.finish(&fixture.server_addresses()?)?;
-    harness.log(&format!("summary: upgrade from 0.1.0: writes: {writes}, none lost"));
-    Ok(())
+    if root()? == before { Ok(()) } else { Err("the upgrade replaced the mesh CA".to_owned()) }
+}
+
+/// The old sidecars still have the intention, and receive a change of it.
+fn old_sidecars_follow_new_servers(fixture: &Fixture) -> Outcome {
+    mesh::wait_for_call(&fixture.harness, seconds(10))?;
+    fixture.intention("deny")?;
+    fixture.harness.eventually("a deny to reach the old sidecars", seconds(60), || {
+        mesh::wait_for_call(&fixture.harness, seconds(5)).map_or(Ok(()), |()| Err("calls succeed".to_owned()))
+    })
+}
+
+/// The CRD of release 0.1.0 has no field for the version.
+fn wait_for_reported_version(harness: &Harness) -> Outcome {
+    harness.eventually("a status with the new version of every server", seconds(60), || {
+        let status = harness.kubectl_json(&["get", "cdc", DATACENTER, "-n", SYSTEM])?["status"].take();
+        let is_current = (0..3).all(|ordinal| status["members"][ordinal]["version"] == env!("CARGO_PKG_VERSION"));
+        if is_current { Ok(()) } else { Err(status.to_string()) }
+    })
+}
+
+fn wait_for_transparent_call(harness: &Harness) -> Outcome {
+    let expected = format!("api on {}", harness.pod(TRANSPARENT, "quick-tp")?.name);
+    harness.wait_for_response(&harness.process_of(TRANSPARENT, "caller")?, "http://quick-tp", &expected)
+}
+
+fn secret_contents(harness: &Harness) -> Outcome<Vec<Value>> {
+    let get = |name| harness.kubectl_json(&["get", "secret", &format!("{DATACENTER}-{name}"), "-n", SYSTEM]);
+    SECRETS.into_iter().map(|name| Ok(get(name)?["data"].take())).collect()
+}
+
+fn set_key(fixture: &Fixture, value: &str) -> Outcome {
+    let response = fixture.consul("PUT", KEY, Some(value))?;
+    if response.status == 200 { Ok(()) } else { Err(format!("PUT {KEY}: {} {}", response.status, response.body)) }
+}
+
+/// Creates a backup or a restore, which must complete.
+fn complete(harness: &Harness, kind: &str, spec: Value) -> Outcome {
+    harness.apply(&manifests::object(API_VERSION, kind, SYSTEM, BACKUP, spec))?;
+    let status = harness.eventually(&format!("the {kind} to finish"), seconds(180), || {
+        let status = harness.kubectl_json(&["get", kind, BACKUP, "-n", SYSTEM])?["status"].take();
+        if status["phase"] == "Completed" || status["phase"] == "Failed" { Ok(status) } else { Err(status.to_string()) }
+    })?;
+    if status["phase"] == "Completed" { Ok(()) } else { Err(format!("the {kind} failed: {status}")) }
 }

@@ -33,17 +33,7 @@ impl Fixture {
 
     /// Waits until a service's only healthy instance is its running pod.
     pub(crate) fn wait_for_instance(&self, service: &str) -> Outcome {
-        let deadline = std::time::Instant::now() + seconds(30);
-        loop {
-            let reason = match self.check_instance(service) {
-                Ok(()) => return Ok(()),
-                Err(reason) => reason,
-            };
-            if std::time::Instant::now() >= deadline {
-                return Err(reason);
-            }
-            std::thread::sleep(std::time::Duration::from_millis(200));
-        }
+        self.harness.eventually(&format!("one instance of {service}"), seconds(30), || self.check_instance(service))
     }
 
     fn check_instance(&self, service: &str) -> Outcome {

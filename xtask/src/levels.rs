@@ -3,9 +3,10 @@
 use std::cell::OnceCell;
 use std::process::Command;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Result, bail};
 use clap::Args;
 
+use crate::kubernetes::{self, Suite};
 use crate::libtest::Tally;
 use crate::system::Release;
 use crate::workspace::Workspace;
@@ -13,6 +14,9 @@ use crate::{lint, scripts, system, targets, unit};
 
 /// The levels of `cargo xtask check`.
 pub(crate) const CHECK: [&str; 3] = ["lint", "unit", "tidy"];
+
+/// The level that has suites.
+pub(crate) const KUBERNETES: &str = "kubernetes";
 
 /// All levels, in the order they run. The system tests that mostly wait come first, so that clippy, the unit tests and
 /// rustdoc compile meanwhile.
@@ -22,7 +26,7 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new("advisories", "cargo-deny: security advisories", lint::advisories).full_only(),
     Level::new("build", "the optimised binaries and system tests, in one cargo invocation", unit::build),
     Level::new("package", "builds the release artifacts and installs the tarball", system::package).full_only(),
-    Level::new("kubernetes", "a real cluster: chart, operator, injection, mTLS", system::kubernetes).runs("kubernetes"),
+    Level::new(KUBERNETES, "real clusters: chart, operator, injection, mTLS", kubernetes::test).runs(KUBERNETES),
     Level::new("mesh", "`lictor dev`: two services, two sidecars, allow and deny", system::mesh).runs("mesh"),
     Level::new("clients", "unmodified clients, the web UI, and responses compared with Consul's", system::clients)
         .runs("compat"),
@@ -42,7 +46,7 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new("docs", "doctests, and rustdoc with warnings denied", unit::docs),
 ];
 
-/// A group of checks with one row in the summary.
+/// A group of checks with one line in the summary.
 pub(crate) struct Level {
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
@@ -94,10 +98,21 @@ pub(crate) struct TestOptions {
     pub(crate) precompile: bool,
 }
 
+/// What the command line selects.
+#[derive(Default)]
+pub(crate) struct Selection {
+    pub(crate) levels: Vec<&'static Level>,
+    /// The levels that a run without names leaves to `--full`.
+    pub(crate) deferred: Vec<&'static Level>,
+    /// The named Kubernetes suites.
+    pub(crate) suites: Vec<&'static Suite>,
+}
+
 /// The state that the levels of one run share.
 pub(crate) struct Context {
     pub(crate) workspace: Workspace,
     pub(crate) options: TestOptions,
+    pub(crate) selection: Selection,
     /// Cargo's target selection flags for the unit level.
     pub(crate) unit_targets: Vec<String>,
     /// The release artifacts, or why they could not be built. The first level that needs them builds them.
@@ -120,10 +135,10 @@ impl Level {
 
 impl Context {
     /// Discovers the test targets; fails if one belongs to no level.
-    pub(crate) fn new(workspace: Workspace, options: TestOptions) -> Result<Self> {
+    pub(crate) fn new(workspace: Workspace, options: TestOptions, selection: Selection) -> Result<Self> {
         let claimed: Vec<_> = system_targets().collect();
         let unit_targets = targets::discover(&workspace, &claimed)?;
-        Ok(Self { workspace, options, unit_targets, release: OnceCell::new() })
+        Ok(Self { workspace, options, selection, unit_targets, release: OnceCell::new() })
     }
 
     /// Returns `cargo test` for the size of this run, without a target selection.
@@ -143,15 +158,60 @@ pub(crate) fn system_targets() -> impl Iterator<Item = &'static str> {
 }
 
 /// Returns the named levels or, without names, all levels of a run of this size.
-pub(crate) fn select(names: &[String], is_full: bool) -> Result<Vec<&'static Level>> {
+///
+/// After `kubernetes`, a name means a suite if there is one of that name.
+pub(crate) fn select(names: &[String], is_full: bool) -> Result<Selection> {
+    let mut selection = Selection::default();
     if names.is_empty() {
-        return Ok(LEVELS.iter().filter(|level| is_full || !level.is_full_only).collect());
+        (selection.levels, selection.deferred) = LEVELS.iter().partition(|level| is_full || !level.is_full_only);
     }
-    let find = |name: &String| {
-        LEVELS.iter().find(|level| level.name == name).with_context(|| {
-            let known: Vec<_> = LEVELS.iter().map(|level| level.name).collect();
-            format!("unknown level {name:?}; expected one of: {}", known.join(", "))
-        })
-    };
-    names.iter().map(find).collect()
+    for name in names {
+        let takes_suites = selection.levels.last().is_some_and(|level| level.name == KUBERNETES);
+        let suites = kubernetes::suites_named(name);
+        if takes_suites && !suites.is_empty() {
+            selection.suites.extend(suites);
+        } else if let Some(level) = LEVELS.iter().find(|level| level.name == name) {
+            selection.levels.push(level);
+        } else if takes_suites {
+            let suites: Vec<_> = kubernetes::SUITES.iter().map(|suite| suite.name).collect();
+            bail!("unknown Kubernetes suite {name:?}; expected one of: {}", suites.join(", "));
+        } else {
+            let levels: Vec<_> = LEVELS.iter().map(|level| level.name).collect();
+            bail!("unknown level {name:?}; expected one of: {}", levels.join(", "));
+        }
+    }
+    Ok(selection)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the selected levels and suites.
+    fn parse(line: &str) -> Result<[String; 2]> {
+        let selection = select(&line.split(' ').map(String::from).collect::<Vec<_>>(), false)?;
+        let levels: Vec<_> = selection.levels.iter().map(|level| level.name).collect();
+        let suites: Vec<_> = selection.suites.iter().map(|suite| suite.name).collect();
+        Ok([levels.join(" "), suites.join(" ")])
+    }
+
+    #[test]
+    fn names_after_kubernetes_are_suites_first() {
+        assert_eq!(parse("kubernetes mesh").unwrap(), ["kubernetes", "mesh"]);
+        assert_eq!(parse("mesh kubernetes").unwrap(), ["mesh kubernetes", ""]);
+        assert_eq!(parse("kubernetes upgrade unit").unwrap(), ["kubernetes unit", "upgrade_0_1_0 upgrade_0_2_0"]);
+    }
+
+    #[test]
+    fn unknown_name_lists_the_alternatives() {
+        assert!(parse("kubernetes mash").unwrap_err().to_string().contains("mesh, tutorial"));
+        assert!(parse("backup").unwrap_err().to_string().contains("unknown level"));
+    }
+
+    #[test]
+    fn default_run_reports_the_levels_that_it_leaves_to_full() {
+        let deferred = |is_full| select(&[], is_full).unwrap().deferred.iter().map(|it| it.name).collect::<Vec<_>>();
+        assert_eq!(deferred(false), ["advisories", "package"]);
+        assert!(deferred(true).is_empty());
+    }
 }

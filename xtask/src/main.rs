@@ -1,9 +1,10 @@
 //! `cargo xtask`: checks, tests and packages Lictor. CONTRIBUTING.md describes the commands.
 //!
 //! Tools and builds go to a cache outside the checkout: `$LICTOR_CACHE`, else `$XDG_CACHE_HOME/lictor`, else
-//! `~/.cache/lictor`. A level that cannot run on this machine is skipped with a reason; with `CI` set, a skip fails.
+//! `~/.cache/lictor`. A level that cannot run on this machine is reported as not run; with `CI` set, it fails.
 
 mod install;
+mod kubernetes;
 mod levels;
 mod libtest;
 mod lint;
@@ -40,12 +41,12 @@ enum Command {
     Check,
     /// Runs every test level at a small size, or only the named levels.
     Test {
-        /// Levels to run; all by default.
+        /// Levels to run; all by default. `kubernetes` may be followed by the suites to run.
         levels: Vec<String>,
         #[command(flatten)]
         options: TestOptions,
     },
-    /// Lists the test levels.
+    /// Lists the test levels and the Kubernetes suites.
     Levels,
     /// Writes the image, the chart, the install manifest and the binary tarball to `dist/`.
     Package(PackageOptions),
@@ -68,8 +69,12 @@ fn run(command: Command) -> Result<bool> {
         Command::Check => test(&levels::CHECK.map(String::from), TestOptions::default()),
         Command::Test { levels, options } => test(&levels, options),
         Command::Levels => {
+            let suffix = |is_full_only| if is_full_only { " (--full)" } else { "" };
             for level in LEVELS {
-                println!("{:12} {}{}", level.name, level.about, if level.is_full_only { " (--full)" } else { "" });
+                println!("{:16} {}{}", level.name, level.about, suffix(level.is_full_only));
+                for suite in kubernetes::SUITES.iter().filter(|_| level.name == levels::KUBERNETES) {
+                    println!("  {:14} {}{}", suite.name, suite.about, suffix(suite.is_full_only));
+                }
             }
             Ok(true)
         }
@@ -84,7 +89,7 @@ fn run(command: Command) -> Result<bool> {
 fn test(names: &[String], mut options: TestOptions) -> Result<bool> {
     // The full sizes need the whole machine.
     options.precompile = names.is_empty() && !options.full;
-    let selected = levels::select(names, options.full)?;
-    let context = Context::new(Workspace::locate()?, options)?;
-    Ok(report::run_levels(&context, &selected))
+    let selection = levels::select(names, options.full)?;
+    let context = Context::new(Workspace::locate()?, options, selection)?;
+    Ok(report::run_levels(&context))
 }

@@ -1,75 +1,114 @@
 //! Runs levels and prints the summary.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::levels::{Context, Level, Outcome};
+use crate::levels::{Context, Outcome};
+use crate::libtest::{NotRun, Tally};
 use crate::workspace::is_ci;
 
 /// Tests that take at least this long are listed with their duration.
 const SLOW: Duration = Duration::from_secs(3);
 
-/// One level in the summary.
-struct Row {
-    status: &'static str,
+/// The result of one level.
+struct LevelReport {
+    name: &'static str,
+    elapsed: Duration,
     detail: String,
-    /// Test counts; a level without tests counts as one test.
-    passed: u64,
-    failed: u64,
-    /// Slowest first.
-    slow_tests: Vec<(Duration, String)>,
+    /// A level without tests counts as one test.
+    tally: Tally,
 }
 
-/// Runs every level, even after a failure, and returns whether none failed.
-pub(crate) fn run_levels(context: &Context, levels: &[&Level]) -> bool {
-    let mut rows = Vec::new();
+/// Runs every selected level, even after a failure, and returns whether none failed.
+pub(crate) fn run_levels(context: &Context) -> bool {
+    let (levels, mut reports) = (&context.selection.levels, Vec::new());
     for (index, level) in levels.iter().enumerate() {
         println!("\n==> [{}/{}] {}: {}", index + 1, levels.len(), level.name, level.about);
         let start = Instant::now();
-        let row = Row::new((level.run)(context), is_ci());
-        println!("==> {} {} after {:.1} s", level.name, row.status, start.elapsed().as_secs_f64());
-        rows.push((level.name, row, start.elapsed()));
+        let result = (level.run)(context);
+        let report = LevelReport::new(level.name, result, start.elapsed(), is_ci());
+        println!("==> {} {} after {:.1} s", level.name, report.status(), report.elapsed.as_secs_f64());
+        reports.push(report);
     }
-    if rows.iter().any(|(_, row, _)| !row.slow_tests.is_empty()) {
-        println!("\n==> Tests that took {} s or longer", SLOW.as_secs());
+    for level in &context.selection.deferred {
+        let outcome = Outcome::NotRun(NotRun::deferred(level.name).reason);
+        reports.push(LevelReport::new(level.name, Ok(outcome), Duration::ZERO, is_ci()));
     }
-    for (level, row, _) in &rows {
-        for (duration, test) in &row.slow_tests {
-            println!("    {level:12} {:>6.1} s  {test}", duration.as_secs_f64());
-        }
-    }
-    println!("\n==> Summary");
-    let (mut passed, mut failed, mut total) = (0, 0, Duration::ZERO);
-    for (level, row, elapsed) in &rows {
-        println!("    {level:12} {:8} {:>6.1} s  {}", row.status, elapsed.as_secs_f64(), row.detail);
-        (passed, failed, total) = (passed + row.passed, failed + row.failed, total + *elapsed);
-    }
-    println!("\n{passed} passed, {failed} failed in {:.1} s", total.as_secs_f64());
-    failed == 0
+    println!("{}", summary(&reports).join("\n"));
+    reports.iter().all(|report| report.tally.failed == 0)
 }
 
-impl Row {
-    fn new(result: anyhow::Result<Outcome>, is_ci: bool) -> Self {
-        let row = |status, detail, passed, failed| Self { status, detail, passed, failed, slow_tests: Vec::new() };
-        match result {
-            Err(error) => row("FAILED", format!("{error:#}"), 0, 1),
-            Ok(Outcome::Passed(detail)) => row("passed", detail, 1, 0),
-            Ok(Outcome::NotRun(reason)) => row("not run", reason, 0, 0),
-            Ok(Outcome::Skipped(reason)) if is_ci => {
-                row("FAILED", format!("skipped although CI is set: {reason}"), 0, 1)
-            }
-            Ok(Outcome::Skipped(reason)) => row("skipped", reason, 0, 0),
-            Ok(Outcome::Tested(tally)) => {
-                let (status, count, details) = match tally.failed {
-                    0 => ("passed", format!("{} tests", tally.passed), tally.notes),
-                    failed => ("FAILED", format!("{failed} of {} tests", tally.passed + failed), tally.failures),
-                };
-                let detail = std::iter::once(count).chain(details).collect::<Vec<_>>().join("; ");
-                let mut slow_tests = tally.durations;
-                slow_tests.retain(|(duration, _)| *duration >= SLOW);
-                slow_tests.sort_by(|left, right| right.cmp(left));
-                Self { slow_tests, ..row(status, detail, tally.passed, tally.failed) }
-            }
+/// Returns the lines of the summary. Scripts read the start of the last one: `N passed, N failed`.
+fn summary(reports: &[LevelReport]) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut section = |title: &str, entries: Vec<String>| {
+        if !entries.is_empty() {
+            lines.push(format!("\n==> {title}"));
+            lines.extend(entries);
         }
+    };
+    let slow_title = format!("Tests that took {} s or longer", SLOW.as_secs());
+    section(&slow_title, reports.iter().flat_map(LevelReport::slow_lines).collect());
+    section("Not run", reports.iter().flat_map(LevelReport::not_run_lines).collect());
+    section("Summary", reports.iter().map(LevelReport::summary_line).collect());
+    let passed: u64 = reports.iter().map(|report| report.tally.passed).sum();
+    let failed: u64 = reports.iter().map(|report| report.tally.failed).sum();
+    let not_run: usize = reports.iter().map(|report| report.tally.not_run.len()).sum();
+    let total: Duration = reports.iter().map(|report| report.elapsed).sum();
+    lines.push(format!("\n{passed} passed, {failed} failed, {not_run} not run in {:.1} s", total.as_secs_f64()));
+    lines
+}
+
+impl LevelReport {
+    fn new(name: &'static str, result: anyhow::Result<Outcome>, elapsed: Duration, is_ci: bool) -> Self {
+        let failure = || Tally { failed: 1, ..Tally::default() };
+        let (tally, detail) = match result {
+            Err(error) => (failure(), format!("{error:#}")),
+            Ok(Outcome::Passed(detail)) => (Tally { passed: 1, ..Tally::default() }, detail),
+            Ok(Outcome::Skipped(reason)) if is_ci => (failure(), format!("skipped although CI is set: {reason}")),
+            Ok(Outcome::Skipped(reason) | Outcome::NotRun(reason)) => {
+                (Tally { not_run: vec![NotRun::new("the entire level", &reason)], ..Tally::default() }, reason)
+            }
+            Ok(Outcome::Tested(tally)) => {
+                let counts =
+                    format!("{} passed, {} failed, {} not run", tally.passed, tally.failed, tally.not_run.len());
+                let details = if tally.failed == 0 { &tally.notes } else { &tally.failures };
+                let detail = [&[counts], details.as_slice()].concat().join("; ");
+                (tally, detail)
+            }
+        };
+        Self { name, elapsed, detail, tally }
+    }
+
+    fn status(&self) -> &'static str {
+        if self.tally.failed > 0 {
+            "FAILED"
+        } else if self.tally.passed == 0 && !self.tally.not_run.is_empty() {
+            "not run"
+        } else {
+            "passed"
+        }
+    }
+
+    fn summary_line(&self) -> String {
+        format!("    {:12} {:8} {:>6.1} s  {}", self.name, self.status(), self.elapsed.as_secs_f64(), self.detail)
+    }
+
+    /// Slowest first.
+    fn slow_lines(&self) -> Vec<String> {
+        let mut slow: Vec<_> = self.tally.durations.iter().filter(|(duration, _)| *duration >= SLOW).collect();
+        slow.sort_by(|left, right| right.cmp(left));
+        slow.iter().map(|(time, test)| format!("    {:12} {:>6.1} s  {test}", self.name, time.as_secs_f64())).collect()
+    }
+
+    /// Each reason, and below it the tests that it applies to.
+    fn not_run_lines(&self) -> Vec<String> {
+        let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+        for NotRun { name, reason } in &self.tally.not_run {
+            by_reason.entry(reason).or_default().push(format!("    {:12}   {name}", ""));
+        }
+        let group = |(reason, names)| [vec![format!("    {:12} {reason}", self.name)], names].concat();
+        by_reason.into_iter().flat_map(group).collect()
     }
 }
 
@@ -77,11 +116,40 @@ impl Row {
 mod tests {
     use super::*;
 
+    fn report(name: &'static str, outcome: Outcome, is_ci: bool) -> LevelReport {
+        LevelReport::new(name, Ok(outcome), Duration::from_secs(1), is_ci)
+    }
+
     #[test]
     fn ci_fails_on_a_skip_but_not_on_a_missing_optional_resource() {
-        let failed = |outcome, is_ci| Row::new(Ok(outcome), is_ci).failed;
-        assert_eq!(failed(Outcome::Skipped(String::new()), false), 0);
-        assert_eq!(failed(Outcome::Skipped(String::new()), true), 1);
-        assert_eq!(failed(Outcome::NotRun(String::new()), true), 0);
+        let status = |outcome, is_ci| report("level", outcome, is_ci).status();
+        assert_eq!(status(Outcome::Skipped(String::new()), false), "not run");
+        assert_eq!(status(Outcome::Skipped(String::new()), true), "FAILED");
+        assert_eq!(status(Outcome::NotRun(String::new()), true), "not run");
+    }
+
+    #[test]
+    fn summary_counts_and_names_what_did_not_run() {
+        let not_run = vec![NotRun::deferred("a"), NotRun::new("b", "no loop device"), NotRun::deferred("c")];
+        let reports = [
+            report("cluster", Outcome::Tested(Tally { passed: 2, not_run, ..Tally::default() }), false),
+            report("kubernetes", Outcome::Skipped("needs root".into()), false),
+        ];
+        let expected = "
+==> Not run
+    cluster      left to --full
+                   a
+                   c
+    cluster      no loop device
+                   b
+    kubernetes   needs root
+                   the entire level
+
+==> Summary
+    cluster      passed      1.0 s  2 passed, 0 failed, 3 not run
+    kubernetes   not run     1.0 s  needs root
+
+2 passed, 0 failed, 4 not run in 2.0 s";
+        assert_eq!(summary(&reports).join("\n"), expected);
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Result, anyhow};
 
 use crate::levels::{Context, Outcome};
-use crate::libtest::{self, Tally};
+use crate::libtest::{self, NotRun, Tally};
 use crate::package::{self, PackageOptions};
 use crate::process::{self, run};
 use crate::workspace::Workspace;
@@ -21,9 +21,9 @@ const TEST_THREADS: u16 = 3;
 /// The release artifacts under test.
 pub(crate) struct Release {
     /// The binary, unpacked from the tarball.
-    binary: PathBuf,
+    pub(crate) binary: PathBuf,
     /// The OCI archive.
-    image: PathBuf,
+    pub(crate) image: PathBuf,
 }
 
 pub(crate) fn simulation(context: &Context) -> Result<Outcome> {
@@ -44,12 +44,11 @@ pub(crate) fn cluster(context: &Context) -> Result<Outcome> {
     for (names, threads) in [(&schedule.concurrent, test_threads(context)), (&schedule.alone, 1)] {
         // Without a filter, libtest would run every test.
         if !names.is_empty() {
-            tally.add(libtest::run(system_test(context, "cluster")?.arg("--exact").args(names), threads)?);
+            let mut command = system_test_with_releases(context, "cluster")?;
+            tally.add(libtest::run(command.arg("--exact").args(names), threads)?);
         }
     }
-    if !schedule.deferred.is_empty() {
-        tally.notes.push(format!("{} more tests run with --full", schedule.deferred.len()));
-    }
+    tally.not_run.extend(schedule.deferred.iter().map(|name| NotRun::deferred(name)));
     Ok(Outcome::Tested(tally))
 }
 
@@ -74,7 +73,7 @@ pub(crate) fn package(context: &Context) -> Result<Outcome> {
 pub(crate) fn mesh(context: &Context) -> Result<Outcome> {
     let mut command = system_test(context, "mesh")?;
     if context.options.full {
-        command.env("LICTOR_BINARY", &release(context)?.binary);
+        command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
     }
     serially(&mut command)
 }
@@ -92,7 +91,9 @@ pub(crate) fn gossip(context: &Context) -> Result<Outcome> {
 }
 
 pub(crate) fn agents(context: &Context) -> Result<Outcome> {
-    serially(set_size(&mut system_test(context, "agents")?, "LICTOR_AGENTS", context.options.agents))
+    let mut command = system_test(context, "agents")?;
+    // That module's ignored function is no test, but the entry point of the processes that the tests start.
+    serially(set_size(command.args(["--skip", "host::"]), "LICTOR_AGENTS", context.options.agents))
 }
 
 pub(crate) fn clients(context: &Context) -> Result<Outcome> {
@@ -104,29 +105,21 @@ pub(crate) fn clients(context: &Context) -> Result<Outcome> {
         install::debian(&["iptables", "ip"], &["iptables", "iproute2"])?;
     }
     install::go(&context.workspace)?;
-    libtest::run(&mut system_test(context, "compat")?, test_threads(context)).map(Outcome::Tested)
+    libtest::run(&mut system_test_with_releases(context, "compat")?, test_threads(context)).map(Outcome::Tested)
 }
 
-pub(crate) fn kubernetes(context: &Context) -> Result<Outcome> {
-    if !process::is_root() {
-        return Ok(Outcome::Skipped("a Kubernetes node requires root".into()));
-    }
-    let script = |subcommand| run(&mut context.workspace.kube_script(subcommand));
-    script("deps")?;
-    if script("preflight").is_err() {
-        return Ok(Outcome::Skipped("this machine cannot run a Kubernetes node; see the preflight output".into()));
-    }
-    script("build")?;
-    let mut command = system_test(context, "kubernetes")?;
+/// Like [`system_test`]. Under `--full` it includes the ignored tests, which need the binaries of earlier releases.
+fn system_test_with_releases(context: &Context, target: &str) -> Result<Command> {
+    let mut command = system_test(context, target)?;
     if context.options.full {
-        let Release { binary, image } = release(context)?;
-        command.env("LICTOR_BINARY", binary).env("LICTOR_IMAGE_ARCHIVE", image);
+        released::provide(&context.workspace, &released::ALL, &mut command)?;
+        command.arg("--include-ignored");
     }
-    serially(command.arg("--include-ignored"))
+    Ok(command)
 }
 
 /// Builds the binaries and returns the command that runs `target`. Further arguments go to libtest.
-fn system_test(context: &Context, target: &str) -> Result<Command> {
+pub(crate) fn system_test(context: &Context, target: &str) -> Result<Command> {
     let workspace = &context.workspace;
     // Selecting a test target activates dev-dependencies, so features resolve as they do for `cargo test`.
     run(workspace.cargo_workspace("build").args(["--profile", "test", "--test", target]).args(BINARIES))?;
@@ -137,9 +130,6 @@ fn system_test(context: &Context, target: &str) -> Result<Command> {
     let mut command = context.cargo_test();
     command.env("PATH", std::env::join_paths(path)?);
     command.env("LICTOR_BINARY", binaries.join("lictor")).env("SAMPLE_BINARY", binaries.join("sample"));
-    if context.options.full {
-        command.env(released::VARIABLE, released::binary(workspace)?);
-    }
     command.args(["--test", target, "--", "--nocapture"]);
     Ok(command)
 }
@@ -157,7 +147,7 @@ fn set_size<'a>(command: &'a mut Command, variable: &str, size: Option<u64>) -> 
     command.envs(size.map(|size| (variable, size.to_string())))
 }
 
-fn release(context: &Context) -> Result<&Release> {
+pub(crate) fn release(context: &Context) -> Result<&Release> {
     let release =
         context.release.get_or_init(|| build_release(&context.workspace).map_err(|error| format!("{error:#}")));
     release.as_ref().map_err(|error| anyhow!("failed to package: {error}"))

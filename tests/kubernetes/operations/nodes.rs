@@ -18,7 +18,7 @@ use crate::{
 /// can be evicted meanwhile.
 pub(crate) fn drain(fixture: &Fixture) -> Outcome {
     let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
-    let Some(leader) = move_leader_to_a_worker_node(datacenter, "drain")? else { return Ok(()) };
+    let leader = move_leader_to_a_worker_node(datacenter)?;
     harness.apply(&deployment_on(&Workload { name: "api-drained", ..api() }, &leader.node))?;
     let web = format!("http://{}:8080/api", harness.pod(WORKLOADS, "web")?.address);
     harness.eventually("a call to reach the instance on that node", seconds(90), || {
@@ -28,7 +28,7 @@ pub(crate) fn drain(fixture: &Fixture) -> Outcome {
     let other = datacenter.servers()?.into_iter().find(|server| server.name != leader.name);
     let other = other.ok_or("there is only one server")?;
     without_failures(datacenter, "drain", || {
-        // `--force` is for the bare pods of earlier phases.
+        // `--force` is for the bare pods that a kept cluster may have.
         let drain = ["kubectl", "drain", &leader.node, "--ignore-daemonsets", "--delete-emptydir-data", "--force"];
         harness.run(seconds(180), &drain)?;
         wait_for_another_leader(datacenter, &leader)?;
@@ -54,7 +54,7 @@ type NodeAction = fn(&Harness, &str) -> Outcome;
 /// Unlike in the phase `node-loss`, the node stays away until Kubernetes has evicted the server.
 fn lose_node(datacenter: Datacenter<'_>, name: &str, fail: NodeAction, repair: NodeAction) -> Outcome {
     let harness = datacenter.0;
-    let Some(leader) = move_leader_to_a_worker_node(datacenter, name)? else { return Ok(()) };
+    let leader = move_leader_to_a_worker_node(datacenter)?;
     let pod = format!("pod/{}", leader.name);
     without_loss(datacenter, name, |writes| {
         fail(harness, &leader.node)?;
@@ -72,19 +72,15 @@ fn lose_node(datacenter: Datacenter<'_>, name: &str, fail: NodeAction, repair: N
     })
 }
 
-/// Moves leadership to a server that is alone on a node that can fail, and returns it. `None` on a small cluster.
-fn move_leader_to_a_worker_node(datacenter: Datacenter<'_>, phase: &str) -> Outcome<Option<Pod>> {
-    if datacenter.0.nodes() < 3 {
-        datacenter.0.log(&format!("summary: {phase} skipped: it needs LICTOR_KUBE_NODES=3"));
-        return Ok(None);
-    }
+/// Moves leadership to a server that is alone on a node that can fail, and returns it.
+fn move_leader_to_a_worker_node(datacenter: Datacenter<'_>) -> Outcome<Pod> {
     let servers = datacenter.servers()?;
     let nodes: Vec<String> = servers.iter().map(|server| server.node.clone()).collect();
     let is_alone = |node: &str| nodes.iter().filter(|other| *other == node).count() == 1;
     let server = servers.into_iter().find(|server| server.node != CONTROL_PLANE_NODE && is_alone(&server.node));
     let server = server.ok_or_else(|| format!("the servers do not spread: they run on {nodes:?}"))?;
     datacenter.transfer_leadership(&server.name)?;
-    Ok(Some(server))
+    Ok(server)
 }
 
 fn wait_for_another_leader(datacenter: Datacenter<'_>, lost: &Pod) -> Outcome {

@@ -1,0 +1,108 @@
+//! The Kubernetes level: its suites, and the preparation of the machine for a test cluster.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, ensure};
+
+use crate::levels::{Context, KUBERNETES, Outcome};
+use crate::libtest::{self, NotRun, Tally};
+use crate::process::{self, run};
+use crate::released::{self, Released, V0_1_0, V0_2_0};
+use crate::system::{self, Release};
+use crate::workspace::Workspace;
+
+/// The tests of `tests/kubernetes/e2e.rs`, in the order they run.
+pub(crate) const SUITES: &[Suite] = &[
+    Suite::new("mesh", "install, injection, mTLS, transparent mode, faults, uninstall").uses(&released::ALL),
+    Suite::new("tutorial", "the commands of the tutorial and the README's quickstart"),
+    Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
+    Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),
+    Suite::new("federation", "two datacenters: failover, rotation, a machine that joins").full_only(),
+    Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
+    Suite::new("upgrade_0_2_0", "`helm upgrade` from release 0.2.0").full_only().uses(&[V0_2_0]),
+];
+
+/// A test with a cluster of its own.
+pub(crate) struct Suite {
+    pub(crate) name: &'static str,
+    pub(crate) about: &'static str,
+    /// Whether the suite runs only under `--full` or when named.
+    pub(crate) is_full_only: bool,
+    /// The releases that it runs. A suite of the default run leaves those phases to `--full`.
+    releases: &'static [Released],
+}
+
+impl Suite {
+    const fn new(name: &'static str, about: &'static str) -> Self {
+        Self { name, about, is_full_only: false, releases: &[] }
+    }
+
+    const fn full_only(self) -> Self {
+        Self { is_full_only: true, ..self }
+    }
+
+    const fn uses(self, releases: &'static [Released]) -> Self {
+        Self { releases, ..self }
+    }
+}
+
+/// Returns the suite of this name. `upgrade` names the suites of all releases.
+pub(crate) fn suites_named(name: &str) -> Vec<&'static Suite> {
+    SUITES.iter().filter(|suite| suite.name == name || suite.name.split('_').next() == Some(name)).collect()
+}
+
+/// Installs and builds what a cluster needs. Returns why this machine cannot run one, if it cannot.
+pub(crate) fn prepare(workspace: &Workspace) -> Result<Option<&'static str>> {
+    if !cfg!(target_os = "linux") {
+        return Ok(Some("a Kubernetes node requires Linux"));
+    }
+    if !process::is_root() {
+        return Ok(Some("a Kubernetes node requires root"));
+    }
+    let script = |subcommand| run(&mut workspace.kube_script(subcommand));
+    script("deps")?;
+    if script("preflight").is_err() {
+        return Ok(Some("this machine cannot run a Kubernetes node; see the preflight output"));
+    }
+    script("build")?;
+    Ok(None)
+}
+
+/// Runs the named suites or, without names, those of a run of this size. A failed suite does not stop the others.
+pub(crate) fn test(context: &Context) -> Result<Outcome> {
+    if let Some(reason) = prepare(&context.workspace)? {
+        return Ok(Outcome::Skipped(reason.into()));
+    }
+    let tests = BTreeSet::from_iter(libtest::list(&mut system::system_test(context, KUBERNETES)?)?);
+    ensure!(
+        tests == SUITES.iter().map(|suite| suite.name.to_owned()).collect(),
+        "tests/kubernetes has the suites {tests:?}; update xtask/src/kubernetes.rs"
+    );
+    let (suites, deferred) = if context.selection.suites.is_empty() {
+        SUITES.iter().partition(|suite| context.options.full || !suite.is_full_only)
+    } else {
+        (context.selection.suites.clone(), Vec::new())
+    };
+    let mut tally = Tally::default();
+    for suite in suites {
+        tally.add(run_suite(context, suite).unwrap_or_else(|error| Tally {
+            failed: 1,
+            failures: vec![format!("{}: {error:#}", suite.name)],
+            ..Tally::default()
+        }));
+    }
+    tally.not_run.extend(deferred.iter().map(|suite| NotRun::deferred(suite.name)));
+    Ok(Outcome::Tested(tally))
+}
+
+fn run_suite(context: &Context, suite: &Suite) -> Result<Tally> {
+    let mut command = system::system_test(context, KUBERNETES)?;
+    if context.options.full {
+        let Release { binary, image } = system::release(context)?;
+        command.env("LICTOR_BINARY", binary).env("LICTOR_IMAGE_ARCHIVE", image);
+    }
+    if context.options.full || suite.is_full_only {
+        released::provide(&context.workspace, suite.releases, &mut command)?;
+    }
+    libtest::run(command.args(["--ignored", "--exact", suite.name]), 1)
+}
