@@ -55,6 +55,9 @@ pub(crate) fn run(cache: &Path, directory: &Path) -> Result<String, String> {
     if !with_glibc && std::env::var_os("CI").is_some() {
         return Err("glibc's resolver cannot be asked: that needs root and a mount namespace".into());
     }
+    if !with_glibc {
+        lictor_tests::skip::not_run("resolvers/glibc", "needs root and a mount namespace");
+    }
     let port = if with_glibc { DOMAIN_PORT } else { USUAL_PORT };
     let settings = "dns_config { enable_truncate = true }".to_owned();
     let more = ["-dev".to_owned(), format!("-dns-port={port}"), "-hcl".to_owned(), settings];

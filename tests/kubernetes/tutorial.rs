@@ -16,7 +16,7 @@ const PAGE: &str = "docs/tutorials/kubernetes.md";
 const MANIFEST_DIRECTORY: &str = "examples/shop/";
 const MANIFESTS: [&str; 2] = ["values.yaml", "shop.yaml"];
 /// The harness provides the cluster and the images.
-const SKIPPED: [&str; 3] = ["cargo ", "docker ", "kind "];
+const SKIPPED: [&str; 2] = ["cargo ", "kind "];
 /// Commands that contain this only read, so they are retried while a change propagates.
 const RETRIED: &str = " get ";
 /// Matches any text in the expected output.

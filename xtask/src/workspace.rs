@@ -45,6 +45,18 @@ impl Workspace {
         command
     }
 
+    /// Returns `cargo` as the user runs it in the checkout, so that it reuses the build of `cargo run`.
+    pub(crate) fn cargo_as_user(&self) -> Command {
+        let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        command.current_dir(&self.root);
+        // `cargo xtask` is `cargo run`, which sets these. Build scripts that track them would rerun.
+        let is_about_xtask = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_about_xtask)) {
+            command.env_remove(name);
+        }
+        command
+    }
+
     /// Returns `cargo SUBCOMMAND --workspace --locked`.
     ///
     /// Selecting fewer packages would resolve other features and recompile half of the dependencies.

@@ -11,13 +11,16 @@ use crate::workspace::Workspace;
 /// The type of the ELF program header that names the dynamic loader.
 const PT_INTERP: usize = 3;
 
+/// The arguments of `cargo rustc` that link statically. They apply to the last crate alone.
+pub(super) const LINK_STATICALLY: [&str; 3] = ["--", "-C", "target-feature=+crt-static"];
+
 /// Builds a statically linked `lictor` and returns its path.
 pub(super) fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf> {
     install::c_toolchain()?;
     // Not `--workspace`: feature unification with the tests would enable `fault-injection`.
     let mut command = workspace.cargo();
     command.args(["rustc", "-p", "lictor-cli", "--bin", "lictor", "--profile", profile, "--locked"]);
-    run(command.args(["--", "-C", "target-feature=+crt-static"]))?;
+    run(command.args(LINK_STATICALLY))?;
     let directory = match profile {
         "dev" | "test" => "debug",
         "bench" => "release",

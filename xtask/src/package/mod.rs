@@ -8,6 +8,7 @@ mod archive;
 mod binary;
 mod chart;
 mod oci;
+pub(crate) mod quickstart;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use self::archive::Archive;
-use self::oci::Reference;
+use self::oci::{Contents, Layer, Reference};
 use crate::process;
 use crate::workspace::Workspace;
 
@@ -87,8 +88,9 @@ pub(crate) fn write(workspace: &Workspace, options: &PackageOptions, directory: 
 
     let stem = format!("lictor-{VERSION}-linux-{architecture}");
     let (image_name, tarball_name) = (format!("{stem}.oci.tar"), format!("{stem}.tar.gz"));
+    let contents = Contents { name: "lictor", binary: executable.clone(), roots: Some(roots) };
     let files = [
-        (image_name.clone(), oci::image(&reference, architecture, executable.clone(), roots)?),
+        (image_name.clone(), oci::image(&reference, architecture, contents, Layer::Gzip)?),
         (tarball_name.clone(), tarball(workspace, &path, executable)?.below(&stem).to_tar_gz()?),
         (format!("lictor-{VERSION}.tgz"), chart::archive(workspace)?),
         (format!("lictor-{VERSION}.yaml"), manifest.into_bytes()),

@@ -9,6 +9,7 @@ use super::archive::{Archive, gzip, sha256};
 const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 const USER: &str = "65532";
 const CREATED: &str = "1970-01-01T00:00:00Z";
+const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// A validated image name.
@@ -45,23 +46,54 @@ impl Reference {
     }
 }
 
-/// Returns the archive of a single-layer image that holds `/lictor` and the root certificates.
-pub(super) fn image(reference: &Reference, architecture: &str, binary: Vec<u8>, roots: Vec<u8>) -> Result<Vec<u8>> {
+/// Whether the image's layer is compressed.
+#[derive(Clone, Copy)]
+pub(super) enum Layer {
+    Gzip,
+    /// For an image that stays on this machine. xtask is unoptimised, and would compress a debug binary for minutes.
+    Plain,
+}
+
+/// The files of an image.
+pub(super) struct Contents<'a> {
+    /// The name of the binary, which is the entry point.
+    pub(super) name: &'a str,
+    pub(super) binary: Vec<u8>,
+    pub(super) roots: Option<Vec<u8>>,
+}
+
+/// Returns the archive of a single-layer image.
+pub(super) fn image(
+    reference: &Reference,
+    architecture: &str,
+    contents: Contents<'_>,
+    layer: Layer,
+) -> Result<Vec<u8>> {
+    let Contents { name, binary, roots } = contents;
     let mut files = Archive::default();
-    files.executable("lictor", binary);
-    files.file(CA_BUNDLE, roots);
-    let layer = files.to_tar()?;
+    files.executable(name, binary);
+    if let Some(roots) = roots {
+        files.file(CA_BUNDLE, roots);
+    }
+    let (tar, mut archive) = (files.to_tar()?, Archive::default());
+    let (diff_id, (layer_path, layer)) = match layer {
+        Layer::Gzip => {
+            let blob = add_blob(&mut archive, &format!("{LAYER_TYPE}+gzip"), gzip(&tar)?);
+            (json!(format!("sha256:{}", sha256(&tar))), blob)
+        }
+        Layer::Plain => {
+            let blob = add_blob(&mut archive, LAYER_TYPE, tar);
+            (blob.1["digest"].clone(), blob)
+        }
+    };
     let config = json!({
         "architecture": architecture,
         "os": "linux",
         "created": CREATED,
-        "config": { "User": USER, "Entrypoint": ["/lictor"] },
-        "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{}", sha256(&layer))] },
+        "config": { "User": USER, "Entrypoint": [format!("/{name}")] },
+        "rootfs": { "type": "layers", "diff_ids": [diff_id] },
         "history": [{ "created": CREATED, "created_by": "cargo xtask package" }],
     });
-
-    let mut archive = Archive::default();
-    let (layer_path, layer) = add_blob(&mut archive, "application/vnd.oci.image.layer.v1.tar+gzip", gzip(&layer)?);
     let (config_path, config) = add_blob(&mut archive, "application/vnd.oci.image.config.v1+json", encode(&config));
     let manifest = json!({ "schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": [layer] });
     let (_, mut manifest) = add_blob(&mut archive, MANIFEST_TYPE, encode(&manifest));
@@ -109,13 +141,23 @@ mod tests {
     use super::*;
     use crate::package::archive::tests::{entries, gunzip};
 
-    fn sample() -> Vec<u8> {
-        image(&Reference::new("lictor", "1.2.3").unwrap(), "amd64", b"ELF".into(), b"PEM".into()).unwrap()
+    fn sample(layer: Layer) -> Vec<u8> {
+        let contents = Contents { name: "lictor", binary: b"ELF".into(), roots: Some(b"PEM".into()) };
+        image(&Reference::new("lictor", "1.2.3").unwrap(), "amd64", contents, layer).unwrap()
     }
 
     #[test]
     fn descriptors_lead_from_the_index_to_the_files() {
-        let files: BTreeMap<_, _> = entries(&sample()).into_iter().map(|(path, _, bytes)| (path, bytes)).collect();
+        check_descriptors(Layer::Gzip, "application/vnd.oci.image.layer.v1.tar+gzip", gunzip);
+    }
+
+    #[test]
+    fn plain_layer_is_described_as_a_tar_archive() {
+        check_descriptors(Layer::Plain, "application/vnd.oci.image.layer.v1.tar", <[u8]>::to_vec);
+    }
+
+    fn check_descriptors(layer: Layer, media_type: &str, decode: fn(&[u8]) -> Vec<u8>) {
+        let files: BTreeMap<_, _> = entries(&sample(layer)).into_iter().map(|(path, _, bytes)| (path, bytes)).collect();
         let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
         let blob = |descriptor: &Value| {
             let digest = descriptor["digest"].as_str().unwrap().strip_prefix("sha256:").unwrap();
@@ -124,7 +166,8 @@ mod tests {
             bytes
         };
         let manifest = parse(blob(&parse(&files["index.json"])["manifests"][0]));
-        let (config, layer) = (parse(blob(&manifest["config"])), gunzip(blob(&manifest["layers"][0])));
+        let (config, layer) = (parse(blob(&manifest["config"])), decode(blob(&manifest["layers"][0])));
+        assert_eq!(manifest["layers"][0]["mediaType"], media_type);
         assert_eq!(config["config"], json!({ "User": "65532", "Entrypoint": ["/lictor"] }));
         assert_eq!(config["rootfs"]["diff_ids"], json!([format!("sha256:{}", sha256(&layer))]));
         assert!(entries(&layer).contains(&("lictor".into(), 0o755, b"ELF".into())));
@@ -133,12 +176,12 @@ mod tests {
         let docker = &parse(&files["manifest.json"])[0];
         assert_eq!(docker["RepoTags"], json!(["lictor:1.2.3"]));
         assert_eq!(parse(&files[docker["Config"].as_str().unwrap()]), config);
-        assert_eq!(gunzip(&files[docker["Layers"][0].as_str().unwrap()]), layer);
+        assert_eq!(decode(&files[docker["Layers"][0].as_str().unwrap()]), layer);
     }
 
     #[test]
     fn image_is_reproducible() {
-        assert_eq!(sample(), sample());
+        assert_eq!(sample(Layer::Gzip), sample(Layer::Gzip));
     }
 
     #[test]
