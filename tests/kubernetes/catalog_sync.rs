@@ -15,7 +15,7 @@ const MIRRORS: &str = "mirrors";
 const MACHINE: &str = "machine";
 
 pub(crate) fn works_in_both_directions(fixture: &Fixture) -> Outcome {
-    let (fixture, harness) = (&*fixture, &fixture.harness);
+    let harness = &fixture.harness;
     let pod = harness.pod(APPS, "api")?;
     let mut node_port = manifests::service(APPS, "edge", "api", 80, 8080);
     node_port["spec"]["type"] = "NodePort".into();

@@ -94,7 +94,8 @@ pub(crate) fn run(suite: &str, domain: &'static str, phases: &[Phase]) {
     if selected.iter().any(|phase| phase.name == "node") {
         // A killed or kept run leaves its cluster behind.
         fixture.harness.allow(seconds(30));
-        fixture.harness.script(seconds(30), &["stop"]).and_then(|_| fixture.harness.clear_scratch()).unwrap();
+        let cleared = fixture.harness.script(seconds(30), &["stop"]).and_then(|_| fixture.harness.clear_scratch());
+        cleared.unwrap_or_else(|error| panic!("failed to remove the cluster of an earlier run: {error}"));
     }
     let (mut passed, mut failure) = (0, None);
     for phase in selected {

@@ -8,7 +8,6 @@ use crate::{
     harness::{Harness, Outcome},
     install::OPERATOR_SELECTOR,
     manifests::SYSTEM,
-    seconds,
 };
 
 const LEASE: &str = "lease/lictor-operator";
