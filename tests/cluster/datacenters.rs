@@ -10,7 +10,7 @@ use lictor_tests::process::{START_LIMIT, next_address};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
-use crate::refusals::refusal;
+use crate::startup_errors::refusal;
 use crate::server;
 
 /// Timeout for a request to an unavailable datacenter.

@@ -13,7 +13,7 @@ use lictor_tests::process::{START_LIMIT, next_address};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
-use crate::refusals::refusal;
+use crate::startup_errors::refusal;
 use crate::server;
 
 pub(crate) const ROOT: &str = "3fc1a2a4-0000-4000-8000-000000000002";

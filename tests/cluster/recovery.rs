@@ -9,7 +9,7 @@ use lictor_tests::{TestCluster, eventually};
 use serde_json::Value;
 
 use crate::journal::{Writers, nothing_is_lost};
-use crate::refusals::{MANAGEMENT, refusal};
+use crate::startup_errors::{MANAGEMENT, refusal};
 
 /// Timeout for a server to rejoin.
 const RETURN_LIMIT: Duration = Duration::from_secs(60);

@@ -26,7 +26,7 @@ use crate::network::{Host, Network};
 use crate::number;
 use crate::read_your_writes::Scene;
 use crate::servers::{Loss, SERVERS, Shape, address};
-use crate::world::{Plan, on_simulated_time, panics};
+use crate::run::{Plan, on_simulated_time, panics};
 
 /// Default number of seeds in a full run.
 const HOURS: u64 = 2;

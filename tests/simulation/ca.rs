@@ -16,7 +16,7 @@ use crate::faults::CALM;
 use crate::network::Network;
 use crate::servers::{HOLD, SERVERS, Servers, Shape, address};
 use crate::trace::Trace;
-use crate::world::{Plan, on_simulated_time, writable_at};
+use crate::run::{Plan, on_simulated_time, writable_at};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const HOUR_SECONDS: u64 = 3600;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::agents::{Agent, TOKEN};
 use crate::read_your_writes::Scene;
 use crate::servers::Shape;
-use crate::world::{Plan, on_simulated_time};
+use crate::run::{Plan, on_simulated_time};
 
 /// Number of agents. Each has one instance, so none can detect a mass expiry alone.
 const AGENTS: usize = 20;

@@ -7,7 +7,7 @@ use lictor_runtime::Bug;
 use parking_lot::Mutex;
 
 use crate::faults::Bias;
-use crate::world::{Plan, Report};
+use crate::run::{Plan, Report};
 use crate::{checked, number};
 
 /// A bug must be detected within this many seeds.

@@ -18,7 +18,7 @@ use crate::faults::CALM;
 use crate::network::Network;
 use crate::servers::{Servers, address};
 use crate::trace::Trace;
-use crate::world::{Plan, on_simulated_time, writable_at};
+use crate::run::{Plan, on_simulated_time, writable_at};
 
 /// Random masks of five servers in a full run.
 const MASKS_OF_FIVE: u64 = 200;

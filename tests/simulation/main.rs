@@ -32,7 +32,7 @@ mod slow_machines;
 mod state_hash;
 mod trace;
 mod watchers;
-mod world;
+mod run;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -41,7 +41,7 @@ use std::time::Instant;
 
 use lictor_tests::sized;
 
-use crate::world::{Plan, Report, run};
+use crate::run::{Plan, Report, run};
 
 /// Seeds of a small and of a full run; `LICTOR_SEEDS` overrides both.
 const SEEDS_SMALL: u64 = 12;

@@ -14,7 +14,7 @@ use crate::faults::CALM;
 use crate::network::{Host, Network};
 use crate::servers::{HOLD, SERVERS, Servers, Shape, address};
 use crate::trace::Trace;
-use crate::world::{Plan, on_simulated_time, writable_at};
+use crate::run::{Plan, on_simulated_time, writable_at};
 
 pub(crate) const KEY: &str = "k";
 

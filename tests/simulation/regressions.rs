@@ -15,7 +15,7 @@ use crate::clients::registration;
 use crate::faults::Bias;
 use crate::read_your_writes::{KEY, Scene, put};
 use crate::servers::{SERVERS, address};
-use crate::world::{Plan, on_simulated_time, writable_at};
+use crate::run::{Plan, on_simulated_time, writable_at};
 
 /// Seeds of each kind in a full run.
 const SEEDS: u64 = 6;

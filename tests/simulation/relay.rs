@@ -23,7 +23,7 @@ use crate::history::History;
 use crate::network::Network;
 use crate::servers::{HOLD, Loss, SERVERS, Servers, Shape};
 use crate::trace::Trace;
-use crate::world::{Plan, judge, on_simulated_time, panics, writable_at};
+use crate::run::{Plan, judge, on_simulated_time, panics, writable_at};
 
 /// Servers of dc2.
 const REMOTES: usize = 2;

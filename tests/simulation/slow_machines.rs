@@ -12,7 +12,7 @@ use crate::network::{Delay, Network};
 use crate::read_your_writes::{Scene, put};
 use crate::servers::{Loss, SERVERS, Servers};
 use crate::trace::Trace;
-use crate::world::{Plan, on_simulated_time, writable_at};
+use crate::run::{Plan, on_simulated_time, writable_at};
 
 const ALL: [usize; SERVERS] = [0, 1, 2];
 /// Timeout for an election on slow machines.

@@ -1,7 +1,7 @@
 //! Servers compare state hashes at run time; a diverging server is identified and marked unhealthy.
 
 use crate::faults::Bias;
-use crate::world::{Plan, run};
+use crate::run::{Plan, run};
 
 /// Number of seeds with one diverging server.
 const SEEDS: u64 = 6;

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 const ALONE: &[&str] = &[
     "blocking::",
     "certificates::",
-    "damage::",
+    "corruption::",
     "descriptors::",
     "dns::",
     "durability::",
