@@ -39,7 +39,7 @@ fn port(agent: usize, instance: u16) -> u16 {
     20_000 + u16::try_from(agent).expect("few agents") * 100 + instance
 }
 
-struct World {
+struct AgentCluster {
     rng: SeededRng,
     cluster: TestCluster,
     /// Between agents and servers: agents are counted after the servers.
@@ -51,7 +51,7 @@ struct World {
     cuts: usize,
 }
 
-impl World {
+impl AgentCluster {
     async fn start(seed: u64) -> Self {
         let addresses: Vec<String> = (0..SERVERS).map(|_| next_address()).collect();
         let advertised: Vec<String> = (0..SERVERS).map(|_| next_address()).collect();
@@ -113,9 +113,9 @@ impl World {
         if !self.agents[reader].is_running() {
             return;
         }
-        let wanted = self.held[&port];
+        let is_registered = self.held[&port];
         if let Ok(ports) = by_http(&self.agents[reader]).await {
-            assert_eq!(ports.contains(&port), wanted, "HTTP at a{reader} returns {ports:?} of {port}");
+            assert_eq!(ports.contains(&port), is_registered, "HTTP at a{reader} returns {ports:?} of {port}");
             self.checked += 1;
         }
         if reader >= FRESH_FROM {
@@ -124,25 +124,25 @@ impl World {
     }
 
     async fn look_by_dns(&mut self, reader: usize, changed: usize, port: u16) {
-        let wanted = self.held[&port];
+        let is_registered = self.held[&port];
         if let Ok(ports) = by_dns(&self.agents[reader]).await {
             // DNS omits a node that was down for long until it is known to be back.
-            let is_told = |port: &u16| port / 100 == self::port(changed, 0) / 100;
-            if wanted && !ports.iter().any(is_told) && !self.passed_since(reader, port).await {
+            let is_of_agent = |port: &u16| port / 100 == self::port(changed, 0) / 100;
+            if is_registered && !ports.iter().any(is_of_agent) && !self.passed_since(reader, port).await {
                 return;
             }
-            assert_eq!(ports.contains(&port), wanted, "DNS at a{reader} returns {ports:?} of {port}");
+            assert_eq!(ports.contains(&port), is_registered, "DNS at a{reader} returns {ports:?} of {port}");
             self.checked += 1;
         }
     }
 
     /// Whether the reader sees the instance passing, with its node passing since before the registration.
     async fn passed_since(&self, reader: usize, port: u16) -> bool {
-        let rows = get(&self.agents[reader].client(), &format!("/v1/health/service/{SERVICE}"), &[]).await;
-        let Ok(Value::Array(rows)) = rows else { return false };
-        let Some(row) = rows.iter().find(|row| row["Service"]["Port"] == port) else { return true };
-        let registered = row["Service"]["ModifyIndex"].as_u64();
-        let checks = row["Checks"].as_array().into_iter().flatten();
+        let instances = get(&self.agents[reader].client(), &format!("/v1/health/service/{SERVICE}"), &[]).await;
+        let Ok(Value::Array(instances)) = instances else { return false };
+        let Some(instance) = instances.iter().find(|instance| instance["Service"]["Port"] == port) else { return true };
+        let registered = instance["Service"]["ModifyIndex"].as_u64();
+        let checks = instance["Checks"].as_array().into_iter().flatten();
         checks.into_iter().all(|it| it["Status"] == "passing" && it["ModifyIndex"].as_u64() <= registered)
     }
 
@@ -204,8 +204,9 @@ fn name_members(wires: &Wires, cluster: &TestCluster, agents: &[Agent]) {
 }
 
 async fn by_http(agent: &Agent) -> Result<Vec<u16>, String> {
-    let rows = get(&agent.client(), &format!("/v1/health/service/{SERVICE}"), &[]).await?;
-    let ports = rows.as_array().into_iter().flatten().filter_map(|row: &Value| row["Service"]["Port"].as_u64());
+    let instances = get(&agent.client(), &format!("/v1/health/service/{SERVICE}"), &[]).await?;
+    let ports =
+        instances.as_array().into_iter().flatten().filter_map(|instance: &Value| instance["Service"]["Port"].as_u64());
     let mut ports: Vec<u16> = ports.filter_map(|it| u16::try_from(it).ok()).collect();
     ports.sort_unstable();
     Ok(ports)
@@ -215,8 +216,8 @@ async fn by_http(agent: &Agent) -> Result<Vec<u16>, String> {
 async fn by_dns(agent: &Agent) -> Result<Vec<u16>, String> {
     let dns_address: SocketAddr = format!("{}:8600", agent.address).parse().expect("an address");
     let name = format!("{SERVICE}.service.consul");
-    let asked = tokio::task::spawn_blocking(move || dns::srv_ports(dns_address, &name)).await;
-    asked.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    let lookup = tokio::task::spawn_blocking(move || dns::srv_ports(dns_address, &name)).await;
+    lookup.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -225,41 +226,41 @@ async fn catalog_keeps_acknowledged_changes_and_converges_after_faults() {
     let length = length.map_or(lictor_tests::sized(LENGTH_SMALL, LENGTH), Duration::from_secs);
     let seed = std::env::var("LICTOR_TRUTH").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     println!("seed {seed}");
-    let mut world = World::start(seed).await;
+    let mut fixture = AgentCluster::start(seed).await;
     let begin = Instant::now();
     // A short run on a slow machine continues until it has made enough checks.
-    while begin.elapsed() < length || (world.checked <= 100 && begin.elapsed() < LENGTH) {
-        match world.rng.below(20) {
-            0 => world.fault().await,
-            1..=12 => world.change(true).await,
-            _ => world.change(false).await,
+    while begin.elapsed() < length || (fixture.checked <= 100 && begin.elapsed() < LENGTH) {
+        match fixture.rng.below(20) {
+            0 => fixture.fault().await,
+            1..=12 => fixture.change(true).await,
+            _ => fixture.change(false).await,
         }
     }
-    assert!(world.checked > 100, "only {} reads", world.checked);
-    let (strangers, all) = world.wires.strangers();
+    assert!(fixture.checked > 100, "only {} reads", fixture.checked);
+    let (strangers, all) = fixture.wires.strangers();
     assert!(
         strangers * 4 <= all,
         "the relay could not identify {strangers} of {all} connections, so cuts would miss them"
     );
-    world.wires.reconnect();
-    for agent in &mut world.agents {
+    fixture.wires.reconnect();
+    for agent in &mut fixture.agents {
         if !agent.is_running() {
             agent.start();
         }
     }
-    name_members(&world.wires, &world.cluster, &world.agents);
+    name_members(&fixture.wires, &fixture.cluster, &fixture.agents);
     let healing = Instant::now();
     let there = eventually("the catalog is what the agents hold", Local::SYNC_INTERVAL, async || {
-        let (local, known) = (world.local_ports().await?, by_http(&world.agents[0]).await?);
-        if local == known { Ok(known) } else { Err(format!("agents hold {local:?}, the catalog {known:?}")) }
+        let (local, catalog) = (fixture.local_ports().await?, by_http(&fixture.agents[0]).await?);
+        if local == catalog { Ok(catalog) } else { Err(format!("agents hold {local:?}, the catalog {catalog:?}")) }
     })
     .await;
     let healed = healing.elapsed();
     assert!(healed <= Local::SYNC_INTERVAL, "healed after {healed:?}");
     // The last acknowledged change must hold. For unacknowledged ones, either state is valid.
-    for (port, wanted) in &world.held {
-        assert_eq!(there.contains(port), *wanted, "{port} in {there:?}");
+    for (port, is_registered) in &fixture.held {
+        assert_eq!(there.contains(port), *is_registered, "{port} in {there:?}");
     }
     let healed = healed.as_secs_f64();
-    println!("{} reads; {} cuts; healed {healed:.1} s after the last fault", world.checked, world.cuts);
+    println!("{} reads; {} cuts; healed {healed:.1} s after the last fault", fixture.checked, fixture.cuts);
 }

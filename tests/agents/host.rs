@@ -54,12 +54,12 @@ impl AgentHost {
         // must ack probes in time.
         let mut child = Command::new("nice")
             .args(["-n", if with_gossip { "0" } else { "10" }])
-            .arg(std::env::current_exe().expect("this program"))
+            .arg(std::env::current_exe().expect("the test binary"))
             .args(["--exact", "host::holds_agents", "--ignored", "--nocapture"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("this program starts again");
+            .expect("the test binary starts");
         let mut input = child.stdin.take().expect("a pipe");
         writeln!(input, "{}", serde_json::to_string(&held).expect("JSON")).expect("it reads");
         Self { child, input: Some(input) }
@@ -69,7 +69,7 @@ impl AgentHost {
     pub(crate) fn wait_ready(&mut self) {
         let output = self.child.stdout.as_mut().expect("a pipe");
         let is_ready = BufReader::new(output).lines().map_while(Result::ok).any(|line| line == READY);
-        assert!(is_ready, "a process ended before all of its agents ran");
+        assert!(is_ready, "a process exited before all of its agents ran");
     }
 
     /// Private memory (`RssAnon`) in bytes.
@@ -103,13 +103,13 @@ impl AgentHost {
 impl Drop for AgentHost {
     fn drop(&mut self) {
         drop(self.input.take());
-        let ended = self.child.wait().expect("it ends");
+        let ended = self.child.wait().expect("the process exits");
         assert!(ended.success() || std::thread::panicking(), "a process with agents: {ended}");
     }
 }
 
-async fn start(held: Arc<Held>, place: usize) -> RunningAgent {
-    let (number, own) = held.agents[place].clone();
+async fn start(held: Arc<Held>, offset: usize) -> RunningAgent {
+    let (number, own) = held.agents[offset].clone();
     let node = world::name(number);
     let flags = Flags {
         data_dir: Some(held.directory.join(&node).display().to_string()),
@@ -136,16 +136,16 @@ async fn start(held: Arc<Held>, place: usize) -> RunningAgent {
 #[ignore = "the test of a thousand agents starts it, in processes that hold its agents"]
 async fn holds_agents() {
     let read = || std::io::stdin().lines().next().transpose().expect("text");
-    let told = read().expect("a line that says which agents");
-    let held: Arc<Held> = Arc::new(serde_json::from_str(&told).expect("what to hold"));
+    let line = read().expect("a line that lists the agents");
+    let held: Arc<Held> = Arc::new(serde_json::from_str(&line).expect("what to hold"));
     // Without gossip, several hosts start thousands of agents concurrently.
     let at_once = if held.with_gossip { AT_ONCE } else { AT_ONCE / 4 };
     let (mut starting, mut running) = (JoinSet::new(), Vec::new());
-    for place in 0..held.agents.len() {
+    for offset in 0..held.agents.len() {
         if starting.len() >= at_once {
             running.extend(starting.join_next().await);
         }
-        starting.spawn(start(Arc::clone(&held), place));
+        starting.spawn(start(Arc::clone(&held), offset));
     }
     running.extend(starting.join_all().await.into_iter().map(Ok));
     println!("\n{READY}");

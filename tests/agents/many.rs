@@ -27,7 +27,7 @@ const GOSSIP_MAX: usize = 1_000;
 /// By this time, restarted servers would mark any member that has not reconnected as failed.
 const UNHEARD_AFTER: Duration = Duration::from_secs(25);
 /// Interval between polls of all checks.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Duration of the idle measurement.
 const REST: Duration = Duration::from_secs(10);
 
@@ -113,22 +113,22 @@ async fn checks(cluster: &TestCluster, status: &str) -> Result<usize, String> {
 /// Whether the pool contains all agents plus the cluster's servers and its client.
 async fn gossip_knows_all(cluster: &TestCluster, count: usize) -> Result<(), String> {
     let own = get(&cluster.servers[0].client(), "/v1/agent/self", &[]).await?;
-    let (known, wanted) = (&own["Stats"]["serf_lan"]["members"], count + cluster.servers.len() + 1);
-    let all = known.as_str().and_then(|it| it.parse().ok()) == Some(wanted);
-    if all { Ok(()) } else { Err(format!("gossip knows {known} of {wanted} members")) }
+    let (members, expected) = (&own["Stats"]["serf_lan"]["members"], count + cluster.servers.len() + 1);
+    let all = members.as_str().and_then(|it| it.parse().ok()) == Some(expected);
+    if all { Ok(()) } else { Err(format!("gossip knows {members} of {expected} members")) }
 }
 
 /// Whether every server and simulated member sees all members as alive.
 async fn are_one_pool(cluster: &TestCluster, pool: &SimulatedPool, count: usize) -> Result<(), String> {
-    let wanted = count + cluster.servers.len() + 1;
+    let expected = count + cluster.servers.len() + 1;
     for server in &cluster.servers {
         let own = get(&server.client(), "/v1/agent/self", &[]).await?;
-        let known = &own["Stats"]["serf_lan"];
-        if known["members"] != wanted.to_string().as_str() || known["failed"] != "0" || known["left"] != "0" {
-            return Err(format!("of {wanted} members the gossip of {} knows {known}", server.name));
+        let members = &own["Stats"]["serf_lan"];
+        if members["members"] != expected.to_string().as_str() || members["failed"] != "0" || members["left"] != "0" {
+            return Err(format!("of {expected} members the gossip of {} knows {members}", server.name));
         }
     }
-    pool.all_know(wanted).await
+    pool.all_know(expected).await
 }
 
 /// Joins simulated members before any agent runs, so that the catalog's nodes come from gossip alone.
@@ -169,14 +169,14 @@ async fn rest(hosts: &[AgentHost], count: usize) -> Result<(), String> {
     Ok(())
 }
 
-async fn all_pass(cluster: &TestCluster, wanted: usize) -> Result<(), String> {
+async fn all_pass(cluster: &TestCluster, expected: usize) -> Result<(), String> {
     let passing = checks(cluster, "passing").await?;
-    if passing == wanted {
+    if passing == expected {
         return Ok(());
     }
     // Poll slowly: listing thousands of checks loads the servers more than the agents do.
-    tokio::time::sleep(LOOK_PAUSE).await;
-    Err(format!("{passing} of {wanted} checks pass"))
+    tokio::time::sleep(POLL_INTERVAL).await;
+    Err(format!("{passing} of {expected} checks pass"))
 }
 
 /// Datadog, March 2023: tens of thousands of nodes came back at once.

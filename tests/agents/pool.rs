@@ -44,10 +44,10 @@ struct PoolHandle(mpsc::Sender<Work>);
 
 impl PoolHandle {
     async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut World) -> T + Send + 'static) -> T {
-        let (answer, answered) = oneshot::channel();
-        let sent = self.0.send(Box::new(move |world| drop(answer.send(work(world))))).await;
+        let (reply, result) = oneshot::channel();
+        let sent = self.0.send(Box::new(move |world| drop(reply.send(work(world))))).await;
         assert!(sent.is_ok(), "the simulated pool has ended");
-        answered.await.expect("the simulated pool runs")
+        result.await.expect("the simulated pool runs")
     }
 }
 
@@ -81,13 +81,13 @@ impl SimulatedPool {
         Self { handle, behind, _running: running }
     }
 
-    /// Whether every member sees `wanted` live members.
-    pub(crate) async fn all_know(&self, wanted: usize) -> Result<(), String> {
+    /// Whether every member sees `expected` live members.
+    pub(crate) async fn all_know(&self, expected: usize) -> Result<(), String> {
         let others =
-            move |world: &mut World| world.cores.iter().flatten().filter(|it| it.living_count() != wanted).count();
+            move |world: &mut World| world.cores.iter().flatten().filter(|it| it.living_count() != expected).count();
         match self.handle.with(others).await {
             0 => Ok(()),
-            others => Err(format!("{others} simulated members do not hold {wanted} for alive")),
+            others => Err(format!("{others} simulated members do not hold {expected} for alive")),
         }
     }
 
@@ -136,10 +136,11 @@ async fn run(mut world: World, handle: PoolHandle, mut waiting: mpsc::Receiver<W
                 Output::Exchange { id, to, bytes, within } => {
                     let handle = handle.clone();
                     tasks.spawn(async move {
-                        let answer = tokio::time::timeout(within, ask(to, &bytes)).await;
-                        let answer = answer.unwrap_or_else(|late| Err(late.into())).map_err(|error| error.to_string());
+                        let response = tokio::time::timeout(within, exchange(to, &bytes)).await;
+                        let response =
+                            response.unwrap_or_else(|late| Err(late.into())).map_err(|error| error.to_string());
                         handle
-                            .with(move |world| world.with(member, |core, now| core.exchange_ended(now, id, answer)))
+                            .with(move |world| world.with(member, |core, now| core.exchange_ended(now, id, response)))
                             .await;
                     });
                 }
@@ -166,21 +167,21 @@ async fn take_streams(member: usize, listener: TcpListener, handle: PoolHandle) 
     loop {
         let (mut stream, from) = listener.accept().await.expect("a stream");
         // The peer may be killed at any time.
-        let Ok(message) = read_whole(&mut stream).await else { continue };
+        let Ok(message) = read_message(&mut stream).await else { continue };
         let serve = move |world: &mut World| world.with(member, |core, now| core.serve_stream(now, from, &message));
-        if let Some(answer) = handle.with(serve).await {
-            drop(stream.write_all(&answer).await);
+        if let Some(response) = handle.with(serve).await {
+            drop(stream.write_all(&response).await);
         }
     }
 }
 
-async fn ask(to: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
+async fn exchange(to: SocketAddr, message: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(to).await?;
     stream.write_all(message).await?;
-    read_whole(&mut stream).await
+    read_message(&mut stream).await
 }
 
-async fn read_whole(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let (mut assembler, mut chunk) = (Assembler::default(), vec![0; CHUNK]);
     loop {
         let read = stream.read(&mut chunk).await?;

@@ -30,18 +30,18 @@ async fn write(client: &Client) -> Result<(), String> {
 
 /// Waits until every server accepts a write and the Raft voters are exactly `addresses`.
 async fn heal(servers: &[Agent], addresses: &[String]) {
-    let mut wanted: Vec<String> = addresses.iter().map(|address| format!("{address}:8300")).collect();
-    wanted.sort();
+    let mut expected: Vec<String> = addresses.iter().map(|address| format!("{address}:8300")).collect();
+    expected.sort();
     for server in servers {
         let client = server.client();
         eventually("Raft has the new voter addresses", RETURN_LIMIT, || async {
             write(&client).await?;
-            let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-            let servers = asked.map_err(|error| error.to_string())?.0["Servers"].clone();
+            let response = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+            let servers = response.map_err(|error| error.to_string())?.0["Servers"].clone();
             let voters = servers.as_array().into_iter().flatten().filter(|it| it["Voter"] == true);
-            let mut found: Vec<&str> = voters.filter_map(|it| it["Address"].as_str()).collect();
-            found.sort_unstable();
-            if found == wanted { Ok(()) } else { Err(servers.to_string()) }
+            let mut actual: Vec<&str> = voters.filter_map(|it| it["Address"].as_str()).collect();
+            actual.sort_unstable();
+            if actual == expected { Ok(()) } else { Err(servers.to_string()) }
         })
         .await;
     }

@@ -21,24 +21,28 @@ async fn blocking_query_waits_for_higher_index() {
         let (begun, index) = (Instant::now(), index.to_string());
         let millis = format!("{}ms", wait.as_millis());
         let query = [("index", index.as_str()), ("wait", millis.as_str()), (mode, "")];
-        let (_, meta) = client.get_bytes("/v1/kv/watched", &query).await.expect("an answer");
+        let (_, meta) = client.get_bytes("/v1/kv/watched", &query).await.expect("a response");
         (begun.elapsed() >= wait, meta.index)
     };
     put("watched").await;
-    let (_, known) = read(0, "consistent", LONG).await;
+    let (_, last_index) = read(0, "consistent", LONG).await;
     for _ in 0..8 {
         put("other").await;
     }
     for mode in ["default", "consistent", "stale"] {
-        assert_eq!(read(known - 1, mode, LONG).await, (false, known), "{mode}: it has changed since");
-        assert_eq!(read(known, mode, WAIT).await, (true, known), "{mode}: it has not changed since");
+        assert_eq!(read(last_index - 1, mode, LONG).await, (false, last_index), "{mode}: it has changed since");
+        assert_eq!(read(last_index, mode, WAIT).await, (true, last_index), "{mode}: it has not changed since");
         // The store has reached this index, so the client may have received it from a more up-to-date server.
-        assert_eq!(read(known + 4, mode, WAIT).await, (true, known), "{mode}: it has not changed since, either");
+        assert_eq!(
+            read(last_index + 4, mode, WAIT).await,
+            (true, last_index),
+            "{mode}: it has not changed since, either"
+        );
     }
     assert_eq!(
-        read(known + 1_000_000, "default", WAIT).await,
-        (true, known),
+        read(last_index + 1_000_000, "default", WAIT).await,
+        (true, last_index),
         "an index above the current one waits, as in Consul"
     );
-    assert_eq!(read(known + 1_000_000, "stale", WAIT).await, (true, known), "a server may be behind");
+    assert_eq!(read(last_index + 1_000_000, "stale", WAIT).await, (true, last_index), "a server may be behind");
 }

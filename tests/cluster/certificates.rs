@@ -24,9 +24,9 @@ const RETURN_LIMIT: Duration = Duration::from_secs(30);
 const WRITES_BETWEEN: u64 = 100;
 
 /// Replaces the certificate and key files, key first. Servers reload once both files stop changing.
-fn sign(authority: &ServerCa, directory: &Path, at: SystemTime, valid_for: Duration) {
+fn sign(ca: &ServerCa, directory: &Path, at: SystemTime, valid_for: Duration) {
     let request = ServerCertificateRequest { valid_for, ..ServerCertificateRequest::new("dc1", "consul") };
-    let issued = authority.sign_server(&request, at).expect("a certificate");
+    let issued = ca.sign_server(&request, at).expect("a certificate");
     for (name, text) in [("key.pem", issued.key_pem.as_str()), ("cert.pem", &issued.chain_pem)] {
         let new = directory.join("new");
         std::fs::write(&new, text).expect("a file");
@@ -56,29 +56,29 @@ fn servers(directory: &Path) -> Vec<Agent> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_rotation_and_expiry_fail_no_write() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let place = directory.path();
+    let root = directory.path();
     let now = SystemClock.now();
-    let authority = ServerCa::create("dc1", "consul", now - SHORTEST).expect("a CA");
-    std::fs::write(place.join("ca.pem"), authority.certificate_pem()).expect("a file");
-    std::fs::write(place.join("seal.key"), [7; 32]).expect("a file");
+    let ca = ServerCa::create("dc1", "consul", now - SHORTEST).expect("a CA");
+    std::fs::write(root.join("ca.pem"), ca.certificate_pem()).expect("a file");
+    std::fs::write(root.join("seal.key"), [7; 32]).expect("a file");
     let end = now + LEFT;
-    sign(&authority, place, end - SHORTEST, SHORTEST);
-    let mut servers = servers(place);
+    sign(&ca, root, end - SHORTEST, SHORTEST);
+    let mut servers = servers(root);
     servers.iter_mut().for_each(Agent::start);
     eventually("a leader", START_LIMIT, || servers[0].leader()).await;
     let writers = Writers::start(&servers[0].client());
     writers.journal.until_more(WRITES_BETWEEN).await;
-    assert!(SystemClock.now() < end, "the machine is too slow: the first certificate has ended already");
+    assert!(SystemClock.now() < end, "the machine is too slow: the first certificate has expired already");
 
-    sign(&authority, place, now, Duration::from_secs(86_400));
+    sign(&ca, root, now, Duration::from_secs(86_400));
     for server in &servers {
         eventually("a server has seen the new certificate", RENEWAL_LIMIT, || async {
             if server.log().contains("reloaded TLS certificate") { Ok(()) } else { Err(server.log_tail()) }
         })
         .await;
     }
-    assert!(SystemClock.now() < end, "the machine is too slow: the certificate ended before it was replaced");
-    eventually("the first certificate has ended", RENEWAL_LIMIT, || async {
+    assert!(SystemClock.now() < end, "the machine is too slow: the certificate expired before it was replaced");
+    eventually("the first certificate has expired", RENEWAL_LIMIT, || async {
         if SystemClock.now() > end { Ok(()) } else { Err("not yet") }
     })
     .await;
@@ -99,7 +99,7 @@ async fn certificate_rotation_and_expiry_fail_no_write() {
     assert_eq!(writers.journal.failures(), Vec::<String>::new(), "no write fails");
     let acknowledged = writers.stop().await;
     println!(
-        "summary: the certificates of 3 servers ended: {} writes by {WRITERS} writers, 0 failed",
+        "summary: the certificates of 3 servers expired: {} writes by {WRITERS} writers, 0 failed",
         acknowledged.len()
     );
 }

@@ -168,13 +168,13 @@ const LINES_WITH_TOKENS: &[Line] = &[
 fn run(line: &str, directory: &Path, address: &str, token: &str) -> (Option<i32>, String) {
     let directory = directory.display().to_string();
     let output = Command::new(lictor())
-        .args(line.split(' ').map(|word| word.replace('@', &directory)))
+        .args(line.split(' ').map(|argument| argument.replace('@', &directory)))
         .env("CONSUL_HTTP_ADDR", format!("{address}:8500"))
         .env("CONSUL_HTTP_TOKEN", token)
         .output()
         .expect("lictor starts");
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&said).into_owned())
+    let printed = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&printed).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -182,8 +182,8 @@ async fn commands_return_expected_exit_codes_and_output() {
     let cluster = TestCluster::start(1).await;
     let (directory, address) = (cluster.directory.path(), &cluster.servers[0].address);
     eventually("the server publishes its coordinate", COORDINATE_LIMIT, || async {
-        let (code, said) = run("rtt s1 s1", directory, address, "");
-        if code == Some(0) { Ok(()) } else { Err(said) }
+        let (code, printed) = run("rtt s1 s1", directory, address, "");
+        if code == Some(0) { Ok(()) } else { Err(printed) }
     })
     .await;
     assert_commands(LINES, directory, address, "");
@@ -196,9 +196,9 @@ async fn acl_commands_return_expected_exit_codes_and_output() {
     let mut agent = crate::server(directory.path(), "s1", &next_address(), &["-bootstrap-expect=1".to_owned(), acl]);
     agent.start();
     let first = eventually("the first token", START_LIMIT, || async {
-        let (code, said) = run("acl bootstrap", directory.path(), &agent.address, "");
-        let secret = said.lines().find_map(|line| line.strip_prefix("SecretID:")).map(|it| it.trim().to_owned());
-        secret.filter(|_| code == Some(0)).ok_or(said)
+        let (code, printed) = run("acl bootstrap", directory.path(), &agent.address, "");
+        let secret = printed.lines().find_map(|line| line.strip_prefix("SecretID:")).map(|it| it.trim().to_owned());
+        secret.filter(|_| code == Some(0)).ok_or(printed)
     })
     .await;
     assert_commands(LINES_WITH_TOKENS, directory.path(), &agent.address, &first);
@@ -211,11 +211,11 @@ fn assert_commands(lines: &[Line], directory: &Path, address: &str, token: &str)
     file("entry.hcl", "Kind = \"service-defaults\"\nName = \"web\"\nProtocol = \"http\"\n");
     file("template.hcl", "TemplatedPolicy \"builtin/service\" { Name = \"web\" }\n");
     let mut wrong = Vec::new();
-    for (line, code, words) in lines {
-        let (ended, said) = run(line, directory, address, token);
-        let missing: Vec<&&str> = words.iter().filter(|word| !said.contains(**word)).collect();
+    for (line, code, fragments) in lines {
+        let (ended, printed) = run(line, directory, address, token);
+        let missing: Vec<&&str> = fragments.iter().filter(|fragment| !printed.contains(**fragment)).collect();
         if ended != Some(*code) || !missing.is_empty() {
-            wrong.push(format!("`{line}` ended with {ended:?} and not {code}, without {missing:?}:\n{said}"));
+            wrong.push(format!("`{line}` exited with {ended:?} and not {code}, without {missing:?}:\n{printed}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

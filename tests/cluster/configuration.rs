@@ -25,12 +25,12 @@ async fn server_bootstraps_config_entries_logs_to_file_and_auto_reloads() {
     let mut agent = crate::server(directory.path(), "s1", &next_address(), &more);
     agent.start();
     let protocol = async |agent: &lictor_tests::Agent| {
-        let found = agent.client().get_json::<Value>("/v1/config/service-defaults/web", &[]).await;
-        found.map(|(entry, _)| entry["Protocol"].clone()).map_err(|error| error.to_string())
+        let response = agent.client().get_json::<Value>("/v1/config/service-defaults/web", &[]).await;
+        response.map(|(entry, _)| entry["Protocol"].clone()).map_err(|error| error.to_string())
     };
-    let is = async |agent: &lictor_tests::Agent, wanted: &str| {
-        let found = protocol(agent).await?;
-        if found == wanted { Ok(()) } else { Err(format!("{found} is not {wanted}")) }
+    let is = async |agent: &lictor_tests::Agent, expected: &str| {
+        let response = protocol(agent).await?;
+        if response == expected { Ok(()) } else { Err(format!("{response} is not {expected}")) }
     };
     eventually("the entry is there", LIMIT, || is(&agent, "http")).await;
     eventually("the intention is there", LIMIT, || async {
@@ -38,9 +38,9 @@ async fn server_bootstraps_config_entries_logs_to_file_and_auto_reloads() {
         client.get_json::<Value>("/v1/config/service-intentions/web", &[]).await.map_err(|error| error.to_string())
     })
     .await;
-    let holds = |words: &'static str| {
+    let holds = |message: &'static str| {
         let text = std::fs::read_to_string(&log).unwrap_or_default();
-        async move { if text.contains(words) { Ok(()) } else { Err(format!("{words:?} is not in {text}")) } }
+        async move { if text.contains(message) { Ok(()) } else { Err(format!("{message:?} is not in {text}")) } }
     };
     // The splitter is invalid: it splits traffic between an HTTP and a non-HTTP service.
     eventually("the invalid entry is logged", LIMIT, || holds("failed to apply an entry of config_entries.bootstrap"))
@@ -69,8 +69,8 @@ async fn server_bootstraps_config_entries_logs_to_file_and_auto_reloads() {
 async fn agent_exits_after_retry_max_and_logs_join_address() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     // Nothing listens on this address.
-    let nobody = "127.255.255.253";
-    let more = [format!("-retry-join={nobody}"), "-retry-max=2".to_owned(), "-retry-interval=1s".to_owned()];
+    let unreachable = "127.255.255.253";
+    let more = [format!("-retry-join={unreachable}"), "-retry-max=2".to_owned(), "-retry-interval=1s".to_owned()];
     let mut agent = crate::server(directory.path(), "s1", &next_address(), &more);
     agent.start();
     let begin = std::time::Instant::now();
@@ -82,5 +82,9 @@ async fn agent_exits_after_retry_max_and_logs_join_address() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!(status.code(), Some(1), "{}", agent.log_tail());
-    assert!(agent.log().contains("max join retry exhausted") && agent.log().contains(nobody), "{}", agent.log_tail());
+    assert!(
+        agent.log().contains("max join retry exhausted") && agent.log().contains(unreachable),
+        "{}",
+        agent.log_tail()
+    );
 }

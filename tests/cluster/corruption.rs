@@ -26,9 +26,9 @@ async fn id_of(server: &Client) -> Result<Value, String> {
 }
 
 async fn voters(client: &Client) -> Result<Vec<Value>, String> {
-    let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-    let told = asked.map_err(|error| error.to_string())?.0;
-    let voters = told["Servers"].as_array().into_iter().flatten().filter(|it| it["Voter"] == true);
+    let response = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+    let configuration = response.map_err(|error| error.to_string())?.0;
+    let voters = configuration["Servers"].as_array().into_iter().flatten().filter(|it| it["Voter"] == true);
     Ok(voters.map(|it| it["ID"].clone()).collect())
 }
 

@@ -71,8 +71,8 @@ async fn get(client: &Client, path: &str) -> Result<String, String> {
 }
 
 #[track_caller]
-fn fails_with(result: Result<String, String>, words: &str) {
-    assert!(result.as_ref().is_err_and(|error| error.contains(words)), "{result:?} lacks {words:?}");
+fn fails_with(result: Result<String, String>, message: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.contains(message)), "{result:?} lacks {message:?}");
 }
 
 /// CVE-2018-19653.
@@ -118,7 +118,10 @@ async fn operator_read_shows_no_service_and_no_private_key() {
         "internal/ui/nodes",
     ] {
         let path = format!("/v1/{path}");
-        assert!(get(&guarded.root, &path).await.expect(&path).contains("marker"), "{path} shows it to nobody");
+        assert!(
+            get(&guarded.root, &path).await.expect(&path).contains("marker"),
+            "{path} shows it to an anonymous caller"
+        );
         assert!(!get(&limited, &path).await.unwrap_or_default().contains("marker"), "{path} shows the service");
     }
     for path in ["/v1/connect/ca/configuration", "/v1/connect/ca/roots"] {

@@ -10,11 +10,11 @@ use lictor_tests::process::{START_LIMIT, next_address};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
-use crate::startup_errors::refusal;
 use crate::server;
+use crate::startup_errors::error_response;
 
 /// Timeout for a request to an unavailable datacenter.
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn server_of(directory: &Path, datacenter: &str, address: &str, other: &str) -> Agent {
     let more = [
@@ -51,22 +51,22 @@ async fn agents_forward_requests_to_remote_datacenter() {
     let clients = [first.client(), member.client()];
     for (client, other) in [(&clients[0], "dc2"), (&clients[1], "dc2"), (&second.client(), "dc1")] {
         eventually("the other datacenter is known and has a leader", START_LIMIT, || async move {
-            let asked = client.get_json::<Vec<String>>("/v1/catalog/datacenters", &[]).await;
-            let (known, _) = asked.map_err(|error| error.to_string())?;
-            let asked = client.get_json::<String>("/v1/status/leader", &[("dc", other)]).await;
-            let (leader, _) = asked.map_err(|error| error.to_string())?;
-            let is_known = known.len() == 2 && known[1] == other && !leader.is_empty();
-            if is_known { Ok(()) } else { Err(format!("{known:?}, {leader:?}")) }
+            let response = client.get_json::<Vec<String>>("/v1/catalog/datacenters", &[]).await;
+            let (datacenters, _) = response.map_err(|error| error.to_string())?;
+            let response = client.get_json::<String>("/v1/status/leader", &[("dc", other)]).await;
+            let (leader, _) = response.map_err(|error| error.to_string())?;
+            let is_reachable = datacenters.len() == 2 && datacenters[1] == other && !leader.is_empty();
+            if is_reachable { Ok(()) } else { Err(format!("{datacenters:?}, {leader:?}")) }
         })
         .await;
     }
 
-    let elsewhere = [("dc", "dc2")];
+    let in_dc2 = [("dc", "dc2")];
     for (client, text) in clients.iter().zip(["by the server", "by the client agent"]) {
-        let written = client.put_bytes("/v1/kv/where", &elsewhere, Bytes::from_static(text.as_bytes())).await;
+        let written = client.put_bytes("/v1/kv/where", &in_dc2, Bytes::from_static(text.as_bytes())).await;
         assert_eq!(written.expect("a write"), "true");
         for reader in &clients {
-            assert_eq!(value(reader, &elsewhere).await.expect("the value"), text);
+            assert_eq!(value(reader, &in_dc2).await.expect("the value"), text);
             // The remote datacenter treats an unknown token as anonymous.
             assert_eq!(value(reader, &[("dc", "dc2"), ("token", "of-dc1")]).await.expect("the value"), text);
             // Read-your-writes holds even for stale reads.
@@ -80,7 +80,7 @@ async fn agents_forward_requests_to_remote_datacenter() {
         let (usage, _) = client.get_json::<Value>("/v1/operator/usage", &[("global", "")]).await.expect("the usage");
         assert!(["dc1", "dc2"].iter().all(|datacenter| usage["Usage"][datacenter]["Nodes"].is_u64()), "{usage}");
         // Gossip on loopback is unencrypted, so every pool reports an error.
-        let keys = refusal(client.get_bytes("/v1/operator/keyring", &[]).await.map(|(bytes, _)| bytes)).1;
+        let keys = error_response(client.get_bytes("/v1/operator/keyring", &[]).await.map(|(bytes, _)| bytes)).1;
         assert!(["dc1 (WAN)", "dc1 (LAN)", "dc2 (LAN)"].iter().all(|pool| keys.contains(pool)), "{keys}");
         assert!(keys.starts_with("3 errors"), "{keys}");
     }
@@ -90,24 +90,26 @@ async fn agents_forward_requests_to_remote_datacenter() {
     watched_from_afar(&clients[1], &second.client()).await;
     services_of_the_other(&clients, &member.address).await;
 
-    let nowhere = refusal(clients[0].put_bytes("/v1/kv/where?dc=dc3", &[], Bytes::new()).await);
+    let nowhere = error_response(clients[0].put_bytes("/v1/kv/where?dc=dc3", &[], Bytes::new()).await);
     assert_eq!(nowhere, (500, "No path to datacenter".to_owned()));
-    let nowhere = refusal(clients[1].put_bytes("/v1/kv/where?dc=dc3", &[], Bytes::new()).await);
+    let nowhere = error_response(clients[1].put_bytes("/v1/kv/where?dc=dc3", &[], Bytes::new()).await);
     assert_eq!(nowhere, (500, "rpc error making call: No path to datacenter".to_owned()));
-    let mine = refusal(clients[0].get_bytes("/v1/agent/connect/ca/leaf/web?dc=dc2", &[]).await.map(|(bytes, _)| bytes));
+    let mine =
+        error_response(clients[0].get_bytes("/v1/agent/connect/ca/leaf/web?dc=dc2", &[]).await.map(|(bytes, _)| bytes));
     assert_eq!(mine, (500, "No path to datacenter".to_owned()));
 
-    let lock = refusal(clients[1].put_bytes("/v1/session/create?dc=dc2", &[], Bytes::new()).await);
+    let lock = error_response(clients[1].put_bytes("/v1/session/create?dc=dc2", &[], Bytes::new()).await);
     assert_eq!(lock, (500, "cross datacenter lock must be created at server agent".to_owned()));
 
     // Requests to a stopped datacenter fail promptly and succeed after it restarts. The local one is unaffected.
     second.kill();
-    let refused = tokio::time::timeout(ANSWER_LIMIT, value(&clients[1], &elsewhere)).await.expect("an answer in time");
+    let refused =
+        tokio::time::timeout(RESPONSE_TIMEOUT, value(&clients[1], &in_dc2)).await.expect("a response in time");
     refused.expect_err("dc2 is down");
     clients[1].put_bytes("/v1/kv/where", &[], Bytes::from_static(b"here")).await.expect("a write");
     second.start();
     eventually("the other datacenter is back", START_LIMIT, || async {
-        value(&clients[1], &elsewhere).await.map_err(|error| error.to_string())
+        value(&clients[1], &in_dc2).await.map_err(|error| error.to_string())
     })
     .await;
     assert_eq!(value(&clients[1], &[]).await.expect("the value"), "here");
@@ -118,7 +120,7 @@ async fn watched_from_afar(reader: &Client, writer: &Client) {
     let (_, meta) = reader.get_bytes("/v1/kv/where", &[("dc", "dc2")]).await.expect("the value");
     let index = meta.index.to_string();
     let query = [("dc", "dc2"), ("index", index.as_str()), ("wait", "60s")];
-    let (seen, written) = tokio::join!(tokio::time::timeout(ANSWER_LIMIT, value(reader, &query)), async {
+    let (seen, written) = tokio::join!(tokio::time::timeout(RESPONSE_TIMEOUT, value(reader, &query)), async {
         writer.put_bytes("/v1/kv/where", &[], Bytes::from_static(b"changed")).await
     });
     written.expect("a write");
@@ -137,20 +139,20 @@ async fn services_of_the_other(clients: &[Client], resolver: &str) {
     clients[0].post_json("/v1/query", &[], &nearest).await.expect("a prepared query");
     for (client, port) in clients.iter().zip([8080, 18080]) {
         let path = "/v1/health/service/web";
-        let (rows, _) = client.get_json::<Vec<Value>>(path, &[("dc", "dc2")]).await.expect("the instances");
-        assert_eq!((rows.len(), rows[0]["Node"]["Datacenter"].as_str()), (1, Some("dc2")), "{rows:?}");
-        assert_eq!(rows[0]["Service"]["Port"], port, "{rows:?}");
+        let (instances, _) = client.get_json::<Vec<Value>>(path, &[("dc", "dc2")]).await.expect("the instances");
+        assert_eq!((instances.len(), instances[0]["Node"]["Datacenter"].as_str()), (1, Some("dc2")), "{instances:?}");
+        assert_eq!(instances[0]["Service"]["Port"], port, "{instances:?}");
         assert!(client.get_json::<Vec<Value>>(path, &[]).await.expect("the instances").0.is_empty());
         for name in ["web", "near"] {
             let path = format!("/v1/query/{name}/execute");
-            let (found, _) = client.get_json::<Value>(&path, &[]).await.expect("what it finds");
-            let told = (&found["Datacenter"], &found["Failovers"], &found["Nodes"][0]["Node"]["Node"]);
-            assert_eq!(told, (&json!("dc2"), &json!(1), &json!("n2")), "{found}");
-            assert_eq!(found["Nodes"][0]["Service"]["Port"], port, "{found}");
+            let (executed, _) = client.get_json::<Value>(&path, &[]).await.expect("what it finds");
+            let actual = (&executed["Datacenter"], &executed["Failovers"], &executed["Nodes"][0]["Node"]["Node"]);
+            assert_eq!(actual, (&json!("dc2"), &json!(1), &json!("n2")), "{executed}");
+            assert_eq!(executed["Nodes"][0]["Service"]["Port"], port, "{executed}");
         }
     }
     let resolver = format!("{resolver}:8600").parse().expect("an address");
-    let ports = |name: &str| srv_ports(resolver, name).expect("an answer");
+    let ports = |name: &str| srv_ports(resolver, name).expect("a response");
     assert_eq!(ports("web.service.dc2.consul"), [18080]);
     assert_eq!(ports("web.query.consul"), [18080]);
     assert!(ports("web.service.consul").is_empty() && ports("web.service.dc3.consul").is_empty());

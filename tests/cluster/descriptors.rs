@@ -18,7 +18,7 @@ const CONNECTIONS: usize = 60;
 /// Duration of the exhaustion: many times the maximum election timeout.
 const SHORTAGE: Duration = Duration::from_secs(6);
 /// DNS queries sent to reproduce Consul #807.
-const QUESTIONS: u16 = 3_000;
+const QUERIES: u16 = 3_000;
 /// Maximum descriptors, including those for recursion. Below the usual process limit of 1,024.
 const DESCRIPTORS_MAX: usize = 900;
 /// Every query is answered or times out within this.
@@ -49,8 +49,8 @@ async fn leader_keeps_leadership_when_out_of_file_descriptors() {
     for _ in 0..CONNECTIONS {
         let mut stream =
             TcpStream::connect((server.address.as_str(), 8500)).await.expect("a connection in the backlog");
-        let ask = "GET /v1/kv/never?index=9999999&wait=60s HTTP/1.1\r\nHost: x\r\n\r\n";
-        stream.write_all(ask.as_bytes()).await.expect("a request");
+        let request = "GET /v1/kv/never?index=9999999&wait=60s HTTP/1.1\r\nHost: x\r\n\r\n";
+        stream.write_all(request.as_bytes()).await.expect("a request");
         held.push(stream);
     }
     eventually("the server logs an accept error", START_LIMIT, || async {
@@ -66,8 +66,8 @@ async fn leader_keeps_leadership_when_out_of_file_descriptors() {
         let done = client.put_bytes("/v1/kv/meanwhile", &[], Bytes::from(written.to_string())).await;
         done.unwrap_or_else(|error| panic!("write {written} after {:?}: {error}", begun.elapsed()));
     }
-    let told = follower.leader().await.expect("a leader");
-    assert!(told.starts_with(&format!("{}:", server.address)), "another server leads: {told}");
+    let leader_address = follower.leader().await.expect("a leader");
+    assert!(leader_address.starts_with(&format!("{}:", server.address)), "another server leads: {leader_address}");
     let (read, _) = client.get_bytes("/v1/kv/meanwhile", &[("raw", ""), ("consistent", "")]).await.expect("a read");
     assert_eq!(read, written.to_string(), "what was acknowledged is read");
     let lines = server.log().lines().filter(|line| line.contains("cannot accept an HTTP connection")).count();
@@ -81,7 +81,7 @@ async fn leader_keeps_leadership_when_out_of_file_descriptors() {
     })
     .await;
     limit(server, before);
-    println!("summary: {written} writes while the leader had no file descriptor left, said in {lines} lines");
+    println!("summary: {written} writes while the leader had no file descriptor left, logged in {lines} lines");
 }
 
 /// Most systems have a high hard limit but a soft limit of 1,024, which a thousand idle connections exhaust.
@@ -100,14 +100,14 @@ async fn agent_raises_its_descriptor_limit() {
 }
 
 /// Encodes an A query for a name outside the Consul domain.
-fn question(id: u16) -> Vec<u8> {
-    let mut question = [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
+fn query(id: u16) -> Vec<u8> {
+    let mut query = [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in [format!("name-{id}").as_str(), "example", "com"] {
-        question.push(label.len() as u8);
-        question.extend_from_slice(label.as_bytes());
+        query.push(label.len() as u8);
+        query.extend_from_slice(label.as_bytes());
     }
-    question.extend_from_slice(&[0, 0, 1, 0, 1]);
-    question
+    query.extend_from_slice(&[0, 0, 1, 0, 1]);
+    query
 }
 
 /// Consul #807: with the agent as its own recursor, every query looped and each hop took a descriptor until none were
@@ -128,14 +128,14 @@ async fn consul_807_recursor_loop_uses_bounded_descriptors() {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.connect((looped.address.as_str(), 8600)).expect("an address");
     let mut most = before;
-    for id in 0..QUESTIONS {
+    for id in 0..QUERIES {
         // The socket buffer may be full; a dropped query does not matter.
-        let _either = socket.send(&question(id));
+        let _either = socket.send(&query(id));
         if id % 50 == 0 {
             most = most.max(descriptors(&looped));
         }
     }
-    eventually("the descriptors of its questions are closed", GIVEN_UP, || {
+    eventually("the descriptors of its queries are closed", GIVEN_UP, || {
         let now = descriptors(&looped);
         most = most.max(now);
         let is_back = now <= before + 16 && looped.log().contains(CAME_BACK);
@@ -144,7 +144,7 @@ async fn consul_807_recursor_loop_uses_bounded_descriptors() {
     .await;
     assert!(most < DESCRIPTORS_MAX, "it held {most} descriptors");
     // The HTTP API still works.
-    looped.client().get_bytes("/v1/status/leader", &[]).await.expect("an answer");
+    looped.client().get_bytes("/v1/status/leader", &[]).await.expect("a response");
     println!("summary: an agent that is its own recursor held {most} descriptors at most, {before} before");
     looped.terminate();
     cluster.servers[0].kill();

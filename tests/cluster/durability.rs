@@ -30,21 +30,21 @@ async fn no_acknowledged_write_is_lost_by_kill_9_of_leader_follower_or_all() {
     journal.until_more(writes).await;
     for victim in ["leader", "follower", "all"] {
         let leader = cluster.leader().await;
-        let places: Vec<usize> = match victim {
+        let victims: Vec<usize> = match victim {
             "leader" => vec![leader],
             "follower" => vec![(leader + 1) % 3],
             _ => vec![0, 1, 2],
         };
         let killed = Instant::now();
-        places.iter().for_each(|&place| cluster.servers[place].kill());
+        victims.iter().for_each(|&position| cluster.servers[position].kill());
         if victim == "all" {
-            places.iter().for_each(|&place| cluster.servers[place].start());
+            victims.iter().for_each(|&position| cluster.servers[position].start());
         }
         journal.until_more(1).await;
         pauses.push(format!("{victim} {} ms", killed.elapsed().as_millis()));
         journal.until_more(writes).await;
         if victim != "all" {
-            places.iter().for_each(|&place| cluster.servers[place].start());
+            victims.iter().for_each(|&position| cluster.servers[position].start());
         }
         journal.until_more(writes).await;
     }
@@ -68,12 +68,12 @@ async fn watch_everything(client: Client, journal: Arc<Journal>) -> BTreeMap<Str
     let (mut index, mut seen) = (0u64, BTreeMap::new());
     loop {
         let text = index.to_string();
-        let answer =
+        let response =
             client.get_json::<Vec<Value>>("/v1/kv/writers", &[("recurse", ""), ("index", &text), ("wait", "2s")]).await;
-        if let Ok((rows, meta)) = answer {
+        if let Ok((entries, meta)) = response {
             assert!(meta.index >= index, "the index went from {index} back to {}", meta.index);
             index = meta.index;
-            seen = rows.iter().map(entry).collect();
+            seen = entries.iter().map(entry).collect();
         } else {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

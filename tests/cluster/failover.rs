@@ -93,12 +93,12 @@ async fn a_rolling_restart_fails_no_write() {
     writers.journal.until_more(WRITES_BETWEEN).await;
     // Stop the leader first, then the others. Every stop but the last must transfer leadership.
     let mut order: Vec<usize> = vec![cluster.leader().await];
-    order.extend((0..3).filter(|place| *place != order[0]).collect::<Vec<_>>());
-    for place in order {
-        assert!(cluster.servers[place].terminate().success(), "clean exit");
+    order.extend((0..3).filter(|position| *position != order[0]).collect::<Vec<_>>());
+    for position in order {
+        assert!(cluster.servers[position].terminate().success(), "clean exit");
         writers.journal.until_more(WRITES_BETWEEN).await;
-        cluster.servers[place].start();
-        let address = cluster.servers[place].client();
+        cluster.servers[position].start();
+        let address = cluster.servers[position].client();
         eventually("the server has caught up", RETURN_LIMIT, || async {
             address.get_bytes("/v1/kv/writers/0/000000", &[]).await.map_err(|error| error.to_string())
         })

@@ -30,9 +30,9 @@ fn run(directory: &Path, agent: &str, line: &str) -> Result<String, String> {
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
-async fn logs(agent: &Agent, words: &str) {
-    let is_logged = || async { agent.log().contains(words).then_some(()).ok_or_else(|| agent.log_tail()) };
-    eventually(words, START_LIMIT, is_logged).await;
+async fn logs(agent: &Agent, message: &str) {
+    let is_logged = || async { agent.log().contains(message).then_some(()).ok_or_else(|| agent.log_tail()) };
+    eventually(message, START_LIMIT, is_logged).await;
 }
 
 fn ports_of_web(agent: &Agent) -> Result<Vec<u16>, String> {

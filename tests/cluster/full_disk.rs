@@ -46,7 +46,7 @@ impl Disk {
 
     /// Frees the space taken by `fill`.
     fn free(&self) {
-        std::fs::remove_file(self.0.join("ballast")).expect("the ballast goes");
+        std::fs::remove_file(self.0.join("ballast")).expect("the ballast file is deleted");
     }
 }
 
@@ -83,25 +83,25 @@ async fn leader_with_full_disk_steps_down_and_loses_no_write() {
     writers.journal.until_more(WRITES).await;
     disk.fill();
     let growing = write_large_values(&client, 1);
-    let said = |words: &'static str| {
+    let logged = |message: &'static str| {
         let server = &cluster.servers[victim];
         eventually("the server logs that its disk is full", DISK_LIMIT, move || async move {
             let text = server.log();
-            if text.contains(words) { Ok(()) } else { Err(server.log_tail()) }
+            if text.contains(message) { Ok(()) } else { Err(server.log_tail()) }
         })
     };
-    said("the disk is nearly full: rejecting new writes").await;
+    logged("the disk is nearly full: rejecting new writes").await;
     eventually("a different leader", DISK_LIMIT, || async {
         let leader = cluster.leader().await;
         if leader == victim { Err("the full one") } else { Ok(()) }
     })
     .await;
     writers.journal.until_more(WRITES).await;
-    said("the disk is full: Raft log writes are blocked until space is free").await;
+    logged("the disk is full: Raft log writes are blocked until space is free").await;
     drop(growing);
     writers.journal.until_more(WRITES).await;
     let stale = everything(&of_victim, &[("recurse", ""), ("stale", "")]).await;
-    assert!(stale.len() as u64 >= WRITES, "the full server answers with {} entries only", stale.len());
+    assert!(stale.len() as u64 >= WRITES, "the full server returns {} entries only", stale.len());
 
     disk.free();
     let acknowledged = writers.stop().await;
@@ -122,11 +122,11 @@ async fn leader_with_full_disk_steps_down_and_loses_no_write() {
 }
 
 /// Transfers leadership to this server.
-async fn transfer_leadership(cluster: &TestCluster, place: usize) {
-    let server = &cluster.servers[place];
+async fn transfer_leadership(cluster: &TestCluster, position: usize) {
+    let server = &cluster.servers[position];
     let (own, client) = (server.client(), cluster.client.client());
     eventually("the server becomes leader", DISK_LIMIT, || async {
-        if cluster.leader().await == place {
+        if cluster.leader().await == position {
             return Ok(());
         }
         let itself =

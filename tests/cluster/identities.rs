@@ -15,17 +15,18 @@ use crate::server;
 const DEATH: Duration = Duration::from_secs(60);
 
 async fn nodes(client: &Client) -> Result<Vec<String>, String> {
-    let (rows, _) = client.get_json::<Vec<Value>>("/v1/catalog/nodes", &[]).await.map_err(|error| error.to_string())?;
-    Ok(rows.iter().filter_map(|row| row["Node"].as_str()).map(str::to_owned).collect())
+    let (nodes, _) =
+        client.get_json::<Vec<Value>>("/v1/catalog/nodes", &[]).await.map_err(|error| error.to_string())?;
+    Ok(nodes.iter().filter_map(|node| node["Node"].as_str()).map(str::to_owned).collect())
 }
 
 /// Waits until the catalog lists exactly these nodes and is stable for several reconcile rounds. An agent's own details
 /// may arrive shortly after its name.
-async fn settles(client: &Client, wanted: &[&str]) {
+async fn settles(client: &Client, expected: &[&str]) {
     eventually("the nodes are as they should be", DEATH, || async {
-        let found = nodes(client).await?;
-        if found != wanted {
-            return Err(format!("{found:?}"));
+        let actual = nodes(client).await?;
+        if actual != expected {
+            return Err(format!("{actual:?}"));
         }
         let (_, meta) = client.get_json::<Value>("/v1/catalog/nodes", &[]).await.expect("the nodes");
         let waiting = [("index", &*meta.index.to_string()), ("wait", "3s")];
@@ -80,8 +81,8 @@ async fn node_id_is_unique_survives_rename_and_stays_deregistered() {
     let mut copy = client_agent(home, "copy", "copy", &address, &[format!("-node-id={id}")]);
     eventually("the clone logs the ID conflict and its fix", START_LIMIT, || async {
         let text = copy.log();
-        let is_told = text.contains("delete the file node-id") && text.contains("member old");
-        if is_told { Ok(()) } else { Err(text) }
+        let is_logged = text.contains("delete the file node-id") && text.contains("member old");
+        if is_logged { Ok(()) } else { Err(text) }
     })
     .await;
     settles(&client, &["old", "s1"]).await;
@@ -92,9 +93,9 @@ async fn node_id_is_unique_survives_rename_and_stays_deregistered() {
     let mut new = client_agent(home, "new", "a", &address, &[]);
     settles(&client, &["new", "s1"]).await;
     eventually("its service is there", DEATH, || async {
-        let (rows, _) =
+        let (nodes, _) =
             client.get_json::<Value>("/v1/catalog/service/web", &[]).await.map_err(|error| error.to_string())?;
-        if rows[0]["Node"] == "new" { Ok(()) } else { Err(rows.to_string()) }
+        if nodes[0]["Node"] == "new" { Ok(()) } else { Err(nodes.to_string()) }
     })
     .await;
 
@@ -108,7 +109,10 @@ async fn node_id_is_unique_survives_rename_and_stays_deregistered() {
     let waiting = [("index", &*meta.index.to_string()), ("wait", "3s")];
     client.get_json::<Value>("/v1/health/node/new", &waiting).await.expect("its checks");
     is_critical(&client, "new").await.expect("it is still dead");
-    client.put_bytes("/v1/catalog/deregister", &[], Bytes::from_static(br#"{"Node":"new"}"#)).await.expect("it goes");
+    client
+        .put_bytes("/v1/catalog/deregister", &[], Bytes::from_static(br#"{"Node":"new"}"#))
+        .await
+        .expect("it is removed");
     settles(&client, &["s1"]).await;
 }
 
@@ -124,11 +128,11 @@ async fn leading_dev(here: &Path, address: &str) -> Agent {
 }
 
 /// Creates an agent in `there` that joins the `-dev` agent in `here`, as the manual describes.
-fn joining(there: &Path, address: &str, here: &Path, proof: &Path) -> Agent {
+fn joining(there: &Path, address: &str, here: &Path, token_file: &Path) -> Agent {
     let arguments = [
         format!("-data-dir={}", there.join("data").display()),
         format!("-retry-join={address}"),
-        format!("-login-token-file={}", proof.display()),
+        format!("-login-token-file={}", token_file.display()),
         format!("-hcl=tls {{ defaults {{ ca_file = {:?} }} }}", here.join(SHARED).join("ca.crt")),
     ];
     Agent::new(there, "c1", next_address(), &arguments)
@@ -159,12 +163,12 @@ async fn non_loopback_client_without_server_or_gossip_key_logs_error() {
     ];
     let mut agent = Agent::new(here.path(), "c1", own, &arguments);
     agent.start();
-    let said = || {
+    let logged = || {
         std::future::ready(
             agent.log().contains("cannot discover servers through gossip").then_some(()).ok_or(agent.log_tail()),
         )
     };
-    eventually("the agent logs the missing configuration", START_LIMIT, said).await;
+    eventually("the agent logs the missing configuration", START_LIMIT, logged).await;
 }
 
 /// The first start consumes the token, and the agent leaves the cluster on each shutdown.
@@ -174,9 +178,9 @@ async fn agent_restarts_after_joining_with_single_use_token() {
     let address = next_address();
     let dev = leading_dev(here.path(), &address).await;
     let made: Value = dev.client().put_json("/v1/operator/join-token", &[], &json!({})).await.expect("a join token");
-    let proof = there.path().join("proof");
-    std::fs::write(&proof, made["SecretID"].as_str().expect("its secret")).expect("a file");
-    let mut agent = joining(there.path(), &address, here.path(), &proof);
+    let token_file = there.path().join("proof");
+    std::fs::write(&token_file, made["SecretID"].as_str().expect("its secret")).expect("a file");
+    let mut agent = joining(there.path(), &address, here.path(), &token_file);
     for _ in 0..2 {
         agent.start();
         eventually("it knows the leader", START_LIMIT, || agent.leader()).await;

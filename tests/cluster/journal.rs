@@ -104,12 +104,12 @@ async fn write_until_stopped(journal: Arc<Journal>, client: Client, writer: usiz
 
 /// Reads all of the writers' keys through this agent.
 pub(crate) async fn everything(client: &Client, query: &[(&str, &str)]) -> BTreeMap<String, String> {
-    let rows = eventually("all entries can be read", Duration::from_secs(30), || async {
+    let entries = eventually("all entries can be read", Duration::from_secs(30), || async {
         client.get_json::<Vec<Value>>("/v1/kv/writers", query).await.map_err(|error| error.to_string())
     })
     .await
     .0;
-    rows.iter().map(entry).collect()
+    entries.iter().map(entry).collect()
 }
 
 /// Asserts that every agent returns every acknowledged write.
@@ -143,8 +143,8 @@ pub(crate) fn write_large_values(client: &Client, keys: u64) -> JoinSet<()> {
 }
 
 /// Key and value of a row.
-pub(crate) fn entry(row: &Value) -> (String, String) {
-    let text = |field: &str| row[field].as_str().unwrap_or_default().to_owned();
+pub(crate) fn entry(entry: &Value) -> (String, String) {
+    let text = |field: &str| entry[field].as_str().unwrap_or_default().to_owned();
     (text("Key"), decode_base64(&text("Value")))
 }
 

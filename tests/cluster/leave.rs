@@ -16,17 +16,17 @@ async fn leader_leaves_raft_and_catalog_and_rejoins_on_restart() {
     let leader = cluster.leader().await;
     let name = cluster.servers[leader].name.clone();
     let left = cluster.servers[leader].client().put_bytes("/v1/agent/leave", &[], Bytes::new()).await;
-    left.expect("it answers when it has left");
+    left.expect("it responds when it has left");
     let other = cluster.servers[(leader + 1) % 3].client();
     let voters = || async {
-        let asked = other.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-        let servers = asked.map_err(|error| error.to_string())?.0["Servers"].clone();
+        let response = other.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+        let servers = response.map_err(|error| error.to_string())?.0["Servers"].clone();
         let servers = servers.as_array().cloned().unwrap_or_default();
         Ok::<_, String>(servers.into_iter().filter(|it| it["Voter"] == true).collect::<Vec<_>>())
     };
     let nodes = || async {
-        let asked = other.get_json::<Value>("/v1/catalog/nodes", &[]).await.map_err(|error| error.to_string())?;
-        let nodes = asked.0.as_array().cloned().unwrap_or_default();
+        let response = other.get_json::<Value>("/v1/catalog/nodes", &[]).await.map_err(|error| error.to_string())?;
+        let nodes = response.0.as_array().cloned().unwrap_or_default();
         Ok::<_, String>(nodes.iter().filter_map(|node| node["Node"].as_str().map(str::to_owned)).collect::<Vec<_>>())
     };
     eventually("the server leaves Raft and the catalog", SHOWN_LIMIT, || async {
@@ -41,7 +41,7 @@ async fn leader_leaves_raft_and_catalog_and_rejoins_on_restart() {
             let ended = process.lock().map_or(None, |mut process| process.ended());
             async move { ended.ok_or("still running") }
         };
-        eventually("the process ends", SHOWN_LIMIT, ended).await
+        eventually("the process exits", SHOWN_LIMIT, ended).await
     };
     assert!(status.success(), "{status}");
     assert!(!nodes().await.expect("the nodes").contains(&name), "nothing put it back");

@@ -47,12 +47,12 @@ async fn sessions_locks_and_lock_delays_survive_kill_9_of_the_leader() {
     let client = cluster.client.client();
     let stays = create(&client, json!({ "Node": "c1", "LockDelay": "0s", "TTL": "24h" })).await;
     let expires = create(&client, json!({ "Node": "c1", "NodeChecks": [], "LockDelay": "0s", "TTL": "10s" })).await;
-    let ends = create(&client, json!({ "Node": "c1", "LockDelay": format!("{}s", LOCK_DELAY.as_secs()) })).await;
-    for (key, session) in [("held", &stays), ("expiring", &expires), ("delayed", &ends)] {
+    let destroyed = create(&client, json!({ "Node": "c1", "LockDelay": format!("{}s", LOCK_DELAY.as_secs()) })).await;
+    for (key, session) in [("held", &stays), ("expiring", &expires), ("delayed", &destroyed)] {
         assert!(acquire(&client, key, session).await, "{key} is free");
     }
     let ended = Instant::now();
-    client.put_bytes(&format!("/v1/session/destroy/{ends}"), &[], Bytes::new()).await.expect("success");
+    client.put_bytes(&format!("/v1/session/destroy/{destroyed}"), &[], Bytes::new()).await.expect("success");
 
     let leader = cluster.leader().await;
     cluster.servers[leader].kill();
@@ -72,13 +72,13 @@ async fn sessions_locks_and_lock_delays_survive_kill_9_of_the_leader() {
     assert_eq!(info(&client, &stays).await.len(), 1, "a session was lost with its leader");
 
     // Without renewal, the session expires between one and two TTLs after the leader change.
-    eventually("an unrenewed session ends under the new leader", LIMIT, || async {
+    eventually("an unrenewed session expires under the new leader", LIMIT, || async {
         let found = info(&client, &expires).await;
         if found.is_empty() { Ok(()) } else { Err(format!("{found:?}")) }
     })
     .await;
     let life = killed.elapsed();
-    assert!(life >= TTL, "a session ended {life:?} after the change of leader, before its TTL was over");
+    assert!(life >= TTL, "a session expired {life:?} after the change of leader, before its TTL was over");
     assert!(acquire(&client, "expiring", &other).await, "the lock of an expired session is free");
     println!(
         "summary: over kill -9 of the leader a lock-delay of {} s held for {:.1} s, a TTL of {} s ended after {:.1} s",
@@ -108,7 +108,7 @@ async fn lock_command_kills_child_when_lock_is_lost() {
         &script,
     ]);
     let ended = tokio::task::spawn_blocking(move || lock.output().expect("the command runs"));
-    let pid = eventually("the program runs", LIMIT, || async {
+    let pid = eventually("the child process runs", LIMIT, || async {
         std::fs::read_to_string(&file).map_err(|error| error.to_string())
     })
     .await;
@@ -117,11 +117,11 @@ async fn lock_command_kills_child_when_lock_is_lost() {
         let path = format!("/v1/session/destroy/{}", session["ID"].as_str().expect("an id"));
         client.put_bytes(&path, &[], Bytes::new()).await.expect("success");
     }
-    let ended = tokio::time::timeout(LIMIT, ended).await.expect("it ends in time").expect("nothing panics");
-    let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-    assert!(ended.status.code() == Some(1) && said.contains("Lock lost"), "{ended:?}");
+    let ended = tokio::time::timeout(LIMIT, ended).await.expect("it exits in time").expect("nothing panics");
+    let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+    assert!(ended.status.code() == Some(1) && stderr.contains("Lock lost"), "{ended:?}");
     // The killed child stays a zombie until its new parent reaps it.
-    eventually("the program ends with its lock", LIMIT, || async {
+    eventually("the child process exits when the lock is lost", LIMIT, || async {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())).unwrap_or_default();
         if stat.is_empty() || stat.contains(") Z ") { Ok(()) } else { Err(stat) }
     })

@@ -36,15 +36,15 @@ async fn wiped_server_rejoins_with_new_id_and_replaces_old_peer() {
     let new_id =
         returned.get_json::<Value>("/v1/agent/self", &[]).await.expect("agent/self").0["Config"]["NodeID"].clone();
     eventually("the new server votes in the place of the old", RETURN_LIMIT, || async {
-        let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-        let servers = asked.map_err(|error| error.to_string())?.0["Servers"].clone();
+        let response = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+        let servers = response.map_err(|error| error.to_string())?.0["Servers"].clone();
         let voters: Vec<&Value> = servers.as_array().into_iter().flatten().filter(|it| it["Voter"] == true).collect();
         let replaced = voters.len() == 3 && voters.iter().any(|it| it["ID"] == new_id);
         if replaced { Ok(()) } else { Err(servers.to_string()) }
     })
     .await;
     // Quorum now depends on the new server's vote.
-    let other = (0..3).find(|&place| place != follower).expect("another server");
+    let other = (0..3).find(|&position| position != follower).expect("another server");
     cluster.servers[other].kill();
     eventually("a write with two of three servers", RETURN_LIMIT, || async {
         client.put_bytes("/v1/kv/after", &[], Bytes::from_static(b"2")).await.map_err(|error| error.to_string())
@@ -70,8 +70,8 @@ async fn servers_bootstrap_from_one_join_address_with_read_replica() {
 }
 
 async fn ids_in_raft(client: &Client) -> BTreeSet<String> {
-    let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-    let servers = asked.expect("the servers in raft").0["Servers"].clone();
+    let response = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+    let servers = response.expect("the servers in raft").0["Servers"].clone();
     servers.as_array().into_iter().flatten().filter_map(|it| it["ID"].as_str()).map(str::to_owned).collect()
 }
 

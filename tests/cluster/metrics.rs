@@ -102,14 +102,14 @@ async fn agents_export_consul_dashboard_metrics() {
         client.put_json::<_, Value>("/v1/session/create", &[], &session)
     })
     .await;
-    for (place, server) in cluster.servers.iter().enumerate() {
+    for (position, server) in cluster.servers.iter().enumerate() {
         // A lagging follower exports no mesh CA metrics until it has replicated the CA.
         server.client().get_bytes("/v1/kv/a", &[("consistent", "")]).await.expect("a read");
         let scraped = Scraped::of(&server.client()).await;
         scraped.must_have(&server.name, &EVERYWHERE);
         scraped.must_have(&server.name, &AT_A_SERVER);
         for name in AT_THE_LEADER {
-            assert_eq!(scraped.value(name).is_some(), place == leader, "{name} at {}", server.name);
+            assert_eq!(scraped.value(name).is_some(), position == leader, "{name} at {}", server.name);
         }
     }
     let counted = [

@@ -40,22 +40,22 @@ pub(crate) async fn metric(client: &Client, name: &str) -> f64 {
 struct Load {
     tasks: Tasks,
     over: Arc<AtomicBool>,
-    answered: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
 }
 
 impl Load {
     fn start(server: &Agent, clients: usize) -> Self {
-        let load = Self { tasks: Tasks::new(), over: Arc::default(), answered: Arc::default() };
-        for place in 0..clients {
-            let (client, over, answered) = (server.client(), load.over.clone(), load.answered.clone());
+        let load = Self { tasks: Tasks::new(), over: Arc::default(), completed: Arc::default() };
+        for position in 0..clients {
+            let (client, over, completed) = (server.client(), load.over.clone(), load.completed.clone());
             load.tasks.spawn(async move {
                 let value = Bytes::from(vec![b'x'; 4096]);
-                let path = format!("/v1/kv/flood/{place}");
+                let path = format!("/v1/kv/flood/{position}");
                 while !over.load(Ordering::Relaxed) {
                     let written = timeout(CLIENT_TIMEOUT, client.put_bytes(&path, &[], value.clone())).await;
                     let read = timeout(CLIENT_TIMEOUT, client.get_bytes("/v1/kv/flood/", &[("keys", "")])).await;
                     let count = u64::from(matches!(written, Ok(Ok(_)))) + u64::from(matches!(read, Ok(Ok(_))));
-                    answered.fetch_add(count, Ordering::Relaxed);
+                    completed.fetch_add(count, Ordering::Relaxed);
                 }
             });
         }
@@ -66,9 +66,9 @@ impl Load {
     async fn rate(&self, windows: u32) -> u64 {
         let mut counts = Vec::new();
         for _ in 0..windows {
-            let before = self.answered.load(Ordering::Relaxed);
+            let before = self.completed.load(Ordering::Relaxed);
             sleep(WINDOW).await;
-            counts.push(self.answered.load(Ordering::Relaxed) - before);
+            counts.push(self.completed.load(Ordering::Relaxed) - before);
         }
         counts.sort_unstable();
         counts[counts.len() / 2]
@@ -94,10 +94,10 @@ async fn measured_writes(agent: &Agent) -> u64 {
     while begin.elapsed() < FLOOD {
         number += 1;
         let value = number.to_string();
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let written = client.put_bytes("/v1/kv/measured", &[], Bytes::from(value.clone())).await;
         written.unwrap_or_else(|error| panic!("write {number} after {:?}: {error}", begin.elapsed()));
-        assert!(asked.elapsed() < WRITE_LIMIT, "write {number} took {:?}", asked.elapsed());
+        assert!(sent_at.elapsed() < WRITE_LIMIT, "write {number} took {:?}", sent_at.elapsed());
         let (read, _) = client.get_bytes("/v1/kv/measured", &[("raw", "")]).await.expect("a read");
         assert_eq!(read, value, "what was acknowledged is read");
     }
@@ -119,11 +119,11 @@ async fn request_flood_keeps_leader_and_throughput() {
     assert_eq!(cluster.leader().await, leader, "another server leads");
     assert_eq!(metric(&server.client(), "consul_raft_term").await, term, "there was an election");
     let rates = format!(
-        "{before} answers in {WINDOW:?} before the flood of {CLIENTS} clients, {during} in it, {after} after it"
+        "{before} responses in {WINDOW:?} before the flood of {CLIENTS} clients, {during} in it, {after} after it"
     );
     println!("summary: overload: {rates}; {writes} writes through a follower meanwhile, no election");
     // Background load may have changed, so use the lower baseline. The target is 70%.
-    assert!(2 * during >= before.min(after), "it answers less than half: {rates}");
+    assert!(2 * during >= before.min(after), "throughput fell by more than half: {rates}");
     assert!(3 * after >= before, "it has not recovered: {rates}");
 }
 
@@ -137,10 +137,10 @@ async fn excess_connection_gets_429_naming_the_limit() {
         stream.write_all(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\n\r\n").await.expect("a request");
         held.push(stream);
     }
-    let mut said = String::new();
+    let mut response = String::new();
     // The test's other connections count too, so this one always exceeds the limit.
     let mut refused = TcpStream::connect(&address).await.expect("a connection");
-    refused.read_to_string(&mut said).await.expect("an answer");
-    assert!(said.starts_with("HTTP/1.1 429 Too Many Requests"), "{said}");
-    assert!(said.contains("limits.http_max_conns_per_client") && said.contains("200"), "{said}");
+    refused.read_to_string(&mut response).await.expect("a response");
+    assert!(response.starts_with("HTTP/1.1 429 Too Many Requests"), "{response}");
+    assert!(response.contains("limits.http_max_conns_per_client") && response.contains("200"), "{response}");
 }

@@ -60,8 +60,8 @@ async fn peers_file_recovers_quorum_and_is_used_once() {
     assert!(!file.exists() && used.exists(), "peers.json is renamed after use");
     nothing_is_lost([&cluster.servers[0]], &acknowledged).await;
     let configuration = || async {
-        let asked = survivor.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-        asked.map(|(answer, _)| answer["Servers"].clone()).map_err(|error| error.to_string())
+        let response = survivor.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+        response.map(|(body, _)| body["Servers"].clone()).map_err(|error| error.to_string())
     };
     let servers = configuration().await.expect("a leader");
     assert_eq!(servers.as_array().map(Vec::len), Some(1), "{servers}");

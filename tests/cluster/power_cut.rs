@@ -34,7 +34,7 @@ async fn acknowledged_writes_survive_power_loss_on_all_servers() {
         writers.journal.until_more(writes).await;
         let witness = |server: &Agent| directory.path().join(&server.name).join(format!("witness-{cut}"));
         for server in &servers {
-            std::fs::write(witness(server), "nobody syncs this").expect("there is room");
+            std::fs::write(witness(server), "never synced").expect("there is room");
         }
         servers.iter_mut().for_each(Agent::kill);
         for (disk, server) in disks.iter().zip(&servers) {

@@ -23,16 +23,16 @@ const REGISTERED_WITHIN: Duration = Duration::from_secs(2);
 struct Pounding {
     tasks: JoinSet<()>,
     stop: Arc<AtomicBool>,
-    answered: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
 }
 
 impl Pounding {
     fn start(clients: &[Client]) -> Self {
-        let (mut tasks, stop, answered) =
+        let (mut tasks, stop, completed) =
             (JoinSet::new(), Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         for number in 0..POUNDING {
             let client = clients[number as usize % clients.len()].clone();
-            let (stop, answered) = (Arc::clone(&stop), Arc::clone(&answered));
+            let (stop, completed) = (Arc::clone(&stop), Arc::clone(&completed));
             tasks.spawn(async move {
                 let key = format!("/v1/kv/pounding/{}", number % 20);
                 let mut index = 0;
@@ -42,12 +42,12 @@ impl Pounding {
                         1 => client.get_json::<Value>("/v1/catalog/services", &[]).await.is_ok(),
                         _ => {
                             let after = u64::to_string(&index);
-                            let asked = client.get_json::<Value>(&key, &[("index", &after), ("wait", "5s")]).await;
-                            index = asked.as_ref().map_or(0, |(_, meta)| meta.index);
-                            asked.is_ok()
+                            let response = client.get_json::<Value>(&key, &[("index", &after), ("wait", "5s")]).await;
+                            index = response.as_ref().map_or(0, |(_, meta)| meta.index);
+                            response.is_ok()
                         }
                     };
-                    answered.fetch_add(u64::from(well), Ordering::Relaxed);
+                    completed.fetch_add(u64::from(well), Ordering::Relaxed);
                     // No delay after a success and almost none after an error: worse than any real client should be.
                     if !well {
                         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -55,7 +55,7 @@ impl Pounding {
                 }
             });
         }
-        Self { tasks, stop, answered }
+        Self { tasks, stop, completed }
     }
 
     async fn stop(mut self) {
@@ -74,8 +74,8 @@ async fn roblox_2021_datadog_2023_cluster_recovers_from_restart_under_load() {
     let mut longest = Duration::ZERO;
     for round in 0..3 {
         eventually("there is load", SERVES_AGAIN, || async {
-            let answered = pounding.answered.load(Ordering::Relaxed);
-            if answered > (round + 1) * 1_000 { Ok(()) } else { Err(answered) }
+            let completed = pounding.completed.load(Ordering::Relaxed);
+            if completed > (round + 1) * 1_000 { Ok(()) } else { Err(completed) }
         })
         .await;
         cluster.servers.iter_mut().for_each(|it| it.kill());
@@ -117,8 +117,8 @@ async fn criteo_3911_expensive_reads_do_not_delay_registrations() {
         let (client, read) = (client.clone(), Arc::clone(&read));
         readers.spawn(async move {
             loop {
-                let whole = client.get_bytes("/v1/kv/large", &[("recurse", "")]).await;
-                read.fetch_add(u64::from(whole.is_ok()), Ordering::Relaxed);
+                let listing = client.get_bytes("/v1/kv/large", &[("recurse", "")]).await;
+                read.fetch_add(u64::from(listing.is_ok()), Ordering::Relaxed);
             }
         });
     }

@@ -13,8 +13,8 @@ use lictor_tests::process::{START_LIMIT, next_address};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
-use crate::startup_errors::refusal;
 use crate::server;
+use crate::startup_errors::error_response;
 
 pub(crate) const ROOT: &str = "3fc1a2a4-0000-4000-8000-000000000002";
 /// Timeout for the secondary to sign under the primary's root, which it does ten seconds after learning of it.
@@ -92,10 +92,10 @@ async fn secondary_replicates_acls_and_config_entries() {
     .await;
     let (status, _) = there.get_json::<Value>("/v1/acl/replication", &[]).await.expect("the replication status");
     assert_eq!((&status["Running"], &status["SourceDatacenter"]), (&json!(true), &json!("dc1")), "{status}");
-    let bootstrap = refusal(second.client().put_bytes("/v1/acl/bootstrap", &[], Bytes::new()).await);
+    let bootstrap = error_response(second.client().put_bytes("/v1/acl/bootstrap", &[], Bytes::new()).await);
     assert!(bootstrap.0 == 403 && bootstrap.1.contains("in the primary datacenter \"dc1\""), "{bootstrap:?}");
     let body = Bytes::from(entry.to_string());
-    let from_afar = refusal(here.put_bytes("/v1/config", &[("dc", "dc2")], body.clone()).await);
+    let from_afar = error_response(here.put_bytes("/v1/config", &[("dc", "dc2")], body.clone()).await);
     assert!(from_afar.1.contains("must be written in the primary datacenter \"dc1\""), "{from_afar:?}");
 
     // With an underprivileged replication token, the secondary neither copies nor deletes anything.
@@ -105,13 +105,13 @@ async fn secondary_replicates_acls_and_config_entries() {
     let other = json!({"Kind": "service-defaults", "Name": "db", "Protocol": "tcp"});
     assert!(here.put_json::<_, bool>("/v1/config", &[], &other).await.expect("a config entry"));
     eventually("the replication status reports the error", START_LIMIT, || async {
-        let told = there.get_json::<Value>("/v1/acl/replication", &[]).await.map_err(|error| error.to_string())?.0;
-        let is_told = told["LastErrorMessage"].as_str().is_some_and(|it| it.contains("may not see everything"));
-        if is_told { Ok(()) } else { Err(told.to_string()) }
+        let status = there.get_json::<Value>("/v1/acl/replication", &[]).await.map_err(|error| error.to_string())?.0;
+        let is_reported = status["LastErrorMessage"].as_str().is_some_and(|it| it.contains("may not see everything"));
+        if is_reported { Ok(()) } else { Err(status.to_string()) }
     })
     .await;
     there.get_json::<Value>("/v1/config/service-defaults/web", &[]).await.expect("what was copied before");
-    let unseen = refusal(there.put_bytes("/v1/config", &[], Bytes::from(other.to_string())).await);
+    let unseen = error_response(there.put_bytes("/v1/config", &[], Bytes::from(other.to_string())).await);
     assert!(
         unseen.1.contains("is not replicated here yet: Permission denied: the token for replication"),
         "{unseen:?}"
@@ -119,7 +119,7 @@ async fn secondary_replicates_acls_and_config_entries() {
 
     first.kill();
     assert!(writes(&second, &common).await, "replicated tokens stay valid");
-    refusal(there.put_bytes("/v1/config", &[], body).await);
+    error_response(there.put_bytes("/v1/config", &[], body).await);
 }
 
 /// Regression: replication waited for the primary's next change, so the deleted token stayed valid for minutes.
@@ -179,14 +179,16 @@ async fn replication_backs_off_after_rejected_write() {
     }
     let last = RefCell::new((Value::Null, Instant::now()));
     eventually("a backoff of four seconds", START_LIMIT, || async {
-        let (told, _) = there.get_json::<Value>("/v1/acl/replication", &[]).await.map_err(|error| error.to_string())?;
+        let (status, _) =
+            there.get_json::<Value>("/v1/acl/replication", &[]).await.map_err(|error| error.to_string())?;
         let mut last = last.borrow_mut();
-        if last.0 != told["LastError"] {
-            *last = (told["LastError"].clone(), Instant::now());
+        if last.0 != status["LastError"] {
+            *last = (status["LastError"].clone(), Instant::now());
         }
-        let is_refused = told["LastErrorMessage"].as_str().is_some_and(|it| it.contains("SecretID is already in use"));
+        let is_refused =
+            status["LastErrorMessage"].as_str().is_some_and(|it| it.contains("SecretID is already in use"));
         let is_left_alone = is_refused && last.1.elapsed() > Duration::from_secs(4);
-        if is_left_alone { Ok(()) } else { Err(told.to_string()) }
+        if is_left_alone { Ok(()) } else { Err(status.to_string()) }
     })
     .await;
 }
@@ -234,12 +236,12 @@ async fn secondary_signs_leaf_certificates_under_primary_root() {
     let trust = RpcTrust::new(of_servers, "dc2", "consul").expect("a name");
     let domain = theirs["TrustDomain"].as_str().expect("a domain").parse().expect("a domain");
     trust.set_mesh_roots(domain, pem).expect("roots");
-    let known = trust.classify(Some(web.certificates()), Some(b"h2"), SystemClock.now());
-    assert_eq!(known.expect("it is trusted"), PeerIdentity::Workload { service: "web".into() });
+    let identity = trust.classify(Some(web.certificates()), Some(b"h2"), SystemClock.now());
+    assert_eq!(identity.expect("it is trusted"), PeerIdentity::Workload { service: "web".into() });
 
     // Root rotation in the primary propagates to the secondary and renews its leaf certificates.
     let other_keys = Bytes::from_static(br#"{"Provider":"consul","Config":{"PrivateKeyBits":384}}"#);
-    let refused = refusal(there.put_bytes("/v1/connect/ca/configuration", &[], other_keys.clone()).await);
+    let refused = error_response(there.put_bytes("/v1/connect/ca/configuration", &[], other_keys.clone()).await);
     assert!(refused.0 == 400 && refused.1.contains("primary datacenter"), "{refused:?}");
     here.put_bytes("/v1/connect/ca/configuration", &[], other_keys).await.expect("the request is accepted");
     eventually("the primary datacenter has another root", START_LIMIT, || async {

@@ -40,18 +40,21 @@ async fn scripts_inherit_environment_without_secrets() {
     let of_check = eventually("the check has run", LIMIT, || async {
         let checks = agent.client().get_json::<Value>("/v1/agent/checks", &[]).await.map_err(|it| it.to_string())?;
         let output = checks.0["look"]["Output"].as_str().unwrap_or_default().to_owned();
-        if output.contains("END") { Ok(output) } else { Err(format!("it said {output:?}")) }
+        if output.contains("END") { Ok(output) } else { Err(format!("it printed {output:?}")) }
     })
     .await;
     let of_watch = eventually("the watch has run", LIMIT, || async {
         std::fs::read_to_string(&seen).map_err(|error| error.to_string())
     })
     .await;
-    for (said, whose) in [(of_check, "check"), (of_watch, "watch")] {
-        assert!(said.contains("PGPASSWORD=kept-one") && said.contains("CONSUL_HTTP_ADDR=kept-two"), "{whose}: {said}");
-        assert!(!said.contains("secret-"), "{whose}: {said}");
-        assert!(said.contains("NoNewPrivs:\t1"), "{whose}: {said}");
-        assert!(!said.contains("socket:") && !said.contains("/s1/"), "{whose}: {said}");
+    for (output, whose) in [(of_check, "check"), (of_watch, "watch")] {
+        assert!(
+            output.contains("PGPASSWORD=kept-one") && output.contains("CONSUL_HTTP_ADDR=kept-two"),
+            "{whose}: {output}"
+        );
+        assert!(!output.contains("secret-"), "{whose}: {output}");
+        assert!(output.contains("NoNewPrivs:\t1"), "{whose}: {output}");
+        assert!(!output.contains("socket:") && !output.contains("/s1/"), "{whose}: {output}");
     }
 }
 
@@ -60,9 +63,9 @@ async fn os_service_check_queries_systemctl() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     // Test machines have no systemd, so fake a `systemctl` that knows one unit.
     let manager = "#!/bin/sh\n[ \"$1 $4\" = 'show web.service' ] && echo LoadState=loaded && echo ActiveState=active\n";
-    let program = directory.path().join("systemctl");
-    std::fs::write(&program, manager).expect("a file");
-    std::fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("a program");
+    let script = directory.path().join("systemctl");
+    std::fs::write(&script, manager).expect("a file");
+    std::fs::set_permissions(&script, Permissions::from_mode(0o755)).expect("a script");
     let check =
         |id| format!(r#"-hcl=check {{ id = "{id}" name = "{id}" interval = "1s" os_service = "{id}.service" }}"#);
     let more = ["-bootstrap-expect=1".to_owned(), check("web"), check("db")];

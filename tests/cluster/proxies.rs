@@ -62,9 +62,9 @@ fn application() -> u16 {
 fn call(address: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, CALL_LIMIT)?;
     stream.set_read_timeout(Some(CALL_LIMIT))?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Registers a service with a sidecar that has an alias check and listens on the agent's address.
@@ -88,18 +88,18 @@ async fn cross_datacenter_call_follows_intentions() {
     let _proxies = [Proxy::start(&first, "api", directory.path()), Proxy::start(&second, "web", directory.path())];
 
     let address = SocketAddr::new(second.address.parse().expect("an address"), UPSTREAM);
-    let ends = [("source", "web"), ("destination", "api")];
+    let pair = [("source", "web"), ("destination", "api")];
     let log = |name: &str| std::fs::read_to_string(directory.path().join(format!("proxy-of-{name}.log")));
-    for (action, is_answered) in [("allow", true), ("deny", false)] {
+    for (action, is_allowed) in [("allow", true), ("deny", false)] {
         let intention = json!({"Action": action});
         let client = second.client_with(Some(ROOT));
-        client.put_json::<_, bool>("/v1/connect/intentions/exact", &ends, &intention).await.expect("an intention");
+        client.put_json::<_, bool>("/v1/connect/intentions/exact", &pair, &intention).await.expect("an intention");
         eventually(&format!("{action} has its effect there"), UNDER_ROOT_LIMIT, || async {
-            let answer = call(address);
-            if answer.as_ref().is_ok_and(|text| text == GREETING) == is_answered {
+            let response = call(address);
+            if response.as_ref().is_ok_and(|text| text == GREETING) == is_allowed {
                 return Ok(());
             }
-            Err(format!("{answer:?}\nthe proxy of api: {:?}\nthe proxy of web: {:?}", log("api"), log("web")))
+            Err(format!("{response:?}\nthe proxy of api: {:?}\nthe proxy of web: {:?}", log("api"), log("web")))
         })
         .await;
     }

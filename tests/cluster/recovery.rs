@@ -9,7 +9,7 @@ use lictor_tests::{TestCluster, eventually};
 use serde_json::Value;
 
 use crate::journal::{Writers, nothing_is_lost};
-use crate::startup_errors::{MANAGEMENT, refusal};
+use crate::startup_errors::{MANAGEMENT, error_response};
 
 /// Timeout for a server to rejoin.
 const RETURN_LIMIT: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ async fn server_without_quorum_serves_agent_endpoints_to_known_token() {
     cluster.servers[0].start();
     eventually("agent/self responds", RETURN_LIMIT, || owner.get_bytes("/v1/agent/self", &[])).await;
     let anonymous = cluster.servers[0].client().get_bytes("/v1/agent/self", &[]).await;
-    assert_eq!(refusal(anonymous.map(|(body, _)| body)).0, 403, "ACLs are enforced without a leader");
+    assert_eq!(error_response(anonymous.map(|(body, _)| body)).0, 403, "ACLs are enforced without a leader");
 }
 
 /// Permanent quorum loss. Recovery with a hand-written peers file risks choosing the wrong server.
@@ -53,25 +53,25 @@ async fn recovery_from_newest_survivor_keeps_acknowledged_writes() {
     let writers = Writers::start(&client);
     writers.journal.until_more(WRITES).await;
 
-    let (done, said) = recover(&[&directories[0]]);
-    assert!(!done && said.contains("is used by another process: stop its server first"), "{said}");
+    let (done, output) = recover(&[&directories[0]]);
+    assert!(!done && output.contains("is used by another process: stop its server first"), "{output}");
     cluster.servers[0].kill();
-    let (done, said) = recover(&[&directories[0]]);
-    assert!(!done && said.contains("which is a quorum"), "{said}");
+    let (done, output) = recover(&[&directories[0]]);
+    assert!(!done && output.contains("which is a quorum"), "{output}");
     writers.journal.until_more(WRITES).await;
     cluster.servers[1].kill();
     // The first server lacks the latest writes, and enough servers remain for a quorum.
-    let (done, said) = recover(&[&directories[0]]);
+    let (done, output) = recover(&[&directories[0]]);
     assert!(
-        !done && said.contains("1 of 3 voters respond, 2 including this one, which is a quorum: start this"),
-        "{said}"
+        !done && output.contains("1 of 3 voters respond, 2 including this one, which is a quorum: start this"),
+        "{output}"
     );
     // The last server must report that it has no leader.
     let last = &cluster.servers[2];
     eventually("the last server knows no leader", RETURN_LIMIT, || async {
         match last.leader().await {
             Err(why) if why == "no leader yet" => Ok(()),
-            known => Err(format!("{known:?}")),
+            other => Err(format!("{other:?}")),
         }
     })
     .await;
@@ -91,13 +91,13 @@ async fn recovery_from_newest_survivor_keeps_acknowledged_writes() {
     }
 
     // The first server missed writes while it was down, so it must not be chosen over a newer one.
-    let (done, said) = recover(&[&directories[0], &directories[1], &directories[2]]);
-    assert!(!done && said.contains("is newer: pass it as the first -data-dir"), "{said}");
-    let chosen = [1, 2].into_iter().find(|place| {
-        let other = 3 - place;
-        let (done, said) = recover(&[&directories[*place], &directories[0], &directories[other]]);
-        assert!(done || said.contains("is newer"), "{said}");
-        assert!(!done || said.contains("becomes the only voter"), "{said}");
+    let (done, output) = recover(&[&directories[0], &directories[1], &directories[2]]);
+    assert!(!done && output.contains("is newer: pass it as the first -data-dir"), "{output}");
+    let chosen = [1, 2].into_iter().find(|position| {
+        let other = 3 - position;
+        let (done, output) = recover(&[&directories[*position], &directories[0], &directories[other]]);
+        assert!(done || output.contains("is newer"), "{output}");
+        assert!(!done || output.contains("becomes the only voter"), "{output}");
         done
     });
     let chosen = chosen.expect("one of them is the newest");
@@ -111,20 +111,20 @@ async fn recovery_from_newest_survivor_keeps_acknowledged_writes() {
     let survivor = cluster.servers[chosen].client();
     nothing_is_lost([&cluster.servers[chosen]], &acknowledged).await;
     // A removed server is rejected with its old data. Once wiped, both join as new servers.
-    let lost: Vec<usize> = (0..3).filter(|place| *place != chosen).collect();
+    let lost: Vec<usize> = (0..3).filter(|position| *position != chosen).collect();
     cluster.servers[lost[0]].start();
     let old = std::cell::RefCell::new(&mut cluster.servers[lost[0]]);
     eventually("a removed server exits on restart", RETURN_LIMIT, || async {
         old.borrow_mut().ended().ok_or("still running")
     })
     .await;
-    for place in lost {
-        std::fs::remove_dir_all(&directories[place]).expect("it is emptied");
-        cluster.servers[place].start();
+    for position in lost {
+        std::fs::remove_dir_all(&directories[position]).expect("it is emptied");
+        cluster.servers[position].start();
     }
     eventually("three servers vote again", RETURN_LIMIT, || async {
-        let asked = survivor.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-        let servers = asked.map_err(|error| error.to_string())?.0["Servers"].clone();
+        let response = survivor.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+        let servers = response.map_err(|error| error.to_string())?.0["Servers"].clone();
         let voters = servers.as_array().into_iter().flatten().filter(|it| it["Voter"] == true).count();
         if voters == 3 { Ok(()) } else { Err(servers.to_string()) }
     })

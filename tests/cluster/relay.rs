@@ -141,11 +141,11 @@ fn string(value: &Value) -> String {
 }
 
 /// Repeats a request without a body until its response is the wanted one.
-async fn until(agent: &Agent, request: &str, is_wanted: fn(&Response) -> bool) {
+async fn until(agent: &Agent, request: &str, is_expected: fn(&Response) -> bool) {
     let address = format!("{}:8500", agent.address);
     eventually(&format!("{request} at {}", agent.name), LIMIT, || async {
         let response = http::send(&address, ROOT, request, "").await.map_err(|error| error.to_string())?;
-        if is_wanted(&response) { Ok(()) } else { Err(format!("{response:?}")) }
+        if is_expected(&response) { Ok(()) } else { Err(format!("{response:?}")) }
     })
     .await;
 }
@@ -165,7 +165,7 @@ async fn metric(agent: &Agent, name: &str) -> u64 {
 }
 
 fn web_ports(agent: &Agent) -> Vec<u16> {
-    srv_ports(format!("{}:8600", agent.address).parse().expect("an address"), "web.service.consul").expect("an answer")
+    srv_ports(format!("{}:8600", agent.address).parse().expect("an address"), "web.service.consul").expect("a response")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -196,7 +196,7 @@ async fn cut_off_leader_serves_through_another_datacenter() {
         assert_eq!(read.with_relay(), (200, "first", Some("dc2")), "{mode}");
     }
     federation.register_web(81).await;
-    assert_eq!(web_ports(cut), [81], "the cached answer is outdated");
+    assert_eq!(web_ports(cut), [81], "the cached response is outdated");
 
     // The cut-off server's own state knows the revoked token, and not the new one.
     json_of(&peers[0], &format!("DELETE /v1/acl/token/{accessor}"), "").await;

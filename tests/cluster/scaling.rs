@@ -16,9 +16,9 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(60);
 const WRITES_BETWEEN: u64 = 100;
 
 async fn peers(client: &Client) -> Result<Vec<Value>, String> {
-    let asked = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
-    let (answer, _) = asked.map_err(|error| error.to_string())?;
-    Ok(answer["Servers"].as_array().cloned().unwrap_or_default())
+    let response = client.get_json::<Value>("/v1/operator/raft/configuration", &[]).await;
+    let (body, _) = response.map_err(|error| error.to_string())?;
+    Ok(body["Servers"].as_array().cloned().unwrap_or_default())
 }
 
 async fn until_voters(client: &Client, count: usize) -> Vec<Value> {
@@ -43,14 +43,14 @@ fn operator(address: &str, arguments: &[&str]) -> String {
     text
 }
 
-async fn until_it_refuses(cluster: &mut TestCluster, place: usize) {
-    let server = std::cell::RefCell::new(&mut cluster.servers[place]);
+async fn until_it_refuses(cluster: &mut TestCluster, position: usize) {
+    let server = std::cell::RefCell::new(&mut cluster.servers[position]);
     let status = eventually("a removed server exits", CHANGE_LIMIT, || async {
         server.borrow_mut().ended().ok_or("still running")
     })
     .await;
     assert!(!status.success());
-    let log = cluster.servers[place].log_tail();
+    let log = cluster.servers[position].log_tail();
     assert!(log.contains("was removed from this cluster and must never come back"), "{log}");
 }
 
@@ -82,12 +82,12 @@ async fn three_servers_become_five_and_three_again_under_writes() {
     // The leader itself is removed by its id, another by its address.
     let leader = cluster.leader().await;
     let id = id_of(&again, &cluster.servers[leader].name);
-    let said = operator(&cluster.client.address, &["raft", "remove-peer", &format!("-id={id}")]);
-    assert_eq!(said, format!("Removed peer with id {id:?}\n"));
+    let output = operator(&cluster.client.address, &["raft", "remove-peer", &format!("-id={id}")]);
+    assert_eq!(output, format!("Removed peer with id {id:?}\n"));
     until_voters(&client, 4).await;
     writers.journal.until_more(WRITES_BETWEEN).await;
     let next = cluster.leader().await;
-    let other = (0..5).find(|place| *place != leader && *place != next).expect("another");
+    let other = (0..5).find(|position| *position != leader && *position != next).expect("another");
     let address = format!("{}:8300", cluster.servers[other].address);
     client.delete("/v1/operator/raft/peer", &[("address", &address)]).await.expect("it is removed");
     let three = until_voters(&client, 3).await;
@@ -129,7 +129,7 @@ async fn autopilot_reports_health_and_removes_failed_server() {
     let changed = operator(&cluster.client.address, &["autopilot", "set-config", "-last-contact-threshold=1s"]);
     assert_eq!(changed, "Configuration updated!\n");
     let stale = client.put_json::<_, bool>(path, &[("cas", "1")], &json!({ "MinQuorum": 3 })).await;
-    assert!(!stale.expect("an answer"), "a change at an old index takes no effect");
+    assert!(!stale.expect("a response"), "a change at an old index takes no effect");
     let shown = operator(&cluster.client.address, &["autopilot", "get-config"]);
     assert!(shown.contains("LastContactThreshold = 1s\n") && shown.contains("CleanupDeadServers = true\n"), "{shown}");
     let health = eventually("all servers are healthy", CHANGE_LIMIT, || async {
@@ -142,7 +142,7 @@ async fn autopilot_reports_health_and_removes_failed_server() {
     let leader = cluster.leader().await;
     let dead = (leader + 1) % 3;
     cluster.servers[dead].kill();
-    eventually("the answer is 429 with a failed server", CHANGE_LIMIT, || async {
+    eventually("the status is 429 with a failed server", CHANGE_LIMIT, || async {
         match client.get_json::<Value>("/v1/operator/autopilot/health", &[]).await {
             Err(error) if error.to_string().contains("429") => Ok(()),
             other => Err(format!("{other:?}")),

@@ -17,7 +17,7 @@ const AGREE_LIMIT: Duration = Duration::from_secs(20);
 fn snapshot(verb: &str, agent: &Agent, file: &Path) -> Output {
     let mut command = Command::new(lictor());
     command.args(["snapshot", verb, &format!("-http-addr={}:8500", agent.address)]).arg(file);
-    command.env_remove("CONSUL_HTTP_TOKEN").output().expect("the program runs")
+    command.env_remove("CONSUL_HTTP_TOKEN").output().expect("the child process runs")
 }
 
 #[track_caller]
@@ -42,15 +42,15 @@ async fn put(agent: &Agent, key: &str, value: Vec<u8>) {
 /// Keys with the indexes of their last changes, and the index of the list.
 async fn keys(agent: &Agent, mode: &str) -> Result<(Vec<(String, String)>, u64), String> {
     let read = agent.client().get_json::<Vec<Value>>("/v1/kv/", &[("recurse", ""), (mode, "")]).await;
-    let (rows, meta) = read.map_err(|error| error.to_string())?;
-    let row = |row: &Value| (row["Key"].to_string(), row["Value"].to_string());
-    Ok((rows.iter().map(row).collect(), meta.index))
+    let (entries, meta) = read.map_err(|error| error.to_string())?;
+    let entry = |entry: &Value| (entry["Key"].to_string(), entry["Value"].to_string());
+    Ok((entries.iter().map(entry).collect(), meta.index))
 }
 
 async fn wait_for_keys(agent: &Agent, expected: &[(String, String)]) {
     eventually("a server shows the state", AGREE_LIMIT, || async {
-        let (found, _) = keys(agent, "stale").await?;
-        if found == expected { Ok(()) } else { Err(format!("{} keys, not {}", found.len(), expected.len())) }
+        let (actual, _) = keys(agent, "stale").await?;
+        if actual == expected { Ok(()) } else { Err(format!("{} keys, not {}", actual.len(), expected.len())) }
     })
     .await;
 }
@@ -74,8 +74,8 @@ async fn snapshot_restores_into_same_and_new_cluster_unless_corrupt() {
     registered.expect("a registration");
 
     let file = files.path().join("one.snap");
-    let said = done(&snapshot("save", &cluster.client, &file));
-    assert!(said.starts_with("Saved and verified snapshot to index "), "{said}");
+    let output = done(&snapshot("save", &cluster.client, &file));
+    assert!(output.starts_with("Saved and verified snapshot to index "), "{output}");
     let inspected = Command::new(lictor()).args(["snapshot", "inspect"]).arg(&file).output().expect("the command runs");
     let inspected = done(&inspected);
     assert!(inspected.contains("KVS") && inspected.contains("ConnectCA"), "{inspected}");
@@ -97,8 +97,8 @@ async fn snapshot_restores_into_same_and_new_cluster_unless_corrupt() {
 
     // The restore removes a key and wakes a blocking query, whose index must not decrease.
     let watcher = cluster.client.client();
-    let parked = tokio::task::LocalSet::new();
-    let woken = parked.run_until(async {
+    let blocking_queries = tokio::task::LocalSet::new();
+    let woken = blocking_queries.run_until(async {
         let after = changed_index.to_string();
         let query = [("recurse", ""), ("index", after.as_str()), ("wait", "60s")];
         let watching = watcher.get_json::<Vec<Value>>("/v1/kv/", &query);
@@ -117,8 +117,8 @@ async fn snapshot_restores_into_same_and_new_cluster_unless_corrupt() {
         assert_eq!(done(&restored.expect("success")), "Restored snapshot");
         woken.expect("the blocking query returns")
     });
-    let (rows, meta) = tokio::time::timeout(Duration::from_secs(50), woken).await.expect("it wakes in time");
-    assert!(rows.len() == 50 && meta.index > changed_index, "{} rows, index {}", rows.len(), meta.index);
+    let (entries, meta) = tokio::time::timeout(Duration::from_secs(50), woken).await.expect("it wakes in time");
+    assert!(entries.len() == 50 && meta.index > changed_index, "{} entries, index {}", entries.len(), meta.index);
     for server in &cluster.servers {
         wait_for_keys(server, &saved_keys).await;
     }
@@ -151,8 +151,8 @@ async fn snapshot_restores_into_same_and_new_cluster_unless_corrupt() {
     let (left, late) = (&fresh.servers[2], files.path().join("late.snap"));
     let flag = format!("-http-addr={}:8500", left.address);
     let stale = Command::new(lictor()).args(["snapshot", "save", "-stale", &flag]).arg(&late).output();
-    let said = done(&stale.expect("the command runs"));
-    assert!(said.starts_with("Saved and verified snapshot to index "), "{said}");
+    let output = done(&stale.expect("the command runs"));
+    assert!(output.starts_with("Saved and verified snapshot to index "), "{output}");
     assert!(!snapshot("save", left, &files.path().join("none.snap")).status.success(), "there is no leader");
     drop(fresh);
 
@@ -181,7 +181,7 @@ async fn restore_is_atomic_when_leader_is_killed() {
     done(&snapshot("save", &cluster.client, &file));
     put(&cluster.client, "later", b"x".to_vec()).await;
     let (changed, _) = keys(&cluster.client, "consistent").await.expect("a list");
-    for pause in [60, 250, 600] {
+    for delay in [60, 250, 600] {
         let leader = cluster.leader().await;
         let mut restore = Command::new(lictor())
             .args(["snapshot", "restore", &format!("-http-addr={}:8500", cluster.client.address)])
@@ -191,14 +191,14 @@ async fn restore_is_atomic_when_leader_is_killed() {
             .spawn()
             .expect("the command runs");
         // Kill the leader at varying points. The state must be either the old or the restored one.
-        tokio::time::sleep(Duration::from_millis(pause)).await;
+        tokio::time::sleep(Duration::from_millis(delay)).await;
         cluster.servers[leader].kill();
         let restored = restore.wait().expect("success").success();
         cluster.servers[leader].start();
-        let found = eventually("a consistent read", START_LIMIT, || keys(&cluster.client, "consistent")).await.0;
-        assert!(found == saved || (!restored && found == changed), "{} keys: half of a restore", found.len());
+        let actual = eventually("a consistent read", START_LIMIT, || keys(&cluster.client, "consistent")).await.0;
+        assert!(actual == saved || (!restored && actual == changed), "{} keys: half of a restore", actual.len());
         for server in &cluster.servers {
-            wait_for_keys(server, &found).await;
+            wait_for_keys(server, &actual).await;
         }
         put(&cluster.client, "later", b"x".to_vec()).await;
     }

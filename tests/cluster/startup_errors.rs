@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::server;
 
 /// Timeout for an agent to exit on a startup error.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A directory and address for agents that must fail to start.
 struct Sandbox {
@@ -50,7 +50,7 @@ impl Sandbox {
             .stderr(Stdio::piped())
             .spawn()
             .expect("lictor starts");
-        let end = std::time::Instant::now() + REFUSAL_LIMIT;
+        let end = std::time::Instant::now() + EXIT_TIMEOUT;
         while child.try_wait().expect("a look at the process").is_none() {
             if std::time::Instant::now() >= end {
                 child.kill().expect("it can be killed");
@@ -63,12 +63,12 @@ impl Sandbox {
         (child.wait().expect("success").code(), stderr)
     }
 
-    /// Asserts that `lictor` exits with 1 and prints a single error that contains all of `words`.
-    fn refuses(&self, arguments: &[String], words: &[&str]) {
+    /// Asserts that `lictor` exits with 1 and prints a single error that contains all of `fragments`.
+    fn refuses(&self, arguments: &[String], fragments: &[&str]) {
         let (code, stderr) = self.run(arguments);
         assert_eq!(code, Some(1), "{arguments:?}: {stderr}");
-        for word in words {
-            assert!(stderr.contains(word), "{arguments:?}: {word:?} is not in: {stderr}");
+        for fragment in fragments {
+            assert!(stderr.contains(fragment), "{arguments:?}: {fragment:?} is not in: {stderr}");
         }
         assert!(!stderr.contains("panicked") && !stderr.contains("backtrace"), "{arguments:?}: {stderr}");
         // The argument parser appends usage text; every other error is one line.
@@ -77,7 +77,7 @@ impl Sandbox {
     }
 
     /// Like `refuses`, for a server with the extra arguments `more`.
-    fn refuses_a_server(&self, more: &[String], words: &[&str]) {
+    fn refuses_a_server(&self, more: &[String], fragments: &[&str]) {
         let mut arguments: Vec<String> = vec![
             "agent".into(),
             "-server".into(),
@@ -90,27 +90,27 @@ impl Sandbox {
             arguments.push(format!("-data-dir={}", self.path("data").display()));
         }
         arguments.extend_from_slice(more);
-        self.refuses(&arguments, words);
+        self.refuses(&arguments, fragments);
     }
 }
 
 #[test]
 fn invalid_certificate_or_key_error_names_the_file() {
-    let place = Sandbox::new();
+    let sandbox = Sandbox::new();
     for arguments in
         [["tls", "ca", "create"].as_slice(), &["tls", "cert", "create", "-server"], &["seal-key", "create"]]
     {
         // The second certificate is for the key that does not match.
         for _ in 0..if arguments.contains(&"cert") { 2 } else { 1 } {
             let arguments: Vec<String> = arguments.iter().map(|&it| it.to_owned()).collect();
-            let (code, stderr) = place.run(&arguments);
+            let (code, stderr) = sandbox.run(&arguments);
             assert_eq!(code, Some(0), "{stderr}");
         }
     }
-    place.file("garbage", "not a certificate");
-    std::fs::create_dir(place.path("directory")).expect("a directory");
+    sandbox.file("garbage", "not a certificate");
+    std::fs::create_dir(sandbox.path("directory")).expect("a directory");
     let right = ["consul-agent-ca.pem", "dc1-server-consul-0.pem", "dc1-server-consul-0-key.pem", "seal.key"];
-    for (key, file, words) in [
+    for (key, file, fragments) in [
         (0, "nowhere.pem", ["nowhere.pem", "No such file"]),
         (0, "directory", ["directory", "it holds 0 files of CAs"]),
         (0, "garbage", ["garbage", "a PEM block `CERTIFICATE` is needed"]),
@@ -129,8 +129,11 @@ fn invalid_certificate_or_key_error_names_the_file() {
             "tls {{ defaults {{ ca_file = \"{ca}\" cert_file = \"{certificate}\" key_file = \"{own}\" }} }}\n\
              seal_key_file = \"{seal}\""
         );
-        place.refuses_a_server(&[format!("-hcl={fragment}")], &words);
-        assert!(!place.path("data").exists(), "{file}: it made a data directory before it looked at its certificates");
+        sandbox.refuses_a_server(&[format!("-hcl={fragment}")], &fragments);
+        assert!(
+            !sandbox.path("data").exists(),
+            "{file}: it made a data directory before it looked at its certificates"
+        );
     }
 }
 
@@ -152,8 +155,8 @@ fn address_in_use_error_names_the_listener() {
 
 #[test]
 fn unusable_data_dir_error_suggests_fix() {
-    let place = Sandbox::new();
-    let file = place.file("file", "a file");
+    let sandbox = Sandbox::new();
+    let file = sandbox.file("file", "a file");
     let right = "data_dir must be a writable directory with free space";
     for (path, reason) in [
         (file.clone(), "Not a directory"),
@@ -161,24 +164,24 @@ fn unusable_data_dir_error_suggests_fix() {
         // Not even root can create directories there.
         ("/proc/data".to_owned(), "No such file or directory"),
     ] {
-        place.refuses_a_server(&[format!("-data-dir={path}")], &[&path, reason, right]);
+        sandbox.refuses_a_server(&[format!("-data-dir={path}")], &[&path, reason, right]);
     }
 }
 
 #[test]
 fn invalid_configuration_reports_one_error_with_location() {
-    let place = Sandbox::new();
-    let broken = place.file("broken.hcl", "datacenter = \"dc1\"\nserver = \nlog_level = \"info\"\n");
-    let json = place.file("broken.json", "{\n\"server\": tru }");
-    let nowhere = place.path("nowhere.hcl").display().to_string();
+    let sandbox = Sandbox::new();
+    let broken = sandbox.file("broken.hcl", "datacenter = \"dc1\"\nserver = \nlog_level = \"info\"\n");
+    let json = sandbox.file("broken.json", "{\n\"server\": tru }");
+    let nowhere = sandbox.path("nowhere.hcl").display().to_string();
     let agent = |more: &[&str]| -> Vec<String> {
         ["agent"].iter().chain(more).map(|&it| it.to_owned()).collect::<Vec<String>>()
     };
     // No follow-up errors about a data_dir or address that the unreadable file might have set.
-    place.refuses(&agent(&["-config-file", &broken]), &["broken.hcl: line 3: ", "line 3: expected"]);
-    place.refuses(&agent(&["-config-file", &json]), &["broken.json: ", "line 2 column"]);
-    place.refuses(&agent(&["-config-file", &nowhere]), &["nowhere.hcl: cannot be read: No such file"]);
-    for (fragment, words) in [
+    sandbox.refuses(&agent(&["-config-file", &broken]), &["broken.hcl: line 3: ", "line 3: expected"]);
+    sandbox.refuses(&agent(&["-config-file", &json]), &["broken.json: ", "line 2 column"]);
+    sandbox.refuses(&agent(&["-config-file", &nowhere]), &["nowhere.hcl: cannot be read: No such file"]);
+    for (fragment, fragments) in [
         ("datacentre = \"x\"", ["invalid config key datacentre", "the nearest known key is datacenter"].as_slice()),
         ("ports { htpp = 1 }", &["invalid config key ports.htpp", "the nearest known key is ports.http"]),
         ("ports { http = \"x\" }", &["ports.http must be a port from 1 to 65535, or -1 to disable, not \"x\""]),
@@ -186,17 +189,17 @@ fn invalid_configuration_reports_one_error_with_location() {
         ("dns_config { node_ttl = 5 }", &["dns_config.node_ttl must be a duration", "\"10s\""]),
         ("retry_join = { a = 1 }", &["retry_join must be a list of strings"]),
     ] {
-        place.refuses_a_server(&[format!("-hcl={fragment}")], words);
+        sandbox.refuses_a_server(&[format!("-hcl={fragment}")], fragments);
     }
-    for (flag, words) in [
+    for (flag, fragments) in [
         ("-data-dri=x", ["unexpected argument '-data-dri'", "'-data-dir'"].as_slice()),
         ("-http-port=eighty", &["'eighty'", "-http-port", "expected a port from 1 to 65535, or -1 to disable"]),
         ("-dns-port=70000", &["'70000'", "-dns-port", "expected a port from 1 to 65535, or -1 to disable"]),
         ("-rejoin=maybe", &["'maybe'", "expected true or false"]),
     ] {
-        place.refuses_a_server(&[flag.to_owned()], words);
+        sandbox.refuses_a_server(&[flag.to_owned()], fragments);
     }
-    assert!(!place.path("data").exists(), "a refused configuration made a data directory");
+    assert!(!sandbox.path("data").exists(), "a refused configuration made a data directory");
 }
 
 /// Waits until the agent exits with 1.
@@ -272,11 +275,11 @@ async fn server_never_joins_another_cluster_with_existing_data() {
     assert!(text.contains("give every server of the datacenter the same seal_key_file"), "{text}");
 }
 
-/// Waits until the log holds `words`, and returns it.
-async fn eventually_logged(agent: &Agent, words: &str) -> String {
+/// Waits until the log holds `message`, and returns it.
+async fn eventually_logged(agent: &Agent, message: &str) -> String {
     eventually("it is in the log", START_LIMIT, || async {
         let text = agent.log();
-        if text.contains(words) { Ok(text) } else { Err(text) }
+        if text.contains(message) { Ok(text) } else { Err(text) }
     })
     .await
 }
@@ -284,8 +287,8 @@ async fn eventually_logged(agent: &Agent, words: &str) -> String {
 pub(crate) const MANAGEMENT: &str = "3fc1a2a4-0000-4000-8000-000000000001";
 
 /// Returns the status and body of an error response.
-pub(crate) fn refusal(answer: Result<Bytes, ClientError>) -> (u16, String) {
-    match answer {
+pub(crate) fn error_response(response: Result<Bytes, ClientError>) -> (u16, String) {
+    match response {
         Err(ClientError::Status { status, body }) => (status, body),
         other => panic!("expected an error response: {other:?}"),
     }
@@ -304,7 +307,7 @@ async fn rejected_requests_return_consul_errors_and_change_nothing() {
         .await;
     let (anonymous, stranger) = (agent.client(), agent.client_with(Some("nobody's")));
     let put = async |client: &Client, path: &str, body: &str| {
-        refusal(client.put_bytes(path, &[], Bytes::copy_from_slice(body.as_bytes())).await)
+        error_response(client.put_bytes(path, &[], Bytes::copy_from_slice(body.as_bytes())).await)
     };
     let missing = |permission: &str| {
         let explained = "The anonymous token is used implicitly when a request does not specify a token.";

@@ -60,10 +60,10 @@ impl Disk {
     /// Simulates a power loss: only fsynced data survives. The disk must not be in use.
     pub(crate) fn cut_power(&self) -> Result<(), String> {
         // Unsynced data is in the page cache until the unmount flushes it, so copy the image first.
-        let kept = self.memory.join("kept");
-        run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&kept))?;
+        let saved = self.memory.join("kept");
+        run(Command::new("cp").arg("--sparse=always").arg(&self.image).arg(&saved))?;
         self.unmount()?;
-        std::fs::rename(&kept, &self.image).map_err(|error| error.to_string())?;
+        std::fs::rename(&saved, &self.image).map_err(|error| error.to_string())?;
         self.mount()
     }
 
@@ -78,7 +78,7 @@ impl Disk {
     /// Frees the backing store, repairs the file system and remounts it.
     fn repair(&self) {
         self.unmount().expect("the disk is unused");
-        std::fs::remove_file(self.memory.join("ballast")).expect("the ballast goes");
+        std::fs::remove_file(self.memory.join("ballast")).expect("the ballast file is deleted");
         // e2fsck exits nonzero when it has repaired something.
         let _output = Command::new("e2fsck").arg("-fy").arg(&self.image).output().expect("e2fsck runs");
         self.mount().expect("the repaired disk mounts");
@@ -87,10 +87,10 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        for place in [&self.directory, &self.memory] {
+        for directory in [&self.directory, &self.memory] {
             // Lazy unmount: the server may still be running.
-            if let Err(error) = run(Command::new("umount").arg("-l").arg(place)) {
-                eprintln!("{} stays mounted: {error}", place.display());
+            if let Err(error) = run(Command::new("umount").arg("-l").arg(directory)) {
+                eprintln!("{} stays mounted: {error}", directory.display());
             }
         }
     }
@@ -115,8 +115,8 @@ async fn fsync_failure_stops_server_and_loses_no_acknowledged_write() {
     let writers = Writers::start(&cluster.client.client());
     writers.journal.until_more(WRITES).await;
     eventually("it follows", LIMIT, || async {
-        let asked = of_victim.get_bytes("/v1/kv/writers/0/000000", &[("stale", "")]).await;
-        asked.map_err(|error| error.to_string())
+        let response = of_victim.get_bytes("/v1/kv/writers/0/000000", &[("stale", "")]).await;
+        response.map_err(|error| error.to_string())
     })
     .await;
 

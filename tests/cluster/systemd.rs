@@ -12,15 +12,15 @@ fn agent_notifies_systemd_of_ready_and_stopping() {
     let path = directory.path().join("notify");
     let systemd = UnixDatagram::bind(&path).expect("a socket");
     systemd.set_read_timeout(Some(START_LIMIT)).expect("a limit");
-    let heard = || {
-        let mut word = [0; 64];
-        let length = systemd.recv(&mut word).expect("a notification in time");
-        String::from_utf8_lossy(&word[..length]).into_owned()
+    let receive = || {
+        let mut message = [0; 64];
+        let length = systemd.recv(&mut message).expect("a notification in time");
+        String::from_utf8_lossy(&message[..length]).into_owned()
     };
     let mut agent = server(directory.path(), "s1", &next_address(), &["-bootstrap-expect=1".to_owned()]);
     agent.variable("NOTIFY_SOCKET", &path.display().to_string());
     agent.start();
-    assert_eq!(heard(), "READY=1", "{}", agent.log_tail());
+    assert_eq!(receive(), "READY=1", "{}", agent.log_tail());
     assert!(agent.terminate().success());
-    assert_eq!(heard(), "STOPPING=1");
+    assert_eq!(receive(), "STOPPING=1");
 }

@@ -52,10 +52,10 @@ async fn wan_pool_follows_a_moved_a_failed_and_a_removed_server() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (mut servers, addresses) = three_servers(directory.path()).await;
     let client = servers[0].client();
-    let wan_member = async |field: &str, wanted: Value| {
+    let wan_member = async |field: &str, expected: Value| {
         let listed = client.get_json::<Vec<Value>>("/v1/agent/members", &[("wan", "1")]).await;
         let members = listed.map_err(|error| error.to_string())?.0;
-        let is_right = members.iter().any(|member| member["Name"] == "s2.dc1" && member[field] == wanted);
+        let is_right = members.iter().any(|member| member["Name"] == "s2.dc1" && member[field] == expected);
         if is_right { Ok(()) } else { Err(format!("{members:?}")) }
     };
 

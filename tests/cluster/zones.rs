@@ -20,15 +20,15 @@ fn in_zone(zone: &str) -> String {
 /// Waits until autopilot reports exactly these servers and node types.
 async fn until_kinds(client: &Client, kinds: &[(&str, &str)]) {
     eventually("the expected node types", CHANGE_LIMIT, || async {
-        let asked = client.get_json::<Value>("/v1/operator/autopilot/state", &[]).await;
-        let (state, _) = asked.map_err(|error| error.to_string())?;
+        let response = client.get_json::<Value>("/v1/operator/autopilot/state", &[]).await;
+        let (state, _) = response.map_err(|error| error.to_string())?;
         let servers = state["Servers"].as_object().cloned().unwrap_or_default();
         let text = |server: &Value, field: &str| server[field].as_str().unwrap_or_default().to_owned();
-        let mut told: Vec<(String, String)> =
+        let mut actual: Vec<(String, String)> =
             servers.values().map(|it| (text(it, "Name"), text(it, "NodeType"))).collect();
-        told.sort();
-        let is_so = told.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).eq(kinds.iter().copied());
-        if is_so { Ok(()) } else { Err(format!("{told:?} instead of {kinds:?}")) }
+        actual.sort();
+        let is_so = actual.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).eq(kinds.iter().copied());
+        if is_so { Ok(()) } else { Err(format!("{actual:?} instead of {kinds:?}")) }
     })
     .await;
 }
@@ -44,7 +44,7 @@ async fn zone_standby_replaces_failed_voter_and_read_replica_never_votes() {
     let path = "/v1/operator/autopilot/configuration";
     let (mut config, _) = client.get_json::<Value>(path, &[]).await.expect("the configuration");
     config["RedundancyZoneTag"] = json!("zone");
-    assert!(client.put_json::<_, bool>(path, &[], &config).await.expect("an answer"));
+    assert!(client.put_json::<_, bool>(path, &[], &config).await.expect("a response"));
     let writers = Writers::start(&client);
     writers.journal.until_more(WRITES_BETWEEN).await;
 
@@ -72,8 +72,8 @@ async fn zone_standby_replaces_failed_voter_and_read_replica_never_votes() {
         assert_eq!(stored.get(key), Some(value), "{key} was acknowledged and is not read at the replica");
     }
     let (nodes, _) = client.get_json::<Value>("/v1/catalog/service/consul", &[]).await.expect("the servers");
-    let told = nodes.as_array().into_iter().flatten().find(|it| it["Node"] == "s6").expect("the replica is listed");
-    assert_eq!(told["ServiceMeta"]["read_replica"], "true");
+    let listed = nodes.as_array().into_iter().flatten().find(|it| it["Node"] == "s6").expect("the replica is listed");
+    assert_eq!(listed["ServiceMeta"]["read_replica"], "true");
     println!(
         "summary: a zone's vote went to its standby under {WRITERS} writers: {} writes, 0 failed, 0 lost",
         acknowledged.len()

@@ -20,21 +20,21 @@ pub(crate) fn sources(name: &str) -> PathBuf {
 
 /// The Go suite, built once.
 pub(crate) struct GoSuite {
-    program: PathBuf,
+    binary: PathBuf,
 }
 
 impl GoSuite {
     /// Builds the suite into the cache, once per test run. `go.sum` pins the module hashes.
     pub(crate) fn build(cache: &Path) -> Result<Self, String> {
         static BUILT: OnceLock<Result<(), String>> = OnceLock::new();
-        let program = cache.join("compat/go-suite");
+        let binary = cache.join("compat/go-suite");
         let built = BUILT.get_or_init(|| {
             let mut build = Command::new("go");
-            build.current_dir(sources("go")).args(["test", "-mod=readonly", "-c", "-o"]).arg(&program).arg(".");
+            build.current_dir(sources("go")).args(["test", "-mod=readonly", "-c", "-o"]).arg(&binary).arg(".");
             tools::run(&mut build, BUILD_LIMIT)
         });
         built.clone()?;
-        Ok(Self { program })
+        Ok(Self { binary })
     }
 
     /// Runs the tests that need only an agent. Returns the number that passed.
@@ -53,11 +53,11 @@ impl GoSuite {
 
     /// Runs the test in which `sdk/testutil` starts `consul` from PATH, here a symlink to `lictor`.
     pub(crate) fn run_with_own_server(&self, lictor: &Path, directory: &Path) -> Result<usize, String> {
-        let programs = directory.join("programs");
-        std::fs::create_dir_all(&programs).map_err(|error| error.to_string())?;
-        std::os::unix::fs::symlink(lictor, programs.join("consul")).map_err(|error| error.to_string())?;
+        let binaries = directory.join("programs");
+        std::fs::create_dir_all(&binaries).map_err(|error| error.to_string())?;
+        std::os::unix::fs::symlink(lictor, binaries.join("consul")).map_err(|error| error.to_string())?;
         let path = std::env::var_os("PATH").unwrap_or_default();
-        let paths = std::iter::once(programs).chain(std::env::split_paths(&path));
+        let paths = std::iter::once(binaries).chain(std::env::split_paths(&path));
         let path = std::env::join_paths(paths).map_err(|error| error.to_string())?;
         let mut suite = self.command();
         suite.args(["-test.run", "^TestSDK"]).env("PATH", path).env("COMPAT_OWN_SERVER", "1");
@@ -65,14 +65,14 @@ impl GoSuite {
     }
 
     /// Queries the DNS listener at `address` with Go's resolver. Returns the number of tests that passed.
-    pub(crate) fn ask(&self, address: &str) -> Result<usize, String> {
+    pub(crate) fn resolve(&self, address: &str) -> Result<usize, String> {
         let mut suite = self.command();
         suite.args(["-test.run", "^TestResolver"]).env("DNS_ADDRESS", address);
         passed(&tools::captured(&mut suite, SUITE_LIMIT)?)
     }
 
     fn command(&self) -> Command {
-        let mut suite = Command::new(&self.program);
+        let mut suite = Command::new(&self.binary);
         suite.current_dir(sources("go")).args(["-test.v", "-test.count=1"]);
         for variable in ["CONSUL_HTTP_TOKEN", "CONSUL_HTTP_SSL", "CONSUL_NAMESPACE"] {
             suite.env_remove(variable);
@@ -98,8 +98,9 @@ impl PythonSuite {
     /// Creates the virtualenv from `requirements.txt` on first use.
     pub(crate) fn prepare(cache: &Path) -> Result<Self, String> {
         let home = cache.join("compat/python");
-        let wanted = sources("python/requirements.txt");
-        let text = std::fs::read_to_string(&wanted).map_err(|error| format!("{}: {error}", wanted.display()))?;
+        let requirements = sources("python/requirements.txt");
+        let text =
+            std::fs::read_to_string(&requirements).map_err(|error| format!("{}: {error}", requirements.display()))?;
         let stamp = home.join("installed.txt");
         let python = home.join("bin/python");
         if std::fs::read_to_string(&stamp).is_ok_and(|installed| installed == text) {
@@ -107,7 +108,7 @@ impl PythonSuite {
         }
         tools::run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&home), BUILD_LIMIT)?;
         let mut install = Command::new(&python);
-        install.args(["-m", "pip", "install", "--quiet", "--no-deps", "--requirement"]).arg(&wanted);
+        install.args(["-m", "pip", "install", "--quiet", "--no-deps", "--requirement"]).arg(&requirements);
         tools::run(&mut install, BUILD_LIMIT)?;
         std::fs::write(&stamp, text).map_err(|error| error.to_string())?;
         Ok(Self { python })
@@ -146,7 +147,7 @@ impl NodeSuite {
     }
 
     /// Queries the DNS listener at `address` with Node's resolver. Returns the number of tests that passed.
-    pub(crate) fn ask(&self, address: &str) -> Result<usize, String> {
+    pub(crate) fn resolve(&self, address: &str) -> Result<usize, String> {
         self.script("resolver.js", "DNS_ADDRESS", address)
     }
 

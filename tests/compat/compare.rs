@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::http::Answer;
+use crate::http::Response;
 
 /// Headers that describe the connection or the time rather than the response.
 const IGNORED_HEADERS: [&str; 5] = ["date", "content-length", "transfer-encoding", "connection", "vary"];
@@ -16,17 +16,17 @@ const INDEX_FIELDS: [&str; 3] = ["CreateIndex", "ModifyIndex", "x-consul-index"]
 /// and tokens are sorted by their random IDs.
 const UNORDERED: [&str; 3] = ["/v1/agent/health/service/", "/v1/query", "/v1/acl/tokens"];
 
-fn sort_rows(value: &mut Value) {
+fn sort_entries(value: &mut Value) {
     match value {
         Value::Array(array) => {
-            array.iter_mut().for_each(sort_rows);
+            array.iter_mut().for_each(sort_entries);
             let key = |it: &Value| {
-                let told = it.get("CheckID").or(it.get("Template").and(it.get("Name")));
-                told.or(it.get("AccessorID").and(it.get("Description"))).cloned()
+                let identity = it.get("CheckID").or(it.get("Template").and(it.get("Name")));
+                identity.or(it.get("AccessorID").and(it.get("Description"))).cloned()
             };
             array.sort_by_key(|it| key(it).and_then(|it| it.as_str().map(str::to_owned)).unwrap_or_default());
         }
-        Value::Object(object) => object.values_mut().for_each(sort_rows),
+        Value::Object(object) => object.values_mut().for_each(sort_entries),
         _ => {}
     }
 }
@@ -93,28 +93,28 @@ pub(crate) struct Report {
 pub(crate) struct IndexNames(BTreeMap<u64, String>);
 
 impl IndexNames {
-    fn name(&mut self, index: u64, place: &str) -> String {
+    fn name(&mut self, index: u64, location: &str) -> String {
         if index == 0 {
             return "0".into();
         }
-        self.0.entry(index).or_insert_with(|| format!("the index first seen at {place}")).clone()
+        self.0.entry(index).or_insert_with(|| format!("the index first seen at {location}")).clone()
     }
 
     /// Flattens a response into a map from path to value.
-    fn fields(&mut self, number: usize, request: &str, answer: &Answer) -> BTreeMap<String, String> {
-        let mut fields = BTreeMap::from([("status".to_owned(), answer.status.to_string())]);
-        match serde_json::from_slice::<Value>(&answer.body) {
+    fn fields(&mut self, number: usize, request: &str, response: &Response) -> BTreeMap<String, String> {
+        let mut fields = BTreeMap::from([("status".to_owned(), response.status.to_string())]);
+        match serde_json::from_slice::<Value>(&response.body) {
             Ok(mut value) => {
                 if UNORDERED.iter().any(|it| request.contains(it)) {
-                    sort_rows(&mut value);
+                    sort_entries(&mut value);
                 }
                 self.flatten(&format!("step {number} {request}"), "", &value, &mut fields);
             }
             Err(_) => {
-                fields.insert("text".into(), answer.text());
+                fields.insert("text".into(), response.text());
             }
         }
-        for (name, value) in answer.headers.iter().filter(|(name, _)| !IGNORED_HEADERS.contains(&name.as_str())) {
+        for (name, value) in response.headers.iter().filter(|(name, _)| !IGNORED_HEADERS.contains(&name.as_str())) {
             let index = INDEX_FIELDS.contains(&name.as_str()).then(|| value.parse().ok()).flatten();
             let shown = match index {
                 Some(index) => self.name(index, &format!("step {number} {request} {name}")),
@@ -130,13 +130,13 @@ impl IndexNames {
             Value::Object(object) => {
                 fields.insert(format!("{path}{{}}"), "an object".into());
                 for (name, inner) in object {
-                    let place = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+                    let location = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
                     match inner.as_u64().filter(|_| INDEX_FIELDS.contains(&name.as_str())) {
                         Some(index) => {
-                            let shown = self.name(index, &format!("{step} {place}"));
-                            fields.insert(place, shown);
+                            let shown = self.name(index, &format!("{step} {location}"));
+                            fields.insert(location, shown);
                         }
-                        None => self.flatten(step, &place, inner, fields),
+                        None => self.flatten(step, &location, inner, fields),
                     }
                 }
             }
@@ -156,23 +156,23 @@ impl IndexNames {
 /// Compares two responses to one request.
 pub(crate) fn compare(
     (number, request): (usize, &str),
-    (consul, consul_names): (&Answer, &mut IndexNames),
-    (ours, our_names): (&Answer, &mut IndexNames),
+    (consul, consul_names): (&Response, &mut IndexNames),
+    (ours, our_names): (&Response, &mut IndexNames),
     report: &mut Report,
 ) {
     let theirs = consul_names.fields(number, request, consul);
     let ours = our_names.fields(number, request, ours);
-    let places: BTreeSet<_> = theirs.keys().chain(ours.keys()).collect();
-    report.fields += places.len();
-    for place in places {
-        let (kind, detail) = match (theirs.get(place), ours.get(place)) {
+    let locations: BTreeSet<_> = theirs.keys().chain(ours.keys()).collect();
+    report.fields += locations.len();
+    for location in locations {
+        let (kind, detail) = match (theirs.get(location), ours.get(location)) {
             (Some(theirs), Some(ours)) if theirs == ours || are_one_number(theirs, ours) => continue,
             (Some(theirs), Some(ours)) if is_newer_wording(theirs, ours) => continue,
             (Some(theirs), Some(ours)) => (Kind::Value, format!("Consul: {theirs}; ours: {ours}")),
             (Some(theirs), None) => (Kind::Missing, format!("Consul: {theirs}")),
             (None, ours) => (Kind::Extra, format!("ours: {}", ours.map_or("", String::as_str))),
         };
-        report.differences.push(Difference { kind, request: request.to_owned(), field: place.clone(), detail });
+        report.differences.push(Difference { kind, request: request.to_owned(), field: location.clone(), detail });
     }
 }
 
@@ -241,7 +241,7 @@ fn matches(pattern: &str, text: &str) -> bool {
     let Some(last) = parts.pop() else { return rest.is_empty() };
     for part in parts {
         match rest.find(part) {
-            Some(place) => rest = &rest[place + part.len()..],
+            Some(offset) => rest = &rest[offset + part.len()..],
             None => return false,
         }
     }
@@ -252,14 +252,14 @@ fn matches(pattern: &str, text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn answer(body: &str) -> Answer {
-        Answer { status: 200, headers: BTreeMap::new(), body: body.as_bytes().to_vec() }
+    fn response(body: &str) -> Response {
+        Response { status: 200, headers: BTreeMap::new(), body: body.as_bytes().to_vec() }
     }
 
     fn differences(consul: &str, ours: &str) -> Vec<String> {
         let mut report = Report::default();
         let (mut first, mut second) = (IndexNames::default(), IndexNames::default());
-        compare((1, "GET /"), (&answer(consul), &mut first), (&answer(ours), &mut second), &mut report);
+        compare((1, "GET /"), (&response(consul), &mut first), (&response(ours), &mut second), &mut report);
         report.differences.iter().map(|it| format!("{} {}", it.kind, it.field)).collect()
     }
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::compare::{Allowed, IndexNames, Report, compare};
 use crate::consul::DevelopmentAgent;
-use crate::http::{self, Answer};
+use crate::http::{self, Response};
 use crate::script::{Step, script};
 
 /// Timeout for anti-entropy to sync a local change to the catalog.
@@ -71,15 +71,15 @@ pub(crate) const WITHOUT_ACCESS: Script = Script {
 
 /// Runs the script and returns every response, retrying if the agent initialized its ACLs twice.
 fn play(
-    program: &Path,
+    binary: &Path,
     ip: &str,
     directory: &Path,
     configuration: &str,
     steps: &[Step],
-) -> Result<Vec<(String, Answer)>, String> {
+) -> Result<Vec<(String, Response)>, String> {
     for _ in 0..MOST_STARTS {
-        if let Some(answers) = play_once(program, ip, directory, configuration, steps)? {
-            return Ok(answers);
+        if let Some(responses) = play_once(binary, ip, directory, configuration, steps)? {
+            return Ok(responses);
         }
     }
     Err(format!("the agent initialized its ACLs more than once in each of {MOST_STARTS} starts"))
@@ -87,76 +87,76 @@ fn play(
 
 /// Runs the script and returns every response, or `None` if the agent initialized its ACLs twice.
 fn play_once(
-    program: &Path,
+    binary: &Path,
     ip: &str,
     directory: &Path,
     configuration: &str,
     steps: &[Step],
-) -> Result<Option<Vec<(String, Answer)>>, String> {
-    let agent = DevelopmentAgent::configured(program, ip, directory, configuration)?;
+) -> Result<Option<Vec<(String, Response)>>, String> {
+    let agent = DevelopmentAgent::configured(binary, ip, directory, configuration)?;
     let mut captured: BTreeMap<&str, String> = BTreeMap::new();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for step in steps {
         let filled = |text: &str| {
             captured.iter().fold(text.to_owned(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
         };
         let (target, sent) = (filled(step.target), step.body.map(filled));
         let end = Instant::now() + SYNC_LIMIT;
-        let answer = loop {
-            let answer = http::send(agent.address, step.method, &target, sent.as_deref())
+        let response = loop {
+            let response = http::send(agent.address, step.method, &target, sent.as_deref())
                 .map_err(|error| format!("{} {target}: {error}\n{}", step.method, agent.log_tail()))?;
             match &step.until {
-                Some(until) if !until.is_met(&answer.text()) => {
+                Some(until) if !until.is_met(&response.text()) => {
                     if Instant::now() >= end {
-                        return Err(format!("{target} is not {until:?} within {SYNC_LIMIT:?}: {}", answer.text()));
+                        return Err(format!("{target} is not {until:?} within {SYNC_LIMIT:?}: {}", response.text()));
                     }
                     std::thread::sleep(Duration::from_millis(20));
                 }
-                _ => break answer,
+                _ => break response,
             }
         };
         if let Some((name, pointer)) = step.capture {
-            let body: Value = serde_json::from_slice(&answer.body).map_err(|error| format!("{target}: {error}"))?;
+            let body: Value = serde_json::from_slice(&response.body).map_err(|error| format!("{target}: {error}"))?;
             let value = body.pointer(pointer).ok_or_else(|| format!("{target} holds no {pointer}: {body}"))?;
             captured.insert(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned));
         }
-        answers.push((format!("{} {}", step.method, step.target), answer));
+        responses.push((format!("{} {}", step.method, step.target), response));
     }
     if !agent.began_once() {
         return Ok(None);
     }
-    hide_node_id(&mut answers)?;
-    make_chains_comparable(&mut answers)?;
+    hide_node_id(&mut responses)?;
+    make_chains_comparable(&mut responses)?;
     // Each agent generates its own IDs.
     for (name, id) in captured.iter().filter(|(_, value)| value.len() == UUID_LENGTH) {
-        for (_, answer) in &mut answers {
-            answer.body = answer.text().replace(id, &format!("the id of {name}")).into_bytes();
+        for (_, response) in &mut responses {
+            response.body = response.text().replace(id, &format!("the id of {name}")).into_bytes();
         }
     }
-    Ok(Some(answers))
+    Ok(Some(responses))
 }
 
 /// Masks the node ID, which each server generates, before responses are compared.
-fn hide_node_id(answers: &mut [(String, Answer)]) -> Result<(), String> {
-    let Some(own) = answers.iter().find(|(request, _)| request == "GET /v1/agent/self") else { return Ok(()) };
+fn hide_node_id(responses: &mut [(String, Response)]) -> Result<(), String> {
+    let Some(own) = responses.iter().find(|(request, _)| request == "GET /v1/agent/self") else { return Ok(()) };
     let own: Value = serde_json::from_slice(&own.1.body).map_err(|error| format!("agent/self: {error}"))?;
     let id = own.pointer("/Config/NodeID").and_then(Value::as_str).ok_or("agent/self has no node ID")?.to_owned();
-    for (_, answer) in answers {
-        answer.body = answer.text().replace(&id, "its node id").into_bytes();
+    for (_, response) in responses {
+        response.body = response.text().replace(&id, "its node id").into_bytes();
     }
     Ok(())
 }
 
 /// Normalizes discovery chain names, which contain the trust domain and, since Consul 1.11, the partition.
-fn make_chains_comparable(answers: &mut [(String, Answer)]) -> Result<(), String> {
-    let roots = answers.iter().find(|(request, _)| request == "GET /v1/connect/ca/roots");
+fn make_chains_comparable(responses: &mut [(String, Response)]) -> Result<(), String> {
+    let roots = responses.iter().find(|(request, _)| request == "GET /v1/connect/ca/roots");
     // A script without discovery chains need not fetch the trust domain.
     let Some(roots) = roots else { return Ok(()) };
     let roots: Value = serde_json::from_slice(&roots.1.body).map_err(|error| format!("connect/ca/roots: {error}"))?;
     let domain = roots["TrustDomain"].as_str().ok_or("connect/ca/roots has no trust domain")?.to_owned();
-    for (_, answer) in answers.iter_mut().filter(|(request, _)| request.contains("/v1/discovery-chain/")) {
-        let text = answer.text().replace(&domain, "its trust domain");
-        answer.body = text.replace(WITH_PARTITION, WITHOUT_PARTITION).into_bytes();
+    for (_, response) in responses.iter_mut().filter(|(request, _)| request.contains("/v1/discovery-chain/")) {
+        let text = response.text().replace(&domain, "its trust domain");
+        response.body = text.replace(WITH_PARTITION, WITHOUT_PARTITION).into_bytes();
     }
     Ok(())
 }
@@ -199,7 +199,7 @@ fn compare_with(release: Release, cache: &Path, directory: &Path, script: &Scrip
     let mut refused = Vec::new();
     for difference in &report.differences {
         match allowed.iter().position(|line| line.allows(difference)) {
-            Some(place) => used[place] += 1,
+            Some(position) => used[position] += 1,
             None => refused.push(difference.to_string()),
         }
     }

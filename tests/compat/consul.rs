@@ -13,7 +13,7 @@ use crate::http;
 const START_LIMIT: Duration = Duration::from_secs(30);
 
 /// Returns the path of Consul 1.8.7, downloading it on first use.
-pub(crate) fn program(cache: &Path) -> Result<PathBuf, String> {
+pub(crate) fn binary(cache: &Path) -> Result<PathBuf, String> {
     Release::V1_8.binary(cache)
 }
 
@@ -26,17 +26,17 @@ pub(crate) struct DevelopmentAgent {
 
 impl DevelopmentAgent {
     /// Starts `program agent -dev` at this IP address and waits until it leads, is in its own catalog and has a CA.
-    pub(crate) fn start(program: &Path, ip: &str, directory: &Path) -> Result<Self, String> {
-        Self::configured(program, ip, directory, "")
+    pub(crate) fn start(binary: &Path, ip: &str, directory: &Path) -> Result<Self, String> {
+        Self::configured(binary, ip, directory, "")
     }
 
     /// Like `start`, with extra configuration. With ACLs the catalog is hidden, so this waits only for a leader and a
     /// CA.
-    pub(crate) fn configured(program: &Path, ip: &str, directory: &Path, configuration: &str) -> Result<Self, String> {
-        let name = program.file_name().unwrap_or_default().to_string_lossy();
+    pub(crate) fn configured(binary: &Path, ip: &str, directory: &Path, configuration: &str) -> Result<Self, String> {
+        let name = binary.file_name().unwrap_or_default().to_string_lossy();
         let log = directory.join(format!("{name}.log"));
         let file = std::fs::File::create(&log).map_err(|error| error.to_string())?;
-        let child = Command::new(program)
+        let child = Command::new(binary)
             .args(["agent", "-dev", "-node=n1", "-log-level=debug"])
             .args([format!("-bind={ip}"), format!("-client={ip}"), format!("-hcl={configuration}")])
             .env("XDG_STATE_HOME", directory.join("state"))
@@ -46,30 +46,27 @@ impl DevelopmentAgent {
             .stdout(file.try_clone().map_err(|error| error.to_string())?)
             .stderr(file)
             .spawn()
-            .map_err(|error| format!("{}: {error}", program.display()))?;
+            .map_err(|error| format!("{}: {error}", binary.display()))?;
         let address = format!("{ip}:8500").parse().map_err(|_| format!("{ip} is no IP address"))?;
         let mut agent = Self { child, log, address };
         agent.wait_until_ready(configuration.contains("acl"))?;
         Ok(agent)
     }
 
-    fn wait_until_ready(&mut self, asks_for_tokens: bool) -> Result<(), String> {
-        let own = if asks_for_tokens {
-            ("/v1/status/leader", ":8300")
-        } else {
-            ("/v1/health/service/consul?passing", "serfHealth")
-        };
+    fn wait_until_ready(&mut self, has_acls: bool) -> Result<(), String> {
+        let own =
+            if has_acls { ("/v1/status/leader", ":8300") } else { ("/v1/health/service/consul?passing", "serfHealth") };
         let end = Instant::now() + START_LIMIT;
         loop {
-            let ready = [own, ("/v1/connect/ca/roots", "RootCert")].iter().all(|(target, told)| {
+            let ready = [own, ("/v1/connect/ca/roots", "RootCert")].iter().all(|(target, marker)| {
                 http::send(self.address, "GET", target, None)
-                    .is_ok_and(|answer| answer.status == 200 && answer.text().contains(told))
+                    .is_ok_and(|response| response.status == 200 && response.text().contains(marker))
             });
             if ready {
                 return Ok(());
             }
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(format!("it ended with {status}:\n{}", self.log_tail()));
+                return Err(format!("it exited with {status}:\n{}", self.log_tail()));
             }
             if Instant::now() >= end {
                 return Err(format!("not ready within {START_LIMIT:?}:\n{}", self.log_tail()));

@@ -12,7 +12,7 @@ use lictor_tests::tools;
 use crate::http;
 
 /// Timeout for one query.
-const QUESTION_LIMIT: Duration = Duration::from_secs(20);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Parsed `dig` output.
 #[derive(Debug, Default)]
@@ -34,10 +34,10 @@ struct Dig<'a> {
 }
 
 impl Dig<'_> {
-    fn ask(&self, words: &str) -> Result<Seen, String> {
+    fn query(&self, arguments: &str) -> Result<Seen, String> {
         let mut command: Command = DIG.command(self.cache)?;
         command.args([&format!("@{}", self.address), "-p", "8600", "+tries=1", "+time=10", "+nocookie"]);
-        let text = tools::captured(command.args(words.split(' ')), QUESTION_LIMIT)?;
+        let text = tools::captured(command.args(arguments.split(' ')), QUERY_TIMEOUT)?;
         let mut seen = Seen { text: text.clone(), ..Seen::default() };
         let mut section = "";
         for line in text.lines() {
@@ -71,16 +71,16 @@ impl Dig<'_> {
 
     /// Asserts that a query returns exactly these answers.
     #[track_caller]
-    fn answers(&self, words: &str, expected: &[&str]) {
-        let seen = self.ask(words).unwrap_or_else(|error| panic!("dig {words}: {error}"));
+    fn answers(&self, arguments: &str, expected: &[&str]) {
+        let seen = self.query(arguments).unwrap_or_else(|error| panic!("dig {arguments}: {error}"));
         assert_eq!((seen.status.as_str(), &seen.answers[..]), ("NOERROR", &texts(expected)[..]), "{}", seen.text);
     }
 
     /// Asserts that a query returns this response code and no answers.
     #[track_caller]
-    fn nothing(&self, words: &str, status: &str) -> Seen {
-        let seen = self.ask(words).unwrap_or_else(|error| panic!("dig {words}: {error}"));
-        assert_eq!((seen.status.as_str(), seen.answers.len()), (status, 0), "{words}: {}", seen.text);
+    fn nothing(&self, arguments: &str, status: &str) -> Seen {
+        let seen = self.query(arguments).unwrap_or_else(|error| panic!("dig {arguments}: {error}"));
+        assert_eq!((seen.status.as_str(), seen.answers.len()), (status, 0), "{arguments}: {}", seen.text);
         seen
     }
 }
@@ -99,10 +99,10 @@ fn recursor() -> std::io::Result<String> {
             let question = &buffer[12..length];
             // Keep the name, type and class; drop the EDNS record after them.
             let end = 12 + question.iter().position(|byte| *byte == 0).unwrap_or_default() + 5;
-            let mut answer = buffer[..end].to_vec();
-            answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);
-            answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7]);
-            if socket.send_to(&answer, from).is_err() {
+            let mut response = buffer[..end].to_vec();
+            response[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0]);
+            response.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 192, 0, 2, 7]);
+            if socket.send_to(&response, from).is_err() {
                 return;
             }
         }
@@ -112,16 +112,16 @@ fn recursor() -> std::io::Result<String> {
 
 pub(crate) fn put(agent: &Agent, target: &str, body: &str) {
     let address = format!("{}:8500", agent.address).parse().expect("an address");
-    let answer = http::send(address, if target == "/v1/query" { "POST" } else { "PUT" }, target, Some(body));
-    let answer = answer.unwrap_or_else(|error| panic!("{target}: {error}"));
-    assert_eq!(answer.status, 200, "{target}: {}", answer.text());
+    let response = http::send(address, if target == "/v1/query" { "POST" } else { "PUT" }, target, Some(body));
+    let response = response.unwrap_or_else(|error| panic!("{target}: {error}"));
+    assert_eq!(response.status, 200, "{target}: {}", response.text());
 }
 
 pub(crate) fn wait_until_ready(agent: &Agent) {
     let address = format!("{}:8500", agent.address).parse().expect("an address");
     let end = Instant::now() + START_LIMIT;
     let ready = || http::send(address, "GET", "/v1/health/service/consul?passing", None);
-    while !ready().is_ok_and(|answer| answer.status == 200 && answer.text().contains("serfHealth")) {
+    while !ready().is_ok_and(|response| response.status == 200 && response.text().contains("serfHealth")) {
         assert!(Instant::now() < end, "not ready:\n{}", agent.log_tail());
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -164,7 +164,7 @@ fn fill(agent: &Agent) {
 fn nodes_and_zone(dig: &Dig<'_>, agent: &Agent) {
     let own = format!("n1.node.consul. A {}", agent.address);
     dig.answers("n1.node.consul A", &[&own]);
-    let seen = dig.ask("ext.node.consul A").expect("an answer");
+    let seen = dig.query("ext.node.consul A").expect("a response");
     assert_eq!(
         seen.additionals,
         ["ext.node.consul. TXT \"bare\"", "ext.node.consul. TXT \"rack=r1\""],
@@ -195,11 +195,11 @@ fn nodes_and_zone(dig: &Dig<'_>, agent: &Agent) {
         &["fd000000000000000000000000000003.addr.dc1.consul. AAAA fd00::3"],
     );
     dig.answers("-x 10.9.9.9", &["9.9.9.10.in-addr.arpa. PTR ext.node.dc1.consul."]);
-    let soa = dig.ask("consul SOA").expect("an answer");
+    let soa = dig.query("consul SOA").expect("a response");
     assert!(soa.answers[0].starts_with("consul. SOA ns.consul. hostmaster.consul. "), "{}", soa.text);
     assert!(soa.answers[0].ends_with(" 3600 600 86400 0"), "{}", soa.text);
     dig.answers("whatever.consul NS", &["consul. NS n1.node.dc1.consul."]);
-    for (words, status) in [
+    for (arguments, status) in [
         ("nobody.node.consul A", "NXDOMAIN"),
         ("nobody.service.consul A", "NXDOMAIN"),
         ("n1.node.dc9.consul A", "NXDOMAIN"),
@@ -209,10 +209,10 @@ fn nodes_and_zone(dig: &Dig<'_>, agent: &Agent) {
         ("consul A", "NXDOMAIN"),
         ("ext.node.consul AAAA", "NOERROR"),
     ] {
-        dig.nothing(words, status);
+        dig.nothing(arguments, status);
     }
     // dig prints no response code for a refused zone transfer.
-    let seen = dig.ask("consul AXFR").unwrap_or_else(|error| panic!("dig AXFR: {error}"));
+    let seen = dig.query("consul AXFR").unwrap_or_else(|error| panic!("dig AXFR: {error}"));
     assert!(seen.answers.is_empty() && seen.text.contains("Transfer failed."), "{}", seen.text);
     let seen = dig.nothing("nobody.service.consul A", "NXDOMAIN");
     assert!(seen.authorities[0].starts_with("consul. SOA "), "{}", seen.text);
@@ -230,10 +230,10 @@ fn services(dig: &Dig<'_>, agent: &Agent) {
             "_web._v1.service.consul. SRV 1 1 80 fd000000000000000000000000000003.addr.dc1.consul.",
         ],
     );
-    let seen = dig.ask("_here._tcp.consul SRV").expect("an answer");
+    let seen = dig.query("_here._tcp.consul SRV").expect("a response");
     assert_eq!(seen.answers, ["_here._tcp.consul. SRV 1 7 81 n1.node.dc1.consul."], "{}", seen.text);
     assert_eq!(seen.additionals, [format!("n1.node.dc1.consul. A {}", agent.address)], "{}", seen.text);
-    let seen = dig.ask("far.service.consul SRV").expect("an answer");
+    let seen = dig.query("far.service.consul SRV").expect("a response");
     assert_eq!(seen.answers, ["far.service.consul. SRV 1 1 5432 db.example.com."], "{}", seen.text);
     assert_eq!(seen.additionals, ["db.example.com. A 192.0.2.7"], "{}", seen.text);
     dig.answers("far.service.consul A", &["db.example.com. A 192.0.2.7", "far.service.consul. CNAME db.example.com."]);
@@ -241,23 +241,23 @@ fn services(dig: &Dig<'_>, agent: &Agent) {
         "alias.service.consul A",
         &["alias.service.consul. CNAME ext.node.consul.", "ext.node.consul. A 10.9.9.9"],
     );
-    let seen = dig.ask("geo.web.query.consul A").expect("an answer");
+    let seen = dig.query("geo.web.query.consul A").expect("a response");
     assert_eq!((seen.answers.as_slice(), seen.ttl.as_str()), (&texts(&["geo.web.query.consul. A 10.1.0.2"])[..], "11"));
     dig.answers(
         "_geo.web._tcp.query.consul SRV",
         &["_geo.web._tcp.query.consul. SRV 1 1 80 0a010002.addr.dc1.consul."],
     );
     dig.answers("web.service.here.test A", &["web.service.here.test. A 10.1.0.1", "web.service.here.test. A 10.1.0.2"]);
-    for (words, range, flags) in [
+    for (arguments, range, flags) in [
         ("many.service.consul A +noedns", 3..=3, "tc"),
         ("many.service.consul A +bufsize=4096", 40..=40, "aa"),
         ("many.service.consul SRV +bufsize=600", 2..=39, "tc"),
         ("many.service.consul A +tcp", 40..=40, "aa"),
     ] {
-        let seen = dig.ask(&format!("{words} +ignore")).expect("an answer");
-        assert!(range.contains(&seen.answers.len()) && seen.flags.contains(flags), "{words}: {}", seen.text);
+        let seen = dig.query(&format!("{arguments} +ignore")).expect("a response");
+        assert!(range.contains(&seen.answers.len()) && seen.flags.contains(flags), "{arguments}: {}", seen.text);
     }
-    let seen = dig.ask("web.service.consul A +subnet=198.51.100.0/24").expect("an answer");
+    let seen = dig.query("web.service.consul A +subnet=198.51.100.0/24").expect("a response");
     assert!(seen.text.contains("CLIENT-SUBNET: 198.51.100.0/24/0"), "{}", seen.text);
 }
 
@@ -266,7 +266,7 @@ fn mesh(dig: &Dig<'_>) {
     dig.answers("web.connect.consul A", &["web.connect.consul. A 10.1.0.7"]);
     dig.answers("web.connect.dc1.consul SRV", &["web.connect.dc1.consul. SRV 1 1 21001 0a010007.addr.dc1.consul."]);
     dig.nothing("far.connect.consul A", "NXDOMAIN");
-    let seen = dig.ask("web.virtual.consul A").expect("an answer");
+    let seen = dig.query("web.virtual.consul A").expect("a response");
     assert!(seen.answers.len() == 1 && seen.answers[0].starts_with("web.virtual.consul. A 240."), "{}", seen.text);
     dig.nothing("far.virtual.consul A", "NOERROR");
     dig.answers("web.ingress.consul A", &["web.ingress.consul. A 10.1.0.8"]);
@@ -276,18 +276,18 @@ fn mesh(dig: &Dig<'_>) {
 /// Recursion for other domains.
 fn others(dig: &Dig<'_>) {
     dig.answers("www.example.com A", &["www.example.com. A 192.0.2.7"]);
-    let seen = dig.ask("www.example.com A").expect("an answer");
+    let seen = dig.query("www.example.com A").expect("a response");
     assert!(seen.flags.contains("ra") && !seen.flags.contains("aa"), "{}", seen.text);
 }
 
 /// Sends thousands of queries per second with `dnsperf` and expects no loss.
 fn load_test(cache: &Path, directory: &Path, agent: &Agent) -> Result<(), String> {
-    let questions = directory.join("questions");
-    std::fs::write(&questions, "web.service.consul A\nmany.service.consul SRV\next.node.consul A\n")
+    let queries = directory.join("questions");
+    std::fs::write(&queries, "web.service.consul A\nmany.service.consul SRV\next.node.consul A\n")
         .map_err(|error| error.to_string())?;
     let mut dnsperf = DNSPERF.command(cache)?;
-    dnsperf.args(["-s", &agent.address, "-p", "8600", "-l", "2", "-Q", "3000", "-d"]).arg(questions);
-    let text = tools::captured(&mut dnsperf, QUESTION_LIMIT)?;
+    dnsperf.args(["-s", &agent.address, "-p", "8600", "-l", "2", "-Q", "3000", "-d"]).arg(queries);
+    let text = tools::captured(&mut dnsperf, QUERY_TIMEOUT)?;
     let line = |name: &str| text.lines().find(|line| line.contains(name)).unwrap_or_default();
     let all_answered = line("Queries lost:").contains(" 0 (0.00%)") && line("Response codes:").contains("NOERROR");
     assert!(all_answered && line("Response codes:").ends_with("(100.00%)"), "{text}");

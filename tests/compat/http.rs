@@ -6,18 +6,18 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// Timeout for a response.
-const ANSWER_LIMIT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     /// Keyed by lowercase name. The last value of a repeated header wins.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     /// The body as text.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
@@ -25,9 +25,9 @@ impl Answer {
 }
 
 /// Sends one request on a new connection and reads the response.
-pub(crate) fn send(address: SocketAddr, method: &str, target: &str, body: Option<&str>) -> std::io::Result<Answer> {
-    let mut connection = TcpStream::connect_timeout(&address, ANSWER_LIMIT)?;
-    connection.set_read_timeout(Some(ANSWER_LIMIT))?;
+pub(crate) fn send(address: SocketAddr, method: &str, target: &str, body: Option<&str>) -> std::io::Result<Response> {
+    let mut connection = TcpStream::connect_timeout(&address, RESPONSE_TIMEOUT)?;
+    connection.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut request = format!("{method} {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n");
     let body = body.unwrap_or_default();
     if method != "GET" {
@@ -39,10 +39,10 @@ pub(crate) fn send(address: SocketAddr, method: &str, target: &str, body: Option
     let mut bytes = Vec::new();
     connection.read_to_end(&mut bytes)?;
     parse(&bytes)
-        .ok_or_else(|| std::io::Error::other(format!("not an HTTP answer: {:?}", String::from_utf8_lossy(&bytes))))
+        .ok_or_else(|| std::io::Error::other(format!("not an HTTP response: {:?}", String::from_utf8_lossy(&bytes))))
 }
 
-fn parse(bytes: &[u8]) -> Option<Answer> {
+fn parse(bytes: &[u8]) -> Option<Response> {
     let end = bytes.windows(4).position(|it| it == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&bytes[..end]).ok()?;
     let mut lines = head.split("\r\n");
@@ -54,19 +54,19 @@ fn parse(bytes: &[u8]) -> Option<Answer> {
     let rest = &bytes[end + 4..];
     let chunked = headers.get("transfer-encoding").is_some_and(|it| it == "chunked");
     let body = if chunked { join_chunks(rest)? } else { rest.to_vec() };
-    Some(Answer { status, headers, body })
+    Some(Response { status, headers, body })
 }
 
 fn join_chunks(mut rest: &[u8]) -> Option<Vec<u8>> {
-    let mut whole = Vec::new();
+    let mut bytes = Vec::new();
     loop {
         let end = rest.windows(2).position(|it| it == b"\r\n")?;
         let size = usize::from_str_radix(std::str::from_utf8(&rest[..end]).ok()?, 16).ok()?;
         let from = end + 2;
         if size == 0 {
-            return Some(whole);
+            return Some(bytes);
         }
-        whole.extend_from_slice(rest.get(from..from + size)?);
+        bytes.extend_from_slice(rest.get(from..from + size)?);
         rest = rest.get(from + size + 2..)?;
     }
 }

@@ -19,15 +19,15 @@ use topology::{Kind, Mesh};
 
 /// Runs the table for the four pairs of proxies, and then rotates the root under load.
 pub(crate) async fn run(cache: &Path, directory: &Path) -> String {
-    let (ours, envoy) = (lictor(), envoy::program(cache).expect("Envoy is installed"));
+    let (ours, envoy) = (lictor(), envoy::binary(cache).expect("Envoy is installed"));
     let mesh =
         Mesh::start(&[(Kind::Lictor, Carrier::BuiltIn(&ours)), (Kind::Envoy, Carrier::Envoy(&envoy))], directory);
     let mut failures = Vec::new();
     for pair in mesh.pairs() {
         pair.ready().await;
-        let found = [table::check(&pair).await, streams::check(&pair).await].concat();
+        let errors = [table::check(&pair).await, streams::check(&pair).await].concat();
         failures
-            .extend(found.into_iter().map(|failure| format!("{:?} calls {:?}: {failure}", pair.caller, pair.service)));
+            .extend(errors.into_iter().map(|failure| format!("{:?} calls {:?}: {failure}", pair.caller, pair.service)));
     }
     failures.extend(table::check_hashing(&mesh).await);
     assert!(failures.is_empty(), "{}", failures.join("\n"));

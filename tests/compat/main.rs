@@ -49,17 +49,17 @@ async fn settled_cluster() -> TestCluster {
     type Counted = fn(&Value) -> bool;
     let cluster = TestCluster::start(3).await;
     let (client, everybody) = (cluster.client.client(), cluster.servers.len() + 1);
-    let questions: [(&str, Counted, usize); 3] = [
+    let checks: [(&str, Counted, usize); 3] = [
         ("/v1/health/state/passing", |check| check["CheckID"] == "serfHealth", everybody),
         ("/v1/agent/members", |member| member["Status"] == 1, everybody),
         ("/v1/connect/ca/roots", |root| root["Active"] == true, 1),
     ];
-    for (question, is_counted, wanted) in questions {
-        eventually(question, START_LIMIT, async || {
-            let (answer, _) = client.get_json::<Value>(question, &[]).await.map_err(|error| error.to_string())?;
-            let rows = answer.get("Roots").unwrap_or(&answer).as_array();
-            let count = rows.into_iter().flatten().filter(|row| is_counted(row)).count();
-            if count == wanted { Ok(()) } else { Err(answer.to_string()) }
+    for (path, is_counted, expected) in checks {
+        eventually(path, START_LIMIT, async || {
+            let (response, _) = client.get_json::<Value>(path, &[]).await.map_err(|error| error.to_string())?;
+            let entries = response.get("Roots").unwrap_or(&response).as_array();
+            let count = entries.into_iter().flatten().filter(|entry| is_counted(entry)).count();
+            if count == expected { Ok(()) } else { Err(response.to_string()) }
         })
         .await;
     }
@@ -165,8 +165,8 @@ fn redirected_calls_reach_a_service_at_its_virtual_address() {
 #[test]
 fn third_party_resolvers_resolve_small_and_large_services() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let asked = must_succeed("resolvers", resolvers::run(&cache(), directory.path()));
-    println!("\nsummary: {asked}");
+    let summary = must_succeed("resolvers", resolvers::run(&cache(), directory.path()));
+    println!("\nsummary: {summary}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

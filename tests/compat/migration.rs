@@ -109,12 +109,12 @@ const OWN: [&str; 5] = ["Hash", "CreateTime", "CreatedAt", "UpdatedAt", "Session
 
 fn request(agent: &DevelopmentAgent, token: &str, method: &str, target: &str, body: &str) -> Result<Value, String> {
     let join = if target.contains('?') { '&' } else { '?' };
-    let answer = http::send(agent.address, method, &format!("{target}{join}token={token}"), Some(body));
-    let answer = answer.map_err(|error| format!("{method} {target}: {error}\n{}", agent.log_tail()))?;
-    if answer.status != 200 {
-        return Err(format!("{method} {target}: {} {}", answer.status, answer.text()));
+    let response = http::send(agent.address, method, &format!("{target}{join}token={token}"), Some(body));
+    let response = response.map_err(|error| format!("{method} {target}: {error}\n{}", agent.log_tail()))?;
+    if response.status != 200 {
+        return Err(format!("{method} {target}: {} {}", response.status, response.text()));
     }
-    Ok(serde_json::from_slice(&answer.body).unwrap_or_else(|_| answer.text().into()))
+    Ok(serde_json::from_slice(&response.body).unwrap_or_else(|_| response.text().into()))
 }
 
 /// Polls until the response satisfies `is_right`.
@@ -126,21 +126,21 @@ fn poll_until(
 ) -> Result<(), String> {
     let end = Instant::now() + NODE_LIMIT;
     loop {
-        let answer = request(agent, token, "GET", target, "");
-        if answer.as_ref().is_ok_and(&is_right) {
+        let response = request(agent, token, "GET", target, "");
+        if response.as_ref().is_ok_and(&is_right) {
             return Ok(());
         }
         if Instant::now() >= end {
-            return Err(format!("{target} is not right within {NODE_LIMIT:?}: {answer:?}\n{}", agent.log_tail()));
+            return Err(format!("{target} is not right within {NODE_LIMIT:?}: {response:?}\n{}", agent.log_tail()));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-fn snapshot(program: &Path, verb: &str, agent: &DevelopmentAgent, token: &str, file: &Path) -> Result<String, String> {
+fn snapshot(binary: &Path, verb: &str, agent: &DevelopmentAgent, token: &str, file: &Path) -> Result<String, String> {
     let flags = [format!("-http-addr={}", agent.address), format!("-token={token}")];
-    let output = Command::new(program).args(["snapshot", verb]).args(flags).arg(file).output();
-    let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
+    let output = Command::new(binary).args(["snapshot", verb]).args(flags).arg(file).output();
+    let output = output.map_err(|error| format!("{}: {error}", binary.display()))?;
     if !output.status.success() {
         return Err(format!("snapshot {verb}: {}\n{}", String::from_utf8_lossy(&output.stderr), agent.log_tail()));
     }
@@ -159,28 +159,28 @@ fn is_set(value: &Value) -> bool {
 }
 
 /// Collects the non-empty fields of Consul's response that differ in Lictor's, indexes included.
-fn compare(place: &str, theirs: &Value, ours: &Value, differences: &mut Vec<String>) {
+fn compare(location: &str, theirs: &Value, ours: &Value, differences: &mut Vec<String>) {
     match (theirs, ours) {
         (Value::Object(fields), _) => {
             for (name, value) in fields.iter().filter(|(name, value)| is_set(value) && !OWN.contains(&name.as_str())) {
                 // Lictor derives an intention's ID from its source and destination.
-                if name != "ID" || !place.starts_with("/v1/connect/intentions") {
-                    compare(&format!("{place} {name}"), value, ours.get(name).unwrap_or(&Value::Null), differences);
+                if name != "ID" || !location.starts_with("/v1/connect/intentions") {
+                    compare(&format!("{location} {name}"), value, ours.get(name).unwrap_or(&Value::Null), differences);
                 }
             }
         }
         (Value::Array(theirs), Value::Array(ours)) if theirs.len() == ours.len() => {
             let all = theirs.iter().zip(ours).enumerate();
-            all.for_each(|(at, (theirs, ours))| compare(&format!("{place} [{at}]"), theirs, ours, differences));
+            all.for_each(|(at, (theirs, ours))| compare(&format!("{location} [{at}]"), theirs, ours, differences));
         }
         _ if theirs == ours || theirs.as_f64().is_some_and(|it| ours.as_f64() == Some(it)) => {}
-        _ => differences.push(format!("{place}: Consul {theirs}, ours {ours}")),
+        _ => differences.push(format!("{location}: Consul {theirs}, ours {ours}")),
     }
 }
 
 pub(crate) fn run(cache: &Path, directory: &Path) -> Result<(), String> {
-    let program = match consul::program(cache) {
-        Ok(program) => program,
+    let binary = match consul::binary(cache) {
+        Ok(binary) => binary,
         Err(reason) => {
             lictor_tests::skipped("a restore of what a real Consul saved", &reason);
             return Ok(());
@@ -189,7 +189,7 @@ pub(crate) fn run(cache: &Path, directory: &Path) -> Result<(), String> {
     let (ip, file) = (next_address(), directory.join("consul.snap"));
     let access = |tokens: &str| format!("acl {{ enabled = true default_policy = \"deny\" tokens {{ {tokens} }} }}");
     let theirs = access(&format!("master = \"{ROOT}\" agent = \"{ROOT}\""));
-    let theirs = DevelopmentAgent::configured(&program, &ip, directory, &theirs)?;
+    let theirs = DevelopmentAgent::configured(&binary, &ip, directory, &theirs)?;
     poll_until(&theirs, ROOT, "/v1/health/node/n1", |it| it.to_string().contains("serfHealth"))?;
     for (method, target, body) in CHANGES {
         request(&theirs, ROOT, method, target, body)?;
@@ -201,24 +201,24 @@ pub(crate) fn run(cache: &Path, directory: &Path) -> Result<(), String> {
     let read = |agent: &DevelopmentAgent| -> Result<Vec<Value>, String> {
         READS.iter().map(|target| request(agent, ROOT, "GET", target, "")).collect()
     };
-    let told = read(&theirs)?;
-    snapshot(&program, "save", &theirs, ROOT, &file)?;
+    let before = read(&theirs)?;
+    snapshot(&binary, "save", &theirs, ROOT, &file)?;
     drop(theirs);
 
     let ours =
         DevelopmentAgent::configured(&lictor(), &ip, directory, &access(&format!("initial_management = \"{OWNER}\"")))?;
     let is_owner = |it: &Value| it["SecretID"] == OWNER;
     poll_until(&ours, OWNER, "/v1/acl/token/self", is_owner)?;
-    let said = snapshot(&lictor(), "restore", &ours, OWNER, &file)?;
-    if !said.starts_with("Restored snapshot\nTaken over from Consul: ") || !said.contains("2 KVS") {
-        return Err(format!("the restore says {said:?}"));
+    let output = snapshot(&lictor(), "restore", &ours, OWNER, &file)?;
+    if !output.starts_with("Restored snapshot\nTaken over from Consul: ") || !output.contains("2 KVS") {
+        return Err(format!("the restore printed {output:?}"));
     }
     let mut differences = Vec::new();
-    for ((target, theirs), ours) in READS.iter().zip(&told).zip(&read(&ours)?) {
+    for ((target, theirs), ours) in READS.iter().zip(&before).zip(&read(&ours)?) {
         compare(target, theirs, ours, &mut differences);
     }
     if !differences.is_empty() {
-        return Err(format!("{} differences:\n{}\n{said}", differences.len(), differences.join("\n")));
+        return Err(format!("{} differences:\n{}\n{output}", differences.len(), differences.join("\n")));
     }
     // Tokens keep exactly their permissions, the lock is released, and Lictor's management token works again.
     request(&ours, READER, "GET", "/v1/kv/app/greeting?raw", "")?;
@@ -238,6 +238,6 @@ pub(crate) fn run(cache: &Path, directory: &Path) -> Result<(), String> {
         return Err("the lock is not free".into());
     }
     let lock = request(&ours, ROOT, "GET", "/v1/kv/lock", "")?;
-    println!("\nsummary: {} answers are a real Consul's after its snapshot was restored", READS.len());
+    println!("\nsummary: {} responses match a real Consul's after its snapshot was restored", READS.len());
     if lock[0]["LockIndex"] == 2 { Ok(()) } else { Err(format!("the restore reset LockIndex: {lock}")) }
 }

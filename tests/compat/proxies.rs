@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use lictor_tests::process::{lictor, next_address};
 
 use crate::consul::{self, DevelopmentAgent};
-use crate::http::{self, Answer};
+use crate::http::{self, Response};
 
 /// Timeout for a call to succeed or be denied. Certificates, instances and intentions must propagate first.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -31,15 +31,17 @@ pub(crate) enum Carrier<'a> {
 
 impl Carrier<'_> {
     fn command(self, agent: SocketAddr) -> Result<Command, String> {
-        let (program, words) = match self {
-            Self::BuiltIn(program) => (program.to_owned(), vec!["proxy".to_owned(), "-log-level=debug".to_owned()]),
+        let (executable, arguments) = match self {
+            Self::BuiltIn(executable) => {
+                (executable.to_owned(), vec!["proxy".to_owned(), "-log-level=debug".to_owned()])
+            }
             Self::Envoy(envoy) => {
                 let binary = format!("-envoy-binary={}", envoy.display());
                 (lictor(), vec!["envoy".to_owned(), binary, format!("-admin-bind={}", free_address()?)])
             }
         };
-        let mut command = Command::new(program);
-        command.arg("connect").args(words).arg(format!("-http-addr={agent}"));
+        let mut command = Command::new(executable);
+        command.arg("connect").args(arguments).arg(format!("-http-addr={agent}"));
         Ok(command)
     }
 }
@@ -105,15 +107,19 @@ pub(crate) fn application_at(host: &str, greeting: &'static str) -> std::io::Res
 
 /// Sends a request to an agent and expects 200.
 pub(crate) fn send_ok(agent: SocketAddr, method: &str, path: &str, body: &str) -> Result<(), String> {
-    let answer = http::send(agent, method, path, Some(body)).map_err(|error| error.to_string())?;
-    if answer.status == 200 { Ok(()) } else { Err(format!("{method} {path}: {} {}", answer.status, answer.text())) }
+    let response = http::send(agent, method, path, Some(body)).map_err(|error| error.to_string())?;
+    if response.status == 200 {
+        Ok(())
+    } else {
+        Err(format!("{method} {path}: {} {}", response.status, response.text()))
+    }
 }
 
-/// Waits until calls to `upstream` succeed, or fail if `answered` is false.
-pub(crate) fn wait_for(upstream: SocketAddr, answered: bool) -> Result<(), String> {
-    let is_greeting = |answer: &io::Result<Answer>| answer.as_ref().is_ok_and(|it| it.text() == GREETING);
-    let what = if answered { "an answer" } else { "a refusal" };
-    wait_until(upstream, "/", what, |answer| is_greeting(answer) == answered)
+/// Waits until calls to `upstream` succeed, or fail if `succeeds` is false.
+pub(crate) fn wait_for(upstream: SocketAddr, succeeds: bool) -> Result<(), String> {
+    let is_greeting = |response: &io::Result<Response>| response.as_ref().is_ok_and(|it| it.text() == GREETING);
+    let what = if succeeds { "a response" } else { "an error" };
+    wait_until(upstream, "/", what, |response| is_greeting(response) == succeeds)
 }
 
 /// Polls `path` until the result satisfies the predicate, which `what` describes.
@@ -121,16 +127,16 @@ pub(crate) fn wait_until(
     upstream: SocketAddr,
     path: &str,
     what: &str,
-    is_as_it_should: impl Fn(&io::Result<Answer>) -> bool,
+    is_as_it_should: impl Fn(&io::Result<Response>) -> bool,
 ) -> Result<(), String> {
     let begin = Instant::now();
     loop {
-        let answer = http::send(upstream, "GET", path, None);
-        if is_as_it_should(&answer) {
+        let response = http::send(upstream, "GET", path, None);
+        if is_as_it_should(&response) {
             return Ok(());
         }
         if begin.elapsed() > LIMIT {
-            let got = answer.map(|answer| format!("{} {}", answer.status, answer.text()));
+            let got = response.map(|response| format!("{} {}", response.status, response.text()));
             return Err(format!("{path}: not {what} after {LIMIT:?}, but {got:?}"));
         }
         std::thread::sleep(PAUSE);
@@ -208,7 +214,7 @@ fn register_itself(agent: &Path, directory: &Path) -> Result<(), String> {
     wait_for(upstream, true).map_err(|error| format!("{error}\n{}", proxy_logs(directory)))?;
     let is_registered = || {
         let services = http::send(agent.address, "GET", "/v1/agent/services", None);
-        services.map(|answer| answer.text().contains("api-proxy-1")).map_err(|error| error.to_string())
+        services.map(|response| response.text().contains("api-proxy-1")).map_err(|error| error.to_string())
     };
     let before = is_registered()?;
     of_api.terminate().map_err(|error| error.to_string())?;
@@ -222,7 +228,7 @@ fn register_itself(agent: &Path, directory: &Path) -> Result<(), String> {
 
 /// Tests the combinations of Consul's and Lictor's agents and proxies.
 pub(crate) fn run(cache: &Path, directory: &Path) -> Result<String, String> {
-    let (ours, consuls) = (lictor(), consul::program(cache)?);
+    let (ours, consuls) = (lictor(), consul::binary(cache)?);
     let ways = [
         ("Consul's proxies, our agent", &ours, &consuls, &consuls),
         ("our proxy calls Consul's, our agent", &ours, &ours, &consuls),

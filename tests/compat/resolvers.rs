@@ -32,14 +32,14 @@ fn fill(agent: &Agent) {
     put(agent, "/v1/catalog/register", r#"{"Node":"ext","Address":"10.9.9.9","NodeMeta":{"rack":"r1"}}"#);
 }
 
-/// Runs `program` in a mount namespace where `/etc/resolv.conf` contains `text`.
-fn with_resolv_conf(directory: &Path, text: &str, program: &[&str]) -> Result<String, String> {
+/// Runs `command_line` in a mount namespace where `/etc/resolv.conf` contains `text`.
+fn with_resolv_conf(directory: &Path, text: &str, command_line: &[&str]) -> Result<String, String> {
     let file = directory.join("resolv.conf");
     std::fs::write(&file, text).map_err(|error| error.to_string())?;
     let mut command = Command::new("unshare");
     command.current_dir(sources("python")).args(["--mount", "sh", "-c"]);
     // A name cache on the host would answer instead of the agent.
-    command.arg("set -e; mount --bind \"$0\" /etc/resolv.conf; exec \"$@\"").arg(file).args(program);
+    command.arg("set -e; mount --bind \"$0\" /etc/resolv.conf; exec \"$@\"").arg(file).args(command_line);
     tools::captured(&mut command, LIMIT)
 }
 
@@ -53,7 +53,7 @@ fn may_replace_files() -> bool {
 pub(crate) fn run(cache: &Path, directory: &Path) -> Result<String, String> {
     let with_glibc = may_replace_files();
     if !with_glibc && std::env::var_os("CI").is_some() {
-        return Err("glibc's resolver cannot be asked: that needs root and a mount namespace".into());
+        return Err("glibc's resolver cannot be tested: that needs root and a mount namespace".into());
     }
     if !with_glibc {
         lictor_tests::skip::not_run("resolvers/glibc", "needs root and a mount namespace");
@@ -66,8 +66,8 @@ pub(crate) fn run(cache: &Path, directory: &Path) -> Result<String, String> {
     wait_until_ready(&agent);
     fill(&agent);
     let address = format!("{}:{port}", agent.address);
-    let go = GoSuite::build(cache)?.ask(&address)?;
-    let node = NodeSuite::prepare(cache)?.ask(&address)?;
+    let go = GoSuite::build(cache)?.resolve(&address)?;
+    let node = NodeSuite::prepare(cache)?.resolve(&address)?;
     let glibc = if with_glibc {
         let search = "search shop.svc.cluster.local svc.cluster.local cluster.local\noptions ndots:5 timeout:10\n";
         let text = format!("nameserver {}\n{search}", agent.address);

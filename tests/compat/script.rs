@@ -26,10 +26,10 @@ pub(crate) enum Until {
 }
 
 impl Until {
-    pub(crate) fn is_met(&self, answer: &str) -> bool {
+    pub(crate) fn is_met(&self, response: &str) -> bool {
         match self {
-            Self::Holds(text) => answer.contains(text),
-            Self::Empty => answer.trim() == "[]",
+            Self::Holds(text) => response.contains(text),
+            Self::Empty => response.trim() == "[]",
         }
     }
 }

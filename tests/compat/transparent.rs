@@ -38,7 +38,7 @@ const OUTER_GREETING: &str = "hello from outside";
 /// Re-executes the named test in a new network namespace, or runs its body if already inside.
 pub(crate) fn run(test: &str, cache: &Path, directory: &Path) -> Result<(), String> {
     if std::env::var_os(WITHIN).is_some() {
-        let envoy = envoy::program(cache)?;
+        let envoy = envoy::binary(cache)?;
         return redirect(&envoy, cache, directory).map_err(|error| format!("{error}\n{}", proxy_logs(directory)));
     }
     let mut probe = Command::new("unshare");
@@ -47,11 +47,11 @@ pub(crate) fn run(test: &str, cache: &Path, directory: &Path) -> Result<(), Stri
         return Ok(());
     }
     // Download the tools first: the namespace has no network access.
-    envoy::program(cache)?;
+    envoy::binary(cache)?;
     DIG.command(cache)?;
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+    let binary = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut again = Command::new("unshare");
-    again.arg("--net").arg(program).args(["--exact", test, "--nocapture", "--test-threads=1"]).env(WITHIN, "1");
+    again.arg("--net").arg(binary).args(["--exact", test, "--nocapture", "--test-threads=1"]).env(WITHIN, "1");
     let output = tools::captured(&mut again, RUN_LIMIT)?;
     if !output.contains("test result: ok. 1 passed") {
         return Err(format!("the test did not run in its own network:\n{output}"));
@@ -64,8 +64,9 @@ pub(crate) fn run(test: &str, cache: &Path, directory: &Path) -> Result<(), Stri
 
 fn redirect(envoy: &Path, cache: &Path, directory: &Path) -> Result<(), String> {
     // Without a route, a connection fails before it can be redirected.
-    for words in ["link set lo up", "route add 240.0.0.0/4 dev lo src 127.0.0.1", "address add 192.0.2.1/32 dev lo"] {
-        tools::run(Command::new("ip").args(words.split(' ')), STEP_LIMIT)?;
+    for arguments in ["link set lo up", "route add 240.0.0.0/4 dev lo src 127.0.0.1", "address add 192.0.2.1/32 dev lo"]
+    {
+        tools::run(Command::new("ip").args(arguments.split(' ')), STEP_LIMIT)?;
     }
     let agent = DevelopmentAgent::start(&lictor(), "127.0.0.1", directory)?;
     let api = application(GREETING).map_err(|error| error.to_string())?;
@@ -103,19 +104,19 @@ fn redirect(envoy: &Path, cache: &Path, directory: &Path) -> Result<(), String> 
     wait_for(&api, None)
 }
 
-/// Waits until a request to `address` returns `answer`, or fails if that is `None`.
-fn wait_for(address: &str, answer: Option<&str>) -> Result<(), String> {
+/// Waits until a request to `address` returns `expected`, or fails if that is `None`.
+fn wait_for(address: &str, expected: Option<&str>) -> Result<(), String> {
     let end = Instant::now() + CALL_LIMIT;
     loop {
         let mut call = Command::new("curl");
         call.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "5", &format!("http://{address}/")])
             .uid(NOBODY);
         let got = tools::captured(&mut call, STEP_LIMIT);
-        if got.as_deref().ok() == answer {
+        if got.as_deref().ok() == expected {
             return Ok(());
         }
         if Instant::now() >= end {
-            return Err(format!("{address}: not {answer:?} after {CALL_LIMIT:?}, but {got:?}"));
+            return Err(format!("{address}: not {expected:?} after {CALL_LIMIT:?}, but {got:?}"));
         }
         std::thread::sleep(PAUSE);
     }

@@ -10,7 +10,7 @@ use lictor_tests::{TestCluster, eventually, tools};
 use serde_json::{Value, json};
 
 use crate::serf::{PORT, SerfAgent};
-use crate::{DETECTION, FIRST_KEY, PROPAGATION, SECOND_KEY, cache, program};
+use crate::{DETECTION, FIRST_KEY, PROPAGATION, SECOND_KEY, cache, serf_binary};
 
 /// Port of LAN gossip.
 const LAN: u16 = 8301;
@@ -33,11 +33,11 @@ pub(crate) async fn pool_has(client: &Client, count: &str) -> Result<(), String>
 }
 
 /// Whether the node's `serfHealth` check has this status. Fails if the node does not exist.
-pub(crate) async fn serf_health(client: &Client, node: &str, wanted: &str) -> Result<(), String> {
+pub(crate) async fn serf_health(client: &Client, node: &str, expected: &str) -> Result<(), String> {
     let checks = get(client, &format!("/v1/health/node/{node}"), &[]).await?;
     let found = checks.as_array().into_iter().flatten().find(|it| it["CheckID"] == "serfHealth");
     match found {
-        Some(check) if check["Status"] == wanted => Ok(()),
+        Some(check) if check["Status"] == expected => Ok(()),
         other => Err(format!("serfHealth of {node} is {other:?}")),
     }
 }
@@ -78,7 +78,7 @@ async fn agents_and_serf_share_members_events_failures_leaves_and_keys() {
     std::fs::write(&keyring, format!("[\"{FIRST_KEY}\"]")).expect("a file");
     let keyring_flag = format!("-keyring-file={}", keyring.display());
     let more = [keyring_flag.as_str(), "-tag", "role=web"];
-    let serf = SerfAgent::start(&program(), cluster.directory.path(), "serf-1", &next_address(), &more);
+    let serf = SerfAgent::start(&serf_binary(), cluster.directory.path(), "serf-1", &next_address(), &more);
     let gossip_address = format!("{}:{LAN}", cluster.client.address);
     eventually("serf joins a client agent", PROPAGATION, async || serf.run("join", &[&gossip_address])).await;
 
@@ -160,7 +160,7 @@ async fn client_discovers_servers_by_gossip_and_session_overrides_gossip_failure
     eventually("it is a living node", PROPAGATION, || serf_health(&theirs, "c1", "passing")).await;
 
     // Any pool member can claim that the client has left.
-    let serf = SerfAgent::start(&program(), directory.path(), "serf-1", &next_address(), &[]);
+    let serf = SerfAgent::start(&serf_binary(), directory.path(), "serf-1", &next_address(), &[]);
     eventually("serf joins", PROPAGATION, async || serf.run("join", &[&format!("{first}:9301")])).await;
     eventually("serf sees it", PROPAGATION, async || serf.sees("c1", "alive")).await;
     client.pause(true);
@@ -210,10 +210,10 @@ impl Drop for ConsulClient {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consul_agent_becomes_catalog_node_and_receives_events() {
     let cluster = TestCluster::start(1).await;
-    let program = lictor_tests::debian::CONSUL.program(&cache()).unwrap_or_else(|error| panic!("{error}"));
+    let binary = lictor_tests::debian::CONSUL.program(&cache()).unwrap_or_else(|error| panic!("{error}"));
     let (address, directory) = (next_address(), cluster.directory.path());
     let log = std::fs::File::create(directory.join("consul.log")).expect("a log file");
-    let mut command = Command::new(&program);
+    let mut command = Command::new(&binary);
     command
         .args(["agent", "-node=consul-1", "-log-level=debug"])
         .args([format!("-bind={address}"), format!("-client={address}")])
@@ -228,7 +228,7 @@ async fn consul_agent_becomes_catalog_node_and_receives_events() {
     let node = get(&server, "/v1/catalog/node/consul-1", &[]).await.expect("the node");
     assert_eq!(node["Node"]["Address"], address.as_str());
     eventually("it sees our agents", PROPAGATION, async || {
-        let mut members = Command::new(&program);
+        let mut members = Command::new(&binary);
         members.args(["members", &format!("-http-addr={address}:8500")]);
         let text = tools::captured(&mut members, PROPAGATION)?;
         if text.contains("c1") && text.contains("s1") { Ok(()) } else { Err(text) }

@@ -5,13 +5,13 @@ use lictor_tests::{TestCluster, eventually};
 
 use crate::agents::{is_at, is_no_node, pool_has, serf_health, shows};
 use crate::serf::SerfAgent;
-use crate::{DETECTION, PROPAGATION, program};
+use crate::{DETECTION, PROPAGATION, serf_binary};
 
 /// The log message for a name conflict.
 const ONE_NAME: &str = "two members of the gossip pool have one node name";
 
-fn says(agent: &Agent, words: &str) -> Result<(), String> {
-    if agent.log().contains(words) { Ok(()) } else { Err(agent.log_tail()) }
+fn says(agent: &Agent, message: &str) -> Result<(), String> {
+    if agent.log().contains(message) { Ok(()) } else { Err(agent.log_tail()) }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +48,7 @@ async fn name_taken_in_gossip_does_not_block_agent_from_servers() {
     let (server, directory) = (cluster.servers[0].client(), cluster.directory.path());
     let of_serf = directory.join("serf");
     std::fs::create_dir(&of_serf).expect("a directory");
-    let serf = SerfAgent::start(&program(), &of_serf, "c2", &next_address(), &[]);
+    let serf = SerfAgent::start(&serf_binary(), &of_serf, "c2", &next_address(), &[]);
     let gossip_address = format!("{}:8301", cluster.servers[0].address);
     eventually("serf joins the agents", PROPAGATION, async || serf.run("join", &[&gossip_address])).await;
     for one in [&cluster.servers[0], &cluster.client].map(Agent::client) {
@@ -72,11 +72,11 @@ async fn failed_agent_is_reaped_after_advertised_reconnect_timeout() {
     let server = cluster.servers[0].client();
     let mut agents: Vec<Agent> = [("brief", "1s"), ("usual", "72h")]
         .into_iter()
-        .map(|(name, kept)| {
+        .map(|(name, recorded)| {
             let arguments = [
                 format!("-data-dir={}", cluster.directory.path().join(name).display()),
                 format!("-server-address={}:8300", cluster.servers[0].address),
-                format!("-hcl=advertise_reconnect_timeout = \"{kept}\""),
+                format!("-hcl=advertise_reconnect_timeout = \"{recorded}\""),
             ];
             Agent::new(cluster.directory.path(), name, next_address(), &arguments)
         })

@@ -15,28 +15,28 @@ const BUILD_LIMIT: Duration = Duration::from_secs(600);
 /// How long a command may take.
 const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 
-type Said = Arc<(Mutex<Vec<String>>, Condvar)>;
+type Lines = Arc<(Mutex<Vec<String>>, Condvar)>;
 
 /// A running member, killed on drop.
 pub(crate) struct Library {
     child: Child,
     input: Mutex<ChildStdin>,
-    said: Said,
+    stdout_lines: Lines,
 }
 
 impl Library {
     /// Builds the program in `directory`, with modules verified against `go.sum`.
     pub(crate) fn build(directory: &Path) -> PathBuf {
-        let program = directory.join("gossip-peer");
+        let binary = directory.join("gossip-peer");
         let mut build = Command::new("go");
         build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("gossip/go"));
-        build.args(["build", "-mod=readonly", "-o"]).arg(&program).arg(".");
+        build.args(["build", "-mod=readonly", "-o"]).arg(&binary).arg(".");
         tools::run(&mut build, BUILD_LIMIT).expect("the Go program builds");
-        program
+        binary
     }
 
-    pub(crate) fn start(program: &Path, name: &str, address: &str, key: &str, protocol: u8) -> Self {
-        let mut child = Command::new(program)
+    pub(crate) fn start(binary: &Path, name: &str, address: &str, key: &str, protocol: u8) -> Self {
+        let mut child = Command::new(binary)
             .args(["-name", name, "-bind", &format!("{address}:{PORT}"), "-key", key])
             .args(["-protocol", &protocol.to_string()])
             .stdin(Stdio::piped())
@@ -45,53 +45,53 @@ impl Library {
             .spawn()
             .expect("the program starts");
         let (input, output) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
-        let said = Said::default();
-        let lines = said.clone();
+        let stdout_lines = Lines::default();
+        let lines = stdout_lines.clone();
         std::thread::spawn(move || {
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 lines.0.lock().expect("no panic holds it").push(line);
                 lines.1.notify_all();
             }
         });
-        let started = Self { child, input: Mutex::new(input), said };
+        let started = Self { child, input: Mutex::new(input), stdout_lines };
         started.wait(0, |line| (line == "ready").then_some(())).expect("it is ready");
         started
     }
 
-    /// Waits for the first output line from index `from` on that `wanted` matches.
-    fn wait<T>(&self, from: usize, wanted: impl Fn(&str) -> Option<T>) -> Result<T, String> {
+    /// Waits for the first output line from index `from` on that `parse` matches.
+    fn wait<T>(&self, from: usize, parse: impl Fn(&str) -> Option<T>) -> Result<T, String> {
         let end = Instant::now() + COMMAND_LIMIT;
-        let mut lines = self.said.0.lock().expect("no panic holds it");
+        let mut lines = self.stdout_lines.0.lock().expect("no panic holds it");
         loop {
-            if let Some(found) = lines[from..].iter().find_map(|line| wanted(line)) {
+            if let Some(found) = lines[from..].iter().find_map(|line| parse(line)) {
                 return Ok(found);
             }
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Err(format!("it only said {lines:?}"));
+                return Err(format!("it only printed {lines:?}"));
             }
-            lines = self.said.1.wait_timeout(lines, left).expect("no panic holds it").0;
+            lines = self.stdout_lines.1.wait_timeout(lines, left).expect("no panic holds it").0;
         }
     }
 
     /// Sends a command and waits for its response.
-    pub(crate) fn ask(&self, command: &str) -> Result<String, String> {
+    pub(crate) fn request(&self, command: &str) -> Result<String, String> {
         let mut input = self.input.lock().expect("no panic holds it");
-        let from = self.said.0.lock().expect("no panic holds it").len();
+        let from = self.stdout_lines.0.lock().expect("no panic holds it").len();
         writeln!(input, "{command}").map_err(|error| error.to_string())?;
         let verb = command.split(' ').next().unwrap_or_default();
         let (done, failed) = (format!("done {verb} "), format!("failed {verb} "));
         self.wait(from, |line| match (line.strip_prefix(&done), line.strip_prefix(&failed)) {
-            (Some(answer), _) => Some(Ok(answer.to_owned())),
+            (Some(response), _) => Some(Ok(response.to_owned())),
             (_, Some(error)) => Some(Err(error.to_owned())),
             _ => None,
         })?
     }
 
     /// Whether the program has printed this line.
-    pub(crate) fn said(&self, line: &str) -> Result<(), String> {
-        let lines = self.said.0.lock().expect("no panic holds it");
-        if lines.iter().any(|it| it == line) { Ok(()) } else { Err(format!("it only said {lines:?}")) }
+    pub(crate) fn printed(&self, line: &str) -> Result<(), String> {
+        let lines = self.stdout_lines.0.lock().expect("no panic holds it");
+        if lines.iter().any(|it| it == line) { Ok(()) } else { Err(format!("it only printed {lines:?}")) }
     }
 }
 

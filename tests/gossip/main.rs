@@ -32,7 +32,7 @@ fn cache() -> PathBuf {
     std::env::var_os("LICTOR_CACHE").expect("LICTOR_CACHE names a directory; `cargo xtask test` sets it").into()
 }
 
-fn program() -> PathBuf {
+fn serf_binary() -> PathBuf {
     debian::SERF.program(&cache()).unwrap_or_else(|error| panic!("{error}"))
 }
 
@@ -91,13 +91,13 @@ impl Ours {
             .ok_or_else(|| format!("{} does not see {name} {status:?}: {members:?}", self.name))
     }
 
-    /// Waits for the first event that `wanted` matches.
-    async fn hears<T>(&mut self, what: &str, wanted: impl Fn(Event) -> Option<T>) -> T {
-        let heard = tokio::time::timeout(PROPAGATION, async {
+    /// Waits for the first event that `select` matches.
+    async fn wait_for_event<T>(&mut self, what: &str, select: impl Fn(Event) -> Option<T>) -> T {
+        let received = tokio::time::timeout(PROPAGATION, async {
             loop {
                 match self.events.recv().await {
                     Ok(event) => {
-                        if let Some(found) = wanted(event) {
+                        if let Some(found) = select(event) {
                             return found;
                         }
                     }
@@ -105,7 +105,7 @@ impl Ours {
                 }
             }
         });
-        heard.await.unwrap_or_else(|_| panic!("{} did not receive {what}", self.name))
+        received.await.unwrap_or_else(|_| panic!("{} did not receive {what}", self.name))
     }
 
     async fn stop(self) {
@@ -128,19 +128,19 @@ async fn all_see_each_other(ours: &[&Ours], theirs: &[&SerfAgent]) {
 }
 
 /// Checks that the named member acks a Lictor query and sends this response.
-async fn we_are_answered(ours: &Ours, name: &str, answer: &str) {
+async fn assert_responds(ours: &Ours, name: &str, payload: &str) {
     let options = QueryOptions { acknowledge: true, relay: 1, nodes: vec![name.to_owned()], ..Default::default() };
     let from = name.to_owned();
-    let wanted = [Answer::Received { from: from.clone() }, Answer::Response { payload: answer.into(), from }];
+    let expected = [Answer::Received { from: from.clone() }, Answer::Response { payload: payload.into(), from }];
     // A query times out in under two seconds, so retry if the response is late.
-    eventually("they answer", PROPAGATION, async || {
-        let mut answers = ours.gossip.query("who", b"", options.clone()).await.expect("a short query");
-        let mut heard = Vec::new();
-        while let Some(answer) = answers.recv().await {
-            heard.push(answer);
+    eventually("they respond", PROPAGATION, async || {
+        let mut responses = ours.gossip.query("who", b"", options.clone()).await.expect("a short query");
+        let mut received = Vec::new();
+        while let Some(payload) = responses.recv().await {
+            received.push(payload);
         }
-        assert!(heard.len() <= wanted.len(), "a relayed answer counts once: {heard:?}");
-        if wanted.iter().all(|it| heard.contains(it)) { Ok(()) } else { Err(format!("{heard:?}")) }
+        assert!(received.len() <= expected.len(), "a relayed response counts once: {received:?}");
+        if expected.iter().all(|it| received.contains(it)) { Ok(()) } else { Err(format!("{received:?}")) }
     })
     .await;
 }
@@ -169,19 +169,19 @@ async fn tags_events_and_queries_pass(ours: &mut Ours, theirs: &SerfAgent) {
     .await;
     theirs.run("event", &["-coalesce=false", "restart", "from theirs"]).expect("serf takes an event");
     let payload = ours
-        .hears("their event", |event| match event {
+        .wait_for_event("their event", |event| match event {
             Event::User { name, payload, .. } if name == "restart" => Some(payload),
             _ => None,
         })
         .await;
     assert_eq!(payload, b"from theirs");
 
-    we_are_answered(ours, &theirs.name, &theirs.name).await;
+    assert_responds(ours, &theirs.name, &theirs.name).await;
     let only_us = format!("-node={}", ours.name);
-    let asked =
+    let result =
         theirs.run("query", &["-format=json", "-timeout=10s", "-tag", "role=^no.e$", &only_us, "uptime", "now?"]);
-    // `answer_queries` responds concurrently while the query runs.
-    assert!(asked.as_ref().is_ok_and(|said| said.contains(&format!("{} was asked now?", ours.name))), "{asked:?}");
+    // `respond_to_queries` responds concurrently while the query runs.
+    assert!(result.as_ref().is_ok_and(|output| output.contains(&format!("{} received now?", ours.name))), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -195,10 +195,10 @@ async fn encrypted_mixed_pool_shares_the_same() {
 }
 
 async fn all_is_seen_in_a_pool(key: &str) {
-    let (program, directory) = (program(), tempfile::tempdir().expect("a temporary directory"));
+    let (binary, directory) = (serf_binary(), tempfile::tempdir().expect("a temporary directory"));
     let encrypt = format!("-encrypt={key}");
     let serf = |name: &str, address: &str, flags: &[&str]| {
-        SerfAgent::start(&program, directory.path(), name, address, &[flags, &[&encrypt]].concat())
+        SerfAgent::start(&binary, directory.path(), name, address, &[flags, &[&encrypt]].concat())
     };
     let mut first = serf("serf-1", &next_address(), &["-tag", "role=web"]);
     let mut one = Ours::with_key("ours-1", key).await;
@@ -213,9 +213,9 @@ async fn all_is_seen_in_a_pool(key: &str) {
     assert_eq!(one.sees("serf-1", Status::Alive).await.expect("seen")["role"], "web");
     assert_eq!(first.sees("ours-2", "alive").expect("seen").tags["dc"], "dc1");
 
-    let answering = answer_queries(&one);
+    let responder = respond_to_queries(&one);
     tags_events_and_queries_pass(&mut one, &first).await;
-    answering.stop(Duration::from_secs(5)).await;
+    responder.stop(Duration::from_secs(5)).await;
     eventually("a coordinate of theirs", PROPAGATION, async || {
         let found = one.gossip.with_core(|core, _| core.coordinate_of("serf-1")).await;
         found.ok().flatten().ok_or("none yet")
@@ -257,15 +257,15 @@ async fn all_is_seen_in_a_pool(key: &str) {
 }
 
 /// Responds to every query with the member's name.
-fn answer_queries(ours: &Ours) -> Tasks {
+fn respond_to_queries(ours: &Ours) -> Tasks {
     let (tasks, gossip, name) = (Tasks::new(), ours.gossip.clone(), ours.name.clone());
     let mut events = gossip.events();
     tasks.spawn(async move {
         while let Ok(event) = events.recv().await {
-            if let Event::Query(question) = event {
-                let answer = format!("{name} was asked {}", String::from_utf8_lossy(&question.payload));
+            if let Event::Query(query) = event {
+                let response = format!("{name} received {}", String::from_utf8_lossy(&query.payload));
                 // The sender retries if the response is late.
-                let _ = gossip.respond(question, answer.into_bytes()).await;
+                let _ = gossip.respond(query, response.into_bytes()).await;
             }
         }
     });
@@ -274,11 +274,11 @@ fn answer_queries(ours: &Ours) -> Tasks {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_rotation_from_either_side_never_splits_pool() {
-    let (program, directory) = (program(), tempfile::tempdir().expect("a temporary directory"));
+    let (binary, directory) = (serf_binary(), tempfile::tempdir().expect("a temporary directory"));
     let theirs_file = directory.path().join("serf.keyring");
     std::fs::write(&theirs_file, format!("[\"{FIRST_KEY}\"]")).expect("a file");
     let keyring = format!("-keyring-file={}", theirs_file.display());
-    let theirs = SerfAgent::start(&program, directory.path(), "serf-1", &next_address(), &[&keyring]);
+    let theirs = SerfAgent::start(&binary, directory.path(), "serf-1", &next_address(), &[&keyring]);
     let ours_file = directory.path().join("ours.keyring");
     let one = Ours::start("ours-1", |settings| {
         settings.config.keyring = Some(Keyring::from_base64(&[FIRST_KEY]).expect("a key"));
@@ -304,18 +304,18 @@ async fn key_rotation_from_either_side_never_splits_pool() {
     change(KeyOperation::Use, SECOND_KEY).await;
     change(KeyOperation::Remove, FIRST_KEY).await;
     let listed =
-        eventually("all three answer", PROPAGATION, || two.gossip.change_keys(KeyOperation::List, "", 0)).await;
+        eventually("all three respond", PROPAGATION, || two.gossip.change_keys(KeyOperation::List, "", 0)).await;
     assert_eq!(listed.keys.into_iter().collect::<Vec<_>>(), [(SECOND_KEY.to_owned(), 3)]);
 
     for (verb, key) in [("-install", THIRD_KEY), ("-use", THIRD_KEY), ("-remove", SECOND_KEY)] {
-        let said = eventually("all three do it", PROPAGATION, async || theirs.run("keys", &[verb, key])).await;
-        assert!(said.contains("uccessfully"), "{said}");
+        let output = eventually("all three do it", PROPAGATION, async || theirs.run("keys", &[verb, key])).await;
+        assert!(output.contains("uccessfully"), "{output}");
     }
-    let listed = eventually("all three answer", PROPAGATION, async || theirs.run("keys", &["-list"])).await;
+    let listed = eventually("all three respond", PROPAGATION, async || theirs.run("keys", &["-list"])).await;
     assert!(listed.contains("[3/3]"), "{listed}");
-    let kept: Vec<String> =
+    let persisted: Vec<String> =
         serde_json::from_str(&std::fs::read_to_string(&ours_file).expect("a keyring file")).expect("a list");
-    assert_eq!(kept, [THIRD_KEY]);
+    assert_eq!(persisted, [THIRD_KEY]);
     assert!(std::fs::read_to_string(&theirs_file).expect("a keyring file").contains(THIRD_KEY));
 
     // No member was lost during the rotations.
@@ -334,53 +334,54 @@ async fn key_rotation_from_either_side_never_splits_pool() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn serf_library_interoperates_on_all_protocols_and_rotates_keys() {
     let directory = tempfile::tempdir().expect("a temporary directory");
-    let program = Library::build(directory.path());
+    let binary = Library::build(directory.path());
     for (protocol, key) in [(2, ""), (3, ""), (4, ""), (5, FIRST_KEY)] {
         let mut ours = Ours::with_key("ours-1", key).await;
-        let peer = Library::start(&program, "library", &next_address(), key, protocol);
+        let peer = Library::start(&binary, "library", &next_address(), key, protocol);
         let ip = ours.ip();
-        eventually("the library joins us", PROPAGATION, async || peer.ask(&format!("join {ip}:{PORT}"))).await;
+        eventually("the library joins us", PROPAGATION, async || peer.request(&format!("join {ip}:{PORT}"))).await;
         eventually("we see it", PROPAGATION, || ours.sees("library", Status::Alive)).await;
-        let wanted = "library=alive(library) ours-1=alive(consul)";
+        let expected = "library=alive(library) ours-1=alive(consul)";
         // Before protocol 3, the role is the only tag.
-        eventually("it sees us", PROPAGATION, async || match peer.ask("members")? {
-            seen if seen == wanted => Ok(()),
+        eventually("it sees us", PROPAGATION, async || match peer.request("members")? {
+            seen if seen == expected => Ok(()),
             other => Err(other),
         })
         .await;
-        peer.ask("event deploy now").expect("it sends the event");
+        peer.request("event deploy now").expect("it sends the event");
         let payload = ours
-            .hears("its event", |event| match event {
+            .wait_for_event("its event", |event| match event {
                 Event::User { name, payload, .. } if name == "deploy" => Some(payload),
                 _ => None,
             })
             .await;
         assert_eq!(payload, b"now");
         ours.gossip.user_event("restart", b"soon", false).await.expect("a short event");
-        eventually("our event", PROPAGATION, async || peer.said("user restart soon")).await;
+        eventually("our event", PROPAGATION, async || peer.printed("user restart soon")).await;
         if protocol >= 4 {
-            let answering = answer_queries(&ours);
-            let wanted = "library:library says now?|ours-1:ours-1 was asked now?";
-            eventually("both answer", PROPAGATION, async || match peer.ask("query uptime now?")? {
-                answers if answers == wanted => Ok(()),
+            let responder = respond_to_queries(&ours);
+            let expected = "library:library says now?|ours-1:ours-1 received now?";
+            eventually("both respond", PROPAGATION, async || match peer.request("query uptime now?")? {
+                responses if responses == expected => Ok(()),
                 other => Err(other),
             })
             .await;
-            answering.stop(Duration::from_secs(5)).await;
-            we_are_answered(&ours, "library", "library says ").await;
+            responder.stop(Duration::from_secs(5)).await;
+            assert_responds(&ours, "library", "library says ").await;
             tags_and_failures_propagate(
                 &ours,
                 &peer,
-                Library::start(&program, "doomed", &next_address(), key, protocol),
+                Library::start(&binary, "doomed", &next_address(), key, protocol),
                 key,
             )
             .await;
         }
         if !key.is_empty() {
-            eventually("both change their key", PROPAGATION, async || peer.ask(&format!("rotate {SECOND_KEY}"))).await;
+            eventually("both change their key", PROPAGATION, async || peer.request(&format!("rotate {SECOND_KEY}")))
+                .await;
             assert_eq!(ours.gossip.with_core(|core, _| core.keys()[0].clone()).await.expect("keys"), SECOND_KEY);
         }
-        peer.ask("leave").expect("it leaves");
+        peer.request("leave").expect("it leaves");
         eventually("its leave", PROPAGATION, || ours.sees("library", Status::Left)).await;
         ours.stop().await;
     }
@@ -389,12 +390,13 @@ async fn serf_library_interoperates_on_all_protocols_and_rotates_keys() {
 /// Each side sees the other's tag updates and failures, and the library sees a Lictor member leave.
 async fn tags_and_failures_propagate(ours: &Ours, peer: &Library, doomed: Library, key: &str) {
     let it_sees = async |member: &str| {
-        let look = async || peer.ask("members").and_then(|all| if all.contains(member) { Ok(()) } else { Err(all) });
+        let look =
+            async || peer.request("members").and_then(|all| if all.contains(member) { Ok(()) } else { Err(all) });
         eventually(member, DETECTION, look).await;
     };
     ours.gossip.set_tags(Tags::from([("role".into(), "node".into())])).await.expect("tags that fit");
     it_sees("ours-1=alive(node)").await;
-    eventually("it takes a tag", PROPAGATION, async || peer.ask("role web")).await;
+    eventually("it takes a tag", PROPAGATION, async || peer.request("role web")).await;
     eventually("its tag is seen", PROPAGATION, async || {
         let tags = ours.sees("library", Status::Alive).await?;
         if tags["role"] == "web" { Ok(()) } else { Err(format!("{tags:?}")) }
@@ -406,8 +408,10 @@ async fn tags_and_failures_propagate(ours: &Ours, peer: &Library, doomed: Librar
         other.join(&ours.ip()).await;
         it_sees(&format!("{}=alive", other.name)).await;
     }
-    eventually("another of the library joins", PROPAGATION, async || doomed.ask(&format!("join {}:{PORT}", ours.ip())))
-        .await;
+    eventually("another of the library joins", PROPAGATION, async || {
+        doomed.request(&format!("join {}:{PORT}", ours.ip()))
+    })
+    .await;
     eventually("we see that one", PROPAGATION, || ours.sees("doomed", Status::Alive)).await;
     leaver.gossip.leave().await.expect("we leave");
     leaver.stop().await;

@@ -30,7 +30,7 @@ struct SerfMembers {
 
 /// A Serf agent, killed on drop.
 pub(crate) struct SerfAgent {
-    program: PathBuf,
+    binary: PathBuf,
     pub(crate) name: String,
     pub(crate) address: String,
     events: PathBuf,
@@ -40,14 +40,14 @@ pub(crate) struct SerfAgent {
 
 impl SerfAgent {
     /// Starts an agent that logs every event to a file and responds to the query `who` with its name.
-    pub(crate) fn start(program: &Path, directory: &Path, name: &str, address: &str, more: &[&str]) -> Self {
+    pub(crate) fn start(binary: &Path, directory: &Path, name: &str, address: &str, more: &[&str]) -> Self {
         let (events, log) = (directory.join(format!("{name}.events")), directory.join(format!("{name}.log")));
         let file = File::create(&log).expect("a log file");
         let handler = format!(
             "(printf '%s %s%s ' \"$SERF_EVENT\" \"$SERF_USER_EVENT\" \"$SERF_QUERY_NAME\"; cat; echo) >> {}",
             events.display()
         );
-        let child = Command::new(program)
+        let child = Command::new(binary)
             .args(["agent", "-profile=local", "-log-level=debug"])
             .args([format!("-node={name}"), format!("-bind={address}:{PORT}"), format!("-rpc-addr={address}:7373")])
             .args([format!("-event-handler={handler}"), format!("-event-handler=query:who=printf {name}")])
@@ -58,12 +58,12 @@ impl SerfAgent {
             .spawn()
             .expect("serf starts");
         let (name, address) = (name.to_owned(), address.to_owned());
-        Self { program: program.to_owned(), name, address, events, log, child }
+        Self { binary: binary.to_owned(), name, address, events, log, child }
     }
 
     /// Runs one of Serf's commands against the agent.
     pub(crate) fn run(&self, verb: &str, arguments: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command.arg(verb).arg(format!("-rpc-addr={}:7373", self.address)).args(arguments);
         tools::captured(&mut command, COMMAND_LIMIT)
     }

@@ -297,7 +297,7 @@ fn brute_force<M: Model>(operations: &[Operation<M>], state: &M::State, done: &m
     }
     let end = open.iter().filter_map(|at| operations[*at].ended).min().unwrap_or(u64::MAX);
     open.iter().filter(|at| operations[**at].began <= end).any(|at| {
-        let Some(next) = M::step(state, &operations[*at].input, operations[*at].answer.as_ref()) else { return false };
+        let Some(next) = M::step(state, &operations[*at].input, operations[*at].output.as_ref()) else { return false };
         done.push(*at);
         let found = brute_force(operations, &next, done);
         done.pop();
@@ -317,12 +317,12 @@ fn search_agrees_with_brute_force() {
                 let began = rng.below(12);
                 let ended = (rng.below(5) > 0).then(|| began + 1 + rng.below(6));
                 let (old, new) = (rng.below(4), 1 + rng.below(3));
-                let (input, answer) = match rng.below(4) {
+                let (input, output) = match rng.below(4) {
                     0 => ((None, Some(new)), Ok(true)),
                     1 => ((Some(old), Some(new)), Ok(rng.below(2) == 0)),
                     _ => ((None, None), Err(old)),
                 };
-                Operation { input, answer: ended.map(|_| answer), began, ended }
+                Operation { input, output: ended.map(|_| output), began, ended }
             })
             .collect();
         let expected = brute_force(&operations, &0, &mut Vec::new());

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use lictor_tests::linearizability::{
-    BUDGET, Catalog, Entry, KeyValue, KvAnswer, KvInput, KvStep, Lock, Model, Operation, check_parts,
+    BUDGET, Catalog, Entry, KeyValue, KvInput, KvOutput, KvStep, Lock, Model, Operation, check_parts,
 };
 use serde_json::Value;
 
@@ -42,8 +42,8 @@ struct Inner {
     indexes: BTreeMap<String, u64>,
     watches: Watches,
     wrong: Vec<String>,
-    answered: u64,
-    answered_of: BTreeMap<Kind, u64>,
+    completed: u64,
+    completed_of: BTreeMap<Kind, u64>,
     values: u64,
 }
 
@@ -68,19 +68,19 @@ impl Journal {
     }
 
     /// Number of completed operations.
-    pub(crate) fn answered(&self) -> u64 {
-        self.inner().answered
+    pub(crate) fn completed(&self) -> u64 {
+        self.inner().completed
     }
 
     /// Number of completed operations of one kind.
-    pub(crate) fn answered_of(&self, kind: Kind) -> u64 {
-        self.inner().answered_of.get(&kind).copied().unwrap_or_default()
+    pub(crate) fn completed_of(&self, kind: Kind) -> u64 {
+        self.inner().completed_of.get(&kind).copied().unwrap_or_default()
     }
 
-    /// Records a KV operation on `group`. `answer` is `None` if the outcome is unknown.
-    pub(crate) fn note(&self, group: &str, input: KvInput, began: u64, answer: Option<KvAnswer>) {
+    /// Records a KV operation on `group`. `output` is `None` if the outcome is unknown.
+    pub(crate) fn note(&self, group: &str, input: KvInput, began: u64, output: Option<KvOutput>) {
         let kind = matches!(input, KvInput::Transaction(_)).then_some(Kind::Transaction);
-        self.ended(kind, group, input, began, answer, |inner| &mut inner.parts);
+        self.ended(kind, group, input, began, output, |inner| &mut inner.parts);
     }
 
     /// Records a lock operation.
@@ -89,9 +89,9 @@ impl Journal {
         key: &str,
         input: <Lock as Model>::Input,
         began: u64,
-        answer: Option<<Lock as Model>::Answer>,
+        output: Option<<Lock as Model>::Output>,
     ) {
-        self.ended(Some(Kind::Lock), key, input, began, answer, |inner| &mut inner.locks);
+        self.ended(Some(Kind::Lock), key, input, began, output, |inner| &mut inner.locks);
     }
 
     /// Records a catalog operation.
@@ -100,9 +100,9 @@ impl Journal {
         service: &str,
         input: <Catalog as Model>::Input,
         began: u64,
-        answer: Option<<Catalog as Model>::Answer>,
+        output: Option<<Catalog as Model>::Output>,
     ) {
-        self.ended(Some(Kind::Catalog), service, input, began, answer, |inner| &mut inner.catalog);
+        self.ended(Some(Kind::Catalog), service, input, began, output, |inner| &mut inner.catalog);
     }
 
     fn ended<M: Model>(
@@ -111,16 +111,16 @@ impl Journal {
         object: &str,
         input: M::Input,
         began: u64,
-        answer: Option<M::Answer>,
+        output: Option<M::Output>,
         of: impl Fn(&mut Inner) -> &mut Parts<M>,
     ) {
-        let ended = answer.is_some().then(|| self.now());
+        let ended = output.is_some().then(|| self.now());
         let mut inner = self.inner();
-        inner.answered += u64::from(ended.is_some());
+        inner.completed += u64::from(ended.is_some());
         if let Some(kind) = kind {
-            *inner.answered_of.entry(kind).or_default() += u64::from(ended.is_some());
+            *inner.completed_of.entry(kind).or_default() += u64::from(ended.is_some());
         }
-        of(&mut inner).entry(object.to_owned()).or_default().push(Operation { input, answer, began, ended });
+        of(&mut inner).entry(object.to_owned()).or_default().push(Operation { input, output, began, ended });
     }
 
     /// Records observed entries. A value's index must never change.
@@ -130,9 +130,9 @@ impl Journal {
         let mut greatest = 0;
         for (value, index) in entries {
             greatest = greatest.max(*index);
-            let known = *inner.indexes.entry(value.clone()).or_insert(*index);
-            if known != *index {
-                inner.wrong.push(format!("{value} was seen with ModifyIndex {known} and with {index}"));
+            let first_index = *inner.indexes.entry(value.clone()).or_insert(*index);
+            if first_index != *index {
+                inner.wrong.push(format!("{value} was seen with ModifyIndex {first_index} and with {index}"));
             }
         }
         inner.watches.observed(ALL_KEYS, now, greatest);
@@ -169,7 +169,7 @@ impl Journal {
     }
 
     /// Checks the history and returns all violations.
-    pub(crate) fn judge(&self) -> Vec<String> {
+    pub(crate) fn violations(&self) -> Vec<String> {
         let inner = &mut *self.inner();
         for operation in inner.parts.values_mut().flatten() {
             let entries: Vec<&mut Entry> = match &mut operation.input {
@@ -192,20 +192,21 @@ impl Journal {
         wrong.extend(check_parts(&inner.locks, BUDGET));
         wrong.extend(check_parts(&inner.catalog, BUDGET));
         inner.watches.writes(inner.parts.values().flatten());
-        wrong.extend(inner.watches.judge());
+        wrong.extend(inner.watches.violations());
         wrong
     }
 }
 
 /// Decodes a KV response into values and indexes by key.
-pub(crate) fn entries(rows: &[Value]) -> BTreeMap<String, Seen> {
-    rows.iter()
-        .map(|row| {
+pub(crate) fn entries(items: &[Value]) -> BTreeMap<String, Seen> {
+    items
+        .iter()
+        .map(|item| {
             use base64::Engine;
-            let text = row["Value"].as_str().unwrap_or_default();
+            let text = item["Value"].as_str().unwrap_or_default();
             let bytes = base64::engine::general_purpose::STANDARD.decode(text).expect("base64");
             let value = String::from_utf8(bytes).expect("text");
-            (row["Key"].as_str().unwrap_or_default().to_owned(), (value, row["ModifyIndex"].as_u64().unwrap_or(0)))
+            (item["Key"].as_str().unwrap_or_default().to_owned(), (value, item["ModifyIndex"].as_u64().unwrap_or(0)))
         })
         .collect()
 }

@@ -38,11 +38,11 @@ const TOKEN: &str = "6e3a2c2e-57a8-4d0c-9d0e-0d8f0a6b7c11";
 /// Clients at each agent.
 const CLIENTS_EACH: usize = 2;
 /// Minimum number of completed operations for a history to count.
-const ANSWERED_MIN: u64 = 200;
+const COMPLETED_MIN: u64 = 200;
 /// Additional operations to complete after the faults.
-const ANSWERED_AFTER: u64 = 100;
+const COMPLETED_AFTER: u64 = 100;
 /// Minimum number of completed operations of each kind.
-const ANSWERED_OF_KIND: u64 = 15;
+const COMPLETED_OF_KIND: u64 = 15;
 /// How long clients may run after the faults to reach those minimums.
 const TRAFFIC_LIMIT: Duration = Duration::from_secs(20);
 /// Timeout for a leadership transfer.
@@ -122,9 +122,9 @@ impl Harness {
             }),
             Fault::Transfer(server) => {
                 let client = self.cluster.servers[server].client();
-                let asked = client.put_bytes("/v1/operator/raft/transfer-leader", &[], Bytes::new());
+                let request = client.put_bytes("/v1/operator/raft/transfer-leader", &[], Bytes::new());
                 // The history continues whether the transfer succeeds, fails or times out.
-                let _either = timeout(TRANSFER_LIMIT, asked).await;
+                let _either = timeout(TRANSFER_LIMIT, request).await;
             }
         }
     }
@@ -141,7 +141,7 @@ impl Harness {
     async fn all_is_well(&self) {
         for agent in self.cluster.servers.iter().chain([&self.cluster.client]) {
             let client = agent.client();
-            eventually("every agent answers", START_LIMIT, || async {
+            eventually("every agent responds", START_LIMIT, || async {
                 match client.get_bytes("/v1/kv/none", &[("consistent", "")]).await {
                     Err(error) if error.is_not_found() => Ok(()),
                     Err(error) => Err(error.to_string()),
@@ -211,23 +211,23 @@ async fn history(harness: &mut Harness, seed: u64) -> (Vec<String>, Arc<Journal>
     work.journal.calm(true);
     // Operations after the faults expose their effects. A busy machine needs longer to complete enough of them.
     let begun = Instant::now();
-    let enough = ANSWERED_MIN.max(work.journal.answered() + ANSWERED_AFTER);
-    let lacking = || KINDS.into_iter().find(|kind| work.journal.answered_of(*kind) < ANSWERED_OF_KIND);
-    while (work.journal.answered() < enough || lacking().is_some()) && begun.elapsed() < TRAFFIC_LIMIT {
+    let enough = COMPLETED_MIN.max(work.journal.completed() + COMPLETED_AFTER);
+    let lacking = || KINDS.into_iter().find(|kind| work.journal.completed_of(*kind) < COMPLETED_OF_KIND);
+    while (work.journal.completed() < enough || lacking().is_some()) && begun.elapsed() < TRAFFIC_LIMIT {
         sleep(Duration::from_millis(50)).await;
     }
     work.stop.store(true, Ordering::Relaxed);
     work.journal.calm(false);
     while clients.join_next().await.is_some_and(|ended| ended.is_ok()) {}
     let mut wrong = Vec::new();
-    wrong.extend(lacking().map(|kind| format!("fewer than {ANSWERED_OF_KIND} operations of the kind {kind:?}")));
+    wrong.extend(lacking().map(|kind| format!("fewer than {COMPLETED_OF_KIND} operations of the kind {kind:?}")));
     // The final state must fit the history on every server.
     for server in &harness.cluster.servers {
         // A failed read is not recorded, so it is safe to retry.
         let begun = Instant::now();
         while !reads_all(server, &work, &rng).await {
             if begun.elapsed() > START_LIMIT {
-                wrong.push(format!("{} does not answer when all is well", server.name));
+                wrong.push(format!("{} does not respond after the faults", server.name));
                 break;
             }
             sleep(Duration::from_millis(20)).await;
@@ -237,12 +237,12 @@ async fn history(harness: &mut Harness, seed: u64) -> (Vec<String>, Arc<Journal>
     wrong.extend(current(harness, &work, &watched).await.err());
     watching.stop.store(true, Ordering::Relaxed);
     while watchers.join_next().await.is_some_and(|ended| ended.is_ok()) {}
-    let answered = work.journal.answered();
-    if answered < ANSWERED_MIN {
-        wrong.push(format!("only {answered} operations completed, {ANSWERED_MIN} are needed to count"));
+    let completed = work.journal.completed();
+    if completed < COMPLETED_MIN {
+        wrong.push(format!("only {completed} operations completed, {COMPLETED_MIN} are needed to count"));
     }
     let journal = Arc::clone(&work.journal);
-    wrong.extend(tokio::task::spawn_blocking(move || journal.judge()).await.expect("the checker finishes"));
+    wrong.extend(tokio::task::spawn_blocking(move || journal.violations()).await.expect("the checker finishes"));
     (wrong, work.journal, faults)
 }
 
@@ -308,16 +308,16 @@ async fn process_histories_are_linearizable_and_watchers_see_every_change() {
     let mut of_kind: BTreeMap<Kind, u64> = BTreeMap::new();
     for seed in first..first + count {
         let (wrong, journal, faults) = history(&mut harness, seed).await;
-        let answered = journal.answered();
-        operations += answered;
-        KINDS.iter().for_each(|kind| *of_kind.entry(*kind).or_default() += journal.answered_of(*kind));
+        let completed = journal.completed();
+        operations += completed;
+        KINDS.iter().for_each(|kind| *of_kind.entry(*kind).or_default() += journal.completed_of(*kind));
         if !wrong.is_empty() {
             let wrong = wrong.join("\n");
             let replay = format!("replay: LICTOR_HISTORY={seed} cargo xtask test histories");
             println!("history {seed} under {faults:?} failed:\n{wrong}\n  {replay}");
             failed.push(format!("history {seed} under {faults:?}: {wrong}; {replay}"));
         } else if one.is_some() || count > HISTORIES {
-            println!("history {seed}: {answered} operations under {faults:?}: linearizable");
+            println!("history {seed}: {completed} operations under {faults:?}: linearizable");
         }
     }
     println!(

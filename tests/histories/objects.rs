@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_client::Client;
 use lictor_runtime::{Rng, SeededRng};
-use lictor_tests::linearizability::{CatalogAnswer, CatalogInput, Instance, LockAnswer, LockInput};
+use lictor_tests::linearizability::{CatalogInput, CatalogOutput, Instance, LockInput, LockOutput};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::workers::{OPERATION_LIMIT, RequestOutcome, Work, told};
+use crate::workers::{OPERATION_LIMIT, RequestOutcome, Work, outcome_of};
 
 /// Locks of a history.
 const LOCKS: u64 = 2;
@@ -37,8 +37,8 @@ impl Locker {
     pub(crate) async fn run(mut self) {
         while !self.work.is_over() {
             let well = self.one().await;
-            let pause = if well { 5_000 + self.rng.below(30_000) } else { 100_000 };
-            sleep(Duration::from_micros(pause)).await;
+            let delay = if well { 5_000 + self.rng.below(30_000) } else { 100_000 };
+            sleep(Duration::from_micros(delay)).await;
         }
     }
 
@@ -61,8 +61,8 @@ impl Locker {
             return Some(session.clone());
         }
         let body = json!({"LockDelay": "0s", "NodeChecks": [], "Checks": []});
-        let asked = self.client.put_json::<_, Value>("/v1/session/create", &[], &body);
-        let made = timeout(OPERATION_LIMIT, asked).await.ok()?.ok()?;
+        let request = self.client.put_json::<_, Value>("/v1/session/create", &[], &body);
+        let made = timeout(OPERATION_LIMIT, request).await.ok()?.ok()?;
         let id = made["ID"].as_str()?.to_owned();
         self.sessions.insert(lock.to_owned(), id.clone());
         Some(id)
@@ -71,19 +71,19 @@ impl Locker {
     async fn change(&mut self, lock: &str, verb: &str, input: LockInput, session: &str) -> bool {
         let began = self.work.journal.now();
         let path = format!("/v1/kv/{lock}");
-        let told = told(self.client.put_bytes(&path, &[(verb, session)], Bytes::new())).await;
+        let outcome = outcome_of(self.client.put_bytes(&path, &[(verb, session)], Bytes::new())).await;
         let is_acquire = matches!(input, LockInput::Acquire(_));
-        let answer = match told {
+        let output = match outcome {
             RequestOutcome::Nothing => return false,
-            RequestOutcome::Answer(reply) if reply.starts_with(b"true") && is_acquire => {
-                Some(LockAnswer::Granted(None))
+            RequestOutcome::Response(reply) if reply.starts_with(b"true") && is_acquire => {
+                Some(LockOutput::Granted(None))
             }
-            RequestOutcome::Answer(reply) if reply.starts_with(b"true") => Some(LockAnswer::Done),
-            RequestOutcome::Answer(reply) if reply.starts_with(b"false") => Some(LockAnswer::Refused),
-            RequestOutcome::Answer(_) | RequestOutcome::Unknown => None,
+            RequestOutcome::Response(reply) if reply.starts_with(b"true") => Some(LockOutput::Done),
+            RequestOutcome::Response(reply) if reply.starts_with(b"false") => Some(LockOutput::Refused),
+            RequestOutcome::Response(_) | RequestOutcome::Unknown => None,
         };
-        let well = answer.is_some();
-        self.work.journal.note_lock(lock, input, began, answer);
+        let well = output.is_some();
+        self.work.journal.note_lock(lock, input, began, output);
         well
     }
 
@@ -91,26 +91,26 @@ impl Locker {
         self.sessions.remove(lock);
         let began = self.work.journal.now();
         let path = format!("/v1/session/destroy/{session}");
-        let answer = match told(self.client.put_bytes(&path, &[], Bytes::new())).await {
+        let output = match outcome_of(self.client.put_bytes(&path, &[], Bytes::new())).await {
             RequestOutcome::Nothing => return false,
-            RequestOutcome::Answer(reply) if reply.starts_with(b"true") => Some(LockAnswer::Done),
-            RequestOutcome::Answer(_) | RequestOutcome::Unknown => None,
+            RequestOutcome::Response(reply) if reply.starts_with(b"true") => Some(LockOutput::Done),
+            RequestOutcome::Response(_) | RequestOutcome::Unknown => None,
         };
-        let well = answer.is_some();
-        self.work.journal.note_lock(lock, LockInput::Invalidate(session.to_owned()), began, answer);
+        let well = output.is_some();
+        self.work.journal.note_lock(lock, LockInput::Invalidate(session.to_owned()), began, output);
         well
     }
 
     async fn holder(&self, lock: &str, query: &[(&str, &str)]) -> bool {
         let began = self.work.journal.now();
         let path = format!("/v1/kv/{lock}");
-        let asked = timeout(OPERATION_LIMIT, self.client.get_json::<Vec<Value>>(&path, query)).await;
-        let held = match asked {
-            Ok(Ok((rows, _))) => {
-                let row = rows.first().cloned().unwrap_or_default();
-                LockAnswer::Held(row["Session"].as_str().map(str::to_owned), row["LockIndex"].as_u64().unwrap_or(0))
+        let response = timeout(OPERATION_LIMIT, self.client.get_json::<Vec<Value>>(&path, query)).await;
+        let held = match response {
+            Ok(Ok((items, _))) => {
+                let item = items.first().cloned().unwrap_or_default();
+                LockOutput::Held(item["Session"].as_str().map(str::to_owned), item["LockIndex"].as_u64().unwrap_or(0))
             }
-            Ok(Err(error)) if error.is_not_found() => LockAnswer::Held(None, 0),
+            Ok(Err(error)) if error.is_not_found() => LockOutput::Held(None, 0),
             Ok(Err(_)) | Err(_) => return false,
         };
         self.work.journal.note_lock(lock, LockInput::Holder, began, Some(held));
@@ -144,8 +144,8 @@ impl Registrar {
     pub(crate) async fn run(self) {
         while !self.work.is_over() {
             let well = self.one().await;
-            let pause = if well { 5_000 + self.rng.below(30_000) } else { 100_000 };
-            sleep(Duration::from_micros(pause)).await;
+            let delay = if well { 5_000 + self.rng.below(30_000) } else { 100_000 };
+            sleep(Duration::from_micros(delay)).await;
         }
     }
 
@@ -191,13 +191,13 @@ impl Registrar {
         let began = self.work.journal.now();
         let path = format!("/v1/catalog/{verb}");
         let body = Bytes::from(body.to_string());
-        let answer = match told(self.client.put_bytes(&path, &[], body)).await {
+        let output = match outcome_of(self.client.put_bytes(&path, &[], body)).await {
             RequestOutcome::Nothing => return false,
-            RequestOutcome::Answer(reply) if reply.starts_with(b"true") => Some(CatalogAnswer::Done),
-            RequestOutcome::Answer(_) | RequestOutcome::Unknown => None,
+            RequestOutcome::Response(reply) if reply.starts_with(b"true") => Some(CatalogOutput::Done),
+            RequestOutcome::Response(_) | RequestOutcome::Unknown => None,
         };
-        let well = answer.is_some();
-        self.work.journal.note_catalog(service, input, began, answer);
+        let well = output.is_some();
+        self.work.journal.note_catalog(service, input, began, output);
         well
     }
 
@@ -207,18 +207,18 @@ impl Registrar {
         let began = self.work.journal.now();
         let path = if by_health { "health" } else { "catalog" };
         let path = format!("/v1/{path}/service/{service}");
-        let asked = timeout(OPERATION_LIMIT, self.client.get_json::<Vec<Value>>(&path, query)).await;
-        let Ok(Ok((rows, _))) = asked else { return false };
+        let response = timeout(OPERATION_LIMIT, self.client.get_json::<Vec<Value>>(&path, query)).await;
+        let Ok(Ok((items, _))) = response else { return false };
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let registered = rows.iter().map(|row| match by_health {
+        let registered = items.iter().map(|item| match by_health {
             true => {
-                let its = &row["Service"];
-                ((text(&row["Node"]["Node"]), text(&its["ID"])), text(&its["Meta"]["content"]))
+                let its = &item["Service"];
+                ((text(&item["Node"]["Node"]), text(&its["ID"])), text(&its["Meta"]["content"]))
             }
-            false => ((text(&row["Node"]), text(&row["ServiceID"])), text(&row["ServiceMeta"]["content"])),
+            false => ((text(&item["Node"]), text(&item["ServiceID"])), text(&item["ServiceMeta"]["content"])),
         });
-        let answer = CatalogAnswer::Registered(registered.collect());
-        self.work.journal.note_catalog(service, CatalogInput::Instances, began, Some(answer));
+        let output = CatalogOutput::Registered(registered.collect());
+        self.work.journal.note_catalog(service, CatalogInput::Instances, began, Some(output));
         true
     }
 

@@ -75,7 +75,7 @@ impl Watches {
     }
 
     /// Returns all watch violations.
-    pub(crate) fn judge(&mut self) -> Vec<String> {
+    pub(crate) fn violations(&mut self) -> Vec<String> {
         for (key, (_, index)) in self.sights.iter().flat_map(|sight| &sight.entries) {
             self.changed.entry(key.clone()).or_default().push(*index);
         }
@@ -111,7 +111,7 @@ impl Watches {
     fn alone(&self, sight: &WatchResponse, wrong: &mut Vec<String>) {
         let WatchResponse { watcher, subject, began, after, index, entries, .. } = sight;
         if *index == 0 || (index < after && !sight.stale) {
-            wrong.push(format!("watcher {watcher} asked after index {after} and got index {index}"));
+            wrong.push(format!("watcher {watcher} blocked on index {after} and got index {index}"));
         }
         for (key, (_, its)) in entries {
             if its > index {
@@ -128,9 +128,12 @@ impl Watches {
         }
         // The response must include any change observed before the request began.
         let observed = self.observed.get(subject).map_or(&[][..], Vec::as_slice);
-        let known = observed.iter().filter(|(when, _)| when < began).map(|(_, index)| *index).max().unwrap_or(0);
-        if *index < known && !sight.stale {
-            wrong.push(format!("watcher {watcher} got index {index} though {known} was known before it asked"));
+        let observed_index =
+            observed.iter().filter(|(when, _)| when < began).map(|(_, index)| *index).max().unwrap_or(0);
+        if *index < observed_index && !sight.stale {
+            wrong.push(format!(
+                "watcher {watcher} got index {index} though {observed_index} was known before its request"
+            ));
         }
     }
 
@@ -142,9 +145,9 @@ impl Watches {
             watchers.insert(sight.watcher, &sight.subject);
         }
         for (watcher, subject) in watchers {
-            let heard = self.sights.iter().filter(|it| it.watcher == watcher).map(|it| (it.ended, it.index));
+            let received = self.sights.iter().filter(|it| it.watcher == watcher).map(|it| (it.ended, it.index));
             let nothing = self.nothing.iter().filter(|it| it.0 == watcher).map(|(_, when)| (*when, u64::MAX));
-            let heard: Vec<(u64, u64)> = heard.chain(nothing).collect();
+            let received: Vec<(u64, u64)> = received.chain(nothing).collect();
             let observed = self.observed.get(subject).map_or(&[][..], Vec::as_slice);
             let mut greatest = 0;
             for (when, index) in observed.iter().filter(|(when, _)| *when >= from && when + SOON_MICROS <= until) {
@@ -153,7 +156,7 @@ impl Watches {
                     continue;
                 }
                 greatest = *index;
-                let is_soon = heard.iter().any(|(heard, its)| its >= index && *heard <= when + SOON_MICROS);
+                let is_soon = received.iter().any(|(received, its)| its >= index && *received <= when + SOON_MICROS);
                 if !is_soon {
                     wrong.push(format!(
                         "watcher {watcher} did not see index {index} of {subject} within {} s of others",
@@ -195,76 +198,76 @@ mod tests {
         WatchResponse { watcher, stale, ..sight }
     }
 
-    fn judge(sights: &[WatchResponse], observed: &[(u64, u64)], writes: &str) -> usize {
+    fn violations(sights: &[WatchResponse], observed: &[(u64, u64)], writes: &str) -> usize {
         let mut watches = Watches { sights: sights.to_vec(), ..Watches::default() };
         observed.iter().for_each(|(when, index)| watches.observed(ALL_KEYS, *when, *index));
         watches.writes(history_of_keys(writes).iter());
-        watches.judge().len()
+        watches.violations().len()
     }
 
     #[test]
     fn watch_checks_detect_violations() {
-        let judge = |sights: &[WatchResponse], observed: &[(u64, u64)]| judge(sights, observed, "");
-        assert_eq!(judge(&[sight(1, 0, 5, &[("a", "1", 5)]), sight(3, 5, 6, &[("a", "2", 6)])], &[(2, 5)]), 0);
-        assert_eq!(judge(&[sight(1, 0, 6, &[]), sight(3, 0, 5, &[])], &[]), 1, "an index that goes back");
-        assert_eq!(judge(&[sight(3, 0, 5, &[])], &[(2, 6)]), 1, "a lost update");
-        assert_eq!(judge(&[sight(1, 0, 5, &[("a", "1", 6)])], &[]), 1, "an entry from the future");
+        let violations = |sights: &[WatchResponse], observed: &[(u64, u64)]| violations(sights, observed, "");
+        assert_eq!(violations(&[sight(1, 0, 5, &[("a", "1", 5)]), sight(3, 5, 6, &[("a", "2", 6)])], &[(2, 5)]), 0);
+        assert_eq!(violations(&[sight(1, 0, 6, &[]), sight(3, 0, 5, &[])], &[]), 1, "an index that goes back");
+        assert_eq!(violations(&[sight(3, 0, 5, &[])], &[(2, 6)]), 1, "a lost update");
+        assert_eq!(violations(&[sight(1, 0, 5, &[("a", "1", 6)])], &[]), 1, "an entry from the future");
         let back = [sight(1, 0, 5, &[("a", "2", 5)]), sight(3, 5, 6, &[("a", "1", 4)])];
-        assert_eq!(judge(&back, &[]), 2, "a key that goes back, and is older than it may be");
+        assert_eq!(violations(&back, &[]), 2, "a key that goes back, and is older than it may be");
         let two = [sight(1, 0, 5, &[("a", "1", 5)]), sight(3, 0, 5, &[])];
-        assert_eq!(judge(&two, &[]), 1, "two contents of one index");
-        assert_eq!(judge(&[sight(1, 0, 0, &[])], &[]), 1, "index 0");
-        assert_eq!(judge(&[sight(1, 9, 8, &[])], &[]), 1, "less than was asked after");
+        assert_eq!(violations(&two, &[]), 1, "two contents of one index");
+        assert_eq!(violations(&[sight(1, 0, 0, &[])], &[]), 1, "index 0");
+        assert_eq!(violations(&[sight(1, 9, 8, &[])], &[]), 1, "lower than the requested index");
     }
 
     #[test]
     fn partial_transaction_is_detected() {
         let writes = "put b 0#4 @1-2; [ set a 1#7 , set b 2#7 , del c ] yes @3-4";
-        let whole = [("a", "1", 7), ("b", "2", 7)];
-        assert_eq!(judge(&[sight(1, 0, 4, &[("b", "0", 4)]), sight(2, 4, 7, &whole)], &[], writes), 0);
+        let complete = [("a", "1", 7), ("b", "2", 7)];
+        assert_eq!(violations(&[sight(1, 0, 4, &[("b", "0", 4)]), sight(2, 4, 7, &complete)], &[], writes), 0);
         let later = [("a", "1", 7), ("b", "3", 8)];
-        assert_eq!(judge(&[sight(1, 0, 8, &later)], &[], writes), 0, "one of its keys was written again");
-        assert_eq!(judge(&[sight(1, 0, 7, &[("a", "1", 7), ("b", "0", 4)])], &[], writes), 1, "one of two writes");
-        let kept = [("a", "1", 7), ("b", "2", 7), ("c", "9", 3)];
-        assert_eq!(judge(&[sight(1, 0, 7, &kept)], &[], writes), 1, "its writes without its removal");
+        assert_eq!(violations(&[sight(1, 0, 8, &later)], &[], writes), 0, "one of its keys was written again");
+        assert_eq!(violations(&[sight(1, 0, 7, &[("a", "1", 7), ("b", "0", 4)])], &[], writes), 1, "one of two writes");
+        let without_removal = [("a", "1", 7), ("b", "2", 7), ("c", "9", 3)];
+        assert_eq!(violations(&[sight(1, 0, 7, &without_removal)], &[], writes), 1, "its writes without its removal");
     }
 
     #[test]
     fn different_results_at_one_index_are_detected() {
         let one = sight(1, 0, 5, &[("a", "1", 5)]);
         let other = sight(2, 0, 5, &[("a", "1", 5), ("b", "1", 4)]);
-        assert_eq!(judge(&[one.clone(), of(1, false, one.clone())], &[], ""), 0);
-        assert_eq!(judge(&[one.clone(), of(1, false, other.clone())], &[], ""), 1);
-        assert_eq!(judge(&[one.clone(), of(1, true, other)], &[], ""), 1, "a stale one too");
-        let elsewhere = WatchResponse { subject: "web".into(), ..of(1, false, sight(2, 0, 5, &[])) };
-        assert_eq!(judge(&[one, elsewhere], &[], ""), 0, "indexes of other subjects are others");
+        assert_eq!(violations(&[one.clone(), of(1, false, one.clone())], &[], ""), 0);
+        assert_eq!(violations(&[one.clone(), of(1, false, other.clone())], &[], ""), 1);
+        assert_eq!(violations(&[one.clone(), of(1, true, other)], &[], ""), 1, "a stale one too");
+        let other_subject = WatchResponse { subject: "web".into(), ..of(1, false, sight(2, 0, 5, &[])) };
+        assert_eq!(violations(&[one, other_subject], &[], ""), 0, "indexes of other subjects are others");
     }
 
     #[test]
     fn stale_watcher_may_lag_but_not_see_partial_transactions() {
         let stale = |sight: WatchResponse| of(0, true, sight);
         let old = [stale(sight(1, 0, 6, &[("a", "2", 6)])), stale(sight(3, 6, 5, &[("a", "1", 5)]))];
-        assert_eq!(judge(&old, &[(2, 9)], ""), 0);
+        assert_eq!(violations(&old, &[(2, 9)], ""), 0);
         let writes = "[ set a 1#7 , set b 2#7 ] yes @3-4";
-        assert_eq!(judge(&[stale(sight(1, 0, 7, &[("a", "1", 7), ("b", "0", 4)]))], &[], writes), 1);
-        assert_eq!(judge(&[stale(sight(1, 0, 0, &[]))], &[], ""), 1, "index 0");
+        assert_eq!(violations(&[stale(sight(1, 0, 7, &[("a", "1", 7), ("b", "0", 4)]))], &[], writes), 1);
+        assert_eq!(violations(&[stale(sight(1, 0, 0, &[]))], &[], ""), 1, "index 0");
     }
 
     #[test]
     fn late_delivery_without_faults_is_detected() {
-        let late = |heard: u64| {
+        let late = |received: u64| {
             let mut watches =
                 Watches { calm_from: Some(10), calm_until: Some(10 + 3 * SOON_MICROS), ..Watches::default() };
             watches.observed(ALL_KEYS, 20, 5);
-            watches.sights = vec![sight(1, 0, 4, &[]), sight(heard - 1, 4, 5, &[])];
+            watches.sights = vec![sight(1, 0, 4, &[]), sight(received - 1, 4, 5, &[])];
             watches
         };
-        assert_eq!(late(20 + SOON_MICROS).judge().len(), 0);
-        let lateness: Vec<String> = late(21 + SOON_MICROS).judge();
+        assert_eq!(late(20 + SOON_MICROS).violations().len(), 0);
+        let lateness: Vec<String> = late(21 + SOON_MICROS).violations();
         assert!(lateness.iter().any(|it| it.contains("did not see index")), "{lateness:?}");
-        let mut told_nothing = late(21 + SOON_MICROS);
-        told_nothing.sights.truncate(1);
-        told_nothing.nothing.push((0, 30));
-        assert_eq!(told_nothing.judge().len(), 0, "there was nothing any more");
+        let mut emptied = late(21 + SOON_MICROS);
+        emptied.sights.truncate(1);
+        emptied.nothing.push((0, 30));
+        assert_eq!(emptied.violations().len(), 0, "there was nothing any more");
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_client::{Client, ClientError};
 use lictor_runtime::{Rng, SeededRng};
-use lictor_tests::linearizability::{Entry, KvAnswer, KvInput, KvStep};
+use lictor_tests::linearizability::{Entry, KvInput, KvOutput, KvStep};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
@@ -38,15 +38,15 @@ impl Work {
 
 /// The outcome of a request.
 pub(crate) enum RequestOutcome<T> {
-    Answer(T),
+    Response(T),
     /// Not applied: the connection was refused.
     Nothing,
     Unknown,
 }
 
-pub(crate) async fn told<T>(asked: impl Future<Output = Result<T, ClientError>>) -> RequestOutcome<T> {
-    match timeout(OPERATION_LIMIT, asked).await {
-        Ok(Ok(answer)) => RequestOutcome::Answer(answer),
+pub(crate) async fn outcome_of<T>(request: impl Future<Output = Result<T, ClientError>>) -> RequestOutcome<T> {
+    match timeout(OPERATION_LIMIT, request).await {
+        Ok(Ok(response)) => RequestOutcome::Response(response),
         Ok(Err(ClientError::Unreachable { reason, .. })) if reason.contains("refused") => RequestOutcome::Nothing,
         Ok(Err(_)) | Err(_) => RequestOutcome::Unknown,
     }
@@ -64,8 +64,8 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         while !self.work.is_over() {
             let well = self.one().await;
-            let pause = if well { 1_000 + self.rng.below(14_000) } else { 100_000 };
-            sleep(Duration::from_micros(pause)).await;
+            let delay = if well { 1_000 + self.rng.below(14_000) } else { 100_000 };
+            sleep(Duration::from_micros(delay)).await;
         }
     }
 
@@ -107,19 +107,19 @@ impl Worker {
         let began = self.work.journal.now();
         let path = format!("/v1/kv/{key}");
         let query: Vec<(&str, &str)> = query.split_once('=').into_iter().collect();
-        let told = match body {
-            Some(body) => told(self.client.put_bytes(&path, &query, Bytes::from(body))).await,
-            None => told(self.client.delete(&path, &query)).await,
+        let outcome = match body {
+            Some(body) => outcome_of(self.client.put_bytes(&path, &query, Bytes::from(body))).await,
+            None => outcome_of(self.client.delete(&path, &query)).await,
         };
         self.seen.remove(key);
-        let answer = match &told {
+        let output = match &outcome {
             RequestOutcome::Nothing => return false,
-            RequestOutcome::Answer(reply) if reply.starts_with(b"true") => Some(KvAnswer::Done),
-            RequestOutcome::Answer(reply) if reply.starts_with(b"false") => Some(KvAnswer::NotApplied),
-            RequestOutcome::Answer(_) | RequestOutcome::Unknown => None,
+            RequestOutcome::Response(reply) if reply.starts_with(b"true") => Some(KvOutput::Done),
+            RequestOutcome::Response(reply) if reply.starts_with(b"false") => Some(KvOutput::NotApplied),
+            RequestOutcome::Response(_) | RequestOutcome::Unknown => None,
         };
-        let well = answer.is_some();
-        self.work.journal.note(group, input, began, answer);
+        let well = output.is_some();
+        self.work.journal.note(group, input, began, output);
         well
     }
 
@@ -146,20 +146,20 @@ impl Worker {
         }
         let lists = steps.iter().filter(|step| **step == KvStep::List).count();
         let began = self.work.journal.now();
-        let asked = self.client.put_json::<_, Value>("/v1/txn", &[], &body);
-        let answer = match timeout(OPERATION_LIMIT, asked).await {
+        let request = self.client.put_json::<_, Value>("/v1/txn", &[], &body);
+        let output = match timeout(OPERATION_LIMIT, request).await {
             Ok(Ok(done)) => {
-                let rows: Vec<Value> =
+                let items: Vec<Value> =
                     done["Results"].as_array().into_iter().flatten().map(|it| it["KV"].clone()).collect();
                 // Write results carry no value.
-                let read: Vec<Value> = rows.into_iter().filter(|row| row["Value"].is_string()).collect();
+                let read: Vec<Value> = items.into_iter().filter(|item| item["Value"].is_string()).collect();
                 let found = entries(&read);
                 self.work.journal.saw(found.values());
                 let values: BTreeMap<_, _> = found.into_iter().map(|(key, (value, _))| (key, value)).collect();
-                Some(KvAnswer::Found(vec![values; lists]))
+                Some(KvOutput::Found(vec![values; lists]))
             }
             Ok(Err(ClientError::Status { status: 409, body })) if body.contains("\"Errors\":[") => {
-                Some(KvAnswer::NotApplied)
+                Some(KvOutput::NotApplied)
             }
             Ok(Err(ClientError::Unreachable { reason, .. })) if reason.contains("refused") => return false,
             Ok(Err(_)) | Err(_) => None,
@@ -167,8 +167,8 @@ impl Worker {
         if !reads_only {
             keys.iter().for_each(|key| drop(self.seen.remove(key)));
         }
-        let well = answer.is_some();
-        self.work.journal.note(group, KvInput::Transaction(steps), began, answer);
+        let well = output.is_some();
+        self.work.journal.note(group, KvInput::Transaction(steps), began, output);
         well
     }
 
@@ -194,28 +194,28 @@ impl Worker {
 
     async fn get(&mut self, group: &str, key: &str, query: &[(&str, &str)]) -> bool {
         let began = self.work.journal.now();
-        let asked = self.rows(&format!("/v1/kv/{key}"), query).await;
-        let Some(rows) = asked else { return false };
-        let found = rows.get(key).cloned();
+        let response = self.read_entries(&format!("/v1/kv/{key}"), query).await;
+        let Some(items) = response else { return false };
+        let found = items.get(key).cloned();
         self.work.journal.saw(found.iter());
-        let answer = KvAnswer::Value(found.as_ref().map(|(value, _)| value.clone()));
-        self.work.journal.note(group, KvInput::Get(key.to_owned()), began, Some(answer));
+        let output = KvOutput::Value(found.as_ref().map(|(value, _)| value.clone()));
+        self.work.journal.note(group, KvInput::Get(key.to_owned()), began, Some(output));
         self.seen.insert(key.to_owned(), found);
         true
     }
 
     pub(crate) async fn list(&mut self, group: &str, query: &[(&str, &str)]) -> bool {
         let began = self.work.journal.now();
-        let Some(rows) = self.rows(&format!("/v1/kv/{group}"), query).await else { return false };
-        self.work.journal.saw(rows.values());
-        let all = rows.iter().map(|(key, (value, _))| (key.clone(), value.clone())).collect();
-        self.work.journal.note(group, KvInput::List, began, Some(KvAnswer::All(all)));
+        let Some(items) = self.read_entries(&format!("/v1/kv/{group}"), query).await else { return false };
+        self.work.journal.saw(items.values());
+        let all = items.iter().map(|(key, (value, _))| (key.clone(), value.clone())).collect();
+        self.work.journal.note(group, KvInput::List, began, Some(KvOutput::All(all)));
         true
     }
 
-    async fn rows(&self, path: &str, query: &[(&str, &str)]) -> Option<BTreeMap<String, Seen>> {
+    async fn read_entries(&self, path: &str, query: &[(&str, &str)]) -> Option<BTreeMap<String, Seen>> {
         match timeout(OPERATION_LIMIT, self.client.get_json::<Vec<Value>>(path, query)).await.ok()? {
-            Ok((rows, _)) => Some(entries(&rows)),
+            Ok((items, _)) => Some(entries(&items)),
             Err(error) if error.is_not_found() => Some(BTreeMap::new()),
             Err(_) => None,
         }
@@ -246,15 +246,15 @@ impl Watched {
     }
 
     /// Extracts the entries from a response.
-    fn entries(&self, rows: &[Value]) -> BTreeMap<String, Seen> {
-        if self.subject == ALL_KEYS { entries(rows) } else { instances(rows) }
+    fn entries(&self, items: &[Value]) -> BTreeMap<String, Seen> {
+        if self.subject == ALL_KEYS { entries(items) } else { instances(items) }
     }
 
     /// The current state, by a consistent read.
     pub(crate) async fn now(&self, work: &Work, client: &Client) -> Result<BTreeMap<String, Seen>, String> {
         let query = [("recurse", ""), ("consistent", "")];
         match client.get_json::<Vec<Value>>(&self.path(&work.prefix), &query).await {
-            Ok((rows, _)) => Ok(self.entries(&rows)),
+            Ok((items, _)) => Ok(self.entries(&items)),
             Err(error) if error.is_not_found() => Ok(BTreeMap::new()),
             Err(error) => Err(error.to_string()),
         }
@@ -262,12 +262,13 @@ impl Watched {
 }
 
 /// Each instance's content and ModifyIndex, by node and ID.
-fn instances(rows: &[Value]) -> BTreeMap<String, Seen> {
+fn instances(items: &[Value]) -> BTreeMap<String, Seen> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    rows.iter()
-        .map(|row| {
-            let its = &row["Service"];
-            let key = format!("{}/{}", text(&row["Node"]["Node"]), text(&its["ID"]));
+    items
+        .iter()
+        .map(|item| {
+            let its = &item["Service"];
+            let key = format!("{}/{}", text(&item["Node"]["Node"]), text(&its["ID"]));
             (key, (text(&its["Meta"]["content"]), its["ModifyIndex"].as_u64().unwrap_or(0)))
         })
         .collect()
@@ -283,8 +284,8 @@ pub(crate) async fn watch(work: Work, client: Client, watcher: usize, watched: W
         let mut query = vec![("recurse", ""), ("index", &*index), ("wait", "1s")];
         query.extend(watched.stale.then_some(("stale", "")));
         match timeout(OPERATION_LIMIT, client.get_json::<Vec<Value>>(&path, &query)).await {
-            Ok(Ok((rows, meta))) => {
-                let (entries, ended) = (watched.entries(&rows), work.journal.now());
+            Ok(Ok((items, meta))) => {
+                let (entries, ended) = (watched.entries(&items), work.journal.now());
                 let (subject, stale, index) = (watched.subject.clone(), watched.stale, meta.index);
                 work.journal.sight(WatchResponse { watcher, subject, stale, began, ended, after, index, entries });
                 after = index;

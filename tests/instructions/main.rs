@@ -22,7 +22,7 @@ const START_LIMIT: Duration = Duration::from_secs(180);
 /// Instances of the service that is read.
 const INSTANCES: usize = 100;
 /// DNS queries per batch: as many as the server receives in one system call.
-const QUESTIONS: usize = 32;
+const QUERIES: usize = 32;
 /// Multiplies the warm-up and counted operations for reads and DNS queries, which are so cheap that background work
 /// would otherwise dominate.
 const CHEAP: u64 = 10;
@@ -43,7 +43,7 @@ enum Operation {
 impl Operation {
     /// Returns the number of operations in one call.
     fn at_once(self) -> u64 {
-        if self == Self::DnsAnswer { QUESTIONS as u64 } else { 1 }
+        if self == Self::DnsAnswer { QUERIES as u64 } else { 1 }
     }
 
     /// Returns the number of calls that correspond to `times` writes.
@@ -130,42 +130,42 @@ impl Counted {
                     assert_eq!(entries[0]["Key"], "key/0");
                 }
                 Operation::HealthRead => {
-                    let (rows, _) = self
+                    let (instances, _) = self
                         .client
                         .get_json::<Vec<serde_json::Value>>("/v1/health/service/web", &[])
                         .await
                         .expect("the instances");
-                    assert_eq!(rows.len(), INSTANCES);
+                    assert_eq!(instances.len(), INSTANCES);
                 }
-                Operation::DnsAnswer => self.ask_dns(),
+                Operation::DnsAnswer => self.query_dns(),
             }
         }
     }
 
     /// Sends a batch of A queries for the service and reads the answers.
-    fn ask_dns(&self) {
-        let mut question = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    fn query_dns(&self) {
+        let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in ["web", "service", "consul"] {
-            question.push(label.len() as u8);
-            question.extend_from_slice(label.as_bytes());
+            query.push(label.len() as u8);
+            query.extend_from_slice(label.as_bytes());
         }
-        question.extend_from_slice(&[0, 0, 1, 0, 1]);
-        for _ in 0..QUESTIONS {
-            self.dns.send(&question).expect("a question");
+        query.extend_from_slice(&[0, 0, 1, 0, 1]);
+        for _ in 0..QUERIES {
+            self.dns.send(&query).expect("a query");
         }
-        for _ in 0..QUESTIONS {
-            let mut answer = [0; 4096];
-            let length = self.dns.recv(&mut answer).expect("an answer");
-            let answers = u16::from_be_bytes([answer[6], answer[7]]);
-            assert!(length > question.len() && answers > 0, "a DNS answer with addresses");
+        for _ in 0..QUERIES {
+            let mut response = [0; 4096];
+            let length = self.dns.recv(&mut response).expect("a response");
+            let answers = u16::from_be_bytes([response[6], response[7]]);
+            assert!(length > query.len() && answers > 0, "a DNS answer with addresses");
         }
     }
 
     /// Dumps the counters and returns the work since the last dump.
     fn count(&mut self) -> Count {
         let process = self.agent.process_id().to_string();
-        let asked = Command::new("callgrind_control").args(["--dump", &process]).output().expect("valgrind's tools");
-        assert!(asked.status.success(), "callgrind does not count: {asked:?}");
+        let dump = Command::new("callgrind_control").args(["--dump", &process]).output().expect("valgrind's tools");
+        assert!(dump.status.success(), "callgrind does not count: {dump:?}");
         self.counted += 1;
         let file = self.counts.with_extension(self.counted.to_string());
         let text = std::fs::read_to_string(&file).expect("callgrind wrote its counts");

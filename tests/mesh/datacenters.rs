@@ -15,9 +15,9 @@ async fn request(port: u16, request: &str, body: &str) -> Response {
     send(&format!("127.0.0.1:{port}"), "", request, body).await.expect("a response")
 }
 
-async fn web_says(dev: &Dev, wanted: &str) {
-    eventually(wanted, LIMIT, async || match call(dev.web) {
-        (200, body) if body == wanted => Ok(()),
+async fn web_says(dev: &Dev, expected: &str) {
+    eventually(expected, LIMIT, async || match call(dev.web) {
+        (200, body) if body == expected => Ok(()),
         (_, body) => Err(body),
     })
     .await;
@@ -38,7 +38,10 @@ async fn two_datacenters_federate_fail_over_and_relay() {
     assert_eq!(request(dev.http, "PUT /v1/kv/greeting?dc=dc2", "hello").await.body, "true");
     assert_eq!(request(dc2, "GET /v1/kv/greeting?raw", "").await.body, "hello");
     assert_eq!(request(dev.http, "GET /v1/kv/greeting", "").await.status, 404);
-    assert_eq!(dns::srv_ports(([127, 0, 0, 1], dev.dns).into(), "api.service.dc2.consul").expect("an answer").len(), 1);
+    assert_eq!(
+        dns::srv_ports(([127, 0, 0, 1], dev.dns).into(), "api.service.dc2.consul").expect("a response").len(),
+        1
+    );
 
     let output = dev.output();
     let resolver =

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 /// Startup timeout.
 const START_LIMIT: Duration = Duration::from_secs(60);
 /// Timeout for one request.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Poll interval.
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -74,7 +74,7 @@ impl Dev {
                 return;
             }
             let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            assert!(ended.is_none(), "it ended ({ended:?}):\n{}", self.output());
+            assert!(ended.is_none(), "it exited ({ended:?}):\n{}", self.output());
             assert!(begun.elapsed() < START_LIMIT, "not ready:\n{}", self.output());
             std::thread::sleep(LOOK_INTERVAL);
         }
@@ -83,8 +83,8 @@ impl Dev {
     /// Runs the process until it exits. Returns its status and output.
     pub(crate) fn run_to_end(&self) -> (ExitStatus, String) {
         let output = self.command().output().expect("lictor starts");
-        let said = [output.stdout, output.stderr].concat();
-        (output.status, String::from_utf8_lossy(&said).into_owned())
+        let printed = [output.stdout, output.stderr].concat();
+        (output.status, String::from_utf8_lossy(&printed).into_owned())
     }
 
     fn command(&self) -> Command {
@@ -101,8 +101,8 @@ impl Dev {
     pub(crate) fn terminate(&mut self) -> (Duration, ExitStatus) {
         let mut child = self.child.take().expect("it runs");
         let begun = Instant::now();
-        let told = Command::new("kill").arg(child.id().to_string()).status().expect("kill");
-        assert!(told.success());
+        let killed = Command::new("kill").arg(child.id().to_string()).status().expect("kill");
+        assert!(killed.success());
         let status = child.wait().expect("success");
         (begun.elapsed(), status)
     }
@@ -122,17 +122,17 @@ impl Dev {
     }
 
     /// Returns how many leaf certificates the sidecars have received.
-    pub(crate) fn leaves(&self) -> usize {
+    pub(crate) fn leaf_count(&self) -> usize {
         self.output().matches("obtained leaf certificate").count()
     }
 
     /// Calls over new connections and over `open` until the sidecars have `count` leaf certificates. No call may fail.
-    pub(crate) fn calls_until_leaves(&self, open: &mut TcpStream, count: usize, limit: Duration) {
+    pub(crate) fn call_until_leaf_count(&self, open: &mut TcpStream, count: usize, limit: Duration) {
         let begun = Instant::now();
-        while self.leaves() < count {
+        while self.leaf_count() < count {
             assert_eq!(call(self.web).0, 200);
-            ask_api(open);
-            assert!(begun.elapsed() < limit, "{} leaves after {limit:?}", self.leaves());
+            call_api(open);
+            assert!(begun.elapsed() < limit, "{} leaves after {limit:?}", self.leaf_count());
             std::thread::sleep(LOOK_INTERVAL);
         }
     }
@@ -191,11 +191,11 @@ fn free_offset() -> u16 {
 /// `GET /api` of `web`: status and body.
 pub(crate) fn call(web: u16) -> (u16, String) {
     let mut stream = TcpStream::connect(("127.0.0.1", web)).expect("web is there");
-    stream.set_read_timeout(Some(ANSWER_LIMIT)).expect("a limit");
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a limit");
     stream.write_all(b"GET /api HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n").expect("a request");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a whole head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("a response");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a complete head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     (status, body.to_owned())
 }
@@ -214,15 +214,15 @@ pub(crate) fn eventually_calls(web: u16, status: u16, limit: Duration) -> Durati
 }
 
 /// A connection through both sidecars that has carried a request and stays open.
-pub(crate) fn keep_open(upstream: u16) -> TcpStream {
+pub(crate) fn open_connection(upstream: u16) -> TcpStream {
     let mut stream = TcpStream::connect(("127.0.0.1", upstream)).expect("the upstream listener is there");
-    stream.set_read_timeout(Some(ANSWER_LIMIT)).expect("a limit");
-    ask_api(&mut stream);
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).expect("a limit");
+    call_api(&mut stream);
     stream
 }
 
 /// Sends one request and reads the complete response.
-pub(crate) fn ask_api(stream: &mut TcpStream) {
+pub(crate) fn call_api(stream: &mut TcpStream) {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: api\r\n\r\n").expect("a request");
     let mut reader = BufReader::new(stream);
     let (mut line, mut length) = (String::new(), 0);

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use dev::{Dev, ask_api, call, eventually_calls, keep_open};
+use dev::{Dev, call, call_api, eventually_calls, open_connection};
 use lictor_tests::{dns, eventually};
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ async fn suggested_commands_work_and_shutdown_is_clean() {
         assert!(services.get(service).is_some(), "{service} is not in {services}");
     }
     // 2. DNS.
-    let srv_ports = |name: &str| dns::srv_ports(([127, 0, 0, 1], dev.dns).into(), name).expect("an answer");
+    let srv_ports = |name: &str| dns::srv_ports(([127, 0, 0, 1], dev.dns).into(), name).expect("a response");
     assert_eq!(srv_ports("web.service.consul"), [dev.web]);
     assert_eq!(srv_ports("nobody.service.consul"), [] as [u16; 0]);
     // 3. The key/value store.
@@ -48,7 +48,7 @@ async fn suggested_commands_work_and_shutdown_is_clean() {
     plain_bytes_get_nothing(dev.api_inbound);
 
     // 5. The deny.
-    let mut open = keep_open(dev.upstream);
+    let mut open = open_connection(dev.upstream);
     let took = deny(&dev, &mut open).await;
     println!("summary: a deny cut an open connection after {} ms and refused a new call after {} ms", took.0, took.1);
     let (status, body) = call(dev.web);
@@ -64,9 +64,9 @@ async fn suggested_commands_work_and_shutdown_is_clean() {
         client.put_bytes("/v1/config", &[], Bytes::from(entry.to_owned())).await.expect("the entry is valid");
     }
     for version in ["api-v2", "api"] {
-        let said = format!("web called api, which said: hello from {version}\n");
+        let expected = format!("web called api, which said: hello from {version}\n");
         eventually(version, ROTATION_LIMIT, async || match call(dev.web) {
-            (200, body) if body == said => Ok(()),
+            (200, body) if body == expected => Ok(()),
             (_, body) => Err(body),
         })
         .await;
@@ -99,18 +99,18 @@ async fn data_and_intentions_survive_restart() {
 async fn root_rotation_drops_no_connection() {
     let dev = Dev::start();
     let client = dev.client();
-    let (leaves, mut open) = (dev.leaves(), keep_open(dev.upstream));
-    assert_eq!(leaves, 3, "web, api and api-v2 have theirs");
+    let (leaf_count, mut open) = (dev.leaf_count(), open_connection(dev.upstream));
+    assert_eq!(leaf_count, 3, "web, api and api-v2 have theirs");
     let other_keys = Bytes::from_static(br#"{"Provider":"consul","Config":{"PrivateKeyBits":384}}"#);
     client.put_bytes("/v1/connect/ca/configuration", &[], other_keys).await.expect("the request is accepted");
-    dev.calls_until_leaves(&mut open, 2 * leaves, ROTATION_LIMIT);
+    dev.call_until_leaf_count(&mut open, 2 * leaf_count, ROTATION_LIMIT);
     assert_eq!(call(dev.web).0, 200);
     let (roots, _) = client.get_json::<Value>("/v1/connect/ca/roots", &[]).await.expect("the roots");
     let roots = roots["Roots"].as_array().expect("a list");
     let shown: Vec<_> = roots.iter().map(|it| (it["Active"].as_bool(), it["PrivateKeyBits"].as_u64())).collect();
     assert_eq!(shown, [(Some(true), Some(384)), (Some(false), Some(256))]);
     // The connection opened before the rotation still works.
-    ask_api(&mut open);
+    call_api(&mut open);
 }
 
 #[test]
@@ -134,7 +134,7 @@ async fn deny(dev: &Dev, open: &mut TcpStream) -> (u128, u128) {
     match &ended {
         Ok(0) => {}
         Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {}
-        other => panic!("the open connection goes on: {other:?} after {cut:?}"),
+        other => panic!("the open connection survives: {other:?} after {cut:?}"),
     }
     eventually_calls(dev.web, 502, DENY_LIMIT.saturating_sub(cut));
     let refused = begun.elapsed();

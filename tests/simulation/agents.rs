@@ -24,9 +24,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::network::{Host, Network};
 use crate::number;
-use crate::read_your_writes::Scene;
-use crate::servers::{Loss, SERVERS, Shape, address};
+use crate::read_your_writes::TestCluster;
 use crate::run::{Plan, on_simulated_time, panics};
+use crate::servers::{Loss, SERVERS, Shape, address};
 
 /// Default number of seeds in a full run.
 const HOURS: u64 = 2;
@@ -119,9 +119,9 @@ impl Agent {
     }
 }
 
-struct World {
+struct AgentCluster {
     rng: SeededRng,
-    scene: Scene,
+    cluster: TestCluster,
     agents: Vec<Agent>,
     /// Whether each port's last acknowledged change was a registration. Ports with an unacknowledged change are absent.
     held: BTreeMap<u16, bool>,
@@ -131,15 +131,15 @@ struct World {
     slowest: Duration,
 }
 
-impl World {
+impl AgentCluster {
     async fn begin(seed: u64) -> Result<Self, String> {
         let shape = Shape { management: Some(TOKEN), ..Plan::of(seed).shape };
-        let (rng, scene) = (SeededRng::new(seed), Scene::of(seed, shape).await);
+        let (rng, cluster) = (SeededRng::new(seed), TestCluster::of(seed, shape).await);
         let agents = (0..AGENTS).map(Agent::new).collect();
-        let mut world =
-            Self { rng, scene, agents, held: BTreeMap::new(), looks: 0, faults: 0, slowest: Duration::ZERO };
-        world.repair().await?;
-        Ok(world)
+        let mut fixture =
+            Self { rng, cluster, agents, held: BTreeMap::new(), looks: 0, faults: 0, slowest: Duration::ZERO };
+        fixture.repair().await?;
+        Ok(fixture)
     }
 
     fn any(&self, below: usize) -> usize {
@@ -148,9 +148,9 @@ impl World {
 
     /// Heals the network and starts all agents.
     async fn repair(&mut self) -> Result<(), String> {
-        self.scene.network.heal();
+        self.cluster.network.heal();
         for agent in &mut self.agents {
-            agent.start(&self.scene.network, &self.rng).await?;
+            agent.start(&self.cluster.network, &self.rng).await?;
         }
         Ok(())
     }
@@ -183,12 +183,12 @@ impl World {
     async fn look(&mut self) -> Result<(), String> {
         let reader = self.any(AGENTS);
         let Some(client) = self.agents[reader].client() else { return Ok(()) };
-        let Ok(there) = known(&client).await else { return Ok(()) };
+        let Ok(there) = catalog_ports(&client).await else { return Ok(()) };
         self.looks += 1;
-        self.judge(&there).map_err(|wrong| format!("a{reader} returns {there:?}, and {wrong}"))
+        self.check_ports(&there).map_err(|wrong| format!("a{reader} returns {there:?}, and {wrong}"))
     }
 
-    fn judge(&self, there: &[u16]) -> Result<(), String> {
+    fn check_ports(&self, there: &[u16]) -> Result<(), String> {
         match self.held.iter().find(|(port, held)| there.contains(port) != **held) {
             Some((port, true)) => Err(format!("{port} was registered")),
             Some((port, false)) => Err(format!("{port} was deregistered")),
@@ -199,15 +199,15 @@ impl World {
     /// Heals the network and injects a new fault. At most one server is affected at a time.
     async fn fault(&mut self) -> Result<(), String> {
         self.faults += 1;
-        self.scene.network.heal();
+        self.cluster.network.heal();
         let (agent, server) = (self.any(AGENTS), self.any(SERVERS));
         match self.rng.below(6) {
             0 => self.agents[agent].kill(),
-            1 => self.agents[agent].start(&self.scene.network, &self.rng).await?,
+            1 => self.agents[agent].start(&self.cluster.network, &self.rng).await?,
             2 => {
-                self.scene.servers.kill(server, Loss::All, self.rng.below(2) == 0);
+                self.cluster.servers.kill(server, Loss::All, self.rng.below(2) == 0);
                 sleep(Duration::from_millis(self.rng.below(20_000))).await;
-                self.scene.servers.start(server).await?;
+                self.cluster.servers.start(server).await?;
             }
             3 => (0..AGENTS).for_each(|agent| self.cut(&format!("a{agent}"), &address(server))),
             4 => (0..SERVERS).for_each(|server| self.cut(&format!("a{agent}"), &address(server))),
@@ -217,8 +217,8 @@ impl World {
     }
 
     fn cut(&self, one: &str, other: &str) {
-        self.scene.network.cut(one, other);
-        self.scene.network.cut(other, one);
+        self.cluster.network.cut(one, other);
+        self.cluster.network.cut(other, one);
     }
 
     /// Repairs all faults, then checks that the catalog converges within one sync interval and is still correct at its
@@ -243,7 +243,7 @@ impl World {
     async fn compare(&self) -> Result<(), String> {
         let mut held = Vec::new();
         for agent in &self.agents {
-            let client = agent.client().ok_or("an agent has ended")?;
+            let client = agent.client().ok_or("an agent has exited")?;
             let services = get(&client, "/v1/agent/services").await?;
             held.extend(services.as_object().into_iter().flatten().filter_map(|(_, service)| port(service)));
             let checks = get(&client, &format!("/v1/health/node/{}", agent.name)).await?;
@@ -252,11 +252,11 @@ impl World {
         }
         held.sort_unstable();
         for agent in &self.agents {
-            let there = known(&agent.client().ok_or("an agent has ended")?).await?;
+            let there = catalog_ports(&agent.client().ok_or("an agent has exited")?).await?;
             if there != held {
                 return Err(format!("the agents hold {held:?}, {} returns {there:?}", agent.name));
             }
-            self.judge(&there)?;
+            self.check_ports(&there)?;
         }
         Ok(())
     }
@@ -281,7 +281,7 @@ impl World {
 }
 
 async fn get(client: &Client, path: &str) -> Result<Value, String> {
-    client.get_json(path, &[]).await.map(|(answer, _)| answer).map_err(|error| format!("{path}: {error}"))
+    client.get_json(path, &[]).await.map(|(body, _)| body).map_err(|error| format!("{path}: {error}"))
 }
 
 fn port(service: &Value) -> Option<u16> {
@@ -289,9 +289,10 @@ fn port(service: &Value) -> Option<u16> {
 }
 
 /// The ports of all instances, read through an agent.
-async fn known(client: &Client) -> Result<Vec<u16>, String> {
-    let rows = get(client, "/v1/health/service/web").await?;
-    let mut ports: Vec<u16> = rows.as_array().into_iter().flatten().filter_map(|row| port(&row["Service"])).collect();
+async fn catalog_ports(client: &Client) -> Result<Vec<u16>, String> {
+    let instances = get(client, "/v1/health/service/web").await?;
+    let mut ports: Vec<u16> =
+        instances.as_array().into_iter().flatten().filter_map(|instance| port(&instance["Service"])).collect();
     ports.sort_unstable();
     Ok(ports)
 }
@@ -300,11 +301,11 @@ async fn known(client: &Client) -> Result<Vec<u16>, String> {
 fn run_seed(seed: u64, duration: Duration) -> Result<(u64, u64, Duration), String> {
     let _of_others = panics();
     let passed = on_simulated_time(seed, async {
-        let mut world = World::begin(seed).await?;
-        let passed = world.pass(duration).await;
-        world.agents.iter_mut().for_each(Agent::kill);
-        world.scene.tasks.cancel();
-        passed.map(|()| (world.looks, world.faults, world.slowest))
+        let mut fixture = AgentCluster::begin(seed).await?;
+        let passed = fixture.pass(duration).await;
+        fixture.agents.iter_mut().for_each(Agent::kill);
+        fixture.cluster.tasks.cancel();
+        passed.map(|()| (fixture.looks, fixture.faults, fixture.slowest))
     });
     match panics().pop() {
         Some(panic) => Err(format!("something panicked: {panic}")),

@@ -14,16 +14,16 @@ use tokio::time::sleep;
 
 use crate::faults::CALM;
 use crate::network::Network;
+use crate::run::{Plan, on_simulated_time, writable_at};
 use crate::servers::{HOLD, SERVERS, Servers, Shape, address};
 use crate::trace::Trace;
-use crate::run::{Plan, on_simulated_time, writable_at};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const HOUR_SECONDS: u64 = 3600;
 /// The management token.
 const MANAGEMENT: &str = "management";
 
-struct Scene {
+struct TestCluster {
     network: Network,
     servers: Servers,
     tasks: Tasks,
@@ -32,7 +32,7 @@ struct Scene {
     hours: u64,
 }
 
-impl Scene {
+impl TestCluster {
     async fn begin() -> Self {
         let (network, tasks) = (Network::new(1, CALM, Trace::new(false)), Tasks::new());
         let shape = Shape { signs: true, management: Some(MANAGEMENT), ..Plan::of(1).shape };
@@ -42,11 +42,11 @@ impl Scene {
         }
         let all: Vec<usize> = (0..SERVERS).collect();
         writable_at(&servers, &all, Duration::from_secs(30)).await.expect("a leader");
-        let scene = Self { network, servers, tasks, days: 0, hours: 72 };
-        while scene.roots().await.is_none() {
+        let cluster = Self { network, servers, tasks, days: 0, hours: 72 };
+        while cluster.roots().await.is_none() {
             sleep(Duration::from_millis(50)).await;
         }
-        scene
+        cluster
     }
 
     fn datacenter(&self, server: usize) -> std::sync::Arc<lictor_server::datacenter::ServerDatacenter> {
@@ -68,7 +68,7 @@ impl Scene {
 
     async fn roots(&self) -> Option<CaRoots> {
         let read = self.datacenter(1).read(&Credential::anonymous(), Query::CaRoots, QueryOptions::default()).await;
-        let Answer::CaRoots(roots) = read.expect("an answer").answer else { panic!("another answer") };
+        let Answer::CaRoots(roots) = read.expect("a response").answer else { panic!("unexpected response") };
         roots
     }
 
@@ -93,60 +93,64 @@ impl Scene {
 #[test]
 fn the_mesh_ca_signs_for_more_than_ten_years() {
     on_simulated_time(1, async {
-        let mut scene = Scene::begin().await;
+        let mut cluster = TestCluster::begin().await;
         let (mut signed_by, mut roots) = (Vec::new(), Vec::new());
-        while scene.days < 11 * 365 {
-            scene.sign().await;
-            let now = scene.roots().await.expect("there are roots");
+        while cluster.days < 11 * 365 {
+            cluster.sign().await;
+            let now = cluster.roots().await.expect("there are roots");
             let active = now.roots.iter().find(|it| it.active).expect("one is active");
             signed_by.push(active.signing_key_id.clone());
             roots.push(active.id.clone());
-            scene.pass(30, None).await;
+            cluster.pass(30, None).await;
         }
         signed_by.dedup();
         roots.dedup();
         assert_eq!(roots.len(), 2, "a root lives ten years, and is followed a year before its end");
         assert!((18..=22).contains(&signed_by.len()), "{} intermediates, two a year", signed_by.len());
-        scene.tasks.cancel();
+        cluster.tasks.cancel();
     });
 }
 
 #[test]
 fn key_change_rotates_root_and_trusts_old_one_until_leaves_expire() {
     on_simulated_time(2, async {
-        let mut scene = Scene::begin().await;
-        let first = scene.roots().await.expect("there are roots");
-        assert_eq!(scene.sign().await.chain_pem.matches("BEGIN CERTIFICATE").count(), 2);
-        scene.pass(1, Some(384)).await;
-        let both = scene.roots().await.expect("there are roots");
+        let mut cluster = TestCluster::begin().await;
+        let first = cluster.roots().await.expect("there are roots");
+        assert_eq!(cluster.sign().await.chain_pem.matches("BEGIN CERTIFICATE").count(), 2);
+        cluster.pass(1, Some(384)).await;
+        let both = cluster.roots().await.expect("there are roots");
         let shown: Vec<_> = both.roots.iter().map(|it| (it.active, it.private_key_bits)).collect();
         assert_eq!(shown, [(true, 384), (false, 256)]);
         assert_eq!(both.roots[1].id, first.active_root_id);
         assert_eq!(both.active_root_id, both.roots[0].id);
-        assert_eq!(scene.sign().await.chain_pem.matches("BEGIN CERTIFICATE").count(), 3, "the old root vouches");
-        scene.pass(5, Some(384)).await;
-        assert_eq!(scene.roots().await.expect("there are roots").roots.len(), 2, "leaves live three days, twice that");
-        scene.pass(2, Some(384)).await;
-        let after = scene.roots().await.expect("there are roots");
+        assert_eq!(cluster.sign().await.chain_pem.matches("BEGIN CERTIFICATE").count(), 3, "the old root vouches");
+        cluster.pass(5, Some(384)).await;
+        assert_eq!(
+            cluster.roots().await.expect("there are roots").roots.len(),
+            2,
+            "leaves live three days, twice that"
+        );
+        cluster.pass(2, Some(384)).await;
+        let after = cluster.roots().await.expect("there are roots");
         assert_eq!(after.roots.iter().map(|it| &it.id).collect::<Vec<_>>(), [&both.active_root_id]);
-        assert_eq!(scene.sign().await.chain_pem.matches("BEGIN CERTIFICATE").count(), 2);
-        scene.tasks.cancel();
+        assert_eq!(cluster.sign().await.chain_pem.matches("BEGIN CERTIFICATE").count(), 2);
+        cluster.tasks.cancel();
     });
 }
 
 #[test]
 fn intermediate_is_signed_only_for_remote_server_with_acl_write() {
     on_simulated_time(3, async {
-        let scene = Scene::begin().await;
+        let cluster = TestCluster::begin().await;
         // The first leader creates the token last.
         sleep(Duration::from_secs(1)).await;
-        let roots = scene.roots().await.expect("there are roots");
-        let authority = SpiffeId::Authority { trust_domain: roots.trust_domain.parse().expect("a domain") };
-        let csr = SigningRequest::create(&authority).expect("a request").csr_pem.into_bytes();
-        let ask = async |peer: PeerIdentity, token: Credential| {
-            let host = scene.network.host("caller", peer);
+        let roots = cluster.roots().await.expect("there are roots");
+        let ca_id = SpiffeId::Authority { trust_domain: roots.trust_domain.parse().expect("a domain") };
+        let csr = SigningRequest::create(&ca_id).expect("a request").csr_pem.into_bytes();
+        let sign = async |peer: PeerIdentity, token: Credential| {
+            let host = cluster.network.host("caller", peer);
             let rng = Arc::new(SeededRng::new(3));
-            let forwarder = Forwarder::new(Arc::clone(&host.transport), vec![address(0)], HOLD, rng, &scene.tasks);
+            let forwarder = Forwarder::new(Arc::clone(&host.transport), vec![address(0)], HOLD, rng, &cluster.tasks);
             forwarder.operate(&token, Operation::SignIntermediate(csr.clone())).await
         };
         let server = || PeerIdentity::ServerElsewhere { datacenter: "dc2".into() };
@@ -156,12 +160,12 @@ fn intermediate_is_signed_only_for_remote_server_with_acl_write() {
             (server(), Credential::anonymous()),
         ];
         for (peer, token) in refused {
-            let rejection = ask(peer.clone(), token).await.expect_err("nothing is signed");
+            let rejection = sign(peer.clone(), token).await.expect_err("nothing is signed");
             assert_eq!(rejection.status(), 403, "{peer:?}: {rejection}");
         }
-        let signed = ask(server(), Credential::new(MANAGEMENT)).await;
+        let signed = sign(server(), Credential::new(MANAGEMENT)).await;
         let Ok(Report::Intermediate(signed)) = signed else { panic!("{signed:?}") };
         assert_eq!(signed.roots, roots);
-        scene.tasks.cancel();
+        cluster.tasks.cancel();
     });
 }

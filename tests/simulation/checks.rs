@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use lictor_runtime::{Rng, SeededRng};
 use lictor_types::command::{Deregistration, Effect};
-use lictor_types::{Answer as StateAnswer, CheckStatus, Command, Consistency, HealthCheck, Query, Read};
+use lictor_types::{Answer, CheckStatus, Command, Consistency, HealthCheck, Query, Read};
 
-use crate::clients::{World, registration};
-use crate::history::{Action, Answer, History, Value};
+use crate::clients::{ClientContext, registration};
+use crate::history::{Action, History, Output, Value};
 use crate::reach::Reach;
 
 /// Name prefix of these registers.
@@ -24,8 +24,8 @@ pub(crate) struct Checks {
 }
 
 impl Checks {
-    pub(crate) fn new(world: &World, reach: Arc<Reach>, rng: SeededRng) -> Self {
-        Self { reach, history: world.history.clone(), rng }
+    pub(crate) fn new(context: &ClientContext, reach: Arc<Reach>, rng: SeededRng) -> Self {
+        Self { reach, history: context.history.clone(), rng }
     }
 
     /// Runs a random operation on a random check.
@@ -58,23 +58,23 @@ impl Checks {
         let Some(handle) = self.reach.handle().await else { return };
         let operation = self.history.begin(check, action, None);
         let outcome = self.reach.send(&handle, command).await;
-        let answer = match outcome.map(|outcome| (outcome.index, outcome.effect)) {
-            Some((index, Effect::Applied)) => Answer::Written(index),
+        let output = match outcome.map(|outcome| (outcome.index, outcome.effect)) {
+            Some((index, Effect::Applied)) => Output::Written(index),
             Some((_, other)) => {
                 self.history.broken(format!("{check} {action:?} returned {other:?}"));
-                Answer::Unknown
+                Output::Unknown
             }
-            None => Answer::Unknown,
+            None => Output::Unknown,
         };
-        self.history.end(operation, answer);
+        self.history.end(operation, output);
     }
 
     async fn get(&self, check: &str, consistency: Consistency) {
         let Some(handle) = self.reach.handle().await else { return };
         let operation = self.history.begin(check, Action::Get, None);
-        let read = self.reach.ask(&handle, question(check), consistency).await;
-        let answer = read.map_or(Answer::Unknown, |read| Answer::Read { value: said(&read), index: read.index });
-        self.history.end(operation, answer);
+        let read = self.reach.query(&handle, query_of(check), consistency).await;
+        let output = read.map_or(Output::Unknown, |read| Output::Read { value: value_of(&read), index: read.index });
+        self.history.end(operation, output);
     }
 }
 
@@ -83,12 +83,12 @@ fn node(check: &str) -> String {
 }
 
 /// The query that reads a check.
-pub(crate) fn question(check: &str) -> Query {
+pub(crate) fn query_of(check: &str) -> Query {
     Query::HealthNode(node(check).parse().expect("a legal name"))
 }
 
 /// The check's value, or 0 if it does not exist.
-pub(crate) fn said(read: &Read) -> Value {
-    let StateAnswer::Checks(checks) = &read.answer else { return 0 };
+pub(crate) fn value_of(read: &Read) -> Value {
+    let Answer::Checks(checks) = &read.answer else { return 0 };
     checks.first().and_then(|check| check.output.parse().ok()).unwrap_or_default()
 }

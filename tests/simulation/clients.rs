@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use lictor_runtime::{Rng, SeededRng, Tasks};
 use lictor_types::command::{Effect, KvCommand};
-use lictor_types::{
-    Answer as StateAnswer, Command, Consistency, Index, KvVerb, NodeService, Outcome, Query, Read, Registration,
-};
+use lictor_types::{Answer, Command, Consistency, Index, KvVerb, NodeService, Outcome, Query, Read, Registration};
 use tokio::time::sleep;
 
 use crate::checks::Checks;
 use crate::groups::Groups;
-use crate::history::{Action, Answer, History, Value};
+use crate::history::{Action, History, Output, Value};
 use crate::locks::Locker;
 use crate::network::Network;
 use crate::reach::Reach;
@@ -36,7 +34,7 @@ pub(crate) struct Client {
     stop: Arc<AtomicBool>,
     /// The last observed state of each key, for CAS.
     seen: parking_lot::Mutex<BTreeMap<String, (Value, Index, u64)>>,
-    pause_micros: u64,
+    think_micros: u64,
     locker: Locker,
     groups: Groups,
     checks: Checks,
@@ -44,7 +42,7 @@ pub(crate) struct Client {
 
 /// What all clients share.
 #[derive(Clone)]
-pub(crate) struct World {
+pub(crate) struct ClientContext {
     pub(crate) network: Network,
     pub(crate) servers: Servers,
     pub(crate) history: History,
@@ -54,18 +52,18 @@ pub(crate) struct World {
 }
 
 impl Client {
-    pub(crate) fn new(world: &World, number: usize, rng: SeededRng, pause_micros: u64) -> Self {
-        let reach = Arc::new(Reach::new(world, number, rng.clone()));
+    pub(crate) fn new(context: &ClientContext, number: usize, rng: SeededRng, think_micros: u64) -> Self {
+        let reach = Arc::new(Reach::new(context, number, rng.clone()));
         Self {
             number,
-            history: world.history.clone(),
-            trace: world.trace.clone(),
-            stop: Arc::clone(&world.stop),
+            history: context.history.clone(),
+            trace: context.trace.clone(),
+            stop: Arc::clone(&context.stop),
             seen: Default::default(),
-            pause_micros,
-            locker: Locker::new(world, number, Arc::clone(&reach), rng.clone()),
-            groups: Groups::new(world, number, Arc::clone(&reach), rng.clone()),
-            checks: Checks::new(world, Arc::clone(&reach), rng.clone()),
+            think_micros,
+            locker: Locker::new(context, number, Arc::clone(&reach), rng.clone()),
+            groups: Groups::new(context, number, Arc::clone(&reach), rng.clone()),
+            checks: Checks::new(context, Arc::clone(&reach), rng.clone()),
             rng,
             reach,
         }
@@ -75,7 +73,7 @@ impl Client {
     pub(crate) async fn run(self) {
         while !self.stop.load(Ordering::Relaxed) {
             self.one().await;
-            sleep(Duration::from_micros(self.rng.below(self.pause_micros * 2))).await;
+            sleep(Duration::from_micros(self.rng.below(self.think_micros * 2))).await;
         }
         self.locker.leave();
     }
@@ -134,21 +132,21 @@ impl Client {
         let Some(handle) = self.reach.handle().await else { return };
         let operation = self.history.begin(key, action, None);
         self.trace.note(|| format!("client {} {key} {action:?}", self.number));
-        let answer = match self.reach.send(&handle, command).await {
-            Some(Outcome { effect: Effect::Applied, index }) => Answer::Written(index),
-            Some(Outcome { effect: Effect::NotApplied, .. }) => Answer::NotApplied,
+        let output = match self.reach.send(&handle, command).await {
+            Some(Outcome { effect: Effect::Applied, index }) => Output::Written(index),
+            Some(Outcome { effect: Effect::NotApplied, .. }) => Output::NotApplied,
             Some(Outcome { effect: Effect::Transaction(_) | Effect::Unassigned(_), .. }) => {
                 self.history.broken(format!("{key} {action:?} returned an unexpected effect"));
-                Answer::Unknown
+                Output::Unknown
             }
             Some(Outcome { effect: Effect::Refused(rejection), .. }) => {
                 self.history.broken(format!("{key} {action:?} was refused by the state: {rejection}"));
-                Answer::Unknown
+                Output::Unknown
             }
-            None => Answer::Unknown,
+            None => Output::Unknown,
         };
-        self.trace.note(|| format!("client {} {key} {action:?} = {answer:?}", self.number));
-        self.history.end(operation, answer);
+        self.trace.note(|| format!("client {} {key} {action:?} = {output:?}", self.number));
+        self.history.end(operation, output);
     }
 
     async fn register(&self) {
@@ -172,11 +170,11 @@ impl Client {
         }
         let operation = self.history.begin(key, Action::Get, stale.then_some(handle.life));
         self.trace.note(|| format!("client {} {key} get {consistency:?}", self.number));
-        let read = self.reach.ask(&handle, Query::KvGet(key.to_owned()), consistency).await;
+        let read = self.reach.query(&handle, Query::KvGet(key.to_owned()), consistency).await;
         let found = read.and_then(|read| parse(&read));
-        let answer = found.map_or(Answer::Unknown, |it| Answer::Read { value: it.value, index: it.index });
-        self.trace.note(|| format!("client {} {key} get {consistency:?} = {answer:?}", self.number));
-        self.history.end(operation, answer);
+        let output = found.map_or(Output::Unknown, |it| Output::Read { value: it.value, index: it.index });
+        self.trace.note(|| format!("client {} {key} get {consistency:?} = {output:?}", self.number));
+        self.history.end(operation, output);
         if let Some(found) = found {
             self.seen.lock().insert(key.to_owned(), (found.value, found.modify_index, found.flags));
         }
@@ -195,7 +193,7 @@ pub(crate) struct ObservedEntry {
 
 /// Parses the response to a KV get.
 pub(crate) fn parse(read: &Read) -> Option<ObservedEntry> {
-    let StateAnswer::KvEntry(entry) = &read.answer else { return None };
+    let Answer::KvEntry(entry) = &read.answer else { return None };
     let index = read.index;
     Some(match entry {
         None => ObservedEntry { value: 0, index, modify_index: Index(0), flags: 0 },

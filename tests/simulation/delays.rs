@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::faults::CALM;
 use crate::network::Network;
+use crate::run::{Plan, on_simulated_time, writable_at};
 use crate::servers::{SERVERS, Servers};
 use crate::trace::Trace;
-use crate::run::{Plan, on_simulated_time, writable_at};
 
 const DELAY: Duration = Duration::from_secs(10);
 const HOUR_MILLIS: i64 = 3600 * 1000;

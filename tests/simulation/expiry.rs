@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
 
 use crate::agents::{Agent, TOKEN};
-use crate::read_your_writes::Scene;
-use crate::servers::Shape;
+use crate::read_your_writes::TestCluster;
 use crate::run::{Plan, on_simulated_time};
+use crate::servers::Shape;
 
 /// Number of agents. Each has one instance, so none can detect a mass expiry alone.
 const AGENTS: usize = 20;
@@ -34,12 +34,12 @@ async fn critical(client: &Client) -> Vec<String> {
 #[test]
 fn mass_expiry_fails_a_share_at_once_and_gives_the_rest_a_grace_period() {
     on_simulated_time(5, async {
-        let scene = Scene::of(5, Shape { management: Some(TOKEN), ..Plan::of(5).shape }).await;
+        let cluster = TestCluster::of(5, Shape { management: Some(TOKEN), ..Plan::of(5).shape }).await;
         let (rng, mut agents) = (SeededRng::new(5), (0..AGENTS).map(Agent::new).collect::<Vec<_>>());
         let web = json!({ "Name": "web", "Check": { "TTL": format!("{}s", TTL.as_secs()), "Status": "passing" } });
         let mut clients = Vec::new();
         for agent in &mut agents {
-            agent.start(&scene.network, &rng).await.expect("it starts");
+            agent.start(&cluster.network, &rng).await.expect("it starts");
             let client = agent.client().expect("it runs");
             client.put_bytes("/v1/agent/service/register", &[], web.to_string().into()).await.expect("it is taken");
             clients.push(client);
@@ -59,6 +59,6 @@ fn mass_expiry_fails_a_share_at_once_and_gives_the_rest_a_grace_period() {
         let silent: Vec<String> = (AGENTS / 2..AGENTS).map(|number| format!("a{number}")).collect();
         assert_eq!(critical(&clients[0]).await, silent);
         agents.iter_mut().for_each(Agent::kill);
-        scene.tasks.cancel();
+        cluster.tasks.cancel();
     });
 }

@@ -12,14 +12,14 @@ use lictor_types::transaction::{
     KvOperation, NodeOperation, RowVerb, ServiceOperation, TransactionKvVerb, TransactionOperation, TransactionOutcome,
     TransactionResult,
 };
-use lictor_types::{Answer as StateAnswer, Command, Consistency, Index, Node, NodeService, Query, Transaction};
+use lictor_types::{Answer, Command, Consistency, Index, Node, NodeService, Query, Transaction};
 use parking_lot::Mutex;
 
-use crate::clients::{World, registration};
-use crate::history::{Action, Answer, History, Value};
+use crate::clients::{ClientContext, registration};
+use crate::history::{Action, History, Output, Value};
 use crate::reach::Reach;
 use crate::trace::Trace;
-use crate::watchers::Rows;
+use crate::watchers::KeyIndexes;
 
 /// Key prefix of the groups.
 pub(crate) const PREFIX: &str = "group/";
@@ -34,10 +34,10 @@ pub(crate) fn first_key(group: &str) -> String {
 }
 
 /// Describes the first group whose two keys have different indexes.
-pub(crate) fn half(rows: &Rows) -> Option<String> {
+pub(crate) fn half(entries: &KeyIndexes) -> Option<String> {
     (0..GROUPS).find_map(|group| {
         let keys = ["a", "b"].map(|key| format!("{PREFIX}{group}/{key}"));
-        let indexes = [rows.get(&keys[0]), rows.get(&keys[1])];
+        let indexes = [entries.get(&keys[0]), entries.get(&keys[1])];
         (indexes[0] != indexes[1]).then(|| format!("{keys:?} have the indexes {indexes:?}"))
     })
 }
@@ -54,8 +54,8 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    pub(crate) fn new(world: &World, number: usize, reach: Arc<Reach>, rng: SeededRng) -> Self {
-        let (history, trace) = (world.history.clone(), world.trace.clone());
+    pub(crate) fn new(context: &ClientContext, number: usize, reach: Arc<Reach>, rng: SeededRng) -> Self {
+        let (history, trace) = (context.history.clone(), context.trace.clone());
         Self { number, reach, history, rng, trace, seen: Mutex::default() }
     }
 
@@ -106,33 +106,34 @@ impl Groups {
         let operation = self.history.begin(group, action, None);
         self.trace.note(|| format!("client {} {group} {action:?}", self.number));
         let outcome = self.reach.send(&handle, Command::Transaction(Transaction::new(operations))).await;
-        let answer = match outcome.map(|outcome| (outcome.index, outcome.effect)) {
+        let output = match outcome.map(|outcome| (outcome.index, outcome.effect)) {
             Some((index, Effect::Transaction(it))) if it.errors.is_empty() => {
                 self.written(group, index, &it);
-                Answer::Written(index)
+                Output::Written(index)
             }
             Some((_, Effect::Transaction(it))) => {
                 let whys = ["index is stale", "failed index check"];
                 if !it.errors.iter().all(|error| whys.iter().any(|why| error.what.contains(why))) {
                     self.history.broken(format!("{group} {action:?} failed: {:?}", it.errors));
                 }
-                Answer::NotApplied
+                Output::NotApplied
             }
             Some((_, other)) => {
                 self.history.broken(format!("{group} {action:?} returned {other:?}"));
-                Answer::Unknown
+                Output::Unknown
             }
-            None => Answer::Unknown,
+            None => Output::Unknown,
         };
-        self.trace.note(|| format!("client {} {group} {action:?} = {answer:?}", self.number));
-        self.history.end(operation, answer);
+        self.trace.note(|| format!("client {} {group} {action:?} = {output:?}", self.number));
+        self.history.end(operation, output);
     }
 
     /// Checks that every written row has the transaction's index.
     fn written(&self, group: &str, index: Index, outcome: &TransactionOutcome) {
         let others: Vec<_> = outcome.results.iter().map(modified).filter(|modified| *modified != index).collect();
         if !others.is_empty() {
-            self.history.broken(format!("a transaction on {group} at {index} returned rows with indexes {others:?}"));
+            self.history
+                .broken(format!("a transaction on {group} at {index} returned entries with indexes {others:?}"));
         }
     }
 
@@ -143,27 +144,27 @@ impl Groups {
         let service = ServiceOperation { verb: RowVerb::Get, node: node(group).name, service: instance(group, 0) };
         let tree = kv(TransactionKvVerb::GetTree, format!("{group}/"), 0, Index(0));
         let query = Query::Transaction(vec![tree, TransactionOperation::Service(Box::new(service))]);
-        let read = self.reach.ask(&handle, query, consistency).await;
+        let read = self.reach.query(&handle, query, consistency).await;
         let found = read.and_then(|read| match read.answer {
-            StateAnswer::Transaction(outcome) => Some((read.index, outcome)),
+            Answer::Transaction(outcome) => Some((read.index, outcome)),
             _ => None,
         });
-        let answer = match found {
-            None => Answer::Unknown,
+        let output = match found {
+            None => Output::Unknown,
             // A missing instance means that the group does not exist.
-            Some((index, outcome)) if !outcome.errors.is_empty() => Answer::Read { value: 0, index },
-            Some((index, outcome)) => Answer::Read { value: self.same(group, &outcome), index },
+            Some((index, outcome)) if !outcome.errors.is_empty() => Output::Read { value: 0, index },
+            Some((index, outcome)) => Output::Read { value: self.same(group, &outcome), index },
         };
-        self.trace.note(|| format!("client {} {group} = {answer:?}", self.number));
-        self.history.end(operation, answer);
+        self.trace.note(|| format!("client {} {group} = {output:?}", self.number));
+        self.history.end(operation, output);
     }
 
     /// Returns the group's value after checking that all parts agree.
     fn same(&self, group: &str, outcome: &TransactionOutcome) -> Value {
-        let said: Vec<_> = outcome.results.iter().map(|result| (said(result), modified(result))).collect();
-        let first = said.first().copied().unwrap_or_default();
-        if said.len() != 3 || said.iter().any(|its| *its != first) {
-            self.history.broken(format!("the parts of {group} were read as {said:?}"));
+        let values: Vec<_> = outcome.results.iter().map(|result| (value_of(result), modified(result))).collect();
+        let first = values.first().copied().unwrap_or_default();
+        if values.len() != 3 || values.iter().any(|its| *its != first) {
+            self.history.broken(format!("the parts of {group} were read as {values:?}"));
         }
         if first.0 > 0 {
             self.seen.lock().insert(group.to_owned(), first);
@@ -220,7 +221,7 @@ fn modified(result: &TransactionResult) -> Index {
     }
 }
 
-fn said(result: &TransactionResult) -> Value {
+fn value_of(result: &TransactionResult) -> Value {
     let text = match result {
         TransactionResult::Kv(it) => std::str::from_utf8(&it.value).ok(),
         TransactionResult::Service(it) => it.meta.get("value").map(String::as_str),

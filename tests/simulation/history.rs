@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lictor_tests::linearizability::{self, DelayedLock, DelayedLockAnswer, DelayedLockInput};
+use lictor_tests::linearizability::{self, DelayedLock, DelayedLockInput, DelayedLockOutput};
 use lictor_types::Index;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -27,7 +27,7 @@ pub(crate) enum Action {
 
 /// The result of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Output {
     Written(Index),
     /// The condition of a cas did not hold.
     NotApplied,
@@ -47,7 +47,7 @@ pub(crate) struct Operation {
     /// Start and end times, from [`History::now`].
     pub(crate) began: u64,
     pub(crate) ended: Option<u64>,
-    pub(crate) answer: Answer,
+    pub(crate) output: Output,
     /// For a stale read, the server and its incarnation.
     pub(crate) stale_at: Option<(usize, u64)>,
 }
@@ -102,12 +102,12 @@ impl History {
         self.0.lock().tick()
     }
 
-    /// Records a lock operation. `answer` is `None` if the outcome is unknown.
-    pub(crate) fn lock(&self, lock: &str, input: DelayedLockInput, began: u64, answer: Option<DelayedLockAnswer>) {
+    /// Records a lock operation. `output` is `None` if the outcome is unknown.
+    pub(crate) fn lock(&self, lock: &str, input: DelayedLockInput, began: u64, output: Option<DelayedLockOutput>) {
         let mut inner = self.0.lock();
-        let ended = answer.is_some().then(|| inner.tick());
-        inner.acknowledged += u64::from(answer.is_some());
-        let operation = linearizability::Operation { input, answer, began, ended };
+        let ended = output.is_some().then(|| inner.tick());
+        inner.acknowledged += u64::from(output.is_some());
+        let operation = linearizability::Operation { input, output, began, ended };
         inner.locks.entry(lock.to_owned()).or_default().push(operation);
     }
 
@@ -122,28 +122,28 @@ impl History {
         let mut inner = self.0.lock();
         let began = inner.tick();
         let key = key.to_owned();
-        inner.operations.push(Operation { key, action, began, ended: None, answer: Answer::Unknown, stale_at });
+        inner.operations.push(Operation { key, action, began, ended: None, output: Output::Unknown, stale_at });
         inner.operations.len() - 1
     }
 
-    pub(crate) fn end(&self, operation: usize, answer: Answer) {
+    pub(crate) fn end(&self, operation: usize, output: Output) {
         let mut inner = self.0.lock();
         let clock = inner.tick();
-        inner.operations[operation].answer = answer;
+        inner.operations[operation].output = output;
         let is_removal = inner.operations[operation].action == Action::Delete;
         let key = &inner.operations[operation].key;
         let prefix = crate::watchers::PREFIXES.into_iter().find(|prefix| key.starts_with(prefix));
         // Deleting an absent key consumes an index that no row reflects.
-        if let (Answer::Written(index), Some(prefix), false) = (answer, prefix, is_removal) {
+        if let (Output::Written(index), Some(prefix), false) = (output, prefix, is_removal) {
             let known = inner.known.entry(prefix).or_default();
             *known = index.max(*known);
         }
-        if answer != Answer::Unknown {
+        if output != Output::Unknown {
             inner.operations[operation].ended = Some(clock);
             inner.acknowledged += 1;
         }
         drop(inner);
-        if matches!(answer, Answer::Written(_)) {
+        if matches!(output, Output::Written(_)) {
             self.1.notify_waiters();
         }
     }
@@ -178,14 +178,14 @@ impl History {
     pub(crate) fn grants(&self) -> u64 {
         let inner = self.0.lock();
         let operations = inner.locks.values().flatten();
-        operations.filter(|it| it.answer == Some(DelayedLockAnswer::Granted)).count() as u64
+        operations.filter(|it| it.output == Some(DelayedLockOutput::Granted)).count() as u64
     }
 
     /// Number of acknowledged writes under a prefix.
     pub(crate) fn written(&self, prefix: &str) -> u64 {
         let inner = self.0.lock();
         let operations = inner.operations.iter().filter(|it| it.key.starts_with(prefix));
-        operations.filter(|it| matches!(it.answer, Answer::Written(_))).count() as u64
+        operations.filter(|it| matches!(it.output, Output::Written(_))).count() as u64
     }
 
     /// Returns the KV operations, lock operations, registered nodes and observed violations.

@@ -75,11 +75,11 @@ struct Baseline(Mutex<HashMap<(u64, Bias), Vec<String>>>);
 
 impl Baseline {
     fn violations(&self, seed: u64, bias: Bias) -> Vec<String> {
-        let known = self.0.lock().get(&(seed, bias)).cloned();
-        known.unwrap_or_else(|| {
-            let found = checked(plan(seed, bias)).violations;
-            self.0.lock().insert((seed, bias), found.clone());
-            found
+        let cached = self.0.lock().get(&(seed, bias)).cloned();
+        cached.unwrap_or_else(|| {
+            let violations = checked(plan(seed, bias)).violations;
+            self.0.lock().insert((seed, bias), violations.clone());
+            violations
         })
     }
 }
@@ -87,12 +87,12 @@ impl Baseline {
 /// Returns the first seed that detects the bug, and its violation. That seed must pass without the bug.
 fn caught(
     name: &str,
-    judged_with: impl Fn(Plan) -> Report,
+    run_with: impl Fn(Plan) -> Report,
     bias: Bias,
     baseline: &Baseline,
 ) -> Result<(u64, String), String> {
     for seed in 1..=SEEDS_MOST {
-        let Some(violation) = judged_with(plan(seed, bias)).violations.into_iter().next() else { continue };
+        let Some(violation) = run_with(plan(seed, bias)).violations.into_iter().next() else { continue };
         let without = baseline.violations(seed, bias);
         if !without.is_empty() {
             return Err(format!("{name}: seed {seed} fails without it too: {}", without.join("; ")));
@@ -110,11 +110,11 @@ fn every_injected_bug_is_caught() {
     type Outcome = (usize, String, Result<(u64, String), String>);
     let (next, outcomes, baseline) = (AtomicUsize::new(0), Mutex::new(Vec::<Outcome>::new()), Baseline::default());
     // `LICTOR_BUG` selects bugs by substring.
-    let wanted = std::env::var("LICTOR_BUG").unwrap_or_default();
-    let is_sample = wanted.is_empty() && lictor_tests::sized(true, false);
+    let filter = std::env::var("LICTOR_BUG").unwrap_or_default();
+    let is_sample = filter.is_empty() && lictor_tests::sized(true, false);
     let (skip, step) = if is_sample { (SMALL_SKIP, SMALL_STEP) } else { (0, 1) };
     let bugs: Vec<_> =
-        BUGS.iter().skip(skip).step_by(step).filter(|(bug, _)| format!("{bug:?}").contains(&wanted)).collect();
+        BUGS.iter().skip(skip).step_by(step).filter(|(bug, _)| format!("{bug:?}").contains(&filter)).collect();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -124,21 +124,21 @@ fn every_injected_bug_is_caught() {
                     let (name, outcome) = match bugs.get(at) {
                         Some((bug, bias)) => {
                             let name = format!("{bug:?}");
-                            let judged_with = |plan| {
+                            let run_with = |plan| {
                                 let _injected = bug.inject();
                                 checked(plan)
                             };
-                            let outcome = caught(&name, judged_with, *bias, &baseline);
+                            let outcome = caught(&name, run_with, *bias, &baseline);
                             (name, outcome)
                         }
                         // An operator error rather than a code bug: a voter that lost its disk rejoins with its old ID.
-                        None if at == bugs.len() && !is_sample && "NodeIdReused".contains(&wanted) => {
+                        None if at == bugs.len() && !is_sample && "NodeIdReused".contains(&filter) => {
                             let name = "NodeIdReused".to_owned();
-                            let judged_with = |mut plan: Plan| {
+                            let run_with = |mut plan: Plan| {
                                 plan.shape.id_reused = true;
                                 checked(plan)
                             };
-                            let outcome = caught(&name, judged_with, Bias::Power, &baseline);
+                            let outcome = caught(&name, run_with, Bias::Power, &baseline);
                             (name, outcome)
                         }
                         None => return,
@@ -157,7 +157,7 @@ fn every_injected_bug_is_caught() {
             Err(why) => println!("{name:<26} {:>6}  {why}", "MISSED"),
         }
     }
-    let escaped: Vec<_> = ESCAPED.iter().filter(|(name, _)| name.contains(&wanted)).collect();
+    let escaped: Vec<_> = ESCAPED.iter().filter(|(name, _)| name.contains(&filter)).collect();
     for (name, why) in &escaped {
         println!("{name:<26} {:>6}  {why}", "MISSED");
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_types::{Index, KvEntry};
 
-use crate::history::{Action, Answer, Operation};
+use crate::history::{Action, Operation, Output};
 use crate::linearizable::{self, Verdict};
 
 /// Time, whether this is the operation's end, and the index that it returned.
@@ -19,7 +19,7 @@ pub(crate) struct Findings {
 }
 
 /// Checks `operations` against the final entries.
-pub(crate) fn judge(operations: &[Operation], entries: &[KvEntry]) -> Findings {
+pub(crate) fn check(operations: &[Operation], entries: &[KvEntry]) -> Findings {
     let mut findings = Findings::default();
     let mut by_key: BTreeMap<&str, Vec<Operation>> = BTreeMap::new();
     for operation in operations {
@@ -57,7 +57,7 @@ pub(crate) fn judge(operations: &[Operation], entries: &[KvEntry]) -> Findings {
 /// Checks that every acknowledged write survives.
 fn unique_key(operations: &[Operation], entry: Option<&KvEntry>, findings: &mut Findings) {
     for operation in operations {
-        let (Action::Set(value), Answer::Written(index)) = (operation.action, operation.answer) else { continue };
+        let (Action::Set(value), Output::Written(index)) = (operation.action, operation.output) else { continue };
         let is_right =
             entry.is_some_and(|entry| entry.value == value.to_string().into_bytes() && entry.modify_index == index);
         if !is_right {
@@ -69,14 +69,14 @@ fn unique_key(operations: &[Operation], entry: Option<&KvEntry>, findings: &mut 
 
 /// Checks that the counter rose once per successful CAS and at most once per CAS with an unknown outcome.
 fn counter(key: &str, operations: &[Operation], entry: Option<&KvEntry>, findings: &mut Findings) {
-    let count = |wanted: fn(&Answer) -> bool| {
-        operations.iter().filter(|it| matches!(it.action, Action::Cas { .. }) && wanted(&it.answer)).count() as u64
+    let count = |select: fn(&Output) -> bool| {
+        operations.iter().filter(|it| matches!(it.action, Action::Cas { .. }) && select(&it.output)).count() as u64
     };
-    let (known, unknown) = (count(|it| matches!(it, Answer::Written(_))), count(|it| matches!(it, Answer::Unknown)));
+    let (written, unknown) = (count(|it| matches!(it, Output::Written(_))), count(|it| matches!(it, Output::Unknown)));
     let counted = entry.map_or(0, |entry| entry.flags);
-    if counted < known || counted > known + unknown {
+    if counted < written || counted > written + unknown {
         findings.broken.push(format!(
-            "{key} was counted up {known} times for certain and {unknown} times perhaps, but stands at {counted}"
+            "{key} was counted up {written} times for certain and {unknown} times perhaps, but stands at {counted}"
         ));
     }
 }
@@ -84,21 +84,21 @@ fn counter(key: &str, operations: &[Operation], entry: Option<&KvEntry>, finding
 /// Checks that read indexes are monotonic: globally for default and consistent reads, and per server incarnation for
 /// stale reads.
 fn indexes_of_reads(key: &str, operations: &[Operation], findings: &mut Findings) {
-    let mut told: BTreeMap<_, Vec<IndexEvent>> = BTreeMap::new();
+    let mut by_server: BTreeMap<_, Vec<IndexEvent>> = BTreeMap::new();
     for operation in operations {
-        if let (Answer::Read { index, .. }, Some(ended)) = (operation.answer, operation.ended) {
-            let told = told.entry(operation.stale_at).or_default();
-            told.extend([(operation.began, false, index), (ended, true, index)]);
+        if let (Output::Read { index, .. }, Some(ended)) = (operation.output, operation.ended) {
+            let server_events = by_server.entry(operation.stale_at).or_default();
+            server_events.extend([(operation.began, false, index), (ended, true, index)]);
         }
     }
-    for (place, mut events) in told {
+    for (server, mut events) in by_server {
         events.sort_unstable();
         let mut greatest = Index(1);
         for (_, is_end, index) in events {
             if is_end {
                 greatest = greatest.max(index);
             } else if index < greatest {
-                findings.broken.push(format!("{key} had index {greatest} and then {index} for a reader at {place:?}"));
+                findings.broken.push(format!("{key} had index {greatest} and then {index} for a reader at {server:?}"));
             }
         }
     }
@@ -109,7 +109,7 @@ fn indexes_of_writes(operations: &[Operation], findings: &mut Findings) {
     let mut events: Vec<IndexEvent> = Vec::new();
     let mut seen = BTreeSet::new();
     for operation in operations {
-        if let (Answer::Written(index), Some(ended)) = (operation.answer, operation.ended) {
+        if let (Output::Written(index), Some(ended)) = (operation.output, operation.ended) {
             if !seen.insert(index) {
                 findings.broken.push(format!("two writes were acknowledged at index {index}, one is {operation:?}"));
             }

@@ -2,7 +2,7 @@
 
 use lictor_tests::linearizability::{self, BUDGET, Register};
 
-use crate::history::{Action, Answer, Operation};
+use crate::history::{Action, Operation, Output};
 
 pub(crate) use lictor_tests::linearizability::Verdict;
 
@@ -17,13 +17,13 @@ pub(crate) fn check(operations: &[Operation]) -> Verdict {
                 Action::Delete => (None, Some(0)),
                 Action::Cas { expected, new } => (Some(expected), Some(new)),
             };
-            let answer = match operation.answer {
-                Answer::Written(_) => Some(Ok(true)),
-                Answer::NotApplied => Some(Ok(false)),
-                Answer::Read { value, .. } => Some(Err(value)),
-                Answer::Unknown => None,
+            let output = match operation.output {
+                Output::Written(_) => Some(Ok(true)),
+                Output::NotApplied => Some(Ok(false)),
+                Output::Read { value, .. } => Some(Err(value)),
+                Output::Unknown => None,
             };
-            linearizability::Operation::<Register> { input, answer, began: operation.began, ended: operation.ended }
+            linearizability::Operation::<Register> { input, output, began: operation.began, ended: operation.ended }
         })
         .collect();
     linearizability::check(&operations, BUDGET)

@@ -16,9 +16,9 @@ use tokio::time::sleep;
 
 use crate::faults::CALM;
 use crate::network::Network;
+use crate::run::{Plan, on_simulated_time, writable_at};
 use crate::servers::{Servers, address};
 use crate::trace::Trace;
-use crate::run::{Plan, on_simulated_time, writable_at};
 
 /// Random masks of five servers in a full run.
 const MASKS_OF_FIVE: u64 = 200;
@@ -65,7 +65,7 @@ enum Verdict {
     Excused,
 }
 
-async fn judge(servers_count: usize, seed: u64, mask: u64) -> Result<Verdict, String> {
+async fn check_links(servers_count: usize, seed: u64, mask: u64) -> Result<Verdict, String> {
     let rng = SeededRng::new(seed);
     let (trace, tasks) = (Trace::new(false), Tasks::new());
     let network = Network::new(rng.next_u64(), CALM, trace.clone());
@@ -110,14 +110,14 @@ async fn steady(servers: &Servers, able: &[usize]) -> Result<(), String> {
 }
 
 /// Checks the masks on all cores, and returns how many were served and how many excused.
-fn judge_all(servers: usize, masks: &[u64]) -> (usize, usize) {
+fn check_masks(servers: usize, masks: &[u64]) -> (usize, usize) {
     let (next, outcomes) = (AtomicU64::new(0), Mutex::new(Vec::new()));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(mask) = masks.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                    let checked = on_simulated_time(*mask, judge(servers, *mask, *mask));
+                    let checked = on_simulated_time(*mask, check_links(servers, *mask, *mask));
                     outcomes.lock().expect("the lock is not poisoned").push((*mask, checked));
                 }
             });
@@ -135,7 +135,7 @@ fn judge_all(servers: usize, masks: &[u64]) -> (usize, usize) {
 #[test]
 fn leader_serves_under_every_viable_link_mask_of_three_servers() {
     let masks: Vec<u64> = (0..64).collect();
-    let (served, excused) = judge_all(3, &masks);
+    let (served, excused) = check_masks(3, &masks);
     // Masks in which at least one pair has both links: 64 - 3 * 3 * 3.
     assert_eq!(served + excused, 37);
     assert!(excused <= 2, "{excused} masks had no electable server");
@@ -150,7 +150,7 @@ fn leader_serves_under_random_viable_link_masks_of_five_servers() {
     let mask = || (0..20).fold(0u64, |mask, bit| mask | (u64::from(rng.below(4) == 0) << bit));
     let (count, served_min) = lictor_tests::sized((24, 2), (MASKS_OF_FIVE, 50));
     let masks: Vec<u64> = (0..count).map(|_| mask()).collect();
-    let (served, excused) = judge_all(5, &masks);
+    let (served, excused) = check_masks(5, &masks);
     assert!(
         served >= served_min && excused <= 8,
         "a leader served with {served} masks, {excused} had no electable server"

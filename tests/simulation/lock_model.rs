@@ -1,19 +1,19 @@
 //! Tests the lock model against legal and illegal histories.
 
-use lictor_tests::linearizability::DelayedLockAnswer::{self, Done, Granted, Held, Refused};
 use lictor_tests::linearizability::DelayedLockInput::{self, Acquire, End, Holder, Release};
+use lictor_tests::linearizability::DelayedLockOutput::{self, Done, Granted, Held, Refused};
 use lictor_tests::linearizability::{BUDGET, DelayedLock, Operation, SessionEnd, Verdict, check};
 
-type Written = (DelayedLockInput, Option<DelayedLockAnswer>, u64, u64);
+type Written = (DelayedLockInput, Option<DelayedLockOutput>, u64, u64);
 
 fn is_legal(history: &[Written]) -> bool {
     let operations: Vec<Operation<DelayedLock>> = history
         .iter()
-        .map(|(input, answer, began, ended)| Operation {
+        .map(|(input, output, began, ended)| Operation {
             input: input.clone(),
-            answer: answer.clone(),
+            output: output.clone(),
             began: *began,
-            ended: answer.is_some().then_some(*ended),
+            ended: output.is_some().then_some(*ended),
         })
         .collect();
     check(&operations, BUDGET) == Verdict::Linearizable

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lictor_runtime::{Rng, SeededRng};
 use lictor_tests::linearizability::{
-    self, BUDGET, DelayedLockAnswer, DelayedLockInput, SessionEnd, SessionNumber, Verdict,
+    self, BUDGET, DelayedLockInput, DelayedLockOutput, SessionEnd, SessionNumber, Verdict,
 };
 use lictor_types::command::{Effect, KvCommand};
 use lictor_types::rpc::{Operation, Report};
@@ -22,7 +22,7 @@ use lictor_types::{
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::clients::{World, registration};
+use crate::clients::{ClientContext, registration};
 use crate::history::{History, Locks};
 use crate::invariants::Findings;
 use crate::reach::Reach;
@@ -122,8 +122,15 @@ impl Mine {
 }
 
 impl Locker {
-    pub(crate) fn new(world: &World, number: usize, reach: Arc<Reach>, rng: SeededRng) -> Self {
-        Self { number, reach, history: world.history.clone(), rng, trace: world.trace.clone(), mine: Mutex::default() }
+    pub(crate) fn new(context: &ClientContext, number: usize, reach: Arc<Reach>, rng: SeededRng) -> Self {
+        Self {
+            number,
+            reach,
+            history: context.history.clone(),
+            rng,
+            trace: context.trace.clone(),
+            mine: Mutex::default(),
+        }
     }
 
     /// Runs a random operation on a random lock.
@@ -174,7 +181,7 @@ impl Locker {
         match self.change(&format!("session {number}"), Command::SessionCreate(session)).await {
             LockOutcome::Done => {}
             LockOutcome::Unknown => return,
-            told => return self.history.broken(format!("the session {number} was made with {told:?}")),
+            result => return self.history.broken(format!("the session {number} was made with {result:?}")),
         }
         let live = Live { number, ttl, deletes, delay, checked, earliest: began + ttl.as_nanos() as u64 };
         self.mine.lock().sessions.insert(lock.to_owned(), live);
@@ -186,11 +193,11 @@ impl Locker {
         let output = self.history.fresh().to_string();
         let mut registration = registration(&node);
         registration.check = Some(HealthCheck::new("mood".parse().expect("a legal id"), "mood", status, &output));
-        let told = self.change(&format!("{node} {status}"), Command::Register(Box::new(registration))).await;
-        if !matches!(told, LockOutcome::Done | LockOutcome::Unknown) {
-            self.history.broken(format!("the registration of {node} ended with {told:?}"));
+        let result = self.change(&format!("{node} {status}"), Command::Register(Box::new(registration))).await;
+        if !matches!(result, LockOutcome::Done | LockOutcome::Unknown) {
+            self.history.broken(format!("the registration of {node} ended with {result:?}"));
         }
-        told == LockOutcome::Done
+        result == LockOutcome::Done
     }
 
     async fn acquire(&self, lock: &str, live: &Live) {
@@ -209,33 +216,33 @@ impl Locker {
         } else {
             Command::Kv(KvCommand { verb: KvVerb::Lock(live.id()), key: lock.to_owned(), value, flags: 0 })
         };
-        let told = self.change(&format!("{lock} for {}", live.number), command).await;
-        let answer = match told {
-            LockOutcome::Done => Some(DelayedLockAnswer::Granted),
-            LockOutcome::Refused => Some(DelayedLockAnswer::Refused),
+        let result = self.change(&format!("{lock} for {}", live.number), command).await;
+        let output = match result {
+            LockOutcome::Done => Some(DelayedLockOutput::Granted),
+            LockOutcome::Refused => Some(DelayedLockOutput::Refused),
             LockOutcome::Gone => return self.is_gone(lock, live, true),
             LockOutcome::Unknown => None,
         };
-        let answered = self.history.now();
-        self.history.lock(lock, DelayedLockInput::Acquire(live.number, answered), began, answer);
+        let responded_at = self.history.now();
+        self.history.lock(lock, DelayedLockInput::Acquire(live.number, responded_at), began, output);
     }
 
     async fn release(&self, lock: &str, live: &Live) {
         let began = self.history.now();
         let value = self.history.fresh().to_string().into_bytes();
         let command = KvCommand { verb: KvVerb::Unlock(live.id()), key: lock.to_owned(), value, flags: 0 };
-        let answer = match self.change(&format!("{lock} from {}", live.number), Command::Kv(command)).await {
-            LockOutcome::Done => Some(DelayedLockAnswer::Done),
-            LockOutcome::Refused | LockOutcome::Gone => Some(DelayedLockAnswer::Refused),
+        let output = match self.change(&format!("{lock} from {}", live.number), Command::Kv(command)).await {
+            LockOutcome::Done => Some(DelayedLockOutput::Done),
+            LockOutcome::Refused | LockOutcome::Gone => Some(DelayedLockOutput::Refused),
             LockOutcome::Unknown => None,
         };
-        self.history.lock(lock, DelayedLockInput::Release(live.number), began, answer);
+        self.history.lock(lock, DelayedLockInput::Release(live.number), began, output);
     }
 
     async fn holder(&self, lock: &str, consistency: Consistency) {
         let Some(handle) = self.reach.handle().await else { return };
         let began = self.history.now();
-        let Some(read) = self.reach.ask(&handle, Query::KvGet(lock.to_owned()), consistency).await else { return };
+        let Some(read) = self.reach.query(&handle, Query::KvGet(lock.to_owned()), consistency).await else { return };
         let Answer::KvEntry(entry) = read.answer else { return };
         let held = held(entry.as_ref());
         self.trace.note(|| format!("client {} {lock} {held:?}", self.number));
@@ -294,8 +301,8 @@ impl Locker {
             self.change(&format!("the end of {}", live.number), Command::SessionDestroy(destroy)).await
                 == LockOutcome::Done
         };
-        let answer = is_over.then_some(DelayedLockAnswer::Done);
-        self.history.lock(lock, live.end(began.min(live.earliest)), began.min(live.earliest), answer);
+        let output = is_over.then_some(DelayedLockOutput::Done);
+        self.history.lock(lock, live.end(began.min(live.earliest)), began.min(live.earliest), output);
     }
 
     /// Abandons a session, which expires after its TTL.
@@ -327,23 +334,23 @@ impl Locker {
                 .broken(format!("the session {} with a TTL of {:?} ended {by:?} too early", live.number, live.ttl));
         }
         let began = live.earliest.min(now);
-        self.history.lock(lock, live.end(began), began, for_certain.then_some(DelayedLockAnswer::Done));
+        self.history.lock(lock, live.end(began), began, for_certain.then_some(DelayedLockOutput::Done));
     }
 
     async fn change(&self, what: &str, command: Command) -> LockOutcome {
         let Some(handle) = self.reach.handle().await else { return LockOutcome::Unknown };
         self.trace.note(|| format!("client {} {what}", self.number));
         let outcome = self.reach.send(&handle, command).await;
-        let told = told(outcome.as_ref());
-        self.trace.note(|| format!("client {} {what} = {told:?}", self.number));
-        if let (LockOutcome::Unknown, Some(outcome)) = (told, outcome) {
+        let result = lock_outcome(outcome.as_ref());
+        self.trace.note(|| format!("client {} {what} = {result:?}", self.number));
+        if let (LockOutcome::Unknown, Some(outcome)) = (result, outcome) {
             self.history.broken(format!("{what} returned {outcome:?}"));
         }
-        told
+        result
     }
 }
 
-fn told(outcome: Option<&Outcome>) -> LockOutcome {
+fn lock_outcome(outcome: Option<&Outcome>) -> LockOutcome {
     let is_gone = |text: &str| text.starts_with("invalid session");
     match outcome.map(|outcome| &outcome.effect) {
         Some(Effect::Applied) => LockOutcome::Done,
@@ -359,18 +366,18 @@ fn told(outcome: Option<&Outcome>) -> LockOutcome {
     }
 }
 
-fn held(entry: Option<&KvEntry>) -> DelayedLockAnswer {
+fn held(entry: Option<&KvEntry>) -> DelayedLockOutput {
     let holder = entry.and_then(|entry| entry.session.as_deref());
-    DelayedLockAnswer::Held(holder.map(|id| number(id).unwrap_or_default()), entry.map_or(0, |entry| entry.lock_index))
+    DelayedLockOutput::Held(holder.map(|id| number(id).unwrap_or_default()), entry.map_or(0, |entry| entry.lock_index))
 }
 
 /// Checks the lock histories against the final entries.
-pub(crate) fn judge(locks: Locks, entries: &[KvEntry], findings: &mut Findings) {
+pub(crate) fn check(locks: Locks, entries: &[KvEntry], findings: &mut Findings) {
     for (lock, mut operations) in locks {
-        let answer = Some(held(entries.iter().find(|entry| entry.key == lock)));
+        let output = Some(held(entries.iter().find(|entry| entry.key == lock)));
         let last = linearizability::Operation {
             input: DelayedLockInput::Holder,
-            answer,
+            output,
             began: u64::MAX - 1,
             ended: Some(u64::MAX),
         };

@@ -27,12 +27,12 @@ mod reach;
 mod read_your_writes;
 mod regressions;
 mod relay;
+mod run;
 mod servers;
 mod slow_machines;
 mod state_hash;
 mod trace;
 mod watchers;
-mod run;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;

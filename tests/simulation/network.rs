@@ -427,8 +427,8 @@ impl AsyncWrite for End {
             }
             if pipe.deaf {
                 // While the link is cut, the writer cannot learn that the reader is gone.
-                let told = !pipe.blocked;
-                return Poll::Ready(if told { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(bytes.len()) });
+                let is_reachable = !pipe.blocked;
+                return Poll::Ready(if is_reachable { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(bytes.len()) });
             }
             if pipe.bytes >= PIPE_BYTES {
                 pipe.writer = Some(context.waker().clone());

@@ -11,7 +11,7 @@ use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response, Write
 use lictor_types::{Command, Consistency, Credential, Outcome, Query, QueryOptions, Read};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::World;
+use crate::clients::ClientContext;
 use crate::history::History;
 use crate::network::Host;
 use crate::servers::{HOLD, SERVERS, ServerHandle, Servers, address};
@@ -42,21 +42,21 @@ pub(crate) struct Reach {
 
 impl Reach {
     /// The client's number selects the access mode.
-    pub(crate) fn new(world: &World, number: usize, rng: SeededRng) -> Self {
+    pub(crate) fn new(context: &ClientContext, number: usize, rng: SeededRng) -> Self {
         let name = format!("client-{number}");
-        let host = world.network.host(&name, PeerIdentity::Client { node: name.clone() });
+        let host = context.network.host(&name, PeerIdentity::Client { node: name.clone() });
         let transport = Arc::clone(&host.transport);
         let way = match number % 3 {
             0 => Access::Direct,
             1 => {
                 let addresses = (0..SERVERS).map(address).collect();
-                let forwarder = Forwarder::new(transport, addresses, HOLD, Arc::new(rng.clone()), &world.tasks);
+                let forwarder = Forwarder::new(transport, addresses, HOLD, Arc::new(rng.clone()), &context.tasks);
                 forwarder.write_together();
                 Access::Agent(forwarder)
             }
-            _ => Access::Repeating(RpcPool::new(transport, &world.tasks)),
+            _ => Access::Repeating(RpcPool::new(transport, &context.tasks)),
         };
-        Self { way, servers: world.servers.clone(), history: world.history.clone(), rng, _host: host }
+        Self { way, servers: context.servers.clone(), history: context.history.clone(), rng, _host: host }
     }
 
     /// Whether the client calls servers directly, and so knows which one responds.
@@ -76,7 +76,7 @@ impl Reach {
         None
     }
 
-    pub(crate) async fn ask(&self, handle: &ServerHandle, query: Query, consistency: Consistency) -> Option<Read> {
+    pub(crate) async fn query(&self, handle: &ServerHandle, query: Query, consistency: Consistency) -> Option<Read> {
         let anonymous = Credential::anonymous();
         let freshness = QueryOptions { consistency, block: None };
         match &self.way {
@@ -157,16 +157,16 @@ impl Reach {
     }
 }
 
-async fn within<T, E>(asked: impl Future<Output = Result<T, E>>) -> Option<T> {
-    timeout(OPERATION_LIMIT, asked).await.ok()?.ok()
+async fn within<T, E>(call: impl Future<Output = Result<T, E>>) -> Option<T> {
+    timeout(OPERATION_LIMIT, call).await.ok()?.ok()
 }
 
 /// Runs a direct call, cancelling it if its server is killed.
-pub(crate) async fn at<T, E>(handle: &ServerHandle, asked: impl Future<Output = Result<T, E>>) -> Option<T> {
+pub(crate) async fn at<T, E>(handle: &ServerHandle, call: impl Future<Output = Result<T, E>>) -> Option<T> {
     let mut over = handle.over.clone();
     tokio::select! {
         biased;
         _ = over.wait_for(|over| *over) => None,
-        answer = within(asked) => answer,
+        result = within(call) => result,
     }
 }

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::faults::CALM;
 use crate::network::{Host, Network};
+use crate::run::{Plan, on_simulated_time, writable_at};
 use crate::servers::{HOLD, SERVERS, Servers, Shape, address};
 use crate::trace::Trace;
-use crate::run::{Plan, on_simulated_time, writable_at};
 
 pub(crate) const KEY: &str = "k";
 
@@ -26,12 +26,13 @@ pub(crate) async fn put(datacenter: &dyn Datacenter, value: &str) -> Index {
 /// The value that a stale read shows.
 async fn stale(datacenter: &dyn Datacenter) -> String {
     let freshness = QueryOptions { consistency: Consistency::Stale, block: None };
-    let read = datacenter.read(&Credential::anonymous(), Query::KvGet(KEY.into()), freshness).await.expect("an answer");
-    let Answer::KvEntry(entry) = read.answer else { panic!("another answer: {read:?}") };
+    let read =
+        datacenter.read(&Credential::anonymous(), Query::KvGet(KEY.into()), freshness).await.expect("a response");
+    let Answer::KvEntry(entry) = read.answer else { panic!("unexpected response: {read:?}") };
     entry.map(|entry| String::from_utf8_lossy(&entry.value).into_owned()).unwrap_or_default()
 }
 
-pub(crate) struct Scene {
+pub(crate) struct TestCluster {
     pub(crate) network: Network,
     pub(crate) servers: Servers,
     pub(crate) tasks: Tasks,
@@ -39,7 +40,7 @@ pub(crate) struct Scene {
     follower: usize,
 }
 
-impl Scene {
+impl TestCluster {
     pub(crate) async fn begin() -> Self {
         Self::of(1, Plan::of(1).shape).await
     }
@@ -87,27 +88,27 @@ impl Scene {
 #[test]
 fn stale_read_includes_client_agents_own_writes() {
     on_simulated_time(1, async {
-        let scene = Scene::begin().await;
-        let (leader, behind) = (address(scene.leader), address(scene.follower));
-        let (agent, _host) = scene.client("agent", &[scene.leader, scene.follower]);
-        let (stranger, _its_host) = scene.client("stranger", &[scene.follower]);
+        let cluster = TestCluster::begin().await;
+        let (leader, behind) = (address(cluster.leader), address(cluster.follower));
+        let (agent, _host) = cluster.client("agent", &[cluster.leader, cluster.follower]);
+        let (stranger, _its_host) = cluster.client("stranger", &[cluster.follower]);
         put(&*agent, "old").await;
         while stale(&*stranger).await != "old" {
             sleep(Duration::from_millis(50)).await;
         }
-        scene.leave_the_follower_behind();
-        scene.cut("agent", &behind);
+        cluster.leave_the_follower_behind();
+        cluster.cut("agent", &behind);
         put(&*agent, "new").await;
         assert_eq!(stale(&*stranger).await, "old", "the follower is behind, and an agent without writes sees that");
-        scene.repair("agent", &behind);
-        scene.cut("agent", &leader);
+        cluster.repair("agent", &behind);
+        cluster.cut("agent", &leader);
         let repaired = async {
             sleep(HOLD / 2).await;
-            scene.repair("agent", &leader);
+            cluster.repair("agent", &leader);
         };
         let (shown, ()) = tokio::join!(stale(&*agent), repaired);
         assert_eq!(shown, "new");
-        scene.cut("agent", &leader);
+        cluster.cut("agent", &leader);
         let begin = Instant::now();
         assert_eq!(
             stale(&*agent).await,
@@ -115,15 +116,15 @@ fn stale_read_includes_client_agents_own_writes() {
             "no up-to-date server is reachable, so the read falls back to stale data"
         );
         assert!(begin.elapsed() >= HOLD, "{:?}", begin.elapsed());
-        scene.tasks.cancel();
+        cluster.tasks.cancel();
     });
 }
 
 #[test]
 fn stale_read_on_server_includes_its_own_writes() {
     on_simulated_time(2, async {
-        let scene = Scene::begin().await;
-        let handle = scene.servers.handle(scene.follower).expect("it runs");
+        let cluster = TestCluster::begin().await;
+        let handle = cluster.servers.handle(cluster.follower).expect("it runs");
         let mut moved = 0;
         for number in 0..20 {
             let value = number.to_string();
@@ -132,6 +133,6 @@ fn stale_read_on_server_includes_its_own_writes() {
             assert_eq!(stale(&*handle.datacenter).await, value);
         }
         assert!(moved > 0, "the follower was never behind, so nothing was shown");
-        scene.tasks.cancel();
+        cluster.tasks.cancel();
     });
 }

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::checked;
 use crate::clients::registration;
 use crate::faults::Bias;
-use crate::read_your_writes::{KEY, Scene, put};
-use crate::servers::{SERVERS, address};
+use crate::read_your_writes::{KEY, TestCluster, put};
 use crate::run::{Plan, on_simulated_time, writable_at};
+use crate::servers::{SERVERS, address};
 
 /// Seeds of each kind in a full run.
 const SEEDS: u64 = 6;
@@ -50,7 +50,7 @@ fn openraft_1747_no_stale_read_during_leadership_transfer() {
 fn openraft_1892_1808_1828_snapshots_work_with_fully_purged_logs() {
     all_well(Bias::Snapshots, |plan| {
         plan.shape.snapshot_entries = 15;
-        plan.shape.kept_entries = 0;
+        plan.shape.trailing_logs = 0;
     });
 }
 
@@ -76,35 +76,35 @@ fn follower_restored_from_a_backup_rejoins_as_a_new_server() {
 fn consul_scale_hot_key_watch_is_rate_limited() {
     const WRITES: usize = 500;
     on_simulated_time(3, async {
-        let scene = Scene::begin().await;
-        let datacenter = scene.servers.handle(scene.leader).expect("it runs").datacenter;
+        let cluster = TestCluster::begin().await;
+        let datacenter = cluster.servers.handle(cluster.leader).expect("it runs").datacenter;
         let writes = async {
             for number in 1..=WRITES {
                 put(&*datacenter, &number.to_string()).await;
             }
         };
         let watches = async {
-            let (mut answers, mut after) = (0_u128, Index(1));
+            let (mut responses, mut after) = (0_u128, Index(1));
             loop {
                 let freshness = QueryOptions {
                     consistency: Consistency::Default,
                     block: Some(Block { after, wait_millis: 60_000 }),
                 };
                 let read = datacenter.read(&Credential::anonymous(), Query::KvGet(KEY.into()), freshness).await;
-                let read = read.expect("an answer");
-                (answers, after) = (answers + 1, read.index);
+                let read = read.expect("a response");
+                (responses, after) = (responses + 1, read.index);
                 let Answer::KvEntry(Some(entry)) = read.answer else { continue };
                 if entry.value == WRITES.to_string().into_bytes() {
-                    return answers;
+                    return responses;
                 }
             }
         };
         let begin = Instant::now();
-        let ((), answers) = tokio::join!(writes, watches);
+        let ((), responses) = tokio::join!(writes, watches);
         let hundredths = begin.elapsed().as_millis() / 10;
-        assert!(answers <= hundredths + 2, "{answers} answers in {hundredths} hundredths of a second");
-        assert!(answers > 20, "{answers} answers to {WRITES} writes");
-        scene.tasks.cancel();
+        assert!(responses <= hundredths + 2, "{responses} responses in {hundredths} hundredths of a second");
+        assert!(responses > 20, "{responses} responses to {WRITES} writes");
+        cluster.tasks.cancel();
     });
 }
 
@@ -114,9 +114,9 @@ fn consul_scale_hot_key_watch_is_rate_limited() {
 fn session_is_renewed_by_leader_that_owns_its_timer() {
     const TTL: Duration = Duration::from_secs(10);
     on_simulated_time(4, async {
-        let scene = Scene::begin().await;
+        let cluster = TestCluster::begin().await;
         let anonymous = Credential::anonymous();
-        let former = scene.servers.handle(scene.leader).expect("it runs").datacenter;
+        let former = cluster.servers.handle(cluster.leader).expect("it runs").datacenter;
         let node = Command::Register(Box::new(registration("n1")));
         former.write(&anonymous, node).await.expect("a leader");
         let session = Session {
@@ -134,36 +134,36 @@ fn session_is_renewed_by_leader_that_owns_its_timer() {
         let id = session.id.clone();
         former.write(&anonymous, Command::SessionCreate(session)).await.expect("a leader");
 
-        let others: Vec<usize> = (0..SERVERS).filter(|server| *server != scene.leader).collect();
+        let others: Vec<usize> = (0..SERVERS).filter(|server| *server != cluster.leader).collect();
         let each =
-            |change: &dyn Fn(&str, &str)| others.iter().for_each(|it| change(&address(scene.leader), &address(*it)));
-        each(&|former, other| scene.cut(former, other));
-        writable_at(&scene.servers, &others, Duration::from_secs(30)).await.expect("another server is leader");
+            |change: &dyn Fn(&str, &str)| others.iter().for_each(|it| change(&address(cluster.leader), &address(*it)));
+        each(&|former, other| cluster.cut(former, other));
+        writable_at(&cluster.servers, &others, Duration::from_secs(30)).await.expect("another server is leader");
         // An unrenewed session expires within twice its TTL.
         sleep(TTL * 6 / 5).await;
         // Saturate the in-flight quorum checks, so that the next one queues and reaches the new leader.
         let freshness = QueryOptions { consistency: Consistency::Consistent, block: None };
         for reader in 0..10 {
             let former = Arc::clone(&former);
-            scene.tasks.spawn(async move {
+            cluster.tasks.spawn(async move {
                 sleep(Duration::from_millis(20 * reader)).await;
                 drop(former.read(&Credential::anonymous(), Query::KvGet(KEY.into()), freshness).await);
             });
         }
         let renewal = async {
             sleep(Duration::from_millis(200)).await;
-            let asked = Instant::now();
-            (asked, former.operate(&anonymous, Operation::RenewSession(id.clone())).await)
+            let sent_at = Instant::now();
+            (sent_at, former.operate(&anonymous, Operation::RenewSession(id.clone())).await)
         };
         let repaired = async {
             sleep(Duration::from_millis(250)).await;
-            each(&|former, other| scene.repair(former, other));
+            each(&|former, other| cluster.repair(former, other));
         };
-        let ((asked, renewed), ()) = tokio::join!(renewal, repaired);
+        let ((sent_at, renewed), ()) = tokio::join!(renewal, repaired);
         assert!(matches!(renewed, Ok(Report::Session(Some(_)))), "{renewed:?}");
-        sleep_until(asked + TTL).await;
-        let state = scene.servers.states()[others[0]].clone().expect("it runs");
+        sleep_until(sent_at + TTL).await;
+        let state = cluster.servers.states()[others[0]].clone().expect("it runs");
         assert!(state.session(&id).is_some(), "it ended before its TTL was over");
-        scene.tasks.cancel();
+        cluster.tasks.cancel();
     });
 }

@@ -17,13 +17,13 @@ use lictor_types::{ApiError, Command, Consistency, Credential, Index, KvVerb, Qu
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::clients::{Client, World, parse};
+use crate::clients::{Client, ClientContext, parse};
 use crate::faults::CALM;
 use crate::history::History;
 use crate::network::Network;
+use crate::run::{Plan, check_history, on_simulated_time, panics, writable_at};
 use crate::servers::{HOLD, Loss, SERVERS, Servers, Shape};
 use crate::trace::Trace;
-use crate::run::{Plan, judge, on_simulated_time, panics, writable_at};
 
 /// Servers of dc2.
 const REMOTES: usize = 2;
@@ -34,9 +34,9 @@ const ROUNDS: usize = 6;
 /// Timeout for an election, or for the clients' last operations.
 const RECOVERY: Duration = Duration::from_secs(60);
 
-/// dc1 in `world`, and dc2.
+/// dc1 in `context`, and dc2.
 struct Federation {
-    world: World,
+    context: ClientContext,
     remotes: Servers,
     rng: SeededRng,
 }
@@ -51,21 +51,21 @@ impl Federation {
         };
         let (servers, remotes) = (servers(SERVERS), servers(REMOTES).in_datacenter("dc2"));
         let stop = Arc::new(AtomicBool::new(false));
-        let world = World { network, servers, history: History::new(), trace, tasks, stop };
-        let federation = Self { world, remotes, rng };
+        let context = ClientContext { network, servers, history: History::new(), trace, tasks, stop };
+        let federation = Self { context, remotes, rng };
         federation.repair().await;
-        writable_at(&federation.world.servers, &[0, 1, 2], RECOVERY).await.expect("dc1 elects a leader");
+        writable_at(&federation.context.servers, &[0, 1, 2], RECOVERY).await.expect("dc1 elects a leader");
         sleep(SETTLED_WITHIN).await;
         federation
     }
 
     fn datacenters(&self) -> [(&'static str, &Servers, usize); 2] {
-        [("dc1", &self.world.servers, SERVERS), ("dc2", &self.remotes, REMOTES)]
+        [("dc1", &self.context.servers, SERVERS), ("dc2", &self.remotes, REMOTES)]
     }
 
     /// Repairs every link, starts every server, and reports them all to each other as the WAN pool would.
     async fn repair(&self) {
-        self.world.network.heal();
+        self.context.network.heal();
         let pool = self.pool();
         for (_, servers, count) in self.datacenters() {
             for server in 0..count {
@@ -84,16 +84,16 @@ impl Federation {
     }
 
     fn home(&self, server: usize) -> Arc<ServerDatacenter> {
-        self.world.servers.handle(server).expect("it runs").datacenter
+        self.context.servers.handle(server).expect("it runs").datacenter
     }
 
     fn leader(&self) -> usize {
-        self.world.servers.leader().expect("dc1 has a leader")
+        self.context.servers.leader().expect("dc1 has a leader")
     }
 
     /// Cuts the links between a server of dc1 and its peers: the outgoing ones, the incoming ones, or both.
     fn cut_off(&self, server: usize, (outgoing, incoming): (bool, bool)) {
-        let World { network, servers, .. } = &self.world;
+        let ClientContext { network, servers, .. } = &self.context;
         for peer in (0..SERVERS).filter(|peer| *peer != server) {
             if outgoing {
                 network.cut(&servers.address(server), &servers.address(peer));
@@ -106,10 +106,10 @@ impl Federation {
 
     /// Cuts one direction of a random link between the datacenters.
     fn cut_wan_link(&self) {
-        let home = self.world.servers.address(self.rng.below(SERVERS as u64) as usize);
+        let home = self.context.servers.address(self.rng.below(SERVERS as u64) as usize);
         let remote = self.remotes.address(self.rng.below(REMOTES as u64) as usize);
         let (from, to) = if self.rng.below(2) == 0 { (home, remote) } else { (remote, home) };
-        self.world.network.cut(&from, &to);
+        self.context.network.cut(&from, &to);
     }
 
     /// The sum of a counter over the running servers of both datacenters.
@@ -122,7 +122,7 @@ impl Federation {
 
 impl Drop for Federation {
     fn drop(&mut self) {
-        self.world.tasks.cancel();
+        self.context.tasks.cancel();
     }
 }
 
@@ -169,10 +169,10 @@ fn histories_through_the_relay_are_linearizable() {
 }
 
 async fn random_cuts(federation: Federation) -> (u64, u64) {
-    let Federation { world, remotes, rng } = &federation;
+    let Federation { context, remotes, rng } = &federation;
     let clients = Tasks::new();
     for number in 0..6 {
-        clients.spawn_to_end(Client::new(world, number, SeededRng::new(rng.next_u64()), 100_000).run());
+        clients.spawn_to_end(Client::new(context, number, SeededRng::new(rng.next_u64()), 100_000).run());
     }
     for _ in 0..ROUNDS {
         let directions = [(true, true), (true, false), (false, true)][rng.below(3) as usize];
@@ -181,7 +181,7 @@ async fn random_cuts(federation: Federation) -> (u64, u64) {
             sleep(Duration::from_millis(3_000 + rng.below(4_000))).await;
             match rng.below(5) {
                 0 => remotes.kill(rng.below(REMOTES as u64) as usize, Loss::None, rng.below(2) == 0),
-                1 => world.network.reset_where(|from, to| from.starts_with("dc2") || to.starts_with("dc2")),
+                1 => context.network.reset_where(|from, to| from.starts_with("dc2") || to.starts_with("dc2")),
                 _ => (0..=rng.below(4)).for_each(|_| federation.cut_wan_link()),
             }
         }
@@ -191,12 +191,12 @@ async fn random_cuts(federation: Federation) -> (u64, u64) {
         sleep(Duration::from_millis(rng.below(2_000))).await;
     }
     sleep(SETTLED_WITHIN).await;
-    world.stop.store(true, Ordering::Relaxed);
+    context.stop.store(true, Ordering::Relaxed);
     assert!(clients.stop(RECOVERY).await, "a client did not finish");
     let mut violations = Vec::new();
-    let undecided = judge(&world.servers, &world.history, &mut violations).await;
+    let undecided = check_history(&context.servers, &context.history, &mut violations).await;
     assert_eq!((violations, undecided), (Vec::new(), 0));
-    (world.history.acknowledged(), federation.count("rpc.relay.requests"))
+    (context.history.acknowledged(), federation.count("rpc.relay.requests"))
 }
 
 #[test]
@@ -316,7 +316,7 @@ fn first_remote_write_after_the_leader_is_cut_off_moves_to_another_server() {
         only_leader
             .entry("dc1".into())
             .or_default()
-            .retain(|it| it.address == federation.world.servers.address(leader));
+            .retain(|it| it.address == federation.context.servers.address(leader));
         remote.set_wan_servers(&only_leader, false);
         remote.set_wan_servers(&federation.pool(), false);
         let dc1 = remote.elsewhere("dc1").expect("a path");

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::clients::{Client, World};
+use crate::clients::{Client, ClientContext};
 use crate::faults::{Bias, CALM, Nemesis};
 use crate::history::History;
 use crate::network::Network;
@@ -48,7 +48,7 @@ pub(crate) struct Plan {
     pub(crate) shape: Shape,
     pub(crate) bias: Bias,
     pub(crate) clients: usize,
-    pub(crate) pause_micros: u64,
+    pub(crate) think_micros: u64,
     pub(crate) keep_trace: bool,
     pub(crate) talk: bool,
 }
@@ -60,7 +60,7 @@ impl Plan {
         let small = rng.below(2) == 0;
         let shape = Shape {
             snapshot_entries: if small { 40 } else { 2_000 },
-            kept_entries: if small { 10 } else { 500 },
+            trailing_logs: if small { 10 } else { 500 },
             segment_bytes: if small { 64 << 10 } else { 256 << 10 },
             servers: SERVERS,
             faulty: None,
@@ -69,8 +69,8 @@ impl Plan {
             management: None,
         };
         let clients = 4 + rng.below(3) as usize;
-        let pause_micros = 20_000 + rng.below(60_000);
-        Self { seed, shape, bias: Bias::None, clients, pause_micros, keep_trace: false, talk: false }
+        let think_micros = 20_000 + rng.below(60_000);
+        Self { seed, shape, bias: Bias::None, clients, think_micros, keep_trace: false, talk: false }
     }
 }
 
@@ -157,7 +157,7 @@ async fn simulate(plan: Plan) -> Report {
     let tasks = Tasks::new();
     let network = Network::new(rng.next_u64(), CALM, trace.clone());
     let servers = Servers::new(network.clone(), plan.shape, fork(), tasks.clone(), trace.clone());
-    let world = World {
+    let context = ClientContext {
         network: network.clone(),
         servers: servers.clone(),
         history: History::new(),
@@ -175,16 +175,16 @@ async fn simulate(plan: Plan) -> Report {
     tasks.spawn(watch_leaders(servers.clone(), Arc::clone(&changes), trace.clone()));
     let differing = Arc::new(Mutex::new(None));
     tasks.spawn(compare_states(servers.clone(), Arc::clone(&differing)));
-    let found = Arc::new(Mutex::new(HashComparisons::default()));
-    tasks.spawn(hear_of_comparisons(servers.clone(), Arc::clone(&found)));
+    let totals = Arc::new(Mutex::new(HashComparisons::default()));
+    tasks.spawn(collect_comparisons(servers.clone(), Arc::clone(&totals)));
     let mut violations = Vec::new();
     violations.extend(writable(&servers).await.err());
-    let watchers = Watcher::all(&servers, &world.history);
+    let watchers = Watcher::all(&servers, &context.history);
     watchers.iter().for_each(|watcher| tasks.spawn(watcher.clone().run()));
 
     let workers = Tasks::new();
     for number in 0..plan.clients {
-        let client = Client::new(&world, number, fork(), plan.pause_micros);
+        let client = Client::new(&context, number, fork(), plan.think_micros);
         workers.spawn_to_end(client.run());
     }
     let member_changes = Arc::new(AtomicU64::new(0));
@@ -192,7 +192,7 @@ async fn simulate(plan: Plan) -> Report {
         servers: servers.clone(),
         network,
         rng: fork(),
-        history: world.history.clone(),
+        history: context.history.clone(),
         bias: plan.bias,
         broken: Arc::clone(&broken),
         member_changes: Arc::clone(&member_changes),
@@ -203,24 +203,24 @@ async fn simulate(plan: Plan) -> Report {
     }
     violations.extend(writable(&servers).await.err());
     sleep(AFTERMATH).await;
-    world.stop.store(true, Ordering::Relaxed);
+    context.stop.store(true, Ordering::Relaxed);
     if !workers.stop(CLIENTS_END).await {
         violations.push("a client did not end its operation".into());
     }
     violations.extend(sessions_end(&servers).await.err());
-    violations.extend(servers.fatal().map(|why| format!("a server says that it cannot go on: {why}")));
+    violations.extend(servers.fatal().map(|why| format!("a server reported a fatal error: {why}")));
     violations.extend(equal(&servers).await.err());
     violations.append(&mut broken.lock());
     violations.extend(differing.lock().take());
-    let found = std::mem::take(&mut *found.lock());
-    violations.extend(found.violation());
+    let totals = std::mem::take(&mut *totals.lock());
+    violations.extend(totals.violation());
     are_current(&servers, &watchers, &mut violations).await;
-    let undecided = judge(&servers, &world.history, &mut violations).await;
+    let undecided = check_history(&servers, &context.history, &mut violations).await;
 
     tasks.cancel();
     let (trace, events, lines) = trace.finish();
     let leader_changes = *changes.lock();
-    let acknowledged = world.history.acknowledged();
+    let acknowledged = context.history.acknowledged();
     if plan.talk {
         println!("seed {}: {acknowledged} acknowledged, {leader_changes} changes of leader", plan.seed);
     }
@@ -229,12 +229,12 @@ async fn simulate(plan: Plan) -> Report {
         violations,
         acknowledged,
         leader_changes,
-        grants: world.history.grants(),
-        transactions: world.history.written(groups::PREFIX),
+        grants: context.history.grants(),
+        transactions: context.history.written(groups::PREFIX),
         undecided,
         member_changes: member_changes.load(Ordering::Relaxed),
-        comparisons: found.last.values().sum(),
-        differing: found.differing,
+        comparisons: totals.last.values().sum(),
+        differing: totals.differing,
         simulated_seconds: begun.elapsed().as_secs(),
         trace,
         events,
@@ -306,9 +306,9 @@ impl HashComparisons {
 async fn are_current(servers: &Servers, watchers: &[Watcher], violations: &mut Vec<String>) {
     let Some((entries, _)) = everything(servers).await else { return };
     for watcher in watchers {
-        let rows = entries.iter().filter(|entry| entry.key.starts_with(watcher.prefix));
-        let rows = rows.map(|entry| (entry.key.clone(), entry.modify_index)).collect();
-        violations.extend(watcher.is_current(&rows).await.err());
+        let watched = entries.iter().filter(|entry| entry.key.starts_with(watcher.prefix));
+        let watched = watched.map(|entry| (entry.key.clone(), entry.modify_index)).collect();
+        violations.extend(watcher.is_current(&watched).await.err());
     }
 }
 
@@ -332,14 +332,14 @@ async fn sessions_end(servers: &Servers) -> Result<(), String> {
 }
 
 /// Collects the results of the servers' own state hash comparisons.
-async fn hear_of_comparisons(servers: Servers, found: Arc<Mutex<HashComparisons>>) {
+async fn collect_comparisons(servers: Servers, totals: Arc<Mutex<HashComparisons>>) {
     loop {
         for (life, comparisons) in servers.comparisons() {
-            let mut found = found.lock();
-            found.last.insert(life, comparisons.count);
+            let mut totals = totals.lock();
+            totals.last.insert(life, comparisons.count);
             for id in comparisons.differing.into_keys() {
                 let server = (0..=SERVERS).find(|server| servers.id(*server).as_ref() == Some(&id));
-                found.differing.entry(id).or_insert(server);
+                totals.differing.entry(id).or_insert(server);
             }
         }
         sleep(COMPARE_INTERVAL).await;
@@ -400,7 +400,7 @@ async fn equal(servers: &Servers) -> Result<(), String> {
 }
 
 /// Checks the history against the final state. Returns the number of undecided keys.
-pub(crate) async fn judge(servers: &Servers, history: &History, violations: &mut Vec<String>) -> u64 {
+pub(crate) async fn check_history(servers: &Servers, history: &History, violations: &mut Vec<String>) -> u64 {
     let Some(entries) = everything(servers).await else {
         violations.push("the state cannot be read at the end".into());
         return 0;
@@ -411,14 +411,14 @@ pub(crate) async fn judge(servers: &Servers, history: &History, violations: &mut
     let keys: std::collections::BTreeSet<String> = operations.iter().map(|it| it.key.clone()).collect();
     for key in keys.into_iter().filter(|key| !key.starts_with("unique/")) {
         let value = if key.starts_with(checks::PREFIX) {
-            read(servers, checks::question(&key)).await.as_ref().map(checks::said)
+            read(servers, checks::query_of(&key)).await.as_ref().map(checks::value_of)
         } else {
             stored(&key, &entries.0)
         };
         operations.push(last_read(&key, value.unwrap_or_default()));
     }
-    let mut findings = invariants::judge(&operations, &entries.0);
-    locks::judge(locks, &entries.0, &mut findings);
+    let mut findings = invariants::check(&operations, &entries.0);
+    locks::check(locks, &entries.0, &mut findings);
     violations.extend(findings.broken);
     for node in nodes {
         if !entries.1.contains(&node) {
@@ -436,13 +436,13 @@ fn stored(key: &str, entries: &[KvEntry]) -> Option<crate::history::Value> {
 }
 
 fn last_read(key: &str, value: crate::history::Value) -> crate::history::Operation {
-    let answer = crate::history::Answer::Read { value, index: Index(u64::MAX) };
+    let output = crate::history::Output::Read { value, index: Index(u64::MAX) };
     crate::history::Operation {
         key: key.to_owned(),
         action: crate::history::Action::Get,
         began: u64::MAX - 1,
         ended: Some(u64::MAX),
-        answer,
+        output,
         stale_at: None,
     }
 }

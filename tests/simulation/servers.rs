@@ -67,7 +67,7 @@ pub(crate) struct Shape {
     /// Initial number of servers.
     pub(crate) servers: usize,
     pub(crate) snapshot_entries: u32,
-    pub(crate) kept_entries: u32,
+    pub(crate) trailing_logs: u32,
     pub(crate) segment_bytes: u64,
     /// A server whose state diverges.
     pub(crate) faulty: Option<usize>,
@@ -220,7 +220,7 @@ impl Servers {
                 drive: Drive::Tasks,
                 kept_short: RaftLog {
                     snapshot_threshold: self.shape.snapshot_entries,
-                    trailing_logs: self.shape.kept_entries,
+                    trailing_logs: self.shape.trailing_logs,
                     snapshot_interval: None,
                 },
                 log: LogOptions {
@@ -254,7 +254,7 @@ impl Servers {
                 ..Authorizer::default()
             },
             founding: Founding {
-                mesh_authority: (!self.shape.signs).then(authority),
+                mesh_authority: (!self.shape.signs).then(ca_record),
                 initial_management: self.shape.management.map(str::to_owned),
                 ..Founding::default()
             },
@@ -399,7 +399,7 @@ fn wipe(disk: &MemoryFs) {
 }
 
 /// A fake mesh CA. Real keys need OS randomness, and these runs sign no certificates.
-fn authority() -> CaRecord {
+fn ca_record() -> CaRecord {
     CaRecord {
         trust_domain: "11111111-2222-3333-4444-555555555555.consul".into(),
         root: CaRoot {

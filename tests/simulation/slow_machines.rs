@@ -9,10 +9,10 @@ use tokio::time::{Instant, advance, sleep};
 
 use crate::faults::CALM;
 use crate::network::{Delay, Network};
-use crate::read_your_writes::{Scene, put};
+use crate::read_your_writes::{TestCluster, put};
+use crate::run::{Plan, on_simulated_time, writable_at};
 use crate::servers::{Loss, SERVERS, Servers};
 use crate::trace::Trace;
-use crate::run::{Plan, on_simulated_time, writable_at};
 
 const ALL: [usize; SERVERS] = [0, 1, 2];
 /// Timeout for an election on slow machines.
@@ -76,12 +76,12 @@ fn leader_is_stable_at_150_ms_round_trips() {
 fn leader_survives_disks_that_suddenly_take_300_ms_per_fsync() {
     for seed in seeds() {
         on_simulated_time(seed, async {
-            let scene = Scene::of(seed, Plan::of(seed).shape).await;
+            let cluster = TestCluster::of(seed, Plan::of(seed).shape).await;
             // In turn: only the followers' disks, and all three.
-            let slow = ALL.into_iter().filter(|server| *server != scene.leader || seed % 2 == 0);
-            slow.for_each(|server| scene.servers.slow_disk(server, Duration::from_millis(300)));
-            keeps_its_leader(&scene.servers, seed).await;
-            scene.tasks.cancel();
+            let slow = ALL.into_iter().filter(|server| *server != cluster.leader || seed % 2 == 0);
+            slow.for_each(|server| cluster.servers.slow_disk(server, Duration::from_millis(300)));
+            keeps_its_leader(&cluster.servers, seed).await;
+            cluster.tasks.cancel();
         });
     }
 }
@@ -91,15 +91,15 @@ fn leader_survives_disks_that_suddenly_take_300_ms_per_fsync() {
 fn leader_survives_cpu_stalls_of_up_to_two_seconds() {
     for seed in seeds() {
         on_simulated_time(seed, async {
-            let (scene, rng) = (Scene::of(seed, Plan::of(seed).shape).await, SeededRng::new(seed));
-            let before = term(&scene.servers);
+            let (cluster, rng) = (TestCluster::of(seed, Plan::of(seed).shape).await, SeededRng::new(seed));
+            let before = term(&cluster.servers);
             for _ in 0..40 {
                 advance(Duration::from_millis(200 + rng.below(1_800))).await;
                 sleep(Duration::from_millis(100 + rng.below(900))).await;
             }
-            writable_at(&scene.servers, &ALL, Duration::from_secs(1)).await.expect("a leader");
-            assert_eq!(term(&scene.servers), before, "seed {seed}: an election started");
-            scene.tasks.cancel();
+            writable_at(&cluster.servers, &ALL, Duration::from_secs(1)).await.expect("a leader");
+            assert_eq!(term(&cluster.servers), before, "seed {seed}: an election started");
+            cluster.tasks.cancel();
         });
     }
 }
@@ -109,16 +109,16 @@ fn leader_survives_cpu_stalls_of_up_to_two_seconds() {
 fn every_failover_on_healthy_machines_takes_under_a_second() {
     for seed in seeds() {
         on_simulated_time(seed, async {
-            let scene = Scene::of(seed, Plan::of(seed).shape).await;
+            let cluster = TestCluster::of(seed, Plan::of(seed).shape).await;
             for round in 0..6 {
-                let leader = scene.servers.leader().expect("a leader");
-                scene.servers.kill(leader, Loss::None, false);
-                let failed_over = writable_at(&scene.servers, &ALL, Duration::from_secs(1)).await;
+                let leader = cluster.servers.leader().expect("a leader");
+                cluster.servers.kill(leader, Loss::None, false);
+                let failed_over = writable_at(&cluster.servers, &ALL, Duration::from_secs(1)).await;
                 failed_over.unwrap_or_else(|error| panic!("seed {seed}, round {round}: {error}"));
-                scene.servers.start(leader).await.expect("it restarts");
+                cluster.servers.start(leader).await.expect("it restarts");
                 sleep(Duration::from_secs(3)).await;
             }
-            scene.tasks.cancel();
+            cluster.tasks.cancel();
         });
     }
 }

@@ -22,7 +22,7 @@ const CURRENT_WITHIN: Duration = Duration::from_secs(5);
 pub(crate) const PREFIXES: [&str; 2] = ["register/", groups::PREFIX];
 
 /// The keys with their indexes.
-pub(crate) type Rows = BTreeMap<String, Index>;
+pub(crate) type KeyIndexes = BTreeMap<String, Index>;
 
 /// A watcher on one server.
 #[derive(Clone)]
@@ -31,13 +31,13 @@ pub(crate) struct Watcher {
     pub(crate) prefix: &'static str,
     servers: Servers,
     history: History,
-    last: Arc<Mutex<Option<Rows>>>,
+    last: Arc<Mutex<Option<KeyIndexes>>>,
 }
 
 impl Watcher {
     /// One watcher per server and prefix.
     pub(crate) fn all(servers: &Servers, history: &History) -> Vec<Self> {
-        let places = (0..SERVERS).flat_map(|server| PREFIXES.map(|prefix| (server, prefix)));
+        let targets = (0..SERVERS).flat_map(|server| PREFIXES.map(|prefix| (server, prefix)));
         let watcher = |(server, prefix)| Self {
             server,
             prefix,
@@ -45,12 +45,12 @@ impl Watcher {
             history: history.clone(),
             last: Arc::default(),
         };
-        places.map(watcher).collect()
+        targets.map(watcher).collect()
     }
 
     /// Watches until dropped.
     pub(crate) async fn run(self) {
-        let mut seen: (Index, Rows) = Default::default();
+        let mut seen: (Index, KeyIndexes) = Default::default();
         loop {
             let Some(handle) = self.servers.handle(self.server) else {
                 sleep(Duration::from_millis(50)).await;
@@ -62,25 +62,25 @@ impl Watcher {
             let known = self.history.known_index(self.prefix);
             let mut over = handle.over.clone();
             let anonymous = Credential::anonymous();
-            let asked = handle.datacenter.read(&anonymous, Query::KvList(self.prefix.into()), freshness);
+            let query = handle.datacenter.read(&anonymous, Query::KvList(self.prefix.into()), freshness);
             let read = tokio::select! {
                 biased;
                 _ = over.wait_for(|over| *over) => continue,
-                read = timeout(WAIT * 2, asked) => read,
+                read = timeout(WAIT * 2, query) => read,
             };
             let Ok(Ok(read)) = read else {
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
             let Answer::KvEntries(entries) = read.answer else { continue };
-            let rows: Rows = entries.iter().map(|entry| (entry.key.clone(), entry.modify_index)).collect();
-            self.judge(&seen, (read.index, &rows), known);
-            *self.last.lock() = Some(rows.clone());
-            seen = (read.index, rows);
+            let indexes: KeyIndexes = entries.iter().map(|entry| (entry.key.clone(), entry.modify_index)).collect();
+            self.check(&seen, (read.index, &indexes), known);
+            *self.last.lock() = Some(indexes.clone());
+            seen = (read.index, indexes);
         }
     }
 
-    fn judge(&self, before: &(Index, Rows), (index, rows): (Index, &Rows), known: Index) {
+    fn check(&self, before: &(Index, KeyIndexes), (index, indexes): (Index, &KeyIndexes), known: Index) {
         let server = self.server;
         if index < before.0 {
             self.history.broken(format!("a watcher at server {server} went from {} back to {index}", before.0));
@@ -88,15 +88,15 @@ impl Watcher {
         if index < known {
             self.history.broken(format!("a watcher at server {server} got {index} after {known} was acknowledged"));
         }
-        if index == before.0 && *rows != before.1 {
+        if index == before.0 && *indexes != before.1 {
             self.history.broken(format!("a watcher at server {server} got two different results at index {index}"));
         }
         if self.prefix == groups::PREFIX
-            && let Some(half) = groups::half(rows)
+            && let Some(half) = groups::half(indexes)
         {
             self.history.broken(format!("a watcher at server {server} saw half of a transaction at {index}: {half}"));
         }
-        for (key, its) in rows {
+        for (key, its) in indexes {
             if *its > index || before.1.get(key).is_some_and(|earlier| its < earlier) {
                 self.history.broken(format!("a watcher at server {server} saw {key} of {its} at index {index}"));
             }
@@ -104,7 +104,7 @@ impl Watcher {
     }
 
     /// Checks that the watcher sees the final state in time.
-    pub(crate) async fn is_current(&self, end: &Rows) -> Result<(), String> {
+    pub(crate) async fn is_current(&self, end: &KeyIndexes) -> Result<(), String> {
         let waited = timeout(CURRENT_WITHIN, async {
             while self.last.lock().as_ref() != Some(end) {
                 sleep(Duration::from_millis(10)).await;

@@ -92,10 +92,10 @@ impl Package {
         }
         let mut command = Command::new(self.program(cache)?);
         let root = cache.join(self.name).join("root");
-        let places =
-            ["lib", "usr/lib"].map(|place| root.join(place).join(format!("{}-linux-gnu", std::env::consts::ARCH)));
-        let places = std::env::join_paths(places).map_err(|error| error.to_string())?;
-        command.env("LD_LIBRARY_PATH", places);
+        let directories = ["lib", "usr/lib"]
+            .map(|directory| root.join(directory).join(format!("{}-linux-gnu", std::env::consts::ARCH)));
+        let directories = std::env::join_paths(directories).map_err(|error| error.to_string())?;
+        command.env("LD_LIBRARY_PATH", directories);
         Ok(command)
     }
 

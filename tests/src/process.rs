@@ -19,7 +19,7 @@ pub const START_LIMIT: Duration = Duration::from_secs(30);
 pub fn lictor() -> PathBuf {
     std::env::var_os("LICTOR_BINARY")
         .map(PathBuf::from)
-        .expect("LICTOR_BINARY names the program under test; `cargo xtask test` sets it")
+        .expect("LICTOR_BINARY names the binary under test; `cargo xtask test` sets it")
 }
 
 /// An address in 127.0.0.0/8 that no other agent of any running test has.
@@ -102,7 +102,7 @@ impl Agent {
             .stdout(log.try_clone().expect("a second handle"))
             .stderr(log)
             .spawn()
-            .expect("the program under test starts");
+            .expect("the binary under test starts");
         self.child = Some(child);
     }
 
@@ -110,7 +110,7 @@ impl Agent {
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("it can be killed");
-            child.wait().expect("it ends");
+            child.wait().expect("the process exits");
         }
     }
 
@@ -119,7 +119,7 @@ impl Agent {
         let mut child = self.child.take().expect("it runs");
         let killed = Command::new("kill").arg(child.id().to_string()).status().expect("kill");
         assert!(killed.success());
-        child.wait().expect("it ends")
+        child.wait().expect("the process exits")
     }
 
     /// The exit status, or `None` while the process runs.
@@ -270,10 +270,10 @@ impl TestCluster {
                 match server.leader().await {
                     Ok(leader) => {
                         let host = leader.rsplit_once(':').map_or(leader.as_str(), |(host, _)| host);
-                        let place = self.reachable_addresses.iter().position(|it| it == host);
-                        let place = place.filter(|place| self.servers[*place].child.is_some());
-                        match place {
-                            Some(place) => return Ok(place),
+                        let position = self.reachable_addresses.iter().position(|it| it == host);
+                        let position = position.filter(|position| self.servers[*position].child.is_some());
+                        match position {
+                            Some(position) => return Ok(position),
                             None => last = format!("{leader} does not run"),
                         }
                     }

@@ -122,8 +122,8 @@ impl Damage {
         let is_struck = number.is_multiple_of(DAMAGED_ONE_IN);
         if is_struck {
             // The offset varies from chunk to chunk.
-            let place = number as usize * 31 % piece.len();
-            piece[place] ^= 1 << (number / DAMAGED_ONE_IN % 8);
+            let offset = number as usize * 31 % piece.len();
+            piece[offset] ^= 1 << (number / DAMAGED_ONE_IN % 8);
         }
         is_struck
     }
@@ -237,19 +237,19 @@ enum Dialler {
 fn dialler(peer: SocketAddr, processes: &[Option<u32>]) -> Dialler {
     const ESTABLISHED: &str = "01";
     let SocketAddr::V4(peer) = peer else { return Dialler::Stranger };
-    let wanted = format!("{:08X}:{:04X}", u32::from_le_bytes(peer.ip().octets()), peer.port());
+    let peer_field = format!("{:08X}:{:04X}", u32::from_le_bytes(peer.ip().octets()), peer.port());
     let sockets = std::fs::read_to_string("/proc/net/tcp").expect("Linux lists its sockets");
     let inode = sockets.lines().find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
-        let is_it = fields.next()? == wanted && fields.nth(1)? == ESTABLISHED;
+        let is_it = fields.next()? == peer_field && fields.nth(1)? == ESTABLISHED;
         is_it.then(|| fields.nth(5)).flatten()
     });
     let Some(inode) = inode else { return Dialler::Gone };
-    let wanted = format!("socket:[{inode}]");
+    let peer_field = format!("socket:[{inode}]");
     let member = processes.iter().position(|process| {
         let Some(process) = process else { return false };
         let open = std::fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-        open.filter_map(|it| std::fs::read_link(it.path()).ok()).any(|link| link == Path::new(&wanted))
+        open.filter_map(|it| std::fs::read_link(it.path()).ok()).any(|link| link == Path::new(&peer_field))
     });
     member.map_or(Dialler::Stranger, Dialler::Member)
 }

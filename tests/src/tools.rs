@@ -8,30 +8,30 @@ use std::time::{Duration, Instant};
 
 /// Runs a command with inherited output, killing it after `limit`.
 pub fn run(command: &mut Command, limit: Duration) -> Result<(), String> {
-    let words = shown(command);
-    println!("    $ {words}");
-    let child = command.stdin(Stdio::null()).spawn().map_err(|error| format!("`{words}`: {error}"))?;
-    finish(child, limit).map_err(|error| format!("`{words}` {error}"))
+    let command_line = shown(command);
+    println!("    $ {command_line}");
+    let child = command.stdin(Stdio::null()).spawn().map_err(|error| format!("`{command_line}`: {error}"))?;
+    finish(child, limit).map_err(|error| format!("`{command_line}` {error}"))
 }
 
 /// Like `run`, but returns the output, or includes it in the error.
 pub fn captured(command: &mut Command, limit: Duration) -> Result<String, String> {
-    let words = shown(command);
+    let command_line = shown(command);
     // Use a file, because an undrained pipe would block the child.
     let mut file: File = tempfile::tempfile().map_err(|error| error.to_string())?;
     let copy = || file.try_clone().map_err(|error| error.to_string());
     let command = command.stdin(Stdio::null()).stdout(copy()?).stderr(copy()?);
-    let child = command.spawn().map_err(|error| format!("`{words}`: {error}"))?;
+    let child = command.spawn().map_err(|error| format!("`{command_line}`: {error}"))?;
     let ended = finish(child, limit);
     let mut output = Vec::new();
     file.rewind().and_then(|()| file.read_to_end(&mut output)).map_err(|error| error.to_string())?;
     let output = String::from_utf8_lossy(&output).into_owned();
-    ended.map(|()| output.clone()).map_err(|error| format!("`{words}` {error}:\n{output}"))
+    ended.map(|()| output.clone()).map_err(|error| format!("`{command_line}` {error}:\n{output}"))
 }
 
 fn shown(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
+    let arguments = std::iter::once(command.get_program()).chain(command.get_args());
+    arguments.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
 
 fn finish(mut child: Child, limit: Duration) -> Result<(), String> {

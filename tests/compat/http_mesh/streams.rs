@@ -40,7 +40,7 @@ pub(super) async fn check_transport(pair: &Pair<'_>) -> Vec<String> {
     let (api, rpc) = (pair.to("api"), pair.to("rpc"));
     run(vec![
         ("gRPC stream", Box::pin(grpc_stream(rpc))),
-        ("gRPC status in the head", Box::pin(grpc_refusal(rpc))),
+        ("gRPC status in the head", Box::pin(grpc_error(rpc))),
         ("WebSocket", Box::pin(websocket(api))),
         ("HTTP/2 client of an HTTP service", Box::pin(http2(api))),
         ("HTTP/2 client of an HTTP/2 service", Box::pin(http2(rpc))),
@@ -106,7 +106,7 @@ async fn grpc_stream(address: SocketAddr) -> Outcome {
     expect((status.code(), status.message()), (Code::DataLoss, "failed in the trailers"))
 }
 
-async fn grpc_refusal(address: SocketAddr) -> Outcome {
+async fn grpc_error(address: SocketAddr) -> Outcome {
     expect(call(address, "/test.Echo/Stream", Some("x-refuse")).await.err().map(|it| it.code()), Some(Code::NotFound))
 }
 

@@ -32,15 +32,15 @@ pub(crate) struct Arguments {
 }
 
 impl Arguments {
-    pub(crate) fn parse(mut words: impl Iterator<Item = String>) -> Result<Self, String> {
-        let behaviour = words.next().ok_or("no behaviour is named")?;
-        let subject = words.next().ok_or("no port or URL is given")?;
+    pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self, String> {
+        let behaviour = arguments.next().ok_or("no behaviour is named")?;
+        let subject = arguments.next().ok_or("no port or URL is given")?;
         let mut flags = Vec::new();
-        while let Some(flag) = words.next() {
+        while let Some(flag) = arguments.next() {
             if !FLAGS.contains(&flag.as_str()) {
                 return Err(format!("there is no flag {flag}"));
             }
-            let value = words.next().ok_or_else(|| format!("{flag} needs a value"))?;
+            let value = arguments.next().ok_or_else(|| format!("{flag} needs a value"))?;
             flags.push((flag, value));
         }
         Ok(Self { behaviour, subject, flags })

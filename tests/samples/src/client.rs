@@ -52,9 +52,9 @@ impl Target {
     fn call_on(&self, idle: &mut Option<TcpStream>, method: &str, body: &str) -> Result<String, String> {
         let connection = idle.take().map_or_else(|| self.connect(), Ok).map_err(|error| error.to_string())?;
         let Some(path) = &self.path else { return store(connection, body).map_err(|error| error.to_string()) };
-        let answer = http::begin(connection, method, path, &[], body.as_bytes()).map_err(|error| error.to_string())?;
-        let (status, is_last) = (answer.status, answer.is_last);
-        let (bytes, connection) = answer.into_parts().map_err(|error| error.to_string())?;
+        let response = http::begin(connection, method, path, &[], body.as_bytes()).map_err(|error| error.to_string())?;
+        let (status, is_last) = (response.status, response.is_last);
+        let (bytes, connection) = response.into_parts().map_err(|error| error.to_string())?;
         *idle = (!is_last).then_some(connection);
         let text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
         if status == 200 { Ok(text) } else { Err(format!("status {status}: {text}")) }
@@ -72,9 +72,9 @@ fn store(mut connection: TcpStream, text: &str) -> io::Result<String> {
     let mut lines = BufReader::new(connection.try_clone()?).lines();
     let mut next = || lines.next().unwrap_or_else(|| Err(io::Error::other("the connection was closed")));
     let greeting = next()?;
-    let row = text.replace('\n', " ");
-    connection.write_all(format!("{row}\n").as_bytes())?;
-    if next()? == row { Ok(greeting) } else { Err(io::Error::other("the database returned another row")) }
+    let line = text.replace('\n', " ");
+    connection.write_all(format!("{line}\n").as_bytes())?;
+    if next()? == line { Ok(greeting) } else { Err(io::Error::other("the database returned another row")) }
 }
 
 /// GET requests on a fixed schedule.

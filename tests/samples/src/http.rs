@@ -47,7 +47,7 @@ impl Reply {
 }
 
 /// A response whose body has not been read yet.
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) rest: BufReader<TcpStream>,
     /// The server closes the connection after this response.
@@ -55,7 +55,7 @@ pub(crate) struct Answer {
     length: Option<u64>,
 }
 
-impl Answer {
+impl Response {
     /// Reads the body to its end.
     pub(crate) fn into_body(self) -> io::Result<Vec<u8>> {
         Ok(self.into_parts()?.0)
@@ -66,7 +66,7 @@ impl Answer {
         let mut body = Vec::new();
         (&mut self.rest).take(self.length.unwrap_or(MAXIMUM_BODY).min(MAXIMUM_BODY)).read_to_end(&mut body)?;
         if self.length.is_some_and(|length| length != body.len() as u64) {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the answer ended before its length"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the response ended before its length"));
         }
         Ok((body, self.rest.into_inner()))
     }
@@ -91,7 +91,7 @@ pub(crate) fn begin(
     path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> io::Result<Answer> {
+) -> io::Result<Response> {
     let mut message = format!("{method} {path} HTTP/1.1\r\nhost: sample\r\ncontent-length: {}\r\n", body.len());
     for (name, value) in headers {
         message.push_str(&format!("{name}: {value}\r\n"));
@@ -102,10 +102,10 @@ pub(crate) fn begin(
     connection.write_all(&message)?;
     let mut rest = BufReader::new(connection);
     let Head { line, length, is_last } =
-        head(&mut rest)?.ok_or_else(|| malformed("the connection was closed without an answer"))?;
+        head(&mut rest)?.ok_or_else(|| malformed("the connection was closed without a response"))?;
     let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| malformed("this is not an HTTP answer"))?;
-    Ok(Answer { status, rest, is_last, length })
+    let status = status.ok_or_else(|| malformed("this is not an HTTP response"))?;
+    Ok(Response { status, rest, is_last, length })
 }
 
 /// Serves the requests of one connection in order, until the peer closes it.
@@ -113,8 +113,8 @@ pub(crate) fn serve(connection: &TcpStream, handler: impl Fn(Request) -> Reply) 
     let mut out = prepare(connection.try_clone()?)?;
     let mut input = BufReader::new(connection);
     while let Some(Head { line, length, .. }) = head(&mut input)? {
-        let mut words = line.split(' ');
-        let (Some(method), Some(path)) = (words.next(), words.next()) else {
+        let mut parts = line.split(' ');
+        let (Some(method), Some(path)) = (parts.next(), parts.next()) else {
             return Err(malformed("this is not an HTTP request"));
         };
         let length = length.unwrap_or(0);

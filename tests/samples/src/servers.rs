@@ -20,7 +20,7 @@ use crate::{
 /// Connections served at once; further ones are closed, so that a flood cannot use up memory.
 const MAXIMUM_CONNECTIONS: usize = 512;
 /// Bytes that the database reads from one connection.
-const MAXIMUM_ROWS: u64 = 1 << 20;
+const MAXIMUM_READ_BYTES: u64 = 1 << 20;
 /// How often `/stream` sends a line.
 const STREAM_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -104,12 +104,12 @@ pub(crate) fn web(request: &Request, upstream: SocketAddr) -> Reply {
 fn relay(request: &Request, path: &str, upstream: SocketAddr) -> io::Result<Reply> {
     let connection = http::connect(upstream)?;
     if path == "/stream" {
-        let mut answer = http::begin(connection, &request.method, path, &[], &request.body)?;
-        let status = answer.status;
-        return Ok(Reply { status, ..Reply::stream(move |out| io::copy(&mut answer.rest, out).map(drop)) });
+        let mut response = http::begin(connection, &request.method, path, &[], &request.body)?;
+        let status = response.status;
+        return Ok(Reply { status, ..Reply::stream(move |out| io::copy(&mut response.rest, out).map(drop)) });
     }
-    let answer = http::begin(connection, &request.method, path, &[("connection", "close")], &request.body)?;
-    Ok(Reply { status: answer.status, body: Body::Bytes(answer.into_body()?) })
+    let response = http::begin(connection, &request.method, path, &[("connection", "close")], &request.body)?;
+    Ok(Reply { status: response.status, body: Body::Bytes(response.into_body()?) })
 }
 
 /// `shop`: passes the request's body to each dependency, and responds with the tree of calls.
@@ -126,8 +126,8 @@ pub(crate) fn shop(request: &Request, name: &str, dependencies: &[Target]) -> Re
 /// `db`: a TCP protocol in which the server speaks first, as in MySQL. It greets, then echoes each line.
 pub(crate) fn db(mut connection: &TcpStream) -> io::Result<()> {
     http::send(&mut connection, format!("db on {}\n", pod()).as_bytes())?;
-    for row in BufReader::new(connection.take(MAXIMUM_ROWS)).lines() {
-        http::send(&mut connection, format!("{}\n", row?).as_bytes())?;
+    for line in BufReader::new(connection.take(MAXIMUM_READ_BYTES)).lines() {
+        http::send(&mut connection, format!("{}\n", line?).as_bytes())?;
     }
     Ok(())
 }
@@ -154,7 +154,7 @@ mod tests {
         format!("http://{address}{path}").parse::<Target>()?.call(method, body)
     }
 
-    fn nobody() -> SocketAddr {
+    fn closed_port() -> SocketAddr {
         TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port").local_addr().expect("its address")
     }
 
@@ -171,14 +171,14 @@ mod tests {
 
     #[test]
     fn web_returns_502_with_address_when_upstream_is_down() {
-        let nobody = nobody();
-        let error = call(start_http(move |request| web(&request, nobody)), "GET", "/api", "").unwrap_err();
-        assert!(error.starts_with("status 502") && error.contains(&nobody.to_string()), "{error}");
+        let closed_port = closed_port();
+        let error = call(start_http(move |request| web(&request, closed_port)), "GET", "/api", "").unwrap_err();
+        assert!(error.starts_with("status 502") && error.contains(&closed_port.to_string()), "{error}");
     }
 
     #[test]
     fn shop_reports_each_dependency() {
-        let urls = [format!("tcp://{}", start(Arc::new(db))), format!("http://{}", nobody())];
+        let urls = [format!("tcp://{}", start(Arc::new(db))), format!("http://{}", closed_port())];
         let dependencies = urls.map(|url| url.parse().unwrap());
         let tree =
             call(start_http(move |request| shop(&request, "orders", &dependencies)), "POST", "/", "row").unwrap();

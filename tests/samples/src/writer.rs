@@ -17,7 +17,7 @@ use std::{
 use crate::http;
 
 /// Backoff after a failed write.
-const PAUSE: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where and what to write.
 pub(crate) struct Settings {
@@ -42,13 +42,13 @@ fn write_for_ever(settings: &Settings, next: &AtomicU64, begun: Instant) {
     loop {
         let key = format!("{}{:08}", settings.prefix, next.fetch_add(1, Ordering::Relaxed));
         match put(settings, connection.take(), &key) {
-            Ok(kept) => {
+            Ok(reusable) => {
                 println!("acknowledged {key} {}", begun.elapsed().as_millis());
-                connection = Some(kept);
+                connection = Some(reusable);
             }
             Err(error) => {
                 println!("failed {key} {} {error}", begun.elapsed().as_millis());
-                thread::sleep(PAUSE);
+                thread::sleep(WRITE_INTERVAL);
             }
         }
     }
@@ -59,9 +59,9 @@ fn put(settings: &Settings, connection: Option<TcpStream>, key: &str) -> io::Res
     let connection = connection.map_or_else(|| http::connect(settings.agent), Ok)?;
     let token = settings.token.as_deref().map(|token| ("x-consul-token", token));
     let headers: Vec<(&str, &str)> = token.into_iter().collect();
-    let answer = http::begin(connection, "PUT", &format!("/v1/kv/{key}"), &headers, key.as_bytes())?;
-    let status = answer.status;
-    let (body, connection) = answer.into_parts()?;
+    let response = http::begin(connection, "PUT", &format!("/v1/kv/{key}"), &headers, key.as_bytes())?;
+    let status = response.status;
+    let (body, connection) = response.into_parts()?;
     let text = String::from_utf8_lossy(&body);
     if status == 200 && text.trim() == "true" {
         return Ok(connection);

@@ -22,7 +22,7 @@ pub enum CatalogInput {
 
 /// The result of a catalog operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CatalogAnswer {
+pub enum CatalogOutput {
     /// Done.
     Done,
     /// The registered instances.
@@ -36,13 +36,13 @@ pub struct Catalog;
 impl Model for Catalog {
     type State = BTreeMap<Instance, String>;
     type Input = CatalogInput;
-    type Answer = CatalogAnswer;
+    type Output = CatalogOutput;
 
     fn initial() -> Self::State {
         BTreeMap::new()
     }
 
-    fn step(state: &Self::State, input: &CatalogInput, answer: Option<&CatalogAnswer>) -> Option<Self::State> {
+    fn step(state: &Self::State, input: &CatalogInput, output: Option<&CatalogOutput>) -> Option<Self::State> {
         let mut after = state.clone();
         match input {
             CatalogInput::Register(instance, content) => {
@@ -53,13 +53,13 @@ impl Model for Catalog {
             }
             CatalogInput::DeregisterNode(node) => after.retain(|(its, _), _| its != node),
             CatalogInput::Instances => {
-                return match answer {
+                return match output {
                     None => Some(after),
-                    Some(CatalogAnswer::Registered(told)) => (*told == after).then_some(after),
-                    Some(CatalogAnswer::Done) => None,
+                    Some(CatalogOutput::Registered(reported)) => (*reported == after).then_some(after),
+                    Some(CatalogOutput::Done) => None,
                 };
             }
         }
-        matches!(answer, None | Some(CatalogAnswer::Done)).then_some(after)
+        matches!(output, None | Some(CatalogOutput::Done)).then_some(after)
     }
 }

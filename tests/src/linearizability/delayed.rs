@@ -33,7 +33,7 @@ pub struct SessionEnd {
 
 /// The result of a lock operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DelayedLockAnswer {
+pub enum DelayedLockOutput {
     /// The caller holds the lock.
     Granted,
     /// Another session holds the lock, a lock-delay is active, or the caller was not the holder.
@@ -61,37 +61,37 @@ pub struct DelayedLock;
 impl Model for DelayedLock {
     type State = LockState;
     type Input = DelayedLockInput;
-    type Answer = DelayedLockAnswer;
+    type Output = DelayedLockOutput;
 
     fn initial() -> LockState {
         LockState::default()
     }
 
-    fn step(state: &LockState, input: &DelayedLockInput, answer: Option<&DelayedLockAnswer>) -> Option<LockState> {
+    fn step(state: &LockState, input: &DelayedLockInput, output: Option<&DelayedLockOutput>) -> Option<LockState> {
         let same = || Some(state.clone());
-        match (input, answer) {
-            (DelayedLockInput::Acquire(session, _), Some(DelayedLockAnswer::Refused)) => {
+        match (input, output) {
+            (DelayedLockInput::Acquire(session, _), Some(DelayedLockOutput::Refused)) => {
                 let is_others = state.holder.is_some_and(|holder| holder != *session);
                 (is_others || state.shut.is_some()).then(|| state.clone())
             }
-            (DelayedLockInput::Acquire(session, answered), None | Some(DelayedLockAnswer::Granted)) => {
+            (DelayedLockInput::Acquire(session, responded_at), None | Some(DelayedLockOutput::Granted)) => {
                 let may = match state.holder {
                     Some(holder) => holder == *session,
-                    None => state.shut.is_none_or(|until| *answered >= until),
+                    None => state.shut.is_none_or(|until| *responded_at >= until),
                 };
                 let token = state.token + u64::from(state.holder.is_none());
                 may.then_some(LockState { holder: Some(*session), token, shut: None })
             }
-            (DelayedLockInput::Release(session), answer) => {
+            (DelayedLockInput::Release(session), output) => {
                 let is_its = state.holder == Some(*session);
-                match answer {
-                    None | Some(DelayedLockAnswer::Done) if is_its => Some(LockState { holder: None, ..state.clone() }),
+                match output {
+                    None | Some(DelayedLockOutput::Done) if is_its => Some(LockState { holder: None, ..state.clone() }),
                     None => same(),
-                    Some(DelayedLockAnswer::Refused) if !is_its => same(),
+                    Some(DelayedLockOutput::Refused) if !is_its => same(),
                     Some(_) => None,
                 }
             }
-            (DelayedLockInput::End(end), None | Some(DelayedLockAnswer::Done)) => {
+            (DelayedLockInput::End(end), None | Some(DelayedLockOutput::Done)) => {
                 let mut after = state.clone();
                 if state.holder == Some(end.session) {
                     after.holder = None;
@@ -103,7 +103,7 @@ impl Model for DelayedLock {
                 Some(after)
             }
             (DelayedLockInput::Holder, None) => same(),
-            (DelayedLockInput::Holder, Some(DelayedLockAnswer::Held(holder, token))) => {
+            (DelayedLockInput::Holder, Some(DelayedLockOutput::Held(holder, token))) => {
                 (*holder == state.holder && *token == state.token).then(|| state.clone())
             }
             _ => None,

@@ -17,9 +17,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Debug;
 use std::hash::Hash;
 
-pub use catalog::{Catalog, CatalogAnswer, CatalogInput, Instance};
-pub use delayed::{DelayedLock, DelayedLockAnswer, DelayedLockInput, LockState, SessionEnd, SessionNumber};
-pub use models::{Entry, KeyValue, KvAnswer, KvInput, KvStep, Lock, LockAnswer, LockInput, Register};
+pub use catalog::{Catalog, CatalogInput, CatalogOutput, Instance};
+pub use delayed::{DelayedLock, DelayedLockInput, DelayedLockOutput, LockState, SessionEnd, SessionNumber};
+pub use models::{Entry, KeyValue, KvInput, KvOutput, KvStep, Lock, LockInput, LockOutput, Register};
 pub use notation::{history_of_catalog, history_of_keys, history_of_locks};
 
 /// Default number of states to search before giving up.
@@ -32,13 +32,13 @@ pub trait Model: Debug {
     /// An operation's input.
     type Input: Clone + Debug;
     /// An operation's result.
-    type Answer: Clone + Debug;
+    type Output: Clone + Debug;
 
     /// The state before the first operation.
     fn initial() -> Self::State;
 
     /// The state after `input`, or `None` if the result is impossible. An unknown result always matches.
-    fn step(state: &Self::State, input: &Self::Input, answer: Option<&Self::Answer>) -> Option<Self::State>;
+    fn step(state: &Self::State, input: &Self::Input, output: Option<&Self::Output>) -> Option<Self::State>;
 }
 
 /// One operation: times count in any unit, as long as all operations share it.
@@ -47,7 +47,7 @@ pub struct Operation<M: Model> {
     /// The input.
     pub input: M::Input,
     /// The result, or `None` if unknown.
-    pub answer: Option<M::Answer>,
+    pub output: Option<M::Output>,
     /// When it began.
     pub began: u64,
     /// When it completed, or `None` if it never did.
@@ -104,23 +104,23 @@ pub fn check<M: Model>(operations: &[Operation<M>], budget: usize) -> Verdict {
     let begin = M::initial();
     let choices = choices(operations, &order, &done, &mut first);
     let mut stack = vec![SearchFrame { state: begin, choices, chosen: None }];
-    while let Some(place) = stack.last_mut() {
+    while let Some(frame) = stack.last_mut() {
         if left == 0 {
             return Verdict::Linearizable;
         }
-        if let Some(chosen) = place.chosen.take() {
+        if let Some(chosen) = frame.chosen.take() {
             done.flip(chosen);
             left += usize::from(operations[chosen].ended.is_some());
             first = 0;
         }
-        let Some(next) = place.choices.pop() else {
+        let Some(next) = frame.choices.pop() else {
             stack.pop();
             continue;
         };
         let operation = &operations[next];
-        let Some(state) = M::step(&place.state, &operation.input, operation.answer.as_ref()) else { continue };
+        let Some(state) = M::step(&frame.state, &operation.input, operation.output.as_ref()) else { continue };
         // Skip an operation with an unknown outcome if it changes nothing.
-        if operation.ended.is_none() && state == place.state {
+        if operation.ended.is_none() && state == frame.state {
             continue;
         }
         done.flip(next);
@@ -131,7 +131,7 @@ pub fn check<M: Model>(operations: &[Operation<M>], budget: usize) -> Verdict {
         if seen.len() > budget {
             return Verdict::Unknown;
         }
-        place.chosen = Some(next);
+        frame.chosen = Some(next);
         left -= usize::from(operation.ended.is_some());
         if left < best.0 {
             best = (left, order.iter().copied().filter(|at| done.has(*at)).collect());

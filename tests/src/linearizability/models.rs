@@ -49,7 +49,7 @@ pub enum KvStep {
 
 /// The result of a KV operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KvAnswer {
+pub enum KvOutput {
     /// Done.
     Done,
     /// The condition did not hold.
@@ -71,13 +71,13 @@ pub struct KeyValue;
 impl Model for KeyValue {
     type State = (BTreeMap<String, String>, u64);
     type Input = KvInput;
-    type Answer = KvAnswer;
+    type Output = KvOutput;
 
     fn initial() -> Self::State {
         (BTreeMap::new(), 0)
     }
 
-    fn step(state: &Self::State, input: &KvInput, answer: Option<&KvAnswer>) -> Option<Self::State> {
+    fn step(state: &Self::State, input: &KvInput, output: Option<&KvOutput>) -> Option<Self::State> {
         let (keys, index) = state;
         let put = |key: &str, entry: &Entry| {
             let greatest = match entry.index {
@@ -95,38 +95,38 @@ impl Model for KeyValue {
             Some((keys, *index))
         };
         let same = || Some(state.clone());
-        match (input, answer) {
-            (KvInput::Put(key, entry), None | Some(KvAnswer::Done)) => put(key, entry),
-            (KvInput::Delete(key), None | Some(KvAnswer::Done)) => remove(key),
-            (KvInput::Cas(key, expected, entry), answer) => {
+        match (input, output) {
+            (KvInput::Put(key, entry), None | Some(KvOutput::Done)) => put(key, entry),
+            (KvInput::Delete(key), None | Some(KvOutput::Done)) => remove(key),
+            (KvInput::Cas(key, expected, entry), output) => {
                 let holds = keys.get(key) == expected.as_ref();
-                match answer {
-                    None | Some(KvAnswer::Done) if holds => put(key, entry),
+                match output {
+                    None | Some(KvOutput::Done) if holds => put(key, entry),
                     None => same(),
-                    Some(KvAnswer::NotApplied) if !holds => same(),
+                    Some(KvOutput::NotApplied) if !holds => same(),
                     Some(_) => None,
                 }
             }
-            (KvInput::DeleteCas(key, expected), answer) => {
+            (KvInput::DeleteCas(key, expected), output) => {
                 let holds = keys.get(key).is_none_or(|value| value == expected);
-                match answer {
-                    None | Some(KvAnswer::Done) if holds => remove(key),
+                match output {
+                    None | Some(KvOutput::Done) if holds => remove(key),
                     None => same(),
-                    Some(KvAnswer::NotApplied) if !holds => same(),
+                    Some(KvOutput::NotApplied) if !holds => same(),
                     Some(_) => None,
                 }
             }
             (KvInput::Get(_) | KvInput::List, None) => same(),
-            (KvInput::Transaction(steps), answer) => match (carried_out(state, steps), answer) {
-                (Carried::Refused, None | Some(KvAnswer::NotApplied)) => same(),
+            (KvInput::Transaction(steps), output) => match (carried_out(state, steps), output) {
+                (Carried::Refused, None | Some(KvOutput::NotApplied)) => same(),
                 // Its known indexes do not fit here, so it must be linearized elsewhere.
                 (Carried::Misplaced, None) => None,
                 (Carried::Out(after, _), None) => Some(after),
-                (Carried::Out(after, found), Some(KvAnswer::Found(told))) if found == *told => Some(after),
+                (Carried::Out(after, found), Some(KvOutput::Found(reported))) if found == *reported => Some(after),
                 _ => None,
             },
-            (KvInput::Get(key), Some(KvAnswer::Value(value))) if keys.get(key) == value.as_ref() => same(),
-            (KvInput::List, Some(KvAnswer::All(all))) if keys == all => same(),
+            (KvInput::Get(key), Some(KvOutput::Value(value))) if keys.get(key) == value.as_ref() => same(),
+            (KvInput::List, Some(KvOutput::All(all))) if keys == all => same(),
             _ => None,
         }
     }
@@ -183,16 +183,16 @@ impl Model for Register {
     /// The expected value (`None`: any) and the new value (`None`: unchanged).
     type Input = (Option<u64>, Option<u64>);
     /// Whether it was done, or what was read.
-    type Answer = Result<bool, u64>;
+    type Output = Result<bool, u64>;
 
     fn initial() -> u64 {
         0
     }
 
-    fn step(state: &u64, input: &Self::Input, answer: Option<&Self::Answer>) -> Option<u64> {
+    fn step(state: &u64, input: &Self::Input, output: Option<&Self::Output>) -> Option<u64> {
         let holds = input.0.is_none_or(|expected| expected == *state);
         let after = input.1.unwrap_or(*state);
-        match answer {
+        match output {
             None => Some(if holds { after } else { *state }),
             Some(Ok(true)) => holds.then_some(after),
             Some(Ok(false)) => (!holds).then_some(*state),
@@ -216,7 +216,7 @@ pub enum LockInput {
 
 /// The result of a lock operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LockAnswer {
+pub enum LockOutput {
     /// The caller holds the lock, with this fencing token if known.
     Granted(Option<u64>),
     /// Another session holds the lock, or the caller was not the holder.
@@ -234,13 +234,13 @@ pub struct Lock;
 impl Model for Lock {
     type State = (Option<String>, u64);
     type Input = LockInput;
-    type Answer = LockAnswer;
+    type Output = LockOutput;
 
     fn initial() -> Self::State {
         (None, 0)
     }
 
-    fn step(state: &Self::State, input: &LockInput, answer: Option<&LockAnswer>) -> Option<Self::State> {
+    fn step(state: &Self::State, input: &LockInput, output: Option<&LockOutput>) -> Option<Self::State> {
         let (holder, token) = state;
         match input {
             LockInput::Acquire(session) => {
@@ -249,32 +249,32 @@ impl Model for Lock {
                     Some(_) => None,
                     None => Some((Some(session.clone()), token + 1)),
                 };
-                match answer {
+                match output {
                     None => Some(after.unwrap_or_else(|| state.clone())),
-                    Some(LockAnswer::Granted(told)) => {
-                        after.filter(|(_, token)| told.is_none_or(|told| told == *token))
+                    Some(LockOutput::Granted(reported)) => {
+                        after.filter(|(_, token)| reported.is_none_or(|reported| reported == *token))
                     }
-                    Some(LockAnswer::Refused) => after.is_none().then(|| state.clone()),
+                    Some(LockOutput::Refused) => after.is_none().then(|| state.clone()),
                     Some(_) => None,
                 }
             }
             LockInput::Release(session) => {
                 let is_its = holder.as_ref() == Some(session);
-                match answer {
+                match output {
                     None => Some(if is_its { (None, *token) } else { state.clone() }),
-                    Some(LockAnswer::Done) => is_its.then_some((None, *token)),
-                    Some(LockAnswer::Refused) => (!is_its).then(|| state.clone()),
+                    Some(LockOutput::Done) => is_its.then_some((None, *token)),
+                    Some(LockOutput::Refused) => (!is_its).then(|| state.clone()),
                     Some(_) => None,
                 }
             }
             LockInput::Invalidate(session) => {
                 let is_its = holder.as_ref() == Some(session);
-                matches!(answer, None | Some(LockAnswer::Done))
+                matches!(output, None | Some(LockOutput::Done))
                     .then(|| if is_its { (None, *token) } else { state.clone() })
             }
-            LockInput::Holder => match answer {
+            LockInput::Holder => match output {
                 None => Some(state.clone()),
-                Some(LockAnswer::Held(held, told)) => (held == holder && told == token).then(|| state.clone()),
+                Some(LockOutput::Held(held, reported)) => (held == holder && reported == token).then(|| state.clone()),
                 Some(_) => None,
             },
         }

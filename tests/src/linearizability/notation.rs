@@ -10,20 +10,20 @@
 
 use std::collections::BTreeMap;
 
-use super::catalog::{Catalog, CatalogAnswer, CatalogInput, Instance};
-use super::models::{Entry, KeyValue, KvAnswer, KvInput, KvStep, Lock, LockAnswer, LockInput};
+use super::catalog::{Catalog, CatalogInput, CatalogOutput, Instance};
+use super::models::{Entry, KeyValue, KvInput, KvOutput, KvStep, Lock, LockInput, LockOutput};
 use super::{Model, Operation};
 
-fn operations<M: Model>(text: &str, read: impl Fn(&[&str]) -> (M::Input, Option<M::Answer>)) -> Vec<Operation<M>> {
+fn operations<M: Model>(text: &str, read: impl Fn(&[&str]) -> (M::Input, Option<M::Output>)) -> Vec<Operation<M>> {
     let each = text.split(';').map(str::trim).filter(|it| !it.is_empty());
     each.map(|operation| {
         let (what, when) = operation.split_once('@').unwrap_or_else(|| panic!("{operation:?} has no time"));
         let (began, ended) = when.trim().split_once('-').unwrap_or_else(|| panic!("{operation:?} has no end"));
         let time = |text: &str| text.parse().unwrap_or_else(|_| panic!("{text:?} in {operation:?} is no time"));
-        let words: Vec<&str> = what.split_whitespace().collect();
-        let (input, answer) = read(&words);
+        let parts: Vec<&str> = what.split_whitespace().collect();
+        let (input, output) = read(&parts);
         let ended = (!ended.is_empty()).then(|| time(ended));
-        Operation { input, answer: answer.filter(|_| ended.is_some()), began: time(began), ended }
+        Operation { input, output: output.filter(|_| ended.is_some()), began: time(began), ended }
     })
     .collect()
 }
@@ -39,23 +39,23 @@ fn value(text: &str) -> Option<String> {
     (text != "-").then(|| text.to_owned())
 }
 
-fn done(words: &[&str], at: usize) -> Option<KvAnswer> {
-    words.get(at).map(|word| match *word {
-        "yes" => KvAnswer::Done,
-        "no" => KvAnswer::NotApplied,
+fn done(parts: &[&str], at: usize) -> Option<KvOutput> {
+    parts.get(at).map(|part| match *part {
+        "yes" => KvOutput::Done,
+        "no" => KvOutput::NotApplied,
         other => panic!("{other:?} is neither yes nor no"),
     })
 }
 
-fn pairs(words: &[&str]) -> BTreeMap<String, String> {
-    let pairs = words.iter().flat_map(|part| part.split(','));
+fn pairs(parts: &[&str]) -> BTreeMap<String, String> {
+    let pairs = parts.iter().flat_map(|part| part.split(','));
     let pairs = pairs.map(|pair| pair.split_once('=').expect("key=value"));
     pairs.map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-fn transaction(words: &[&str]) -> (KvInput, Option<KvAnswer>) {
-    let end = words.iter().position(|word| *word == "]").expect("a transaction ends");
-    let steps = words[..end].split(|word| *word == ",").map(|step| match step {
+fn transaction(parts: &[&str]) -> (KvInput, Option<KvOutput>) {
+    let end = parts.iter().position(|part| *part == "]").expect("a transaction ends");
+    let steps = parts[..end].split(|part| *part == ",").map(|step| match step {
         ["set", key, new] => KvStep::Set((*key).into(), entry(new)),
         ["cas", key, old, new] => KvStep::Cas((*key).into(), value(old), entry(new)),
         ["del", key] => KvStep::Delete((*key).into()),
@@ -65,17 +65,17 @@ fn transaction(words: &[&str]) -> (KvInput, Option<KvAnswer>) {
     });
     let steps: Vec<KvStep> = steps.collect();
     let lists = steps.iter().filter(|step| **step == KvStep::List).count();
-    let answer = match &words[end + 1..] {
+    let output = match &parts[end + 1..] {
         [] => None,
-        ["no"] => Some(KvAnswer::NotApplied),
+        ["no"] => Some(KvOutput::NotApplied),
         ["yes", found @ ..] => {
-            let found: Vec<_> = found.split(|word| *word == "|").take(lists).map(pairs).collect();
+            let found: Vec<_> = found.split(|part| *part == "|").take(lists).map(pairs).collect();
             assert_eq!(found.len(), lists, "what each list found is divided by |");
-            Some(KvAnswer::Found(found))
+            Some(KvOutput::Found(found))
         }
         other => panic!("{other:?} is not what becomes of a transaction"),
     };
-    (KvInput::Transaction(steps), answer)
+    (KvInput::Transaction(steps), output)
 }
 
 /// A history of the catalog.
@@ -84,17 +84,17 @@ pub fn history_of_catalog(text: &str) -> Vec<Operation<Catalog>> {
         let (node, id) = text.split_once('/').unwrap_or_else(|| panic!("{text:?} is no node/instance"));
         (node.into(), id.into())
     };
-    operations(text, |words| match words {
-        ["reg", place, content] => {
-            (CatalogInput::Register(instance(place), (*content).into()), Some(CatalogAnswer::Done))
+    operations(text, |parts| match parts {
+        ["reg", address, content] => {
+            (CatalogInput::Register(instance(address), (*content).into()), Some(CatalogOutput::Done))
         }
-        ["dereg", place] if place.contains('/') => {
-            (CatalogInput::Deregister(instance(place)), Some(CatalogAnswer::Done))
+        ["dereg", address] if address.contains('/') => {
+            (CatalogInput::Deregister(instance(address)), Some(CatalogOutput::Done))
         }
-        ["dereg", node] => (CatalogInput::DeregisterNode((*node).into()), Some(CatalogAnswer::Done)),
+        ["dereg", node] => (CatalogInput::DeregisterNode((*node).into()), Some(CatalogOutput::Done)),
         ["all", all @ ..] => {
-            let all = pairs(all).into_iter().map(|(place, content)| (instance(&place), content)).collect();
-            (CatalogInput::Instances, Some(CatalogAnswer::Registered(all)))
+            let all = pairs(all).into_iter().map(|(address, content)| (instance(&address), content)).collect();
+            (CatalogInput::Instances, Some(CatalogOutput::Registered(all)))
         }
         other => panic!("{other:?} is no operation on the catalog"),
     })
@@ -102,13 +102,13 @@ pub fn history_of_catalog(text: &str) -> Vec<Operation<Catalog>> {
 
 /// A history of keys.
 pub fn history_of_keys(text: &str) -> Vec<Operation<KeyValue>> {
-    operations(text, |words| match words {
-        ["put", key, new] => (KvInput::Put((*key).into(), entry(new)), Some(KvAnswer::Done)),
-        ["cas", key, old, new, ..] => (KvInput::Cas((*key).into(), value(old), entry(new)), done(words, 4)),
-        ["del", key] => (KvInput::Delete((*key).into()), Some(KvAnswer::Done)),
-        ["delcas", key, old, ..] => (KvInput::DeleteCas((*key).into(), (*old).into()), done(words, 3)),
-        ["get", key, read] => (KvInput::Get((*key).into()), Some(KvAnswer::Value(value(read)))),
-        ["list", all @ ..] => (KvInput::List, Some(KvAnswer::All(pairs(all)))),
+    operations(text, |parts| match parts {
+        ["put", key, new] => (KvInput::Put((*key).into(), entry(new)), Some(KvOutput::Done)),
+        ["cas", key, old, new, ..] => (KvInput::Cas((*key).into(), value(old), entry(new)), done(parts, 4)),
+        ["del", key] => (KvInput::Delete((*key).into()), Some(KvOutput::Done)),
+        ["delcas", key, old, ..] => (KvInput::DeleteCas((*key).into(), (*old).into()), done(parts, 3)),
+        ["get", key, read] => (KvInput::Get((*key).into()), Some(KvOutput::Value(value(read)))),
+        ["list", all @ ..] => (KvInput::List, Some(KvOutput::All(pairs(all)))),
         ["[", rest @ ..] => transaction(rest),
         other => panic!("{other:?} is no operation on keys"),
     })
@@ -116,22 +116,22 @@ pub fn history_of_keys(text: &str) -> Vec<Operation<KeyValue>> {
 
 /// A history of a lock.
 pub fn history_of_locks(text: &str) -> Vec<Operation<Lock>> {
-    operations(text, |words| match words {
+    operations(text, |parts| match parts {
         ["acquire", session, rest @ ..] => {
-            let answer = rest.first().map(|word| match *word {
-                "no" => LockAnswer::Refused,
-                "yes" => LockAnswer::Granted(None),
-                token => LockAnswer::Granted(Some(token.parse().expect("a token"))),
+            let output = rest.first().map(|part| match *part {
+                "no" => LockOutput::Refused,
+                "yes" => LockOutput::Granted(None),
+                token => LockOutput::Granted(Some(token.parse().expect("a token"))),
             });
-            (LockInput::Acquire((*session).into()), answer)
+            (LockInput::Acquire((*session).into()), output)
         }
         ["release", session, rest @ ..] => {
-            let answer = rest.first().map(|word| if *word == "yes" { LockAnswer::Done } else { LockAnswer::Refused });
-            (LockInput::Release((*session).into()), answer)
+            let output = rest.first().map(|part| if *part == "yes" { LockOutput::Done } else { LockOutput::Refused });
+            (LockInput::Release((*session).into()), output)
         }
-        ["end", session] => (LockInput::Invalidate((*session).into()), Some(LockAnswer::Done)),
+        ["end", session] => (LockInput::Invalidate((*session).into()), Some(LockOutput::Done)),
         ["holder", session, token] => {
-            (LockInput::Holder, Some(LockAnswer::Held(value(session), token.parse().expect("a token"))))
+            (LockInput::Holder, Some(LockOutput::Held(value(session), token.parse().expect("a token"))))
         }
         other => panic!("{other:?} is no operation on a lock"),
     })
