@@ -102,7 +102,7 @@ impl ServerDatacenter {
             check_lifetime(lifetime.or_else(|| token.expiration_time.map(until)))?;
         }
         if let Some(lifetime) = lifetime {
-            token.expiration_time = Some(whole_seconds(now.after(lifetime)));
+            token.expiration_time = Some(truncate_to_seconds(now.after(lifetime)));
         }
         Ok(())
     }
@@ -246,7 +246,7 @@ fn check_lifetime(lifetime: Option<Duration>) -> Result<(), ApiError> {
 }
 
 /// Rounds up to a whole second, so that the time survives a round trip through clients.
-fn whole_seconds(time: Timestamp) -> Timestamp {
+fn truncate_to_seconds(time: Timestamp) -> Timestamp {
     Timestamp(time.0.div_ceil(1000) * 1000)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - Leader tasks and Raft traffic are never rate limited.
-//! - A blocking query holds one of [`PARKED_MAX`] permits. Excess queries fail immediately.
+//! - A blocking query holds one of [`BLOCKING_MAX`] permits. Excess queries fail immediately.
 //! - Writes that keep the catalog accurate are shed last.
 
 use lictor_config::{LimitMode, RequestLimits};
@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Concurrent blocking queries across all clients. Each holds a watch and a connection or stream, 12 to 30 KiB.
-const PARKED_MAX: usize = 65_536;
+const BLOCKING_MAX: usize = 65_536;
 /// The burst size in seconds of the rate, as in Consul.
 const BURST_SECONDS: f64 = 10.0;
 /// One in this many slots of a write queue is reserved for urgent writes.
-const KEPT_ONE_IN: usize = 4;
+const RESERVED_ONE_IN: usize = 4;
 
 const AT_THE_LEADER: &str =
     "rate limit exceeded for operation that can only be performed by the leader, try again later";
@@ -31,8 +31,8 @@ fn is_urgent(command: &Command) -> bool {
 }
 
 /// How many of a write queue's slots may be in use before this command is rejected.
-pub(crate) fn places_for(command: &Command, places: usize) -> usize {
-    if is_urgent(command) { places } else { places - places / KEPT_ONE_IN }
+pub(crate) fn permits_for(command: &Command, permits: usize) -> usize {
+    if is_urgent(command) { permits } else { permits - permits / RESERVED_ONE_IN }
 }
 
 /// The server's rate limiters.
@@ -40,7 +40,7 @@ pub(crate) struct Admission {
     mode: Mutex<LimitMode>,
     reads: TokenBucket,
     writes: TokenBucket,
-    parked: BlockingLimit,
+    blocking: BlockingLimit,
     exceeded: Exceeded,
 }
 
@@ -53,13 +53,13 @@ struct Exceeded {
 impl Admission {
     pub(crate) fn new(limits: &RequestLimits, metrics: &Metrics) -> Self {
         let exceeded = |limit| metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", limit)]);
-        let parked = BlockingLimit::new(PARKED_MAX, exceeded("parked"));
+        let blocking = BlockingLimit::new(BLOCKING_MAX, exceeded("parked"));
         let exceeded = Exceeded { reads: exceeded("global/read"), writes: exceeded("global/write") };
         let admission = Self {
             mode: Mutex::default(),
             reads: TokenBucket::default(),
             writes: TokenBucket::default(),
-            parked,
+            blocking,
             exceeded,
         };
         admission.set(limits);
@@ -93,8 +93,8 @@ impl Admission {
         let taken = if is_urgent(command) { self.writes.take_on_credit() } else { self.writes.take() };
         let Err(over) = taken else { return Ok(()) };
         self.exceeded.writes.increment();
-        let words = if is_leader { (ErrorKind::Overloaded, AT_THE_LEADER) } else { (ErrorKind::TooMany, ELSEWHERE) };
-        self.over("write_rate", over.per_second, words)
+        let reason = if is_leader { (ErrorKind::Overloaded, AT_THE_LEADER) } else { (ErrorKind::TooMany, ELSEWHERE) };
+        self.over("write_rate", over.per_second, reason)
     }
 
     fn over(&self, limit: &str, per_second: f64, (kind, text): (ErrorKind, &str)) -> Result<(), ApiError> {
@@ -119,7 +119,7 @@ impl Admission {
     /// # Errors
     /// 429 if no permit is free.
     pub(crate) fn park(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.parked.park()
+        self.blocking.park()
     }
 }
 
@@ -147,14 +147,14 @@ mod tests {
         let metrics = Metrics::default();
         let admission = Admission::new(&limits(LimitMode::Enforcing), &metrics);
         assert_eq!(admitted(&admission), (1, 2));
-        let refusal = admission.read().unwrap_err();
-        assert_eq!(refusal.status(), 429);
-        assert_eq!(refusal.text, format!("{ELSEWHERE} (limits.request_limits.read_rate is 0.1 a second)"));
-        let refusal = admission.write(&any_write(), true).unwrap_err();
-        assert_eq!(refusal.status(), 503);
-        assert_eq!(refusal.text, format!("{AT_THE_LEADER} (limits.request_limits.write_rate is 0.2 a second)"));
+        let error = admission.read().unwrap_err();
+        assert_eq!(error.status(), 429);
+        assert_eq!(error.text, format!("{ELSEWHERE} (limits.request_limits.read_rate is 0.1 a second)"));
+        let error = admission.write(&any_write(), true).unwrap_err();
+        assert_eq!(error.status(), 503);
+        assert_eq!(error.text, format!("{AT_THE_LEADER} (limits.request_limits.write_rate is 0.2 a second)"));
         // An immediate retry would defeat the limit.
-        assert!(!refusal.may_retry());
+        assert!(!error.may_retry());
         assert_eq!(admission.write(&any_write(), false).unwrap_err().status(), 429);
         assert_eq!(metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", "global/read")]).total(), 10);
         tokio::time::advance(std::time::Duration::from_secs(10)).await;
@@ -172,7 +172,7 @@ mod tests {
         let admission = Admission::new(&limits(LimitMode::Enforcing), &Metrics::default());
         let admitted = |command: &Command| (0..10).filter(|_| admission.write(command, true).is_ok()).count();
         assert_eq!((admitted(&any_write()), admitted(&urgent)), (2, 2), "there is a limit for both");
-        assert_eq!((places_for(&any_write(), 8), places_for(&urgent, 8)), (6, 8));
-        assert_eq!(places_for(&any_write(), 1), 1, "a queue has room for everybody");
+        assert_eq!((permits_for(&any_write(), 8), permits_for(&urgent, 8)), (6, 8));
+        assert_eq!(permits_for(&any_write(), 1), 1, "a queue has room for everybody");
     }
 }

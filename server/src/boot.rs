@@ -297,25 +297,25 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     let ServerDeps { clock, rng, resolver, state_base } = deps;
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let material = ServerMaterial::load(&config, state_base.as_deref(), clock.now(), &*rng)?;
-    let (fs, data) = place_of_data(&config);
+    let (fs, data) = data_location(&config);
     let directory = Arc::new(DataDirectory::open_as(Arc::clone(&fs), &data.join("raft"), server_id(&config)?, &*rng)?);
     recover::at_the_start(&directory, &*fs, &data, &*clock, &*rng)?;
     let trust = Arc::new(RpcTrust::new(material.roots, &config.datacenter, config.dns.domain.trim_end_matches('.'))?);
     let expiries = Expiries::default();
-    expiries.in_force(cert_expiry::RPC, &material.own);
+    expiries.track(cert_expiry::RPC, &material.own);
     let rpc_material = RpcMaterial::new(Tls::new(Arc::clone(&clock)), Arc::clone(&trust), Some(material.own));
     let rpc_files = Arc::new(FilesInForce::from_pointee(config.rpc_tls.clone()));
     if material.is_of_files {
         let (files, trust) = (Arc::clone(&rpc_files), Arc::clone(&trust));
-        let put_in_force = move |roots| trust.set_server_roots(roots);
-        tasks.spawn(follow_authorities(files, cert_expiry::RPC, LOOK_INTERVAL, put_in_force));
+        let install_roots = move |roots| trust.set_server_roots(roots);
+        tasks.spawn(follow_authorities(files, cert_expiry::RPC, LOOK_INTERVAL, install_roots));
         let (rpc_material, expiries) = (Arc::clone(&rpc_material), expiries.clone());
-        let put_in_force = move |chain| {
-            expiries.in_force(cert_expiry::RPC, &chain);
+        let install_roots = move |chain| {
+            expiries.track(cert_expiry::RPC, &chain);
             rpc_material.set_own(chain);
         };
         let files = Arc::clone(&rpc_files);
-        tasks.spawn(follow_certificate(files, cert_expiry::RPC, Arc::clone(&clock), LOOK_INTERVAL, put_in_force));
+        tasks.spawn(follow_certificate(files, cert_expiry::RPC, Arc::clone(&clock), LOOK_INTERVAL, install_roots));
     }
     let listen = SocketAddr::new(config.addresses.bind, config.ports.server);
     let transport = TlsTransport::listening(listen, Arc::clone(&rpc_material), resolver.clone(), tasks).await?;
@@ -371,7 +371,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     local.keep_in_sync(agent.datacenter.clone(), core.elections(tasks), tokio::sync::watch::channel(0).1);
     let own = OwnCertificate {
         material: Arc::clone(&rpc_material),
-        told: Box::new(move |listener, chain| expiries.in_force(listener, chain)),
+        told: Box::new(move |listener, chain| expiries.track(listener, chain)),
     };
     let listeners = listeners::open(&agent, Some(own), tasks).await?;
     Ok(Server {
@@ -400,7 +400,7 @@ fn login_methods(config: &Config, resolver: &Resolver) -> LoginMethods {
 }
 
 /// Returns the data directory, which is in memory if none is configured.
-fn place_of_data(config: &Config) -> (Arc<dyn Fs>, PathBuf) {
+fn data_location(config: &Config) -> (Arc<dyn Fs>, PathBuf) {
     match &config.data_dir {
         Some(directory) => (Arc::new(RealFs), directory.clone()),
         None => (Arc::new(MemoryFs::new()), MEMORY_DIRECTORY.into()),
@@ -491,14 +491,14 @@ fn core_settings(config: &Config, identity: &AgentIdentity, rpc: SocketAddr, fou
 
 /// The initial autopilot configuration. The first leader stores it, and operators change the stored copy.
 fn autopilot(config: &Config) -> AutopilotConfig {
-    let told = &config.autopilot;
+    let autopilot = &config.autopilot;
     AutopilotConfig {
-        cleanup_dead_servers: told.cleanup_dead_servers,
-        last_contact_threshold_millis: told.last_contact_threshold.as_millis() as u64,
-        max_trailing_logs: told.max_trailing_logs,
-        min_quorum: told.min_quorum,
-        server_stabilization_millis: told.server_stabilization_time.as_millis() as u64,
-        redundancy_zone_tag: told.redundancy_zone_tag.clone(),
+        cleanup_dead_servers: autopilot.cleanup_dead_servers,
+        last_contact_threshold_millis: autopilot.last_contact_threshold.as_millis() as u64,
+        max_trailing_logs: autopilot.max_trailing_logs,
+        min_quorum: autopilot.min_quorum,
+        server_stabilization_millis: autopilot.server_stabilization_time.as_millis() as u64,
+        redundancy_zone_tag: autopilot.redundancy_zone_tag.clone(),
         ..AutopilotConfig::default()
     }
 }

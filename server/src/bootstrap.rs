@@ -44,29 +44,29 @@ enum Step {
 
 /// Throttles warnings about failing addresses: one for each new reason, then one per interval.
 #[derive(Default)]
-pub(crate) struct Complaints(BTreeMap<String, Complaint>);
+pub(crate) struct WarningThrottle(BTreeMap<String, Failing>);
 
-struct Complaint {
+struct Failing {
     since: Instant,
     logged: Option<(String, Instant)>,
 }
 
-impl Complaints {
+impl WarningThrottle {
     /// Records the result for an address and returns whether to log it.
     fn note(&mut self, address: &str, failure: Option<&str>, now: Instant) -> bool {
         let Some(failure) = failure else {
             self.0.remove(address);
             return false;
         };
-        let complaint = self.0.entry(address.to_owned()).or_insert(Complaint { since: now, logged: None });
-        let is_old = complaint
+        let failing = self.0.entry(address.to_owned()).or_insert(Failing { since: now, logged: None });
+        let is_old = failing
             .logged
             .as_ref()
             .is_some_and(|(text, at)| text == failure && now.duration_since(*at) < WARN_INTERVAL);
-        if is_old || now.duration_since(complaint.since) < SILENT_FOR {
+        if is_old || now.duration_since(failing.since) < SILENT_FOR {
             return false;
         }
-        complaint.logged = Some((failure.to_owned(), now));
+        failing.logged = Some((failure.to_owned(), now));
         true
     }
 }
@@ -79,18 +79,18 @@ pub async fn find_cluster(
     probe: watch::Sender<Probe>,
 ) {
     let mut round = 0u32;
-    let (mut complaints, mut refusals) = (Complaints::default(), Complaints::default());
+    let (mut warnings, mut join_warnings) = (WarningThrottle::default(), WarningThrottle::default());
     while !datacenter.is_member() {
         let own = probe.borrow().clone();
         let others = datacenter.members.servers().into_iter().filter(|it| it.id != own.server.id);
         let gossiped: Vec<String> = others.filter_map(|it| server_address(&it)).collect();
         let mut addresses: BTreeSet<String> = datacenter.peers.all_behind(&join).await.into_iter().collect();
         addresses.extend(gossiped.iter().cloned());
-        let answers = ask_all(&datacenter, &addresses, &mut complaints).await;
-        let found = founders(&own.server, &answers);
+        let probes = probe_all(&datacenter, &addresses, &mut warnings).await;
+        let found = founders(&own.server, &probes);
         probe.send_modify(|probe| probe.found.clone_from(&found));
-        match decide(&own.server, &found, &answers, expect, &gossiped) {
-            Step::Join(address) => ask_to_join(&datacenter, &address, own.server, &mut refusals).await,
+        match decide(&own.server, &found, &probes, expect, &gossiped) {
+            Step::Join(address) => request_join(&datacenter, &address, own.server, &mut join_warnings).await,
             Step::Initialize(servers) => {
                 tracing::info!(servers = servers.len(), "bootstrapping a new cluster");
                 match initialize(&datacenter, &servers).await {
@@ -105,7 +105,7 @@ pub async fn find_cluster(
         round += 1;
         if round.is_multiple_of(ROUNDS_PER_LOG) {
             let names: Vec<&str> = found.iter().map(|it| it.name.as_str()).collect();
-            tracing::info!(?names, expect, "{}", awaited(expect, found.len(), &answers, &gossiped));
+            tracing::info!(?names, expect, "{}", awaited(expect, found.len(), &probes, &gossiped));
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
@@ -113,14 +113,14 @@ pub async fn find_cluster(
 }
 
 /// Describes what a server without a cluster is waiting for. `gossiped` holds the addresses of live servers.
-fn awaited(expect: u32, found: usize, answers: &[(String, Probe)], gossiped: &[String]) -> &'static str {
+fn awaited(expect: u32, found: usize, probes: &[(String, Probe)], gossiped: &[String]) -> &'static str {
     let expects_others = |it: &Probe| it.bootstrap_expect > 0 && it.bootstrap_expect != expect;
     match expect {
         0 => {
             "waiting for a cluster to join: list its servers in retry_join, or bootstrap a new one with \
              bootstrap_expect"
         }
-        _ if answers.iter().any(|(_, it)| expects_others(it)) => {
+        _ if probes.iter().any(|(_, it)| expects_others(it)) => {
             "cannot bootstrap: the servers have different values of bootstrap_expect; set the same value on all"
         }
         // Twice the expected number, partitioned in two, would bootstrap two clusters.
@@ -128,7 +128,7 @@ fn awaited(expect: u32, found: usize, answers: &[(String, Probe)], gossiped: &[S
             "cannot bootstrap: found more servers than bootstrap_expect; set it to the number of servers, or start \
              the extra servers later"
         }
-        _ if found == expect as usize && !all_answer(gossiped, answers) => {
+        _ if found == expect as usize && !all_responded(gossiped, probes) => {
             "cannot bootstrap: a server known to gossip does not respond; restart it or, if it is a Consul server, \
              stop it"
         }
@@ -136,21 +136,21 @@ fn awaited(expect: u32, found: usize, answers: &[(String, Probe)], gossiped: &[S
     }
 }
 
-fn all_answer(gossiped: &[String], answers: &[(String, Probe)]) -> bool {
-    gossiped.iter().all(|address| answers.iter().any(|(answered, _)| answered == address))
+fn all_responded(gossiped: &[String], probes: &[(String, Probe)]) -> bool {
+    gossiped.iter().all(|address| probes.iter().any(|(responder, _)| responder == address))
 }
 
 /// The servers that may bootstrap, sorted by id: this one and all that responded, except those that only join.
-fn founders(own: &ServerAddress, answers: &[(String, Probe)]) -> Vec<ServerAddress> {
+fn founders(own: &ServerAddress, probes: &[(String, Probe)]) -> Vec<ServerAddress> {
     let mut founders = BTreeMap::from([(own.id.clone(), own.clone())]);
-    let others = answers.iter().filter(|(_, it)| it.bootstrap_expect > 0);
+    let others = probes.iter().filter(|(_, it)| it.bootstrap_expect > 0);
     founders.extend(others.map(|(_, it)| (it.server.id.clone(), it.server.clone())));
     founders.into_values().collect()
 }
 
 async fn initialize(datacenter: &ServerDatacenter, servers: &[ServerAddress]) -> Result<(), String> {
     let members = servers.iter().map(raft_address::raft_server).collect::<Result<BTreeMap<_, _>, _>>();
-    let members = members.map_err(|refusal| refusal.to_string())?;
+    let members = members.map_err(|error| error.to_string())?;
     match datacenter.consensus.initialize(members).await {
         // A round may start before Raft reports the result of the previous one.
         Ok(()) | Err(InitializeError::AlreadyInitialized) => Ok(()),
@@ -163,40 +163,40 @@ async fn initialize(datacenter: &ServerDatacenter, servers: &[ServerAddress]) ->
 fn decide(
     own: &ServerAddress,
     found: &[ServerAddress],
-    answers: &[(String, Probe)],
+    probes: &[(String, Probe)],
     expect: u32,
     gossiped: &[String],
 ) -> Step {
-    if let Some((address, _)) = answers.iter().find(|(_, it)| it.initialized && it.server.id != own.id) {
+    if let Some((address, _)) = probes.iter().find(|(_, it)| it.initialized && it.server.id != own.id) {
         return Step::Join(address.clone());
     }
-    let all_agree = answers
+    let all_agree = probes
         .iter()
         .filter(|(_, it)| it.server.id != own.id && it.bootstrap_expect > 0)
         .all(|(_, it)| it.found == found && it.bootstrap_expect == expect);
     let smallest = found.iter().map(|it| &it.id).min() == Some(&own.id);
-    if expect > 0 && found.len() == expect as usize && all_agree && all_answer(gossiped, answers) && smallest {
+    if expect > 0 && found.len() == expect as usize && all_agree && all_responded(gossiped, probes) && smallest {
         return Step::Initialize(found.to_vec());
     }
     Step::Wait
 }
 
-async fn ask_all(
+async fn probe_all(
     datacenter: &ServerDatacenter,
     addresses: &BTreeSet<String>,
-    complaints: &mut Complaints,
+    warnings: &mut WarningThrottle,
 ) -> Vec<(String, Probe)> {
-    let asked = addresses.iter().map(|address| async move { (address, probe(datacenter, address).await) });
-    let mut answers = Vec::new();
-    for (address, answer) in join_all(asked).await {
-        let failure = answer.as_ref().err();
-        if complaints.note(address, failure.map(String::as_str), Instant::now()) {
+    let calls = addresses.iter().map(|address| async move { (address, probe(datacenter, address).await) });
+    let mut probes = Vec::new();
+    for (address, result) in join_all(calls).await {
+        let failure = result.as_ref().err();
+        if warnings.note(address, failure.map(String::as_str), Instant::now()) {
             let reason = failure.map(String::as_str).unwrap_or_default();
             tracing::warn!(%address, reason, "failed to probe server; retrying");
         }
-        answers.extend(answer.ok().map(|probe| (address.clone(), probe)));
+        probes.extend(result.ok().map(|probe| (address.clone(), probe)));
     }
-    answers
+    probes
 }
 
 /// Probes the server at `address`.
@@ -204,25 +204,25 @@ pub(crate) async fn probe(datacenter: &ServerDatacenter, address: &str) -> Resul
     let request = Request::between_servers(Credential::anonymous(), RequestBody::Operate(Operation::Probe));
     match datacenter.peers.call(address, request, PROBE_LIMIT).await {
         Ok(Response::Report(Report::Probe(probe))) => Ok(probe),
-        Ok(Response::Refused(refusal)) => Err(refusal.text),
+        Ok(Response::Refused(error)) => Err(error.text),
         Ok(other) => Err(other.unexpected().text),
         Err(error) => Err(error.to_string()),
     }
 }
 
-pub(crate) async fn ask_to_join(
+pub(crate) async fn request_join(
     datacenter: &ServerDatacenter,
     address: &str,
     own: ServerAddress,
-    refusals: &mut Complaints,
+    join_warnings: &mut WarningThrottle,
 ) {
     let request = Request::new(Credential::anonymous(), RequestBody::Operate(Operation::JoinServer(own)));
     let refused = match datacenter.peers.call(address, request, PROBE_LIMIT).await {
-        Ok(Response::Refused(refusal)) => Some(refusal.text),
+        Ok(Response::Refused(error)) => Some(error.text),
         Ok(_) => None,
         Err(error) => return tracing::debug!(%address, %error, "join request failed"),
     };
-    if refusals.note(address, refused.as_deref(), Instant::now()) {
+    if join_warnings.note(address, refused.as_deref(), Instant::now()) {
         let reason = refused.unwrap_or_default();
         tracing::warn!(%address, reason, "the cluster rejected the join request; retrying");
     }
@@ -253,62 +253,62 @@ mod tests {
 
     #[test]
     fn smallest_id_bootstraps_when_all_report_the_same_set() {
-        let answers = [probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("a"), &three(), &answers, 3, &[]), Step::Initialize(three()));
-        let answers = [probe("a", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("b"), &three(), &answers, 3, &[]), Step::Wait);
+        let probes = [probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
+        assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Initialize(three()));
+        let probes = [probe("a", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
+        assert_eq!(decide(&server("b"), &three(), &probes, 3, &[]), Step::Wait);
     }
 
     #[test]
     fn waiting_server_reports_what_it_needs() {
         let alone = awaited(0, 1, &[], &[]);
         assert!(alone.contains("retry_join") && alone.contains("bootstrap_expect"));
-        let answers = [probe("b", &["a", "b"], false)];
-        assert!(awaited(3, 2, &answers, &[]).contains("other servers"));
-        assert!(awaited(3, 4, &answers, &[]).contains("more servers than bootstrap_expect"));
-        assert!(awaited(5, 2, &answers, &[]).contains("different values of bootstrap_expect"));
+        let probes = [probe("b", &["a", "b"], false)];
+        assert!(awaited(3, 2, &probes, &[]).contains("other servers"));
+        assert!(awaited(3, 4, &probes, &[]).contains("more servers than bootstrap_expect"));
+        assert!(awaited(5, 2, &probes, &[]).contains("different values of bootstrap_expect"));
         let gossiped = ["b:8300", "consul:8300"].map(str::to_owned);
-        assert!(awaited(3, 3, &answers, &gossiped).contains("a Consul server"));
+        assert!(awaited(3, 3, &probes, &gossiped).contains("a Consul server"));
     }
 
     #[test]
     fn no_bootstrap_while_sets_differ_or_are_incomplete() {
-        let answers = [probe("b", &["a", "b"], false), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("a"), &three(), &answers, 3, &[]), Step::Wait);
-        let answers = [probe("b", &["a", "b"], false)];
-        assert_eq!(decide(&server("a"), &three()[..2], &answers, 3, &[]), Step::Wait);
+        let probes = [probe("b", &["a", "b"], false), probe("c", &["a", "b", "c"], false)];
+        assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Wait);
+        let probes = [probe("b", &["a", "b"], false)];
+        assert_eq!(decide(&server("a"), &three()[..2], &probes, 3, &[]), Step::Wait);
     }
 
     #[test]
     fn no_bootstrap_with_more_servers_than_expected() {
         let all = ["a", "b", "c", "d"];
-        let answers = ["b", "c", "d"].map(|id| probe(id, &all, false));
-        let found = founders(&server("a"), &answers);
-        assert_eq!(decide(&server("a"), &found, &answers, 3, &[]), Step::Wait);
+        let probes = ["b", "c", "d"].map(|id| probe(id, &all, false));
+        let found = founders(&server("a"), &probes);
+        assert_eq!(decide(&server("a"), &found, &probes, 3, &[]), Step::Wait);
     }
 
     #[test]
     fn no_bootstrap_while_gossiped_server_is_unresponsive() {
-        let answers = [probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
+        let probes = [probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
         let mut gossiped = vec!["b:8300".to_owned(), "c:8300".to_owned()];
-        assert_eq!(decide(&server("a"), &three(), &answers, 3, &gossiped), Step::Initialize(three()));
+        assert_eq!(decide(&server("a"), &three(), &probes, 3, &gossiped), Step::Initialize(three()));
         gossiped.push("d:8300".into());
-        assert_eq!(decide(&server("a"), &three(), &answers, 3, &gossiped), Step::Wait);
+        assert_eq!(decide(&server("a"), &three(), &probes, 3, &gossiped), Step::Wait);
     }
 
     #[test]
     fn join_only_server_is_not_counted() {
         let mut joins = probe("0", &["0", "a", "b", "c"], false);
         joins.1.bootstrap_expect = 0;
-        let answers = [joins, probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
-        let found = founders(&server("a"), &answers);
-        assert_eq!(decide(&server("a"), &found, &answers, 3, &[]), Step::Initialize(three()));
+        let probes = [joins, probe("b", &["a", "b", "c"], false), probe("c", &["a", "b", "c"], false)];
+        let found = founders(&server("a"), &probes);
+        assert_eq!(decide(&server("a"), &found, &probes, 3, &[]), Step::Initialize(three()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn failing_address_is_logged_once_per_reason() {
-        let mut complaints = Complaints::default();
-        let mut fails = |failure: Option<&str>| complaints.note("a:8300", failure, Instant::now());
+        let mut warnings = WarningThrottle::default();
+        let mut fails = |failure: Option<&str>| warnings.note("a:8300", failure, Instant::now());
         assert!(!fails(Some("refused")), "it may start later than we do");
         tokio::time::advance(SILENT_FOR).await;
         assert!(fails(Some("refused")) && !fails(Some("refused")));
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn existing_cluster_is_joined_not_bootstrapped() {
-        let answers = [probe("b", &["a", "b", "c"], true), probe("c", &["a", "b", "c"], false)];
-        assert_eq!(decide(&server("a"), &three(), &answers, 3, &[]), Step::Join("b:8300".into()));
+        let probes = [probe("b", &["a", "b", "c"], true), probe("c", &["a", "b", "c"], false)];
+        assert_eq!(decide(&server("a"), &three(), &probes, 3, &[]), Step::Join("b:8300".into()));
     }
 }

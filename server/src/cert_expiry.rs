@@ -34,8 +34,8 @@ impl Life {
     /// The number of thresholds crossed, plus one if the certificate has expired.
     fn marks_passed(&self, now: SystemTime) -> usize {
         let Ok(left) = self.end.duration_since(now) else { return MARKS_DAYS.len() + 1 };
-        let whole = self.end.duration_since(self.begin).unwrap_or_default();
-        MARKS_DAYS.iter().filter(|days| left <= DAY * **days && DAY * **days <= whole / 3).count()
+        let lifetime = self.end.duration_since(self.begin).unwrap_or_default();
+        MARKS_DAYS.iter().filter(|days| left <= DAY * **days && DAY * **days <= lifetime / 3).count()
     }
 }
 
@@ -66,14 +66,14 @@ const MESH_INTERMEDIATE: &str = "the mesh's intermediate";
 
 impl Expiries {
     /// Records the active certificate chain.
-    pub(crate) fn in_force(&self, what: &'static str, chain: &KeyedChain) {
+    pub(crate) fn track(&self, what: &'static str, chain: &KeyedChain) {
         self.set(what, Life { begin: chain.not_before(), end: chain.not_after() });
     }
 
     fn set(&self, what: &'static str, life: Life) {
-        let mut known = self.0.lock();
-        if known.get(what).is_none_or(|(its, _)| *its != life) {
-            known.insert(what, (life, 0));
+        let mut tracked = self.0.lock();
+        if tracked.get(what).is_none_or(|(its, _)| *its != life) {
+            tracked.insert(what, (life, 0));
         }
     }
 
@@ -85,17 +85,17 @@ impl Expiries {
     }
 
     /// Returns the certificates that crossed a threshold since the last check, with their remaining time.
-    fn to_tell(&self, now: SystemTime) -> Vec<(&'static str, Option<Duration>)> {
-        let mut known = self.0.lock();
-        let mut told = Vec::new();
-        for (what, (life, passed)) in known.iter_mut() {
+    fn due_warnings(&self, now: SystemTime) -> Vec<(&'static str, Option<Duration>)> {
+        let mut tracked = self.0.lock();
+        let mut due = Vec::new();
+        for (what, (life, passed)) in tracked.iter_mut() {
             let passes = life.marks_passed(now);
             if passes > *passed {
-                told.push((*what, life.end.duration_since(now).ok()));
+                due.push((*what, life.end.duration_since(now).ok()));
             }
             *passed = passes;
         }
-        told
+        due
     }
 
     /// Seconds until the RPC certificate expires. The mesh CA's gauges are read from the state store at scrape time.
@@ -118,12 +118,12 @@ pub(crate) fn watch(datacenter: &Arc<ServerDatacenter>, expiries: Expiries, task
 async fn look(datacenter: Arc<ServerDatacenter>, expiries: Expiries) {
     loop {
         let mut is_root_given = false;
-        if let Some(authority) = datacenter.published.load().authority() {
-            is_root_given = authority.settings.as_ref().is_some_and(|it| it.root.is_some());
-            expiries.set_from_pem(MESH_ROOT, &authority.root.root_cert);
-            expiries.set_from_pem(MESH_INTERMEDIATE, &authority.intermediate_pem);
+        if let Some(ca) = datacenter.published.load().authority() {
+            is_root_given = ca.settings.as_ref().is_some_and(|it| it.root.is_some());
+            expiries.set_from_pem(MESH_ROOT, &ca.root.root_cert);
+            expiries.set_from_pem(MESH_INTERMEDIATE, &ca.intermediate_pem);
         }
-        for (what, left) in expiries.to_tell(datacenter.clock.now()) {
+        for (what, left) in expiries.due_warnings(datacenter.clock.now()) {
             match left {
                 Some(left) => tracing::warn!(
                     what,
@@ -166,16 +166,16 @@ mod tests {
     fn warns_once_per_threshold_and_resets_on_renewal() {
         let expiries = Expiries::default();
         expiries.set(RPC, Life { begin: at(0), end: at(365) });
-        let told = |now| expiries.to_tell(now).len();
-        assert_eq!([told(at(1)), told(at(334))], [0, 0]);
-        assert_eq!([told(at(335)), told(at(336)), told(at(350))], [1, 0, 0], "30 days");
-        assert_eq!([told(at(351)), told(at(358)), told(at(364)), told(at(364))], [1, 1, 1, 0]);
-        assert_eq!(expiries.to_tell(at(366)), [(RPC, None)], "it is over");
+        let warnings = |now| expiries.due_warnings(now).len();
+        assert_eq!([warnings(at(1)), warnings(at(334))], [0, 0]);
+        assert_eq!([warnings(at(335)), warnings(at(336)), warnings(at(350))], [1, 0, 0], "30 days");
+        assert_eq!([warnings(at(351)), warnings(at(358)), warnings(at(364)), warnings(at(364))], [1, 1, 1, 0]);
+        assert_eq!(expiries.due_warnings(at(366)), [(RPC, None)], "it is over");
         expiries.set(RPC, Life { begin: at(366), end: at(366 + 20) });
-        assert_eq!(told(at(367)), 0, "it is renewed");
-        assert_eq!(told(at(373)), 0, "14 days are no mark in a life of 20");
-        assert_eq!(told(at(380)), 0, "nor are 7, which are more than a third");
-        assert_eq!(told(at(385)), 1);
+        assert_eq!(warnings(at(367)), 0, "it is renewed");
+        assert_eq!(warnings(at(373)), 0, "14 days are no mark in a life of 20");
+        assert_eq!(warnings(at(380)), 0, "nor are 7, which are more than a third");
+        assert_eq!(warnings(at(385)), 1);
         let gauge = expiries.gauge(at(387)).map(|it| (it.name, it.value));
         assert_eq!(gauge, Some(("agent.tls.cert.expiry", -86_400.0)));
     }

@@ -148,24 +148,26 @@ impl Core {
             });
             let fatal = watch::Sender::new(None);
             let (archives, restores) = Archives::new(&deps.directory);
-            let (relay, relayed) = WriteBatcher::new();
+            let (write_batcher, relayed) = WriteBatcher::new();
+            let remote_datacenters =
+                OtherDatacenters::new(deps.dial_elsewhere, settings.server.hold, Arc::clone(&deps.rng), &tasks);
             let datacenter = Arc::new(ServerDatacenter {
                 admission: Admission::new(&settings.server.requests, &server_metrics.metrics),
-                others: OtherDatacenters::new(deps.dial_elsewhere, settings.server.hold, Arc::clone(&deps.rng), &tasks),
+                remote_datacenters,
                 wan_relay: WanRelay::new(!options.is_wan_relay_disabled, &server_metrics.metrics),
                 consensus,
                 published,
                 authorizer: settings.authorizer,
                 seal: deps.seal,
                 peers: RpcPool::new(Arc::clone(&deps.transport), &tasks),
-                relay,
+                write_batcher,
                 replication: Replication::default(),
                 members: MemberTable::default(),
                 expiries: Default::default(),
                 sessions: SessionTimers::default(),
                 health: HealthTable::default(),
                 hasher,
-                equality: StateHashTable::default(),
+                state_hashes: StateHashTable::default(),
                 coordinates: CoordinateBatch::default(),
                 pools: deps.pools,
                 events: Ring::new(deps.rng.uuid()),
@@ -260,12 +262,13 @@ impl Core {
         // After the leave, a keepalive would make it a member again, and the rejoin task would make it a learner.
         self.presence.stop(limit / 4).await;
         let leave_operation = Operation::Leave(self.name.clone());
-        let nobody = Credential::anonymous();
-        let said = tokio::time::timeout(limit / 4, self.datacenter.operate_anywhere(&nobody, leave_operation)).await;
-        match said {
+        let anonymous = Credential::anonymous();
+        let result =
+            tokio::time::timeout(limit / 4, self.datacenter.operate_anywhere(&anonymous, leave_operation)).await;
+        match result {
             Ok(Ok(_)) => {}
-            Ok(Err(refusal)) => {
-                tracing::warn!(error = %refusal, "graceful leave failed; this server will be marked failed")
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "graceful leave failed; this server will be marked failed")
             }
             Err(_) => tracing::warn!("graceful leave timed out; this server will be marked failed"),
         }
@@ -276,11 +279,11 @@ impl Core {
     /// Leaves the Raft configuration, so that the quorum no longer counts this server. It keeps its log and may rejoin.
     async fn leave_raft(&self, limit: Duration) {
         let operation = Operation::LeaveRaft(self.datacenter.consensus.id().to_string());
-        let nobody = Credential::anonymous();
-        let asked = self.datacenter.operate_anywhere(&nobody, operation);
-        match tokio::time::timeout(limit, asked).await {
+        let anonymous = Credential::anonymous();
+        let call = self.datacenter.operate_anywhere(&anonymous, operation);
+        match tokio::time::timeout(limit, call).await {
             Ok(Ok(_)) => tracing::info!("this server has left raft"),
-            Ok(Err(refusal)) => tracing::warn!(error = %refusal, "failed to leave the Raft configuration"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to leave the Raft configuration"),
             Err(_) => tracing::warn!("timed out leaving the Raft configuration"),
         }
     }
@@ -296,7 +299,7 @@ impl Core {
 async fn keep_alive(datacenter: Arc<ServerDatacenter>, member: Member) {
     loop {
         let operation = Operation::Keepalive(member.clone());
-        let pause = match datacenter.operate_anywhere(&Credential::anonymous(), operation).await {
+        let delay = match datacenter.operate_anywhere(&Credential::anonymous(), operation).await {
             Ok(_) => {
                 // Send a keepalive to a new leader immediately instead of at the next interval.
                 let mut leader = datacenter.consensus.leader();
@@ -307,19 +310,19 @@ async fn keep_alive(datacenter: Arc<ServerDatacenter>, member: Member) {
                     Ok(Ok(())) | Err(_) => continue,
                 }
             }
-            Err(refusal) => {
-                tracing::debug!(error = %refusal, "keepalive failed; retrying");
+            Err(error) => {
+                tracing::debug!(%error, "keepalive failed; retrying");
                 KEEPALIVE_RETRY
             }
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
 async fn pass_on_to_leader(datacenter: Arc<ServerDatacenter>, writes: WriteQueue) {
     // Each write has its own credential in it.
-    let nobody = Credential::anonymous();
-    write_batcher::run(writes, |writes, deadline| datacenter.ask_leader(&nobody, writes, deadline)).await;
+    let anonymous = Credential::anonymous();
+    write_batcher::run(writes, |writes, deadline| datacenter.call_leader(&anonymous, writes, deadline)).await;
 }
 
 /// Spawns the tasks that follow user events, LAN members, WAN servers and the path to the leader.
@@ -365,11 +368,12 @@ async fn follow_cluster(
         {
             tracing::error!(%error, "failed to write the cluster id to the data directory");
         }
-        if let (Some(trust), Some(authority)) = (&trust, store.authority()) {
-            let set =
-                authority.trust_domain.parse().map_err(|error| format!("{error}")).and_then(|domain| {
-                    trust.set_mesh_roots(domain, &authority.roots().pem()).map_err(|it| it.to_string())
-                });
+        if let (Some(trust), Some(ca)) = (&trust, store.authority()) {
+            let set = ca
+                .trust_domain
+                .parse()
+                .map_err(|error| format!("{error}"))
+                .and_then(|domain| trust.set_mesh_roots(domain, &ca.roots().pem()).map_err(|it| it.to_string()));
             if let Err(error) = set {
                 tracing::error!(%error, "failed to load the mesh roots from the state store");
             }

@@ -44,7 +44,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn signatures_are_limited_per_second() {
         let limit = SignatureLimit::default();
-        let granted = |asked: usize| (0..asked).filter(|_| limit.take(5).is_ok()).count();
+        let granted = |requests: usize| (0..requests).filter(|_| limit.take(5).is_ok()).count();
         assert_eq!(granted(10), 5);
         tokio::time::advance(Duration::from_millis(400)).await;
         assert_eq!(granted(10), 2);

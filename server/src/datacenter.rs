@@ -44,7 +44,7 @@ use parking_lot::Mutex;
 pub(crate) use reads::refuse_read;
 use tokio::time::{Instant, timeout};
 
-use crate::admission::{Admission, places_for};
+use crate::admission::{Admission, permits_for};
 use crate::csr_rate_limit::SignatureLimit;
 use crate::leader::autopilot::HealthTable;
 use crate::leader::coordinates::CoordinateBatch;
@@ -59,7 +59,7 @@ use crate::state_hash::{StateHashSettings, StateHasher};
 use crate::wan::OtherDatacenters;
 
 /// Backoff between attempts to reach a leader. An election takes about a second.
-const RETRY_PAUSE: Duration = Duration::from_millis(25);
+const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 
 /// After this long without contact, the leader is gone or no longer replicates to this server.
 pub(crate) const LEADER_SILENT_AFTER: Duration = Duration::from_secs(2);
@@ -76,9 +76,9 @@ pub struct ServerDatacenter {
     pub(crate) authorizer: Authorizer,
     pub(crate) seal: Arc<SealKey>,
     pub(crate) peers: RpcPool,
-    pub(crate) others: OtherDatacenters,
+    pub(crate) remote_datacenters: OtherDatacenters,
     pub(crate) wan_relay: wan_relay::WanRelay,
-    pub(crate) relay: WriteBatcher,
+    pub(crate) write_batcher: WriteBatcher,
     pub(crate) replication: Replication,
     pub(crate) members: MemberTable,
     /// Recent TTL check expiries across all agents.
@@ -86,7 +86,7 @@ pub struct ServerDatacenter {
     pub(crate) sessions: SessionTimers,
     pub(crate) health: HealthTable,
     pub(crate) hasher: Arc<StateHasher>,
-    pub(crate) equality: StateHashTable,
+    pub(crate) state_hashes: StateHashTable,
     pub(crate) coordinates: CoordinateBatch,
     pub(crate) pools: Arc<Pools>,
     pub(crate) events: Ring,
@@ -180,14 +180,14 @@ impl ServerDatacenter {
         command: Command,
     ) -> Result<Outcome, ApiError> {
         self.options.admit_command(&command)?;
-        let (waiting, places) = self.consensus.queue();
-        let limit = places_for(&command, places);
+        let (waiting, permits) = self.consensus.queue();
+        let limit = permits_for(&command, permits);
         if waiting >= limit {
             return Err(refuse_proposal(ProposeError::Overloaded { limit }));
         }
         // A token that was just created must be applied locally before it is resolved.
         self.consensus.lease_read().await.map_err(refuse_read)?;
-        if let Some(part) = self.decided_elsewhere(&command) {
+        if let Some(part) = self.replicated_part(&command) {
             // Boxed, because this rare path would otherwise enlarge every write's future.
             return Box::pin(self.write_to_primary(part, credential, WriteRequest { request_id, command })).await;
         }
@@ -221,7 +221,7 @@ impl ServerDatacenter {
         Ok(match command {
             Command::PreparedQuerySet(set) => Command::PreparedQuerySet(Box::new(self.sealed_query(*set)?)),
             Command::AclSet(set) => Command::AclSet(Box::new(self.prepared_acl(*set)?)),
-            Command::AuthorityConfigure(it) => Command::AuthorityConfigure(self.prepared_authority(it)?),
+            Command::AuthorityConfigure(it) => Command::AuthorityConfigure(self.prepared_ca_settings(it)?),
             other => other,
         })
     }
@@ -281,14 +281,14 @@ impl ServerDatacenter {
     }
 
     /// Applies a leader task's command. Fails if this server is not the leader.
-    pub(crate) async fn write_as(&self, duty: LeaderTask, command: Command) -> Result<Outcome, ApiError> {
-        self.propose(self.new_request_id(), Authorized::system(duty, command)).await
+    pub(crate) async fn write_as(&self, task: LeaderTask, command: Command) -> Result<Outcome, ApiError> {
+        self.propose(self.new_request_id(), Authorized::system(task, command)).await
     }
 
     /// Like `write_as`, but also fails if the state store rejects the command.
-    pub(crate) async fn carry_out(&self, duty: LeaderTask, command: Command) -> Result<(), ApiError> {
-        match self.write_as(duty, command).await?.effect {
-            Effect::Refused(refusal) => Err(refusal),
+    pub(crate) async fn carry_out(&self, task: LeaderTask, command: Command) -> Result<(), ApiError> {
+        match self.write_as(task, command).await?.effect {
+            Effect::Refused(error) => Err(error),
             Effect::Applied | Effect::NotApplied | Effect::Transaction(_) | Effect::Unassigned(_) => Ok(()),
         }
     }
@@ -306,31 +306,33 @@ impl ServerDatacenter {
         // applied.
         let mut doubt = None;
         loop {
-            let refusal = if self.consensus.is_leader() {
+            let error = if self.consensus.is_leader() {
                 match self.write_here(credential, request_id, command.clone()).await {
-                    Err(refusal) if refusal.may_retry() => refusal,
+                    Err(error) if error.may_retry() => error,
                     done => return done,
                 }
             } else {
                 let write = WriteRequest { request_id, command: command.clone() };
-                let written = if self.decided_elsewhere(&command).is_some() {
+                let written = if self.replicated_part(&command).is_some() {
                     // Bypass the batcher: a write to the primary is slow and would delay its entire batch.
-                    Box::pin(self.ask_leader(credential, RequestBody::Write(Box::new(write)), deadline))
+                    Box::pin(self.call_leader(credential, RequestBody::Write(Box::new(write)), deadline))
                         .await
                         .and_then(written)
                 } else {
-                    let places = places_for(&command, write_batcher::PLACES);
-                    self.relay.write(&RelayedWrite { credential: credential.clone(), write }, places, deadline).await
+                    let permits = permits_for(&command, write_batcher::PLACES);
+                    self.write_batcher
+                        .write(&RelayedWrite { credential: credential.clone(), write }, permits, deadline)
+                        .await
                 };
                 match written {
-                    Err(refusal) if refusal.may_retry() => refusal,
+                    Err(error) if error.may_retry() => error,
                     done => return done,
                 }
             };
-            if refusal.kind == ErrorKind::Uncertain {
-                doubt = Some(refusal.clone());
+            if error.kind == ErrorKind::Uncertain {
+                doubt = Some(error.clone());
             }
-            self.pause_before_retry(deadline, doubt.clone().unwrap_or(refusal)).await?;
+            self.back_off(deadline, doubt.clone().unwrap_or(error)).await?;
         }
     }
 
@@ -361,54 +363,54 @@ impl ServerDatacenter {
     }
 
     /// Waits for the backoff or a leader change. Returns the given error at the deadline.
-    async fn pause_before_retry(&self, deadline: Instant, refusal: ApiError) -> Result<(), ApiError> {
-        if Instant::now() + RETRY_PAUSE >= deadline {
+    async fn back_off(&self, deadline: Instant, error: ApiError) -> Result<(), ApiError> {
+        if Instant::now() + RETRY_BACKOFF >= deadline {
             // Report an unreachable, silent leader as "no leader". An unknown outcome is returned unchanged.
-            let is_leaderless = refusal.kind != ErrorKind::Uncertain && !self.is_led();
-            return Err(if is_leaderless { ApiError::no_leader() } else { refusal });
+            let is_leaderless = error.kind != ErrorKind::Uncertain && !self.is_led();
+            return Err(if is_leaderless { ApiError::no_leader() } else { error });
         }
         let mut leader = self.consensus.leader();
         leader.mark_unchanged();
-        match timeout(RETRY_PAUSE, leader.changed()).await {
+        match timeout(RETRY_BACKOFF, leader.changed()).await {
             // Raft has shut down, so retrying would spin.
-            Ok(Err(_)) => Err(refusal),
+            Ok(Err(_)) => Err(error),
             Ok(Ok(())) | Err(_) => Ok(()),
         }
     }
 
     /// Sends `body` to the leader, if that is another server. Stops waiting for a stalled leader once it is replaced.
-    pub(crate) async fn ask_leader(
+    pub(crate) async fn call_leader(
         &self,
         credential: &Credential,
         body: RequestBody,
         deadline: Instant,
     ) -> Result<Response, ApiError> {
-        let asked = self.consensus.leader().borrow().clone();
-        let Some(asked) = asked else { return Err(ApiError::no_leader()) };
+        let target = self.consensus.leader().borrow().clone();
+        let Some(target) = target else { return Err(ApiError::no_leader()) };
         if self.consensus.is_leader() {
             return Err(ApiError::no_leader());
         }
         let request = Request::between_servers(credential.clone(), body);
         let limit = deadline.saturating_duration_since(Instant::now());
-        let answered = tokio::select! {
+        let result = tokio::select! {
             biased;
-            answered = self.peers.call(&asked.address, request, limit) => answered,
-            () = self.replaced(&asked) => {
-                let why = format!("{} did not respond before leadership changed", asked.address);
+            result = self.peers.call(&target.address, request, limit) => result,
+            () = self.replaced(&target) => {
+                let why = format!("{} did not respond before leadership changed", target.address);
                 return Err(ApiError::new(ErrorKind::Uncertain, why));
             }
         };
-        match answered {
-            Ok(Response::Refused(refusal)) => Err(refusal),
+        match result {
+            Ok(Response::Refused(error)) => Err(error),
             Ok(response) => Ok(response),
             Err(error) => Err(error.into_refusal()),
         }
     }
 
-    /// Completes once a server other than `asked` has been the leader for [`LEADER_CHANGE_GRACE`].
-    async fn replaced(&self, asked: &Leader) {
+    /// Completes once a server other than `target` has been the leader for [`LEADER_CHANGE_GRACE`].
+    async fn replaced(&self, target: &Leader) {
         let mut leader = self.consensus.leader();
-        let is_another = |known: &Option<Leader>| known.as_ref().is_some_and(|known| known.id != asked.id);
+        let is_another = |current: &Option<Leader>| current.as_ref().is_some_and(|current| current.id != target.id);
         if leader.wait_for(is_another).await.is_err() {
             // Raft has shut down. The call has its own timeout.
             std::future::pending::<()>().await;
@@ -433,21 +435,21 @@ impl ServerDatacenter {
         }
         let deadline = Instant::now() + self.settings.hold;
         loop {
-            let needs_nobody = matches!(operation, Operation::FireEvent(_)) && !self.is_led();
-            let refusal = if self.consensus.is_leader() || needs_nobody {
+            let is_local = matches!(operation, Operation::FireEvent(_)) && !self.is_led();
+            let error = if self.consensus.is_leader() || is_local {
                 match Box::pin(self.operate_here(credential, operation.clone())).await {
-                    Err(refusal) if refusal.may_retry() => refusal,
+                    Err(error) if error.may_retry() => error,
                     done => return done,
                 }
             } else {
-                match self.ask_leader(credential, RequestBody::Operate(operation.clone()), deadline).await {
+                match self.call_leader(credential, RequestBody::Operate(operation.clone()), deadline).await {
                     Ok(Response::Report(report)) => return Ok(report),
                     Ok(other) => return Err(other.unexpected()),
-                    Err(refusal) if refusal.may_retry() => refusal,
-                    Err(refusal) => return Err(refusal),
+                    Err(error) if error.may_retry() => error,
+                    Err(error) => return Err(error),
                 }
             };
-            self.pause_before_retry(deadline, refusal).await?;
+            self.back_off(deadline, error).await?;
         }
     }
 
@@ -456,16 +458,16 @@ impl ServerDatacenter {
         let Request { credential, body, forwarded, datacenter } = request;
         self.server_metrics.requests.increment();
         let done = match datacenter.filter(|named| !named.eq_ignore_ascii_case(&self.settings.datacenter)) {
-            Some(elsewhere) => match self.others.way_to(&elsewhere) {
+            Some(remote) => match self.remote_datacenters.way_to(&remote) {
                 Ok(way) => way.pass_on(&credential, body).await,
-                Err(refusal) => Err(refusal),
+                Err(error) => Err(error),
             },
             None if forwarded => self.serve_here(&credential, body, true).await,
             None => self.serve_or_relay(&credential, body).await,
         };
-        done.unwrap_or_else(|refusal| {
+        done.unwrap_or_else(|error| {
             self.server_metrics.request_errors.increment();
-            Response::Refused(refusal)
+            Response::Refused(error)
         })
     }
 
@@ -527,7 +529,7 @@ impl Datacenter for ServerDatacenter {
     }
 
     fn elsewhere(self: Arc<Self>, datacenter: &str) -> Result<SharedDatacenter, ApiError> {
-        Ok(self.others.way_to(datacenter)?)
+        Ok(self.remote_datacenters.way_to(datacenter)?)
     }
 
     fn standing(&self, credential: &Credential) -> Option<StateVersion> {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::datacenter::ServerDatacenter;
 
 /// Backoff after a failed request.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 impl ServerDatacenter {
     /// Fires an event on the leader, or on any server if there is no leader and gossip is enabled.
@@ -36,8 +36,8 @@ pub(crate) async fn follow_leader(datacenter: Arc<ServerDatacenter>) {
     let mut leader = datacenter.consensus.leader();
     let mut cursor = Cursor::from_the_start();
     loop {
-        let known = leader.borrow_and_update().is_some();
-        if !known || datacenter.consensus.is_leader() {
+        let has_leader = leader.borrow_and_update().is_some();
+        if !has_leader || datacenter.consensus.is_leader() {
             // Raft has shut down, and so has this server.
             if leader.changed().await.is_err() {
                 return;
@@ -53,16 +53,16 @@ pub(crate) async fn follow_leader(datacenter: Arc<ServerDatacenter>) {
                     return;
                 }
             }
-            answered = datacenter.ask_leader(&credential, body, deadline) => match answered {
+            result = datacenter.call_leader(&credential, body, deadline) => match result {
                 Ok(Response::Report(Report::Events(batch))) => {
                     for event in cursor.take(batch) {
                         datacenter.events.push(event);
                     }
                 }
-                Ok(_) => tokio::time::sleep(RETRY_PAUSE).await,
-                Err(refusal) => {
-                    tracing::debug!(error = %refusal, "failed to fetch user events from the leader; retrying");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                Ok(_) => tokio::time::sleep(RETRY_BACKOFF).await,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to fetch user events from the leader; retrying");
+                    tokio::time::sleep(RETRY_BACKOFF).await;
                 }
             },
         }

@@ -26,13 +26,13 @@ const NO_KEYS_TO_CHANGE: &str = "No keyring to modify (encryption not enabled)";
 /// Feeds gossip's member changes and user events to the server until dropped.
 pub(crate) async fn follow(datacenter: Arc<ServerDatacenter>) {
     let pool = datacenter.pools.lan_opened().await;
-    let mut told = pool.events();
+    let mut events = pool.events();
     loop {
-        datacenter.members.told_all(datacenter.pools.members().await);
+        datacenter.members.set_gossip_members(datacenter.pools.members().await);
         let deadline = Instant::now() + LOOK_INTERVAL;
         loop {
-            match tokio::time::timeout_at(deadline, told.recv()).await {
-                Ok(Ok(event)) => hear(&datacenter, &event),
+            match tokio::time::timeout_at(deadline, events.recv()).await {
+                Ok(Ok(event)) => handle_event(&datacenter, &event),
                 Ok(Err(RecvError::Lagged(_))) | Err(_) => break,
                 Ok(Err(RecvError::Closed)) => return,
             }
@@ -40,11 +40,11 @@ pub(crate) async fn follow(datacenter: Arc<ServerDatacenter>) {
     }
 }
 
-fn hear(datacenter: &ServerDatacenter, event: &Event) {
+fn handle_event(datacenter: &ServerDatacenter, event: &Event) {
     match event {
         Event::Member { change, member } => {
             if let Some(member) = as_member(member) {
-                datacenter.members.told(member, *change != Change::Reaped);
+                datacenter.members.record_gossip(member, *change != Change::Reaped);
             }
         }
         Event::User { time, name, payload, .. } => {
@@ -73,26 +73,28 @@ impl ServerDatacenter {
     }
 
     /// Lists or changes the keys on every member of both pools, or of the LAN pool only.
-    pub(crate) async fn keyring(&self, credential: &Credential, asked: &KeyringRequest) -> Result<Report, ApiError> {
-        let need = match asked.operation {
+    pub(crate) async fn keyring(&self, credential: &Credential, request: &KeyringRequest) -> Result<Report, ApiError> {
+        let need = match request.operation {
             KeyringOperation::List => Requirement::read(Resource::Keyring, ""),
             _ => Requirement::write(Resource::Keyring, ""),
         };
         self.require(credential, &[need])?;
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         // The WAN pool comes first, as in Consul's response.
-        for (wan, pool) in [(true, self.pools.wan().filter(|_| !asked.local_only)), (false, self.pools.lan())] {
+        for (wan, pool) in [(true, self.pools.wan().filter(|_| !request.local_only)), (false, self.pools.lan())] {
             match pool {
-                Some(pool) => answers.push(self.keyring_of(&pool, wan, asked).await),
-                None if !wan => answers.push(self.keyring_answer(wan, KeyReport::default(), "gossip is off".into())),
+                Some(pool) => responses.push(self.keyring_of(&pool, wan, request).await),
+                None if !wan => {
+                    responses.push(self.keyring_response(wan, KeyReport::default(), "gossip is off".into()))
+                }
                 None => {}
             }
         }
-        Ok(Report::Keyring(answers))
+        Ok(Report::Keyring(responses))
     }
 
-    async fn keyring_of(&self, pool: &Gossip, wan: bool, asked: &KeyringRequest) -> KeyringAnswer {
-        let operation = match asked.operation {
+    async fn keyring_of(&self, pool: &Gossip, wan: bool, request: &KeyringRequest) -> KeyringAnswer {
+        let operation = match request.operation {
             KeyringOperation::List => KeyOperation::List,
             KeyringOperation::Install => KeyOperation::Install,
             KeyringOperation::Use => KeyOperation::Use,
@@ -102,19 +104,19 @@ impl ServerDatacenter {
         if own.is_empty() {
             let listed = operation == KeyOperation::List;
             let text = if listed { NO_KEYS_TO_LIST } else { NO_KEYS_TO_CHANGE };
-            return self.keyring_answer(wan, KeyReport::default(), text.into());
+            return self.keyring_response(wan, KeyReport::default(), text.into());
         }
-        match pool.change_keys(operation, &asked.key.secret, asked.relay_factor).await {
-            Ok(report) => self.keyring_answer(wan, report, String::new()),
+        match pool.change_keys(operation, &request.key.secret, request.relay_factor).await {
+            Ok(report) => self.keyring_response(wan, report, String::new()),
             Err(GossipError::Keys(report)) => {
                 let error = GossipError::Keys(report.clone()).to_string();
-                self.keyring_answer(wan, *report, error)
+                self.keyring_response(wan, *report, error)
             }
-            Err(error) => self.keyring_answer(wan, KeyReport::default(), error.to_string()),
+            Err(error) => self.keyring_response(wan, KeyReport::default(), error.to_string()),
         }
     }
 
-    fn keyring_answer(&self, wan: bool, report: KeyReport, error: String) -> KeyringAnswer {
+    fn keyring_response(&self, wan: bool, report: KeyReport, error: String) -> KeyringAnswer {
         let counted = |keys: BTreeMap<String, usize>| {
             keys.into_iter().map(|(key, count)| (key, u32::try_from(count).unwrap_or(u32::MAX))).collect()
         };

@@ -111,7 +111,7 @@ impl ServerMetrics {
     }
 
     /// Records the leader's last contact with each follower.
-    pub(crate) fn heard(&self, status: &Status) {
+    pub(crate) fn record_contact(&self, status: &Status) {
         status.progress.values().filter_map(|progress| progress.contact).for_each(|age| self.contact.took(age));
     }
 }
@@ -157,7 +157,7 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
         ("state.billable_service_instances", usage.billable_instances as f64),
         ("state.kv_entries", usage.keys as f64),
     ];
-    gauges.extend(ends_of_authorities(datacenter));
+    gauges.extend(ca_expiries(datacenter));
     // Only the leader tracks clients, server health and state hashes.
     if raft.role == Role::Leader {
         let members = datacenter.members.list();
@@ -169,7 +169,7 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
         gauges.push(("autopilot.healthy", f64::from(u8::from(autopilot.healthy))));
         gauges.push(("autopilot.failure_tolerance", f64::from(autopilot.failure_tolerance)));
         gauges.extend(oldest_log_age(datacenter).map(|millis| ("raft.leader.oldestLogAge", millis)));
-        gauges.push(("state.differing_servers", datacenter.equality.count() as f64));
+        gauges.push(("state.differing_servers", datacenter.state_hashes.count() as f64));
     }
     gauges.into_iter().map(|(name, value)| Gauge { name, value }).collect()
 }
@@ -177,26 +177,26 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
 /// The age of the oldest log entry in milliseconds. Reads the log only if its first index has changed.
 fn oldest_log_age(datacenter: &ServerDatacenter) -> Option<f64> {
     let first = datacenter.consensus.first_index()?;
-    let mut known = datacenter.server_metrics.oldest.lock();
-    if known.is_none_or(|(at, _)| at != first) {
+    let mut cached = datacenter.server_metrics.oldest.lock();
+    if cached.is_none_or(|(at, _)| at != first) {
         let envelope = datacenter.consensus.oldest_envelope()?;
         let envelope: Envelope = encoding::decode(&envelope).ok()?;
-        *known = Some((first, envelope.wall_time().0));
+        *cached = Some((first, envelope.wall_time().0));
     }
-    let (_, proposed) = (*known)?;
+    let (_, proposed) = (*cached)?;
     Some(datacenter.clock.unix_millis().saturating_sub(proposed) as f64)
 }
 
 /// Seconds until the mesh CA's certificates expire.
-fn ends_of_authorities(datacenter: &ServerDatacenter) -> Vec<(&'static str, f64)> {
+fn ca_expiries(datacenter: &ServerDatacenter) -> Vec<(&'static str, f64)> {
     let store = datacenter.published.load();
-    let Some(authority) = store.authority() else { return Vec::new() };
+    let Some(ca) = store.authority() else { return Vec::new() };
     let now = datacenter.clock.now();
     let seconds = |pem: &str| {
         let end = certificate_facts(pem).ok()?.not_after;
         Some(end.duration_since(now).map_or(0.0, |left| left.as_secs_f64()))
     };
-    let root = seconds(&authority.root.root_cert).map(|left| ("mesh.active-root-ca.expiry", left));
-    let signing = seconds(&authority.intermediate_pem).map(|left| ("mesh.active-signing-ca.expiry", left));
+    let root = seconds(&ca.root.root_cert).map(|left| ("mesh.active-root-ca.expiry", left));
+    let signing = seconds(&ca.intermediate_pem).map(|left| ("mesh.active-signing-ca.expiry", left));
     root.into_iter().chain(signing).collect()
 }

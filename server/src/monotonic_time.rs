@@ -10,44 +10,44 @@ use tokio::time::Instant;
 /// The state store's time, extrapolated between commands.
 pub struct MonotonicTime {
     origin: Instant,
-    known: Mutex<Offsets>,
+    offsets: Mutex<Offsets>,
 }
 
 /// Estimates of the state store's time at `origin`, in milliseconds.
 #[derive(Default)]
 struct Offsets {
     /// From the last applied command. Timestamps arrive late, so this never overestimates.
-    heard: Option<i64>,
+    applied: Option<i64>,
     /// The last term that this server led, and the offset that it stamps with. Its own timestamps come back late and
     /// must not slow it down. Offsets of earlier terms are ignored, because an intervening leader may have been behind.
-    lead: Option<(u64, i64)>,
+    leadership: Option<(u64, i64)>,
 }
 
 impl Default for MonotonicTime {
     fn default() -> Self {
-        Self { origin: Instant::now(), known: Mutex::default() }
+        Self { origin: Instant::now(), offsets: Mutex::default() }
     }
 }
 
 impl MonotonicTime {
     /// Records the state store's time after a command is applied.
-    pub(crate) fn heard(&self, stamp: Timestamp) {
+    pub(crate) fn observe(&self, stamp: Timestamp) {
         // Round the offset down, or every leader change would gain a fraction of a millisecond.
         let elapsed = self.origin.elapsed().as_micros().div_ceil(1000) as i64;
-        self.known.lock().heard = Some(stamp.0 as i64 - elapsed);
+        self.offsets.lock().applied = Some(stamp.0 as i64 - elapsed);
     }
 
     /// The timestamp for a command proposed now by the leader of `term`. The very first one is the wall-clock time.
     pub(crate) fn now(&self, wall: Timestamp, term: u64) -> Timestamp {
         let elapsed = self.origin.elapsed().as_millis() as i64;
-        let mut known = self.known.lock();
-        let begin = match (known.lead, known.heard) {
+        let mut offsets = self.offsets.lock();
+        let begin = match (offsets.leadership, offsets.applied) {
             // The applied time can exceed the leader's own only after a restore.
-            (Some((its, begin)), heard) if its == term => heard.map_or(begin, |heard| begin.max(heard)),
-            (_, Some(heard)) => heard,
+            (Some((its, begin)), applied) if its == term => applied.map_or(begin, |applied| begin.max(applied)),
+            (_, Some(applied)) => applied,
             (_, None) => wall.0 as i64 - elapsed,
         };
-        known.lead = Some((term, begin));
+        offsets.leadership = Some((term, begin));
         Timestamp((begin + elapsed).max(0) as u64)
     }
 }
@@ -68,8 +68,8 @@ mod tests {
         let stamp = leader.now(Timestamp(9_000_000), 1);
         assert_eq!(stamp, Timestamp(6_000), "the wall clock jumped");
         advance(Duration::from_millis(20)).await;
-        follower.heard(stamp);
-        leader.heard(stamp);
+        follower.observe(stamp);
+        leader.observe(stamp);
         assert_eq!(leader.now(Timestamp(1), 1), Timestamp(6_020), "its own stamp came back late");
         advance(Duration::from_secs(3600)).await;
         assert_eq!(follower.now(Timestamp(1), 2), Timestamp(3_606_000), "it leads now, and its clock is wrong");
@@ -80,7 +80,7 @@ mod tests {
         let time = MonotonicTime::default();
         assert_eq!(time.now(Timestamp(60_000), 1), Timestamp(60_000));
         // From a leader that restarted and had fallen behind.
-        time.heard(Timestamp(20_000));
+        time.observe(Timestamp(20_000));
         advance(Duration::from_secs(1)).await;
         assert_eq!(time.now(Timestamp(61_000), 3), Timestamp(21_000), "or its lock-delays were over at once");
     }

@@ -81,7 +81,7 @@ impl ServerDatacenter {
             Operation::TransferLeaderTo(id) => self.transfer_leader(credential, Some(&id)).await,
             Operation::RemoveServerAt(address) => self.remove_server_at(credential, &address).await,
             Operation::LeaveRaft(id) => self.leave_raft(&id).await,
-            Operation::Standing(id) => self.standing(&id),
+            Operation::Standing(id) => self.peer_status(&id),
             Operation::AutopilotState => self.autopilot_state(credential),
             Operation::RaftPeers => {
                 self.require_leader()?;
@@ -95,13 +95,13 @@ impl ServerDatacenter {
                 self.coordinates.add(update)?;
                 Ok(Report::Done)
             }
-            Operation::JudgeExpiry(service) => self.judge_expiry(credential, &service).map(Report::HeldBack),
+            Operation::JudgeExpiry(service) => self.count_expiry(credential, &service).map(Report::HeldBack),
             Operation::FireEvent(event) => self.fire_event(credential, event).await,
-            Operation::FollowEvents(asked) => Ok(Report::Events(self.events.follow(&asked).await)),
+            Operation::FollowEvents(arguments) => Ok(Report::Events(self.events.follow(&arguments).await)),
             Operation::ForceLeave(what) => self.force_leave(credential, &what).await,
             Operation::GossipKeys(_) => self.gossip_keys().await,
             Operation::RotatedGossipKeys { wan } => self.rotated_gossip_keys(wan),
-            Operation::Keyring(asked) => self.keyring(credential, &asked).await,
+            Operation::Keyring(arguments) => self.keyring(credential, &arguments).await,
             Operation::AclBootstrap(secret) => self.bootstrap_acl(&secret).await,
             Operation::AclLogin(login) => self.log_in(&login).await,
             Operation::AclLogout => self.log_out(credential).await,
@@ -111,7 +111,7 @@ impl ServerDatacenter {
             }
             // A leader of release 0.1.0 would take this release's hash for a divergence.
             Operation::CompareState(_) => Ok(Report::StateHash(None)),
-            Operation::CompareStateV2(asked) => Ok(self.compare_state(&asked).await),
+            Operation::CompareStateV2(arguments) => Ok(self.compare_state(&arguments).await),
             Operation::Authorize(requirements) => {
                 let rules = self.rules_at_agents(credential).await?;
                 Ok(Report::Authorized(rules.check(&requirements)))
@@ -181,7 +181,7 @@ impl ServerDatacenter {
             check_size(&member)?;
             self.may_have_id(credential, &member)?;
         }
-        self.members.heard_of(member)?;
+        self.members.record_keepalive(member)?;
         Ok(Report::Servers(self.servers(), u32::try_from(self.members.count()).ok()))
     }
 
@@ -264,8 +264,8 @@ impl ServerDatacenter {
     }
 
     /// Unseals the mesh CA's keys for one use.
-    fn mesh_authority(&self) -> Result<MeshCa, ApiError> {
-        ca::opened(stored_authority(&self.published.load())?, &self.seal)
+    fn mesh_ca(&self) -> Result<MeshCa, ApiError> {
+        ca::opened(stored_ca(&self.published.load())?, &self.seal)
     }
 
     /// Signs the intermediate CA of a secondary datacenter. That lets it impersonate every service in the mesh, which
@@ -284,7 +284,7 @@ impl ServerDatacenter {
         self.fresh().await?;
         self.require(credential, &[Requirement::write(Resource::Acl, "")])?;
         let store = self.published.load();
-        let record = stored_authority(&store)?;
+        let record = stored_ca(&store)?;
         let shape = ca::shape(&record.settings.clone().unwrap_or_default());
         let chain_pem = ca::opened(record, &self.seal)?
             .sign_intermediate(shape, request_text(csr)?, datacenter, self.clock.now(), &*self.rng)
@@ -304,7 +304,7 @@ impl ServerDatacenter {
         let domain = self.trust_domain()?;
         let id = SpiffeId::service(&domain, &self.settings.datacenter, service.as_str())
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let settings = self.published.load().authority().and_then(|authority| authority.settings.clone());
+        let settings = self.published.load().authority().and_then(|ca| ca.settings.clone());
         let lifetime = settings.as_ref().map_or(self.settings.leaf_lifetime, |it| Duration::from_secs(it.leaf_seconds));
         self.signatures.take(settings.unwrap_or_default().signatures_per_second)?;
         self.sign(&id, csr, lifetime)
@@ -320,7 +320,7 @@ impl ServerDatacenter {
 
     fn sign(&self, id: &SpiffeId, csr: &[u8], lifetime: Duration) -> Result<LeafCertificate, ApiError> {
         let chain = self
-            .mesh_authority()?
+            .mesh_ca()?
             .sign_leaf(request_text(csr)?, id, lifetime, self.clock.now(), &*self.rng)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
         Ok(LeafCertificate {
@@ -336,7 +336,7 @@ impl ServerDatacenter {
     /// The mesh's trust domain, once the first leader has made it.
     pub(crate) fn trust_domain(&self) -> Result<TrustDomain, ApiError> {
         let store = self.published.load();
-        let domain = &stored_authority(&store)?.trust_domain;
+        let domain = &stored_ca(&store)?.trust_domain;
         domain.parse().map_err(|error| ApiError::failed(format!("stored trust domain: {error}")))
     }
 
@@ -404,7 +404,7 @@ fn check_size(member: &Member) -> Result<(), ApiError> {
 }
 
 /// The mesh CA as it is stored, once the first leader has made it.
-pub(crate) fn stored_authority(store: &Store) -> Result<&CaRecord, ApiError> {
+pub(crate) fn stored_ca(store: &Store) -> Result<&CaRecord, ApiError> {
     let absent = "the mesh CA does not exist yet: the leader has not created it; retry shortly";
     store.authority().ok_or_else(|| ApiError::failed(absent))
 }

@@ -51,10 +51,14 @@ impl ServerDatacenter {
     }
 
     /// Executes a query locally, then in its failover datacenters until one has results.
-    pub(crate) async fn execute(&self, credential: &Credential, asked: PreparedQueryExecute) -> Result<Read, ApiError> {
+    pub(crate) async fn execute(
+        &self,
+        credential: &Credential,
+        request: PreparedQueryExecute,
+    ) -> Result<Read, ApiError> {
         // A query that failed over from another datacenter does not fail over again.
-        let name = asked.service.is_none().then(|| asked.name.clone());
-        let mut read = self.answer(credential, Query::PreparedQueryExecute(asked))?;
+        let name = request.service.is_none().then(|| request.name.clone());
+        let mut read = self.answer(credential, Query::PreparedQueryExecute(request))?;
         if let (Some(name), Answer::PreparedQueryFound(found)) = (name, &mut read.answer)
             && found.rows.is_empty()
         {
@@ -66,18 +70,18 @@ impl ServerDatacenter {
     }
 
     async fn fail_over(&self, credential: &Credential, found: &mut PreparedQueryFound) {
-        let mut asked = 0;
+        let mut attempts = 0;
         for datacenter in self.candidates(&found.service.failover).await {
-            let Ok(way) = self.others.way_to(&datacenter) else {
+            let Ok(way) = self.remote_datacenters.way_to(&datacenter) else {
                 tracing::debug!(datacenter, "Skipping unknown datacenter in prepared query");
                 continue;
             };
-            asked += 1;
+            attempts += 1;
             let query = Query::PreparedQueryExecute(PreparedQueryExecute::failing_over(found.service.clone()));
             match way.read(credential, query, QueryOptions::default()).await.map(|read| read.answer) {
                 Ok(Answer::PreparedQueryFound(there)) => {
                     found.rows = there.rows;
-                    found.failover = Some(FailedOver { datacenter, asked });
+                    found.failover = Some(FailedOver { datacenter, asked: attempts });
                     // Distances apply only to the local datacenter.
                     (found.origin, found.distances) = (None, None);
                     if !found.rows.is_empty() {
@@ -85,7 +89,7 @@ impl ServerDatacenter {
                     }
                 }
                 Ok(_) => tracing::warn!(datacenter, "unexpected response to a prepared query"),
-                Err(refusal) => tracing::warn!(datacenter, error = %refusal, "prepared query failover failed"),
+                Err(error) => tracing::warn!(datacenter, %error, "prepared query failover failed"),
             }
         }
     }
@@ -94,9 +98,9 @@ impl ServerDatacenter {
     async fn candidates(&self, failover: &QueryFailover) -> Vec<String> {
         let mut candidates = Vec::new();
         if failover.nearest_n > 0 {
-            let known = self.pools.datacenters(&self.settings.datacenter).await;
+            let datacenters = self.pools.datacenters(&self.settings.datacenter).await;
             let nearest = usize::try_from(failover.nearest_n).unwrap_or(usize::MAX);
-            candidates.extend(known.into_iter().skip(1).take(nearest).map(|map| map.datacenter));
+            candidates.extend(datacenters.into_iter().skip(1).take(nearest).map(|map| map.datacenter));
         }
         let named = failover.datacenters.iter().chain(failover.targets.iter().map(|target| &target.datacenter));
         for datacenter in named {

@@ -29,17 +29,17 @@ impl ServerDatacenter {
             return Err(ApiError::failed(removed_for_ever(&server.id, server.name.as_str())));
         }
         let (id, server) = raft_address::raft_server(server)?;
-        if let Some(known) = self.raft_member(|it| it.id == id) {
-            self.hear_of_move(&known, &server.address)?;
+        if let Some(member) = self.raft_member(|it| it.id == id) {
+            self.record_move(&member, &server.address)?;
             return Ok(Report::Servers(self.servers(), None));
         }
         // A server with the same name would take over the existing server's vote.
-        let is_taken = |it: &Member| it.server.name.eq_ignore_ascii_case(&server.name) && self.answers(it.id);
-        if let Some(known) = self.raft_member(is_taken) {
+        let is_taken = |it: &Member| it.server.name.eq_ignore_ascii_case(&server.name) && self.responds(it.id);
+        if let Some(member) = self.raft_member(is_taken) {
             return Err(ApiError::failed(format!(
                 "the node name {} is that of the server at {}, which answers: give the one at {} another name with -node, \
                  or stop that one",
-                server.name, known.server.address, server.address
+                server.name, member.server.address, server.address
             )));
         }
         self.consensus.add_learner(id, server).await.map_err(raft_address::refuse)?;
@@ -47,23 +47,23 @@ impl ServerDatacenter {
     }
 
     /// Returns whether this leader has had recent contact with a server.
-    pub(crate) fn answers(&self, id: ServerId) -> bool {
+    pub(crate) fn responds(&self, id: ServerId) -> bool {
         let contact = self.consensus.status().progress.get(&id).and_then(|it| it.contact);
         id == self.consensus.id() || contact.is_some_and(|ago| ago < LEADER_SILENT_AFTER)
     }
 
     /// Records a member's new address. If it still responds at the old one, the caller is a clone and is rejected.
-    fn hear_of_move(&self, known: &Member, address: &str) -> Result<(), ApiError> {
-        if known.server.address == address {
+    fn record_move(&self, member: &Member, address: &str) -> Result<(), ApiError> {
+        if member.server.address == address {
             return Ok(());
         }
-        if self.answers(known.id) {
+        if self.responds(member.id) {
             return Err(ApiError::failed(format!(
                 "the server at {address} has the id {} of {} at {}, which answers: start it with an empty data directory",
-                known.id, known.server.name, known.server.address
+                member.id, member.server.name, member.server.address
             )));
         }
-        self.consensus.told(known.id, address);
+        self.consensus.told(member.id, address);
         Ok(())
     }
 
@@ -132,7 +132,7 @@ impl ServerDatacenter {
     }
 
     /// Returns a server's membership status. Only a member in contact with a leader can know it.
-    pub(crate) fn standing(&self, id: &str) -> Result<Report, ApiError> {
+    pub(crate) fn peer_status(&self, id: &str) -> Result<Report, ApiError> {
         let id = raft_address::id(id)?;
         if self.published.load().is_removed_server(&id.to_string()) {
             return Ok(Report::Standing(PeerStatus::Removed));
@@ -141,9 +141,9 @@ impl ServerDatacenter {
             let why = "cannot report membership: this server has no contact with a leader";
             return Err(ApiError::new(ErrorKind::Unavailable, why));
         }
-        let standing =
+        let status =
             if self.raft_member(|it| it.id == id).is_some() { PeerStatus::Member } else { PeerStatus::Stranger };
-        Ok(Report::Standing(standing))
+        Ok(Report::Standing(status))
     }
 
     pub(crate) fn autopilot_state(&self, credential: &Credential) -> Result<Report, ApiError> {

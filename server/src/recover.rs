@@ -189,8 +189,8 @@ fn by_peers_file(
         let list = if peer.non_voter { &mut learners } else { &mut voters };
         list.insert(id, Server { name, address: peer.address });
     }
-    let kept = |id: &ServerId| voters.contains_key(id) || learners.contains_key(id);
-    let gone: Vec<ServerId> = known.iter().map(|it| it.id).filter(|id| !kept(id)).collect();
+    let is_retained = |id: &ServerId| voters.contains_key(id) || learners.contains_key(id);
+    let gone: Vec<ServerId> = known.iter().map(|it| it.id).filter(|id| !is_retained(id)).collect();
     tracing::warn!(file = %file.display(), voters = voters.len(), gone = gone.len(), "recovering raft with the peers of this file");
     let envelopes = removals(&gone, clock, rng);
     let record = Recovery::begun("peers.json, at the start", &survivor.holding, voters.iter(), &gone, clock);

@@ -84,9 +84,9 @@ impl Recovery {
             Ok(()) => "done".to_owned(),
             Err(error) => format!("failed: {error}"),
         };
-        let told = Self { state, ..self.clone() }.write(fs, data_dir);
+        let written = Self { state, ..self.clone() }.write(fs, data_dir);
         // The recovery has already happened, so failing to log its end is not an error.
-        if let Err(error) = told {
+        if let Err(error) = written {
             tracing::warn!(%error, "failed to write the final recovery log entry");
         }
         Ok(recovered)

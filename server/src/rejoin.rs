@@ -18,13 +18,13 @@ use lictor_types::rpc::{Credential, Operation, Report, Request, RequestBody, Res
 use lictor_types::{Member, MemberStatus};
 use tokio::sync::watch;
 
-use crate::bootstrap::{Complaints, ask_to_join, probe};
+use crate::bootstrap::{WarningThrottle, probe, request_join};
 use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter};
 use crate::raft::DataDirectory;
 use crate::raft_operations::removed_for_ever;
 
 /// Timeout of one status request.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs for the server's lifetime. Sends the reason to `fatal` if the server must stop.
 pub(crate) async fn watch(
@@ -34,7 +34,7 @@ pub(crate) async fn watch(
     own: ServerAddress,
     fatal: watch::Sender<Option<String>>,
 ) {
-    let (mut join_is_checked, mut refusals) = (false, Complaints::default());
+    let (mut join_is_checked, mut join_warnings) = (false, WarningThrottle::default());
     loop {
         tokio::time::sleep(LEADER_SILENT_AFTER).await;
         if datacenter.is_led() && !join_is_checked {
@@ -55,9 +55,9 @@ pub(crate) async fn watch(
         addresses.extend(datacenter.servers().into_iter().map(|it| it.address));
         addresses.extend(datacenter.members.servers().iter().filter_map(server_address));
         addresses.remove(&own.address);
-        let answers = join_all(addresses.iter().map(|address| ask(&datacenter, address, &own.id))).await;
-        let found = |wanted: PeerStatus| {
-            addresses.iter().zip(&answers).find(|(_, it)| **it == Some(wanted)).map(|(address, _)| address)
+        let statuses = join_all(addresses.iter().map(|address| fetch_peer_status(&datacenter, address, &own.id))).await;
+        let found = |expected: PeerStatus| {
+            addresses.iter().zip(&statuses).find(|(_, it)| **it == Some(expected)).map(|(address, _)| address)
         };
         if found(PeerStatus::Removed).is_some() {
             let reason = removed_for_ever(&own.id, own.name.as_str());
@@ -74,9 +74,9 @@ pub(crate) async fn watch(
                 return;
             }
             tracing::info!(%address, "this server is no longer in the Raft configuration; rejoining");
-            ask_to_join(&datacenter, address, own.clone(), &mut refusals).await;
+            request_join(&datacenter, address, own.clone(), &mut join_warnings).await;
         } else if let Some(address) = found(PeerStatus::Member) {
-            ask_to_join(&datacenter, address, own.clone(), &mut refusals).await;
+            request_join(&datacenter, address, own.clone(), &mut join_warnings).await;
         } else {
             learn_where_others_are(&datacenter, &addresses).await;
         }
@@ -124,11 +124,11 @@ async fn learn_where_others_are(datacenter: &ServerDatacenter, addresses: &BTree
     }
 }
 
-async fn ask(datacenter: &ServerDatacenter, address: &str, id: &str) -> Option<PeerStatus> {
+async fn fetch_peer_status(datacenter: &ServerDatacenter, address: &str, id: &str) -> Option<PeerStatus> {
     let request =
         Request::between_servers(Credential::anonymous(), RequestBody::Operate(Operation::Standing(id.to_owned())));
-    match datacenter.peers.call(address, request, ASK_LIMIT).await {
-        Ok(Response::Report(Report::Standing(standing))) => Some(standing),
+    match datacenter.peers.call(address, request, PROBE_TIMEOUT).await {
+        Ok(Response::Report(Report::Standing(status))) => Some(status),
         _ => None,
     }
 }

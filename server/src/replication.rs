@@ -27,7 +27,7 @@ use lictor_types::acl::{AclDelete, AclKind, AclQuery, AclRow, AclSet, AclWhich, 
 use lictor_types::command::{Effect, IntentionsDelete, IntentionsSet};
 use lictor_types::config_entry::{ConfigEntryDelete, ConfigEntryKey, ConfigEntrySet};
 use lictor_types::error::ErrorKind;
-use lictor_types::rpc::{Replication as Told, RequestBody, WriteRequest};
+use lictor_types::rpc::{Replication as ReplicationStatus, RequestBody, WriteRequest};
 use lictor_types::token::{ANONYMOUS_ACCESSOR, HIDDEN_SECRET};
 use lictor_types::{
     Answer, ApiError, Block, Command, ConfigEntry, ConfigKind, Consistency, Credential, Index, Outcome, Query,
@@ -40,11 +40,11 @@ use crate::datacenter::{ServerDatacenter, written};
 use crate::leader::ca;
 
 /// The minimum interval between rounds, for data that changes constantly or an unreachable primary.
-const PAUSE: Duration = Duration::from_secs(1);
+const ROUND_DELAY: Duration = Duration::from_secs(1);
 /// The blocking query's timeout, after which everything is compared again.
 const WAIT: Duration = Duration::from_secs(300);
 /// The timeout after a failed round. The local state store may reject the data until something changes.
-const RETRY: Backoff = Backoff { shortest: PAUSE, longest: Duration::from_secs(30) };
+const RETRY: Backoff = Backoff { shortest: ROUND_DELAY, longest: Duration::from_secs(30) };
 /// Rows that are written at once.
 const WRITES_AT_ONCE: usize = 32;
 
@@ -54,8 +54,8 @@ pub(crate) struct Replication {
     /// The source of the replication token; unset until the agent has started.
     tokens: OnceLock<Arc<AgentTokens>>,
     /// Serializes replication rounds.
-    turn: tokio::sync::Mutex<()>,
-    told: Mutex<Told>,
+    round: tokio::sync::Mutex<()>,
+    status: Mutex<ReplicationStatus>,
 }
 
 /// A unit of replication, in dependency order.
@@ -163,13 +163,13 @@ fn name_of(row: &Row) -> Option<&str> {
 
 /// Returns the rows whose name another row needs, renamed to their id. Otherwise two rows that swapped names would
 /// conflict forever.
-fn without_names_of_others(held: &BTreeMap<String, Row>, wanted: &BTreeMap<String, Row>) -> Vec<Row> {
-    let owners: BTreeMap<&str, &String> = wanted.iter().filter_map(|(id, row)| Some((name_of(row)?, id))).collect();
+fn without_names_of_others(held: &BTreeMap<String, Row>, desired: &BTreeMap<String, Row>) -> Vec<Row> {
+    let owners: BTreeMap<&str, &String> = desired.iter().filter_map(|(id, row)| Some((name_of(row)?, id))).collect();
     let is_of_another = |id: &String, row: &Row| {
         let owner = name_of(row).and_then(|name| owners.get(name));
         owner.is_some_and(|owner| *owner != id)
     };
-    let renamed = held.iter().filter(|(id, row)| wanted.contains_key(*id) && is_of_another(id, row));
+    let renamed = held.iter().filter(|(id, row)| desired.contains_key(*id) && is_of_another(id, row));
     let renamed = renamed.filter_map(|(id, row)| match row {
         Row::Access(AclRow::Policy(it)) => {
             Some(AclRow::Policy(Box::new(Policy { name: id.clone(), ..Policy::clone(it) })))
@@ -209,7 +209,7 @@ fn removal(row: Row) -> Command {
 }
 
 /// Replicates from the primary datacenter while this server is the leader.
-pub(crate) async fn keep(datacenter: &ServerDatacenter) {
+pub(crate) async fn run(datacenter: &ServerDatacenter) {
     if datacenter.settings.primary.is_some() {
         join_all(Part::all().map(|part| follow(datacenter, part))).await;
     }
@@ -233,14 +233,14 @@ async fn follow(datacenter: &ServerDatacenter, part: Part) {
         };
         match copied.await {
             Ok(()) => failures = 0,
-            Err(refusal) => {
-                datacenter.replication.failed(part, &refusal, datacenter.now());
+            Err(error) => {
+                datacenter.replication.failed(part, &error, datacenter.now());
                 // An unreachable primary does not grow the backoff, so the first round after it returns is retried
                 // promptly.
                 failures = if seen == Index(0) { 0 } else { failures + 1 };
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(ROUND_DELAY).await;
     }
 }
 
@@ -249,12 +249,12 @@ impl Replication {
         self.tokens.get().map(|tokens| tokens.replication()).unwrap_or_default()
     }
 
-    fn failed(&self, part: Part, refusal: &ApiError, now: Timestamp) {
-        let mut told = self.told.lock();
-        if told.last_error <= told.last_success || told.error != refusal.text {
-            tracing::warn!(?part, error = %refusal, "replication from the primary datacenter failed; serving previously replicated data");
+    fn failed(&self, part: Part, error: &ApiError, now: Timestamp) {
+        let mut status = self.status.lock();
+        if status.last_error <= status.last_success || status.error != error.text {
+            tracing::warn!(?part, %error, "replication from the primary datacenter failed; serving previously replicated data");
         }
-        (told.last_error, told.error) = (Some(now), refusal.text.clone());
+        (status.last_error, status.error) = (Some(now), error.text.clone());
     }
 }
 
@@ -267,16 +267,16 @@ impl ServerDatacenter {
 
     fn primary(&self) -> Result<Arc<Forwarder>, ApiError> {
         let primary = self.settings.primary.as_deref().unwrap_or(&self.settings.datacenter);
-        self.others.way_to(primary)
+        self.remote_datacenters.way_to(primary)
     }
 
     /// The replication source and status.
-    pub(crate) fn replication_status(&self) -> Told {
-        Told { source: self.settings.primary.clone(), ..self.replication.told.lock().clone() }
+    pub(crate) fn replication_status(&self) -> ReplicationStatus {
+        ReplicationStatus { source: self.settings.primary.clone(), ..self.replication.status.lock().clone() }
     }
 
     /// In a secondary datacenter, returns the replicated part that `command` changes, if any.
-    pub(crate) fn decided_elsewhere(&self, command: &Command) -> Option<Part> {
+    pub(crate) fn replicated_part(&self, command: &Command) -> Option<Part> {
         self.settings.primary.as_ref()?;
         let held_is_common = |accessor: &str| self.published.look(|store| store.token_of(accessor).map(is_common));
         let part = match command {
@@ -315,13 +315,11 @@ impl ServerDatacenter {
             self.primary()?.pass_on(credential, RequestBody::Write(Box::new(write))).await.and_then(written)?;
         // Read-your-writes: replicate before acknowledging.
         if !matches!(outcome.effect, Effect::Refused(_))
-            && let Err(refusal) = self.copy(part).await
+            && let Err(error) = self.copy(part).await
         {
-            self.replication.failed(part, &refusal, self.now());
-            let text = format!(
-                "the write succeeded in the primary datacenter but is not replicated here yet: {}",
-                refusal.text
-            );
+            self.replication.failed(part, &error, self.now());
+            let text =
+                format!("the write succeeded in the primary datacenter but is not replicated here yet: {}", error.text);
             return Err(ApiError::failed(text));
         }
         Ok(Outcome { index: self.published.load().index(), ..outcome })
@@ -339,7 +337,7 @@ impl ServerDatacenter {
     /// this replicates the linked parts and retries.
     async fn copy(&self, part: Part) -> Result<(), ApiError> {
         let copied = self.copy_alone(part).await;
-        let is_refused = copied.as_ref().is_err_and(|refusal| refusal.kind == ErrorKind::Failed);
+        let is_refused = copied.as_ref().is_err_and(|error| error.kind == ErrorKind::Failed);
         if !is_refused || !LINKED.contains(&part) {
             return copied;
         }
@@ -354,37 +352,37 @@ impl ServerDatacenter {
         let credential = self.replication.credential();
         if part == Part::Roots {
             let followed = ca::follow_primary(self, &*self.primary()?, &credential).await;
-            return followed.map_err(|refusal| if refusal.kind == ErrorKind::Forbidden { blind() } else { refusal });
+            return followed.map_err(|error| if error.kind == ErrorKind::Forbidden { blind() } else { error });
         }
-        let _turn = self.replication.turn.lock().await;
+        let _round = self.replication.round.lock().await;
         for query in part.queries() {
             let read = self.primary()?.read(&credential, query.clone(), QueryOptions::default()).await?;
-            let wanted = rows(read.answer)?;
+            let desired = rows(read.answer)?;
             let hidden = |row: &Row| matches!(row, Row::Access(AclRow::Token(it)) if it.secret == HIDDEN_SECRET);
-            if read.filtered_by_acls || wanted.values().any(hidden) {
+            if read.filtered_by_acls || desired.values().any(hidden) {
                 return Err(blind());
             }
-            self.copy_rows(wanted, query).await?;
+            self.copy_rows(desired, query).await?;
             if part == Part::Access {
-                self.replication.told.lock().index = read.index;
+                self.replication.status.lock().index = read.index;
             }
         }
-        self.replication.told.lock().last_success = Some(self.now());
+        self.replication.status.lock().last_success = Some(self.now());
         Ok(())
     }
 
-    async fn copy_rows(&self, wanted: BTreeMap<String, Row>, query: Query) -> Result<(), ApiError> {
+    async fn copy_rows(&self, desired: BTreeMap<String, Row>, query: Query) -> Result<(), ApiError> {
         let store = self.published.load();
         let mut answer = self.published.answer(&store, &Authorized::system(LeaderTask::Replicate, query)).answer;
         drop(store);
         self.unseal(&mut answer)?;
         let held = rows(answer)?;
-        let changed = wanted.iter().filter(|(id, row)| held.get(*id) != Some(row));
+        let changed = desired.iter().filter(|(id, row)| held.get(*id) != Some(row));
         let sets = changed.map(|(id, row)| self.setting(row, !held.contains_key(id)));
         let sets = sets.collect::<Result<Vec<Command>, ApiError>>()?;
-        let renamed = without_names_of_others(&held, &wanted);
+        let renamed = without_names_of_others(&held, &desired);
         let renamed = renamed.iter().map(|row| self.setting(row, false)).collect::<Result<Vec<Command>, ApiError>>()?;
-        let removals = held.into_iter().filter(|(id, _)| !wanted.contains_key(id)).map(|(_, row)| removal(row));
+        let removals = held.into_iter().filter(|(id, _)| !desired.contains_key(id)).map(|(_, row)| removal(row));
         let mut refused = None;
         // Delete first, to free names for the new rows.
         for commands in [removals.collect(), renamed, sets] {
@@ -392,8 +390,8 @@ impl ServerDatacenter {
                 .map(|it| self.write_as(LeaderTask::Replicate, it))
                 .buffer_unordered(WRITES_AT_ONCE);
             while let Some(outcome) = written.next().await {
-                if let Effect::Refused(refusal) = outcome?.effect {
-                    refused = Some(refusal);
+                if let Effect::Refused(error) = outcome?.effect {
+                    refused = Some(error);
                 }
             }
         }
@@ -429,10 +427,10 @@ mod tests {
             let policy = |(id, name): (&str, &str)| {
                 AclRow::Policy(Box::new(Policy { id: id.into(), name: name.into(), ..Policy::default() }))
             };
-            let wanted = rows(Answer::Acl(["p1", "p2"].into_iter().zip(names).map(policy).collect())).unwrap();
+            let desired = rows(Answer::Acl(["p1", "p2"].into_iter().zip(names).map(policy).collect())).unwrap();
             let query = Query::Acl(AclQuery { kind: AclKind::Policy, which: AclWhich::All });
             server.datacenter.fresh().await.unwrap();
-            server.datacenter.copy_rows(wanted, query).await.unwrap();
+            server.datacenter.copy_rows(desired, query).await.unwrap();
         }
     }
 
@@ -450,6 +448,6 @@ mod tests {
         let of = |list| rows(Answer::Acl(list)).unwrap();
         assert_eq!(of(rows_here), of(rows_there));
         assert_eq!(of(vec![row(token("common"))]).len(), 1);
-        assert!(rows(Answer::Keys(Vec::new())).is_err(), "an answer to another question is no empty table");
+        assert!(rows(Answer::Keys(Vec::new())).is_err(), "a response of another type is not an empty table");
     }
 }

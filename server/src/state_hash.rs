@@ -24,9 +24,9 @@ use crate::datacenter::ServerDatacenter;
 use crate::raft::Drive;
 
 /// The number of hashes retained. The leader requests the latest, but a delayed request may be for an earlier one.
-const KEPT: usize = 8;
+const RETAINED: usize = 8;
 /// How long to wait for a server that is lagging or still hashing.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the leader compares state hashes.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +55,7 @@ struct HashHistory {
 pub struct StateHasher {
     waiting: Mutex<Option<(Index, Store)>>,
     arrived: Notify,
-    known: watch::Sender<HashHistory>,
+    history: watch::Sender<HashHistory>,
 }
 
 impl StateHasher {
@@ -79,11 +79,11 @@ impl StateHasher {
                 Drive::Threads => tokio::task::spawn_blocking(move || store.hash()).await,
             };
             let Ok(hash) = hashed else { return };
-            self.known.send_modify(|known| {
-                known.took = begin.elapsed();
-                known.hashes.push_back((index, hash));
-                if known.hashes.len() > KEPT {
-                    known.hashes.pop_front();
+            self.history.send_modify(|history| {
+                history.took = begin.elapsed();
+                history.hashes.push_back((index, hash));
+                if history.hashes.len() > RETAINED {
+                    history.hashes.pop_front();
                 }
             });
         }
@@ -91,31 +91,31 @@ impl StateHasher {
 
     /// Waits for the hash at the marker with this index. Returns `None` if it was skipped or `limit` elapses.
     pub(crate) async fn of(&self, index: Index, limit: Duration) -> Option<u32> {
-        let mut known = self.known.subscribe();
-        let reached = known.wait_for(|known| known.hashes.back().is_some_and(|(newest, _)| *newest >= index));
-        let known = timeout(limit, reached).await.ok()?.ok()?;
-        known.hashes.iter().find(|(its, _)| *its == index).map(|(_, hash)| *hash)
+        let mut history = self.history.subscribe();
+        let reached = history.wait_for(|history| history.hashes.back().is_some_and(|(newest, _)| *newest >= index));
+        let history = timeout(limit, reached).await.ok()?.ok()?;
+        history.hashes.iter().find(|(its, _)| *its == index).map(|(_, hash)| *hash)
     }
 
     /// How long the newest hash took.
     pub(crate) fn took(&self) -> Duration {
-        self.known.borrow().took
+        self.history.borrow().took
     }
 }
 
 impl ServerDatacenter {
     /// Returns this server's hash to the leader, and logs a mismatch locally too.
-    pub(crate) async fn compare_state(&self, asked: &StateHash) -> Report {
-        let limit = Duration::from_millis(asked.wait_millis).min(ANSWER_LIMIT);
-        let own = self.hasher.of(asked.index, limit).await;
-        if let Some(own) = own.filter(|own| *own != asked.hash) {
+    pub(crate) async fn compare_state(&self, request: &StateHash) -> Report {
+        let limit = Duration::from_millis(request.wait_millis).min(RESPONSE_TIMEOUT);
+        let own = self.hasher.of(request.index, limit).await;
+        if let Some(own) = own.filter(|own| *own != request.hash) {
             self.server_metrics.states_differed.increment();
             tracing::error!(
-                index = asked.index.0,
-                leader = asked.leader,
+                index = request.index.0,
+                leader = request.leader,
                 "the state of this server differs from the leader's: {own:08x} here, {:08x} there. The leader's log \
                  names the server that differs from the majority: stop it, empty its data directory and restart it",
-                asked.hash
+                request.hash
             );
         }
         Report::StateHash(own)

@@ -95,7 +95,7 @@ impl OtherDatacenters {
     fn found(&self, own: &str, found: &ServersByDatacenter, rebalance: bool) {
         let others = found.iter().filter(|(name, servers)| *name != own && servers.iter().any(|it| !it.has_left));
         let mut ways = self.ways.lock();
-        let mut known = BTreeMap::new();
+        let mut updated = BTreeMap::new();
         for (name, servers) in others {
             let (forwarder, mut neighbor) = match ways.remove(name) {
                 Some(way) => (way.forwarder, way.neighbor),
@@ -113,25 +113,25 @@ impl OtherDatacenters {
             };
             forwarder.found(servers, rebalance);
             neighbor.servers = servers.iter().filter(|it| !it.has_left).cloned().collect();
-            known.insert(name.clone(), Way { forwarder, neighbor, is_open: servers.iter().any(|it| it.answers) });
+            updated.insert(name.clone(), Way { forwarder, neighbor, is_open: servers.iter().any(|it| it.answers) });
         }
-        self.exist.send_replace(!known.is_empty());
-        *ways = known;
+        self.exist.send_replace(!updated.is_empty());
+        *ways = updated;
     }
 }
 
 impl ServerDatacenter {
     /// Sets the servers of all datacenters, as the WAN pool reports them. With `rebalance`, picks new preferred ones.
     pub fn set_wan_servers(&self, found: &ServersByDatacenter, rebalance: bool) {
-        self.others.found(&self.settings.datacenter, found, rebalance);
+        self.remote_datacenters.found(&self.settings.datacenter, found, rebalance);
     }
 }
 
 /// Keeps the routes in sync with the WAN pool until dropped.
 pub(crate) async fn follow(datacenter: Arc<ServerDatacenter>) {
     let pool = datacenter.pools.wan_opened().await;
-    let tell = |found: &ServersByDatacenter, rebalance| datacenter.set_wan_servers(found, rebalance);
-    serf::follow_servers(&pool, &*datacenter.rng, tell).await;
+    let update = |found: &ServersByDatacenter, rebalance| datacenter.set_wan_servers(found, rebalance);
+    serf::follow_servers(&pool, &*datacenter.rng, update).await;
 }
 
 #[cfg(test)]
@@ -147,15 +147,15 @@ mod tests {
         let tasks = Tasks::new();
         let others = OtherDatacenters::new(dial, Duration::from_secs(7), Arc::new(SeededRng::new(1)), &tasks);
         let refused = |datacenter: &str| others.way_to(datacenter).err();
-        for (answers, refusal) in
+        for (answers, error) in
             [(true, None), (false, Some(ApiError::failed("Remote DC has no server currently reachable")))]
         {
             let address = "10.0.0.1:8300".to_owned();
             let server = FoundServer { address, answers, has_left: false, round_trip: None };
             others.found("dc1", &ServersByDatacenter::from([("dc2".to_owned(), vec![server])]), false);
-            assert_eq!((refused("DC2"), refused("dc3")), (refusal, Some(no_path())));
+            assert_eq!((refused("DC2"), refused("dc3")), (error, Some(no_path())));
         }
         let silent = refused("dc2").unwrap();
-        assert!(silent.status() == 500 && !silent.may_retry(), "a client would ask for its whole hold time");
+        assert!(silent.status() == 500 && !silent.may_retry(), "a client would retry for its entire hold time");
     }
 }

@@ -1,6 +1,6 @@
 //! Logs this server's Raft status when the cluster has had no leader for abnormally long.
 //!
-//! Motivated by the Fly.io outage of 6 March 2025: a server came back, the election never finished, and no log said
+//! Motivated by the Fly.io outage of 6 March 2025: a server came back, the election never finished, and no log explained
 //! why.
 
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use crate::datacenter::ServerDatacenter;
 /// The alert threshold, as a multiple of the longest election.
 const TIMES: u32 = 10;
 /// The maximum interval between repeated alerts.
-const SAID_AGAIN_MOST: Duration = Duration::from_secs(300);
+const WARN_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// Calls `say` after `limit` without a leader, then with exponential backoff until there is one.
 async fn follow(is_led: impl Fn() -> bool, limit: Duration, say: impl Fn()) {
-    let backoff = Backoff { shortest: limit, longest: SAID_AGAIN_MOST };
-    let (mut since, mut pause) = (Instant::now(), limit);
+    let backoff = Backoff { shortest: limit, longest: WARN_INTERVAL_MAX };
+    let (mut since, mut delay) = (Instant::now(), limit);
     loop {
         sleep(limit / TIMES).await;
         if is_led() {
-            (since, pause) = (Instant::now(), limit);
-        } else if since.elapsed() >= pause {
+            (since, delay) = (Instant::now(), limit);
+        } else if since.elapsed() >= delay {
             say();
-            (since, pause) = (Instant::now(), backoff.next(pause));
+            (since, delay) = (Instant::now(), backoff.next(delay));
         }
     }
 }
@@ -80,9 +80,9 @@ mod tests {
         let seconds = || begun.elapsed().as_secs();
         // The leader flaps every three seconds, and is gone for good after 15 seconds.
         let is_led = || seconds() < 15 && seconds() / 3 % 2 == 0;
-        let said = RefCell::new(Vec::new());
-        let followed = follow(is_led, Duration::from_secs(8), || said.borrow_mut().push(seconds()));
+        let warned_at = RefCell::new(Vec::new());
+        let followed = follow(is_led, Duration::from_secs(8), || warned_at.borrow_mut().push(seconds()));
         assert!(timeout(Duration::from_secs(60), followed).await.is_err());
-        assert_eq!(said.into_inner(), [22, 38]);
+        assert_eq!(warned_at.into_inner(), [22, 38]);
     }
 }

@@ -190,7 +190,7 @@ fn check_times(config: &Config, claims: &Map<String, Value>, now: SystemTime) ->
         (None, None, Some(time)) => time.saturating_sub(leeway(&config.not_before_leeway, LEEWAY)?),
         (None, None, None) => Duration::ZERO,
     };
-    let ends = match expires {
+    let expires_at = match expires {
         Some(time) => time,
         None => {
             let last = issued.max(not_before).unwrap_or_default();
@@ -200,7 +200,7 @@ fn check_times(config: &Config, claims: &Map<String, Value>, now: SystemTime) ->
     if now.saturating_add(skew) < begins {
         return Err("it is not valid yet".into());
     }
-    if now > ends.saturating_add(skew) {
+    if now > expires_at.saturating_add(skew) {
         return Err("it has expired".into());
     }
     Ok(())
@@ -209,9 +209,9 @@ fn check_times(config: &Config, claims: &Map<String, Value>, now: SystemTime) ->
 /// Checks the issuer and the audience. `BoundIssuer` overrides the issuer that discovery named.
 fn check_origin(config: &Config, discovered: Option<&str>, claims: &Map<String, Value>) -> Result<(), String> {
     let issuer = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
-    let wanted = Some(&*config.bound_issuer).filter(|it| !it.is_empty()).or(discovered);
-    if let Some(wanted) = wanted.filter(|wanted| *wanted != issuer) {
-        return Err(format!("it is issued by {issuer:?} and not by {wanted:?}"));
+    let expected = Some(&*config.bound_issuer).filter(|it| !it.is_empty()).or(discovered);
+    if let Some(expected) = expected.filter(|expected| *expected != issuer) {
+        return Err(format!("it is issued by {issuer:?} and not by {expected:?}"));
     }
     let audiences: Vec<&str> = match claims.get("aud") {
         Some(Value::String(one)) => vec![one],

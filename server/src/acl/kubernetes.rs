@@ -50,14 +50,14 @@ pub(super) async fn verify(resolver: &Resolver, config: &Opaque, token: &str) ->
         "spec": {"token": token},
     });
     let path = "/apis/authentication.k8s.io/v1/tokenreviews";
-    let TokenReview { status } = ask(resolver, config, Method::POST, path, review.to_string()).await?;
+    let TokenReview { status } = call_api(resolver, config, Method::POST, path, review.to_string()).await?;
     status.check()?;
     let (namespace, name) = status.user.account()?;
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{name}");
-    let found: ServiceAccount = ask(resolver, config, Method::GET, &path, String::new()).await?;
-    let name = found.metadata.annotations.get(SERVICE_NAME).map_or(name, String::as_str);
-    let known = FIELDS.into_iter().zip([namespace, name, &status.user.uid]);
-    let account = known.map(|(field, value)| (field.to_owned(), value.to_owned())).collect();
+    let resource: ServiceAccount = call_api(resolver, config, Method::GET, &path, String::new()).await?;
+    let name = resource.metadata.annotations.get(SERVICE_NAME).map_or(name, String::as_str);
+    let fields = FIELDS.into_iter().zip([namespace, name, &status.user.uid]);
+    let account = fields.map(|(field, value)| (field.to_owned(), value.to_owned())).collect();
     Ok(Outsider { account, ..Outsider::default() })
 }
 
@@ -67,7 +67,7 @@ fn url_of(host: &str, path: &str) -> String {
     format!("{scheme}{}{path}", host.trim().trim_end_matches('/'))
 }
 
-async fn ask<T: serde::de::DeserializeOwned>(
+async fn call_api<T: serde::de::DeserializeOwned>(
     resolver: &Resolver,
     config: &Opaque,
     method: Method,

@@ -152,7 +152,7 @@ impl ServerDatacenter {
             self.prepared_acl(AclSet { row: AclRow::Token(Box::new(token)), create: true, lifetime_nanos: None })?;
         if let AclRow::Token(token) = &mut set.row {
             token.auth_method.clone_from(&method.name);
-            token.expiration_time = lifetime.map(|lifetime| super::whole_seconds(self.now().after(lifetime)));
+            token.expiration_time = lifetime.map(|lifetime| super::truncate_to_seconds(self.now().after(lifetime)));
         }
         // The token's names are interpolated from external input, so validate them.
         lictor_state::check_acl_row(&set.row)?;
@@ -160,13 +160,13 @@ impl ServerDatacenter {
         self.token_with_secret(&accessor_id)
     }
 
-    async fn verified(&self, method: &AuthMethod, proof: &str) -> Result<Outsider, ApiError> {
+    async fn verified(&self, method: &AuthMethod, bearer_token: &str) -> Result<Outsider, ApiError> {
         let Some(resolver) = &self.logins.resolver else {
             return Err(ApiError::failed("cannot verify the login: this server has no DNS resolver"));
         };
         match &*method.kind {
-            kubernetes::KIND => kubernetes::verify(resolver, &method.config, proof).await,
-            _ => jwt::verify(resolver, &self.logins.keys, &method.config, proof, self.clock.now()).await,
+            kubernetes::KIND => kubernetes::verify(resolver, &method.config, bearer_token).await,
+            _ => jwt::verify(resolver, &self.logins.keys, &method.config, bearer_token, self.clock.now()).await,
         }
     }
 
@@ -178,7 +178,8 @@ impl ServerDatacenter {
         let mut token = Token { accessor_id: self.rng.uuid(), local, ..Token::default() };
         let mut is_bound = false;
         for rule in store.binding_rules_of(&method.name) {
-            if selector(&method.kind, &rule.selector)?.is_some_and(|wanted| !wanted.matches(outsider)) {
+            if selector(&method.kind, &rule.selector)?.is_some_and(|selector_filter| !selector_filter.matches(outsider))
+            {
                 continue;
             }
             let render = |text: &str| {

@@ -26,15 +26,15 @@ const SINGLE: [(&str, Resource); 4] = [
     ("operator", Resource::Operator),
 ];
 /// Consul resources that Lictor does not have. Their rules are ignored.
-const ELSEWHERE: [&str; 7] =
+const UNSUPPORTED: [&str; 7] =
     ["peering", "identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"];
 
 /// The fields of a rule's block.
 const FIELDS: [&str; 2] = ["policy", "intentions"];
 
 /// A word in a policy that has no effect.
-struct StrayWord {
-    word: String,
+struct UnknownKeyword {
+    keyword: String,
     /// Whether the word may be a misspelled rule that denies something.
     hides_deny: bool,
 }
@@ -42,7 +42,7 @@ struct StrayWord {
 #[derive(Default)]
 struct Parsed {
     rules: Vec<Rule>,
-    strays: Vec<StrayWord>,
+    strays: Vec<UnknownKeyword>,
 }
 
 /// Parses the rules in `text`. As in Consul, keywords ignore case and unknown words are skipped.
@@ -59,10 +59,10 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Rule>, String> {
 /// The rules are invalid, or skipping a word could drop a `deny`.
 pub fn warnings(text: &str) -> Result<Vec<String>, String> {
     let strays = read(text)?.strays;
-    if let Some(StrayWord { word, .. }) = strays.iter().find(|stray| stray.hides_deny) {
-        return Err(format!("Failed to parse ACL rules: unknown word {word:?} holds a \"deny\": {}", words()));
+    if let Some(UnknownKeyword { keyword, .. }) = strays.iter().find(|stray| stray.hides_deny) {
+        return Err(format!("Failed to parse ACL rules: unknown word {keyword:?} holds a \"deny\": {}", keywords()));
     }
-    Ok(strays.iter().map(|stray| format!("{:?} in the ACL rules has no effect", stray.word)).collect())
+    Ok(strays.iter().map(|stray| format!("{:?} in the ACL rules has no effect", stray.keyword)).collect())
 }
 
 fn read(text: &str) -> Result<Parsed, String> {
@@ -75,19 +75,19 @@ fn read(text: &str) -> Result<Parsed, String> {
     };
     let mut parsed = Parsed::default();
     for (written, value) in &items {
-        let word = written.to_ascii_lowercase();
-        let (stem, is_prefix) = word.strip_suffix("_prefix").map_or((word.as_str(), false), |stem| (stem, true));
-        if let Some((_, resource)) = SINGLE.iter().find(|(known, _)| *known == word) {
+        let keyword = written.to_ascii_lowercase();
+        let (stem, is_prefix) = keyword.strip_suffix("_prefix").map_or((keyword.as_str(), false), |stem| (stem, true));
+        if let Some((_, resource)) = SINGLE.iter().find(|(known, _)| *known == keyword) {
             if value != "" {
-                parsed.rules.push(Rule::exact(*resource, "", level(&word, "", value, false)?));
+                parsed.rules.push(Rule::exact(*resource, "", level(&keyword, "", value, false)?));
             }
         } else if let Some((_, resource)) = NAMED.iter().find(|(known, _)| *known == stem) {
-            for (name, body) in bodies(&word, value)? {
-                add(&mut parsed, *resource, (&word, name, is_prefix), body)?;
+            for (name, body) in bodies(&keyword, value)? {
+                add(&mut parsed, *resource, (&keyword, name, is_prefix), body)?;
             }
         } else {
-            let hides_deny = !ELSEWHERE.contains(&word.as_str()) && holds_deny(value);
-            parsed.strays.push(StrayWord { word: written.clone(), hides_deny });
+            let hides_deny = !UNSUPPORTED.contains(&keyword.as_str()) && holds_deny(value);
+            parsed.strays.push(UnknownKeyword { keyword: written.clone(), hides_deny });
         }
     }
     Ok(parsed)
@@ -102,9 +102,9 @@ fn holds_deny(value: &Value) -> bool {
     }
 }
 
-fn words() -> String {
-    let single: Vec<&str> = SINGLE.iter().map(|(word, _)| *word).collect();
-    let named: Vec<String> = NAMED.iter().map(|(word, _)| format!("{word}, {word}_prefix")).collect();
+fn keywords() -> String {
+    let single: Vec<&str> = SINGLE.iter().map(|(keyword, _)| *keyword).collect();
+    let named: Vec<String> = NAMED.iter().map(|(keyword, _)| format!("{keyword}, {keyword}_prefix")).collect();
     format!("expected one of {}, {}", single.join(", "), named.join(", "))
 }
 
@@ -112,9 +112,11 @@ fn words() -> String {
 type Body = Map<String, Value>;
 
 /// Returns each name with its block. HCL represents repeated blocks as a list.
-fn bodies<'a>(word: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Body)>, String> {
+fn bodies<'a>(keyword: &str, value: &'a Value) -> Result<Vec<(&'a str, &'a Body)>, String> {
     let no_block = || {
-        format!("Failed to parse ACL rules: {word} takes a name and a block: {word} \"NAME\" {{ policy = \"read\" }}")
+        format!(
+            "Failed to parse ACL rules: {keyword} takes a name and a block: {keyword} \"NAME\" {{ policy = \"read\" }}"
+        )
     };
     let mut found = Vec::new();
     for by_name in objects(value).ok_or_else(no_block)? {
@@ -136,7 +138,7 @@ fn objects(value: &Value) -> Option<Vec<&Body>> {
 fn add(
     Parsed { rules, strays }: &mut Parsed,
     resource: Resource,
-    (word, name, is_prefix): (&str, &str, bool),
+    (keyword, name, is_prefix): (&str, &str, bool),
     body: &Body,
 ) -> Result<(), String> {
     let rule = |resource, level| Rule { resource, name: name.to_owned(), is_prefix, level };
@@ -144,9 +146,9 @@ fn add(
     let [policy, intentions] = keys.map(|key| body.get(key?));
     let is_read = |key: &String| Some(key) == keys[0] || (resource == Resource::Service && Some(key) == keys[1]);
     let unread = body.iter().filter(|(key, _)| !is_read(key));
-    strays.extend(unread.map(|(key, value)| StrayWord { word: key.clone(), hides_deny: holds_deny(value) }));
+    strays.extend(unread.map(|(key, value)| UnknownKeyword { keyword: key.clone(), hides_deny: holds_deny(value) }));
     let policy = policy.unwrap_or(&Value::Null);
-    let granted = level(word, name, policy, resource == Resource::Key)?;
+    let granted = level(keyword, name, policy, resource == Resource::Key)?;
     rules.push(rule(resource, granted));
     if resource == Resource::Service {
         // As in Consul, read or write access to a service implies read access to its intentions.
@@ -160,7 +162,7 @@ fn add(
     Ok(())
 }
 
-fn level(word: &str, name: &str, value: &Value, may_list: bool) -> Result<Level, String> {
+fn level(keyword: &str, name: &str, value: &Value, may_list: bool) -> Result<Level, String> {
     Ok(match value.as_str().map(str::to_ascii_lowercase).as_deref() {
         Some("read") => Level::Read,
         Some("write") => Level::Write,
@@ -168,7 +170,7 @@ fn level(word: &str, name: &str, value: &Value, may_list: bool) -> Result<Level,
         Some("list") if may_list => Level::List,
         _ => {
             let of = if name.is_empty() { String::new() } else { format!(" for {name:?}") };
-            return Err(format!("Invalid {word} policy{of}: {value} is none of \"read\", \"write\" and \"deny\""));
+            return Err(format!("Invalid {keyword} policy{of}: {value} is none of \"read\", \"write\" and \"deny\""));
         }
     })
 }
@@ -207,7 +209,7 @@ mod tests {
 
     #[test]
     fn parse_errors_name_the_expected_form() {
-        for (text, words) in [
+        for (text, message) in [
             ("key \"a\" { policy = \"bad\" }", "Invalid key policy for \"a\": \"bad\" is none of"),
             ("key \"a\" { }", "Invalid key policy for \"a\": null"),
             ("service \"a\" { policy = \"list\" }", "Invalid service policy"),
@@ -217,28 +219,28 @@ mod tests {
             ("{\"key\": ", "Failed to parse ACL rules"),
         ] {
             let problem = parse(text).unwrap_err();
-            assert!(problem.contains(words), "{text}: {problem}");
+            assert!(problem.contains(message), "{text}: {problem}");
         }
     }
 
     #[test]
-    fn keywords_ignore_case_and_a_stray_word_is_a_warning() {
+    fn keywords_ignore_case_and_an_unknown_one_is_a_warning() {
         let text = r#"Key "a" { Policy = "DENY" note = "x" } agents_prefix "" { policy = "read" } acl = """#;
         assert_eq!(parse(text).unwrap(), [Rule::exact(Resource::Key, "a", Level::Deny)]);
-        let expected = ["note", "agents_prefix"].map(|word| format!("{word:?} in the ACL rules has no effect"));
+        let expected = ["note", "agents_prefix"].map(|keyword| format!("{keyword:?} in the ACL rules has no effect"));
         assert_eq!(warnings(text).unwrap(), expected);
     }
 
     #[test]
-    fn stray_word_that_could_drop_a_deny_is_an_error() {
-        for (text, word) in [
+    fn unknown_keyword_that_could_drop_a_deny_is_an_error() {
+        for (text, keyword) in [
             (r#"keyprefix "a" { policy = "deny" }"#, "keyprefix"),
             (r#"stray key "a" { policy = "Deny" }"#, "stray"),
             (r#"service "a" { policy = "read" intention = "deny" }"#, "intention"),
             (r#"key "a" { policy = "read" Policy = "deny" }"#, "Policy"),
         ] {
             let error = warnings(text).unwrap_err();
-            assert!(error.contains(&format!("unknown word {word:?} holds a \"deny\"")), "{error}");
+            assert!(error.contains(&format!("unknown word {keyword:?} holds a \"deny\"")), "{error}");
         }
     }
 }

@@ -27,7 +27,7 @@ const ARCHIVE_BYTES_MAX: u64 = 16 * 1024 * 1024 * 1024;
 /// The size of a part in the Raft log. An entry can hold twice as much.
 const LOG_PART_BYTES: usize = 512 * 1024;
 /// Parts that are read ahead of the log.
-const PARTS_AHEAD: usize = 2;
+const PREFETCHED_PARTS: usize = 2;
 /// How long a finish request waits before the client has to poll again.
 const FINISH_WAIT: Duration = Duration::from_secs(2);
 /// The error suffix for a restore that failed before its commit.
@@ -38,7 +38,7 @@ const UNCHANGED: &str = "nothing was changed";
 pub(crate) struct Restored {
     index: Index,
     /// The import report of a Consul snapshot; empty for a Lictor snapshot.
-    told: Vec<String>,
+    notes: Vec<String>,
 }
 
 type Progress = watch::Receiver<Option<Result<Restored, ApiError>>>;
@@ -205,8 +205,8 @@ impl ServerDatacenter {
             Ok(Err(_)) => Err(ApiError::failed("this server stopped while it restored a snapshot")),
             Ok(Ok(done)) => {
                 let done = done.clone().transpose()?;
-                let told = done.as_ref().map(|it| it.told.join("\n")).filter(|text| !text.is_empty());
-                Ok(Report::Restored(done.map(|it| it.index), told))
+                let notes = done.as_ref().map(|it| it.notes.join("\n")).filter(|text| !text.is_empty());
+                Ok(Report::Restored(done.map(|it| it.index), notes))
             }
         }
     }
@@ -263,19 +263,19 @@ impl ServerDatacenter {
             Err(ArchiveError::OfConsul) => Some(self.carry_over(job).await.map_err(refused)?),
             verified => verified.map(|()| None).map_err(refused)?,
         };
-        let mut told = Vec::new();
+        let mut notes = Vec::new();
         let mut file = &job.file;
         if let Some((spool, tally)) = &carried {
             self.verify(&spool.file).await.map_err(refused)?;
-            (file, told) = (&spool.file, tally.lines());
+            (file, notes) = (&spool.file, tally.lines());
         }
         let index = self.replace_state(job.id, Arc::clone(file)).await?;
-        Ok(Restored { index, told })
+        Ok(Restored { index, notes })
     }
 
     /// Writes a verified Lictor archive through the Raft log.
     async fn replace_state(&self, id: TransferId, file: Arc<dyn File>) -> Result<Index, ApiError> {
-        let (to, mut parts) = mpsc::channel(PARTS_AHEAD);
+        let (to, mut parts) = mpsc::channel(PREFETCHED_PARTS);
         let reading = tokio::task::spawn_blocking(move || {
             container::read(Spooled { file, at: 0 }, |_, part| {
                 to.blocking_send(part).map_err(|_| ArchiveError::Refused("the restore has ended".into()))
@@ -289,7 +289,7 @@ impl ServerDatacenter {
                 let part = RestorePart { id, sequence, bytes, continues };
                 // Make the error non-retryable, so that a retry cannot resume midway.
                 let written = self.carry_out(LeaderTask::Restore, Command::RestorePart(part)).await;
-                written.map_err(|refusal| ApiError::failed(format!("{refusal}; {UNCHANGED}")))?;
+                written.map_err(|error| ApiError::failed(format!("{error}; {UNCHANGED}")))?;
                 sequence += 1;
             }
         }
@@ -300,13 +300,13 @@ impl ServerDatacenter {
             Err(error) => return Err(ApiError::failed(format!("the snapshot could not be read: {error}"))),
         }
         let commit = Command::RestoreCommit(RestoreCommit { id, parts: sequence });
-        let outcome = self.write_as(LeaderTask::Restore, commit).await.map_err(|refusal| {
-            let unknown = refusal.kind == ErrorKind::Uncertain;
+        let outcome = self.write_as(LeaderTask::Restore, commit).await.map_err(|error| {
+            let unknown = error.kind == ErrorKind::Uncertain;
             let what = if unknown { "it may or may not have taken effect, but never in part" } else { UNCHANGED };
-            ApiError::failed(format!("{refusal}; {what}"))
+            ApiError::failed(format!("{error}; {what}"))
         })?;
         match outcome.effect {
-            Effect::Refused(refusal) => Err(ApiError::failed(format!("{refusal}; {UNCHANGED}"))),
+            Effect::Refused(error) => Err(ApiError::failed(format!("{error}; {UNCHANGED}"))),
             _ => Ok(outcome.index),
         }
     }
@@ -317,15 +317,15 @@ pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, mut jobs: mpsc::Recei
     while let Some(job) = jobs.recv().await {
         let restored = datacenter.restore(&job).await;
         match &restored {
-            Ok(Restored { index, told }) => {
+            Ok(Restored { index, notes }) => {
                 tracing::info!(%index, "a snapshot was restored");
-                told.iter().for_each(|line| tracing::info!("{line}"));
+                notes.iter().for_each(|line| tracing::info!("{line}"));
             }
-            Err(refusal) => {
-                tracing::warn!(error = %refusal, "snapshot restore failed");
+            Err(error) => {
+                tracing::warn!(%error, "snapshot restore failed");
                 // Staged parts use memory on every server. If the abort finds no leader, they expire by age.
-                if let Err(refusal) = datacenter.write_as(LeaderTask::Restore, Command::RestoreAbort(job.id)).await {
-                    tracing::debug!(error = %refusal, "failed to abort the restore; its staged parts will expire");
+                if let Err(error) = datacenter.write_as(LeaderTask::Restore, Command::RestoreAbort(job.id)).await {
+                    tracing::debug!(%error, "failed to abort the restore; its staged parts will expire");
                 }
             }
         }

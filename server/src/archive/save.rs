@@ -16,7 +16,7 @@ use super::{SAVES_MAX, too_many};
 use crate::datacenter::ServerDatacenter;
 
 /// The number of pieces buffered ahead of the reader.
-const PIECES_AHEAD: usize = 2;
+const PREFETCHED_PIECES: usize = 2;
 /// How long a read waits for a piece before the client has to poll again.
 const PIECE_WAIT: Duration = Duration::from_secs(2);
 
@@ -100,7 +100,7 @@ impl ServerDatacenter {
                 seal_key_id: self.seal.id().to_string(),
             }),
         };
-        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let (to, pieces) = mpsc::channel(PREFETCHED_PIECES);
         tokio::task::spawn_blocking(move || {
             let failed = to.clone();
             let store = store.for_archive();

@@ -13,7 +13,7 @@ use super::ServerDatacenter;
 use crate::raft::ReadError;
 
 /// The minimum duration of a blocking query. It coalesces updates for clients that watch rapidly changing data.
-const WATCH_PAUSE: Duration = Duration::from_millis(10);
+const WATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long a stale read waits for writes that were already acknowledged to its caller.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
 /// The watchers of a service with at most this many instances wake without fair queuing, which would cost more than
@@ -53,7 +53,7 @@ impl ServerDatacenter {
             };
             match error {
                 Ok(()) => return Ok(()),
-                Err(error) => self.pause_before_retry(deadline, refuse_read(error)).await?,
+                Err(error) => self.back_off(deadline, refuse_read(error)).await?,
             }
         }
     }
@@ -68,9 +68,9 @@ impl ServerDatacenter {
     ) -> Result<Read, ApiError> {
         if freshness.consistency == Consistency::Stale
             && !self.wan_relay.is_lost_for(self.settings.hold)
-            && let Err(refusal) = self.catch_up(Index(self.acknowledged.load(Ordering::Acquire))).await
+            && let Err(error) = self.catch_up(Index(self.acknowledged.load(Ordering::Acquire))).await
         {
-            tracing::debug!(error = %refusal, "serving a stale read that may lack acknowledged writes");
+            tracing::debug!(%error, "serving a stale read that may lack acknowledged writes");
         }
         self.read_here(credential, query, freshness).await
     }
@@ -93,13 +93,13 @@ impl ServerDatacenter {
         }
         let Some(block) = freshness.block.filter(|block| block.after.0 > 0) else {
             return match query {
-                Query::PreparedQueryExecute(asked) => Box::pin(self.execute(credential, asked)).await,
+                Query::PreparedQueryExecute(execute) => Box::pin(self.execute(credential, execute)).await,
                 query => self.answer_offloaded(credential, query).await,
             };
         };
         let begun = Instant::now();
         let deadline = begun + block.wait();
-        let rested = deadline.min(begun + WATCH_PAUSE);
+        let rested = deadline.min(begun + WATCH_DELAY);
         // Register, then read, then wait: a change between the two wakes us.
         let mut watch = self.published.watches().register(&query);
         loop {
@@ -126,7 +126,7 @@ impl ServerDatacenter {
                 sleep_until(rested).await;
                 true
             } else {
-                let _place = self.admission.park()?;
+                let _permit = self.admission.park()?;
                 timeout_at(deadline, watch.changed()).await.is_err()
             };
             if grows_with_the_state(&query) && !is_small {
@@ -152,16 +152,16 @@ impl ServerDatacenter {
         let rules = self.rules(credential)?;
         let rules = self.authorizer.rules_of_question(&store, rules, &query, self.now())?;
         let query = self.authorizer.authorize_query(&rules, query)?;
-        let mut answered = self.published.answer(&store, &query);
-        self.unseal(&mut answered.answer)?;
-        let mut index = answered.index;
+        let mut result = self.published.answer(&store, &query);
+        self.unseal(&mut result.answer)?;
+        let mut index = result.index;
         if Bug::IndexGoesBack.is_injected() && index.0.is_multiple_of(7) {
             index.0 -= 5;
         }
         Ok(Read {
             index,
-            answer: answered.answer,
-            filtered_by_acls: answered.filtered,
+            answer: result.answer,
+            filtered_by_acls: result.filtered,
             last_contact_millis: self.consensus.last_contact().as_millis() as u64,
             known_leader: self.is_led(),
         })

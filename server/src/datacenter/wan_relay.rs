@@ -130,7 +130,7 @@ impl ServerDatacenter {
     /// Copies a request for [`Self::or_relay`] if it may need the relay. A blocking query may outlast the discovery of
     /// the first remote datacenter.
     pub(super) fn relay_copy(&self, is_blocking: bool, body: impl FnOnce() -> RequestBody) -> Option<Box<RequestBody>> {
-        (self.wan_relay.is_enabled && (is_blocking || self.others.exist())).then(|| Box::new(body()))
+        (self.wan_relay.is_enabled && (is_blocking || self.remote_datacenters.exist())).then(|| Box::new(body()))
     }
 
     /// Runs `direct`, unless or until the relay is active. From then on it sends `copy`, and `unpack`s the response.

@@ -64,7 +64,7 @@ impl Fsm {
                     *store = before;
                 }
             }
-            self.time.heard(store.leader_time());
+            self.time.observe(store.leader_time());
             (outcomes, self.faults.changes(changes))
         })
     }
@@ -104,7 +104,7 @@ impl StateMachine for Fsm {
         from.read_to_end(&mut bytes)?;
         let bytes = self.faults.restored(bytes)?;
         let store = Store::restore(&bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        self.time.heard(store.leader_time());
+        self.time.observe(store.leader_time());
         self.published.replace(store);
         Ok(())
     }

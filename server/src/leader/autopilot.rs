@@ -40,10 +40,10 @@ impl HealthTable {
     }
 
     /// Records a round of checks and drops servers that are gone.
-    fn note(&self, now: Timestamp, found: &[(ServerId, bool)]) {
+    fn note(&self, now: Timestamp, observed: &[(ServerId, bool)]) {
         let mut records = self.0.lock();
-        records.retain(|id, _| found.iter().any(|(known, _)| known == id));
-        for (id, healthy) in found {
+        records.retain(|id, _| observed.iter().any(|(other, _)| other == id));
+        for (id, healthy) in observed {
             let record = records.entry(*id).or_insert(Record { healthy: *healthy, since: now, ill_looks: 0 });
             record.ill_looks = if *healthy { 0 } else { record.ill_looks + 1 };
             let next = *healthy || (record.healthy && record.ill_looks < LOOKS);
@@ -78,15 +78,15 @@ pub(crate) fn config(datacenter: &ServerDatacenter) -> AutopilotConfig {
 pub(crate) fn look(datacenter: &ServerDatacenter) {
     let config = config(datacenter);
     let (members, status) = (datacenter.consensus.membership(), datacenter.consensus.status());
-    let known = datacenter.members.servers();
-    let found: Vec<(ServerId, bool)> = all(&members)
+    let gossiped = datacenter.members.servers();
+    let observed: Vec<(ServerId, bool)> = all(&members)
         .map(|(server, _)| {
-            let is_equal = datacenter.equality.differs_at(server.id).is_none();
-            (server.id, is_equal && is_healthy(datacenter.consensus.id(), &config, &status, server, &known))
+            let is_equal = datacenter.state_hashes.differs_at(server.id).is_none();
+            (server.id, is_equal && is_healthy(datacenter.consensus.id(), &config, &status, server, &gossiped))
         })
         .collect();
-    datacenter.health.note(datacenter.now(), &found);
-    datacenter.server_metrics.heard(&status);
+    datacenter.health.note(datacenter.now(), &observed);
+    datacenter.server_metrics.record_contact(&status);
 }
 
 /// Every Raft server, and whether it is a voter.
@@ -99,12 +99,12 @@ fn is_healthy(
     config: &AutopilotConfig,
     status: &Status,
     server: &raft::Member,
-    known: &[Member],
+    gossiped: &[Member],
 ) -> bool {
     if server.id == own {
         return true;
     }
-    let alive = member_of(server, known).is_some_and(|member| member.status == MemberStatus::Alive);
+    let alive = member_of(server, gossiped).is_some_and(|member| member.status == MemberStatus::Alive);
     let in_time = status
         .progress
         .get(&server.id)
@@ -115,9 +115,9 @@ fn is_healthy(
 }
 
 /// The member that runs this server, matched by id instead of name.
-pub(crate) fn member_of<'a>(server: &raft::Member, known: &'a [Member]) -> Option<&'a Member> {
+pub(crate) fn member_of<'a>(server: &raft::Member, gossiped: &'a [Member]) -> Option<&'a Member> {
     let id = server.id.to_string();
-    known.iter().find(|member| member.id == id)
+    gossiped.iter().find(|member| member.id == id)
 }
 
 /// The redundancy zone that the catalog has for a server's node under this key of node meta.
@@ -127,14 +127,14 @@ pub(crate) fn zone(store: &Store, name: &str, tag: &str) -> Option<String> {
 }
 
 /// Whether a server advertises itself as a read replica; `None` if it has no such tag or is not a known member yet.
-pub(crate) fn read_replica(server: &raft::Member, known: &[Member]) -> Option<bool> {
-    member_of(server, known)?.tags.get(READ_REPLICA_TAG).map(|told| told == "1")
+pub(crate) fn read_replica(server: &raft::Member, gossiped: &[Member]) -> Option<bool> {
+    member_of(server, gossiped)?.tags.get(READ_REPLICA_TAG).map(|tag| tag == "1")
 }
 
 /// The leader's autopilot report on all servers.
 pub(crate) fn state(datacenter: &ServerDatacenter) -> AutopilotState {
     let (members, status) = (datacenter.consensus.membership(), datacenter.consensus.status());
-    let known = datacenter.members.servers();
+    let gossiped = datacenter.members.servers();
     let own = datacenter.consensus.id();
     let now = datacenter.now();
     let (store, config) = (datacenter.published.load(), config(datacenter));
@@ -142,7 +142,7 @@ pub(crate) fn state(datacenter: &ServerDatacenter) -> AutopilotState {
     let servers: Vec<ServerHealth> = all(&members)
         .filter_map(|(server, voter)| {
             let address = raft_address::address(server)?;
-            let member = member_of(server, &known);
+            let member = member_of(server, &gossiped);
             let (healthy, stable_since) = datacenter.health.of(server.id).unwrap_or((server.id == own, now));
             let progress = status.progress.get(&server.id);
             let leader = server.id == own;
@@ -161,9 +161,9 @@ pub(crate) fn state(datacenter: &ServerDatacenter) -> AutopilotState {
                 last_index: if leader { status.last_log } else { status.matched.get(&server.id).copied().unwrap_or(0) },
                 healthy,
                 stable_since,
-                differs_at: datacenter.equality.differs_at(server.id),
+                differs_at: datacenter.state_hashes.differs_at(server.id),
                 redundancy_zone: zone_tag.and_then(|tag| zone(&store, &server.server.name, tag)),
-                read_replica: read_replica(server, &known),
+                read_replica: read_replica(server, &gossiped),
             })
         })
         .collect();
@@ -234,7 +234,7 @@ mod tests {
         };
         assert!(healthy(MemberStatus::Alive, Some(200), 750));
         assert!(!healthy(MemberStatus::Alive, Some(201), 750), "it was silent for too long");
-        assert!(!healthy(MemberStatus::Alive, None, 750), "it never answered");
+        assert!(!healthy(MemberStatus::Alive, None, 750), "it never responded");
         assert!(!healthy(MemberStatus::Alive, Some(200), 749), "it is too far behind");
         assert!(!healthy(MemberStatus::Failed, Some(200), 1000) && !healthy(MemberStatus::Left, Some(200), 1000));
     }

@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use crate::datacenter::ServerDatacenter;
-use crate::operations::stored_authority;
+use crate::operations::stored_ca;
 
 /// Seal context for the root's key.
 const SEAL_CONTEXT_ROOT: &[u8] = b"mesh-authority/root";
@@ -46,23 +46,23 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(3600);
 /// How long before its expiry a root is rotated.
 const ROOT_MARGIN: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Backoff after a failed rotation.
-const RETRY_PAUSE: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 /// The delay between announcing a root and signing under it. Watchers of the roots see it within milliseconds.
-const KNOWN_AFTER: Duration = Duration::from_secs(10);
+const ROOT_PROPAGATION: Duration = Duration::from_secs(10);
 
 /// Rotates the mesh CA as needed while this server is the leader.
-pub(crate) async fn keep(datacenter: &ServerDatacenter) {
+pub(crate) async fn run(datacenter: &ServerDatacenter) {
     let mut watch = datacenter.published.watches().register(&Query::CaRoots);
     loop {
-        let pause = match look(datacenter).await {
+        let delay = match look(datacenter).await {
             Ok(()) => LOOK_INTERVAL,
-            Err(refusal) => {
-                tracing::warn!(error = %refusal, "mesh CA rotation failed; retrying");
-                RETRY_PAUSE
+            Err(error) => {
+                tracing::warn!(%error, "mesh CA rotation failed; retrying");
+                RETRY_BACKOFF
             }
         };
         // Also wake up when the CA configuration changes.
-        let _either = timeout(pause, watch.changed()).await;
+        let _either = timeout(delay, watch.changed()).await;
     }
 }
 
@@ -78,9 +78,9 @@ fn due(record: &CaRecord, now: SystemTime) -> Result<Option<Due>, CaError> {
     let settings = record.settings.clone().unwrap_or_default();
     let life = root.not_after.duration_since(root.not_before).unwrap_or_default();
     // This datacenter used to be a secondary.
-    let is_elsewhere = record.sealed_root_key.is_empty();
+    let is_secondary = record.sealed_root_key.is_empty();
     let is_near_its_end = settings.root.is_none() && root.not_after < now + root_margin(life, &shape(&settings));
-    if is_elsewhere || record.root_differs(&settings) || is_near_its_end {
+    if is_secondary || record.root_differs(&settings) || is_near_its_end {
         return Ok(Some(Due::Root));
     }
     Ok(is_intermediate_due(record, now)?.then_some(Due::Intermediate))
@@ -99,8 +99,8 @@ fn is_intermediate_due(record: &CaRecord, now: SystemTime) -> Result<bool, CaErr
 
 /// How long before its expiry a root with this lifetime is rotated: long enough for a new intermediate, but at most
 /// half the root's lifetime.
-fn root_margin(life: Duration, wanted: &CaShape) -> Duration {
-    ROOT_MARGIN.max(wanted.intermediate_lifetime).min(life / 2)
+fn root_margin(life: Duration, desired: &CaShape) -> Duration {
+    ROOT_MARGIN.max(desired.intermediate_lifetime).min(life / 2)
 }
 
 /// The key size and lifetimes of the next CA.
@@ -120,24 +120,28 @@ async fn look(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
         // The CA is under the primary's root, and `follow_primary` rotates it.
         return Ok(());
     }
-    let (now, place) = (datacenter.clock.now(), &datacenter.settings.datacenter);
+    let (now, datacenter_name) = (datacenter.clock.now(), &datacenter.settings.datacenter);
     let Some(due) = due(record, now).map_err(|error| failed(&error))? else { return Ok(()) };
     let present = opened(record, &datacenter.seal)?;
     let settings = record.settings.clone().unwrap_or_default();
     let (shape, given) = (shape(&settings), settings.root.filter(|_| due == Due::Root));
     let next = match (due, &given) {
-        (Due::Intermediate, _) => present.with_new_intermediate(shape, place, now, &*datacenter.rng),
-        (Due::Root, None) => present.with_new_root(shape, place, now, &*datacenter.rng),
-        (Due::Root, Some(root)) => {
-            present.with_given_root(custom_root::open(root, &datacenter.seal)?, shape, place, now, &*datacenter.rng)
-        }
+        (Due::Intermediate, _) => present.with_new_intermediate(shape, datacenter_name, now, &*datacenter.rng),
+        (Due::Root, None) => present.with_new_root(shape, datacenter_name, now, &*datacenter.rng),
+        (Due::Root, Some(root)) => present.with_given_root(
+            custom_root::open(root, &datacenter.seal)?,
+            shape,
+            datacenter_name,
+            now,
+            &*datacenter.rng,
+        ),
     };
     let next = sealed(&datacenter.seal, &next.map_err(|error| failed(&error))?)?;
     if record.sealed_root_key.is_empty() || given.is_some() {
         // Announce the root first. A former secondary has no key to cross-sign it with, and not every client accepts a
         // cross-signature for a custom root.
         replace(datacenter, record, record.clone(), vec![next.root.clone()]).await?;
-        sleep(KNOWN_AFTER).await;
+        sleep(ROOT_PROPAGATION).await;
     }
     replace(datacenter, record, next, vec![record.root.clone()]).await
 }
@@ -166,7 +170,7 @@ async fn replace(
     let record = CaRecord { retired: Some(retired), ..next };
     let replacement = CaReplacement { follows: present.root.signing_key_id.clone(), record };
     match datacenter.write_as(LeaderTask::Authority, Command::AuthorityReplace(Box::new(replacement))).await?.effect {
-        Effect::Refused(refusal) => return Err(refusal),
+        Effect::Refused(error) => return Err(error),
         Effect::Applied => tracing::info!(root, not_after, "the mesh CA has changed"),
         Effect::NotApplied | Effect::Transaction(_) | Effect::Unassigned(_) => {}
     }
@@ -186,7 +190,7 @@ pub(crate) async fn follow_primary(
     credential: &Credential,
 ) -> Result<(), ApiError> {
     datacenter.fresh().await?;
-    let record = stored_authority(&datacenter.published.load())?.clone();
+    let record = stored_ca(&datacenter.published.load())?.clone();
     let Answer::CaRoots(Some(theirs)) = primary.read(credential, Query::CaRoots, QueryOptions::default()).await?.answer
     else {
         return Err(ApiError::failed("the primary datacenter has no mesh CA yet"));
@@ -212,7 +216,7 @@ pub(crate) async fn follow_primary(
             replace(datacenter, &record, record.clone(), theirs.clone()).await?;
         }
         // A previous leader may have announced the root only just now.
-        sleep(KNOWN_AFTER).await;
+        sleep(ROOT_PROPAGATION).await;
     }
     replace(datacenter, &record, next, [vec![record.root.clone()], theirs].concat()).await
 }
@@ -239,14 +243,14 @@ pub(crate) fn first(datacenter: &ServerDatacenter, settings: Option<CaSettings>)
     let cluster = store.cluster().ok_or_else(|| ApiError::failed("the cluster has no id yet"))?;
     let id = datacenter.options.mesh_cluster_id.as_ref().unwrap_or(&cluster.cluster_id);
     let trust_domain: TrustDomain = format!("{id}.consul").parse().map_err(|error| failed(&error))?;
-    let (now, place) = (datacenter.clock.now(), &datacenter.settings.datacenter);
+    let (now, datacenter_name) = (datacenter.clock.now(), &datacenter.settings.datacenter);
     let (seal, shape) = (&datacenter.seal, shape(&settings.clone().unwrap_or_default()));
     let Some(given) = settings.as_ref().and_then(|it| it.root.as_ref()) else {
-        let authority = MeshCa::create_as(shape, trust_domain, place, now, &*datacenter.rng);
+        let authority = MeshCa::create_as(shape, trust_domain, datacenter_name, now, &*datacenter.rng);
         return Ok(CaRecord { settings, ..sealed(seal, &authority.map_err(|error| failed(&error))?)? });
     };
     let (root, given) = custom_root::read(given, &shape, now, seal)?;
-    let authority = MeshCa::create_under(root, shape, trust_domain, place, now, &*datacenter.rng);
+    let authority = MeshCa::create_under(root, shape, trust_domain, datacenter_name, now, &*datacenter.rng);
     let record = sealed(seal, &authority.map_err(|error| failed(&error))?)?;
     Ok(CaRecord { settings: settings.map(|it| CaSettings { root: Some(given), ..it }), ..record })
 }
@@ -329,28 +333,27 @@ mod tests {
 
     /// A fake primary datacenter that only signs.
     struct Primary {
-        authority: MeshCa,
+        ca: MeshCa,
         roots: CaRoots,
     }
 
     impl Primary {
         fn new(seal: &SealKey, now: SystemTime) -> Self {
             let domain = "primary.consul".parse().unwrap();
-            let authority = MeshCa::create(domain, "dc1", now, &SystemRng).unwrap();
-            let roots = sealed(seal, &authority).unwrap().roots();
-            Self { authority, roots }
+            let ca = MeshCa::create(domain, "dc1", now, &SystemRng).unwrap();
+            let roots = sealed(seal, &ca).unwrap().roots();
+            Self { ca, roots }
         }
 
         fn sign(&self, csr_pem: &str, now: SystemTime) -> SignedIntermediate {
-            let chain_pem =
-                self.authority.sign_intermediate(CaShape::default(), csr_pem, "dc2", now, &SystemRng).unwrap();
+            let chain_pem = self.ca.sign_intermediate(CaShape::default(), csr_pem, "dc2", now, &SystemRng).unwrap();
             SignedIntermediate { chain_pem, roots: self.roots.clone() }
         }
 
         /// The mesh CA of one of its secondaries.
         fn followed(&self, seal: &SealKey, now: SystemTime) -> CaRecord {
-            let authority = SpiffeId::Authority { trust_domain: self.authority.trust_domain().clone() };
-            let request = SigningRequest::create(&authority).unwrap();
+            let ca = SpiffeId::Authority { trust_domain: self.ca.trust_domain().clone() };
+            let request = SigningRequest::create(&ca).unwrap();
             under(seal, &self.sign(&request.csr_pem, now), request.key_pem).unwrap()
         }
     }
@@ -388,16 +391,16 @@ mod tests {
         let seal = seal();
         let primary = Primary::new(&seal, testing::beginning());
         let server = testing::start(Some("dc1"), seal, Founding::default()).await;
-        let nobody = Credential::anonymous();
-        let first_lead = timeout(KNOWN_AFTER / 2, follow_primary(&server.datacenter, &primary, &nobody)).await;
-        let told = roots(&server);
+        let anonymous = Credential::anonymous();
+        let first_term = timeout(ROOT_PROPAGATION / 2, follow_primary(&server.datacenter, &primary, &anonymous)).await;
+        let published = roots(&server);
         let theirs = &primary.roots.active_root_id;
-        assert!(first_lead.is_err() && told.active_root_id != *theirs, "it signs after half of the notice");
-        assert!(told.roots.iter().any(|root| root.id == *theirs), "nobody was told of it");
-        let second_lead = Instant::now();
-        follow_primary(&server.datacenter, &primary, &nobody).await.unwrap();
+        assert!(first_term.is_err() && published.active_root_id != *theirs, "it signs after half of the notice");
+        assert!(published.roots.iter().any(|root| root.id == *theirs), "the new root was not published");
+        let second_term = Instant::now();
+        follow_primary(&server.datacenter, &primary, &anonymous).await.unwrap();
         assert_eq!(roots(&server).active_root_id, *theirs);
-        assert!(second_lead.elapsed() >= KNOWN_AFTER, "{:?}", second_lead.elapsed());
+        assert!(second_term.elapsed() >= ROOT_PROPAGATION, "{:?}", second_term.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
@@ -408,19 +411,19 @@ mod tests {
         let server =
             testing::start(None, seal, Founding { mesh_authority: Some(followed), ..Founding::default() }).await;
         let mut changes = server.datacenter.published.watches().register(&Query::CaRoots);
-        let mut told = None;
+        let mut published_at = None;
         loop {
             let now = roots(&server);
             if now.active_root_id != theirs {
                 break;
             }
             if now.roots.len() > 1 {
-                told.get_or_insert_with(Instant::now);
+                published_at.get_or_insert_with(Instant::now);
             }
-            timeout(RETRY_PAUSE, changes.changed()).await.expect("it makes a root of its own");
+            timeout(RETRY_BACKOFF, changes.changed()).await.expect("it makes a root of its own");
         }
-        let notice = told.map(|at| at.elapsed());
-        assert!(notice.is_some_and(|it| it >= KNOWN_AFTER), "{notice:?}");
+        let notice = published_at.map(|at| at.elapsed());
+        assert!(notice.is_some_and(|it| it >= ROOT_PROPAGATION), "{notice:?}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -433,7 +436,7 @@ mod tests {
         let server = testing::start(Some("dc1"), seal, founding).await;
         let mut changes = server.datacenter.published.watches().register(&Query::CaRoots);
         while server.state().authority().unwrap().root.signing_key_id == old {
-            timeout(RETRY_PAUSE, changes.changed()).await.expect("it is renewed");
+            timeout(RETRY_BACKOFF, changes.changed()).await.expect("it is renewed");
         }
         assert_eq!(roots(&server).active_root_id, root);
     }
@@ -449,10 +452,10 @@ mod tests {
                 server.datacenter.write(&Credential::anonymous(), Command::AuthorityConfigure(settings)).await;
             outcome.map(|it| it.effect)
         };
-        let other_leaves = CaSettings { leaf_seconds: 7200, root_seconds: Some(315_360_000), ..settings.clone() };
-        assert_eq!(set(other_leaves).await, Ok(Effect::Applied));
-        let refusal = set(CaSettings { key_bits: None, ..settings }).await.unwrap_err();
-        assert!(refusal.status() == 400 && refusal.text.contains("in the primary datacenter"), "{refusal}");
+        let other_leaf_ttl = CaSettings { leaf_seconds: 7200, root_seconds: Some(315_360_000), ..settings.clone() };
+        assert_eq!(set(other_leaf_ttl).await, Ok(Effect::Applied));
+        let error = set(CaSettings { key_bits: None, ..settings }).await.unwrap_err();
+        assert!(error.status() == 400 && error.text.contains("in the primary datacenter"), "{error}");
     }
 
     #[test]
@@ -461,8 +464,8 @@ mod tests {
         for (root, intermediate, margin) in
             [(3650, 365, 365), (3650, 9, 365), (3650, 730, 730), (365, 365, 182), (30, 9, 15)]
         {
-            let wanted = CaShape { intermediate_lifetime: DAY * intermediate, ..CaShape::default() };
-            assert_eq!(root_margin(DAY * root, &wanted).as_secs() / DAY.as_secs(), margin, "{root} {intermediate}");
+            let desired = CaShape { intermediate_lifetime: DAY * intermediate, ..CaShape::default() };
+            assert_eq!(root_margin(DAY * root, &desired).as_secs() / DAY.as_secs(), margin, "{root} {intermediate}");
         }
     }
 
@@ -480,10 +483,8 @@ mod tests {
         assert!(opened(&record, &seal).is_ok());
         assert!(is_under(&roots, &record, now).unwrap());
         assert!(!is_under(&roots, &record, now + INTERMEDIATE_LIFETIME / 2).unwrap());
-        let next = primary
-            .authority
-            .with_new_root(CaShape { key_bits: 384, ..CaShape::default() }, "dc1", now, &SystemRng)
-            .unwrap();
+        let next =
+            primary.ca.with_new_root(CaShape { key_bits: 384, ..CaShape::default() }, "dc1", now, &SystemRng).unwrap();
         assert!(!is_under(&sealed(&seal, &next).unwrap().roots(), &record, now).unwrap());
 
         assert_eq!(due(&own, now).unwrap(), None);

@@ -10,13 +10,13 @@ use lictor_types::member::READ_REPLICA_TAG;
 use lictor_types::query::{ServiceQuery, StateQuery};
 use lictor_types::{Answer, CheckStatus, Member, MemberStatus, Node, NodeName, NodeService, Query, ServiceName};
 
-fn ask(store: &Store, query: Query) -> Answer {
+fn run_query(store: &Store, query: Query) -> Answer {
     store.answer(&Authorized::system(LeaderTask::Reconcile, query)).answer
 }
 
 /// A node and its instances by id.
 pub(crate) fn of_node(store: &Store, name: &NodeName) -> Option<(Node, BTreeMap<String, NodeService>)> {
-    match ask(store, Query::NodeServices(name.clone())) {
+    match run_query(store, Query::NodeServices(name.clone())) {
         Answer::NodeServices(found) => found.map(|it| (it.node, it.services)),
         _ => None,
     }
@@ -29,7 +29,7 @@ pub(crate) fn services_on(store: &Store, name: &NodeName, counted: &mut BTreeMap
     let with_count = |service: ServiceName| {
         let name = service.to_string();
         let nodes = *counted.entry(name.clone()).or_insert_with(|| {
-            match ask(store, Query::ServiceNodes(ServiceQuery::all(service))) {
+            match run_query(store, Query::ServiceNodes(ServiceQuery::all(service))) {
                 Answer::ServiceNodes(instances) => {
                     instances.iter().map(|it| &it.node.name).collect::<BTreeSet<_>>().len()
                 }
@@ -43,14 +43,14 @@ pub(crate) fn services_on(store: &Store, name: &NodeName, counted: &mut BTreeMap
 
 /// The status of a node's Serf health check.
 pub(crate) fn serf_health(store: &Store, name: &NodeName) -> Option<CheckStatus> {
-    let Answer::Checks(checks) = ask(store, Query::HealthNode(name.clone())) else { return None };
+    let Answer::Checks(checks) = run_query(store, Query::HealthNode(name.clone())) else { return None };
     checks.into_iter().find(|it| it.check_id.as_ref().is_some_and(|id| id.as_str() == SERF_HEALTH)).map(|it| it.status)
 }
 
 /// The nodes that are members: those with a [`SERF_HEALTH`] check, which says whether they are alive.
 pub(crate) fn members(store: &Store) -> Vec<Member> {
     let query = Query::HealthState(StateQuery { state: "any".into(), node_meta: BTreeMap::new() });
-    let Answer::Checks(checks) = ask(store, query) else { return Vec::new() };
+    let Answer::Checks(checks) = run_query(store, query) else { return Vec::new() };
     checks
         .into_iter()
         .filter(|it| it.check_id.as_ref().is_some_and(|id| id.as_str() == SERF_HEALTH))

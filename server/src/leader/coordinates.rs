@@ -73,8 +73,8 @@ pub(crate) async fn write(datacenter: &ServerDatacenter) {
         if updates.is_empty() {
             continue;
         }
-        if let Err(refusal) = datacenter.write_as(LeaderTask::Reconcile, Command::CoordinatesSet(updates)).await {
-            tracing::debug!(error = %refusal, "failed to write coordinates; agents will resend them");
+        if let Err(error) = datacenter.write_as(LeaderTask::Reconcile, Command::CoordinatesSet(updates)).await {
+            tracing::debug!(%error, "failed to write coordinates; agents will resend them");
         }
     }
 }

@@ -41,20 +41,20 @@ impl Default for Founding {
 }
 
 /// Retries until the initial state exists, and runs again after a reload or a snapshot restore.
-pub(crate) async fn keep(datacenter: &ServerDatacenter, founding: &Founding) {
-    let mut wanted = founding.config_entries.clone();
+pub(crate) async fn run(datacenter: &ServerDatacenter, founding: &Founding) {
+    let mut desired = founding.config_entries.clone();
     loop {
-        let entries = wanted.borrow_and_update().clone();
+        let entries = desired.borrow_and_update().clone();
         match establish(datacenter, founding, &entries).await {
             Ok(()) => {
                 // A restored snapshot may lack parts of the initial state.
                 tokio::select! {
-                    Ok(()) = wanted.changed() => {}
+                    Ok(()) = desired.changed() => {}
                     () = datacenter.archives.restored.notified() => {}
                 }
             }
-            Err(refusal) => {
-                tracing::warn!(error = %refusal, "failed to initialize the cluster state; retrying");
+            Err(error) => {
+                tracing::warn!(%error, "failed to initialize the cluster state; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
@@ -142,7 +142,7 @@ async fn write_config_entries(datacenter: &ServerDatacenter, entries: &[Command]
         if datacenter.published.load().has_config_entry_of(set) {
             continue;
         }
-        if let Effect::Refused(refusal) = datacenter.write_as(LeaderTask::Initialize, set.clone()).await?.effect {
+        if let Effect::Refused(error) = datacenter.write_as(LeaderTask::Initialize, set.clone()).await?.effect {
             let (kind, name) = match set {
                 Command::ConfigEntrySet(it) => (it.entry.kind.as_str(), &it.entry.name),
                 Command::IntentionsSet(it) => (ServiceIntentions::KIND, &it.entry.name),
@@ -150,7 +150,7 @@ async fn write_config_entries(datacenter: &ServerDatacenter, entries: &[Command]
                     return Err(ApiError::failed("config_entries.bootstrap holds a command that sets no config entry"));
                 }
             };
-            tracing::error!(kind, name, error = %refusal, "failed to apply an entry of config_entries.bootstrap");
+            tracing::error!(kind, name, %error, "failed to apply an entry of config_entries.bootstrap");
         }
     }
     Ok(())
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn public_join_token_ends_when_the_leader_is_not_insecure() {
+    async fn public_join_token_is_revoked_when_the_leader_is_not_insecure() {
         let server = testing::server().await;
         let datacenter = &server.datacenter;
         let lookup = datacenter.seal.token_lookup(well_known::JOIN_TOKEN);

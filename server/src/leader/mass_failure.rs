@@ -47,7 +47,7 @@ impl CheckHistory {
 
 impl ServerDatacenter {
     /// Counts an expired TTL check of `service` and returns whether its agent should hold back the result.
-    pub(crate) fn judge_expiry(&self, credential: &Credential, service: &ServiceName) -> Result<bool, ApiError> {
+    pub(crate) fn count_expiry(&self, credential: &Credential, service: &ServiceName) -> Result<bool, ApiError> {
         self.require_leader()?;
         self.require(credential, &[Requirement::write(Resource::Service, service.as_str())])?;
         let instances = self.published.load().instance_count(&service.key());
@@ -123,8 +123,9 @@ mod tests {
             let mut store = Store::clone(&server.datacenter.published.load());
             say(&mut store, 0..40, "passing", "");
             server.datacenter.published.replace(store);
-            let judge = |_| server.datacenter.judge_expiry(&Credential::anonymous(), &"Web".parse().unwrap()).ok();
-            let (held, expired): (Vec<bool>, Vec<bool>) = (0..40).filter_map(judge).partition(|held| *held);
+            let is_held_back =
+                |_| server.datacenter.count_expiry(&Credential::anonymous(), &"Web".parse().unwrap()).ok();
+            let (held, expired): (Vec<bool>, Vec<bool>) = (0..40).filter_map(is_held_back).partition(|held| *held);
             assert_eq!((expired.len(), held.len()), expected);
         }
     }
@@ -140,7 +141,7 @@ mod tests {
         let of_both_looks = TurnedCritical { service: "web".into(), critical: 20, nodes: 20, instances: 100 };
         assert_eq!(looks.look(&store), [of_both_looks]);
         say(&mut store, 20..60, "critical", "");
-        assert_eq!(looks.look(&store), [], "the same failure goes on");
+        assert_eq!(looks.look(&store), [], "the same failure continues");
         tokio::time::advance(OVER_AFTER).await;
         say(&mut store, 0..100, "passing", "");
         assert_eq!((looks.look(&store), looks.look(&store)), (vec![], vec![]));

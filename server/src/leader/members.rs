@@ -34,9 +34,9 @@ pub const SESSION_OVER_AFTER: Duration = Duration::from_secs(10);
 /// The members and their last keepalives.
 #[derive(Default)]
 pub struct MemberTable {
-    members: Mutex<BTreeMap<NodeName, Heard>>,
+    members: Mutex<BTreeMap<NodeName, TrackedMember>>,
     /// All members known to gossip.
-    told: Mutex<BTreeMap<NodeName, Member>>,
+    gossiped: Mutex<BTreeMap<NodeName, Member>>,
     /// Recent member failures. Many at once more likely indicate a problem on the leader's side.
     expiries: Mutex<Expiries>,
     /// Members with a duplicate node id or name, so that each is logged once per leadership term.
@@ -45,7 +45,7 @@ pub struct MemberTable {
 }
 
 #[derive(Clone)]
-struct Heard {
+struct TrackedMember {
     member: Member,
     at: Instant,
     /// The id of the name's previous owner, and when it counts as failed. Its catalog row holds the name until then,
@@ -61,7 +61,7 @@ struct Heard {
     by_itself: bool,
 }
 
-impl Heard {
+impl TrackedMember {
     fn of(member: Member, at: Instant) -> Self {
         let failed_at = (member.status == MemberStatus::Failed).then_some(at);
         Self { member, at, before: None, displaced: None, grace: Duration::ZERO, failed_at, by_itself: false }
@@ -69,10 +69,10 @@ impl Heard {
 }
 
 /// Adds a member from the catalog. If another node has claimed its name, it keeps the name until it fails.
-fn add(members: &mut BTreeMap<NodeName, Heard>, member: Member, now: Instant) {
-    let heard = members.entry(member.name.clone()).or_insert_with(|| Heard::of(member.clone(), now));
-    if !heard.member.id.eq_ignore_ascii_case(&member.id) {
-        heard.before = Some((member.id, now + FAILED_AFTER));
+fn add(members: &mut BTreeMap<NodeName, TrackedMember>, member: Member, now: Instant) {
+    let tracked = members.entry(member.name.clone()).or_insert_with(|| TrackedMember::of(member.clone(), now));
+    if !tracked.member.id.eq_ignore_ascii_case(&member.id) {
+        tracked.before = Some((member.id, now + FAILED_AFTER));
     }
 }
 
@@ -82,13 +82,13 @@ impl MemberTable {
     pub(crate) fn start(&self, store: &Store) {
         let now = Instant::now();
         let mut members = self.members.lock();
-        members.retain(|_, heard| heard.by_itself || heard.member.status == MemberStatus::Left);
-        let known = catalog::members(store);
-        claims::keep_ids_of(&known, &mut members);
+        members.retain(|_, tracked| tracked.by_itself || tracked.member.status == MemberStatus::Left);
+        let cataloged = catalog::members(store);
+        claims::retain_ids_of(&cataloged, &mut members);
         // After an outage of all servers, agents spread their retries, and the first server that they try may still be
         // down.
-        let back_at = now + 2 * retry_spread(known.len());
-        for member in known {
+        let back_at = now + 2 * retry_spread(cataloged.len());
+        for member in cataloged {
             add(&mut members, member, back_at);
         }
     }
@@ -106,10 +106,10 @@ impl MemberTable {
             }
             let name = member.name.clone();
             add(&mut members, member, now);
-            if let Some(heard) = members.get_mut(&name)
+            if let Some(tracked) = members.get_mut(&name)
                 && is_restored
-                && heard.by_itself
-                && let Some((_, fails_at)) = &mut heard.before
+                && tracked.by_itself
+                && let Some((_, fails_at)) = &mut tracked.before
             {
                 *fails_at = now;
             }
@@ -126,19 +126,19 @@ impl MemberTable {
     ///
     /// # Errors
     /// 403: another live member has the same node id.
-    pub(crate) fn heard_of(&self, member: Member) -> Result<(), ApiError> {
+    pub(crate) fn record_keepalive(&self, member: Member) -> Result<(), ApiError> {
         let mut members = self.members.lock();
         self.claim_id(&mut members, &member)?;
-        let known = members.get(&member.name);
-        let is_news = known.is_none_or(|known| known.member != member);
-        let before = known.and_then(|known| match known.member.id == member.id {
-            true => known.before.clone(),
-            false => Some((known.member.id.clone(), known.at + FAILED_AFTER)),
+        let previous = members.get(&member.name);
+        let is_news = previous.is_none_or(|previous| previous.member != member);
+        let before = previous.and_then(|previous| match previous.member.id == member.id {
+            true => previous.before.clone(),
+            false => Some((previous.member.id.clone(), previous.at + FAILED_AFTER)),
         });
-        let displaced = known.and_then(|known| self.displaced_by(known, &member));
+        let displaced = previous.and_then(|previous| self.displaced_by(previous, &member));
         members.insert(
             member.name.clone(),
-            Heard { before, displaced, by_itself: true, ..Heard::of(member, Instant::now()) },
+            TrackedMember { before, displaced, by_itself: true, ..TrackedMember::of(member, Instant::now()) },
         );
         drop(members);
         if is_news {
@@ -148,23 +148,23 @@ impl MemberTable {
     }
 
     /// Replaces the set of members known to gossip.
-    pub(crate) fn told_all(&self, members: Vec<Member>) {
-        *self.told.lock() = members.into_iter().map(|member| (member.name.clone(), member)).collect();
+    pub(crate) fn set_gossip_members(&self, members: Vec<Member>) {
+        *self.gossiped.lock() = members.into_iter().map(|member| (member.name.clone(), member)).collect();
         self.changed.notify_one();
     }
 
-    /// Records a gossip update. `known` is false once gossip has reaped the member; a failed member then counts as
+    /// Records a gossip update. `is_present` is false once gossip has reaped the member; a failed member then counts as
     /// left.
-    pub(crate) fn told(&self, member: Member, known: bool) {
-        if known {
-            self.told.lock().insert(member.name.clone(), member);
+    pub(crate) fn record_gossip(&self, member: Member, is_present: bool) {
+        if is_present {
+            self.gossiped.lock().insert(member.name.clone(), member);
         } else {
-            self.told.lock().remove(&member.name);
-            if let Some(heard) = self.members.lock().get_mut(&member.name)
-                && heard.member.status == MemberStatus::Failed
-                && heard.member.id.eq_ignore_ascii_case(&member.id)
+            self.gossiped.lock().remove(&member.name);
+            if let Some(tracked) = self.members.lock().get_mut(&member.name)
+                && tracked.member.status == MemberStatus::Failed
+                && tracked.member.id.eq_ignore_ascii_case(&member.id)
             {
-                heard.member.status = MemberStatus::Left;
+                tracked.member.status = MemberStatus::Left;
             }
         }
         self.changed.notify_one();
@@ -172,9 +172,9 @@ impl MemberTable {
 
     /// Records a graceful leave.
     pub(crate) fn left(&self, node: &NodeName) {
-        if let Some(heard) = self.members.lock().get_mut(node) {
-            heard.member.status = MemberStatus::Left;
-            heard.at = Instant::now();
+        if let Some(tracked) = self.members.lock().get_mut(node) {
+            tracked.member.status = MemberStatus::Left;
+            tracked.at = Instant::now();
         }
         self.changed.notify_one();
     }
@@ -183,19 +183,19 @@ impl MemberTable {
     /// because its next keepalive would undo the change.
     pub(crate) fn force_left(&self, node: &str) -> bool {
         let mut members = self.members.lock();
-        let told = self.told.lock();
-        let found = members.values_mut().find(|heard| heard.member.name.as_str().eq_ignore_ascii_case(node));
-        let Some(heard) = found else {
-            return told.keys().any(|name| name.as_str().eq_ignore_ascii_case(node));
+        let gossiped = self.gossiped.lock();
+        let found = members.values_mut().find(|tracked| tracked.member.name.as_str().eq_ignore_ascii_case(node));
+        let Some(tracked) = found else {
+            return gossiped.keys().any(|name| name.as_str().eq_ignore_ascii_case(node));
         };
         // Gossip shows a failure some seconds before the session times out. One keepalive has been missed by then.
-        let is_dead_to_gossip = told
-            .get(&heard.member.name)
-            .is_some_and(|it| it.status == MemberStatus::Failed && it.id.eq_ignore_ascii_case(&heard.member.id));
-        let has_failed = heard.member.status == MemberStatus::Failed
-            || is_dead_to_gossip && heard.at.elapsed() > SESSION_OVER_AFTER / 2;
+        let is_dead_to_gossip = gossiped
+            .get(&tracked.member.name)
+            .is_some_and(|it| it.status == MemberStatus::Failed && it.id.eq_ignore_ascii_case(&tracked.member.id));
+        let has_failed = tracked.member.status == MemberStatus::Failed
+            || is_dead_to_gossip && tracked.at.elapsed() > SESSION_OVER_AFTER / 2;
         if has_failed {
-            heard.member.status = MemberStatus::Left;
+            tracked.member.status = MemberStatus::Left;
             self.changed.notify_one();
         }
         true
@@ -203,17 +203,17 @@ impl MemberTable {
 
     /// All members by name, including those known only to gossip.
     pub(crate) fn list(&self) -> Vec<Member> {
-        let mut all = self.told.lock().clone();
-        all.extend(self.members.lock().values().map(|heard| (heard.member.name.clone(), heard.member.clone())));
+        let mut all = self.gossiped.lock().clone();
+        all.extend(self.members.lock().values().map(|tracked| (tracked.member.name.clone(), tracked.member.clone())));
         all.into_values().collect()
     }
 
     /// The members that are servers.
     pub(crate) fn servers(&self) -> Vec<Member> {
         let members = self.members.lock();
-        let told = self.told.lock();
-        let only_told = told.values().filter(|member| !members.contains_key(&member.name));
-        let all = only_told.chain(members.values().map(|heard| &heard.member));
+        let gossiped = self.gossiped.lock();
+        let only_gossiped = gossiped.values().filter(|member| !members.contains_key(&member.name));
+        let all = only_gossiped.chain(members.values().map(|tracked| &tracked.member));
         all.filter(|member| member.is_server()).cloned().collect()
     }
 
@@ -228,41 +228,43 @@ impl MemberTable {
         mut carry: impl FnMut(&NodeName) -> Vec<Group>,
     ) -> Vec<(Member, Duration)> {
         let mut members = self.members.lock();
-        let told = self.told.lock();
+        let gossiped = self.gossiped.lock();
         let mut ids = claims::Ids::default();
-        for member in told.values().filter(|it| it.status == MemberStatus::Alive && takes(it)) {
+        for member in gossiped.values().filter(|it| it.status == MemberStatus::Alive && takes(it)) {
             self.take(&mut members, &mut ids, member, now);
         }
         let mut expiries = self.expiries.lock();
-        let all = members.values().filter(|heard| heard.member.status != MemberStatus::Left).count();
-        for (name, heard) in members.iter_mut() {
-            let silent = now.duration_since(heard.at);
-            let told = told.get(name).filter(|it| it.id.eq_ignore_ascii_case(&heard.member.id)).map(|it| it.status);
-            let limit = match told {
+        let all = members.values().filter(|tracked| tracked.member.status != MemberStatus::Left).count();
+        for (name, tracked) in members.iter_mut() {
+            let silent = now.duration_since(tracked.at);
+            let gossip_status =
+                gossiped.get(name).filter(|it| it.id.eq_ignore_ascii_case(&tracked.member.id)).map(|it| it.status);
+            let limit = match gossip_status {
                 // It responds to gossip probes, so only its RPCs may be slow.
-                Some(MemberStatus::Alive | MemberStatus::Leaving) if heard.member.status != MemberStatus::Left => {
-                    (heard.member.status, heard.grace, heard.failed_at) = (MemberStatus::Alive, Duration::ZERO, None);
+                Some(MemberStatus::Alive | MemberStatus::Leaving) if tracked.member.status != MemberStatus::Left => {
+                    (tracked.member.status, tracked.grace, tracked.failed_at) =
+                        (MemberStatus::Alive, Duration::ZERO, None);
                     continue;
                 }
                 Some(MemberStatus::Left) if silent > SESSION_OVER_AFTER => {
-                    heard.member.status = MemberStatus::Left;
+                    tracked.member.status = MemberStatus::Left;
                     continue;
                 }
                 Some(MemberStatus::Failed) => SESSION_OVER_AFTER,
                 _ => FAILED_AFTER,
             };
-            if heard.member.status != MemberStatus::Alive || silent <= limit + heard.grace {
+            if tracked.member.status != MemberStatus::Alive || silent <= limit + tracked.grace {
                 continue;
             }
             let mut groups = carry(name);
             groups.push((String::new(), all));
-            match expiries.judge(&groups, FAILED_AFTER * 2, !heard.grace.is_zero(), now) {
+            match expiries.judge(&groups, FAILED_AFTER * 2, !tracked.grace.is_zero(), now) {
                 Verdict::Expired => {
-                    tracing::warn!(node = %heard.member.name, seconds = silent.as_secs(), "member has failed");
-                    (heard.member.status, heard.failed_at) = (MemberStatus::Failed, Some(now));
+                    tracing::warn!(node = %tracked.member.name, seconds = silent.as_secs(), "member has failed");
+                    (tracked.member.status, tracked.failed_at) = (MemberStatus::Failed, Some(now));
                 }
                 Verdict::Held { grace, first } => {
-                    heard.grace = grace;
+                    tracked.grace = grace;
                     if first {
                         tracing::warn!(
                             members = all,
@@ -274,9 +276,10 @@ impl MemberTable {
                 }
             }
         }
-        let wanted = members.values().filter(|heard| wants(&heard.member));
-        let failed_for = |heard: &Heard| heard.failed_at.map_or(Duration::ZERO, |at| now.duration_since(at));
-        wanted.map(|heard| (heard.member.clone(), failed_for(heard))).collect()
+        let selected = members.values().filter(|tracked| wants(&tracked.member));
+        let failed_for =
+            |tracked: &TrackedMember| tracked.failed_at.map_or(Duration::ZERO, |at| now.duration_since(at));
+        selected.map(|tracked| (tracked.member.clone(), failed_for(tracked))).collect()
     }
 
     /// How many times a member's failure was deferred.
@@ -292,14 +295,14 @@ impl MemberTable {
     /// Whether the name's previous owner has this id and has timed out.
     fn has_failed_before(&self, node: &NodeName, id: &str) -> bool {
         let members = self.members.lock();
-        let before = members.get(node).and_then(|heard| heard.before.as_ref());
+        let before = members.get(node).and_then(|tracked| tracked.before.as_ref());
         before.is_some_and(|(before, fails_at)| before.eq_ignore_ascii_case(id) && Instant::now() >= *fails_at)
     }
 
     /// Forgets a member that is gone, unless it has come back meanwhile.
     fn forget(&self, node: &NodeName) {
         let mut members = self.members.lock();
-        if members.get(node).is_some_and(|heard| heard.member.status != MemberStatus::Alive) {
+        if members.get(node).is_some_and(|tracked| tracked.member.status != MemberStatus::Alive) {
             members.remove(node);
         }
     }
@@ -326,8 +329,8 @@ pub(crate) mod tests {
         }
     }
 
-    fn hear(table: &MemberTable, member: Member) {
-        table.heard_of(member).expect("nobody else has its id");
+    fn send_keepalive(table: &MemberTable, member: Member) {
+        table.record_keepalive(member).expect("nobody else has its id");
     }
 
     /// The table of a new leader whose catalog has these nodes and health statuses.
@@ -353,22 +356,22 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn gossip_cannot_fail_a_member_with_a_session_or_another_id() {
         let table = MemberTable::default();
-        hear(&table, member("web-1", "a", "node"));
-        let told = |id: &str, status| table.told(Member { status, ..member("web-1", id, "node") }, true);
+        send_keepalive(&table, member("web-1", "a", "node"));
+        let gossip = |id: &str, status| table.record_gossip(Member { status, ..member("web-1", id, "node") }, true);
         for wrong in [MemberStatus::Failed, MemberStatus::Left] {
-            told("a", wrong);
+            gossip("a", wrong);
             assert_eq!(status(&table, "web-1"), Some(MemberStatus::Alive), "{wrong:?} against a session");
         }
         tokio::time::advance(SESSION_OVER_AFTER + Duration::from_secs(1)).await;
-        told("b", MemberStatus::Failed);
+        gossip("b", MemberStatus::Failed);
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Alive), "another one under the name");
-        told("a", MemberStatus::Failed);
+        gossip("a", MemberStatus::Failed);
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Failed), "gossip and silence together");
-        told("a", MemberStatus::Alive);
+        gossip("a", MemberStatus::Alive);
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Alive), "it answers others again");
         tokio::time::advance(FAILED_AFTER * 2).await;
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Alive), "only its calls are silent");
-        told("a", MemberStatus::Left);
+        gossip("a", MemberStatus::Left);
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Left));
     }
 
@@ -377,8 +380,8 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn force_leave_removes_silent_member_that_gossip_reports_failed() {
         let table = MemberTable::default();
-        hear(&table, member("web-1", "a", "node"));
-        table.told(Member { status: MemberStatus::Failed, ..member("web-1", "a", "node") }, true);
+        send_keepalive(&table, member("web-1", "a", "node"));
+        table.record_gossip(Member { status: MemberStatus::Failed, ..member("web-1", "a", "node") }, true);
         assert!(table.force_left("web-1"));
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Alive), "it was heard of just now");
         tokio::time::advance(SESSION_OVER_AFTER / 2 + Duration::from_millis(1)).await;
@@ -390,9 +393,9 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn member_returning_during_deregistration_is_retained() {
         let (table, name) = (MemberTable::default(), "web-1".parse().unwrap());
-        hear(&table, member("web-1", "a", "node"));
+        send_keepalive(&table, member("web-1", "a", "node"));
         table.left(&name);
-        hear(&table, member("web-1", "a", "node"));
+        send_keepalive(&table, member("web-1", "a", "node"));
         table.forget(&name);
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Alive));
         table.left(&name);
@@ -403,11 +406,11 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn gossip_only_member_is_listed_and_registered_where_allowed() {
         let table = MemberTable::default();
-        table.told_all(vec![member("serf-1", "", "node"), member("web-1", "a", "node")]);
+        table.set_gossip_members(vec![member("serf-1", "", "node"), member("web-1", "a", "node")]);
         let taken = table.review(Instant::now(), |it| it.id == "a", |_| true, |_| Vec::new());
         assert_eq!(taken.iter().map(|(it, _)| it.name.as_str()).collect::<Vec<_>>(), ["web-1"]);
         assert_eq!(table.list().len(), 2);
-        table.told_all(Vec::new());
+        table.set_gossip_members(Vec::new());
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         assert_eq!(status(&table, "web-1"), Some(MemberStatus::Failed));
         assert_eq!(status(&table, "serf-1"), None);
@@ -421,15 +424,15 @@ pub(crate) mod tests {
             all.into_iter().find(|(it, _)| it.name.as_str() == name).map(|(_, failed_for)| failed_for)
         };
         let (of_serf, status) = (member("serf-1", "a", "node"), |status, of: &Member| Member { status, ..of.clone() });
-        table.told(of_serf.clone(), true);
+        table.record_gossip(of_serf.clone(), true);
         assert_eq!(failed_for("serf-1"), Some(Duration::ZERO));
         // Alive for a week according to gossip, without ever calling the servers.
         tokio::time::advance(Duration::from_secs(7 * 86_400)).await;
-        table.told(status(MemberStatus::Failed, &of_serf), true);
+        table.record_gossip(status(MemberStatus::Failed, &of_serf), true);
         assert_eq!(failed_for("serf-1"), Some(Duration::ZERO), "it has just failed");
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(failed_for("serf-1"), Some(Duration::from_secs(60)));
-        table.told(status(MemberStatus::Failed, &of_serf), false);
+        table.record_gossip(status(MemberStatus::Failed, &of_serf), false);
         assert_eq!(table.list()[0].status, MemberStatus::Left, "gossip waited for it long enough");
     }
 
@@ -439,7 +442,7 @@ pub(crate) mod tests {
         let table = at_a_new_leader([("alive".into(), "passing"), ("dead".into(), "critical")]);
         assert_eq!(status(&table, "alive"), Some(MemberStatus::Alive));
         assert_eq!(status(&table, "dead"), Some(MemberStatus::Failed));
-        hear(&table, member("dead", "", "node"));
+        send_keepalive(&table, member("dead", "", "node"));
         assert_eq!(status(&table, "dead"), Some(MemberStatus::Alive), "it says itself that it lives");
     }
 
@@ -456,7 +459,7 @@ pub(crate) mod tests {
     async fn mass_member_timeout_gets_a_grace_period() {
         let table = MemberTable::default();
         for number in 0..100 {
-            hear(&table, member(&format!("web-{number}"), &format!("id-{number}"), "node"));
+            send_keepalive(&table, member(&format!("web-{number}"), &format!("id-{number}"), "node"));
         }
         let failed = || {
             let members = table.review(Instant::now(), |_| false, |_| true, |_| Vec::new());
@@ -464,7 +467,7 @@ pub(crate) mod tests {
         };
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         assert_eq!(failed(), 15);
-        hear(&table, member("web-99", "id-99", "node"));
+        send_keepalive(&table, member("web-99", "id-99", "node"));
         tokio::time::advance(FAILED_AFTER - Duration::from_secs(1)).await;
         assert_eq!(failed(), 15);
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -474,14 +477,14 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn previous_name_owner_fails_after_timeout() {
         let (table, name) = (MemberTable::default(), "web-1".parse().unwrap());
-        hear(&table, member("web-1", "a", "node"));
+        send_keepalive(&table, member("web-1", "a", "node"));
         tokio::time::advance(FAILED_AFTER / 2).await;
-        hear(&table, member("web-1", "b", "node"));
+        send_keepalive(&table, member("web-1", "b", "node"));
         assert!(!table.has_failed_before(&name, "a"));
         tokio::time::advance(FAILED_AFTER).await;
-        hear(&table, member("web-1", "b", "node"));
+        send_keepalive(&table, member("web-1", "b", "node"));
         assert!(table.has_failed_before(&name, "A") && !table.has_failed_before(&name, "b"));
-        hear(&table, member("web-1", "a", "node"));
+        send_keepalive(&table, member("web-1", "a", "node"));
         assert!(!table.has_failed_before(&name, "a"), "it is back");
     }
 }

@@ -47,19 +47,19 @@ pub async fn run(datacenter: Arc<ServerDatacenter>, founding: Arc<Founding>, tas
     loop {
         if datacenter.consensus.is_leader() {
             tracing::info!("cluster leadership acquired");
-            let duties = tasks.child();
-            start_duties(&datacenter, &founding, &duties);
+            let leader_tasks = tasks.child();
+            start_leader_tasks(&datacenter, &founding, &leader_tasks);
             while datacenter.consensus.is_leader() {
                 if leader.changed().await.is_err() {
                     break;
                 }
             }
-            duties.stop(Duration::from_secs(5)).await;
+            leader_tasks.stop(Duration::from_secs(5)).await;
             datacenter.members.end();
             datacenter.sessions.end();
             datacenter.health.end();
             datacenter.coordinates.end();
-            datacenter.equality.end();
+            datacenter.state_hashes.end();
             tracing::info!("cluster leadership lost");
         }
         if leader.changed().await.is_err() {
@@ -68,27 +68,27 @@ pub async fn run(datacenter: Arc<ServerDatacenter>, founding: Arc<Founding>, tas
     }
 }
 
-fn start_duties(datacenter: &Arc<ServerDatacenter>, founding: &Arc<Founding>, duties: &Tasks) {
+fn start_leader_tasks(datacenter: &Arc<ServerDatacenter>, founding: &Arc<Founding>, leader_tasks: &Tasks) {
     datacenter.members.start(&datacenter.published.load());
     datacenter.sessions.start(&datacenter.published.load());
     let (here, founding) = (Arc::clone(datacenter), Arc::clone(founding));
-    duties.spawn(async move { establish::keep(&here, &founding).await });
+    leader_tasks.spawn(async move { establish::run(&here, &founding).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { ca::keep(&here).await });
+    leader_tasks.spawn(async move { ca::run(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { members::reconcile(&here).await });
+    leader_tasks.spawn(async move { members::reconcile(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { raft_peers::keep(&here).await });
+    leader_tasks.spawn(async move { raft_peers::run(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { sessions::forget_lock_delays(&here).await });
+    leader_tasks.spawn(async move { sessions::forget_lock_delays(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { sessions::expire(&here).await });
+    leader_tasks.spawn(async move { sessions::expire(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { coordinates::write(&here).await });
+    leader_tasks.spawn(async move { coordinates::write(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { state_hash::compare(&here).await });
+    leader_tasks.spawn(async move { state_hash::compare(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { mass_failure::report(&here).await });
+    leader_tasks.spawn(async move { mass_failure::report(&here).await });
     let here = Arc::clone(datacenter);
-    duties.spawn(async move { replication::keep(&here).await });
+    leader_tasks.spawn(async move { replication::run(&here).await });
 }

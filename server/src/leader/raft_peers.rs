@@ -1,7 +1,7 @@
 //! Manages the voter set. This leader task is the sole owner of Raft membership.
 //!
 //! - A learner that has caught up and has been healthy for the stabilization time is eligible to vote;
-//!   `voters::wanted` chooses among the eligible. A learner with a voter's name replaces it, and the old id is
+//!   `voters::desired` chooses among the eligible. A learner with a voter's name replaces it, and the old id is
 //!   removed permanently.
 //! - A failed voter is replaced by a standby, if there is one. A leader that should not vote transfers leadership
 //!   first.
@@ -32,15 +32,15 @@ const CAUGHT_UP_WITHIN: u64 = 64;
 const FAILED_AFTER: Duration = Duration::from_secs(5);
 
 /// Reviews the membership for as long as this server leads.
-pub(crate) async fn keep(datacenter: &ServerDatacenter) {
+pub(crate) async fn run(datacenter: &ServerDatacenter) {
     let mut round = 0u32;
     loop {
         if round.is_multiple_of(HEALTH_EVERY) {
             autopilot::look(datacenter);
         }
         round = round.wrapping_add(1);
-        if let Err(refusal) = review(datacenter).await {
-            tracing::warn!(error = %refusal, "failed to change Raft membership");
+        if let Err(error) = review(datacenter).await {
+            tracing::warn!(%error, "failed to change Raft membership");
         }
         tokio::time::sleep(REVIEW_INTERVAL).await;
     }
@@ -72,7 +72,7 @@ async fn review(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
         tracing::info!(name = member.server.name, address = member.server.address, "updating a server's Raft address");
         return datacenter.consensus.relocate(member).await.map_err(raft_address::refuse);
     }
-    if let Some(twin) = twin(&members, |it| datacenter.answers(it)) {
+    if let Some(twin) = twin(&members, |it| datacenter.responds(it)) {
         let name = &twin.server.name;
         tracing::warn!(name, id = %twin.id, "removing a server from Raft: a voter with the same name is alive");
         return datacenter.consensus.remove(twin.id).await.map_err(raft_address::refuse);
@@ -93,28 +93,28 @@ async fn review(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
     if let Some((new, old)) = renewed {
         return replace(datacenter, &members, new, old).await;
     }
-    let known = datacenter.members.servers();
+    let gossiped = datacenter.members.servers();
     let zone_tag = config.redundancy_zone_tag.as_deref();
     let able = |server: &Member, votes: bool| {
         let failed = || {
-            let member = autopilot::member_of(server, &known);
+            let member = autopilot::member_of(server, &gossiped);
             member.is_some_and(has_failed) || datacenter.health.is_ill(server.id, now, FAILED_AFTER)
         };
         voters::Server {
             id: server.id,
             zone: zone_tag.and_then(|tag| autopilot::zone(&store, &server.server.name, tag)),
-            read_replica: autopilot::read_replica(server, &known) == Some(true),
+            read_replica: autopilot::read_replica(server, &gossiped) == Some(true),
             votes,
             leads: server.id == own,
             fit: server.id == own || if votes { !failed() } else { ready(server) },
         }
     };
     let servers: Vec<voters::Server> = autopilot::all(&members).map(|(server, votes)| able(server, votes)).collect();
-    let wanted = voters::wanted(&servers);
-    if wanted != members.voters.iter().map(|it| it.id).collect() {
-        return change(datacenter, &members, wanted).await;
+    let desired = voters::desired(&servers);
+    if desired != members.voters.iter().map(|it| it.id).collect() {
+        return change(datacenter, &members, desired).await;
     }
-    if let Some(dead) = to_clean_up(&config, own, &members, &known) {
+    if let Some(dead) = to_clean_up(&config, own, &members, &gossiped) {
         tracing::warn!(name = dead.server.name, id = %dead.id, "removing a failed server from Raft");
         return datacenter.consensus.remove(dead.id).await.map_err(raft_address::refuse);
     }
@@ -122,10 +122,10 @@ async fn review(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
 }
 
 /// A learner that joined under the name of an unresponsive voter that has since returned.
-fn twin(members: &Membership, answers: impl Fn(ServerId) -> bool) -> Option<&Member> {
+fn twin(members: &Membership, responds: impl Fn(ServerId) -> bool) -> Option<&Member> {
     members.learners.iter().find(|learner| {
         let has_its_name = |it: &&Member| it.server.name.eq_ignore_ascii_case(&learner.server.name);
-        members.voters.iter().filter(has_its_name).any(|it| answers(it.id))
+        members.voters.iter().filter(has_its_name).any(|it| responds(it.id))
     })
 }
 
@@ -147,20 +147,20 @@ fn moved(datacenter: &ServerDatacenter, members: &Membership) -> Option<Member> 
 async fn change(
     datacenter: &ServerDatacenter,
     members: &Membership,
-    wanted: BTreeSet<ServerId>,
+    desired: BTreeSet<ServerId>,
 ) -> Result<(), ApiError> {
     let own = datacenter.consensus.id();
-    if !wanted.contains(&own) {
+    if !desired.contains(&own) {
         tracing::info!("this server should not be a voter; transferring leadership");
         return datacenter.consensus.transfer_leader(None).await.map_err(raft_address::refuse);
     }
-    for learner in members.learners.iter().filter(|it| wanted.contains(&it.id)) {
+    for learner in members.learners.iter().filter(|it| desired.contains(&it.id)) {
         tracing::info!(name = learner.server.name, id = %learner.id, "promoting a learner to voter");
     }
-    for voter in members.voters.iter().filter(|it| !wanted.contains(&it.id)) {
+    for voter in members.voters.iter().filter(|it| !desired.contains(&it.id)) {
         tracing::info!(name = voter.server.name, id = %voter.id, "demoting a voter to learner");
     }
-    datacenter.consensus.change_voters(wanted, FormerVoters::Learn).await.map_err(raft_address::refuse)
+    datacenter.consensus.change_voters(desired, FormerVoters::Learn).await.map_err(raft_address::refuse)
 }
 
 /// Replaces the voter `old` with `new`, which has the same name and a new data directory.
@@ -186,15 +186,16 @@ fn to_clean_up<'a>(
     config: &AutopilotConfig,
     own: ServerId,
     members: &'a Membership,
-    known: &[Agent],
+    gossiped: &[Agent],
 ) -> Option<&'a Member> {
     if !config.cleanup_dead_servers {
         return None;
     }
     let dead = |server: &&Member| {
-        let member = autopilot::member_of(server, known);
+        let member = autopilot::member_of(server, gossiped);
         // Another agent has its name, so it is being replaced, which is handled separately.
-        let renewed = known.iter().any(|it| it.name.as_str() == server.server.name && it.id != server.id.to_string());
+        let renewed =
+            gossiped.iter().any(|it| it.name.as_str() == server.server.name && it.id != server.id.to_string());
         server.id != own && !renewed && member.is_some_and(has_failed)
     };
     if let Some(learner) = members.learners.iter().find(dead) {
@@ -234,8 +235,8 @@ mod tests {
     fn cleaned(config: &AutopilotConfig, voters: u8, failed: &[u8]) -> Option<ServerId> {
         let members = Membership { voters: (1..=voters).map(member).collect(), ..Membership::default() };
         let status = |number: &u8| if failed.contains(number) { MemberStatus::Failed } else { MemberStatus::Alive };
-        let known: Vec<Agent> = (1..=voters).map(|number| agent(number, status(&number))).collect();
-        to_clean_up(config, ServerId([1; 16]), &members, &known).map(|it| it.id)
+        let gossiped: Vec<Agent> = (1..=voters).map(|number| agent(number, status(&number))).collect();
+        to_clean_up(config, ServerId([1; 16]), &members, &gossiped).map(|it| it.id)
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::datacenter::{ServerDatacenter, refuse_read};
 /// The maximum number of sessions that one command expires.
 const EXPIRED_AT_ONCE: usize = 256;
 /// Backoff after a failed expiry.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// Interval between scans of all sessions. Other scans cover only new ones.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -189,12 +189,12 @@ pub(crate) async fn forget_lock_delays(datacenter: &ServerDatacenter) {
 
 async fn end(datacenter: &ServerDatacenter, ids: Vec<String>) {
     tracing::info!(sessions = ids.len(), first = ids.first(), "expiring sessions that were not renewed");
-    if let Err(refusal) = datacenter.write_as(LeaderTask::ExpireSessions, Command::SessionsExpire(ids.clone())).await {
-        tracing::warn!(error = %refusal, "failed to expire sessions; retrying");
+    if let Err(error) = datacenter.write_as(LeaderTask::ExpireSessions, Command::SessionsExpire(ids.clone())).await {
+        tracing::warn!(%error, "failed to expire sessions; retrying");
         let mut timers = datacenter.sessions.timers.lock();
         // They stay marked as expiring, so that they cannot be renewed before the retry.
         for id in &ids {
-            timers.set(id, Instant::now() + RETRY_PAUSE);
+            timers.set(id, Instant::now() + RETRY_BACKOFF);
         }
     }
 }
@@ -225,18 +225,18 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(10);
 
-    struct World {
+    struct TimedStore {
         store: Store,
         timers: Timers,
         start: Instant,
         requests: u64,
     }
 
-    impl World {
+    impl TimedStore {
         fn new() -> Self {
-            let world = Self { store: Store::new(), timers: Timers::default(), start: Instant::now(), requests: 0 };
+            let fixture = Self { store: Store::new(), timers: Timers::default(), start: Instant::now(), requests: 0 };
             let registration = serde_json::from_str(r#"{"Node":"n1","Address":"10.0.0.1"}"#).unwrap();
-            world.then(Command::Register(Box::new(registration)))
+            fixture.then(Command::Register(Box::new(registration)))
         }
 
         fn then(mut self, command: Command) -> Self {
@@ -277,37 +277,37 @@ mod tests {
 
     #[test]
     fn session_expires_between_one_and_two_ttls_after_renewal() {
-        let mut world = World::new();
-        world.make("a");
-        world.make("b");
-        assert!(world.due(0.0).is_empty());
-        let renewal = world.start + TTL;
-        world.timers.set("b", renewal + life(TTL));
-        assert!(world.due(10.0).is_empty());
-        assert_eq!(world.due(20.0), ["a"]);
-        assert!(world.due(20.0 + 0.5).is_empty());
-        assert_eq!(world.due(30.0), ["b"]);
+        let mut fixture = TimedStore::new();
+        fixture.make("a");
+        fixture.make("b");
+        assert!(fixture.due(0.0).is_empty());
+        let renewal = fixture.start + TTL;
+        fixture.timers.set("b", renewal + life(TTL));
+        assert!(fixture.due(10.0).is_empty());
+        assert_eq!(fixture.due(20.0), ["a"]);
+        assert!(fixture.due(20.0 + 0.5).is_empty());
+        assert_eq!(fixture.due(30.0), ["b"]);
         assert!(life(TTL) > TTL && life(TTL) < TTL * 2);
     }
 
     #[test]
     fn new_leader_restarts_session_timers() {
-        let mut world = World::new();
-        world.make("a");
-        assert!(world.due(0.0).is_empty());
-        world.timers = Timers::default();
-        assert!(world.due(15.0).is_empty());
-        assert!(world.due(25.0).is_empty());
-        assert_eq!(world.due(35.0), ["a"]);
+        let mut fixture = TimedStore::new();
+        fixture.make("a");
+        assert!(fixture.due(0.0).is_empty());
+        fixture.timers = Timers::default();
+        assert!(fixture.due(15.0).is_empty());
+        assert!(fixture.due(25.0).is_empty());
+        assert_eq!(fixture.due(35.0), ["a"]);
     }
 
     #[test]
     fn expiring_session_cannot_be_renewed() {
-        let mut world = World::new();
-        world.make("a");
+        let mut fixture = TimedStore::new();
+        fixture.make("a");
         let timers = SessionTimers::default();
-        timers.start(&world.store);
-        let session = world.store.session("a").unwrap().clone();
+        timers.start(&fixture.store);
+        let session = fixture.store.session("a").unwrap().clone();
         assert!(timers.renew(&session));
         let later = Instant::now() + TTL * 2;
         assert_eq!(timers.timers.lock().take_due(later), ["a"]);
@@ -317,30 +317,30 @@ mod tests {
 
     #[test]
     fn timers_of_destroyed_sessions_are_dropped() {
-        let mut world = World::new();
-        world.make("a");
-        world.make("b");
-        assert!(world.due(0.0).is_empty());
-        world.apply(Command::SessionDestroy(SessionDestroy { id: "a".into(), authorized_node: None }));
-        assert!(world.due(11.0).is_empty());
-        assert_eq!(world.timers.deadlines.keys().collect::<Vec<_>>(), ["b"]);
-        assert_eq!(world.timers.by_deadline.len(), 1);
+        let mut fixture = TimedStore::new();
+        fixture.make("a");
+        fixture.make("b");
+        assert!(fixture.due(0.0).is_empty());
+        fixture.apply(Command::SessionDestroy(SessionDestroy { id: "a".into(), authorized_node: None }));
+        assert!(fixture.due(11.0).is_empty());
+        assert_eq!(fixture.timers.deadlines.keys().collect::<Vec<_>>(), ["b"]);
+        assert_eq!(fixture.timers.by_deadline.len(), 1);
     }
 
     /// Regression: restored sessions are older than the newest one seen, and got no timer until something else caused a
     /// scan.
     #[test]
     fn restored_sessions_get_timers_immediately() {
-        let mut world = World::new();
-        world.make("old");
-        let bytes = world.store.for_archive().snapshot();
-        world.apply(Command::SessionDestroy(SessionDestroy { id: "old".into(), authorized_node: None }));
-        world.make("younger");
-        assert!(world.due(0.0).is_empty());
+        let mut fixture = TimedStore::new();
+        fixture.make("old");
+        let bytes = fixture.store.for_archive().snapshot();
+        fixture.apply(Command::SessionDestroy(SessionDestroy { id: "old".into(), authorized_node: None }));
+        fixture.make("younger");
+        assert!(fixture.due(0.0).is_empty());
         let id = [1; 16];
-        world.apply(Command::RestorePart(RestorePart { id, sequence: 0, bytes, continues: false }));
-        world.apply(Command::RestoreCommit(RestoreCommit { id, parts: 1 }));
-        assert!(world.due(1.0).is_empty());
-        assert_eq!(world.timers.deadlines.keys().collect::<Vec<_>>(), ["old"]);
+        fixture.apply(Command::RestorePart(RestorePart { id, sequence: 0, bytes, continues: false }));
+        fixture.apply(Command::RestoreCommit(RestoreCommit { id, parts: 1 }));
+        assert!(fixture.due(1.0).is_empty());
+        assert_eq!(fixture.timers.deadlines.keys().collect::<Vec<_>>(), ["old"]);
     }
 }

@@ -16,14 +16,14 @@ use tokio::time::Instant;
 
 use crate::datacenter::ServerDatacenter;
 use crate::raft::{Member, ServerId};
-use crate::state_hash::ANSWER_LIMIT;
+use crate::state_hash::RESPONSE_TIMEOUT;
 
 /// Interval between checks for a due comparison.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a comparison, as a multiple of the hash's duration.
-const PAUSE_TIMES: u32 = 100;
+const DELAY_FACTOR: u32 = 100;
 /// Interval between repeated log lines for the same divergence.
-const SAID_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The RPC timeout's margin over the peer's own wait.
 const ON_THE_WAY: Duration = Duration::from_secs(2);
 
@@ -35,15 +35,15 @@ pub(crate) struct StateHashTable(Mutex<ComparisonLog>);
 struct ComparisonLog {
     differing: BTreeMap<ServerId, Index>,
     comparisons: u64,
-    said: Option<(BTreeSet<ServerId>, Instant)>,
+    logged: Option<(BTreeSet<ServerId>, Instant)>,
 }
 
 impl StateHashTable {
     /// Clears the table when leadership is lost.
     pub(crate) fn end(&self) {
-        let mut found = self.0.lock();
-        found.differing.clear();
-        found.said = None;
+        let mut log = self.0.lock();
+        log.differing.clear();
+        log.logged = None;
     }
 
     /// The index at which this server differed, unless it was found equal since.
@@ -61,15 +61,15 @@ impl StateHashTable {
     fn note(&self, index: Index, hashes: &BTreeMap<ServerId, u32>, members: &BTreeSet<ServerId>) -> BTreeSet<ServerId> {
         let now = Instant::now();
         let wrong = differing(hashes);
-        let mut found = self.0.lock();
-        found.comparisons += 1;
-        found.differing.retain(|id, _| members.contains(id) && !hashes.contains_key(id));
-        found.differing.extend(wrong.iter().map(|id| (*id, index)));
-        let is_known = found.said.as_ref().is_some_and(|(said, at)| *said == wrong && at.elapsed() < SAID_AGAIN_AFTER);
-        if is_known {
+        let mut log = self.0.lock();
+        log.comparisons += 1;
+        log.differing.retain(|id, _| members.contains(id) && !hashes.contains_key(id));
+        log.differing.extend(wrong.iter().map(|id| (*id, index)));
+        let is_logged = log.logged.as_ref().is_some_and(|(logged, at)| *logged == wrong && at.elapsed() < LOG_INTERVAL);
+        if is_logged {
             return BTreeSet::new();
         }
-        found.said = Some((wrong.clone(), now));
+        log.logged = Some((wrong.clone(), now));
         wrong
     }
 }
@@ -87,7 +87,7 @@ fn differing(hashes: &BTreeMap<ServerId, u32>) -> BTreeSet<ServerId> {
 /// Compares state hashes while this server is the leader.
 pub(crate) async fn compare(datacenter: &ServerDatacenter) {
     let settings = datacenter.settings.equality;
-    let (mut begun, mut pause) = (Instant::now(), Duration::ZERO);
+    let (mut begun, mut delay) = (Instant::now(), Duration::ZERO);
     let mut entries = datacenter.consensus.applied();
     // The last index compared in this term. A new leader does not know of earlier comparisons.
     let mut compared = Index(0);
@@ -96,39 +96,39 @@ pub(crate) async fn compare(datacenter: &ServerDatacenter) {
         let has_changed = datacenter.published.load().index() != compared;
         let is_due = begun.elapsed() >= settings.interval
             || datacenter.consensus.applied().saturating_sub(entries) >= settings.entries;
-        if !has_changed || !is_due || begun.elapsed() < pause {
+        if !has_changed || !is_due || begun.elapsed() < delay {
             continue;
         }
         begun = Instant::now();
         entries = datacenter.consensus.applied();
         match compare_once(datacenter).await {
             Ok(index) => compared = index,
-            Err(refusal) => tracing::debug!(error = %refusal, "state hash comparison failed"),
+            Err(error) => tracing::debug!(%error, "state hash comparison failed"),
         }
-        pause = datacenter.hasher.took().saturating_mul(PAUSE_TIMES);
+        delay = datacenter.hasher.took().saturating_mul(DELAY_FACTOR);
     }
 }
 
 /// Runs one comparison and returns its index.
 async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> {
     let index = datacenter.write_as(LeaderTask::Compare, Command::StateCompare).await?.index;
-    let Some(own) = datacenter.hasher.of(index, ANSWER_LIMIT).await else { return Ok(index) };
+    let Some(own) = datacenter.hasher.of(index, RESPONSE_TIMEOUT).await else { return Ok(index) };
     let members = datacenter.consensus.membership();
     let members: Vec<Member> = members.voters.into_iter().chain(members.learners).collect();
     let own_id = datacenter.consensus.id();
     let name_of = |id: ServerId| members.iter().find(|it| it.id == id).map_or("unknown", |it| &it.server.name);
-    let asked = StateHash {
+    let comparison = StateHash {
         index,
         hash: own,
         leader: name_of(own_id).to_owned(),
-        wait_millis: ANSWER_LIMIT.as_millis() as u64,
+        wait_millis: RESPONSE_TIMEOUT.as_millis() as u64,
     };
-    let others = members.iter().filter(|it| it.id != own_id).map(|it| ask(datacenter, it, &asked));
+    let others = members.iter().filter(|it| it.id != own_id).map(|it| fetch_hash(datacenter, it, &comparison));
     let mut hashes: BTreeMap<ServerId, u32> = join_all(others).await.into_iter().flatten().collect();
     hashes.insert(own_id, own);
     datacenter.server_metrics.states_compared.increment();
     let ids = members.iter().map(|it| it.id).collect();
-    for wrong in datacenter.equality.note(index, &hashes, &ids) {
+    for wrong in datacenter.state_hashes.note(index, &hashes, &ids) {
         datacenter.server_metrics.states_differed.increment();
         let hash = hashes[&wrong];
         // Contrast with the leader if possible, because this is the leader's log.
@@ -150,11 +150,11 @@ async fn compare_once(datacenter: &ServerDatacenter) -> Result<Index, ApiError> 
 }
 
 /// Requests another server's hash; `None` if it is unavailable.
-async fn ask(datacenter: &ServerDatacenter, member: &Member, asked: &StateHash) -> Option<(ServerId, u32)> {
+async fn fetch_hash(datacenter: &ServerDatacenter, member: &Member, comparison: &StateHash) -> Option<(ServerId, u32)> {
     // A server of release 0.1.0 rejects this operation, and so takes no part.
-    let body = RequestBody::Operate(Operation::CompareStateV2(asked.clone()));
+    let body = RequestBody::Operate(Operation::CompareStateV2(comparison.clone()));
     let request = Request::between_servers(Credential::anonymous(), body);
-    match datacenter.peers.call(&member.server.address, request, ANSWER_LIMIT + ON_THE_WAY).await {
+    match datacenter.peers.call(&member.server.address, request, RESPONSE_TIMEOUT + ON_THE_WAY).await {
         Ok(Response::Report(Report::StateHash(hash))) => hash.map(|hash| (member.id, hash)),
         Ok(_) | Err(_) => None,
     }
@@ -172,9 +172,9 @@ pub struct Comparisons {
 impl ServerDatacenter {
     /// The results of the comparisons that this server ran as leader.
     pub fn comparisons(&self) -> Comparisons {
-        let found = self.equality.0.lock();
-        let differing = found.differing.iter().map(|(id, index)| (id.to_string(), *index)).collect();
-        Comparisons { count: found.comparisons, differing }
+        let log = self.state_hashes.0.lock();
+        let differing = log.differing.iter().map(|(id, index)| (id.to_string(), *index)).collect();
+        Comparisons { count: log.comparisons, differing }
     }
 }
 
@@ -206,11 +206,15 @@ mod tests {
         let table = StateHashTable::default();
         let members = ids(&[1, 2, 3]);
         assert_eq!(table.note(Index(5), &hashes(&[(1, 7), (2, 8), (3, 7)]), &members), ids(&[2]));
-        assert_eq!(table.note(Index(6), &hashes(&[(1, 7), (2, 8), (3, 7)]), &members), ids(&[]), "it was said");
-        tokio::time::advance(SAID_AGAIN_AFTER).await;
+        assert_eq!(table.note(Index(6), &hashes(&[(1, 7), (2, 8), (3, 7)]), &members), ids(&[]), "it is logged once");
+        tokio::time::advance(LOG_INTERVAL).await;
         assert_eq!(table.note(Index(7), &hashes(&[(1, 7), (2, 8), (3, 7)]), &members), ids(&[2]), "and again");
         assert_eq!(table.note(Index(8), &hashes(&[(1, 7), (3, 7)]), &members), ids(&[]));
-        assert_eq!(table.differs_at(ServerId([2; 16])), Some(Index(7)), "it did not answer, so it is as it was");
+        assert_eq!(
+            table.differs_at(ServerId([2; 16])),
+            Some(Index(7)),
+            "a server that did not respond keeps its status"
+        );
         table.note(Index(9), &hashes(&[(1, 7), (2, 7), (3, 7)]), &members);
         assert_eq!(table.count(), 0);
         table.note(Index(10), &hashes(&[(1, 7), (2, 7), (3, 8)]), &members);

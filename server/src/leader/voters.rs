@@ -30,7 +30,7 @@ pub(super) struct Server {
 }
 
 /// The desired voter set, which is the current one if there is no better choice.
-pub(super) fn wanted(servers: &[Server]) -> BTreeSet<ServerId> {
+pub(super) fn desired(servers: &[Server]) -> BTreeSet<ServerId> {
     let mut able: Vec<&Server> = servers.iter().filter(|it| !it.read_replica).collect();
     able.sort_by_key(|it| (!it.leads, !it.votes, it.id));
     let zones = able.iter().filter_map(|it| it.zone.as_deref()).collect::<BTreeSet<_>>().len();
@@ -42,10 +42,10 @@ pub(super) fn wanted(servers: &[Server]) -> BTreeSet<ServerId> {
     // A failed voter stays until a replacement exists.
     let failed = able.iter().filter(|it| it.votes && !it.fit).copied();
     let rest = others.into_iter().chain(failed).take(enough.saturating_sub(first.len()));
-    let wanted: Vec<&Server> = first.iter().copied().chain(rest).collect();
-    let fit = wanted.iter().filter(|it| it.fit).count();
-    if fit * 2 > wanted.len() || Bug::VotersCannotAgree.is_injected() {
-        wanted.iter().map(|it| it.id).collect()
+    let desired: Vec<&Server> = first.iter().copied().chain(rest).collect();
+    let fit = desired.iter().filter(|it| it.fit).count();
+    if fit * 2 > desired.len() || Bug::VotersCannotAgree.is_injected() {
+        desired.iter().map(|it| it.id).collect()
     } else {
         servers.iter().filter(|it| it.votes).map(|it| it.id).collect()
     }
@@ -57,8 +57,8 @@ mod tests {
 
     /// Parses `number:zone:flags`, with `-` for no zone and the flags `v` voter, `l` leader, `f` fit, `r` read replica.
     fn servers(text: &str) -> Vec<Server> {
-        let server = |word: &str| {
-            let mut parts = word.split(':');
+        let server = |token: &str| {
+            let mut parts = token.split(':');
             let number: u8 = parts.next().unwrap().parse().unwrap();
             let (zone, marks) = (parts.next().unwrap(), parts.next().unwrap_or_default());
             let is = |mark| marks.contains(mark);
@@ -83,18 +83,18 @@ mod tests {
             ("a replica keeps its vote while it is needed", "1:-:vlf 2:-:v 3:-:vfr", &[1, 2, 3]),
             ("only replicas are left", "1:-:vlfr 2:-:vfr", &[1, 2]),
             ("one of each zone, the leader first", "1:a:vf 2:a:vlf 3:b:vf 4:b:vf 5:c:vf 6:c:vf", &[2, 3, 5]),
-            ("who votes goes on, not who came back", "1:a:f 2:a:vf 3:b:vlf 4:c:vf", &[2, 3, 4]),
+            ("a voter is preferred to a server that came back", "1:a:f 2:a:vf 3:b:vlf 4:c:vf", &[2, 3, 4]),
             ("the other server of its zone takes the vote", "1:a:vlf 2:a:f 3:b:v 4:b:f 5:c:vf", &[1, 4, 5]),
             ("a lost zone's vote goes to another zone", "1:a:vlf 2:a:f 3:b:vf 4:b:f 5:c:v 6:c:", &[1, 2, 3]),
             ("and comes back with the zone", "1:a:vlf 2:a:vf 3:b:vf 4:c:f", &[1, 3, 4]),
-            ("nobody can take a lost zone's vote", "1:a:vlf 3:b:vf 5:c:v", &[1, 3, 5]),
+            ("no server can take a lost zone's vote", "1:a:vlf 3:b:vf 5:c:v", &[1, 3, 5]),
             ("of five zones one is lost", "1:a:vlf 2:b:vf 3:c:vf 4:d:vf 5:e:v 6:a:f", &[1, 2, 3, 4, 6]),
             ("two zones have three voters", "1:a:vlf 2:a:f 3:b:vf 4:b:f", &[1, 2, 3]),
             ("one zone has three voters", "1:a:vlf 2:a:vf 3:a:f 4:a:f", &[1, 2, 3]),
             ("who names no zone votes beside them", "1:a:vlf 2:a:f 3:b:vf 4:-:f 5:-:f", &[1, 3, 4, 5]),
         ] {
             let expected: BTreeSet<ServerId> = voters.iter().map(|number| ServerId([*number; 16])).collect();
-            assert_eq!(wanted(&servers(text)), expected, "{what}: {text}");
+            assert_eq!(desired(&servers(text)), expected, "{what}: {text}");
         }
     }
 
@@ -118,7 +118,7 @@ mod tests {
                 })
                 .collect();
             all[0] = servers("1:a:vlf").remove(0);
-            let voters = wanted(&all);
+            let voters = desired(&all);
             let fit = |ids: &BTreeSet<ServerId>| all.iter().filter(|it| it.fit && ids.contains(&it.id)).count();
             let is_same = all.iter().all(|it| it.votes == voters.contains(&it.id));
             assert!(is_same || fit(&voters) * 2 > voters.len(), "they could not agree: {all:?}: {voters:?}");
@@ -128,7 +128,7 @@ mod tests {
             assert!(!agree || fit(&voters) >= could.min(VOTERS_MIN), "{all:?}: {voters:?}");
             assert!(voters.contains(&all[0].id), "the leader stays: {all:?}");
             all.iter_mut().for_each(|it| it.votes = voters.contains(&it.id));
-            assert_eq!(wanted(&all), voters, "it is not changed again: {all:?}");
+            assert_eq!(desired(&all), voters, "it is not changed again: {all:?}");
         }
     }
 }

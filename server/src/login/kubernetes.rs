@@ -19,8 +19,8 @@ use super::review;
 use super::selector::Selector;
 
 /// A ServiceAccount token is a JWT: three parts with dots between. A join token's secret has none.
-pub(crate) fn looks_like_token(proof: &str) -> bool {
-    proof.matches('.').count() == 2
+pub(crate) fn looks_like_token(credential: &str) -> bool {
+    credential.matches('.').count() == 2
 }
 
 /// Timeout of the TokenReview.
@@ -105,7 +105,7 @@ impl KubernetesLogin {
     ) -> Result<(Pod, Vec<ServiceClaim>), ApiError> {
         let named = extensions.service_naming.then(|| named_audience(&config.audience, &login.services));
         let audiences: Vec<&str> = std::iter::once(config.audience.as_str()).chain(named.as_deref()).collect();
-        let (pod, confirmed) = review::ask(&self.resolver, &config, &login.proof, &audiences).await?;
+        let (pod, confirmed) = review::review_token(&self.resolver, &config, &login.proof, &audiences).await?;
         // The labels are read at each login, so a new namespace does not wait for the kubelet to refresh the file.
         if let Some(selector) = extensions.namespace_selector.filter(|_| !config.namespaces.contains(&pod.namespace))
             && selector.matches(&review::namespace_labels(&self.resolver, &config, &pod.namespace).await?)
@@ -276,16 +276,16 @@ mod tests {
         for (namespace, account, service) in
             [("apps", "web", "api"), ("elsewhere", "web", "web"), ("other", "runner", "runner")]
         {
-            let refusal = decide(&config(), &pod(namespace, account), &login(namespace, &[service])).unwrap_err();
-            assert_eq!(refusal.status(), 403);
-            assert!(refusal.text.contains(&format!("services: [{service}]")), "{refusal}");
+            let error = decide(&config(), &pod(namespace, account), &login(namespace, &[service])).unwrap_err();
+            assert_eq!(error.status(), 403);
+            assert!(error.text.contains(&format!("services: [{service}]")), "{error}");
         }
     }
 
     #[test]
     fn the_default_account_and_another_pods_name_are_refused() {
-        let refusal = decide(&config(), &pod("apps", "default"), &login("apps", &["default"])).unwrap_err();
-        assert!(refusal.text.contains("gets no identity"), "{refusal}");
+        let error = decide(&config(), &pod("apps", "default"), &login("apps", &["default"])).unwrap_err();
+        assert!(error.text.contains("gets no identity"), "{error}");
         let mut stolen = login("apps", &["web"]);
         stolen.node = "pod-2.apps".parse().unwrap();
         assert!(decide(&config(), &pod("apps", "web"), &stolen).unwrap_err().text.contains("belongs to the pod"));

@@ -55,9 +55,9 @@ pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, mut stre
         let reply = match datacenter.operate_anywhere(&Credential::anonymous(), operation).await {
             Ok(Report::Granted(grant)) => LoginReply::Granted(*grant),
             Ok(_) => LoginReply::Refused(ApiError::failed("unexpected response to a login")),
-            Err(refusal) => {
-                tracing::warn!(%address, %node, error = %refusal, "login refused");
-                LoginReply::Refused(refusal)
+            Err(error) => {
+                tracing::warn!(%address, %node, %error, "login refused");
+                LoginReply::Refused(error)
             }
         };
         login::write_frame(&mut stream, &reply).await
@@ -70,7 +70,7 @@ pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, mut stre
 }
 
 /// What a verified credential grants.
-struct Judged {
+struct Grant {
     right: NameRight,
     /// HMAC of the join token that the login consumes.
     join_token: Option<[u8; 32]>,
@@ -80,7 +80,7 @@ struct Judged {
 
 /// Verifies and grants a login. Leader only.
 pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Result<LoginGrant, ApiError> {
-    let judged = match &datacenter.logins.kubernetes {
+    let grant = match &datacenter.logins.kubernetes {
         Some(kubernetes) if kubernetes::looks_like_token(&request.proof) => {
             let (pod, claims) = kubernetes.review(request).await?;
             for claim in claims {
@@ -88,24 +88,24 @@ pub(crate) async fn grant(datacenter: &ServerDatacenter, request: &Login) -> Res
             }
             let role = service_account_role(&datacenter.settings.datacenter, &pod.namespace, &pod.service_account);
             let role = datacenter.published.load().role_id(&role).map(Link::to);
-            Judged { right: NameRight::Proven, join_token: None, role }
+            Grant { right: NameRight::Proven, join_token: None, role }
         }
-        _ => judge_join_token(datacenter, request).await?,
+        _ => authorize_join_token(datacenter, request).await?,
     };
     // The state store knows who owns a name, but only the member table knows who is alive.
     let id = request.node_id.as_deref().unwrap_or_default();
-    datacenter.members.may_log_in(&request.node, id, judged.right)?;
+    datacenter.members.may_log_in(&request.node, id, grant.right)?;
     refuse_servers_name(datacenter, request)?;
     // The certificate first: if it cannot be signed, no token is left behind.
     let leaf = datacenter.sign_for_node(request.node.as_str(), &request.csr)?;
-    let token = let_in(datacenter, request, judged, leaf.valid_before).await?;
+    let token = let_in(datacenter, request, grant, leaf.valid_before).await?;
     let store = datacenter.published.load();
-    let authority = store.authority().ok_or_else(|| ApiError::failed("the mesh CA does not exist yet"))?;
+    let ca = store.authority().ok_or_else(|| ApiError::failed("the mesh CA does not exist yet"))?;
     Ok(LoginGrant {
         token,
         chain_pem: leaf.chain_pem,
-        roots_pem: authority.roots().pem(),
-        trust_domain: authority.trust_domain.clone(),
+        roots_pem: ca.roots().pem(),
+        trust_domain: ca.trust_domain.clone(),
         datacenter: datacenter.settings.datacenter.clone(),
         servers: datacenter.servers(),
         default_intention_allow: datacenter.settings.default_intention_allow,
@@ -149,13 +149,13 @@ pub(crate) async fn renew(
     let expiration_time = datacenter.now().after(datacenter.settings.agent_lifetime);
     let renewal = Command::LoginRenew(LoginRenewal { node, expiration_time });
     match datacenter.carry_out(LeaderTask::Login, renewal).await {
-        Err(refusal) if refusal == ApiError::acl_not_found() => datacenter.require(credential, &[needed]),
+        Err(error) if error == ApiError::acl_not_found() => datacenter.require(credential, &[needed]),
         renewed => renewed,
     }
 }
 
 /// Verifies a join token. The login command consumes it later, atomically.
-async fn judge_join_token(datacenter: &ServerDatacenter, request: &Login) -> Result<Judged, ApiError> {
+async fn authorize_join_token(datacenter: &ServerDatacenter, request: &Login) -> Result<Grant, ApiError> {
     let lookup = datacenter.seal.token_lookup(&request.proof);
     let unknown = || {
         ApiError::permission_denied(
@@ -183,14 +183,14 @@ async fn judge_join_token(datacenter: &ServerDatacenter, request: &Login) -> Res
             FAILED_AFTER.as_secs()
         )));
     }
-    Ok(Judged { right, join_token: Some(lookup), role: None })
+    Ok(Grant { right, join_token: Some(lookup), role: None })
 }
 
 /// Creates the login's ACL token. Fails if another node owns the name or the join token was used in the meantime.
 async fn let_in(
     datacenter: &ServerDatacenter,
     request: &Login,
-    judged: Judged,
+    grant: Grant,
     until: Timestamp,
 ) -> Result<Credential, ApiError> {
     let secret = datacenter.rng.uuid();
@@ -201,7 +201,7 @@ async fn let_in(
         description: format!("token created via login of {}", request.node),
         service_identities: request.services.iter().map(|service| service.as_str().into()).collect(),
         node_identities: vec![request.node.as_str().into()],
-        roles: judged.role.into_iter().collect(),
+        roles: grant.role.into_iter().collect(),
         create_time: datacenter.now(),
         // The token expires with the certificate, and every renewal extends it.
         expiration_time: Some(until),
@@ -209,7 +209,7 @@ async fn let_in(
         login_node_id: request.node_id.clone().filter(|id| !id.is_empty()),
         ..Token::default()
     };
-    let login = NodeLogin { token, join_token: judged.join_token.map(Into::into), right: judged.right };
+    let login = NodeLogin { token, join_token: grant.join_token.map(Into::into), right: grant.right };
     datacenter.carry_out(LeaderTask::Login, Command::NodeLogin(Box::new(login))).await?;
     Ok(Credential::new(secret))
 }
@@ -239,7 +239,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn plain_join_token_cannot_take_live_agents_name() {
         let server = testing::server().await;
-        let judge = async |services: &[&str], node: Option<&str>| {
+        let login_error = async |services: &[&str], node: Option<&str>| {
             let request = CreateJoinToken {
                 services: services.iter().map(|service| (*service).to_owned()).collect(),
                 valid_seconds: 60,
@@ -251,13 +251,13 @@ mod tests {
             let Ok(Report::JoinToken(secret, _)) = made else { panic!("{made:?}") };
             let (node, services) = ("web-1".parse().unwrap(), Vec::new());
             let request = Login { proof: secret.secret, node, services, csr: Vec::new(), node_id: Some("a".into()) };
-            judge_join_token(&server.datacenter, &request).await.err().map(|refusal| refusal.text).unwrap_or_default()
+            authorize_join_token(&server.datacenter, &request).await.err().map(|error| error.text).unwrap_or_default()
         };
-        assert_eq!(judge(&[], None).await, "");
-        server.datacenter.members.heard_of(member("web-1", "a", "node")).unwrap();
-        assert!(judge(&[], None).await.contains("is alive"));
-        assert_eq!(judge(&["web"], None).await, "", "a sidecar comes back without a certificate");
-        assert_eq!(judge(&[], Some("web-1")).await, "", "whoever made the token wants it so");
+        assert_eq!(login_error(&[], None).await, "");
+        server.datacenter.members.record_keepalive(member("web-1", "a", "node")).unwrap();
+        assert!(login_error(&[], None).await.contains("is alive"));
+        assert_eq!(login_error(&["web"], None).await, "", "a sidecar comes back without a certificate");
+        assert_eq!(login_error(&[], Some("web-1")).await, "", "whoever made the token wants it so");
     }
 
     #[tokio::test(start_paused = true)]
@@ -272,7 +272,7 @@ mod tests {
         assert!(operate(create("web", false)).await.unwrap_err().text.contains("168h0m0s"));
         assert!(operate(create("*", true)).await.unwrap_err().text.contains("names"));
         let Ok(Report::JoinToken(secret, Some(id))) = operate(create("web", true)).await else { panic!("no token") };
-        let refusal = async |service: &str| {
+        let error = async |service: &str| {
             let request = Login {
                 proof: secret.secret.clone(),
                 node: "web-1".parse().unwrap(),
@@ -280,14 +280,14 @@ mod tests {
                 csr: Vec::new(),
                 node_id: None,
             };
-            judge_join_token(&server.datacenter, &request).await.err().map(|refusal| refusal.text).unwrap_or_default()
+            authorize_join_token(&server.datacenter, &request).await.err().map(|error| error.text).unwrap_or_default()
         };
-        assert_eq!(refusal("web").await, "");
-        assert!(refusal("db").await.contains("does not grant the service"));
+        assert_eq!(error("web").await, "");
+        assert!(error("db").await.contains("does not grant the service"));
         let Ok(Report::JoinTokens(listed)) = operate(Operation::JoinTokens).await else { panic!("no list") };
         assert!(listed.iter().map(JoinToken::id).eq([id.clone()]));
         assert_eq!(operate(Operation::DeleteJoinToken(id.clone())).await, Ok(Report::Done));
-        assert!(refusal("web").await.contains("not known"));
+        assert!(error("web").await.contains("not known"));
         assert_eq!(operate(Operation::DeleteJoinToken(id)).await.unwrap_err().status(), 404);
     }
 }

@@ -64,7 +64,7 @@ struct Metadata {
 }
 
 /// Resolves `token` to its pod through the API server. Also returns which of `audiences` the token is for.
-pub(crate) async fn ask(
+pub(crate) async fn review_token(
     resolver: &Resolver,
     config: &KubernetesLoginConfig,
     token: &str,

@@ -35,15 +35,16 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
     let (logins, logins_waiting) = (Arc::new(Semaphore::new(LOGINS_MAX)), Arc::new(Semaphore::new(LOGINS_WAITING_MAX)));
     let mut failures = AcceptFailures::new("a connection of a peer");
     loop {
-        let Accepted { peer, protocol, address, stream, place, valid_for } = match transport.accept().await {
-            Ok(accepted) => accepted,
-            // The listener was closed during shutdown.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-            Err(error) => {
-                failures.rest(&error).await;
-                continue;
-            }
-        };
+        let Accepted { peer, protocol, address, stream, place: connection_permit, valid_for } =
+            match transport.accept().await {
+                Ok(accepted) => accepted,
+                // The listener was closed during shutdown.
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
+                Err(error) => {
+                    failures.rest(&error).await;
+                    continue;
+                }
+            };
         let datacenter = Arc::clone(&datacenter);
         datacenter.server_metrics.connections.increment();
         match protocol.as_str() {
@@ -59,7 +60,7 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
                     continue;
                 };
                 tasks.spawn(async move {
-                    let _held = (waiting, place);
+                    let _held = (waiting, connection_permit);
                     if let Ok(Ok(_login)) = tokio::time::timeout(LOGIN_LIMIT, logins.acquire()).await {
                         login::serve(&datacenter, &address, stream).await;
                     }
@@ -79,7 +80,7 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
                 let owner = tasks.child();
                 // Not cancelled on shutdown, so that in-flight calls complete.
                 tasks.spawn_to_end(async move {
-                    let _held = (permit, place);
+                    let _held = (permit, connection_permit);
                     serve_connection(stream, peer, valid_for, Arc::new(RpcHandler(datacenter)), &owner).await;
                 });
             }
@@ -94,8 +95,8 @@ impl Handler for RpcHandler {
     fn handle(&self, peer: PeerIdentity, request: Request) -> Boxed<'_, Response> {
         Box::pin(async move {
             let datacenter = &self.0;
-            if let Err(refusal) = admit(&peer, &request) {
-                return Response::Refused(refusal);
+            if let Err(error) = admit(&peer, &request) {
+                return Response::Refused(error);
             }
             // These certificates take their identity from the connection.
             let signed = match (&peer, &request.body) {
@@ -115,7 +116,7 @@ impl Handler for RpcHandler {
                 return signed.map_or_else(Response::Refused, Response::Report);
             }
             match peer {
-                PeerIdentity::ServerElsewhere { .. } => Box::pin(serve_elsewhere(datacenter, request)).await,
+                PeerIdentity::ServerElsewhere { .. } => Box::pin(serve_other_datacenter(datacenter, request)).await,
                 _ => datacenter.serve(request).await,
             }
         })
@@ -127,9 +128,9 @@ impl Handler for RpcHandler {
 }
 
 /// Serves a request from a remote datacenter. An unknown token is treated as anonymous, as in Consul.
-async fn serve_elsewhere(datacenter: &ServerDatacenter, request: Request) -> Response {
+async fn serve_other_datacenter(datacenter: &ServerDatacenter, request: Request) -> Response {
     if let (RequestBody::Write(write), Some(primary)) = (&request.body, &datacenter.settings.primary)
-        && datacenter.decided_elsewhere(&write.command).is_some()
+        && datacenter.replicated_part(&write.command).is_some()
     {
         // Forwarding it could loop.
         return Response::Refused(ApiError::failed(format!(
@@ -138,7 +139,7 @@ async fn serve_elsewhere(datacenter: &ServerDatacenter, request: Request) -> Res
     }
     let as_anybody = Request { credential: Credential::anonymous(), ..request.clone() };
     match datacenter.serve_remote(request).await {
-        Response::Refused(refusal) if refusal == ApiError::acl_not_found() => datacenter.serve_remote(as_anybody).await,
+        Response::Refused(error) if error == ApiError::acl_not_found() => datacenter.serve_remote(as_anybody).await,
         response => response,
     }
 }
@@ -262,9 +263,9 @@ mod tests {
         assert!(admit(&client, &keys_of("a")).is_ok() && admit(&client, &keys_of("b")).is_err());
         let rotated = request(Operation::RotatedGossipKeys { wan: true }, false);
         assert!(admit(&client, &rotated).is_err() && admit(&PeerIdentity::Server, &rotated).is_ok());
-        let asked = StateHash { index: Index(1), hash: 1, leader: "s1".into(), wait_millis: 1 };
-        assert!(admit(&client, &request(Operation::CompareStateV2(asked.clone()), false)).is_err());
-        assert!(admit(&PeerIdentity::Server, &request(Operation::CompareStateV2(asked), true)).is_ok());
+        let comparison = StateHash { index: Index(1), hash: 1, leader: "s1".into(), wait_millis: 1 };
+        assert!(admit(&client, &request(Operation::CompareStateV2(comparison.clone()), false)).is_err());
+        assert!(admit(&PeerIdentity::Server, &request(Operation::CompareStateV2(comparison), true)).is_ok());
         assert!(admit(&client, &request(Operation::Status, true)).is_err());
         assert!(admit(&PeerIdentity::Server, &keepalive("b", "consul")).is_ok());
         let intermediate = request(Operation::SignIntermediate(Vec::new()), false);

@@ -140,7 +140,7 @@ impl Cluster {
             Write::Registration => Query::NodeServices(NODE.parse().expect("a legal name")),
         };
         let read = self.servers[server].datacenter.read(&Credential::anonymous(), query, freshness).await;
-        let read = read.expect("a stale read is always answered");
+        let read = read.expect("a stale read always succeeds");
         match read.answer {
             Answer::KvEntry(entry) => entry.filter(|it| it.value == b"after").map(|it| it.modify_index),
             Answer::NodeServices(node) => {
@@ -241,14 +241,14 @@ async fn write_through(cut: Cut) {
         let cluster = Cluster::start().await;
         let leader = cluster.leader().expect("a leader");
         let follower = (leader + 1) % SERVERS;
-        let (asked, line) = match cut {
+        let (target, line) = match cut {
             Cut::ClientAndLeader | Cut::Leader => (leader, (CLIENT.to_owned(), address(leader))),
             Cut::ClientAndFollower => (follower, (CLIENT.to_owned(), address(follower))),
             Cut::FollowerAndLeader => (follower, (address(follower), address(leader))),
         };
-        let client = cluster.client(&[asked, (leader + 2) % SERVERS]);
-        let nobody = Credential::anonymous();
-        let first = client.write(&nobody, kv(KvVerb::Set, b"before")).await.expect("a write");
+        let client = cluster.client(&[target, (leader + 2) % SERVERS]);
+        let anonymous = Credential::anonymous();
+        let first = client.write(&anonymous, kv(KvVerb::Set, b"before")).await.expect("a write");
         let write = if with_cas { Write::Cas { expected: first.index } } else { Write::Registration };
         assert_eq!(cluster.stored(leader, &write).await, None);
         let before = cluster.index(leader);
@@ -256,14 +256,14 @@ async fn write_through(cut: Cut) {
 
         let held = cluster.network.hold(&line.0, &line.1);
         assert_eq!(held.count(), 1, "the write goes over a connection that is held");
-        let (writer, asking) = (Arc::clone(&client), write);
-        let mut answer = Box::pin(async move { writer.write(&Credential::anonymous(), asking.command()).await });
+        let (writer, request) = (Arc::clone(&client), write);
+        let mut answer = Box::pin(async move { writer.write(&Credential::anonymous(), request.command()).await });
         let applied = async {
-            until("the leader to apply and to answer", || cluster.index(leader) > before && held.swallowed() > 0).await;
+            until("the leader to apply and respond", || cluster.index(leader) > before && held.swallowed() > 0).await;
         };
         tokio::select! {
             biased;
-            answer = &mut answer => panic!("answered over a connection that carries no answer: {answer:?}"),
+            answer = &mut answer => panic!("got a response over a connection that drops responses: {answer:?}"),
             () = applied => {}
         }
         let index = cluster.stored(leader, &write).await.expect("the leader has applied the write");
@@ -273,13 +273,13 @@ async fn write_through(cut: Cut) {
             cluster.network.remove(&address(leader));
         }
 
-        let first_answer = Outcome { index, effect: Effect::Applied };
-        assert_eq!(answer.await.expect("the write is not lost"), first_answer, "{cut:?}");
+        let first_outcome = Outcome { index, effect: Effect::Applied };
+        assert_eq!(answer.await.expect("the write is not lost"), first_outcome, "{cut:?}");
         if cut == Cut::Leader {
             until("another leader", || cluster.leader().is_some_and(|it| it != leader)).await;
         } else {
             if cut == Cut::FollowerAndLeader {
-                assert!(cluster.network.dialled(&line.0, &line.1) > dials, "the follower asked again");
+                assert!(cluster.network.dialled(&line.0, &line.1) > dials, "the follower retried");
             }
             assert_eq!(cluster.leader(), Some(leader), "nothing but a connection broke");
             assert_eq!(cluster.index(leader), index, "applied once");
@@ -288,7 +288,7 @@ async fn write_through(cut: Cut) {
         assert_eq!(cluster.stored(leader, &write).await, Some(index), "nothing touched it again");
 
         // Control: the same command with a new request id is a separate write, so the checks above can fail.
-        let again = client.write(&nobody, write.command()).await.expect("a write");
+        let again = client.write(&anonymous, write.command()).await.expect("a write");
         assert!(again.index > index);
         assert_eq!(again.effect, if with_cas { Effect::NotApplied } else { Effect::Applied });
     }

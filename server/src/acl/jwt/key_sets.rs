@@ -112,14 +112,14 @@ async fn fetch(resolver: &Resolver, source: &Source) -> Result<KeySet, String> {
     let (mut url, mut issuer) = (source.url.clone(), None);
     if source.is_discovery {
         let document = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-        let found = http_client::get(resolver, &roots, &document).await?;
-        let found: Discovery = serde_json::from_slice(&found).map_err(|error| format!("{document}: {error}"))?;
-        issuer = Some(found.issuer.filter(|it| !it.is_empty()).unwrap_or(url));
-        url = found.jwks_uri;
+        let body = http_client::get(resolver, &roots, &document).await?;
+        let body: Discovery = serde_json::from_slice(&body).map_err(|error| format!("{document}: {error}"))?;
+        issuer = Some(body.issuer.filter(|it| !it.is_empty()).unwrap_or(url));
+        url = body.jwks_uri;
     }
-    let found = http_client::get(resolver, &roots, &url).await?;
-    let found: Jwks = serde_json::from_slice(&found).map_err(|error| format!("{url}: {error}"))?;
-    let keys = found.keys.iter().filter_map(|jwk| Some((super::text(&jwk["kid"]), signing_key(jwk)?)));
+    let body = http_client::get(resolver, &roots, &url).await?;
+    let body: Jwks = serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))?;
+    let keys = body.keys.iter().filter_map(|jwk| Some((super::text(&jwk["kid"]), signing_key(jwk)?)));
     Ok(KeySet { issuer, keys: keys.collect() })
 }
 

@@ -39,7 +39,7 @@ fn token(key: &EncodingKey, change: Value) -> String {
     jsonwebtoken::encode(&Header::new(Algorithm::ES256), &claims, key).unwrap()
 }
 
-async fn judged(config: &Opaque, token: &str) -> Result<Outsider, ApiError> {
+async fn verify_token(config: &Opaque, token: &str) -> Result<Outsider, ApiError> {
     verify(&Resolver::from_system(), &KeySets::default(), config, token, UNIX_EPOCH + NOW).await
 }
 
@@ -48,7 +48,7 @@ async fn valid_token_yields_mapped_claims() {
     let (key, public) = keys();
     let config = config(&public);
     check(&config).unwrap();
-    let outsider = judged(&config, &token(&key, json!({}))).await.unwrap();
+    let outsider = verify_token(&config, &token(&key, json!({}))).await.unwrap();
     assert_eq!((outsider.values["name"].as_str(), outsider.values["team"].as_str()), ("Web", "7"));
     assert_eq!(outsider.lists["groups"], ["a", "b"]);
 }
@@ -57,7 +57,7 @@ async fn valid_token_yields_mapped_claims() {
 async fn wrong_signer_audience_issuer_or_time_is_rejected() {
     let (key, public) = keys();
     let config = config(&public);
-    for (change, words) in [
+    for (change, message) in [
         (json!({"exp": NOW.as_secs() - 61}), "expired"),
         (json!({"nbf": NOW.as_secs() + 61}), "not valid yet"),
         (json!({"exp": null}), "no time claim"),
@@ -66,18 +66,18 @@ async fn wrong_signer_audience_issuer_or_time_is_rejected() {
         (json!({"aud": "other"}), "is for"),
         (json!({"aud": null}), "is for"),
     ] {
-        let refusal = judged(&config, &token(&key, change)).await.unwrap_err();
-        assert!(refusal.status() == 403 && refusal.text.contains(words), "{refusal}");
+        let error = verify_token(&config, &token(&key, change)).await.unwrap_err();
+        assert!(error.status() == 403 && error.text.contains(message), "{error}");
     }
-    assert_eq!(judged(&config, &token(&keys().0, json!({}))).await.unwrap_err().status(), 403);
+    assert_eq!(verify_token(&config, &token(&keys().0, json!({}))).await.unwrap_err().status(), 403);
     // Algorithm confusion: the public key is used as an HMAC secret.
     let forged = jsonwebtoken::encode(
         &Header::new(Algorithm::HS256),
         &json!({"iss": "ci", "aud": "lictor", "exp": NOW.as_secs() + 100}),
         &EncodingKey::from_secret(public.as_bytes()),
     );
-    assert_eq!(judged(&config, &forged.unwrap()).await.unwrap_err().status(), 403);
-    assert_eq!(judged(&config, "x").await.unwrap_err().status(), 403);
+    assert_eq!(verify_token(&config, &forged.unwrap()).await.unwrap_err().status(), 403);
+    assert_eq!(verify_token(&config, "x").await.unwrap_err().status(), 403);
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn mixed_key_types_and_unbounded_expiry_are_accepted() {
     let mut config: Map<String, Value> = serde_json::to_value(config(&public)).unwrap().as_object().unwrap().clone();
     config.insert("JWTValidationPubKeys".into(), json!([edwards, public]));
     config.insert("JWTSupportedAlgs".into(), json!(["EdDSA", "ES256"]));
-    judged(&config.into(), &token(&key, json!({"iat": NOW.as_secs(), "exp": 1e300}))).await.unwrap();
+    verify_token(&config.into(), &token(&key, json!({"iat": NOW.as_secs(), "exp": 1e300}))).await.unwrap();
 }
 
 #[tokio::test]
@@ -104,11 +104,11 @@ async fn jwks_is_fetched_over_plain_http_for_nomad() {
         let (mut stream, _) = listener.accept().await.unwrap();
         assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
         let body = serde_json::to_string(&set).unwrap();
-        let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(answer.as_bytes()).await.unwrap();
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
         stream
     };
-    let (_open, outsider) = tokio::join!(publisher, judged(&config, &shown));
+    let (_open, outsider) = tokio::join!(publisher, verify_token(&config, &shown));
     assert_eq!(outsider.unwrap().values["name"], "Web");
 }
 
@@ -239,6 +239,6 @@ async fn es512_works_with_a_static_key() {
     let signer = Signer(EcdsaKeyPair::from_pkcs8(&ECDSA_P521_SHA512_FIXED_SIGNING, &pair.serialize_der()).unwrap(), 1);
     let config = json!({"JWTValidationPubKeys": [pair.public_key_pem()], "JWTSupportedAlgs": ["ES512"]});
     let config = config.as_object().unwrap().clone().into();
-    judged(&config, &signer.token("ci")).await.unwrap();
-    assert_eq!(judged(&config, &Signer::new(1).token("ci")).await.unwrap_err().status(), 403);
+    verify_token(&config, &signer.token("ci")).await.unwrap();
+    assert_eq!(verify_token(&config, &Signer::new(1).token("ci")).await.unwrap_err().status(), 403);
 }

@@ -164,8 +164,8 @@ visited!(Json, JsonVisitor, "a value", {
     }
     fn visit_f64<E>(self, it: f64) -> Result<Json, E> {
         // Go decodes every number in user-supplied JSON as a float.
-        let is_whole = it.fract() == 0.0 && it.abs() < 9e15;
-        Ok(Json(if is_whole { (it as i64).into() } else { it.into() }))
+        let is_integer = it.fract() == 0.0 && it.abs() < 9e15;
+        Ok(Json(if is_integer { (it as i64).into() } else { it.into() }))
     }
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Json, E> {
         self.visit_bytes(text.as_bytes())

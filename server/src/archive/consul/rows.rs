@@ -30,7 +30,7 @@ const ROUNDS_MAX: usize = 16;
 /// Fields that assign a row to a peer cluster.
 const PEERS: [&str; 5] = ["PeerName", "Peer", "SamenessGroup", "SourcePeer", "SourceSamenessGroup"];
 /// Fields that name a namespace or partition. Lictor has only the default ones.
-const PLACES: [&str; 6] =
+const TENANCY_FIELDS: [&str; 6] =
     ["Namespace", "Partition", "SourceNS", "DestinationNS", "SourcePartition", "DestinationPartition"];
 
 /// A key of Consul's store.
@@ -102,12 +102,12 @@ impl Row {
     }
 
     /// The reason to skip a row that belongs to a peer, namespace or partition.
-    fn elsewhere(&self) -> Option<&'static str> {
+    fn other_tenancy(&self) -> Option<&'static str> {
         let is_default = |name: &&str| matches!(self.text(name), "" | "default");
         if PEERS.iter().any(|name| !self.text(name).is_empty()) {
             return Some("it belongs to a peer, and cluster peering is not supported");
         }
-        (!PLACES.iter().all(is_default))
+        (!TENANCY_FIELDS.iter().all(is_default))
             .then_some("it is in a namespace or partition of Consul Enterprise, which Lictor does not support")
     }
 
@@ -230,7 +230,7 @@ impl<'a> Import<'a> {
             for mut row in waiting {
                 match self.put(&mut row) {
                     Ok(()) => self.tally.take(row.kind, row.count),
-                    Err(refusal) => refused.push((row, refusal.text)),
+                    Err(error) => refused.push((row, error.text)),
                 }
             }
             if refused.len() == before || round == ROUNDS_MAX {
@@ -271,7 +271,7 @@ impl<'a> Import<'a> {
                 judging.iter().for_each(|named| self.tally.leave_out("Permissions", named, &why));
                 self.tally.take(row.kind, row.count);
             }
-            Err(refusal) => self.refuse(row.kind, &row.name, &refusal.text),
+            Err(error) => self.refuse(row.kind, &row.name, &error.text),
         }
     }
 
@@ -286,8 +286,8 @@ impl<'a> Import<'a> {
 
     fn key(&mut self, entry: DirEntry) {
         let name = String::from_utf8_lossy(&entry.key.0).into_owned();
-        let is_elsewhere = [&entry.namespace, &entry.partition].iter().any(|it| !matches!(it.as_str(), "" | "default"));
-        let why = if is_elsewhere {
+        let has_tenancy = [&entry.namespace, &entry.partition].iter().any(|it| !matches!(it.as_str(), "" | "default"));
+        let why = if has_tenancy {
             "it is in a namespace of Consul Enterprise, which Lictor does not support"
         } else if self.deleting.contains(&entry.session) {
             "it is deleted with the session that holds it (Behavior delete)"
@@ -320,14 +320,14 @@ impl<'a> Import<'a> {
             (None, None) => ("Node", node.to_owned(), &row),
         };
         let dates = part.dates();
-        let mut why = row.elsewhere().or(part.elsewhere()).map(str::to_owned);
+        let mut why = row.other_tenancy().or(part.other_tenancy()).map(str::to_owned);
         if service.as_ref().is_some_and(|it| it.text("Service") == "consul") {
             why = Some("the servers of this cluster register themselves".into());
         }
         let made = why.map_or_else(|| registration(row, service, check), Err);
         let stored = made.and_then(|it| {
             let mut command = Command::Register(Box::new(it));
-            self.store.import(&mut command, dates).map_err(|refusal| refusal.text)
+            self.store.import(&mut command, dates).map_err(|error| error.text)
         });
         match stored {
             Ok(()) => self.tally.take(kind, 1),
@@ -343,7 +343,7 @@ impl<'a> Import<'a> {
     }
 
     fn access(&mut self, kind: u8, mut row: Row) {
-        let (rank, word, name) = match kind {
+        let (rank, label, name) = match kind {
             kinds::POLICY => (0, "ACLPolicy", "Name"),
             kinds::ROLE => (1, "ACLRole", "Name"),
             kinds::AUTH_METHOD => (2, "ACLAuthMethod", "Name"),
@@ -351,12 +351,12 @@ impl<'a> Import<'a> {
             _ => (2, "ACLToken", "AccessorID"),
         };
         let (name, dates) = (row.text(name).to_owned(), row.dates());
-        if let Some(why) = row.elsewhere() {
-            return self.tally.leave_out(word, &name, why);
+        if let Some(why) = row.other_tenancy() {
+            return self.tally.leave_out(label, &name, why);
         }
         if kind == kinds::POLICY && row.text("ID").starts_with(RESERVED) {
             // A built-in policy, which Lictor has too.
-            return self.tally.take(word, 1);
+            return self.tally.take(label, 1);
         }
         row.spell_durations(&["MaxTokenTTL"]);
         let read = match kind {
@@ -367,10 +367,10 @@ impl<'a> Import<'a> {
             _ => token(row, self.seal).map(|it| AclRow::Token(Box::new(it))),
         };
         let command = read.and_then(|mut row| {
-            read_row(self.seal, &mut row).map_err(|refusal| refusal.text)?;
+            read_row(self.seal, &mut row).map_err(|error| error.text)?;
             Ok(Command::AclSet(Box::new(AclSet { row, create: true, lifetime_nanos: None })))
         });
-        self.wait(rank, word, name, command, dates);
+        self.wait(rank, label, name, command, dates);
     }
 
     fn prepared_query(&mut self, row: Row) {
@@ -380,7 +380,7 @@ impl<'a> Import<'a> {
             return self.tally.leave_out("PreparedQuery", &name, "it goes with the session that it is bound to");
         }
         let command = row.into().and_then(|mut query: PreparedQuery| {
-            seal_token(self.seal, &mut query).map_err(|refusal| refusal.text)?;
+            seal_token(self.seal, &mut query).map_err(|error| error.text)?;
             Ok(Command::PreparedQuerySet(Box::new(PreparedQuerySet { query, create: true, authorized: None })))
         });
         self.wait(2, "PreparedQuery", name, command, dates);
@@ -389,7 +389,7 @@ impl<'a> Import<'a> {
     /// Imports a Consul 1.8 intention, which has one row per source.
     fn intention(&mut self, row: &Row) {
         let (source, name) = (row.text("SourceName"), row.text("DestinationName"));
-        if let Some(why) = row.elsewhere() {
+        if let Some(why) = row.other_tenancy() {
             return self.tally.leave_out("Intention", &format!("{source} to {name}"), why);
         }
         let dates = Dates { time: Timestamp(row.number("UpdatedAt")), ..row.dates() };
@@ -409,12 +409,12 @@ impl<'a> Import<'a> {
     fn config_entry(&mut self, (kind, mut value): (String, Value)) {
         // Every Consul edition writes the Enterprise fields, with default values.
         prune(&mut value, &|name, value| {
-            let is_place = matches!(name, "Namespace" | "Partition" | "SamenessGroup");
-            !is_place || !matches!(value.as_str(), Some("" | "default"))
+            let is_tenancy = matches!(name, "Namespace" | "Partition" | "SamenessGroup");
+            !is_tenancy || !matches!(value.as_str(), Some("" | "default"))
         });
         let Some(row) = Row::of(value) else { return self.tally.leave_out("ConfigEntry", &kind, "it has no fields") };
         let (name, dates) = (row.text("Name").to_owned(), row.dates());
-        if let Some(why) = row.elsewhere() {
+        if let Some(why) = row.other_tenancy() {
             return self.tally.leave_out("ConfigEntry", &format!("{kind}/{name}"), why);
         }
         if is_intentions(&kind) {
@@ -432,7 +432,7 @@ impl<'a> Import<'a> {
         let mut entry = intentions_of(name, text_map(row.0.get("Meta")));
         for mut source in row.take_rows("Sources") {
             let named = format!("{} to {name}", source.text("Name"));
-            if let Some(why) = source.elsewhere() {
+            if let Some(why) = source.other_tenancy() {
                 self.tally.leave_out("Intention", &named, why);
                 continue;
             }
@@ -494,7 +494,7 @@ fn token(mut row: Row, seal: &SealKey) -> Result<Token, String> {
     Ok(Token {
         accessor_id: row.take("AccessorID")?,
         lookup: seal.token_lookup(&secret),
-        sealed_secret: seal_secret(seal, &secret).map_err(|refusal| refusal.text)?,
+        sealed_secret: seal_secret(seal, &secret).map_err(|error| error.text)?,
         description: row.take("Description")?,
         policies: by_id(row.take("Policies")?),
         roles: by_id(row.take("Roles")?),

@@ -43,13 +43,13 @@ fn carried(records: &[Vec<u8>]) -> Carried {
     read(&archive(&stream(100, records))[..], Store::new(), &seal()).unwrap()
 }
 
-fn ask(store: &Store, query: Query) -> Answer {
+fn run_query(store: &Store, query: Query) -> Answer {
     store.answer(&Authorized::system(LeaderTask::Restore, query)).answer
 }
 
 /// A query's response, as clients see it.
 fn rows(store: &Store, query: Query) -> Value {
-    let value = match ask(store, query) {
+    let value = match run_query(store, query) {
         Answer::KvEntries(rows) => serde_json::to_value(rows),
         Answer::Nodes(rows) => serde_json::to_value(rows),
         Answer::Checks(rows) => serde_json::to_value(rows),
@@ -63,12 +63,14 @@ fn rows(store: &Store, query: Query) -> Value {
 }
 
 fn access(store: &Store, kind: AclKind) -> Vec<AclRow> {
-    let Answer::Acl(rows) = ask(store, Query::Acl(AclQuery { kind, which: AclWhich::All })) else { panic!("no rows") };
+    let Answer::Acl(rows) = run_query(store, Query::Acl(AclQuery { kind, which: AclWhich::All })) else {
+        panic!("no rows")
+    };
     rows
 }
 
 #[track_caller]
-fn told(tally: &Tally, what: &str) -> String {
+fn report_line(tally: &Tally, what: &str) -> String {
     let lines = tally.lines();
     lines.iter().find(|line| line.contains(what)).unwrap_or_else(|| panic!("{what}: {lines:#?}")).clone()
 }
@@ -158,7 +160,7 @@ fn skipped_records_are_reported_with_reasons() {
         ("2 Session", "their locks are free"),
         ("1 Autopilot", "its own"),
     ] {
-        assert!(told(&tally, what).contains(why), "{what}");
+        assert!(report_line(&tally, what).contains(why), "{what}");
     }
 }
 
@@ -183,7 +185,7 @@ fn records_of_later_releases_are_read_and_unknown_ones_are_skipped() {
         "Failover": {"*": {"Service": "api", "Namespace": "", "SamenessGroup": "", "Targets": null}}, "Hash": 7,
         "CreateIndex": 8, "ModifyIndex": 9,
     });
-    let found = carried(&[
+    let snapshot = carried(&[
         record(kinds::REGISTER, &register),
         record(kinds::REGISTER, &imported),
         record(kinds::REGISTER, &service),
@@ -193,15 +195,15 @@ fn records_of_later_releases_are_read_and_unknown_ones_are_skipped() {
         entry("sameness-group", &json!({"Name": "g"})),
     ]);
     let services = lictor_types::query::ServiceQuery::all("web".parse().unwrap());
-    let service = &rows(&found.store, Query::ServiceNodes(services))[0];
+    let service = &rows(&snapshot.store, Query::ServiceNodes(services))[0];
     assert_eq!(service["ServiceTaggedAddresses"], json!({"lan": {"Address": "1.1.1.1", "Port": 80}}));
     assert_eq!((&service["CreateIndex"], &service["ModifyIndex"]), (&json!(5), &json!(6)));
-    let resolvers = rows(&found.store, Query::ConfigEntries(ConfigKind::ServiceResolver));
-    assert_eq!(resolvers[0]["Failover"], json!({"*": {"Service": "api"}}), "{:?}", found.tally);
+    let resolvers = rows(&snapshot.store, Query::ConfigEntries(ConfigKind::ServiceResolver));
+    assert_eq!(resolvers[0]["Failover"], json!({"*": {"Service": "api"}}), "{:?}", snapshot.tally);
     for what in
         ["1 Node (far): it belongs to a peer", "1 Unknown(99)", "1 Peering", "(sameness-group/g): invalid config"]
     {
-        told(&found.tally, what);
+        report_line(&snapshot.tally, what);
     }
 }
 
@@ -230,17 +232,17 @@ fn l7_intention_is_imported_or_becomes_deny() {
             &json!({"Name": "db", "Sources": [source("web", json!({}))], "JWT": {"Providers": [{}]}}),
         ),
     ];
-    let found = carried(&entries);
-    let intentions = rows(&found.store, Query::Intentions);
-    let said = |it: &Value| (it["SourceName"].clone(), it["Action"].clone(), it["Permissions"].clone());
-    let mut said: Vec<(Value, Value, Value)> = intentions.as_array().unwrap().iter().map(said).collect();
-    said.sort_by_key(|it| it.0.to_string());
-    let judging = json!([{"Action": "allow", "HTTP": {"PathPrefix": "/", "Methods": ["GET"]}}]);
+    let snapshot = carried(&entries);
+    let intentions = rows(&snapshot.store, Query::Intentions);
+    let summary = |it: &Value| (it["SourceName"].clone(), it["Action"].clone(), it["Permissions"].clone());
+    let mut actual: Vec<(Value, Value, Value)> = intentions.as_array().unwrap().iter().map(summary).collect();
+    actual.sort_by_key(|it| it.0.to_string());
+    let permissions = json!([{"Action": "allow", "HTTP": {"PathPrefix": "/", "Methods": ["GET"]}}]);
     let of = |name: &str, action: &str| (json!(name), json!(action), Value::Null);
     let expected =
-        [(json!("by-path"), Value::Null, judging), of("by-token", "deny"), of("plain", "allow"), of("web", "deny")];
-    assert_eq!(said, expected, "{:?}", found.tally);
-    told(&found.tally, "2 Permissions (by-token to api, web to db)");
+        [(json!("by-path"), Value::Null, permissions), of("by-token", "deny"), of("plain", "allow"), of("web", "deny")];
+    assert_eq!(actual, expected, "{:?}", snapshot.tally);
+    report_line(&snapshot.tally, "2 Permissions (by-token to api, web to db)");
 }
 
 #[test]
@@ -249,50 +251,52 @@ fn intention_destinations_are_grouped_case_insensitively() {
         let row = json!({"SourceName": source, "DestinationName": destination, "Action": "deny"});
         record(kinds::INTENTION, &row)
     };
-    let found = carried(&[row("api", "web"), row("db", "Web")]);
-    let intentions = rows(&found.store, Query::Intentions);
-    assert_eq!(intentions.as_array().map(Vec::len), Some(2), "{:?}", found.tally);
+    let snapshot = carried(&[row("api", "web"), row("db", "Web")]);
+    let intentions = rows(&snapshot.store, Query::Intentions);
+    assert_eq!(intentions.as_array().map(Vec::len), Some(2), "{:?}", snapshot.tally);
 }
 
 /// Regression: one such intention blocked the entire import.
 #[test]
 fn unsupported_permissions_deny_one_source_without_blocking_import() {
-    let judging = |name: &str, path: &str| {
+    let l7_source = |name: &str, path: &str| {
         let permission = json!({"Action": "allow", "HTTP": {"PathPrefix": path}});
         json!({"Name": name, "Action": "", "Type": "consul", "Permissions": [permission]})
     };
     let plain = json!({"Name": "plain", "Action": "allow", "Type": "consul"});
-    let found = carried(&[
+    let snapshot = carried(&[
         entry("service-defaults", &json!({"Name": "api", "Protocol": "http"})),
-        entry("service-intentions", &json!({"Name": "api", "Sources": [judging("odd", "x"), judging("web", "/")]})),
-        entry("service-intentions", &json!({"Name": "tcp", "Sources": [judging("web", "/"), plain]})),
+        entry("service-intentions", &json!({"Name": "api", "Sources": [l7_source("odd", "x"), l7_source("web", "/")]})),
+        entry("service-intentions", &json!({"Name": "tcp", "Sources": [l7_source("web", "/"), plain]})),
     ]);
-    assert_eq!(found.tally.obstacles(), &[] as &[String]);
-    let intentions = rows(&found.store, Query::Intentions);
-    let said = |it: &Value| {
-        let action = it["Action"].as_str().unwrap_or("judge");
+    assert_eq!(snapshot.tally.obstacles(), &[] as &[String]);
+    let intentions = rows(&snapshot.store, Query::Intentions);
+    let summary = |it: &Value| {
+        let action = it["Action"].as_str().unwrap_or("permissions");
         format!("{} to {}: {action}", it["SourceName"].as_str().unwrap(), it["DestinationName"].as_str().unwrap())
     };
-    let mut said: Vec<String> = intentions.as_array().unwrap().iter().map(said).collect();
-    said.sort();
-    assert_eq!(said, ["odd to api: deny", "plain to tcp: allow", "web to api: judge", "web to tcp: deny"]);
-    told(&found.tally, "1 Permissions (odd to api)");
-    assert!(told(&found.tally, "1 Permissions (web to tcp)").ends_with("permissions: it denies all requests now"));
-    told(&found.tally, "4 Intention");
+    let mut actual: Vec<String> = intentions.as_array().unwrap().iter().map(summary).collect();
+    actual.sort();
+    assert_eq!(actual, ["odd to api: deny", "plain to tcp: allow", "web to api: permissions", "web to tcp: deny"]);
+    report_line(&snapshot.tally, "1 Permissions (odd to api)");
+    assert!(
+        report_line(&snapshot.tally, "1 Permissions (web to tcp)").ends_with("permissions: it denies all requests now")
+    );
+    report_line(&snapshot.tally, "4 Intention");
 }
 
 #[test]
 fn invalid_policy_blocks_import() {
     let id = "11111111-1111-4111-8111-111111111111";
     let policy = json!({"ID": id, "Name": "p", "Rules": "key \"a\" { policy = \"maybe\" }"});
-    let found = carried(&[record(kinds::POLICY, &policy)]);
-    assert_eq!(found.tally.obstacles().len(), 1);
-    assert!(found.tally.obstacles()[0].starts_with("ACLPolicy p: Invalid key policy"), "{:?}", found.tally);
+    let snapshot = carried(&[record(kinds::POLICY, &policy)]);
+    assert_eq!(snapshot.tally.obstacles().len(), 1);
+    assert!(snapshot.tally.obstacles()[0].starts_with("ACLPolicy p: Invalid key policy"), "{:?}", snapshot.tally);
 }
 
 #[test]
 fn corrupt_or_truncated_snapshot_is_rejected() {
-    let whole = read(GOLDEN, Store::new(), &seal()).unwrap().contents;
+    let complete = read(GOLDEN, Store::new(), &seal()).unwrap().contents;
     for at in (0..GOLDEN.len()).rev().step_by(5) {
         assert!(read(&GOLDEN[..at], Store::new(), &seal()).is_err(), "the first {at} bytes are taken");
     }
@@ -300,8 +304,8 @@ fn corrupt_or_truncated_snapshot_is_rejected() {
         let mut flipped = GOLDEN.to_vec();
         flipped[at] ^= 0x10;
         // Some gzip bits do not affect the payload.
-        if let Ok(found) = read(&flipped[..], Store::new(), &seal()) {
-            assert_eq!(found.contents, whole, "byte {at}");
+        if let Ok(snapshot) = read(&flipped[..], Store::new(), &seal()) {
+            assert_eq!(snapshot.contents, complete, "byte {at}");
         }
     }
     let endless = stream(u64::MAX, &[]);

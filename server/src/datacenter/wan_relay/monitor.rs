@@ -34,7 +34,7 @@ const SEARCH_WIDTH: usize = 3;
 pub(crate) async fn run(datacenter: Arc<ServerDatacenter>) {
     let path = &datacenter.wan_relay.path;
     loop {
-        datacenter.others.until_one_exists().await;
+        datacenter.remote_datacenters.until_one_exists().await;
         tokio::select! {
             biased;
             () = until_leader_is_silent(&datacenter) => {}
@@ -75,7 +75,7 @@ async fn until_leader_is_unreachable(datacenter: &ServerDatacenter) {
 async fn reaches_leader(datacenter: &ServerDatacenter) -> bool {
     let (anonymous, status) = (Credential::anonymous(), RequestBody::Operate(Operation::Status));
     datacenter.consensus.is_leader()
-        || datacenter.ask_leader(&anonymous, status, Instant::now() + PROBE_LIMIT).await.is_ok()
+        || datacenter.call_leader(&anonymous, status, Instant::now() + PROBE_LIMIT).await.is_ok()
 }
 
 /// The read barrier also proves that this server has caught up, so it stays on the relay until then.
@@ -143,7 +143,7 @@ async fn refresh(datacenter: &ServerDatacenter, route: &Route) -> bool {
 
 /// Probes a few remote servers at once, live and near ones first. Each failed search moves on to the next few.
 async fn search(datacenter: &ServerDatacenter, failed_searches: usize) -> Option<Route> {
-    let neighbors = datacenter.others.neighbors();
+    let neighbors = datacenter.remote_datacenters.neighbors();
     let mut candidates = Vec::new();
     for neighbor in &neighbors {
         candidates.extend(neighbor.servers.iter().map(|server| (neighbor, server)));

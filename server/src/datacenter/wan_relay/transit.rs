@@ -56,7 +56,7 @@ impl ServerDatacenter {
         request: RelayRequest,
         limit: Duration,
     ) -> RelayResponse {
-        let neighbors = self.others.neighbors();
+        let neighbors = self.remote_datacenters.neighbors();
         let neighbor = neighbors.iter().find(|it| it.name.eq_ignore_ascii_case(datacenter)).ok_or_else(no_path)?;
         let _permit = neighbor.forwarding.try_acquire().map_err(|_| {
             ApiError::new(ErrorKind::Unavailable, format!("too many concurrent relayed requests of {datacenter}"))

@@ -10,16 +10,16 @@ use zeroize::Zeroizing;
 
 use super::{SEAL_CONTEXT_ROOT, opened, shape};
 use crate::datacenter::ServerDatacenter;
-use crate::operations::stored_authority;
+use crate::operations::stored_ca;
 
 impl ServerDatacenter {
     /// Prepares CA settings for the Raft log. The root is included only if it changed.
-    pub(crate) fn prepared_authority(&self, mut settings: CaSettings) -> Result<CaSettings, ApiError> {
+    pub(crate) fn prepared_ca_settings(&self, mut settings: CaSettings) -> Result<CaSettings, ApiError> {
         let store = self.published.load();
         let present = store.authority().and_then(|it| it.settings.clone()).unwrap_or_default();
         // Clients may write back the settings that they read.
-        let known = present.root.as_ref().map(|it| it.certificate.trim());
-        settings.root = settings.root.filter(|it| known != Some(it.certificate.trim()));
+        let current = present.root.as_ref().map(|it| it.certificate.trim());
+        settings.root = settings.root.filter(|it| current != Some(it.certificate.trim()));
         if self.settings.primary.is_some() && (settings.root.is_some() || settings.shape_differs(&present)) {
             return Err(ApiError::bad_request(
                 "RootCert, PrivateKeyBits, RootCertTTL and IntermediateCertTTL are set in the primary datacenter, which has \
@@ -28,12 +28,14 @@ impl ServerDatacenter {
         }
         if let Some(given) = settings.root.take() {
             settings.check().map_err(ApiError::bad_request)?;
-            let authority = opened(stored_authority(&store)?, &self.seal)?;
-            let (now, shape, place) = (self.clock.now(), shape(&settings), &self.settings.datacenter);
-            let (root, kept) = read(&given, &shape, now, &self.seal)?;
+            let authority = opened(stored_ca(&store)?, &self.seal)?;
+            let (now, shape, datacenter_name) = (self.clock.now(), shape(&settings), &self.settings.datacenter);
+            let (root, stored) = read(&given, &shape, now, &self.seal)?;
             // Dry-run the rotation, so that the caller sees any error now.
-            authority.with_given_root(root, shape, place, now, &*self.rng).map_err(|error| refused(&error))?;
-            settings.root = Some(kept);
+            authority
+                .with_given_root(root, shape, datacenter_name, now, &*self.rng)
+                .map_err(|error| refused(&error))?;
+            settings.root = Some(stored);
         }
         Ok(settings)
     }
@@ -50,16 +52,16 @@ pub(super) fn read(
     root.check_life(now, shape.intermediate_lifetime).map_err(|error| refused(&error))?;
     let sealed_key = seal.seal(given.key.as_bytes(), SEAL_CONTEXT_ROOT);
     let sealed_key = sealed_key.map_err(|error| ApiError::failed(format!("cannot seal the key of a root: {error}")))?;
-    let kept = GivenRoot { certificate: root.certificate_pem().to_owned(), key: String::new(), sealed_key };
-    Ok((root, kept))
+    let stored = GivenRoot { certificate: root.certificate_pem().to_owned(), key: String::new(), sealed_key };
+    Ok((root, stored))
 }
 
 /// Unseals a stored custom root for signing.
-pub(super) fn open(kept: &GivenRoot, seal: &SealKey) -> Result<RootPair, ApiError> {
+pub(super) fn open(stored: &GivenRoot, seal: &SealKey) -> Result<RootPair, ApiError> {
     let failed = |reason: String| ApiError::failed(format!("failed to load the custom root: {reason}"));
-    let key = seal.unseal(&kept.sealed_key, SEAL_CONTEXT_ROOT).map_err(|error| failed(error.to_string()))?;
+    let key = seal.unseal(&stored.sealed_key, SEAL_CONTEXT_ROOT).map_err(|error| failed(error.to_string()))?;
     let key = Zeroizing::new(String::from_utf8_lossy(&key).into_owned());
-    RootPair::from_pem(&kept.certificate, &key).map_err(|error| failed(error.to_string()))
+    RootPair::from_pem(&stored.certificate, &key).map_err(|error| failed(error.to_string()))
 }
 
 fn refused(error: &CaError) -> ApiError {
@@ -80,7 +82,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair};
     use tokio::time::{Instant, timeout};
 
-    use super::super::{Due, KNOWN_AFTER, RETRY_PAUSE, due, sealed};
+    use super::super::{Due, RETRY_BACKOFF, ROOT_PROPAGATION, due, sealed};
     use super::*;
     use crate::core::Core;
     use crate::leader::Founding;
@@ -111,8 +113,8 @@ mod tests {
     }
 
     async fn shown(server: &Core) -> CaSettings {
-        let nobody = Credential::anonymous();
-        let read = server.datacenter.read(&nobody, Query::AuthoritySettings, QueryOptions::default()).await;
+        let anonymous = Credential::anonymous();
+        let read = server.datacenter.read(&anonymous, Query::AuthoritySettings, QueryOptions::default()).await;
         let Answer::AuthoritySettings(Some(settings)) = read.unwrap().answer else { panic!("no settings") };
         settings
     }
@@ -131,9 +133,9 @@ mod tests {
             if now.active_root_id != before {
                 break now;
             }
-            timeout(RETRY_PAUSE, changes.changed()).await.expect("it takes its place");
+            timeout(RETRY_BACKOFF, changes.changed()).await.expect("the new root replaces the old one");
         };
-        assert!(begin.elapsed() >= KNOWN_AFTER, "{:?}", begin.elapsed());
+        assert!(begin.elapsed() >= ROOT_PROPAGATION, "{:?}", begin.elapsed());
         assert_eq!(roots.roots.iter().map(|it| &*it.id).collect::<Vec<_>>(), [&*roots.active_root_id, &*before]);
         assert_eq!(roots.roots[0].root_cert, certificate);
         let chain = server.state().authority().unwrap().intermediate_pem.clone();
@@ -171,36 +173,36 @@ mod tests {
             settings.root.iter_mut().for_each(change);
             settings
         };
-        for (settings, words) in [
+        for (settings, message) in [
             (corporate(YEAR / 2), "must be valid for the 8760h of an intermediate"),
             (with(|it| it.key.clear()), "a PEM block `PRIVATE KEY`"),
             (with(|it| it.key = KeyPair::generate().unwrap().serialize_pem()), "does not match its certificate"),
             (with(|it| it.certificate.clear()), "a PEM block `CERTIFICATE` is needed"),
         ] {
-            let refusal = set(&server, settings).await.unwrap_err();
-            assert!(refusal.status() == 400 && refusal.text.contains(words), "{words}: {refusal}");
+            let error = set(&server, settings).await.unwrap_err();
+            assert!(error.status() == 400 && error.text.contains(message), "{message}: {error}");
         }
         assert_eq!(shown(&server).await, CaSettings::default());
 
         let secondary = testing::start(Some("dc1"), seal(), Founding::default()).await;
-        let refusal = set(&secondary, corporate(YEAR * 5)).await.unwrap_err();
-        assert!(refusal.status() == 400 && refusal.text.contains("in the primary datacenter"), "{refusal}");
+        let error = set(&secondary, corporate(YEAR * 5)).await.unwrap_err();
+        assert!(error.status() == 400 && error.text.contains("in the primary datacenter"), "{error}");
     }
 
     #[test]
     fn custom_root_and_its_last_intermediate_are_not_rotated() {
-        let (seal, settings, place) = (seal(), corporate(YEAR * 2), "dc1");
+        let (seal, settings, datacenter_name) = (seal(), corporate(YEAR * 2), "dc1");
         let (shape, begin) = (shape(&settings), testing::beginning());
-        let (root, kept) = read(settings.root.as_ref().unwrap(), &shape, begin, &seal).unwrap();
+        let (root, stored) = read(settings.root.as_ref().unwrap(), &shape, begin, &seal).unwrap();
         let domain = "own.consul".parse().unwrap();
-        let authority = MeshCa::create_under(root, shape, domain, place, begin, &SystemRng).unwrap();
-        let settings = Some(CaSettings { root: Some(kept), ..settings });
+        let authority = MeshCa::create_under(root, shape, domain, datacenter_name, begin, &SystemRng).unwrap();
+        let settings = Some(CaSettings { root: Some(stored), ..settings });
         let record = |authority| CaRecord { settings: settings.clone(), ..sealed(&seal, authority).unwrap() };
         let first = record(&authority);
         assert_eq!(due(&first, begin).unwrap(), None);
         assert_eq!(due(&first, begin + YEAR * 3 / 4).unwrap(), Some(Due::Intermediate));
         let late = begin + YEAR * 3 / 2;
-        let last = record(&authority.with_new_intermediate(shape, place, late, &SystemRng).unwrap());
+        let last = record(&authority.with_new_intermediate(shape, datacenter_name, late, &SystemRng).unwrap());
         assert_eq!(due(&last, late + YEAR * 3 / 8).unwrap(), None);
     }
 }

@@ -10,7 +10,7 @@ use lictor_types::command::NameRight;
 use lictor_types::{ApiError, Command, Member, MemberStatus, NodeName};
 use tokio::time::Instant;
 
-use super::{FAILED_AFTER, Heard, MemberTable};
+use super::{FAILED_AFTER, MemberTable, TrackedMember};
 
 impl MemberTable {
     /// Whether a node that logs in may have this name and this id.
@@ -19,7 +19,7 @@ impl MemberTable {
     /// 403: another member has one of them.
     pub(crate) fn may_log_in(&self, node: &NodeName, id: &str, right: NameRight) -> Result<(), ApiError> {
         let members = self.members.lock();
-        let others = members.values().map(|heard| &heard.member).filter(|it| it.status == MemberStatus::Alive);
+        let others = members.values().map(|tracked| &tracked.member).filter(|it| it.status == MemberStatus::Alive);
         for other in others {
             let same_name = other.name.as_str().eq_ignore_ascii_case(node.as_str());
             let same_id = other.id.eq_ignore_ascii_case(id);
@@ -43,9 +43,9 @@ impl MemberTable {
     /// a restart.
     pub(crate) fn speaks(&self, node: &NodeName) -> bool {
         let members = self.members.lock();
-        members.values().any(|heard| {
-            let is_there = heard.member.status == MemberStatus::Alive && heard.at.elapsed() <= FAILED_AFTER;
-            heard.by_itself && is_there && heard.member.name.as_str().eq_ignore_ascii_case(node.as_str())
+        members.values().any(|tracked| {
+            let is_there = tracked.member.status == MemberStatus::Alive && tracked.at.elapsed() <= FAILED_AFTER;
+            tracked.by_itself && is_there && tracked.member.name.as_str().eq_ignore_ascii_case(node.as_str())
         })
     }
 
@@ -57,7 +57,7 @@ impl MemberTable {
         for registration in registered_nodes(command) {
             let Some(renamed) = store.renamed_by(&registration) else { continue };
             let members = self.members.lock();
-            let holder = members.get(&renamed.name).map(|heard| &heard.member);
+            let holder = members.get(&renamed.name).map(|tracked| &tracked.member);
             if let Some(holder) = holder.filter(|it| it.status == MemberStatus::Alive && has_id(it, &registration.id)) {
                 return Err(refuse_copy(holder, &registration.node, &registration.id));
             }
@@ -67,10 +67,14 @@ impl MemberTable {
 
     /// Assigns `member` its id. A holder under another name that has failed or has the same gossip address is the same
     /// agent before a rename, and is removed.
-    pub(super) fn claim_id(&self, members: &mut BTreeMap<NodeName, Heard>, member: &Member) -> Result<(), ApiError> {
+    pub(super) fn claim_id(
+        &self,
+        members: &mut BTreeMap<NodeName, TrackedMember>,
+        member: &Member,
+    ) -> Result<(), ApiError> {
         let Some(other) = other_with_id(members, member) else { return Ok(()) };
-        if other.status == MemberStatus::Alive && !is_same_place(other, member) {
-            return Err(self.tell_of_copy(other, member));
+        if other.status == MemberStatus::Alive && !has_same_address(other, member) {
+            return Err(self.report_copy(other, member));
         }
         let name = other.name.clone();
         members.remove(&name);
@@ -78,32 +82,38 @@ impl MemberTable {
     }
 
     /// Adds a member known only to gossip, which may still report a renamed agent's old name as alive.
-    pub(super) fn take(&self, members: &mut BTreeMap<NodeName, Heard>, ids: &mut Ids, member: &Member, now: Instant) {
+    pub(super) fn take(
+        &self,
+        members: &mut BTreeMap<NodeName, TrackedMember>,
+        ids: &mut Ids,
+        member: &Member,
+        now: Instant,
+    ) {
         if let Some(other) = ids.other_with_id(members, member)
-            && (is_same_place(other, member) || self.claim_id(members, member).is_err())
+            && (has_same_address(other, member) || self.claim_id(members, member).is_err())
         {
             return;
         }
-        let heard = members.entry(member.name.clone()).or_insert_with(|| Heard::of(member.clone(), now));
+        let tracked = members.entry(member.name.clone()).or_insert_with(|| TrackedMember::of(member.clone(), now));
         // For a member that had time to send a keepalive and never did, trust gossip about its address and its
         // successor.
-        if heard.by_itself || heard.member.is_server() || now.duration_since(heard.at) <= FAILED_AFTER {
+        if tracked.by_itself || tracked.member.is_server() || now.duration_since(tracked.at) <= FAILED_AFTER {
             return;
         }
-        if has_id(&heard.member, &member.id) {
-            heard.member.address.clone_from(&member.address);
-            heard.member.port = member.port;
-        } else if heard.member.status == MemberStatus::Failed {
-            *heard = Heard {
-                before: Some((heard.member.id.clone(), heard.at + FAILED_AFTER)),
-                ..Heard::of(member.clone(), now)
+        if has_id(&tracked.member, &member.id) {
+            tracked.member.address.clone_from(&member.address);
+            tracked.member.port = member.port;
+        } else if tracked.member.status == MemberStatus::Failed {
+            *tracked = TrackedMember {
+                before: Some((tracked.member.id.clone(), tracked.at + FAILED_AFTER)),
+                ..TrackedMember::of(member.clone(), now)
             };
         }
     }
 
     /// Returns the other agent that recently used the name of `member`, which sends a keepalive. If the two take turns,
     /// both are alive, which is logged. Nothing else shows a clone: it has the same id and needs no login.
-    pub(super) fn displaced_by(&self, known: &Heard, member: &Member) -> Option<(Box<Member>, Instant)> {
+    pub(super) fn displaced_by(&self, known: &TrackedMember, member: &Member) -> Option<(Box<Member>, Instant)> {
         let is_same =
             |other: &Member| (&other.id, &other.address, other.port) == (&member.id, &member.address, member.port);
         let displaced = known.displaced.as_ref().filter(|(_, at)| at.elapsed() <= FAILED_AFTER);
@@ -122,20 +132,20 @@ impl MemberTable {
         Some((Box::new(known.member.clone()), known.at))
     }
 
-    fn tell_of_copy(&self, holder: &Member, copy: &Member) -> ApiError {
-        let refusal = refuse_copy(holder, &copy.name, &copy.id);
+    fn report_copy(&self, holder: &Member, copy: &Member) -> ApiError {
+        let error = refuse_copy(holder, &copy.name, &copy.id);
         if self.copies.lock().insert(copy.name.clone()) {
-            tracing::warn!(address = copy.address, error = %refusal, "rejected a member with a duplicate node id");
+            tracing::warn!(address = copy.address, %error, "rejected a member with a duplicate node id");
         }
-        refusal
+        error
     }
 }
 
 /// Drops members whose id the catalog has under another name. The catalog's node came first.
-pub(super) fn keep_ids_of(known: &[Member], members: &mut BTreeMap<NodeName, Heard>) {
+pub(super) fn retain_ids_of(known: &[Member], members: &mut BTreeMap<NodeName, TrackedMember>) {
     let names: BTreeMap<String, &NodeName> = known.iter().map(|it| (it.id.to_ascii_lowercase(), &it.name)).collect();
-    members.retain(|name, heard| {
-        let id = heard.member.id.to_ascii_lowercase();
+    members.retain(|name, tracked| {
+        let id = tracked.member.id.to_ascii_lowercase();
         id.is_empty() || names.get(&id).is_none_or(|holder| holder.key() == name.key())
     });
 }
@@ -153,33 +163,33 @@ impl Ids {
     /// Like [`other_with_id`], provided that only checked candidates are added to `members`.
     pub(super) fn other_with_id<'a>(
         &mut self,
-        members: &'a BTreeMap<NodeName, Heard>,
+        members: &'a BTreeMap<NodeName, TrackedMember>,
         member: &Member,
     ) -> Option<&'a Member> {
         if is_known(members, member) {
             return None;
         }
-        let all = || members.values().map(|heard| heard.member.id.to_ascii_lowercase()).collect();
+        let all = || members.values().map(|tracked| tracked.member.id.to_ascii_lowercase()).collect();
         let is_free = self.0.get_or_insert_with(all).insert(member.id.to_ascii_lowercase());
         if is_free { None } else { other_with_id(members, member) }
     }
 }
 
-fn is_known(members: &BTreeMap<NodeName, Heard>, member: &Member) -> bool {
+fn is_known(members: &BTreeMap<NodeName, TrackedMember>, member: &Member) -> bool {
     members.get(&member.name).is_some_and(|known| has_id(&known.member, &member.id))
 }
 
 /// The member that has `member`'s id under another name. Skips the search if `member` is already known with this id.
-fn other_with_id<'a>(members: &'a BTreeMap<NodeName, Heard>, member: &Member) -> Option<&'a Member> {
+fn other_with_id<'a>(members: &'a BTreeMap<NodeName, TrackedMember>, member: &Member) -> Option<&'a Member> {
     if is_known(members, member) {
         return None;
     }
-    let mut all = members.values().map(|heard| &heard.member);
+    let mut all = members.values().map(|tracked| &tracked.member);
     all.find(|other| has_id(other, &member.id) && !other.name.as_str().eq_ignore_ascii_case(member.name.as_str()))
 }
 
 /// Whether both have the same gossip address, which only one agent can bind.
-fn is_same_place(one: &Member, other: &Member) -> bool {
+fn has_same_address(one: &Member, other: &Member) -> bool {
     one.port != 0 && (one.port, &one.address) == (other.port, &other.address)
 }
 
@@ -214,7 +224,7 @@ mod tests {
     async fn login_cannot_take_name_or_id_of_live_member() {
         let table = MemberTable::default();
         for known in [member("web-1", "a", "node"), member("server-1", "s", "consul")] {
-            table.heard_of(known).unwrap();
+            table.record_keepalive(known).unwrap();
         }
         let may = |name: &str, id: &str, right| table.may_log_in(&name.parse().unwrap(), id, right).is_ok();
         for right in [NameRight::FirstCome, NameRight::Named] {
@@ -230,33 +240,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn agent_session_ends_by_timeout_regardless_of_gossip() {
+    async fn agent_session_expires_by_timeout_regardless_of_gossip() {
         let (table, agent) = (MemberTable::default(), member("web-1", "a", "node"));
         let speaks = || table.speaks(&"WEB-1".parse().unwrap());
-        table.told_all(vec![agent.clone()]);
+        table.set_gossip_members(vec![agent.clone()]);
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
         assert!(!speaks(), "it may wait for its first certificate");
-        table.heard_of(agent.clone()).unwrap();
+        table.record_keepalive(agent.clone()).unwrap();
         assert!(speaks());
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
         assert!(!speaks(), "it may have lost its certificate");
-        table.heard_of(agent.clone()).unwrap();
+        table.record_keepalive(agent.clone()).unwrap();
         table.left(&agent.name);
         assert!(!speaks());
     }
 
     /// A member sends keepalives under a name that a subsequently loaded catalog assigns to another node.
-    async fn the_name_is_free_in_time(hears: fn(&MemberTable, &Store)) {
+    async fn the_name_is_free_in_time(observe: fn(&MemberTable, &Store)) {
         let (table, name, id) =
             (MemberTable::default(), "web-1".parse().unwrap(), "40e4a748-2192-161a-0510-9bf59fe950b5");
-        table.heard_of(member("web-1", "a", "node")).unwrap();
+        table.record_keepalive(member("web-1", "a", "node")).unwrap();
         let mut store = Store::new();
         let check = serde_json::json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": "passing"});
         let registration = serde_json::json!({"Node": "web-1", "ID": id, "Address": "127.0.0.1", "Check": check});
         let command = Command::Register(serde_json::from_value(registration).unwrap());
         store.apply(&Envelope { request_id: [1; 16], leader_time: Timestamp(0), command, ahead: None });
-        hears(&table, &store);
+        observe(&table, &store);
         assert!(!table.has_failed_before(&name, id));
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         assert!(table.has_failed_before(&name, id));
@@ -279,7 +289,7 @@ mod tests {
         const CROWD: usize = 50_000;
         let table = MemberTable::default();
         let crowd = (0..CROWD).map(|number| member(&format!("web-{number}"), &format!("id-{number}"), "node"));
-        table.told_all(crowd.chain([at("10.0.0.2", member("zz", "ID-7", "node"))]).collect());
+        table.set_gossip_members(crowd.chain([at("10.0.0.2", member("zz", "ID-7", "node"))]).collect());
         let begun = std::time::Instant::now();
         table.review(Instant::now(), |_| true, |_| false, |_| Vec::new());
         assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
@@ -291,42 +301,42 @@ mod tests {
     async fn clone_is_rejected_until_original_member_fails() {
         let table = MemberTable::default();
         let (first, copy) = (member("web-1", "a", "node"), at("10.0.0.2", member("web-2", "A", "node")));
-        table.heard_of(first.clone()).unwrap();
-        let refusal = table.heard_of(copy.clone()).unwrap_err().text;
-        for word in ["web-1", "web-2", "delete the file node-id"] {
-            assert!(refusal.contains(word), "{refusal}");
+        table.record_keepalive(first.clone()).unwrap();
+        let error = table.record_keepalive(copy.clone()).unwrap_err().text;
+        for fragment in ["web-1", "web-2", "delete the file node-id"] {
+            assert!(error.contains(fragment), "{error}");
         }
-        table.told_all(vec![copy.clone()]);
+        table.set_gossip_members(vec![copy.clone()]);
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
-        table.told_all(Vec::new());
-        assert_eq!(names(&table), ["web-1"], "on the word of gossip neither");
+        table.set_gossip_members(Vec::new());
+        assert_eq!(names(&table), ["web-1"], "not through gossip either");
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
-        table.heard_of(copy).unwrap();
+        table.record_keepalive(copy).unwrap();
         assert_eq!(names(&table), ["web-2"], "an id is one member's");
-        assert!(table.heard_of(first).is_err(), "it is the later one now");
+        assert!(table.record_keepalive(first).is_err(), "it is the later one now");
     }
 
     #[tokio::test(start_paused = true)]
     async fn renamed_agent_replaces_its_old_name_immediately() {
         let table = MemberTable::default();
         let (old, new) = (member("old", "a", "node"), member("new", "a", "node"));
-        table.heard_of(old.clone()).unwrap();
-        table.heard_of(new).unwrap();
+        table.record_keepalive(old.clone()).unwrap();
+        table.record_keepalive(new).unwrap();
         assert_eq!(names(&table), ["new"]);
-        table.told_all(vec![old]);
+        table.set_gossip_members(vec![old]);
         table.review(Instant::now(), |_| true, |_| true, |_| Vec::new());
-        table.told_all(Vec::new());
+        table.set_gossip_members(Vec::new());
         assert_eq!(names(&table), ["new"], "gossip is the last to know");
     }
 
     #[tokio::test(start_paused = true)]
     async fn catalog_node_keeps_its_id_under_new_leader() {
         let mut members = BTreeMap::new();
-        for heard in [member("web-2", "A", "node"), member("web-3", "c", "node"), member("web-4", "", "node")] {
-            members.insert(heard.name.clone(), Heard::of(heard, Instant::now()));
+        for tracked in [member("web-2", "A", "node"), member("web-3", "c", "node"), member("web-4", "", "node")] {
+            members.insert(tracked.name.clone(), TrackedMember::of(tracked, Instant::now()));
         }
-        keep_ids_of(&[member("web-1", "a", "node"), member("web-3", "c", "node")], &mut members);
+        retain_ids_of(&[member("web-1", "a", "node"), member("web-3", "c", "node")], &mut members);
         assert_eq!(members.keys().map(NodeName::as_str).collect::<Vec<_>>(), ["web-3", "web-4"]);
     }
 
@@ -334,8 +344,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn gossip_only_member_may_change_address_and_id() {
         let table = MemberTable::default();
-        let after = |told: Member| {
-            table.told(told, true);
+        let after = |gossiped: Member| {
+            table.record_gossip(gossiped, true);
             table.review(Instant::now(), |_| true, |_| false, |_| Vec::new());
             let (member, _) = table.review(Instant::now(), |_| true, |_| true, |_| Vec::new()).remove(0);
             (member.id, member.address, member.status)
@@ -345,17 +355,17 @@ mod tests {
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
         assert_eq!(after(at("10.0.0.2", member("web-1", "a", "node"))), alive("a", "10.0.0.2"));
         assert_eq!(after(at("10.0.0.3", member("web-1", "b", "node"))), alive("b", "10.0.0.3"));
-        assert!(table.has_failed_before(&"web-1".parse().unwrap(), "a"), "its row makes room");
-        table.heard_of(member("web-1", "b", "node")).unwrap();
+        assert!(table.has_failed_before(&"web-1".parse().unwrap(), "a"), "its catalog node is removed");
+        table.record_keepalive(member("web-1", "b", "node")).unwrap();
         tokio::time::advance(FAILED_AFTER + Duration::from_secs(1)).await;
-        assert_eq!(after(at("10.0.0.4", member("web-1", "b", "node"))), alive("b", "127.0.0.1"), "its own word");
+        assert_eq!(after(at("10.0.0.4", member("web-1", "b", "node"))), alive("b", "127.0.0.1"), "its own keepalive");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn agents_that_take_turns_under_one_name_are_reported_but_a_move_is_not() {
+    async fn agents_that_alternate_under_one_name_are_reported_but_a_move_is_not() {
         let table = MemberTable::default();
         let is_reported_after = |address| {
-            table.heard_of(at(address, member("web-1", "a", "node"))).unwrap();
+            table.record_keepalive(at(address, member("web-1", "a", "node"))).unwrap();
             !table.copies.lock().is_empty()
         };
         assert_eq!(["10.0.0.1", "10.0.0.2", "10.0.0.2"].map(is_reported_after), [false; 3]);

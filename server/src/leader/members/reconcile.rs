@@ -26,16 +26,16 @@ const POD_FORGOTTEN_AFTER: Duration = Duration::from_secs(10 * 60);
 /// Interval between passes when no member has changed.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between passes. Changes that arrive meanwhile are written together.
-const RECONCILE_PAUSE: Duration = Duration::from_millis(10);
+const RECONCILE_DELAY: Duration = Duration::from_millis(10);
 /// The pause is at least this multiple of the previous scan's duration, so thousands of members use at most a tenth of
 /// a core.
-const PAUSE_PER_LOOK: u32 = 10;
+const DELAY_FACTOR: u32 = 10;
 /// How many entries the settled cache may hold beyond twice the member count.
 const SETTLED_SPARE: usize = 64;
 /// The maximum number of concurrent member writes.
 const WRITTEN_AT_ONCE: usize = 64;
 /// The maximum backoff for a member that could not be written.
-const TROUBLE_PAUSE_LONGEST: Duration = Duration::from_secs(8);
+const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Node meta that marks a pod.
 const META_POD: &str = "pod-uid";
 
@@ -71,11 +71,11 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
                 .get(&member.name)
                 .is_none_or(|it| it.member != *member || it.at != store.index_of_node(&member.name))
         };
-        let takes = |member: &Member| is_taken_on_gossips_word(datacenter, member);
+        let takes = |member: &Member| is_accepted_from_gossip(datacenter, member);
         let (begun, mut nodes_with) = (Instant::now(), BTreeMap::new());
         let carry = |node: &NodeName| catalog::services_on(&store, node, &mut nodes_with);
         let mut members = datacenter.members.review(begun, takes, is_unsettled, carry);
-        let pause = RECONCILE_PAUSE.max(begun.elapsed() * PAUSE_PER_LOOK);
+        let delay = RECONCILE_DELAY.max(begun.elapsed() * DELAY_FACTOR);
         // `members` is sorted by name.
         troubled.retain(|node, _| members.binary_search_by(|(member, _)| member.name.cmp(node)).is_ok());
         members.retain(|(member, _)| troubled.get(&member.name).is_none_or(|trouble| Instant::now() >= trouble.next));
@@ -98,10 +98,10 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
                         settled.remove(&node);
                     }
                 }
-                Err(refusal) => note_trouble(&mut troubled, &node, refusal),
+                Err(error) => note_trouble(&mut troubled, &node, error),
             }
         }
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
         let _either = tokio::time::timeout(RECONCILE_INTERVAL, datacenter.members.changed.notified()).await;
     }
 }
@@ -115,7 +115,7 @@ struct Settled {
 
 /// Whether a member without an RPC session gets a catalog node: only a client of this datacenter, and only with ACLs
 /// disabled. Raft decides who is a server.
-fn is_taken_on_gossips_word(datacenter: &ServerDatacenter, member: &Member) -> bool {
+fn is_accepted_from_gossip(datacenter: &ServerDatacenter, member: &Member) -> bool {
     let tag = |key: &str| member.tags.get(key).map(String::as_str);
     !datacenter.authorizer.acl_enabled
         && tag("role") == Some("node")
@@ -124,14 +124,14 @@ fn is_taken_on_gossips_word(datacenter: &ServerDatacenter, member: &Member) -> b
 }
 
 /// Records a failed write: logs each distinct error once and backs off exponentially.
-fn note_trouble(troubled: &mut BTreeMap<NodeName, Trouble>, node: &NodeName, refusal: ApiError) {
+fn note_trouble(troubled: &mut BTreeMap<NodeName, Trouble>, node: &NodeName, error: ApiError) {
     let known = troubled.get(node);
     let failures = known.map_or(0, |trouble| trouble.failures);
-    if known.is_none_or(|trouble| trouble.text != refusal.text) {
-        tracing::warn!(%node, error = %refusal, "failed to reconcile a member into the catalog; retrying");
+    if known.is_none_or(|trouble| trouble.text != error.text) {
+        tracing::warn!(%node, %error, "failed to reconcile a member into the catalog; retrying");
     }
-    let pause = Backoff { shortest: RECONCILE_INTERVAL, longest: TROUBLE_PAUSE_LONGEST }.delay(failures);
-    let trouble = Trouble { text: refusal.text, failures: failures + 1, next: Instant::now() + pause };
+    let delay = Backoff { shortest: RECONCILE_INTERVAL, longest: BACKOFF_MAX }.delay(failures);
+    let trouble = Trouble { text: error.text, failures: failures + 1, next: Instant::now() + delay };
     troubled.insert(node.clone(), trouble);
 }
 
@@ -221,7 +221,8 @@ fn registration(datacenter: &ServerDatacenter, member: &Member) -> Option<Regist
     }
     // The agent's anti-entropy owns an existing node's metadata. A new node gets the member's.
     let own = known.map(|(node, _)| node).filter(|node| node.id.eq_ignore_ascii_case(&member.id));
-    let told = own.as_ref().filter(|node| node.address == member.address).map(|node| node.tagged_addresses.clone());
+    let registered =
+        own.as_ref().filter(|node| node.address == member.address).map(|node| node.tagged_addresses.clone());
     let (node_meta, locality) =
         own.map_or_else(|| (member.meta.clone(), None), |node| (node.meta.clone(), node.locality.clone()));
     Some(Registration {
@@ -229,7 +230,7 @@ fn registration(datacenter: &ServerDatacenter, member: &Member) -> Option<Regist
         node: member.name.clone(),
         address: member.address.clone(),
         datacenter: datacenter.settings.datacenter.clone(),
-        tagged_addresses: told.unwrap_or_else(|| tagged_addresses(&member.address)),
+        tagged_addresses: registered.unwrap_or_else(|| tagged_addresses(&member.address)),
         node_meta,
         service,
         check: Some(check),
@@ -311,7 +312,7 @@ mod tests {
             pauses.push(troubled[&node].next.duration_since(Instant::now()));
         }
         assert_eq!(pauses[0], RECONCILE_INTERVAL);
-        assert!(pauses.is_sorted() && pauses[7] == TROUBLE_PAUSE_LONGEST, "{pauses:?}");
+        assert!(pauses.is_sorted() && pauses[7] == BACKOFF_MAX, "{pauses:?}");
     }
 
     /// Regression: a member added by a leader's last entry, which died with that leader, stayed healthy forever.
