@@ -1,5 +1,6 @@
 //! Configuration keys that can only be tested on a running agent.
 
+use std::future::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,14 +74,7 @@ async fn agent_exits_after_retry_max_and_logs_join_address() {
     let more = [format!("-retry-join={unreachable}"), "-retry-max=2".to_owned(), "-retry-interval=1s".to_owned()];
     let mut agent = crate::server(directory.path(), "s1", &next_address(), &more);
     agent.start();
-    let begin = std::time::Instant::now();
-    let status = loop {
-        if let Some(status) = agent.ended() {
-            break status;
-        }
-        assert!(begin.elapsed() < LIMIT, "still running: {}", agent.log_tail());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let status = eventually("the agent exits", LIMIT, || ready(agent.ended().ok_or_else(|| agent.log_tail()))).await;
     assert_eq!(status.code(), Some(1), "{}", agent.log_tail());
     assert!(
         agent.log().contains("max join retry exhausted") && agent.log().contains(unreachable),

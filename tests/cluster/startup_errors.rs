@@ -1,5 +1,6 @@
 //! Startup errors and rejected requests: each produces one clear error and no partial change.
 
+use std::future::ready;
 use std::io::Read;
 use std::net::{TcpListener, UdpSocket};
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lictor_client::{Client, ClientError};
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::{Agent, eventually};
+use lictor_tests::{Agent, blocking, eventually};
 use serde_json::Value;
 
 use crate::server;
@@ -50,13 +51,11 @@ impl Sandbox {
             .stderr(Stdio::piped())
             .spawn()
             .expect("lictor starts");
-        let end = std::time::Instant::now() + EXIT_TIMEOUT;
-        while child.try_wait().expect("a look at the process").is_none() {
-            if std::time::Instant::now() >= end {
-                child.kill().expect("it can be killed");
-                break;
-            }
-            std::thread::sleep(Duration::from_millis(5));
+        let exited = blocking::eventually("lictor exits", EXIT_TIMEOUT, || {
+            child.try_wait().expect("the process status").ok_or("still running")
+        });
+        if exited.is_err() {
+            child.kill().expect("it can be killed");
         }
         let mut stderr = String::new();
         child.stderr.take().expect("it is piped").read_to_string(&mut stderr).expect("text");
@@ -204,15 +203,9 @@ fn invalid_configuration_reports_one_error_with_location() {
 
 /// Waits until the agent exits with 1.
 async fn until_refused(agent: &mut Agent) {
-    let end = std::time::Instant::now() + START_LIMIT;
-    let code = loop {
-        match agent.ended() {
-            Some(status) => break status.code(),
-            None if std::time::Instant::now() >= end => panic!("{} runs on:\n{}", agent.name, agent.log()),
-            None => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
-    };
-    assert_eq!(code, Some(1), "{}", agent.log());
+    let what = format!("{} exits", agent.name);
+    let status = eventually(&what, START_LIMIT, || ready(agent.ended().ok_or_else(|| agent.log()))).await;
+    assert_eq!(status.code(), Some(1), "{}", agent.log());
     assert!(!agent.log().contains("panicked"), "{}", agent.log());
 }
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::consul::Release;
 use lictor_tests::size::is_full_run;
 use serde_json::Value;
@@ -101,20 +102,16 @@ fn play_once(
             captured.iter().fold(text.to_owned(), |text, (name, value)| text.replace(&format!("${{{name}}}"), value))
         };
         let (target, sent) = (filled(step.target), step.body.map(filled));
-        let end = Instant::now() + SYNC_LIMIT;
-        let response = loop {
-            let response = http::send(agent.address, step.method, &target, sent.as_deref())
-                .map_err(|error| format!("{} {target}: {error}\n{}", step.method, agent.log_tail()))?;
-            match &step.until {
-                Some(until) if !until.is_met(&response.text()) => {
-                    if Instant::now() >= end {
-                        return Err(format!("{target} is not {until:?} within {SYNC_LIMIT:?}: {}", response.text()));
-                    }
-                    std::thread::sleep(Duration::from_millis(20));
+        // A request that fails ends the wait at once.
+        let response = eventually(&target, SYNC_LIMIT, || {
+            match (http::send(agent.address, step.method, &target, sent.as_deref()), &step.until) {
+                (Ok(response), Some(until)) if !until.is_met(&response.text()) => {
+                    Err(format!("not {until:?}: {}", response.text()))
                 }
-                _ => break response,
+                (result, _) => Ok(result),
             }
-        };
+        })?
+        .map_err(|error| format!("{} {target}: {error}\n{}", step.method, agent.log_tail()))?;
         if let Some((name, pointer)) = step.capture {
             let body: Value = serde_json::from_slice(&response.body).map_err(|error| format!("{target}: {error}"))?;
             let value = body.pointer(pointer).ok_or_else(|| format!("{target} holds no {pointer}: {body}"))?;

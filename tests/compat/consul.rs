@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::consul::Release;
 
 use crate::http;
@@ -56,23 +57,17 @@ impl DevelopmentAgent {
     fn wait_until_ready(&mut self, has_acls: bool) -> Result<(), String> {
         let own =
             if has_acls { ("/v1/status/leader", ":8300") } else { ("/v1/health/service/consul?passing", "serfHealth") };
-        let end = Instant::now() + START_LIMIT;
-        loop {
+        eventually("the agent is ready", START_LIMIT, || {
             let ready = [own, ("/v1/connect/ca/roots", "RootCert")].iter().all(|(target, marker)| {
                 http::send(self.address, "GET", target, None)
                     .is_ok_and(|response| response.status == 200 && response.text().contains(marker))
             });
-            if ready {
-                return Ok(());
+            match self.child.try_wait() {
+                _ if ready => Ok(Ok(())),
+                Ok(Some(status)) => Ok(Err(format!("it exited with {status}:\n{}", self.log_tail()))),
+                _ => Err(self.log_tail()),
             }
-            if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(format!("it exited with {status}:\n{}", self.log_tail()));
-            }
-            if Instant::now() >= end {
-                return Err(format!("not ready within {START_LIMIT:?}:\n{}", self.log_tail()));
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        })?
     }
 
     /// Returns whether the agent initialized its ACLs only once. A CPU-starved Consul may do so twice on gaining

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::debian::{DIG, DNSPERF};
 use lictor_tests::process::{Agent, START_LIMIT, next_address};
 use lictor_tests::tools;
@@ -119,12 +120,13 @@ pub(crate) fn put(agent: &Agent, target: &str, body: &str) {
 
 pub(crate) fn wait_until_ready(agent: &Agent) {
     let address = format!("{}:8500", agent.address).parse().expect("an address");
-    let end = Instant::now() + START_LIMIT;
-    let ready = || http::send(address, "GET", "/v1/health/service/consul?passing", None);
-    while !ready().is_ok_and(|response| response.status == 200 && response.text().contains("serfHealth")) {
-        assert!(Instant::now() < end, "not ready:\n{}", agent.log_tail());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually("the agent is ready", START_LIMIT, || {
+        match http::send(address, "GET", "/v1/health/service/consul?passing", None) {
+            Ok(response) if response.status == 200 && response.text().contains("serfHealth") => Ok(()),
+            _ => Err(agent.log_tail()),
+        }
+    })
+    .unwrap_or_else(|error| panic!("{error}"));
 }
 
 fn fill(agent: &Agent) {

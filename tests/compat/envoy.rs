@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::process::{lictor, next_address};
 use lictor_tests::tools;
 use parking_lot::Mutex;
@@ -22,8 +23,6 @@ static DOWNLOAD: Mutex<()> = Mutex::new(());
 const DOWNLOAD_LIMIT: Duration = Duration::from_secs(300);
 /// Timeout for Envoy to flush its access log.
 const LOG_LIMIT: Duration = Duration::from_secs(30);
-/// Poll interval for the access log.
-const LOG_PAUSE: Duration = Duration::from_millis(200);
 /// The response of `api-v2`.
 const SECOND_GREETING: &str = "hello from api-v2";
 
@@ -191,15 +190,11 @@ fn proxy_settings(envoy: &Path, directory: &Path) -> Result<(), String> {
     let listener = json!({"name": "own", "address": address, "filter_chains": [{"filters": filters}]});
     register_api(json!({"envoy_public_listener_json": listener.to_string()}))?;
     is(upstream, "/", 200, WRITTEN)?;
-    let begin = Instant::now();
     let entries = [r#"{"path":"/health"}"#, r#"{"path":"/checked"}"#];
-    while !std::fs::read_to_string(&log).is_ok_and(|text| entries.iter().all(|it| text.contains(it))) {
-        if begin.elapsed() > LOG_LIMIT {
-            return Err(format!("{} lacks {entries:?} after {LOG_LIMIT:?}", log.display()));
-        }
-        std::thread::sleep(LOG_PAUSE);
-    }
-    Ok(())
+    eventually("the requests are in the access log", LOG_LIMIT, || match std::fs::read_to_string(&log) {
+        Ok(text) if entries.iter().all(|it| text.contains(it)) => Ok(()),
+        _ => Err(format!("{} lacks {entries:?}", log.display())),
+    })
 }
 
 /// Tests Envoy with the built-in proxy in both directions, then the Envoy-only features.

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::process::{lictor, next_address};
 use serde_json::Value;
 
@@ -124,17 +125,10 @@ fn poll_until(
     target: &str,
     is_right: impl Fn(&Value) -> bool,
 ) -> Result<(), String> {
-    let end = Instant::now() + NODE_LIMIT;
-    loop {
-        let response = request(agent, token, "GET", target, "");
-        if response.as_ref().is_ok_and(&is_right) {
-            return Ok(());
-        }
-        if Instant::now() >= end {
-            return Err(format!("{target} is not right within {NODE_LIMIT:?}: {response:?}\n{}", agent.log_tail()));
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    eventually(target, NODE_LIMIT, || match request(agent, token, "GET", target, "") {
+        Ok(response) if is_right(&response) => Ok(()),
+        other => Err(format!("{other:?}\n{}", agent.log_tail())),
+    })
 }
 
 fn snapshot(binary: &Path, verb: &str, agent: &DevelopmentAgent, token: &str, file: &Path) -> Result<String, String> {

@@ -6,8 +6,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::process::{lictor, next_address};
 
 use crate::consul::{self, DevelopmentAgent};
@@ -15,8 +16,6 @@ use crate::http::{self, Response};
 
 /// Timeout for a call to succeed or be denied. Certificates, instances and intentions must propagate first.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Interval between calls.
-const PAUSE: Duration = Duration::from_millis(100);
 /// The upstream application's response.
 pub(crate) const GREETING: &str = "hello from api";
 
@@ -129,18 +128,13 @@ pub(crate) fn wait_until(
     what: &str,
     is_as_it_should: impl Fn(&io::Result<Response>) -> bool,
 ) -> Result<(), String> {
-    let begin = Instant::now();
-    loop {
+    eventually(&format!("{what} for {path}"), LIMIT, || {
         let response = http::send(upstream, "GET", path, None);
         if is_as_it_should(&response) {
             return Ok(());
         }
-        if begin.elapsed() > LIMIT {
-            let got = response.map(|response| format!("{} {}", response.status, response.text()));
-            return Err(format!("{path}: not {what} after {LIMIT:?}, but {got:?}"));
-        }
-        std::thread::sleep(PAUSE);
-    }
+        Err(format!("{:?}", response.map(|response| format!("{} {}", response.status, response.text()))))
+    })
 }
 
 /// Returns a free address for a child process. The port is below the kernel's ephemeral range.

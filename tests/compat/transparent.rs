@@ -6,8 +6,9 @@
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use lictor_tests::blocking::eventually;
 use lictor_tests::debian::DIG;
 use lictor_tests::process::lictor;
 use lictor_tests::{skipped, tools};
@@ -26,8 +27,6 @@ const RUN_LIMIT: Duration = Duration::from_secs(400);
 const STEP_LIMIT: Duration = Duration::from_secs(20);
 /// Timeout for calls to start or stop succeeding.
 const CALL_LIMIT: Duration = Duration::from_secs(60);
-/// Interval between calls.
-const PAUSE: Duration = Duration::from_millis(100);
 /// The caller's UID. Everything else runs as root, the proxy UID, whose traffic is not redirected.
 const NOBODY: u32 = 65534;
 /// An address outside the mesh and not on loopback (RFC 5737).
@@ -106,18 +105,11 @@ fn redirect(envoy: &Path, cache: &Path, directory: &Path) -> Result<(), String> 
 
 /// Waits until a request to `address` returns `expected`, or fails if that is `None`.
 fn wait_for(address: &str, expected: Option<&str>) -> Result<(), String> {
-    let end = Instant::now() + CALL_LIMIT;
-    loop {
+    eventually(&format!("{address} returns {expected:?}"), CALL_LIMIT, || {
         let mut call = Command::new("curl");
         call.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "5", &format!("http://{address}/")])
             .uid(NOBODY);
         let got = tools::captured(&mut call, STEP_LIMIT);
-        if got.as_deref().ok() == expected {
-            return Ok(());
-        }
-        if Instant::now() >= end {
-            return Err(format!("{address}: not {expected:?} after {CALL_LIMIT:?}, but {got:?}"));
-        }
-        std::thread::sleep(PAUSE);
-    }
+        if got.as_deref().ok() == expected { Ok(()) } else { Err(format!("{got:?}")) }
+    })
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use lictor_client::{Client, ClientSettings};
+use lictor_tests::blocking::eventually;
 use lictor_tests::process::lictor;
 use serde_json::{Value, json};
 
@@ -16,8 +17,6 @@ use serde_json::{Value, json};
 const START_LIMIT: Duration = Duration::from_secs(60);
 /// Timeout for one request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Poll interval.
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// One `lictor dev`.
 pub(crate) struct Dev {
@@ -66,18 +65,17 @@ impl Dev {
         let log = File::create(self.log()).expect("a log file");
         let child = self.command().stdout(log.try_clone().expect("a second handle")).stderr(log).spawn();
         self.child = Some(child.expect("lictor starts"));
-        let begun = Instant::now();
-        loop {
-            if let Some(line) = self.output().lines().find(|line| line.starts_with("Ready in ")) {
-                self.ready_in =
-                    line.split(' ').skip(2).take(2).collect::<Vec<_>>().join(" ").trim_end_matches('.').into();
-                return;
+        let line = eventually("lictor dev is ready", START_LIMIT, || {
+            let output = self.output();
+            if let Some(line) = output.lines().find(|line| line.starts_with("Ready in ")) {
+                return Ok(line.to_owned());
             }
-            let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            assert!(ended.is_none(), "it exited ({ended:?}):\n{}", self.output());
-            assert!(begun.elapsed() < START_LIMIT, "not ready:\n{}", self.output());
-            std::thread::sleep(LOOK_INTERVAL);
-        }
+            let exited = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+            assert!(exited.is_none(), "it exited ({exited:?}):\n{}", self.output());
+            Err(output)
+        })
+        .unwrap_or_else(|error| panic!("{error}"));
+        self.ready_in = line.split(' ').skip(2).take(2).collect::<Vec<_>>().join(" ").trim_end_matches('.').into();
     }
 
     /// Runs the process until it exits. Returns its status and output.
@@ -128,13 +126,16 @@ impl Dev {
 
     /// Calls over new connections and over `open` until the sidecars have `count` leaf certificates. No call may fail.
     pub(crate) fn call_until_leaf_count(&self, open: &mut TcpStream, count: usize, limit: Duration) {
-        let begun = Instant::now();
-        while self.leaf_count() < count {
+        eventually("the leaf certificates are renewed", limit, || {
+            let obtained = self.leaf_count();
+            if obtained >= count {
+                return Ok(());
+            }
             assert_eq!(call(self.web).0, 200);
             call_api(open);
-            assert!(begun.elapsed() < limit, "{} leaves after {limit:?}", self.leaf_count());
-            std::thread::sleep(LOOK_INTERVAL);
-        }
+            Err(format!("{obtained} of {count}"))
+        })
+        .unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// A client of its HTTP API, without a token.
@@ -203,14 +204,12 @@ pub(crate) fn call(web: u16) -> (u16, String) {
 /// Calls until the response has this status. Returns the time taken.
 pub(crate) fn eventually_calls(web: u16, status: u16, limit: Duration) -> Duration {
     let begun = Instant::now();
-    loop {
-        let (got, body) = call(web);
-        if got == status {
-            return begun.elapsed();
-        }
-        assert!(begun.elapsed() < limit, "still {got} after {limit:?}: {body}");
-        std::thread::sleep(LOOK_INTERVAL);
-    }
+    eventually(&format!("status {status}"), limit, || match call(web) {
+        (got, _) if got == status => Ok(()),
+        (got, body) => Err(format!("{got}: {body}")),
+    })
+    .unwrap_or_else(|error| panic!("{error}"));
+    begun.elapsed()
 }
 
 /// A connection through both sidecars that has carried a request and stays open.

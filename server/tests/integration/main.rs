@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use lictor_eventually::{eventually, holds};
 use lictor_identity::seal::SealKey;
 use lictor_rpc::Datacenter;
 use lictor_rpc::forward::Forwarder;
@@ -28,7 +29,7 @@ use lictor_types::{
     Answer, Command, Consistency, Credential, Index, KvVerb, Member, MemberStatus, NodeService, Outcome, Query,
     QueryOptions, Registration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use network::Network;
 
@@ -39,21 +40,11 @@ const HOLD: Duration = Duration::from_secs(7);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The timeout of every wait, in virtual time.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The polling interval, in virtual time.
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 /// When the index has not moved for so long, the servers have nothing left to write.
 const SETTLED: Duration = Duration::from_secs(12);
 
 fn address(server: usize) -> String {
     format!("server-{server}:8300")
-}
-
-async fn until(what: &str, mut met: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !met() {
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "timed out waiting for {what}");
-        sleep(LOOK_INTERVAL).await;
-    }
 }
 
 struct Cluster {
@@ -93,13 +84,13 @@ impl Cluster {
     /// Waits until there is a leader, no writes are pending, and all servers have caught up.
     async fn settle(&self) {
         let mut last = (Index(0), Instant::now());
-        until("the index to rest", || {
-            let Some(leader) = self.leader() else { return false };
+        eventually("the index to rest", WAIT_TIMEOUT, || {
+            let Some(leader) = self.leader() else { return holds(false) };
             let index = self.index(leader);
             if index != last.0 {
                 last = (index, Instant::now());
             }
-            index > Index(0) && last.1.elapsed() > SETTLED
+            holds(index > Index(0) && last.1.elapsed() > SETTLED)
         })
         .await;
     }
@@ -259,7 +250,10 @@ async fn write_through(cut: Cut) {
         let (writer, request) = (Arc::clone(&client), write);
         let mut answer = Box::pin(async move { writer.write(&Credential::anonymous(), request.command()).await });
         let applied = async {
-            until("the leader to apply and respond", || cluster.index(leader) > before && held.swallowed() > 0).await;
+            eventually("the leader to apply and respond", WAIT_TIMEOUT, || {
+                holds(cluster.index(leader) > before && held.swallowed() > 0)
+            })
+            .await;
         };
         tokio::select! {
             biased;
@@ -276,7 +270,7 @@ async fn write_through(cut: Cut) {
         let first_outcome = Outcome { index, effect: Effect::Applied };
         assert_eq!(answer.await.expect("the write is not lost"), first_outcome, "{cut:?}");
         if cut == Cut::Leader {
-            until("another leader", || cluster.leader().is_some_and(|it| it != leader)).await;
+            eventually("another leader", WAIT_TIMEOUT, || holds(cluster.leader().is_some_and(|it| it != leader))).await;
         } else {
             if cut == Cut::FollowerAndLeader {
                 assert!(cluster.network.dialled(&line.0, &line.1) > dials, "the follower retried");
