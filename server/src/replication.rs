@@ -430,7 +430,12 @@ mod tests {
             let desired = rows(Answer::Acl(["p1", "p2"].into_iter().zip(names).map(policy).collect())).unwrap();
             let query = Query::Acl(AclQuery { kind: AclKind::Policy, which: AclWhich::All });
             server.datacenter.fresh().await.unwrap();
-            server.datacenter.copy_rows(desired, query).await.unwrap();
+            server.datacenter.copy_rows(desired, query.clone()).await.unwrap();
+
+            let store = server.datacenter.published.load();
+            let stored = rows(store.answer(&Authorized::system(LeaderTask::Replicate, query)).answer).unwrap();
+            let stored: Vec<_> = stored.iter().map(|(id, row)| (id.as_str(), name_of(row))).collect();
+            assert_eq!(stored, [("p1", Some(names[0])), ("p2", Some(names[1]))]);
         }
     }
 
