@@ -14,7 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 use tokio_util::codec::FramedWrite;
 
-use super::world::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
+use super::harness::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
 use crate::raft::wire::{self, Request};
 use crate::raft::{
     Consensus, DataDirectory, Dependencies, Drive, FormerVoters, MembershipError, ProposeError, ReadError, Role,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::world::{Network, Node, settings, three};
+use super::harness::{Network, Node, settings, three};
 use crate::raft::network::appends::COMMIT_DELAY;
 
 /// Virtual time advances only when all tasks are idle, so after this sleep all work that needs no timer is done.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open, read_all};
 
-use super::world::{Network, Node, kept_short, members, until};
+use super::harness::{Network, Node, kept_short, members, until};
 use crate::raft::{LogOptions, Settings};
 
 const SEED: u64 = 11;

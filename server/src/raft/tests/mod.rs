@@ -4,7 +4,7 @@ mod cluster;
 mod commits;
 pub(super) mod crash_points;
 mod golden;
+mod harness;
 mod regressions;
 mod store;
 mod threads;
-mod world;

@@ -10,7 +10,7 @@ use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open};
 use lictor_runtime::{Rng as _, SeededRng, Tasks};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::world::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
+use super::harness::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
 use crate::raft::log::Log;
 use crate::raft::{Consensus, DataDirectory, Dependencies, LOG_LOOK, RoleCounters, Settings};
 

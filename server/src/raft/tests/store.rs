@@ -10,7 +10,7 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::sync::watch;
 
-use super::world::Machine;
+use super::harness::Machine;
 use crate::raft::Settings;
 use crate::raft::data_directory::DataDirectory;
 use crate::raft::log::{Log, LogOptions, LogStore};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::world::{settings, three};
+use super::harness::{settings, three};
 use crate::raft::{Drive, Settings};
 
 /// The multiplier gives a busy machine a lease of two seconds.
