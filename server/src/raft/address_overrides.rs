@@ -17,37 +17,37 @@ struct AddressOverride {
     address: String,
     /// Dial this address next, because the Raft address failed last.
     is_next: bool,
-    answers: bool,
+    responds: bool,
 }
 
 impl AddressOverrides {
     /// Records a server's self-reported address.
-    pub(super) fn told(&self, id: ServerId, address: &str) {
-        let mut places = self.0.lock();
-        if places.get(&id).is_none_or(|place| place.address != address) {
-            places.insert(id, AddressOverride { address: address.to_owned(), is_next: false, answers: false });
+    pub(super) fn report(&self, id: ServerId, address: &str) {
+        let mut overrides = self.0.lock();
+        if overrides.get(&id).is_none_or(|entry| entry.address != address) {
+            overrides.insert(id, AddressOverride { address: address.to_owned(), is_next: false, responds: false });
         }
     }
 
     /// Where to dial a server that raft has at `stored`.
     pub(super) fn of(&self, id: ServerId, stored: &str) -> String {
-        let places = self.0.lock();
-        let place = places.get(&id).filter(|place| place.is_next);
-        place.map_or(stored, |place| &place.address).to_owned()
+        let overrides = self.0.lock();
+        let entry = overrides.get(&id).filter(|entry| entry.is_next);
+        entry.map_or(stored, |entry| &entry.address).to_owned()
     }
 
     /// Records the result of a call to `address`. After a failure, the other address is tried next.
-    pub(super) fn tried(&self, id: ServerId, address: &str, answered: bool) {
-        if let Some(place) = self.0.lock().get_mut(&id) {
-            let is_there = place.address == address;
-            place.is_next = is_there == answered;
-            place.answers = is_there && answered;
+    pub(super) fn tried(&self, id: ServerId, address: &str, responded: bool) {
+        if let Some(entry) = self.0.lock().get_mut(&id) {
+            let is_there = entry.address == address;
+            entry.is_next = is_there == responded;
+            entry.responds = is_there && responded;
         }
     }
 
     /// The self-reported address, if the server responds there.
-    pub(super) fn found(&self, id: ServerId) -> Option<String> {
-        self.0.lock().get(&id).filter(|place| place.answers).map(|place| place.address.clone())
+    pub(super) fn confirmed(&self, id: ServerId) -> Option<String> {
+        self.0.lock().get(&id).filter(|entry| entry.responds).map(|entry| entry.address.clone())
     }
 }
 
@@ -57,23 +57,23 @@ mod tests {
 
     #[test]
     fn override_is_dialed_only_while_raft_address_fails() {
-        let (places, id) = (AddressOverrides::default(), ServerId([1; 16]));
-        let next = || places.of(id, "old");
-        places.tried(id, "old", false);
-        assert_eq!(next(), "old", "nobody told another place");
-        places.told(id, "new");
-        places.tried(id, "old", true);
-        assert_eq!((next().as_str(), places.found(id)), ("old", None));
-        places.tried(id, "old", false);
-        assert_eq!((next().as_str(), places.found(id)), ("new", None));
-        places.tried(id, "new", false);
+        let (overrides, id) = (AddressOverrides::default(), ServerId([1; 16]));
+        let next = || overrides.of(id, "old");
+        overrides.tried(id, "old", false);
+        assert_eq!(next(), "old", "no other address was reported");
+        overrides.report(id, "new");
+        overrides.tried(id, "old", true);
+        assert_eq!((next().as_str(), overrides.confirmed(id)), ("old", None));
+        overrides.tried(id, "old", false);
+        assert_eq!((next().as_str(), overrides.confirmed(id)), ("new", None));
+        overrides.tried(id, "new", false);
         assert_eq!(next(), "old");
-        places.tried(id, "old", false);
-        places.tried(id, "new", true);
-        assert_eq!((next().as_str(), places.found(id)), ("new", Some("new".into())));
-        places.told(id, "new");
-        assert_eq!(next(), "new", "it says so again");
-        places.told(id, "newer");
-        assert_eq!((next().as_str(), places.found(id)), ("old", None));
+        overrides.tried(id, "old", false);
+        overrides.tried(id, "new", true);
+        assert_eq!((next().as_str(), overrides.confirmed(id)), ("new", Some("new".into())));
+        overrides.report(id, "new");
+        assert_eq!(next(), "new", "the server reports it again");
+        overrides.report(id, "newer");
+        assert_eq!((next().as_str(), overrides.confirmed(id)), ("old", None));
     }
 }

@@ -161,11 +161,11 @@ impl<'b> From<&'b Entry> for EntryForm<'b> {
 }
 
 impl EntryForm<'_> {
-    /// The entry; its data is a slice of `whole`, from which this was decoded.
-    pub(super) fn into_entry(self, whole: &Bytes) -> Result<Entry, DecodeError> {
+    /// The entry; its data is a slice of `buffer`, from which this was decoded.
+    pub(super) fn into_entry(self, buffer: &Bytes) -> Result<Entry, DecodeError> {
         let payload = match (self.data, self.members) {
             (None, None) => Payload::Blank,
-            (Some(data), None) => Payload::Normal(Proposals(whole.slice_ref(data))),
+            (Some(data), None) => Payload::Normal(Proposals(buffer.slice_ref(data))),
             (None, Some(members)) => Payload::Membership(members.try_into()?),
             (Some(_), Some(_)) => return Err(DecodeError::new("entry", "it has data and members")),
         };

@@ -12,7 +12,7 @@ pub(super) struct Contact(Mutex<State>);
 
 struct State {
     /// The last accepted message of a leader, or the start of this server.
-    heard: Instant,
+    last_contact: Instant,
     /// The sender of that message.
     leader: Option<Vote>,
     timer_started: Instant,
@@ -32,7 +32,7 @@ impl Drop for Handling<'_> {
 impl Contact {
     pub(super) fn new() -> Self {
         let now = Instant::now();
-        Self(Mutex::new(State { heard: now, leader: None, timer_started: now, handling: 0 }))
+        Self(Mutex::new(State { last_contact: now, leader: None, timer_started: now, handling: 0 }))
     }
 
     /// Marks a request as in progress.
@@ -42,9 +42,9 @@ impl Contact {
     }
 
     /// Records an accepted message of `leader`.
-    pub(super) fn heard_from(&self, leader: Vote) {
+    pub(super) fn record_contact(&self, leader: Vote) {
         let (now, mut state) = (Instant::now(), self.0.lock());
-        (state.heard, state.leader, state.timer_started) = (now, Some(leader), now);
+        (state.last_contact, state.leader, state.timer_started) = (now, Some(leader), now);
     }
 
     /// Restarts the election timer, because an election is making progress.
@@ -62,17 +62,17 @@ impl Contact {
     pub(super) fn waited_for(&self, leader: &Vote) -> Duration {
         let state = self.0.lock();
         let is_waiting = state.handling == 0 && state.leader.as_ref() == Some(leader);
-        if is_waiting { state.heard.elapsed() } else { Duration::ZERO }
+        if is_waiting { state.last_contact.elapsed() } else { Duration::ZERO }
     }
 
     /// The time since the last leader contact, or since the start.
     pub(super) fn age(&self) -> Duration {
-        self.0.lock().heard.elapsed()
+        self.0.lock().last_contact.elapsed()
     }
 
     /// Whether a leader was heard within `limit`. The leader that a restarted server remembers does not count.
     pub(super) fn is_within(&self, limit: Duration) -> bool {
         let state = self.0.lock();
-        state.leader.is_some() && state.heard.elapsed() < limit
+        state.leader.is_some() && state.last_contact.elapsed() < limit
     }
 }

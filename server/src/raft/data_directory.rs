@@ -99,7 +99,7 @@ impl DataDirectory {
     pub fn open_as(
         fs: Arc<dyn Fs>,
         path: &Path,
-        wanted: Option<ServerId>,
+        requested: Option<ServerId>,
         rng: &dyn Rng,
     ) -> Result<Self, DataDirectoryError> {
         let failed = |what, path: &Path| {
@@ -126,9 +126,13 @@ impl DataDirectory {
             Err(source) => return Err(DataDirectoryError::Io { what: "read", path: meta, source }),
         };
         let (server_id, cluster_id) = match &found {
-            Some((held, cluster_id)) => match wanted.filter(|wanted| wanted != held) {
-                Some(wanted) => {
-                    return Err(DataDirectoryError::AnotherServer { path: path.to_path_buf(), held: *held, wanted });
+            Some((held, cluster_id)) => match requested.filter(|requested| requested != held) {
+                Some(requested) => {
+                    return Err(DataDirectoryError::AnotherServer {
+                        path: path.to_path_buf(),
+                        held: *held,
+                        wanted: requested,
+                    });
                 }
                 None => (*held, cluster_id.clone()),
             },
@@ -142,7 +146,7 @@ impl DataDirectory {
                 rng.fill(&mut bytes);
                 bytes[6] = (bytes[6] & 0x0f) | 0x40;
                 bytes[8] = (bytes[8] & 0x3f) | 0x80;
-                (wanted.unwrap_or(ServerId(bytes)), None)
+                (requested.unwrap_or(ServerId(bytes)), None)
             }
         };
         let directory =
@@ -256,7 +260,7 @@ mod tests {
     fn configured_id_is_persisted_and_mismatch_is_rejected() {
         let fs = MemoryFs::new();
         let as_server =
-            |wanted| DataDirectory::open_as(Arc::new(fs.clone()), Path::new("/data"), wanted, &SeededRng::new(1));
+            |requested| DataDirectory::open_as(Arc::new(fs.clone()), Path::new("/data"), requested, &SeededRng::new(1));
         let (id, other) = (ServerId([7; 16]), ServerId([8; 16]));
         assert_eq!(as_server(Some(id)).unwrap().server_id(), id);
         assert_eq!(as_server(None).unwrap().server_id(), id);

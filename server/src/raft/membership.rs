@@ -82,12 +82,12 @@ impl Consensus {
 
     /// Records a server's self-reported address, which is dialed when its Raft address fails.
     pub fn told(&self, id: ServerId, address: &str) {
-        self.inner.links.places.told(id, address);
+        self.inner.links.address_overrides.report(id, address);
     }
 
     /// A server's self-reported address, if it last responded there.
     pub fn found(&self, id: ServerId) -> Option<String> {
-        self.inner.links.places.found(id)
+        self.inner.links.address_overrides.confirmed(id)
     }
 
     /// Updates a member's address in the membership.

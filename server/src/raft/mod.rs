@@ -130,7 +130,7 @@ struct Inner {
     waiters: mpsc::Sender<Waiter>,
     /// Set during a leadership transfer, when the lease must not be used.
     transferring: watch::Sender<Option<Instant>>,
-    kept_short: watch::Sender<RaftLog>,
+    compaction: watch::Sender<RaftLog>,
     threads: Threads,
     tasks: Tasks,
 }
@@ -214,8 +214,8 @@ impl Consensus {
             deadline: settings.deadline,
         };
         tasks.spawn(reads.run(waiting));
-        let kept_short = watch::Sender::new(settings.kept_short);
-        threads::spawn_on(&threads.handle, &tasks, shorten_log(raft.clone(), kept_short.subscribe()));
+        let compaction = watch::Sender::new(settings.kept_short);
+        threads::spawn_on(&threads.handle, &tasks, shorten_log(raft.clone(), compaction.subscribe()));
         let metrics = raft.metrics();
         let transferring = watch::Sender::new(None);
         let consensus = Self {
@@ -233,7 +233,7 @@ impl Consensus {
                 proposals,
                 waiters,
                 transferring,
-                kept_short,
+                compaction,
                 threads,
                 tasks,
             }),
@@ -294,8 +294,8 @@ impl Consensus {
 
     /// The length and capacity of the proposal queue.
     pub fn queue(&self) -> (usize, usize) {
-        let places = self.inner.proposals.max_capacity();
-        (places - self.inner.proposals.capacity(), places)
+        let capacity = self.inner.proposals.max_capacity();
+        (capacity - self.inner.proposals.capacity(), capacity)
     }
 
     /// Returns once this server has applied everything committed before the call, so that a subsequent read is
@@ -345,7 +345,7 @@ impl Consensus {
         }
         let configs = metrics.membership_config.membership().get_joint_config();
         let votes = configs.iter().any(|voters| voters.contains(&inner.id));
-        let confirmed = status::answered_within(inner.id, &metrics, lease);
+        let confirmed = status::has_quorum_within(inner.id, &metrics, lease);
         // Until it applies an entry of its own term, a new leader may lack writes that its predecessor acknowledged.
         let term_applied = applied.is_some_and(|applied| *applied.committed_leader_id() == metrics.vote.leader_id);
         confirmed && term_applied && votes
@@ -369,8 +369,9 @@ impl Consensus {
     /// Waits until this server has applied the commit index that it sent to followers. A follower may apply it sooner
     /// and serve it, and a later read here must not see less.
     async fn applied_what_others_know(&self) -> Result<(), ReadError> {
-        let told = self.inner.links.told();
-        let has = |applied: &Option<LogId>| told == 0 || applied.is_some_and(|applied| applied.index() >= told);
+        let announced = self.inner.links.announced_commit();
+        let has =
+            |applied: &Option<LogId>| announced == 0 || applied.is_some_and(|applied| applied.index() >= announced);
         if has(&self.inner.applied.borrow()) {
             return Ok(());
         }
@@ -384,7 +385,7 @@ impl Consensus {
 
     /// Applies new snapshot and log compaction settings.
     pub fn keep_log_short(&self, by: RaftLog) {
-        self.inner.kept_short.send_replace(by);
+        self.inner.compaction.send_replace(by);
     }
 
     /// The identity of this server.
@@ -445,12 +446,12 @@ async fn step_aside_when_full(inner: Weak<Inner>) {
 ///
 /// The library does the rest: it writes one snapshot at a time, never purges entries that no snapshot covers or that
 /// are being sent, and sends a snapshot to followers that need purged entries.
-async fn shorten_log(raft: Raft<Types, Applier>, told: watch::Receiver<RaftLog>) {
+async fn shorten_log(raft: Raft<Types, Applier>, settings: watch::Receiver<RaftLog>) {
     let metrics = raft.metrics();
-    let mut by = *told.borrow();
+    let mut by = *settings.borrow();
     let mut look_at = next_look(by.snapshot_interval);
     // The indexes up to which a snapshot and a purge were last requested.
-    let (mut asked, mut removed) = (0, 0);
+    let (mut requested, mut removed) = (0, 0);
     loop {
         // Poll on a timer, because Raft updates its metrics several times per entry.
         tokio::time::sleep(LOG_LOOK).await;
@@ -459,14 +460,14 @@ async fn shorten_log(raft: Raft<Types, Applier>, told: watch::Receiver<RaftLog>)
             let after = |last: Option<LogId>| last.map_or(0, |last| last.index() + 1);
             (after(now.last_applied), after(now.snapshot))
         };
-        if by != *told.borrow() {
-            by = *told.borrow();
+        if by != *settings.borrow() {
+            by = *settings.borrow();
             look_at = next_look(by.snapshot_interval);
         }
         if Instant::now() >= look_at {
             look_at = next_look(by.snapshot_interval);
-            if applied >= held.max(asked) + u64::from(by.snapshot_threshold) {
-                asked = applied;
+            if applied >= held.max(requested) + u64::from(by.snapshot_threshold) {
+                requested = applied;
                 if raft.trigger().snapshot().await.is_err() {
                     // Raft has shut down.
                     return;
@@ -486,6 +487,6 @@ async fn shorten_log(raft: Raft<Types, Applier>, told: watch::Receiver<RaftLog>)
 /// When to check next whether a snapshot is due: immediately, or after one to two `interval`s. The jitter keeps servers
 /// from snapshotting together, which would slow the entire cluster.
 fn next_look(interval: Option<Duration>) -> Instant {
-    let pause = interval.map(|interval| Executor::thread_rng().random_range(interval..=interval * 2));
-    Instant::now() + pause.unwrap_or_default()
+    let delay = interval.map(|interval| Executor::thread_rng().random_range(interval..=interval * 2));
+    Instant::now() + delay.unwrap_or_default()
 }

@@ -52,7 +52,7 @@ const IDLE_STREAMS: usize = 4;
 /// A stream with more outstanding replies than this is closed.
 const OWED_LIMIT: usize = 2 * PIPELINE;
 /// Backoff for an address after a failed dial.
-const DIAL_PAUSE: Duration = Duration::from_millis(100);
+const DIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// The dial timeout.
 const DIAL_DEADLINE: Duration = Duration::from_secs(3);
 /// Timeout of one snapshot chunk.
@@ -136,12 +136,12 @@ impl Connection {
     }
 
     async fn call(&mut self, request: &Request<'_>, limit: Duration) -> Result<Reply, RpcError> {
-        let answered = timeout(limit, async {
+        let result = timeout(limit, async {
             self.send(request).await?;
             self.receive(1).await
         })
         .await;
-        answered.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
+        result.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
     }
 }
 
@@ -159,10 +159,10 @@ pub(super) struct Links {
     /// Set while this server is a leader without a quorum and sends no heartbeats.
     pub(super) heartbeats_paused: AtomicBool,
     idle: Mutex<BTreeMap<(ServerId, String), Vec<Connection>>>,
-    pub(super) places: AddressOverrides,
+    pub(super) address_overrides: AddressOverrides,
     not_before: Mutex<BTreeMap<String, Instant>>,
     /// The highest commit index sent to any server.
-    pub(super) told: AtomicU64,
+    pub(super) announced_commit: AtomicU64,
 }
 
 impl Links {
@@ -186,9 +186,9 @@ impl Links {
             followers: Followers::default(),
             heartbeats_paused: AtomicBool::new(false),
             idle,
-            places: AddressOverrides::default(),
+            address_overrides: AddressOverrides::default(),
             not_before: Mutex::default(),
-            told: AtomicU64::new(0),
+            announced_commit: AtomicU64::new(0),
         })
     }
 
@@ -196,7 +196,7 @@ impl Links {
     /// and serve it to readers.
     fn append<'r>(&self, request: &'r AppendEntriesRequest<Types>, is_acknowledged: bool) -> Request<'r> {
         if let Some(committed) = &request.leader_commit {
-            self.told.fetch_max(committed.index(), Ordering::SeqCst);
+            self.announced_commit.fetch_max(committed.index(), Ordering::SeqCst);
         }
         wire::append(request, is_acknowledged)
     }
@@ -209,17 +209,17 @@ impl Links {
 
     /// The highest commit index that this server has sent. Local reads must not see less, because a follower may
     /// already have served it.
-    pub(super) fn told(&self) -> u64 {
-        self.told.load(Ordering::SeqCst)
+    pub(super) fn announced_commit(&self) -> u64 {
+        self.announced_commit.load(Ordering::SeqCst)
     }
 
-    fn keep(&self, target: ServerId, connection: Connection) {
+    fn release(&self, target: ServerId, connection: Connection) {
         if connection.usable() {
             let mut idle = self.idle.lock();
-            let kept = idle.entry((target, connection.address.clone())).or_default();
-            kept.retain(Connection::usable);
-            if kept.len() < IDLE_STREAMS {
-                kept.push(connection);
+            let pooled = idle.entry((target, connection.address.clone())).or_default();
+            pooled.retain(Connection::usable);
+            if pooled.len() < IDLE_STREAMS {
+                pooled.push(connection);
             }
         }
     }
@@ -229,7 +229,7 @@ impl Links {
         if target == self.own {
             return Err(unreachable("a server does not dial itself"));
         }
-        let address = self.places.of(target, stored);
+        let address = self.address_overrides.of(target, stored);
         {
             let mut idle = self.idle.lock();
             while let Some(connection) = idle.get_mut(&(target, address.clone())).and_then(Vec::pop) {
@@ -248,10 +248,10 @@ impl Links {
         spawn_on(&self.runtime, &self.tasks, async move {
             let outcome = links.dial(target, &address).await;
             if outcome.is_err() {
-                links.places.tried(target, &address, false);
+                links.address_overrides.tried(target, &address, false);
             }
             if let Err(Ok(connection)) = sender.send(outcome) {
-                links.keep(target, connection);
+                links.release(target, connection);
             }
         });
         receiver.await.unwrap_or_else(|_| Err(unreachable("this server is stopping")))
@@ -267,7 +267,7 @@ impl Links {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no connection within {DIAL_DEADLINE:?}"),
         };
-        self.not_before.lock().insert(address.to_owned(), Instant::now() + DIAL_PAUSE);
+        self.not_before.lock().insert(address.to_owned(), Instant::now() + DIAL_BACKOFF);
         Err(unreachable(format!("cannot dial {address}: {failure}")))
     }
 
@@ -322,18 +322,18 @@ impl Links {
         address: &str,
         limit: Duration,
     ) -> Result<Result<LogId, Option<ServerId>>, RpcError> {
-        let asked = async {
+        let call = async {
             let mut connection = self.connect(leader, address).await?;
             let reply = connection.call(&Request::ReadIndex, limit).await;
-            self.places.tried(leader, &connection.address, reply.is_ok());
-            self.keep(leader, connection);
+            self.address_overrides.tried(leader, &connection.address, reply.is_ok());
+            self.release(leader, connection);
             match reply? {
                 Reply::ReadIndex(position) => Ok(Ok(position.into())),
                 Reply::NotLeader(other) => Ok(Err(other.map(|id| ServerId(id.into())))),
                 _ => Err(broken("unexpected reply type")),
             }
         };
-        timeout(limit, asked).await.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
+        timeout(limit, call).await.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
     }
 }
 
@@ -359,14 +359,14 @@ pub(super) struct PeerClient {
 impl Drop for PeerClient {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.take() {
-            self.links.keep(self.target, connection);
+            self.links.release(self.target, connection);
         }
     }
 }
 
 impl PeerClient {
     async fn connection(&mut self) -> Result<&mut Connection, RpcError> {
-        let address = self.links.places.of(self.target, &self.address);
+        let address = self.links.address_overrides.of(self.target, &self.address);
         let connection = match self.connection.take().filter(|it| it.usable() && it.address == address) {
             Some(connection) => connection,
             None => self.links.connect(self.target, &self.address).await?,
@@ -375,16 +375,16 @@ impl PeerClient {
     }
 
     async fn call(&mut self, request: &Request<'_>, limit: Duration) -> Result<Reply, RpcError> {
-        let asked = async { self.connection().await?.call(request, limit).await };
-        let answered = timeout(limit, asked).await;
-        self.tried(matches!(answered, Ok(Ok(_))));
-        answered.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
+        let call = async { self.connection().await?.call(request, limit).await };
+        let result = timeout(limit, call).await;
+        self.tried(matches!(result, Ok(Ok(_))));
+        result.unwrap_or_else(|_| Err(unreachable(format!("no response within {limit:?}"))))
     }
 
     /// Records whether the server responded on the current stream.
-    fn tried(&self, answered: bool) {
+    fn tried(&self, responded: bool) {
         if let Some(connection) = &self.connection {
-            self.links.places.tried(self.target, &connection.address, answered);
+            self.links.address_overrides.tried(self.target, &connection.address, responded);
         }
     }
 

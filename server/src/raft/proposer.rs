@@ -19,7 +19,7 @@ const ENTRIES_IN_FLIGHT: usize = 3;
 const BESIDE_AFTER: Duration = Duration::from_millis(2);
 
 /// Backoff for a new leader whose quorum has not responded yet.
-const LEASE_PAUSE: Duration = Duration::from_millis(10);
+const LEASE_POLL: Duration = Duration::from_millis(10);
 
 /// A queued proposal.
 pub(super) struct Proposal {
@@ -50,7 +50,7 @@ pub(super) async fn run(
         async move {
             let written = tokio::time::timeout(deadline, write(&raft, data)).await;
             let unconfirmed = || unknown("no quorum of servers confirmed the write in time");
-            answer(replies, written.unwrap_or_else(|_| Err(unconfirmed())));
+            respond(replies, written.unwrap_or_else(|_| Err(unconfirmed())));
         }
     })
     .await;
@@ -74,7 +74,7 @@ async fn write(raft: &Raft<Types, Applier>, data: Proposals) -> Result<Vec<Vec<u
             Ok(response) => return Ok(response.data.0),
             // A new leader rejects writes until a quorum has responded. The entry was not appended, so retry.
             Err(ClientWriteError::ForwardToLeader(forward)) if forward.reason == ForwardReason::LeaseExpired => {
-                tokio::time::sleep(LEASE_PAUSE).await;
+                tokio::time::sleep(LEASE_POLL).await;
             }
             Err(ClientWriteError::ForwardToLeader(forward)) => {
                 return Err(ProposeError::NotLeader(Leader::of(forward.leader_id, forward.leader_node)));
@@ -87,7 +87,7 @@ async fn write(raft: &Raft<Types, Applier>, data: Proposals) -> Result<Vec<Vec<u
     }
 }
 
-fn answer(replies: Replies, written: Result<Vec<Vec<u8>>, ProposeError>) {
+fn respond(replies: Replies, written: Result<Vec<Vec<u8>>, ProposeError>) {
     let error = match written {
         Ok(outcomes) if outcomes.len() == replies.len() => {
             for (reply, outcome) in replies.into_iter().zip(outcomes) {

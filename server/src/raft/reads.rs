@@ -21,7 +21,7 @@ use super::types::{LogId, ServerId, Types};
 use super::{Leader, ReadError};
 
 /// Limits on concurrent ReadIndex requests and on the readers per request.
-const QUESTIONS: BatchLimits =
+const READ_INDEX_BATCHES: BatchLimits =
     BatchLimits { in_flight: 4, beside_after: Duration::from_millis(10), pieces: 4_096, bytes: usize::MAX };
 
 /// A reader that waits for its barrier.
@@ -40,10 +40,10 @@ pub(super) struct Reads {
 impl Reads {
     /// Serves waiters until the channel closes.
     pub(super) async fn run(self, waiting: mpsc::Receiver<Waiter>) {
-        send_in_batches(waiting, QUESTIONS, |_| 0, |waiters| self.ask_for(waiters)).await;
+        send_in_batches(waiting, READ_INDEX_BATCHES, |_| 0, |waiters| self.request_read_index(waiters)).await;
     }
 
-    async fn ask_for(&self, waiters: Vec<Waiter>) {
+    async fn request_read_index(&self, waiters: Vec<Waiter>) {
         let outcome = tokio::time::timeout(self.deadline, self.barrier()).await.unwrap_or_else(|_| {
             Err(ReadError::Unavailable("no quorum of servers confirmed the leader in time".to_owned()))
         });
@@ -80,12 +80,12 @@ impl Reads {
                 }),
             };
         }
-        let answered = tokio::select! {
-            answered = self.links.read_index(leader.id, &leader.address, self.deadline) => answered,
+        let result = tokio::select! {
+            result = self.links.read_index(leader.id, &leader.address, self.deadline) => result,
             // A deposed leader may never respond.
             _ = known.changed() => return Err(ReadError::NotLeader(known.borrow().clone())),
         };
-        match answered {
+        match result {
             Ok(Ok(index)) => Ok(index),
             Ok(Err(_)) => Err(ReadError::NotLeader(None)),
             Err(error) => Err(ReadError::Unavailable(error.to_string())),

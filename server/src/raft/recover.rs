@@ -138,8 +138,8 @@ impl Survivor {
             self.log.purge(self.last.index(), codec::encode_position(&self.last), Box::new(|_| {}))?;
         }
         let durable = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&durable);
-        let completion = move |outcome: Result<(), LogError>| told.store(outcome.is_ok(), Ordering::Relaxed);
+        let is_durable = Arc::clone(&durable);
+        let completion = move |outcome: Result<(), LogError>| is_durable.store(outcome.is_ok(), Ordering::Relaxed);
         self.log.append(entries, Box::new(completion))?;
         while !durable.load(Ordering::Relaxed) {
             match self.flusher.step() {

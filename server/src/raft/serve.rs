@@ -90,9 +90,9 @@ impl Service {
         let hello = timeout(HELLO_DEADLINE, source.next()).await.map_err(|_| ServeError::TooSlow("send its hello"))?;
         let Some(hello) = hello.transpose()? else { return Ok(()) };
         if let Err(why) = self.greet(&hello) {
-            let refusal = codec::encode(&Reply::Refused(why.clone()));
+            let rejection = codec::encode(&Reply::Refused(why.clone()));
             // Best effort: the peer may be gone.
-            let _ = timeout(REPLY_DEADLINE, sink.send(Bytes::from(refusal))).await;
+            let _ = timeout(REPLY_DEADLINE, sink.send(Bytes::from(rejection))).await;
             return Err(ServeError::Refused(why));
         }
         let mut receiving = None;
@@ -106,7 +106,7 @@ impl Service {
                 }
                 frame = source.next(), if replies.len() < PIPELINE => {
                     let Some(frame) = frame.transpose()? else { return Ok(()) };
-                    replies.push_back(self.answer(frame.freeze(), &mut receiving).await?);
+                    replies.push_back(self.respond(frame.freeze(), &mut receiving).await?);
                 }
             }
         }
@@ -136,7 +136,7 @@ impl Service {
     }
 
     /// Starts handling one request. Changes to `receiving` complete before this returns.
-    async fn answer(
+    async fn respond(
         self: &Arc<Self>,
         frame: Bytes,
         receiving: &mut Option<Receiving>,
@@ -195,7 +195,7 @@ impl Service {
             Ok(reply @ Reply::HigherVote(_)) => reply,
             Ok(Reply::Conflict) if is_acknowledged => self.revert(previous.map_or(0, |it| it.index())),
             Ok(reply) => {
-                contact.heard_from(leader);
+                contact.record_contact(leader);
                 // A longer silence was an outage, which no timeout should ride out.
                 if waited < timeouts.election() {
                     timeouts.observe(waited.saturating_sub(self.heartbeat));
@@ -264,7 +264,7 @@ impl Service {
         let Some(mut current) = receiving.take() else {
             return failed("a part of a snapshot came before its beginning");
         };
-        self.links.contact.heard_from(current.vote);
+        self.links.contact.record_contact(current.vote);
         let _handling = self.links.contact.handling();
         if let Err(error) = current.file.push(bytes) {
             return failed(error);

@@ -357,13 +357,13 @@ mod tests {
         let (_, being_sent) = store.latest().unwrap().unwrap();
         build(&store, 2, &large).unwrap();
         // Writing another snapshot takes longer than freeing would.
-        let elsewhere = self::store(&MemoryFs::new());
-        build(&elsewhere, 1, &large).unwrap();
+        let other_store = self::store(&MemoryFs::new());
+        build(&other_store, 1, &large).unwrap();
         assert!(content(&being_sent) == large);
         drop(being_sent);
         // A snapshot that finishes after a later one is removed by its own installation.
         let late = build(&store, 1, &large).unwrap();
-        build(&elsewhere, 2, &large).unwrap();
+        build(&other_store, 2, &large).unwrap();
         assert!(content(&late) == large);
         drop(late);
         let observer = RealFs.open(&store.path_of(&meta(2)), Open::Existing).unwrap();
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_is_found() {
+    fn every_flipped_byte_is_detected() {
         let fs = MemoryFs::new();
         let built = build(&store(&fs), 5, b"some content").unwrap();
         for at in 0..built.len() {

@@ -16,7 +16,7 @@ use super::snapshot::{SnapshotFile, SnapshotStore};
 use super::types::{LogId, Outcomes, Payload, SnapshotMeta, StoredMembership, Types};
 
 /// Interval between attempts to write a snapshot to a full disk.
-const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
+const FULL_DISK_BACKOFF: Duration = Duration::from_secs(5);
 /// The maximum number of attempts, which covers an hour.
 const FULL_DISK_ATTEMPTS: u32 = 720;
 
@@ -201,7 +201,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
                     tracing::error!(%error, "failed to write a Raft snapshot because the disk is full; retrying");
                     attempts += 1;
                     view = kept;
-                    tokio::time::sleep(FULL_DISK_PAUSE).await;
+                    tokio::time::sleep(FULL_DISK_BACKOFF).await;
                 }
                 Err(error) => return Err(error),
             }

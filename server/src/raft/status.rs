@@ -121,7 +121,7 @@ impl Consensus {
             None => false,
             Some(leader) if leader == self.inner.id => {
                 let metrics = self.inner.metrics.borrow_watched();
-                answered_within(leader, &metrics, silence)
+                has_quorum_within(leader, &metrics, silence)
             }
             Some(_) => self.inner.links.contact.is_within(silence),
         }
@@ -193,10 +193,10 @@ impl Consensus {
         for (id, matched) in metrics.replication.iter().flatten() {
             progress.entry(*id).or_default().term = term(matched);
         }
-        for (id, heard) in metrics.heartbeat.iter().flatten() {
+        for (id, last_contact) in metrics.heartbeat.iter().flatten() {
             // The library counts from when the request was sent, which would add the round trip to every silence.
             let arrived = self.inner.links.followers.silence(*id).unwrap_or(Duration::MAX);
-            progress.entry(*id).or_default().contact = heard.as_ref().map(|at| at.elapsed().min(arrived));
+            progress.entry(*id).or_default().contact = last_contact.as_ref().map(|at| at.elapsed().min(arrived));
         }
         let matched = metrics.replication.iter().flatten().map(|(id, matched)| (*id, index(matched))).collect();
         Status {
@@ -220,7 +220,7 @@ impl Consensus {
 }
 
 /// Whether a quorum has answered the leader `own` within `limit`.
-pub(super) fn answered_within(own: ServerId, metrics: &RaftMetrics<Types>, limit: Duration) -> bool {
+pub(super) fn has_quorum_within(own: ServerId, metrics: &RaftMetrics<Types>, limit: Duration) -> bool {
     // The library records only other servers' responses. A sole voter is its own quorum.
     let configs = metrics.membership_config.membership().get_joint_config();
     let is_quorum = configs.iter().flatten().all(|voter| *voter == own);

@@ -10,7 +10,7 @@ use lictor_runtime::{Rng, SeededRng};
 
 use super::flusher::Progress;
 use super::*;
-use crate::raft::tests::crash_points::{Moment, Recorder, judge_crashes};
+use crate::raft::tests::crash_points::{Moment, Recorder, check_crashes};
 
 /// Minimum number of crash states in a small run and with `LICTOR_FULL=1`.
 const STATES_SMALL: usize = 2_000;
@@ -59,7 +59,7 @@ fn workload(seed: u64) -> (Vec<Moment>, Vec<View>) {
     for step in 0..40u64 {
         // Mark the change as submitted before it can reach the disk.
         let number = views.len();
-        recorder.ask(number);
+        recorder.submit(number);
         let completed = recorder.clone();
         let done: Completion = Box::new(move |outcome| {
             outcome.unwrap();
@@ -109,14 +109,14 @@ fn workload(seed: u64) -> (Vec<Moment>, Vec<View>) {
 }
 
 /// What must hold after a crash at `moment` that left `disk`.
-fn judge(disk: &MemoryFs, moment: &Moment, views: &[View], goes_on: bool) -> Result<(), String> {
+fn check(disk: &MemoryFs, moment: &Moment, views: &[View], continues: bool) -> Result<(), String> {
     let (log, mut flusher) = open(Arc::new(disk.clone())).map_err(|error| error.to_string())?;
     let found = view(&log);
-    let allowed = &views[moment.completed..=moment.asked.min(views.len() - 1)];
+    let allowed = &views[moment.completed..=moment.submitted.min(views.len() - 1)];
     if !allowed.contains(&found) {
         return Err(format!("{found:?} is none of what may be there"));
     }
-    if goes_on {
+    if continues {
         let next = found.entries.last().map(|(index, _)| index + 1);
         let next = next.or_else(|| log.shared.state.lock().purged.as_ref().map(|(through, _)| through + 1));
         log.append(vec![(next.unwrap_or(1), Bytes::from_static(b"after"))], Box::new(|outcome| outcome.unwrap()))
@@ -138,7 +138,7 @@ fn every_crash_state_recovers_completed_changes() {
     let goal = std::env::var("LICTOR_CRASH_STATES")
         .ok()
         .map_or(if is_full() { STATES } else { STATES_SMALL }, |it| it.parse().expect("a number"));
-    judge_crashes(goal, workload, judge);
+    check_crashes(goal, workload, check);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn flipped_byte_in_any_record_is_detected_or_harmless() {
         let (moments, views) = workload(seed);
         let disk = moments.last().unwrap().disk.copy();
         disk.crash(Crash::KeepUnsynced);
-        let whole = view(&open(Arc::new(disk.clone())).unwrap().0);
+        let complete = view(&open(Arc::new(disk.clone())).unwrap().0);
         assert!(views.len() > 30);
         let mut found = 0u64;
         for name in disk.list(Path::new(DIRECTORY)).unwrap() {
@@ -159,8 +159,8 @@ fn flipped_byte_in_any_record_is_detected_or_harmless() {
                 match open(Arc::new(disk)) {
                     Err(_) => found += 1,
                     Ok((log, _)) => {
-                        let is_as_it_was = view(&log) == whole;
-                        assert!(is_as_it_was, "{} changed at byte {offset} and nobody noticed", path.display());
+                        let is_as_it_was = view(&log) == complete;
+                        assert!(is_as_it_was, "{} changed at byte {offset} undetected", path.display());
                     }
                 }
             }

@@ -247,9 +247,9 @@ fn log_matches_reference_implementation() {
     let is_full = std::env::var_os("LICTOR_FULL").is_some_and(|value| value == "1");
     let (seeds, held_min) = if is_full { (SEEDS, 100_000) } else { (SEEDS_SMALL, 5_000) };
     for seed in 0..seeds {
-        let place = directory.path().join(seed.to_string());
-        std::fs::create_dir_all(&place).unwrap();
-        let mut pair = Pair::new(seed, place);
+        let path = directory.path().join(seed.to_string());
+        std::fs::create_dir_all(&path).unwrap();
+        let mut pair = Pair::new(seed, path);
         for at in 0..CHANGES {
             pair.change();
             if at % 5 == 0 {

@@ -263,13 +263,13 @@ impl Flusher {
         let mut buffer = Vec::with_capacity(BATCH + bytes + PAGE as usize);
         let batch = Batch { sequence: self.sequence + 1, synced: self.synced, length: bytes as u32, zeros: 0 };
         Record::Batch(batch).encode(current.number, current.offset, &mut buffer);
-        let mut places = Vec::with_capacity(self.held.len());
+        let mut locations = Vec::with_capacity(self.held.len());
         for change in &self.held {
             let offset = current.offset + buffer.len() as u64;
             change.record.encode(current.number, current.offset, &mut buffer);
             if let Record::Entry { index, .. } = change.record {
                 let location = Location { segment: current.number, offset, size: change.record.size() as u32 };
-                places.push((index, change.serial, location));
+                locations.push((index, change.serial, location));
             }
         }
         let zeros = zero_sectors(&buffer, current.offset as usize);
@@ -297,7 +297,7 @@ impl Flusher {
             self.synced = self.sequence;
         }
         let mut state = self.shared.state.lock();
-        for (index, serial, location) in places {
+        for (index, serial, location) in locations {
             state.table.written(index, serial, location);
             if let Some(segment) = state.segments.get_mut(&location.segment) {
                 segment.last_index = segment.last_index.max(Some(index));

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_a_record_is_found() {
+    fn every_flipped_bit_of_a_record_is_detected() {
         for record in samples() {
             let mut buffer = Vec::new();
             record.encode(1, 4096, &mut buffer);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_byte_of_a_segment_header_is_found() {
+    fn every_flipped_byte_of_a_segment_header_is_detected() {
         let header = segment_header(3, 17);
         assert_eq!(read_segment_header(3, &header), Ok(17));
         for at in 0..header.len() {

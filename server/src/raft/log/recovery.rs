@@ -92,13 +92,13 @@ fn settle_tail(file: &dyn File, path: &Path, end: u64, options: &LogOptions) -> 
         file.set_len(end)?;
         file.sync_data()?;
         // Without room for the rest the segment simply ends here, and the next batch goes to a new one.
-        let whole = match file.allocate(len.max(options.segment_bytes)) {
+        let file_len = match file.allocate(len.max(options.segment_bytes)) {
             Ok(()) => len.max(options.segment_bytes),
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => end,
             Err(error) => return Err(error),
         };
         file.sync_data()?;
-        Ok(whole)
+        Ok(file_len)
     };
     settle().map_err(|source| io_error("prepare", path, source))
 }
@@ -223,10 +223,10 @@ impl Replay {
     /// Locates a batch with an unreadable header: directly after the last complete one, or on the next page after an
     /// fsync or a restart.
     fn next_start(&self, number: u64, bytes: &[u8], last: (usize, bool)) -> usize {
-        let (end, goes_on) = last;
+        let (end, continues) = last;
         let next_page = record::page_up(end as u64) as usize;
         let is_there = record::begins(number, bytes, next_page, self.recovered.sequence + 1);
-        if goes_on && !is_there { end } else { next_page }
+        if continues && !is_there { end } else { next_page }
     }
 
     fn finish(&mut self, number: u64, batch: OpenBatch, path: &Path) -> Result<(), LogError> {

@@ -168,7 +168,7 @@ impl Table {
 mod tests {
     use super::*;
 
-    const PLACE: Location = Location { segment: 1, offset: 4096, size: 10 };
+    const LOCATION: Location = Location { segment: 1, offset: 4096, size: 10 };
 
     fn table(limit: usize, entries: std::ops::Range<u64>) -> Table {
         let mut table = Table::new(limit);
@@ -187,11 +187,11 @@ mod tests {
     fn only_written_entries_are_evicted() {
         let mut table = table(20, 1..5);
         assert!((1..5).all(|index| cached(&table, index)));
-        table.written(1, 0, PLACE);
+        table.written(1, 0, LOCATION);
         table.evict();
         assert!(!cached(&table, 1));
         assert!(cached(&table, 2), "it was not written");
-        table.written(2, 1, PLACE);
+        table.written(2, 1, LOCATION);
         table.evict();
         assert!(!cached(&table, 2));
     }
@@ -201,7 +201,7 @@ mod tests {
         let end = 11 + CACHED_MAX as u64;
         let written = || {
             let mut table = table(usize::MAX, 1..end);
-            (1..end).for_each(|index| table.written(index, index - 1, Location { offset: index, ..PLACE }));
+            (1..end).for_each(|index| table.written(index, index - 1, Location { offset: index, ..LOCATION }));
             table.evict();
             table
         };
@@ -224,7 +224,7 @@ mod tests {
         let mut table = table(0, 1..3);
         table.truncate(2);
         table.push(2, Bytes::from_static(b"second"), None);
-        table.written(2, 1, PLACE);
+        table.written(2, 1, LOCATION);
         table.evict();
         assert!(cached(&table, 2));
     }

@@ -61,7 +61,7 @@ fn completed_changes_survive_loss_of_unsynced_data() {
     log.save_vote(Bytes::from_static(b"vote"), nothing()).unwrap();
     log.append(entries(20..40), nothing()).unwrap();
     flush(&mut flusher);
-    log.append(entries(40..50), Box::new(|_| panic!("nobody flushed it"))).unwrap();
+    log.append(entries(40..50), Box::new(|_| panic!("it was never flushed"))).unwrap();
     fs.crash(Crash::DropUnsynced);
     std::mem::forget(log);
     let (log, _) = open(&fs).unwrap();
@@ -143,7 +143,7 @@ fn a_crash_at_every_sector_of_the_last_batch_keeps_all_that_was_completed() {
         fs.crash(Crash::KeepPrefix(kept));
         let (log, mut flusher) = open(&fs).unwrap_or_else(|error| panic!("after {kept} bytes: {error}"));
         let last = held(&log).last().unwrap().0;
-        assert!(last == 19 || last == 59, "a batch is whole or gone, but the last entry is {last} after {kept} bytes");
+        assert!(last == 19 || last == 59, "a batch is atomic, but the last entry is {last} after {kept} bytes");
         assert_eq!(held(&log), entries(1..last + 1));
         // The log remains writable, and new writes survive too.
         put(&log, &mut flusher, last + 1..last + 3);
@@ -200,7 +200,7 @@ fn corruption_advice_preserves_the_only_copy() {
 }
 
 #[test]
-fn every_flipped_byte_is_found_and_never_changes_what_is_read() {
+fn every_flipped_byte_is_detected_and_never_changes_what_is_read() {
     let fs = disk();
     let (log, mut flusher) = open(&fs).unwrap();
     for batch in 0..4 {
@@ -256,7 +256,7 @@ fn last_batch_with_zeros_distinguishes_corruption_from_torn_write() {
 
 /// The batch after a mark starts directly after it, or on the next page after a restart.
 #[test]
-fn damage_between_a_mark_and_what_was_written_after_a_restart_is_found() {
+fn damage_between_a_mark_and_what_was_written_after_a_restart_is_detected() {
     let fs = disk();
     let (log, mut flusher) = open(&fs).unwrap();
     put(&log, &mut flusher, 1..3);
@@ -335,7 +335,7 @@ fn purged_segment_is_freed_gradually() {
 
 /// Lost and misdirected writes.
 #[test]
-fn a_sector_that_was_lost_or_written_to_the_wrong_place_is_found() {
+fn a_lost_or_misdirected_sector_is_detected() {
     let fs = disk();
     let (log, mut flusher) = open(&fs).unwrap();
     for batch in 0..10 {
@@ -364,7 +364,7 @@ fn a_sector_that_was_lost_or_written_to_the_wrong_place_is_found() {
                     Ok((log, _)) if held(&log) == entries(1..1001) => {}
                     // Damage to the very last batch is indistinguishable from a write torn by power loss.
                     Ok((log, _)) => {
-                        assert!(path == last && instead == lost, "byte {at} of {}: nobody noticed", path.display());
+                        assert!(path == last && instead == lost, "byte {at} of {}: undetected", path.display());
                         assert_eq!(held(&log), entries(1..901), "byte {at}");
                         cut.push(at);
                     }
@@ -378,7 +378,7 @@ fn a_sector_that_was_lost_or_written_to_the_wrong_place_is_found() {
 }
 
 #[test]
-fn a_missing_segment_is_found() {
+fn a_missing_segment_is_detected() {
     let fs = disk();
     let (log, mut flusher) = open(&fs).unwrap();
     for batch in 0..60 {
@@ -437,10 +437,10 @@ fn restart_ignores_cached_data_of_failed_fsync() {
     fs.heal();
     fs.give_up_unsynced();
     let (log, _) = open(&fs).unwrap();
-    let told = held(&log);
+    let acknowledged = held(&log);
     fs.crash(Crash::DropUnsynced);
     let (log, _) = open(&fs).unwrap();
-    assert_eq!(held(&log), told);
+    assert_eq!(held(&log), acknowledged);
 }
 
 #[test]
@@ -540,7 +540,7 @@ fn a_hole_is_refused() {
 #[test]
 fn injected_faults_lose_completed_changes() {
     for (bug, last_index) in [(Bug::AckBeforeFsync, None), (Bug::VoteNotPersisted, Some(2))] {
-        let _planted = bug.inject();
+        let _injected = bug.inject();
         let fs = disk();
         let (log, mut flusher) = open(&fs).unwrap();
         log.save_vote(Bytes::from_static(b"vote"), nothing()).unwrap();
@@ -552,7 +552,7 @@ fn injected_faults_lose_completed_changes() {
 }
 
 #[test]
-fn the_thread_writes_and_ends() {
+fn the_thread_writes_and_exits() {
     let directory = std::env::temp_dir().join(format!("lictor-log-{}", std::process::id()));
     let fs = Arc::new(RealFs);
     fs.create_dir_all(&directory).unwrap();

@@ -8,7 +8,7 @@ use lictor_runtime::{Rng, SeededRng};
 
 use super::tests::{content, meta};
 use super::*;
-use crate::raft::tests::crash_points::{Moment, Recorder, judge_crashes};
+use crate::raft::tests::crash_points::{Moment, Recorder, check_crashes};
 
 const DIRECTORY: &str = "/s";
 /// Minimum number of crash states in a small run and with `LICTOR_FULL=1`.
@@ -69,7 +69,7 @@ fn workload(seed: u64) -> (Vec<Moment>, Vec<Option<u64>>) {
         // Sometimes at the same log index as the previous snapshot.
         let next = before.unwrap_or(1) + rng.below(4);
         let way = rng.below(5);
-        recorder.ask(number);
+        recorder.submit(number);
         match way {
             0 => receive(&store, step, next, true),
             1 | 2 => receive(&store, step, next, false),
@@ -85,18 +85,18 @@ fn workload(seed: u64) -> (Vec<Moment>, Vec<Option<u64>>) {
 }
 
 /// What must hold after a crash at `moment` that left `disk`.
-fn judge(disk: &MemoryFs, moment: &Moment, views: &[Option<u64>], goes_on: bool) -> Result<(), String> {
+fn check(disk: &MemoryFs, moment: &Moment, views: &[Option<u64>], continues: bool) -> Result<(), String> {
     let store = open(Arc::new(disk.clone())).map_err(|error| error.to_string())?;
     let found = latest(&store).map_err(|error| error.to_string())?;
     let index = found.as_ref().map(|(index, _)| *index);
-    let allowed = &views[moment.completed..=moment.asked];
+    let allowed = &views[moment.completed..=moment.submitted];
     if !allowed.contains(&index) {
         return Err(format!("the latest snapshot is {index:?}, which is none of {allowed:?}"));
     }
     if found.is_some_and(|(index, held)| held != content_of(index)) {
         return Err(format!("the snapshot {index:?} holds something else"));
     }
-    if goes_on {
+    if continues {
         let next = index.unwrap_or(0) + 1;
         build(&store, next);
         disk.crash(Crash::DropUnsynced);
@@ -112,27 +112,27 @@ fn judge(disk: &MemoryFs, moment: &Moment, views: &[Option<u64>], goes_on: bool)
 #[test]
 fn every_crash_state_has_an_intact_up_to_date_snapshot() {
     let is_full = std::env::var_os("LICTOR_FULL").is_some_and(|value| value == "1");
-    judge_crashes(if is_full { STATES } else { STATES_SMALL }, workload, judge);
+    check_crashes(if is_full { STATES } else { STATES_SMALL }, workload, check);
 }
 
 /// Lost and misdirected writes.
 #[test]
-fn a_sector_that_was_lost_or_written_to_the_wrong_place_is_found() {
+fn a_lost_or_misdirected_sector_is_detected() {
     let disk = MemoryFs::new();
     disk.create_dir_all(Path::new(DIRECTORY)).unwrap();
     let index = (1..).find(|index| content_of(*index).len() > 2_500).unwrap();
     let snapshot = build(&open(Arc::new(disk.clone())).unwrap(), index);
-    let whole = snapshot.chunk(0).unwrap();
-    let sectors: Vec<&[u8]> = whole.chunks(SECTOR).collect();
-    for place in 0..sectors.len() {
-        let others = (0..sectors.len()).filter(|other| *other != place).map(|other| sectors[other]);
+    let complete = snapshot.chunk(0).unwrap();
+    let sectors: Vec<&[u8]> = complete.chunks(SECTOR).collect();
+    for position in 0..sectors.len() {
+        let others = (0..sectors.len()).filter(|other| *other != position).map(|other| sectors[other]);
         for instead in others.chain([&[0; SECTOR][..]]) {
             let disk = disk.copy();
             let file = disk.open(&snapshot.path, Open::Existing).unwrap();
-            let length = instead.len().min(sectors[place].len());
-            file.write_all_at(&instead[..length], (place * SECTOR) as u64).unwrap();
+            let length = instead.len().min(sectors[position].len());
+            file.write_all_at(&instead[..length], (position * SECTOR) as u64).unwrap();
             let found = open(Arc::new(disk)).unwrap().latest();
-            assert!(found.is_err(), "sector {place} holds something else, and nobody noticed");
+            assert!(found.is_err(), "sector {position} holds something else, undetected");
         }
     }
 }

@@ -14,7 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 use tokio_util::codec::FramedWrite;
 
-use super::harness::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
+use super::harness::{Machine, Network, Node, leader_of, members, settings, three, until, with_compaction};
 use crate::raft::wire::{self, Request};
 use crate::raft::{
     Consensus, DataDirectory, Dependencies, Drive, FormerVoters, MembershipError, ProposeError, ReadError, Role,
@@ -119,7 +119,7 @@ async fn new_leader_uses_lease_only_after_entry_of_its_term() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_server_gets_a_snapshot_and_then_a_vote() {
-    let settings = kept_short(40, 0);
+    let settings = with_compaction(40, 0);
     let (network, nodes) = three(settings.clone()).await;
     let leader = &nodes[0];
     for number in 0..400 {
@@ -144,7 +144,7 @@ async fn a_new_server_gets_a_snapshot_and_then_a_vote() {
 #[tokio::test(start_paused = true)]
 async fn with_an_interval_a_snapshot_waits_for_its_time_and_for_enough_entries() {
     const INTERVAL: Duration = Duration::from_secs(30);
-    let mut settings = kept_short(40, 0);
+    let mut settings = with_compaction(40, 0);
     settings.kept_short.snapshot_interval = Some(INTERVAL);
     let (_network, nodes) = three(settings).await;
     let begin = Instant::now();
@@ -177,7 +177,7 @@ async fn compaction_settings_reload_at_runtime() {
     leader.keep_log_short(RaftLog { snapshot_threshold: 300, ..RaftLog::default() });
     until("a snapshot", || leader.status().snapshot >= 400).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(first(), 0, "all that it holds is kept for others");
+    assert_eq!(first(), 0, "all that it holds is retained for followers");
     leader.keep_log_short(RaftLog { snapshot_threshold: 300, trailing_logs: 100, snapshot_interval: None });
     until("a shorter log", || first() > 0).await;
     assert_eq!(first(), leader.status().snapshot + 1 - 100);
@@ -208,9 +208,9 @@ async fn lease_read_waits_for_commit_index_sent_to_followers() {
     until("the lease", || leader.lease_valid()).await;
     leader.lease_read().await.unwrap();
     // Simulate a follower that received the next commit index and applied it before the leader.
-    leader.inner.links.told.store(leader.applied() + 1, std::sync::atomic::Ordering::SeqCst);
+    leader.inner.links.announced_commit.store(leader.applied() + 1, std::sync::atomic::Ordering::SeqCst);
     let early = tokio::time::timeout(Duration::from_millis(50), leader.lease_read()).await;
-    assert!(early.is_err(), "it answered before it had applied what others may have shown");
+    assert!(early.is_err(), "it responded before it had applied what others may have shown");
     let (read, written) = tokio::join!(leader.lease_read(), nodes[0].propose("next"));
     assert!(read.is_ok() && written.is_ok());
     assert_eq!(texts(&nodes[0]), ["before", "next"]);
@@ -275,7 +275,7 @@ async fn a_follower_that_was_cut_off_comes_back_without_an_election() {
     nodes[2].catch_up(&nodes[0]).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     for node in &nodes {
-        assert_eq!(node.consensus.status().term, term, "it asked before it raised the term");
+        assert_eq!(node.consensus.status().term, term, "pre-vote keeps the term unchanged");
     }
     assert!(nodes[0].consensus.is_leader());
 }
@@ -382,7 +382,7 @@ async fn a_disk_that_fails_is_fatal_and_the_others_go_on() {
     nodes[0].fs.fail_from(0, Fault::Device);
     let doubtful = nodes[0].propose("doubtful").await;
     assert!(matches!(doubtful, Err(ProposeError::Unavailable(_))), "others may have it: {doubtful:?}");
-    until("the failure to be told", || nodes[0].consensus.fatal().borrow().is_some()).await;
+    until("the failure to be reported", || nodes[0].consensus.fatal().borrow().is_some()).await;
     assert!(matches!(nodes[0].propose("refused").await, Err(ProposeError::Fatal(_))));
     nodes[1].leader_not(Some(nodes[0].id)).await;
 }
@@ -435,7 +435,7 @@ async fn a_stream_for_another_server_version_or_cluster_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_works_with_threads_and_real_files() {
     let path = std::env::temp_dir().join(format!("lictor-consensus-{}", std::process::id()));
-    let settings = Settings { drive: Drive::Threads, ..kept_short(100, 10_000) };
+    let settings = Settings { drive: Drive::Threads, ..with_compaction(100, 10_000) };
     for round in 0..2 {
         let machine = Arc::new(Machine::default());
         let directory = DataDirectory::open(Arc::new(RealFs), &path, &SystemRng).unwrap();
@@ -466,7 +466,7 @@ async fn raft_works_with_threads_and_real_files() {
 
 #[tokio::test(start_paused = true)]
 async fn injected_faults_are_detected() {
-    let planted = Bug::AckBeforeFsync.inject();
+    let injected = Bug::AckBeforeFsync.inject();
     let (_network, mut nodes) = three(settings()).await;
     nodes[0].propose("acknowledged").await.unwrap();
     for node in &nodes {
@@ -476,8 +476,8 @@ async fn injected_faults_are_detected() {
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(texts(&nodes[0]).is_empty(), "it was never synced");
 
-    drop(planted);
-    let _planted = Bug::ReadWithoutQuorum.inject();
+    drop(injected);
+    let _injected = Bug::ReadWithoutQuorum.inject();
     let (network, nodes) = three(settings()).await;
     network.isolate(&nodes[0].server.address);
     assert!(nodes[0].consensus.read_barrier().await.is_ok());
@@ -487,7 +487,7 @@ async fn injected_faults_are_detected() {
 async fn servers_survive_disks_torn_at_random() {
     for seed in 0..6 {
         let rng = lictor_runtime::SeededRng::new(seed);
-        let (_network, mut nodes) = three(kept_short(30, 10)).await;
+        let (_network, mut nodes) = three(with_compaction(30, 10)).await;
         let mut acknowledged = 0;
         for round in 0..4 {
             let outcomes = join_all((0..60).map(|number| {

@@ -16,7 +16,7 @@ fn behind(nodes: &[Node]) -> Vec<u64> {
 }
 
 /// A write to which the last server replies only after the commit: its request is overtaken.
-async fn write_answered_late(network: &Network, nodes: &[Node]) {
+async fn write_acknowledged_late(network: &Network, nodes: &[Node]) {
     network.delay_replies(&nodes[2].server.address, true);
     nodes[0].propose("written").await.unwrap();
     sleep(MOMENT).await;
@@ -41,7 +41,7 @@ async fn follower_read_does_not_wait_for_commit_notification() {
     let (network, nodes) = three(settings()).await;
     sleep(20 * MOMENT).await;
     // The barrier's heartbeat carries the commit index, even to a follower not known to have the entry.
-    write_answered_late(&network, &nodes).await;
+    write_acknowledged_late(&network, &nodes).await;
     let begun = Instant::now();
     nodes[2].consensus.read_barrier().await.unwrap();
     assert_eq!((nodes[2].held(), begun.elapsed()), (nodes[0].held(), Duration::ZERO));
@@ -51,7 +51,7 @@ async fn follower_read_does_not_wait_for_commit_notification() {
 async fn leader_tracks_progress_of_slowest_follower() {
     let (network, nodes) = three(settings()).await;
     for _ in 0..50 {
-        write_answered_late(&network, &nodes).await;
+        write_acknowledged_late(&network, &nodes).await;
         sleep(MOMENT).await;
     }
     let status = nodes[0].consensus.status();

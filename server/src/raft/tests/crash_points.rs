@@ -64,12 +64,12 @@ pub(in crate::raft) struct Moment {
     /// The number of the last change that was completed.
     pub completed: usize,
     /// The number of the last change that was submitted.
-    pub asked: usize,
+    pub submitted: usize,
 }
 
 impl Moment {
-    /// Calls `judge` with each crash state of this point and its number. Returns the number of states.
-    fn after_each_crash(&self, seed: u64, mut judge: impl FnMut(&MemoryFs, usize)) -> usize {
+    /// Calls `check` with each crash state of this point and its number. Returns the number of states.
+    fn after_each_crash(&self, seed: u64, mut check: impl FnMut(&MemoryFs, usize)) -> usize {
         let rng = SeededRng::new(seed);
         let choices = Choices::default();
         self.disk.copy().crash(Crash::Random(&choices));
@@ -78,7 +78,7 @@ impl Moment {
         for state in 0..STATES_OF_A_MOMENT {
             let disk = self.disk.copy();
             disk.crash(Crash::Random(if few { &choices } else { &rng }));
-            judge(&disk, state);
+            check(&disk, state);
             if few && !choices.advance() {
                 return state + 1;
             }
@@ -87,12 +87,12 @@ impl Moment {
     }
 }
 
-/// Runs workloads and calls `judge` on every crash state until enough states are covered. It receives the disk, the
+/// Runs workloads and calls `check` on every crash state until enough states are covered. It receives the disk, the
 /// crash point, the contents after each change, and whether to continue writing to the disk.
-pub(in crate::raft) fn judge_crashes<View>(
+pub(in crate::raft) fn check_crashes<View>(
     least: usize,
     workload: impl Fn(u64) -> (Vec<Moment>, Vec<View>),
-    judge: impl Fn(&MemoryFs, &Moment, &[View], bool) -> Result<(), String>,
+    check: impl Fn(&MemoryFs, &Moment, &[View], bool) -> Result<(), String>,
 ) {
     let (mut states, mut workloads, mut moments_seen) = (0, 0, 0);
     while states < least {
@@ -101,7 +101,7 @@ pub(in crate::raft) fn judge_crashes<View>(
         moments_seen += moments.len();
         for (at, moment) in moments.iter().enumerate() {
             states += moment.after_each_crash(workloads << 32 | at as u64, |disk, state| {
-                judge(disk, moment, &views, state % 16 == 0)
+                check(disk, moment, &views, state % 16 == 0)
                     .unwrap_or_else(|why| panic!("workload {workloads}, moment {at}, state {state}: {why}"));
             });
         }
@@ -120,7 +120,7 @@ struct Recording {
     disk: MemoryFs,
     moments: Mutex<Vec<Moment>>,
     completed: AtomicUsize,
-    asked: AtomicUsize,
+    submitted: AtomicUsize,
 }
 
 impl Recorder {
@@ -130,8 +130,8 @@ impl Recorder {
     }
 
     /// The change of this number may reach the disk from now on.
-    pub(in crate::raft) fn ask(&self, number: usize) {
-        self.0.asked.store(number, Ordering::Relaxed);
+    pub(in crate::raft) fn submit(&self, number: usize) {
+        self.0.submitted.store(number, Ordering::Relaxed);
     }
 
     /// The change of this number must survive from now on.
@@ -148,7 +148,7 @@ impl Recorder {
         self.0.moments.lock().push(Moment {
             disk: self.0.disk.copy(),
             completed: self.0.completed.load(Ordering::Relaxed),
-            asked: self.0.asked.load(Ordering::Relaxed),
+            submitted: self.0.submitted.load(Ordering::Relaxed),
         });
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open, read_all};
 
-use super::harness::{Network, Node, kept_short, members, until};
+use super::harness::{Network, Node, members, until, with_compaction};
 use crate::raft::{LogOptions, Settings};
 
 const SEED: u64 = 11;
@@ -19,7 +19,7 @@ fn golden() -> PathBuf {
 
 fn small() -> Settings {
     let log = LogOptions { segment_bytes: 16 << 10, cache_bytes: 16 << 10, ..LogOptions::default() };
-    Settings { log, ..kept_short(25, 5) }
+    Settings { log, ..with_compaction(25, 5) }
 }
 
 /// What was written.

@@ -237,7 +237,7 @@ pub(super) fn settings() -> Settings {
 }
 
 /// Settings with the given snapshot threshold and trailing log length.
-pub(super) fn kept_short(snapshot_threshold: u32, trailing_logs: u32) -> Settings {
+pub(super) fn with_compaction(snapshot_threshold: u32, trailing_logs: u32) -> Settings {
     let kept_short = RaftLog { snapshot_threshold, trailing_logs, snapshot_interval: None };
     Settings { kept_short, ..settings() }
 }

@@ -10,12 +10,12 @@ use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open};
 use lictor_runtime::{Rng as _, SeededRng, Tasks};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::harness::{Machine, Network, Node, kept_short, leader_of, members, settings, three, until};
+use super::harness::{Machine, Network, Node, leader_of, members, settings, three, until, with_compaction};
 use crate::raft::log::Log;
 use crate::raft::{Consensus, DataDirectory, Dependencies, LOG_LOOK, RoleCounters, Settings};
 
 /// Longer than any call may take: the deadline of consensus, twice.
-const ANSWER_LIMIT: Duration = Duration::from_secs(12);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 
 async fn five(settings: Settings) -> (Network, Vec<Node>) {
     crate::raft::seed_randomness(5);
@@ -92,14 +92,14 @@ async fn openraft_97d92771_a_restarted_server_reads_nothing_before_it_has_applie
 /// openraft #1761: proposals were never answered when the leader became a follower that installed a snapshot.
 #[tokio::test(start_paused = true)]
 async fn openraft_1761_proposals_complete_when_deposed_leader_installs_snapshot() {
-    let (network, nodes) = three(kept_short(20, 0)).await;
+    let (network, nodes) = three(with_compaction(20, 0)).await;
     for number in 0..50 {
         nodes[0].propose(&format!("before {number}")).await.unwrap();
     }
     network.isolate(&nodes[0].server.address);
     let stranded = join_all((0..200).map(|number| {
         let node = &nodes[0];
-        async move { timeout(ANSWER_LIMIT, node.propose(&format!("stranded {number}"))).await.is_ok() }
+        async move { timeout(RESPONSE_TIMEOUT, node.propose(&format!("stranded {number}"))).await.is_ok() }
     }));
     let meanwhile = async {
         let next = nodes[1].leader_not(Some(nodes[0].id)).await;
@@ -111,8 +111,8 @@ async fn openraft_1761_proposals_complete_when_deposed_leader_installs_snapshot(
         network.heal();
         next
     };
-    let (answered, next) = tokio::join!(stranded, meanwhile);
-    assert!(answered.into_iter().all(|it| it), "a proposal was never answered");
+    let (result, next) = tokio::join!(stranded, meanwhile);
+    assert!(result.into_iter().all(|it| it), "a proposal never completed");
     nodes[0].catch_up(next).await;
     assert!(nodes[0].consensus.status().snapshot > 0 && nodes[0].consensus.fatal().borrow().is_none());
     next.propose("at last").await.unwrap();
@@ -172,7 +172,7 @@ async fn openraft_1796_a_leader_is_found_after_terms_ran_apart() {
 /// the snapshot's membership.
 #[tokio::test(start_paused = true)]
 async fn openraft_1828_1808_a_log_that_is_purged_to_its_end_is_followed_by_a_snapshot_with_its_members() {
-    let (network, mut nodes) = three(kept_short(50, 0)).await;
+    let (network, mut nodes) = three(with_compaction(50, 0)).await;
     network.isolate(&nodes[2].server.address);
     let mut number = 0;
     loop {
@@ -204,7 +204,7 @@ async fn openraft_1828_1808_a_log_that_is_purged_to_its_end_is_followed_by_a_sna
 /// Consul #2933 and others: a damaged data directory made the start panic.
 #[tokio::test(start_paused = true)]
 async fn consul_2933_a_start_never_panics_on_a_damaged_data_directory() {
-    let settings = kept_short(60, 10);
+    let settings = with_compaction(60, 10);
     let network = Network::default();
     let node = Node::start(&network, 1, MemoryFs::new(), settings.clone()).await;
     node.consensus.initialize(members([&node])).await.unwrap();
@@ -273,7 +273,7 @@ async fn consul_2933_a_start_never_panics_on_a_damaged_data_directory() {
 /// From Consul's guide to operating at scale: a follower that is slower than log compaction installs snapshots forever.
 #[tokio::test(start_paused = true)]
 async fn consul_scale_a_follower_that_fell_behind_catches_up_while_writes_go_on() {
-    let (network, nodes) = three(kept_short(300, 300)).await;
+    let (network, nodes) = three(with_compaction(300, 300)).await;
     let write = async |count: u64| {
         for number in 0..count {
             nodes[0].propose(&format!("{number} {}", "x".repeat(300))).await.unwrap();
@@ -328,7 +328,7 @@ async fn late_replies_confirm_no_leader_that_was_replaced_meanwhile() {
         };
         tokio::join!(old.consensus.read_barrier(), arrive)
     };
-    let (written, (barrier, has_lease)) = tokio::join!(old.propose("answered late"), replaced);
+    let (written, (barrier, has_lease)) = tokio::join!(old.propose("acknowledged late"), replaced);
     assert!(written.is_ok(), "the replies were too late to count at all: {written:?}");
     assert_eq!((barrier.is_ok(), has_lease), (false, false), "it would read without the last write");
 }
