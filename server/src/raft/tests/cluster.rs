@@ -8,13 +8,14 @@ use bytes::Bytes;
 use futures_util::SinkExt;
 use futures_util::future::join_all;
 use lictor_config::RaftLog;
+use lictor_eventually::{eventually, holds};
 use lictor_runtime::fs::{Crash, Fault, MemoryFs, RealFs};
 use lictor_runtime::{Bug, PeerIdentity, SystemRng, Tasks};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 use tokio_util::codec::FramedWrite;
 
-use super::harness::{Machine, Network, Node, leader_of, members, settings, three, until, with_compaction};
+use super::harness::{Machine, Network, Node, WAIT_TIMEOUT, leader_of, members, settings, three, with_compaction};
 use crate::raft::wire::{self, Request};
 use crate::raft::{
     Consensus, DataDirectory, Dependencies, Drive, FormerVoters, MembershipError, ProposeError, ReadError, Role,
@@ -94,7 +95,7 @@ async fn failover_completes_within_two_seconds() {
     let died = Instant::now();
     let leader = nodes[1].leader_not(Some(nodes[0].id)).await;
     let next = nodes.iter().find(|node| node.id == leader.id).unwrap();
-    until("the new leader to know", || next.consensus.is_leader()).await;
+    eventually("the new leader to know", WAIT_TIMEOUT, || holds(next.consensus.is_leader())).await;
     next.propose("after").await.unwrap();
     assert!(died.elapsed() < Duration::from_millis(2_500), "{:?}", died.elapsed());
     assert_eq!(texts(next), ["before", "after"]);
@@ -113,7 +114,7 @@ async fn new_leader_uses_lease_only_after_entry_of_its_term() {
     nodes[0].kill().await;
     let leader = nodes[1].leader_not(Some(nodes[0].id)).await;
     let next = nodes.iter().find(|node| node.id == leader.id).unwrap();
-    until("the new leader to read alone", || next.consensus.lease_valid()).await;
+    eventually("the new leader to read alone", WAIT_TIMEOUT, || holds(next.consensus.lease_valid())).await;
     assert!(!next.consensus.lease_valid_with(before) && !next.consensus.lease_valid_with(None));
 }
 
@@ -125,7 +126,7 @@ async fn a_new_server_gets_a_snapshot_and_then_a_vote() {
     for number in 0..400 {
         leader.propose(&format!("write {number} {}", "x".repeat(3_000))).await.unwrap();
     }
-    until("a snapshot", || leader.consensus.status().snapshot > 300).await;
+    eventually("a snapshot", WAIT_TIMEOUT, || holds(leader.consensus.status().snapshot > 300)).await;
     let new = Node::start(&network, 9, MemoryFs::new(), settings).await;
     assert!(!new.consensus.is_initialized().await);
     leader.consensus.add_learner(new.id, new.server.clone()).await.unwrap();
@@ -175,11 +176,11 @@ async fn compaction_settings_reload_at_runtime() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!((leader.status().snapshot, first()), (0, 0), "so few are no reason to take one");
     leader.keep_log_short(RaftLog { snapshot_threshold: 300, ..RaftLog::default() });
-    until("a snapshot", || leader.status().snapshot >= 400).await;
+    eventually("a snapshot", WAIT_TIMEOUT, || holds(leader.status().snapshot >= 400)).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(first(), 0, "all that it holds is retained for followers");
     leader.keep_log_short(RaftLog { snapshot_threshold: 300, trailing_logs: 100, snapshot_interval: None });
-    until("a shorter log", || first() > 0).await;
+    eventually("a shorter log", WAIT_TIMEOUT, || holds(first() > 0)).await;
     assert_eq!(first(), leader.status().snapshot + 1 - 100);
 }
 
@@ -193,7 +194,7 @@ async fn a_read_barrier_on_any_server_sees_every_earlier_write() {
             assert_eq!(texts(node).len(), number + 1);
         }
     }
-    until("the lease", || nodes[0].consensus.lease_valid()).await;
+    eventually("the lease", WAIT_TIMEOUT, || holds(nodes[0].consensus.lease_valid())).await;
     nodes[0].consensus.lease_read().await.unwrap();
     assert!(!nodes[1].consensus.lease_valid());
     assert!(matches!(nodes[1].consensus.lease_read().await, Err(ReadError::NotLeader(Some(_)))));
@@ -205,7 +206,7 @@ async fn lease_read_waits_for_commit_index_sent_to_followers() {
     let (_network, nodes) = three(settings()).await;
     nodes[0].propose("before").await.unwrap();
     let leader = &nodes[0].consensus;
-    until("the lease", || leader.lease_valid()).await;
+    eventually("the lease", WAIT_TIMEOUT, || holds(leader.lease_valid())).await;
     leader.lease_read().await.unwrap();
     // Simulate a follower that received the next commit index and applied it before the leader.
     leader.inner.links.announced_commit.store(leader.applied() + 1, std::sync::atomic::Ordering::SeqCst);
@@ -227,10 +228,11 @@ async fn a_leader_without_a_quorum_reads_and_writes_nothing() {
     assert!(nodes[0].consensus.read_barrier().await.is_err());
     assert!(nodes[0].propose("lost").await.is_err());
     let next = nodes.iter().find(|node| node.id == next.id).unwrap();
-    until("the new leader to know", || next.consensus.is_leader()).await;
+    eventually("the new leader to know", WAIT_TIMEOUT, || holds(next.consensus.is_leader())).await;
     next.propose("after").await.unwrap();
     network.heal();
-    until("the old leader to follow", || nodes[0].consensus.status().role == Role::Follower).await;
+    eventually("the old leader to follow", WAIT_TIMEOUT, || holds(nodes[0].consensus.status().role == Role::Follower))
+        .await;
     nodes[0].catch_up(next).await;
     assert_eq!(texts(&nodes[0]), ["before", "after"]);
 }
@@ -242,11 +244,11 @@ async fn server_without_quorum_reports_no_leader() {
     for left in [0, 2] {
         let (_network, nodes) = three(settings()).await;
         nodes[0].propose("before").await.unwrap();
-        until("it to know the leader", || nodes[left].consensus.is_led(silence)).await;
+        eventually("it to know the leader", WAIT_TIMEOUT, || holds(nodes[left].consensus.is_led(silence))).await;
         for lost in nodes.iter().filter(|node| node.id != nodes[left].id) {
             lost.kill().await;
         }
-        until("it to miss the leader", || !nodes[left].consensus.is_led(silence)).await;
+        eventually("it to miss the leader", WAIT_TIMEOUT, || holds(!nodes[left].consensus.is_led(silence))).await;
     }
 }
 
@@ -288,7 +290,7 @@ async fn leadership_is_transferred_on_request() {
     nodes[0].consensus.transfer_leader(Some(nodes[1].id)).await.unwrap();
     assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
     assert!(!nodes[0].consensus.lease_valid());
-    until("the new leader to know", || nodes[1].consensus.is_leader()).await;
+    eventually("the new leader to know", WAIT_TIMEOUT, || holds(nodes[1].consensus.is_leader())).await;
     nodes[1].propose("after").await.unwrap();
     assert!(matches!(nodes[0].consensus.transfer_leader(None).await, Err(MembershipError::NotLeader(_))));
 }
@@ -302,7 +304,7 @@ async fn members_are_removed_with_leader_last() {
     nodes[2].kill().await;
     nodes[0].consensus.remove(nodes[0].id).await.unwrap();
     nodes[1].leader_not(Some(nodes[0].id)).await;
-    until("the new leader to know", || nodes[1].consensus.is_leader()).await;
+    eventually("the new leader to know", WAIT_TIMEOUT, || holds(nodes[1].consensus.is_leader())).await;
     nodes[1].propose("alone").await.unwrap();
     assert_eq!(nodes[1].consensus.membership().voters.len(), 1);
 }
@@ -382,7 +384,8 @@ async fn a_disk_that_fails_is_fatal_and_the_others_go_on() {
     nodes[0].fs.fail_from(0, Fault::Device);
     let doubtful = nodes[0].propose("doubtful").await;
     assert!(matches!(doubtful, Err(ProposeError::Unavailable(_))), "others may have it: {doubtful:?}");
-    until("the failure to be reported", || nodes[0].consensus.fatal().borrow().is_some()).await;
+    eventually("the failure to be reported", WAIT_TIMEOUT, || holds(nodes[0].consensus.fatal().borrow().is_some()))
+        .await;
     assert!(matches!(nodes[0].propose("refused").await, Err(ProposeError::Fatal(_))));
     nodes[1].leader_not(Some(nodes[0].id)).await;
 }

@@ -4,9 +4,10 @@
 
 use std::path::{Path, PathBuf};
 
+use lictor_eventually::{eventually, holds};
 use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open, read_all};
 
-use super::harness::{Network, Node, members, until, with_compaction};
+use super::harness::{Network, Node, WAIT_TIMEOUT, members, with_compaction};
 use crate::raft::{LogOptions, Settings};
 
 const SEED: u64 = 11;
@@ -35,7 +36,7 @@ async fn write() {
     for text in texts() {
         node.propose(std::str::from_utf8(&text).unwrap()).await.unwrap();
     }
-    until("a snapshot", || node.consensus.status().snapshot > 25).await;
+    eventually("a snapshot", WAIT_TIMEOUT, || holds(node.consensus.status().snapshot > 25)).await;
     let disk = disk.copy();
     disk.crash(Crash::KeepUnsynced);
     for directory in DIRECTORIES {

@@ -1,6 +1,7 @@
 //! A cluster in one process, on one thread.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::pin::Pin;
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use lictor_config::RaftLog;
+use lictor_eventually::{eventually, holds};
 use lictor_runtime::fs::{Crash, MemoryFs};
 use lictor_runtime::transport::{Accepted, Boxed, SharedTransport};
 use lictor_runtime::{PeerIdentity, SeededRng, Stream, Tasks, Transport};
@@ -22,6 +24,9 @@ use crate::raft::{
     Consensus, DataDirectory, Dependencies, Drive, Leader, LogOptions, RoleCounters, Server, ServerId, Settings,
     SnapshotView, StateMachine,
 };
+
+/// The timeout of every wait.
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that remembers every envelope.
 #[derive(Default)]
@@ -304,18 +309,8 @@ impl Node {
     /// Waits until this server has applied as much as `other`.
     pub(super) async fn catch_up(&self, other: &Self) {
         let goal = other.consensus.applied();
-        until("a server to catch up", || self.consensus.applied() >= goal).await;
+        eventually("a server to catch up", WAIT_TIMEOUT, || holds(self.consensus.applied() >= goal)).await;
     }
-}
-
-pub(super) async fn until(what: &str, mut reached: impl FnMut() -> bool) {
-    for _ in 0..3_000 {
-        if reached() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("timed out waiting for {what}");
 }
 
 pub(super) fn members<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> BTreeMap<ServerId, Server> {
@@ -338,13 +333,11 @@ pub(super) async fn three(settings: Settings) -> (Network, Vec<Node>) {
 
 /// The index of the leader in `nodes`, once they all agree on it.
 pub(super) async fn leader_of(nodes: &[Node]) -> usize {
-    let mut found = None;
-    until("all to agree on a leader", || {
-        let known: Vec<_> = nodes.iter().map(|node| node.consensus.leader().borrow().clone()).collect();
-        let first = known[0].clone();
-        found = nodes.iter().position(|node| first.as_ref().is_some_and(|leader| leader.id == node.id));
-        found.is_some() && known.iter().all(|other| *other == first)
+    eventually("all to agree on a leader", WAIT_TIMEOUT, || {
+        let leaders: Vec<_> = nodes.iter().map(|node| node.consensus.leader().borrow().clone()).collect();
+        let agreed = leaders[0].as_ref().filter(|_| leaders.iter().all(|other| *other == leaders[0]));
+        let position = agreed.and_then(|leader| nodes.iter().position(|node| node.id == leader.id));
+        ready(position.ok_or_else(|| format!("{leaders:?}")))
     })
-    .await;
-    found.expect("just found")
+    .await
 }

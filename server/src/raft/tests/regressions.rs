@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use lictor_eventually::{eventually, holds};
 use lictor_runtime::fs::{Crash, Fs, MemoryFs, Open};
 use lictor_runtime::{Rng as _, SeededRng, Tasks};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::harness::{Machine, Network, Node, leader_of, members, settings, three, until, with_compaction};
+use super::harness::{Machine, Network, Node, WAIT_TIMEOUT, leader_of, members, settings, three, with_compaction};
 use crate::raft::log::Log;
 use crate::raft::{Consensus, DataDirectory, Dependencies, LOG_LOOK, RoleCounters, Settings};
 
@@ -30,7 +31,7 @@ async fn five(settings: Settings) -> (Network, Vec<Node>) {
 }
 
 /// Whether an entry with this text would survive a power loss on this node now.
-fn holds(node: &Node, text: &str) -> bool {
+fn is_durable(node: &Node, text: &str) -> bool {
     let fs = node.fs.copy();
     fs.crash(Crash::DropUnsynced);
     let opened = Log::open(Arc::new(fs), &node.directory.log(), settings().log);
@@ -57,7 +58,7 @@ async fn openraft_1802_what_is_acknowledged_is_durable_on_a_quorum_of_five() {
             };
             if let Ok(Ok(_)) = timeout(Duration::from_millis(400), leader.propose(&text)).await {
                 acknowledged += 1;
-                let holders = nodes.iter().filter(|node| holds(node, &text)).count();
+                let holders = nodes.iter().filter(|node| is_durable(node, &text)).count();
                 assert!(holders >= 3, "{text} was acknowledged, and {holders} of 5 hold it");
             }
         }
@@ -104,7 +105,7 @@ async fn openraft_1761_proposals_complete_when_deposed_leader_installs_snapshot(
     let meanwhile = async {
         let next = nodes[1].leader_not(Some(nodes[0].id)).await;
         let next = nodes.iter().find(|node| node.id == next.id).unwrap();
-        until("the new leader to know", || next.consensus.is_leader()).await;
+        eventually("the new leader to know", WAIT_TIMEOUT, || holds(next.consensus.is_leader())).await;
         for number in 0..100 {
             next.propose(&format!("after {number}")).await.unwrap();
         }
@@ -136,7 +137,8 @@ async fn openraft_1795_a_leader_that_cannot_read_its_log_sends_nothing_wrong() {
         }
     }
     network.heal();
-    until("the one that was cut off to hold everything", || nodes[2].held().len() >= 300).await;
+    eventually("the one that was cut off to hold everything", WAIT_TIMEOUT, || holds(nodes[2].held().len() >= 300))
+        .await;
     assert_eq!(nodes[2].held()[..300], nodes[1].held()[..300]);
 }
 
@@ -157,7 +159,7 @@ async fn openraft_1796_a_leader_is_found_after_terms_ran_apart() {
         let begun = Instant::now();
         let leader = leader_of(&nodes).await;
         assert!(begun.elapsed() < Duration::from_secs(10), "round {round}: {:?}", begun.elapsed());
-        until("it to know", || nodes[leader].consensus.is_leader()).await;
+        eventually("it to know", WAIT_TIMEOUT, || holds(nodes[leader].consensus.is_leader())).await;
         // It may lose leadership once more to the server that was isolated. The next leader then takes the write.
         let mut taken = nodes[leader].propose(&format!("{round}")).await.is_ok();
         while !taken && begun.elapsed() < Duration::from_secs(20) {
@@ -184,7 +186,7 @@ async fn openraft_1828_1808_a_log_that_is_purged_to_its_end_is_followed_by_a_sna
         if status.snapshot == status.last_log {
             // Entries are purged in batches, not after every snapshot.
             sleep(Duration::from_millis(300)).await;
-            if !holds(&nodes[0], &text) {
+            if !is_durable(&nodes[0], &text) {
                 break;
             }
         }
@@ -198,7 +200,7 @@ async fn openraft_1828_1808_a_log_that_is_purged_to_its_end_is_followed_by_a_sna
     // It is isolated, so it must read the membership from its own disk.
     network.isolate(&nodes[2].server.address);
     nodes[2] = nodes[2].restart().await;
-    until("its own members", || nodes[2].consensus.membership().voters.len() == 3).await;
+    eventually("its own members", WAIT_TIMEOUT, || holds(nodes[2].consensus.membership().voters.len() == 3)).await;
 }
 
 /// Consul #2933 and others: a damaged data directory made the start panic.
