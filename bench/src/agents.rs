@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 
@@ -11,8 +11,6 @@ use crate::connection;
 
 /// How long a process or a cluster may take to be ready.
 pub(crate) const START_LIMIT: Duration = Duration::from_secs(30);
-/// Polling interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Unit of CPU time in `/proc`, assuming `USER_HZ` is 100.
 const TICK: Duration = Duration::from_millis(10);
 
@@ -154,18 +152,10 @@ pub(crate) fn address(number: u32) -> String {
     format!("127.{}.{}.{number}", 192 + process % 60, process / 60 % 256)
 }
 
-/// Polls until `look` succeeds or `START_LIMIT` passes.
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let begun = Instant::now();
-    loop {
-        match look() {
-            Err(error) if begun.elapsed() > START_LIMIT => {
-                return Err(error.context(format!("{what}: not within {START_LIMIT:?}")));
-            }
-            Err(_) => std::thread::sleep(POLL_INTERVAL),
-            found => return found,
-        }
-    }
+/// Polls until `attempt` succeeds or `START_LIMIT` passes.
+pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let with_causes = || attempt().map_err(|error| format!("{error:#}"));
+    lictor_tests::blocking::eventually(what, START_LIMIT, with_causes).map_err(anyhow::Error::msg)
 }
 
 /// Three servers with durable data directories.

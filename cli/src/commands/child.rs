@@ -113,6 +113,8 @@ impl Drop for Child {
 mod tests {
     use std::process::Stdio;
 
+    use lictor_eventually::{eventually, holds};
+
     use super::*;
 
     fn start(text: &str) -> Child {
@@ -136,9 +138,7 @@ mod tests {
             "sh -c 'trap \"\" TERM; echo $$ > {0}.new; mv {0}.new {0}; sleep 300'; true",
             file.display()
         ));
-        while !file.exists() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the shell starts", Duration::from_secs(20), || holds(file.exists())).await;
         child.end(Stop::Terminate).await.unwrap();
         let pid = std::fs::read_to_string(&file).unwrap();
         let is_gone = || match std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())) {
@@ -146,11 +146,7 @@ mod tests {
             // A zombie that its new parent has not reaped yet.
             Ok(stat) => stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z')),
         };
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-        while !is_gone() {
-            assert!(tokio::time::Instant::now() < deadline, "{pid} still runs");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the descendant exits", Duration::from_secs(20), || holds(is_gone())).await;
     }
 
     #[tokio::test]

@@ -358,6 +358,7 @@ fn byte_size(bytes: u64) -> String {
 mod tests {
     use std::time::Duration;
 
+    use lictor_eventually::{eventually, holds};
     use lictor_server::archive::container::{Meta, Origin};
 
     use super::*;
@@ -394,9 +395,7 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf").await.unwrap();
-            while count() == 0 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            eventually("the partial file exists", Duration::from_secs(20), || holds(count() > 0)).await;
             Stop::Terminate
         };
         let stopped = save(&api, &directory.path().join("s"), stopped).await.unwrap_err().to_string();

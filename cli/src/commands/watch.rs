@@ -106,6 +106,8 @@ async fn watch(
 mod tests {
     use std::time::Duration;
 
+    use lictor_eventually::{eventually, holds};
+
     use super::*;
     use crate::commands::fake::Fake;
 
@@ -154,9 +156,7 @@ mod tests {
         );
         let fake = Fake::answering(&[("GET /v1/catalog/services?wait=50s", 200, "{}")]).await;
         let stopped = async {
-            while !begun.exists() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+            eventually("the handler starts", Duration::from_secs(20), || holds(begun.exists())).await;
             Stop::Terminate
         };
         let view = View::of(&flags("services")).unwrap();

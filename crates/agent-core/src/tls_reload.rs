@@ -131,6 +131,7 @@ async fn follow(files: impl Fn() -> Vec<PathBuf>, interval: Duration, changed: i
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use lictor_eventually::{eventually, holds};
     use lictor_identity::{ServerCa, ServerCertificateRequest};
     use lictor_runtime::{SystemClock, Tasks};
     use parking_lot::Mutex;
@@ -216,28 +217,21 @@ mod tests {
             *seen.0.lock() = Some(chain.certificates()[0].clone());
             seen.1.fetch_add(1, Ordering::SeqCst);
         }));
-        let until = |count: usize| {
-            let put = Arc::clone(&put);
-            async move {
-                while put.1.load(Ordering::SeqCst) < count {
-                    tokio::time::sleep(LOOK).await;
-                }
-            }
-        };
+        let has_loaded = |count: usize| holds(put.1.load(Ordering::SeqCst) >= count);
         tokio::time::sleep(LOOK * 3).await;
         // First a certificate with a mismatched key, then the right key.
         write(&files, &second.chain_pem, &first.key_pem);
         tokio::time::sleep(LOOK * 6).await;
         assert_eq!(put.1.load(Ordering::SeqCst), 0, "a mismatched pair was loaded");
         write(&files, &second.chain_pem, &second.key_pem);
-        tokio::time::timeout(Duration::from_secs(20), until(1)).await.expect("the new pair is loaded");
+        eventually("the new pair is loaded", Duration::from_secs(20), || has_loaded(1)).await;
         let expected = KeyedChain::from_pem(&second.chain_pem, &second.key_pem).unwrap();
         assert_eq!(put.0.lock().clone().unwrap(), expected.certificates()[0]);
         // A reload may change the paths.
         let others = named("other");
         write(&others, &first.chain_pem, &first.key_pem);
         in_force.store(Arc::new(others));
-        tokio::time::timeout(Duration::from_secs(20), until(2)).await.expect("the pair at the new paths is loaded");
+        eventually("the pair at the new paths is loaded", Duration::from_secs(20), || has_loaded(2)).await;
         let expected = KeyedChain::from_pem(&first.chain_pem, &first.key_pem).unwrap();
         assert_eq!(put.0.lock().clone().unwrap(), expected.certificates()[0]);
         assert!(tasks.stop(Duration::from_secs(5)).await);

@@ -52,7 +52,8 @@ impl Target {
     fn call_on(&self, idle: &mut Option<TcpStream>, method: &str, body: &str) -> Result<String, String> {
         let connection = idle.take().map_or_else(|| self.connect(), Ok).map_err(|error| error.to_string())?;
         let Some(path) = &self.path else { return store(connection, body).map_err(|error| error.to_string()) };
-        let response = http::begin(connection, method, path, &[], body.as_bytes()).map_err(|error| error.to_string())?;
+        let response =
+            http::begin(connection, method, path, &[], body.as_bytes()).map_err(|error| error.to_string())?;
         let (status, is_last) = (response.status, response.is_last);
         let (bytes, connection) = response.into_parts().map_err(|error| error.to_string())?;
         *idle = (!is_last).then_some(connection);

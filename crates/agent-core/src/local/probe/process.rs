@@ -135,6 +135,8 @@ fn start(arguments: &[String], programs: Programs) -> io::Result<(Running, Owned
 mod tests {
     use std::time::Duration;
 
+    use lictor_eventually::{eventually, holds};
+
     use super::*;
 
     /// Returns the exit status and the output.
@@ -175,7 +177,7 @@ mod tests {
         let arguments = shell(&script);
         tokio::select! {
             ended = run_it(&arguments, 100) => panic!("it ended: {ended:?}"),
-            () = async { while !file.exists() { tokio::time::sleep(Duration::from_millis(5)).await } } => {}
+            () = eventually("the script starts", Duration::from_secs(20), || holds(file.exists())) => {}
         }
         let pids = std::fs::read_to_string(&file).unwrap();
         let gone = |pid: &str| match std::fs::read_to_string(format!("/proc/{pid}/stat")) {
@@ -183,11 +185,8 @@ mod tests {
             // A zombie that its new parent has not reaped yet.
             Ok(stat) => stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('Z')),
         };
-        let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-        while !pids.split_whitespace().all(gone) {
-            assert!(tokio::time::Instant::now() < deadline, "something of {pids} still runs");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        eventually("the process group exits", Duration::from_secs(20), || holds(pids.split_whitespace().all(gone)))
+            .await;
     }
 
     #[tokio::test]
