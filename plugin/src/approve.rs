@@ -19,11 +19,11 @@ pub(crate) struct Flags {
 
 pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
     let datacenter = cluster.datacenter().await?;
-    let (datacenter, _) = flags.wait.follow_datacenter(cluster, &datacenter, &revision_known).await?;
+    let (datacenter, _) = flags.wait.follow_datacenter(cluster, &datacenter, &has_revision).await?;
     let pending = datacenter.status.pending_revision.as_deref();
-    if let Some(wanted) = flags.revision.filter(|wanted| pending != Some(wanted)) {
+    if let Some(requested) = flags.revision.filter(|requested| pending != Some(requested)) {
         let pending = pending.unwrap_or("none");
-        return Err(Error::new(format!("nothing was approved: the pending revision is {pending}, not {wanted}")));
+        return Err(Error::new(format!("nothing was approved: the pending revision is {pending}, not {requested}")));
     }
     match pending {
         None if datacenter.reason("RolloutComplete") == "Complete" => {
@@ -41,7 +41,7 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
 }
 
 /// After a change of the spec, the StatefulSet controller needs a moment to name the new revision.
-fn revision_known(datacenter: &Datacenter) -> Progress {
+fn has_revision(datacenter: &Datacenter) -> Progress {
     let is_awaited = datacenter.reason("RolloutComplete") == "Complete" && datacenter.holds("Reconciling");
     match is_awaited {
         true => Progress::Waiting(datacenter.message("Reconciling").to_owned()),

@@ -90,8 +90,8 @@ pub(crate) async fn back_up(cluster: &Cluster, flags: BackupFlags) -> Result<Rep
     let name = api.create(&post(), &backup).await.map_err(Error::during("create the ConsulBackup"))?.name_any();
     (cluster.note)(&format!("Created ConsulBackup {}/{name}.", datacenter.names.namespace));
 
-    let judge = |it: &ConsulBackup| progress(it.status.as_ref().map(|it| (it.phase, &it.conditions[..])), "backup");
-    let (backup, _) = flags.wait.follow(cluster.note, &api, &name, &judge).await?;
+    let evaluate = |it: &ConsulBackup| progress(it.status.as_ref().map(|it| (it.phase, &it.conditions[..])), "backup");
+    let (backup, _) = flags.wait.follow(cluster.note, &api, &name, &evaluate).await?;
     (cluster.note)(&format!(
         "The backup does not hold the seal key, and cannot be restored without it. Keep a copy of the Secret {}/{} \
          outside the cluster.",
@@ -132,8 +132,9 @@ pub(crate) async fn restore(cluster: &Cluster, flags: RestoreFlags) -> Result<Re
     let name = api.create(&post(), &restore).await.map_err(Error::during("create the ConsulRestore"))?.name_any();
     (cluster.note)(&format!("Created ConsulRestore {}/{name}.", datacenter.names.namespace));
 
-    let judge = |it: &ConsulRestore| progress(it.status.as_ref().map(|it| (it.phase, &it.conditions[..])), "restore");
-    let (restore, _) = flags.wait.follow(cluster.note, &api, &name, &judge).await?;
+    let evaluate =
+        |it: &ConsulRestore| progress(it.status.as_ref().map(|it| (it.phase, &it.conditions[..])), "restore");
+    let (restore, _) = flags.wait.follow(cluster.note, &api, &name, &evaluate).await?;
     let left_out = restore.status.iter().flat_map(|status| &status.left_out).map(|it| format!("\nLeft out: {it}"));
     flags.output.render(&restore, || format!("Restored {datacenter} from {origin}.{}", left_out.collect::<String>()))
 }
@@ -206,8 +207,8 @@ fn progress(status: Option<(Phase, &[Condition])>, operation: &str) -> Progress 
     }
 }
 
-fn metadata(name: Option<String>, datacenter: &Datacenter, word: &str) -> ObjectMeta {
-    let generate_name = name.is_none().then(|| format!("{}-{word}-", datacenter.names.name));
+fn metadata(name: Option<String>, datacenter: &Datacenter, kind: &str) -> ObjectMeta {
+    let generate_name = name.is_none().then(|| format!("{}-{kind}-", datacenter.names.name));
     ObjectMeta { name, generate_name, ..ObjectMeta::default() }
 }
 

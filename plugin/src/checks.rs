@@ -12,13 +12,13 @@ pub(crate) struct Check {
     pub name: &'static str,
     pub result: Outcome,
     pub message: String,
-    /// What to do, in words.
+    /// A description of the fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fix: Option<String>,
-    /// Shell commands that do it, one per line.
+    /// Shell commands that apply the fix, one per line.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
-    /// YAML that does it.
+    /// YAML that applies the fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
 }
@@ -27,7 +27,7 @@ pub(crate) struct Check {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Outcome {
     Ok,
-    /// It could not be examined.
+    /// The check could not run.
     Skipped,
     Warning,
     Failed,

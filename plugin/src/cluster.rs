@@ -63,13 +63,13 @@ impl Cluster {
 
     /// The selected datacenters, of which there is at least one.
     pub(crate) async fn datacenters(&self) -> Result<Vec<Datacenter>> {
-        let found = self.find_datacenters().await?;
-        if !found.is_empty() {
-            return Ok(found);
+        let datacenters = self.find_datacenters().await?;
+        if !datacenters.is_empty() {
+            return Ok(datacenters);
         }
         let name = self.chosen_datacenter.as_ref().map(|name| format!(" named {name}")).unwrap_or_default();
-        let place = self.chosen_namespace.as_ref().map_or("any namespace".to_owned(), |it| format!("namespace {it}"));
-        Err(Error::new(format!("no ConsulDatacenter{name} in {place}: see 'kubectl get consuldatacenters -A'")))
+        let scope = self.chosen_namespace.as_ref().map_or("any namespace".to_owned(), |it| format!("namespace {it}"));
+        Err(Error::new(format!("no ConsulDatacenter{name} in {scope}: see 'kubectl get consuldatacenters -A'")))
     }
 
     /// The selected datacenters.
@@ -98,15 +98,15 @@ impl Cluster {
             Some(namespace) => Api::namespaced(self.client.clone(), namespace),
             None => Api::all(self.client.clone()),
         };
-        let found = match list(&api, ListParams::default(), "ConsulDatacenters").await {
+        let listed = match list(&api, ListParams::default(), "ConsulDatacenters").await {
             Err(error) if error.is_not_found() => {
                 return Err(Error::new("the cluster has no ConsulDatacenter CRD: install Lictor, or check --context"));
             }
-            found => found?,
+            listed => listed?,
         };
         let is_chosen =
             |it: &ConsulDatacenter| self.chosen_datacenter.as_ref().is_none_or(|name| *name == it.name_any());
-        Ok(found.into_iter().filter(is_chosen).map(Datacenter::from).collect())
+        Ok(listed.into_iter().filter(is_chosen).map(Datacenter::from).collect())
     }
 
     /// The datacenters of a namespace.
@@ -195,7 +195,7 @@ mod tests {
         let choose = async |namespace: Option<&str>, name: Option<&str>| {
             let mut cluster = api.cluster();
             (cluster.chosen_namespace, cluster.chosen_datacenter) = (namespace.map(Into::into), name.map(Into::into));
-            cluster.datacenter().await.map_or_else(|error| error.to_string(), |found| found.to_string())
+            cluster.datacenter().await.map_or_else(|error| error.to_string(), |datacenter| datacenter.to_string())
         };
         testing::assert_has(&choose(None, None).await, "several datacenters match: east/a, west/b");
         assert_eq!(choose(None, Some("b")).await, "west/b");

@@ -47,7 +47,7 @@ pub(crate) struct CoreDns {
     target: ConfigMap,
     key: &'static str,
     /// `namespace/name` of `target`.
-    place: String,
+    config_map: String,
 }
 
 pub(crate) async fn run(cluster: &Cluster, verb: Verb) -> Result<Report> {
@@ -62,8 +62,8 @@ pub(crate) async fn run(cluster: &Cluster, verb: Verb) -> Result<Report> {
             "there is no ConfigMap {name} with a Corefile: name it with --configmap{manual}"
         )));
     };
-    let (place, current) = (coredns.place.clone(), coredns.own_file().to_owned());
-    let wanted = match &address {
+    let (config_map, current) = (coredns.config_map.clone(), coredns.own_file().to_owned());
+    let desired = match &address {
         Some(address) if coredns.forwards_to(address) => current.clone(),
         // CoreDNS does not start with two server blocks for one zone.
         Some(_) if coredns.files().any(|file| stub_domain(&without_ours(file)).is_some()) => {
@@ -75,20 +75,23 @@ pub(crate) async fn run(cluster: &Cluster, verb: Verb) -> Result<Report> {
         None => without_ours(&current),
     };
     if flags.dry_run {
-        return Ok(Report::text(wanted.trim_end()));
+        return Ok(Report::text(desired.trim_end()));
     }
     let state = match &address {
         Some(address) => format!("forwards {DNS_DOMAIN} to {address}"),
         None => "has no block from 'dns install'".to_owned(),
     };
-    if wanted == current {
-        return Ok(Report::text(format!("ConfigMap {place} already {state}.")));
+    if desired == current {
+        return Ok(Report::text(format!("ConfigMap {config_map} already {state}.")));
     }
-    cluster.confirm(flags.consent, &format!("This edits the cluster's DNS configuration, so that {place} {state}."))?;
-    coredns.write(wanted).await?;
+    cluster.confirm(
+        flags.consent,
+        &format!("This edits the cluster's DNS configuration, so that {config_map} {state}."),
+    )?;
+    coredns.write(desired).await?;
     let reloads = coredns.corefile.lines().any(|line| line.split_whitespace().next() == Some("reload"));
     let effect = if reloads { "CoreDNS reloads it within two minutes" } else { "Restart CoreDNS to load it" };
-    Ok(Report::text(format!("ConfigMap {place} now {state}. {effect}.")))
+    Ok(Report::text(format!("ConfigMap {config_map} now {state}. {effect}.")))
 }
 
 async fn address(cluster: &Cluster) -> Result<String> {
@@ -120,7 +123,7 @@ impl CoreDns {
         } else {
             (main, (name, "Corefile"))
         };
-        Ok(Some(Self { api, corefile, target, key, place: format!("{namespace}/{name}") }))
+        Ok(Some(Self { api, corefile, target, key, config_map: format!("{namespace}/{name}") }))
     }
 
     /// Whether any server block for the domain forwards to `address`.
@@ -150,7 +153,7 @@ impl CoreDns {
             (Some(_), Some(name)) => self.api.replace(name, &params, &self.target).await,
             _ => self.api.create(&params, &self.target).await,
         };
-        written.map(drop).map_err(Error::during(format!("write ConfigMap {}", self.place)))
+        written.map(drop).map_err(Error::during(format!("write ConfigMap {}", self.config_map)))
     }
 }
 
@@ -170,8 +173,8 @@ fn without_ours(file: &str) -> String {
 
 /// The arguments of `forward` in the server block for the domain, if the file has such a block.
 fn stub_domain(file: &str) -> Option<Vec<&str>> {
-    let is_zone = |word: &str| {
-        let zone = word.trim_start_matches("dns://").trim_end_matches([',', '{']).trim_end_matches(":53");
+    let is_zone = |token: &str| {
+        let zone = token.trim_start_matches("dns://").trim_end_matches([',', '{']).trim_end_matches(":53");
         zone.trim_end_matches('.') == DNS_DOMAIN
     };
     let (mut depth, mut is_inside, mut upstreams) = (0_usize, false, None);
@@ -180,8 +183,8 @@ fn stub_domain(file: &str) -> Option<Vec<&str>> {
             is_inside = line.split_whitespace().any(is_zone);
         }
         if is_inside {
-            let arguments = line.split_whitespace().skip_while(|word| *word != "forward").skip(2);
-            upstreams.get_or_insert_with(Vec::new).extend(arguments.take_while(|word| !["{", "}"].contains(word)));
+            let arguments = line.split_whitespace().skip_while(|token| *token != "forward").skip(2);
+            upstreams.get_or_insert_with(Vec::new).extend(arguments.take_while(|token| !["{", "}"].contains(token)));
         }
         depth = (depth + line.matches('{').count()).saturating_sub(line.matches('}').count());
     }
@@ -221,7 +224,7 @@ mod tests {
         store("coredns", json!({"Corefile": format!("{COREFILE}import /etc/coredns/custom/*.server\n")}));
         store("coredns-custom", json!({"theirs.server": "consul:53 {\n forward . 10.0.0.1:53\n}"}));
         let coredns = CoreDns::read(&api.cluster(), COREDNS).await.unwrap().unwrap();
-        assert_eq!((coredns.place.as_str(), coredns.key), ("kube-system/coredns-custom", "lictor.server"));
+        assert_eq!((coredns.config_map.as_str(), coredns.key), ("kube-system/coredns-custom", "lictor.server"));
         assert!(coredns.forwards_to("10.0.0.1") && !coredns.forwards_to("10.0.0.11"));
     }
 }

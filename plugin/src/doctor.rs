@@ -19,8 +19,8 @@ pub(crate) async fn run(cluster: &Cluster, output: OutputFlags) -> Result<Report
     // Without an API server, every check would fail for the same reason.
     cluster.client.apiserver_version().await.map_err(Error::during("call the API server"))?;
     let mut checks = Vec::new();
-    let mut add = |name: &'static str, found: Result<Vec<Check>>| {
-        checks.extend(found.unwrap_or_else(|error| {
+    let mut add = |name: &'static str, results: Result<Vec<Check>>| {
+        checks.extend(results.unwrap_or_else(|error| {
             let result = if error.is_forbidden() { Outcome::Skipped } else { Outcome::Failed };
             vec![Check::new(name, result, error.to_string())]
         }));

@@ -34,19 +34,19 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Polls an object until `judge` is done. Returns the object and the final message.
+    /// Polls an object until `evaluate` is done. Returns the object and the final message.
     pub(crate) async fn follow<K: Clone + DeserializeOwned + Debug>(
         self,
         note: Note,
         api: &Api<K>,
         name: &str,
-        judge: &dyn Fn(&K) -> Progress,
+        evaluate: &dyn Fn(&K) -> Progress,
     ) -> Result<(K, String)> {
         let (started, mut last) = (Instant::now(), (String::new(), Instant::now()));
         let polling = async {
             loop {
                 let state = match api.get(name).await.map_err(Error::during(format!("read {name}"))) {
-                    Ok(object) => match judge(&object) {
+                    Ok(object) => match evaluate(&object) {
                         Progress::Waiting(state) => state,
                         Progress::Done(message) => return Ok((object, message)),
                         Progress::Failed(message) => return Err(Error::new(message)),
@@ -71,23 +71,23 @@ impl Wait {
         })
     }
 
-    /// Like [`Wait::follow`], for a datacenter. `judge` sees only a status that describes the current spec.
+    /// Like [`Wait::follow`], for a datacenter. `evaluate` sees only a status that describes the current spec.
     pub(crate) async fn follow_datacenter(
         self,
         cluster: &Cluster,
         datacenter: &Datacenter,
-        judge: &dyn Fn(&Datacenter) -> Progress,
+        evaluate: &dyn Fn(&Datacenter) -> Progress,
     ) -> Result<(Datacenter, String)> {
-        let judge = |resource: &lictor_crds::datacenter::ConsulDatacenter| {
+        let evaluate = |resource: &lictor_crds::datacenter::ConsulDatacenter| {
             let now = Datacenter::from(resource.clone());
             match now.require_active() {
                 Err(error) => Progress::Failed(error.to_string()),
-                Ok(()) if now.is_observed => judge(&now),
+                Ok(()) if now.is_observed => evaluate(&now),
                 Ok(()) => Progress::Waiting(UNOBSERVED.to_owned()),
             }
         };
         let api = cluster.datacenter_api(&datacenter.names.namespace);
-        let (resource, message) = self.follow(cluster.note, &api, &datacenter.names.name, &judge).await?;
+        let (resource, message) = self.follow(cluster.note, &api, &datacenter.names.name, &evaluate).await?;
         Ok((resource.into(), message))
     }
 }
@@ -100,7 +100,7 @@ mod tests {
     use crate::testing::{self, FakeApi, assert_has};
 
     #[tokio::test(start_paused = true)]
-    async fn stale_status_is_not_judged_and_the_wait_ends_at_its_timeout() {
+    async fn stale_status_is_not_evaluated_and_the_wait_times_out() {
         let (api, wait) = (FakeApi::default(), Wait { timeout: Duration::from_secs(90) });
         let (cluster, datacenter) = (api.cluster(), testing::datacenter(json!({}), json!({})));
         let follow = async || wait.follow_datacenter(&cluster, &datacenter, &|_| Progress::Done("done".into())).await;

@@ -230,7 +230,7 @@ spec: {containers: [{name: a}]}
 ";
 
     #[test]
-    fn manifests_with_a_datacenter_get_the_webhooks_patch_warnings_and_refusals() {
+    fn manifests_with_a_datacenter_get_the_webhooks_patch_warnings_and_rejections() {
         let decisions = Input::read(&migrate::parse("a.yaml", MANIFESTS.as_bytes()), "demo").unwrap().decide();
         assert_eq!(decisions.iter().map(|it| it.result).collect::<Vec<_>>(), ["injected", "refused", "unchanged"]);
         let added = decisions[0].patch.as_array().unwrap().iter().find(|it| it["path"] == "/spec/initContainers/0");

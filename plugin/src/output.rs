@@ -82,9 +82,9 @@ pub(crate) fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// `; did you mean NAME?` if one of `known` is close to `wrong`, else nothing.
-pub(crate) fn suggestion<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>) -> String {
-    let distances = known.into_iter().map(|name| (strsim::damerau_levenshtein(wrong, name), name));
+/// `; did you mean NAME?` if one of `candidates` is close to `wrong`, else nothing.
+pub(crate) fn suggestion<'a>(wrong: &str, candidates: impl IntoIterator<Item = &'a str>) -> String {
+    let distances = candidates.into_iter().map(|name| (strsim::damerau_levenshtein(wrong, name), name));
     let nearest = distances.filter(|(distance, _)| (1..=2).contains(distance) && *distance < wrong.len()).min();
     nearest.map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
 }

@@ -32,7 +32,7 @@ pub(crate) struct Flags {
 #[derive(Clone, Debug)]
 struct Survivor {
     name: String,
-    /// Term and index of its last log entry, if it reports them.
+    /// Term and index of the server's last log entry, if it reports them.
     last_entry: Option<(u64, u64)>,
 }
 
@@ -79,7 +79,7 @@ fn challenged(datacenter: &Datacenter) -> Progress {
     }
 }
 
-/// Judges the attempt that answers the challenge of `before`. The operator replaces a challenge when it has spent it.
+/// Evaluates the attempt that answers the challenge of `before`. The operator replaces a challenge when it has spent it.
 fn recovered(before: &RecoveryStatus, datacenter: &Datacenter) -> Progress {
     let now = datacenter.status.recovery.clone().unwrap_or_default();
     if now.challenge == before.challenge {
@@ -153,10 +153,10 @@ mod tests {
     use crate::testing::{assert_has, condition, datacenter};
 
     #[test]
-    fn attempt_is_judged_by_its_own_challenge_not_by_earlier_results() {
+    fn attempt_is_evaluated_by_its_own_challenge_not_by_earlier_results() {
         let earlier = json!({"challenge": "c1", "lastFailure": "old", "recoveredAt": "t0", "fromMember": "s0"});
         let before = serde_json::from_value(earlier.clone()).unwrap();
-        let judged = |recovery: Value, ready: &str, leader: Option<&str>| {
+        let evaluate = |recovery: Value, ready: &str, leader: Option<&str>| {
             let conditions = [condition("Ready", ready, "R"), condition("Reconciling", "True", "Recovering")];
             let status = json!({"recovery": recovery, "leader": leader, "conditions": conditions});
             format!("{:?}", recovered(&before, &datacenter(json!({}), status)))
@@ -164,12 +164,12 @@ mod tests {
         let (stopping, done) =
             (json!({"challenge": "c1", "phase": "Stopping"}), json!({"recoveredAt": "t1", "fromMember": "s1"}));
         let refused = json!({"challenge": "c2", "lastFailure": "s2 has newer data", "recoveredAt": "t0"});
-        assert_has(&judged(earlier, "False", None), "Waiting(\"waiting for the operator");
-        assert_has(&judged(stopping, "False", None), "Waiting(\"message of Recovering");
-        assert_has(&judged(refused, "False", None), "Failed(\"no volume was deleted: s2 has newer data");
-        assert_has(&judged(json!({"lastFailure": "old", "recoveredAt": "t0"}), "True", Some("s0")), "by themselves");
-        assert_has(&judged(done.clone(), "False", None), "Waiting(");
-        assert_has(&judged(done, "True", Some("s1")), "Done(\"Recovered consul/dc1 from s1");
+        assert_has(&evaluate(earlier, "False", None), "Waiting(\"waiting for the operator");
+        assert_has(&evaluate(stopping, "False", None), "Waiting(\"message of Recovering");
+        assert_has(&evaluate(refused, "False", None), "Failed(\"no volume was deleted: s2 has newer data");
+        assert_has(&evaluate(json!({"lastFailure": "old", "recoveredAt": "t0"}), "True", Some("s0")), "by themselves");
+        assert_has(&evaluate(done.clone(), "False", None), "Waiting(");
+        assert_has(&evaluate(done, "True", Some("s1")), "Done(\"Recovered consul/dc1 from s1");
     }
 
     #[test]

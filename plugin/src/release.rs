@@ -47,7 +47,7 @@ pub(crate) async fn run(cluster: &Cluster, Flags { service, consent }: Flags) ->
             &format!("\nIt still has {running}. Their identity stays, and a login of theirs claims the name again.");
     }
     cluster.confirm(consent, &consequence)?;
-    // With the owner, the release cannot hit a claim that was made after the question.
+    // With the owner, the release cannot hit a claim that was made after the confirmation prompt.
     let released = servers.client.delete(&format!("{CLAIMS}/{}", encode_path(service)), &[("owner", namespace)]).await;
     released.map_err(servers::failed(&format!("release {service}")))?;
     Ok(Report::text(format!("Released {service} from namespace {namespace}.")))

@@ -79,14 +79,14 @@ pub(super) async fn operator(cluster: &Cluster) -> Result<Vec<Check>> {
     let deployments = list(&Api::<Deployment>::all(cluster.client.clone()), params, "Deployments").await?;
     let check = |deployment: &Deployment| {
         let namespace = deployment.namespace().unwrap_or_default();
-        let wanted = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+        let desired = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
         let ready = deployment.status.as_ref().and_then(|status| status.ready_replicas).unwrap_or(0);
-        let message = format!("{namespace}/{}: {ready} of {wanted} replicas are ready", deployment.name_any());
-        let fix = if wanted == 0 { "scale the Deployment up" } else { "read the pods' Events and logs" };
+        let message = format!("{namespace}/{}: {ready} of {desired} replicas are ready", deployment.name_any());
+        let fix = if desired == 0 { "scale the Deployment up" } else { "read the pods' Events and logs" };
         let describe = format!("kubectl -n {namespace} describe pods -l {OPERATOR_LABEL}");
         match ready {
             0 => Check::failed("operator", message, fix).with_command(describe),
-            _ if ready < wanted => Check::warning("operator", message, fix).with_command(describe),
+            _ if ready < desired => Check::warning("operator", message, fix).with_command(describe),
             _ => Check::ok("operator", message),
         }
     };
@@ -108,10 +108,12 @@ pub(super) async fn webhook(cluster: &Cluster) -> Result<Vec<Check>> {
     let pod: Pod = serde_json::from_value(pod).map_err(Error::during("build the probe"))?;
     let params = PostParams { dry_run: true, ..PostParams::default() };
     let created = Api::<Pod>::namespaced(cluster.client.clone(), "default").create(&params, &pod).await;
-    Ok(vec![judge_probe(created.map(drop).map_err(Error::during("create a pod in namespace default as a dry run")))?])
+    Ok(vec![evaluate_probe(
+        created.map(drop).map_err(Error::during("create a pod in namespace default as a dry run")),
+    )?])
 }
 
-fn judge_probe(created: Result<()>) -> Result<Check> {
+fn evaluate_probe(created: Result<()>) -> Result<Check> {
     let Err(error) = created else {
         let message = "the API server does not call the injector for pods of the namespace default";
         return Ok(Check::warning(
@@ -161,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn refusal_by_the_injector_proves_that_it_is_reachable() {
-        let judged = |message: &str| judge_probe(Err(Error::new(message))).unwrap().text();
-        assert_has(&judged("admission webhook \"injector.lictor.dev\" denied the request: no"), "ok ");
-        assert_has(&judged("Internal error: failed calling webhook \"injector.lictor.dev\": x509"), "FAIL ");
-        assert_has(&judged("Internal error: failed calling webhook \"policy.example.com\": x509"), "skip ");
+    fn rejection_by_the_injector_proves_that_it_is_reachable() {
+        let evaluate = |message: &str| evaluate_probe(Err(Error::new(message))).unwrap().text();
+        assert_has(&evaluate("admission webhook \"injector.lictor.dev\" denied the request: no"), "ok ");
+        assert_has(&evaluate("Internal error: failed calling webhook \"injector.lictor.dev\": x509"), "FAIL ");
+        assert_has(&evaluate("Internal error: failed calling webhook \"policy.example.com\": x509"), "skip ");
     }
 }

@@ -36,10 +36,10 @@ struct Node {
 
 pub(super) async fn sidecars(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
     let (pods, image) = (Sidecar::all(cluster, datacenter).await?, datacenter.image(cluster).await?);
-    Ok(judge_sidecars(datacenter, &pods, image.as_deref(), SystemClock.now()))
+    Ok(evaluate_sidecars(datacenter, &pods, image.as_deref(), SystemClock.now()))
 }
 
-fn judge_sidecars(datacenter: &Datacenter, pods: &[Sidecar], image: Option<&str>, now: SystemTime) -> Vec<Check> {
+fn evaluate_sidecars(datacenter: &Datacenter, pods: &[Sidecar], image: Option<&str>, now: SystemTime) -> Vec<Check> {
     const NAME: &str = "sidecars";
     let select =
         |test: &dyn Fn(&Sidecar) -> bool| Vec::from_iter(pods.iter().filter(|it| !it.is_terminating() && test(it)));
@@ -87,11 +87,11 @@ pub(super) async fn catalog(cluster: &Cluster, datacenter: &Datacenter) -> Resul
     let servers = Servers::connect(cluster, datacenter).await?;
     let before = Sidecar::all(cluster, datacenter).await?;
     let nodes: Vec<Node> = servers.get("/v1/catalog/nodes", &[]).await?;
-    Ok(judge_catalog(&before, &nodes, &Sidecar::all(cluster, datacenter).await?))
+    Ok(evaluate_catalog(&before, &nodes, &Sidecar::all(cluster, datacenter).await?))
 }
 
 /// The pods are listed before and after the catalog, so that one that starts or stops meanwhile is no finding.
-fn judge_catalog(before: &[Sidecar], nodes: &[Node], after: &[Sidecar]) -> Vec<Check> {
+fn evaluate_catalog(before: &[Sidecar], nodes: &[Node], after: &[Sidecar]) -> Vec<Check> {
     let registered: BTreeMap<&str, &str> =
         nodes.iter().filter_map(|it| Some((it.meta.as_ref()?.get(POD_UID_META)?.as_str(), it.node.as_str()))).collect();
     fn uid(sidecar: &Sidecar) -> &str {
@@ -168,18 +168,18 @@ mod tests {
 
     #[test]
     fn stale_ca_warns_during_a_rotation_and_fails_after_it() {
-        let judged = |cas: &[&str], phase: &str, image| {
+        let evaluate = |cas: &[&str], phase: &str, image| {
             let bundle: String = cas.iter().map(|it| certificate(it)).collect();
             let status = json!({"serverCa": bundle.trim(), "tls": {"phase": phase, "caNotAfter": ""}});
-            text(&judge_sidecars(&datacenter(json!({}), status), &[sidecar("web")], Some(image), SystemClock.now()))
+            text(&evaluate_sidecars(&datacenter(json!({}), status), &[sidecar("web")], Some(image), SystemClock.now()))
         };
-        assert_has(&judged(&["old"], "Stable", "lictor:1"), "ok ");
+        assert_has(&evaluate(&["old"], "Stable", "lictor:1"), "ok ");
         assert_has(
-            &judged(&["old", "new"], "DropOld", "lictor:1"),
+            &evaluate(&["old", "new"], "DropOld", "lictor:1"),
             "WARN  sidecars     the current server CA is unknown",
         );
-        assert_has(&judged(&["new"], "Stable", "lictor:1"), "FAIL ");
-        assert_has(&judged(&["old"], "Stable", "lictor:2"), "kubectl -n demo rollout restart deployment/web");
+        assert_has(&evaluate(&["new"], "Stable", "lictor:1"), "FAIL ");
+        assert_has(&evaluate(&["old"], "Stable", "lictor:2"), "kubectl -n demo rollout restart deployment/web");
     }
 
     #[test]
@@ -187,11 +187,11 @@ mod tests {
         let mut starting = sidecar("web");
         starting.pod.status = None;
         let created = SystemTime::from(starting.pod.creation_timestamp().unwrap().0);
-        let judged = |age| {
-            judge_sidecars(&datacenter(json!({}), json!({})), std::slice::from_ref(&starting), None, created + age)
+        let evaluate = |age| {
+            evaluate_sidecars(&datacenter(json!({}), json!({})), std::slice::from_ref(&starting), None, created + age)
         };
         assert_eq!(
-            [START_TIMEOUT / 2, START_TIMEOUT * 2].map(|age| judged(age)[0].result),
+            [START_TIMEOUT / 2, START_TIMEOUT * 2].map(|age| evaluate(age)[0].result),
             [Outcome::Ok, Outcome::Failed]
         );
     }
@@ -201,7 +201,7 @@ mod tests {
         let node =
             |uid: &str| Node { node: format!("{uid}.demo"), meta: Some([(POD_UID_META.into(), uid.into())].into()) };
         let (before, after) = (["steady", "lost", "left"].map(sidecar), ["steady", "lost", "new"].map(sidecar));
-        let checks = judge_catalog(&before, &[node("steady"), node("left"), node("ghost")], &after);
+        let checks = evaluate_catalog(&before, &[node("steady"), node("left"), node("ghost")], &after);
         let messages: Vec<_> = checks.iter().map(|check| check.message.as_str()).collect();
         assert_eq!(
             messages,

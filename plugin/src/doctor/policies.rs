@@ -32,8 +32,8 @@ pub(super) async fn check(cluster: &Cluster) -> Result<Vec<Check>> {
 }
 
 fn finding(kind: Kind, resource: &DynamicObject) -> Option<Check> {
-    let place = resource.namespace().map(|namespace| format!("{namespace}/")).unwrap_or_default();
-    let name = format!("{} {place}{}", kind.name(), resource.name_any());
+    let prefix = resource.namespace().map(|namespace| format!("{namespace}/")).unwrap_or_default();
+    let name = format!("{} {prefix}{}", kind.name(), resource.name_any());
     if let Some(why) = false_condition(resource, "Synced") {
         return Some(Check::failed(
             "policies",

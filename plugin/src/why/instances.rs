@@ -83,8 +83,9 @@ impl Backend {
         let text = |pointer: &str| target.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
         let (service, subset, datacenter) = (text("/Service"), text("/ServiceSubset"), text("/Datacenter"));
         let subset = if subset.is_empty() { subset } else { format!(" (subset {subset})") };
-        let place = if datacenter == home { String::new() } else { format!(" in datacenter {datacenter}") };
-        let (label, is_only_passing) = (format!("{service}{subset}{place}"), target["Subset"]["OnlyPassing"] == true);
+        let location = if datacenter == home { String::new() } else { format!(" in datacenter {datacenter}") };
+        let (label, is_only_passing) =
+            (format!("{service}{subset}{location}"), target["Subset"]["OnlyPassing"] == true);
         Self { service, datacenter, label, filter: text("/Subset/Filter"), is_only_passing, instances: Vec::new() }
     }
 }
@@ -192,7 +193,8 @@ impl Trace<'_> {
 
 /// The target IDs of each resolver that gets traffic: its own, then those of its failover.
 fn resolvers(chain: &Value) -> Vec<Vec<&str>> {
-    let (mut open, mut seen, mut found) = (Vec::from_iter(chain["StartNode"].as_str()), BTreeSet::new(), Vec::new());
+    let (mut open, mut seen, mut target_lists) =
+        (Vec::from_iter(chain["StartNode"].as_str()), BTreeSet::new(), Vec::new());
     while let Some(name) = open.pop() {
         if !seen.insert(name) {
             continue;
@@ -203,8 +205,8 @@ fn resolvers(chain: &Value) -> Vec<Vec<&str>> {
         open.extend(next.filter_map(|it| it["NextNode"].as_str()).rev());
         if let Some(target) = node["Resolver"]["Target"].as_str() {
             let failover = node["Resolver"]["Failover"]["Targets"].as_array().into_iter().flatten();
-            found.push([target].into_iter().chain(failover.filter_map(Value::as_str)).collect());
+            target_lists.push([target].into_iter().chain(failover.filter_map(Value::as_str)).collect());
         }
     }
-    found
+    target_lists
 }

@@ -36,7 +36,7 @@ impl Trace<'_> {
             self.servers.get("/v1/connect/intentions/match", &query).await?;
         let intentions: Vec<Intention> = matched.into_values().flatten().collect();
         let is_default_allow = self.datacenter.spec.acl.default_intention == Decision::Allow;
-        let message = match judge(&intentions, source, destination, is_default_allow) {
+        let message = match evaluate(&intentions, source, destination, is_default_allow) {
             Ok(check) => return self.record(check),
             Err(message) => message,
         };
@@ -88,7 +88,12 @@ impl Trace<'_> {
 }
 
 /// The error says why the call is denied.
-fn judge(intentions: &[Intention], source: &str, destination: &str, is_default_allow: bool) -> Result<Check, String> {
+fn evaluate(
+    intentions: &[Intention],
+    source: &str,
+    destination: &str,
+    is_default_allow: bool,
+) -> Result<Check, String> {
     let matches = intentions.iter().filter(|it| it.source_name == "*" || it.source_name.eq_ignore_ascii_case(source));
     let Some(intention) = matches.max_by_key(|it| it.precedence) else {
         let message = format!("no intention matches {source} => {destination}, and the default is");

@@ -52,10 +52,12 @@ impl Trace<'_> {
             return self.follow_service(target, &service).await;
         }
         // Two labels are a Service with its namespace, or a public name.
-        let known = self.mesh_services().await?;
+        let mesh_services = self.mesh_services().await?;
         let in_cluster = target.kubernetes_service(self.caller.namespace());
-        match in_cluster.filter(|(name, _)| target.host.split('.').count() != 2 || known.iter().any(|it| it == name)) {
-            Some((name, namespace)) => Err(self.no_service(name, namespace, target.port, &known).await?.into()),
+        match in_cluster
+            .filter(|(name, _)| target.host.split('.').count() != 2 || mesh_services.iter().any(|it| it == name))
+        {
+            Some((name, namespace)) => Err(self.no_service(name, namespace, target.port, &mesh_services).await?.into()),
             None => self.outside(format!("{target} is no Service of the cluster")).await,
         }
     }
@@ -64,8 +66,8 @@ impl Trace<'_> {
         let Upstream { name, address, port, datacenter, is_query } = upstream;
         let listener = SocketAddr::new(address, port);
         if !is_query {
-            let place = datacenter.as_ref().map(|it| format!(" in datacenter {it}")).unwrap_or_default();
-            self.record(Check::ok(STEP, format!("{listener} is the upstream for the service {name}{place}")))?;
+            let location = datacenter.as_ref().map(|it| format!(" in datacenter {it}")).unwrap_or_default();
+            self.record(Check::ok(STEP, format!("{listener} is the upstream for the service {name}{location}")))?;
             return Ok(vec![Call { datacenter, ..Call::to(&name) }]);
         }
         let path = format!("/v1/query/{}/execute", encode_path(&name));
@@ -84,8 +86,8 @@ impl Trace<'_> {
     async fn without_redirection(&mut self, target: &Target) -> Step<Vec<Call>> {
         let in_kubernetes = target.kubernetes_service(self.caller.namespace()).map(|(name, _)| name);
         let name = target.consul_service().map(|(name, _)| name).or(in_kubernetes);
-        let known = self.mesh_services().await?;
-        match name.filter(|name| known.iter().any(|it| it == name)) {
+        let mesh_services = self.mesh_services().await?;
+        match name.filter(|name| mesh_services.iter().any(|it| it == name)) {
             Some(service) => Err(route::bypass(self.caller, target, service).into()),
             None if target.host.contains(['.', ':']) || self.kubernetes_service(target).await?.is_some() => {
                 let message =
@@ -94,7 +96,7 @@ impl Trace<'_> {
                 self.record(Check::warning(STEP, message, fix)).map(|()| Vec::new())
             }
             None => {
-                let hint = suggestion(&target.host, known.iter().map(String::as_str));
+                let hint = suggestion(&target.host, mesh_services.iter().map(String::as_str));
                 let message = format!("{} is no upstream, no mesh service and no Service{hint}", target.host);
                 Err(Check::failed(STEP, message, "correct the name, or deploy the service").into())
             }
@@ -282,10 +284,16 @@ impl Trace<'_> {
     }
 
     /// The finding for a name that does not resolve.
-    async fn no_service(&self, name: &str, namespace: &str, port: Option<u16>, known: &[String]) -> Result<Check> {
+    async fn no_service(
+        &self,
+        name: &str,
+        namespace: &str,
+        port: Option<u16>,
+        mesh_services: &[String],
+    ) -> Result<Check> {
         let message = format!("there is no Service {namespace}/{name}");
-        if !known.iter().any(|it| it == name) {
-            let hint = suggestion(name, known.iter().map(String::as_str));
+        if !mesh_services.iter().any(|it| it == name) {
+            let hint = suggestion(name, mesh_services.iter().map(String::as_str));
             return Ok(Check::failed(STEP, format!("{message}{hint}"), "correct the name, or deploy the service"));
         }
         let backend = self.instances(name, &self.datacenter.spec.datacenter, "").await?;

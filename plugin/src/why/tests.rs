@@ -14,28 +14,28 @@ const MATCH: &str = "/v1/connect/intentions/match";
 const INTENTIONS: &str = "/serviceintentions";
 
 /// `web` may call `api`, which has one healthy pod at 10.0.0.1 and a Service at 10.96.0.1:80.
-struct World {
+struct Fixture {
     api: FakeApi,
     servers: BTreeMap<String, Vec<u8>>,
     caller: Pod,
 }
 
-impl World {
+impl Fixture {
     fn new(upstreams: &[&str], redirect: Option<Value>) -> Self {
-        let mut world =
+        let mut fixture =
             Self { api: FakeApi::default(), servers: BTreeMap::new(), caller: pod("web", upstreams, redirect) };
         let spec = json!({"selector": {"app": "api"}, "clusterIPs": ["10.96.0.1"], "ports": [{"port": 80}]});
-        world.api.object(
+        fixture.api.object(
             "/namespaces/demo/services/api",
             json!({"metadata": {"name": "api", "namespace": "demo"}, "spec": spec}),
         );
-        world.api.object("/namespaces/demo/pods/api-1", json!(pod("api", &[], None)));
-        world.set("/v1/catalog/services", json!({"api": [], "api-sidecar-proxy": []}));
-        world.set("/v1/discovery-chain/api", json!({"Chain": {"Default": true}}));
-        world.set("/v1/health/connect/api", json!([instance(1, "passing")]));
-        world.set(MATCH, json!({"api": [intention("web", "api", 9, "allow")]}));
-        world.endpoints(vec![group(Some("api"), 8080, 1)]);
-        world
+        fixture.api.object("/namespaces/demo/pods/api-1", json!(pod("api", &[], None)));
+        fixture.set("/v1/catalog/services", json!({"api": [], "api-sidecar-proxy": []}));
+        fixture.set("/v1/discovery-chain/api", json!({"Chain": {"Default": true}}));
+        fixture.set("/v1/health/connect/api", json!([instance(1, "passing")]));
+        fixture.set(MATCH, json!({"api": [intention("web", "api", 9, "allow")]}));
+        fixture.endpoints(vec![group(Some("api"), 8080, 1)]);
+        fixture
     }
 
     fn explicit() -> Self {
@@ -78,7 +78,7 @@ impl World {
     }
 
     /// Asserts where the trace ends, and returns its last step.
-    async fn ends(&self, target: &str, step: &str, result: Outcome, text: &str) -> Check {
+    async fn assert_last_step(&self, target: &str, step: &str, result: Outcome, text: &str) -> Check {
         let checks = self.checks(target).await;
         let last = checks.last().unwrap();
         assert_eq!((last.name, last.result), (step, result), "{target}: {checks:#?}");
@@ -118,12 +118,12 @@ fn manifest(check: &Check) -> Value {
 
 #[tokio::test]
 async fn allowed_call_passes_every_step_in_order() {
-    for (world, targets) in [
-        (World::explicit(), ["api", "127.0.0.1:9090", "http://localhost:9090/x"]),
-        (World::transparent(), ["http://api", "api.demo.svc.cluster.local", "api.virtual.consul:1"]),
+    for (fixture, targets) in [
+        (Fixture::explicit(), ["api", "127.0.0.1:9090", "http://localhost:9090/x"]),
+        (Fixture::transparent(), ["http://api", "api.demo.svc.cluster.local", "api.virtual.consul:1"]),
     ] {
         for target in targets {
-            let steps: Vec<_> = world.checks(target).await.iter().map(|check| (check.name, check.result)).collect();
+            let steps: Vec<_> = fixture.checks(target).await.iter().map(|check| (check.name, check.result)).collect();
             assert_eq!(
                 steps,
                 ["name", "endpoints", "health", "certificate", "intention"].map(|it| (it, Outcome::Ok)),
@@ -135,11 +135,12 @@ async fn allowed_call_passes_every_step_in_order() {
 
 #[tokio::test]
 async fn pod_without_redirection_must_dial_an_upstream() {
-    World::explicit().ends("api:80", "name", Outcome::Failed, "dial 127.0.0.1:9090").await;
-    World::explicit().ends("localhost:9091", "name", Outcome::Failed, "the pod has api:9090").await;
-    World::explicit().ends("apl", "name", Outcome::Failed, "did you mean api?").await;
-    World::explicit().ends("www.example.com:443", "name", Outcome::Warning, "plain text").await;
-    let missing = World::new(&["db:9090"], None).ends("api", "name", Outcome::Failed, "patch deployment/web").await;
+    Fixture::explicit().assert_last_step("api:80", "name", Outcome::Failed, "dial 127.0.0.1:9090").await;
+    Fixture::explicit().assert_last_step("localhost:9091", "name", Outcome::Failed, "the pod has api:9090").await;
+    Fixture::explicit().assert_last_step("apl", "name", Outcome::Failed, "did you mean api?").await;
+    Fixture::explicit().assert_last_step("www.example.com:443", "name", Outcome::Warning, "plain text").await;
+    let missing =
+        Fixture::new(&["db:9090"], None).assert_last_step("api", "name", Outcome::Failed, "patch deployment/web").await;
     assert_eq!(
         manifest(&missing)["spec"]["template"]["metadata"]["annotations"],
         json!({"lictor.dev/upstreams": "db:9090,api:9091"})
@@ -148,52 +149,56 @@ async fn pod_without_redirection_must_dial_an_upstream() {
 
 #[tokio::test]
 async fn transparent_pod_follows_the_address_table() {
-    let mut world = World::transparent();
-    world.ends("api:81", "name", Outcome::Failed, "has no TCP port 81; it has [80]").await;
-    world.ends("apl", "name", Outcome::Failed, "there is no Service demo/apl; did you mean api?").await;
-    world.ends("api.other", "name", Outcome::Failed, "such as api.demo").await;
-    world.ends("192.168.1.1:80", "name", Outcome::Warning, "excluded from redirection").await;
-    world.ends("www.example.com", "name", Outcome::Warning, "plain text").await;
+    let mut fixture = Fixture::transparent();
+    fixture.assert_last_step("api:81", "name", Outcome::Failed, "has no TCP port 81; it has [80]").await;
+    fixture.assert_last_step("apl", "name", Outcome::Failed, "there is no Service demo/apl; did you mean api?").await;
+    fixture.assert_last_step("api.other", "name", Outcome::Failed, "such as api.demo").await;
+    fixture.assert_last_step("192.168.1.1:80", "name", Outcome::Warning, "excluded from redirection").await;
+    fixture.assert_last_step("www.example.com", "name", Outcome::Warning, "plain text").await;
 
-    world.ends("api.service.dc2.consul", "name", Outcome::Warning, "only an upstream").await;
+    fixture.assert_last_step("api.service.dc2.consul", "name", Outcome::Warning, "only an upstream").await;
     let header = Header { service_ranges: vec!["10.96.0.0/16".to_owned()], pod_ranges: vec![] };
-    world.servers.insert(format!("/v1/kv/{HEADER_KEY}"), lictor_types::encoding::encode(&header));
-    world.ends("10.96.0.9:80", "name", Outcome::Failed, "is not in the address table").await;
-    world.ends("10.97.0.9:80", "name", Outcome::Warning, "is outside the mesh").await;
+    fixture.servers.insert(format!("/v1/kv/{HEADER_KEY}"), lictor_types::encoding::encode(&header));
+    fixture.assert_last_step("10.96.0.9:80", "name", Outcome::Failed, "is not in the address table").await;
+    fixture.assert_last_step("10.97.0.9:80", "name", Outcome::Warning, "is outside the mesh").await;
 
     let mesh_pod =
         MeshPod { address: IpAddr::from([10, 0, 0, 1]), services: vec![service("api")], extra_ports: vec![] };
-    world.row("10.0.0.1", &Row::Pod(mesh_pod));
-    world.ends("10.0.0.1:9", "name", Outcome::Failed, "its mesh ports are [8080]").await;
-    world.endpoints(vec![group(Some("api"), 9000, 1)]);
-    world.ends("api", "endpoints", Outcome::Failed, "target port 9000 is not a mesh port").await;
-    world.endpoints(vec![]);
-    world.ends("api", "endpoints", Outcome::Failed, "kubectl -n demo get pods -l app=api").await;
+    fixture.row("10.0.0.1", &Row::Pod(mesh_pod));
+    fixture.assert_last_step("10.0.0.1:9", "name", Outcome::Failed, "its mesh ports are [8080]").await;
+    fixture.endpoints(vec![group(Some("api"), 9000, 1)]);
+    fixture.assert_last_step("api", "endpoints", Outcome::Failed, "target port 9000 is not a mesh port").await;
+    fixture.endpoints(vec![]);
+    fixture.assert_last_step("api", "endpoints", Outcome::Failed, "kubectl -n demo get pods -l app=api").await;
 
-    world.endpoints(vec![group(Some("api"), 8080, 1), group(None, 8080, 2)]);
+    fixture.endpoints(vec![group(Some("api"), 8080, 1), group(None, 8080, 2)]);
     assert_has(
-        &world.checks("api").await[1].text(),
+        &fixture.checks("api").await[1].text(),
         "WARN  name         Service demo/api (10.96.0.1:80) has 1 ready pod outside",
     );
-    world.set("/v1/config/mesh/mesh", json!({"TransparentProxy": {"MeshDestinationsOnly": true}}));
-    world.ends("www.example.com", "name", Outcome::Failed, "meshDestinationsOnly").await;
-    world.servers.retain(|path, _| !path.contains("address-table"));
-    world.ends("api", "name", Outcome::Failed, "there is no address table").await;
+    fixture.set("/v1/config/mesh/mesh", json!({"TransparentProxy": {"MeshDestinationsOnly": true}}));
+    fixture.assert_last_step("www.example.com", "name", Outcome::Failed, "meshDestinationsOnly").await;
+    fixture.servers.retain(|path, _| !path.contains("address-table"));
+    fixture.assert_last_step("api", "name", Outcome::Failed, "there is no address table").await;
 }
 
 #[tokio::test]
 async fn health_counts_only_the_pods_that_the_service_selects() {
-    let mut world = World::transparent();
-    world.set("/v1/health/connect/api", json!([instance(1, "critical"), instance(2, "warning")]));
-    world.ends("api", "health", Outcome::Failed, "api-1.demo: check \"readiness\" is critical: status 503").await;
-    world.ends("api.virtual.consul", "intention", Outcome::Ok, "allows").await;
-    world.set("/v1/health/connect/api", json!([]));
-    world.ends("api.virtual.consul", "endpoints", Outcome::Failed, "no instance of api is registered").await;
+    let mut fixture = Fixture::transparent();
+    fixture.set("/v1/health/connect/api", json!([instance(1, "critical"), instance(2, "warning")]));
+    fixture
+        .assert_last_step("api", "health", Outcome::Failed, "api-1.demo: check \"readiness\" is critical: status 503")
+        .await;
+    fixture.assert_last_step("api.virtual.consul", "intention", Outcome::Ok, "allows").await;
+    fixture.set("/v1/health/connect/api", json!([]));
+    fixture
+        .assert_last_step("api.virtual.consul", "endpoints", Outcome::Failed, "no instance of api is registered")
+        .await;
 }
 
 #[tokio::test]
 async fn chain_skips_empty_splits_and_fails_over() {
-    let mut world = World::explicit();
+    let mut fixture = Fixture::explicit();
     let target = |service: &str| json!({"Service": service, "Datacenter": "dc1"});
     let chain = json!({
         "StartNode": "split",
@@ -204,14 +209,14 @@ async fn chain_skips_empty_splits_and_fails_over() {
         },
         "Targets": {"api": target("api"), "spare": target("spare"), "missing": target("missing")},
     });
-    world.set("/v1/discovery-chain/api", json!({"Chain": chain}));
-    world.ends("api", "intention", Outcome::Ok, "web => api").await;
-    world.set("/v1/health/connect/api", json!([instance(1, "critical")]));
-    world.set("/v1/health/connect/spare", json!([]));
-    world.ends("api", "health", Outcome::Failed, "no instance of api is healthy").await;
-    world.set("/v1/health/connect/spare", json!([instance(1, "passing")]));
-    world.set(MATCH, json!({"spare": []}));
-    world.ends("api", "intention", Outcome::Failed, "no intention matches web => spare").await;
+    fixture.set("/v1/discovery-chain/api", json!({"Chain": chain}));
+    fixture.assert_last_step("api", "intention", Outcome::Ok, "web => api").await;
+    fixture.set("/v1/health/connect/api", json!([instance(1, "critical")]));
+    fixture.set("/v1/health/connect/spare", json!([]));
+    fixture.assert_last_step("api", "health", Outcome::Failed, "no instance of api is healthy").await;
+    fixture.set("/v1/health/connect/spare", json!([instance(1, "passing")]));
+    fixture.set(MATCH, json!({"spare": []}));
+    fixture.assert_last_step("api", "intention", Outcome::Failed, "no intention matches web => spare").await;
 }
 
 #[tokio::test]
@@ -220,24 +225,29 @@ async fn unready_sidecar_at_either_end_stops_at_the_certificate() {
         pod.status.as_mut().unwrap().init_container_statuses.as_mut().unwrap()[0].ready = false;
         pod
     };
-    let mut world = World::explicit();
-    world.api.object("/namespaces/demo/pods/api-1", json!(unready(pod("api", &[], None))));
-    world.ends("api", "certificate", Outcome::Failed, "logs api-5d-x -c lictor-sidecar").await;
-    world.caller = unready(world.caller);
-    world.ends("api", "certificate", Outcome::Failed, "logs web-5d-x -c lictor-sidecar").await;
+    let mut fixture = Fixture::explicit();
+    fixture.api.object("/namespaces/demo/pods/api-1", json!(unready(pod("api", &[], None))));
+    fixture.assert_last_step("api", "certificate", Outcome::Failed, "logs api-5d-x -c lictor-sidecar").await;
+    fixture.caller = unready(fixture.caller);
+    fixture.assert_last_step("api", "certificate", Outcome::Failed, "logs web-5d-x -c lictor-sidecar").await;
 }
 
 #[tokio::test]
 async fn denied_call_gets_the_fix_that_fits_who_manages_the_intentions() {
-    let mut world = World::explicit();
-    world.set(MATCH, json!({"api": [intention("db", "*", 6, "allow")]}));
-    let new = manifest(&world.ends("api", "intention", Outcome::Failed, "the default is deny").await);
+    let mut fixture = Fixture::explicit();
+    fixture.set(MATCH, json!({"api": [intention("db", "*", 6, "allow")]}));
+    let new = manifest(&fixture.assert_last_step("api", "intention", Outcome::Failed, "the default is deny").await);
     assert_eq!(new["metadata"], json!({"name": "api", "namespace": "demo"}));
     assert_eq!(new["spec"], json!({"destination": {"name": "api"}, "sources": [{"name": "web", "action": "allow"}]}));
 
-    world.set(MATCH, json!({"api": [intention("*", "api", 8, "allow"), intention("WEB", "api", 9, "deny")]}));
-    world
-        .ends("api", "intention", Outcome::Failed, "run -n consul -d dc1 -- intention create -replace -allow web api")
+    fixture.set(MATCH, json!({"api": [intention("*", "api", 8, "allow"), intention("WEB", "api", 9, "deny")]}));
+    fixture
+        .assert_last_step(
+            "api",
+            "intention",
+            Outcome::Failed,
+            "run -n consul -d dc1 -- intention create -replace -allow web api",
+        )
         .await;
 
     let resource = |synced: Value| {
@@ -247,27 +257,27 @@ async fn denied_call_gets_the_fix_that_fits_who_manages_the_intentions() {
         let metadata = json!({"name": "callers", "namespace": "demo", "annotations": annotations});
         json!({"metadata": metadata, "spec": spec, "status": {"conditions": [synced]}})
     };
-    world.api.list(INTENTIONS, [resource(condition("Synced", "True", "Synced"))]);
-    let amended = manifest(&world.ends("api", "intention", Outcome::Failed, "WEB => api denies").await);
+    fixture.api.list(INTENTIONS, [resource(condition("Synced", "True", "Synced"))]);
+    let amended = manifest(&fixture.assert_last_step("api", "intention", Outcome::Failed, "WEB => api denies").await);
     assert_eq!(amended["metadata"], json!({"name": "callers", "namespace": "demo", "annotations": {"team": "a"}}));
     assert_eq!(
         amended["spec"]["sources"],
         json!([{"name": "db", "action": "allow"}, {"name": "web", "action": "allow"}])
     );
-    world.api.list(INTENTIONS, [resource(condition("Synced", "False", "Invalid"))]);
-    world.ends("api", "intention", Outcome::Failed, "demo/callers is not synced: Invalid").await;
+    fixture.api.list(INTENTIONS, [resource(condition("Synced", "False", "Invalid"))]);
+    fixture.assert_last_step("api", "intention", Outcome::Failed, "demo/callers is not synced: Invalid").await;
 }
 
 #[tokio::test]
 async fn permissions_are_listed_unless_none_allows() {
-    let mut world = World::explicit();
+    let mut fixture = Fixture::explicit();
     for (action, result, text) in
         [("allow", Outcome::Warning, "allow {\"PathPrefix\":\"/v1\"}"), ("deny", Outcome::Failed, "no permission")]
     {
         let permissions = json!([{"Action": action, "HTTP": {"PathPrefix": "/v1"}}]);
         let intention =
             json!({"SourceName": "web", "DestinationName": "api", "Precedence": 9, "Permissions": permissions});
-        world.set(MATCH, json!({"api": [intention]}));
-        world.ends("api", "intention", result, text).await;
+        fixture.set(MATCH, json!({"api": [intention]}));
+        fixture.assert_last_step("api", "intention", result, text).await;
     }
 }
