@@ -136,13 +136,13 @@ mod tests {
 
     use super::*;
 
-    /// A body of `pieces` chunks, each sent after `pause`.
-    fn dripping(pieces: u32, pause: Duration) -> Body {
+    /// A body of `pieces` chunks, each sent after `delay`.
+    fn dripping(pieces: u32, delay: Duration) -> Body {
         let stream = futures_util::stream::unfold(0, move |sent| async move {
             if sent == pieces {
                 return None;
             }
-            sleep(pause).await;
+            sleep(delay).await;
             Some((Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"ab"))), sent + 1))
         });
         Body::new(StreamBody::new(stream))
@@ -154,12 +154,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn oversized_body_is_drained_until_timeout() {
-        for (pieces, pause, seconds) in [(30, 20, 0), (30_000, 20, 2)] {
+        for (pieces, delay, seconds) in [(30, 20, 0), (30_000, 20, 2)] {
             let begin = Instant::now();
-            let error = read(dripping(pieces, Duration::from_millis(pause)), 3, "").await.unwrap_err();
+            let error = read(dripping(pieces, Duration::from_millis(delay)), 3, "").await.unwrap_err();
             assert_eq!(error.status(), 413);
             let took = begin.elapsed();
-            assert!(took >= Duration::from_millis(pause * 30) && took.as_secs() == seconds, "{took:?}");
+            assert!(took >= Duration::from_millis(delay * 30) && took.as_secs() == seconds, "{took:?}");
         }
     }
 

@@ -44,14 +44,14 @@ pub(crate) enum Cached {
 impl Cached {
     /// Sets `X-Cache` and `Age`, as Consul does.
     pub(crate) fn onto(self, headers: &mut HeaderMap) {
-        let word = match self {
+        let name = match self {
             Self::Miss => "MISS",
             Self::Hit(age) => {
                 headers.insert(header::AGE, age.as_secs().into());
                 "HIT"
             }
         };
-        headers.insert(HeaderName::from_static("x-cache"), HeaderValue::from_static(word));
+        headers.insert(HeaderName::from_static("x-cache"), HeaderValue::from_static(name));
     }
 }
 
@@ -59,9 +59,9 @@ impl Cached {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tolerance {
     /// Maximum age for a hit that contacts no server.
-    unasked: Duration,
+    without_refresh: Duration,
     /// Maximum age when no server responds.
-    unanswered: Duration,
+    if_error: Duration,
     /// `?max_stale`: an overall limit, measured from the responding server's last contact with its leader.
     pub(crate) max_stale: Option<Duration>,
 }
@@ -87,14 +87,14 @@ impl Tolerance {
             }
         }
         let max_age = if revalidates { Some(Duration::ZERO) } else { max_age };
-        let (unasked, unanswered) = (max_age.unwrap_or_default(), if_error.or(max_age).unwrap_or(AGE_MAX));
-        Ok(Self { unasked, unanswered, max_stale: None })
+        let (without_refresh, if_error) = (max_age.unwrap_or_default(), if_error.or(max_age).unwrap_or(AGE_MAX));
+        Ok(Self { without_refresh, if_error, max_stale: None })
     }
 
     /// Whether `read` is too stale at this `age`, even if no server responds.
     fn rules_out(&self, read: &Read, age: Duration) -> bool {
         let staleness = age + Duration::from_millis(read.last_contact_millis);
-        age >= self.unasked.max(self.unanswered) || self.max_stale.is_some_and(|limit| staleness > limit)
+        age >= self.without_refresh.max(self.if_error) || self.max_stale.is_some_and(|limit| staleness > limit)
     }
 }
 
@@ -120,7 +120,7 @@ fn is_transient(error: &ApiError) -> bool {
 }
 
 /// An owned read request, so that it can outlive its caller.
-pub(crate) struct Question {
+pub(crate) struct ReadRequest {
     pub(crate) datacenter_name: String,
     pub(crate) datacenter: SharedDatacenter,
     pub(crate) credential: Credential,
@@ -157,29 +157,29 @@ impl Cache {
     /// Returns the servers' response, or the cached one if `tolerance` allows it. A slow refresh continues on `tasks`.
     pub(crate) async fn read(
         self: &Arc<Self>,
-        question: Question,
+        request: ReadRequest,
         tolerance: Tolerance,
         tasks: &Tasks,
     ) -> Result<(Read, Cached), ApiError> {
-        let key: Key = encoding::encode(&(&question.datacenter_name, &question.credential, &question.query)).into();
-        let (last, block) = (self.last(&key), question.freshness.block);
-        let mut asked = Box::pin(Arc::clone(self).ask(key, question));
+        let key: Key = encoding::encode(&(&request.datacenter_name, &request.credential, &request.query)).into();
+        let (last, block) = (self.last(&key), request.freshness.block);
+        let mut refresh = Box::pin(Arc::clone(self).fetch(key, request));
         let miss = |read| (read, Cached::Miss);
-        let Some(Entry { read: Some(read), at, in_time, .. }) = last else { return asked.await.map(miss) };
+        let Some(Entry { read: Some(read), at, in_time, .. }) = last else { return refresh.await.map(miss) };
         // A blocking query has no use for an index that it has already seen.
-        let is_known = block.is_some_and(|block| read.index <= block.after);
-        if is_known || tolerance.rules_out(&read, at.elapsed()) {
-            return asked.await.map(miss);
+        let is_seen = block.is_some_and(|block| read.index <= block.after);
+        if is_seen || tolerance.rules_out(&read, at.elapsed()) {
+            return refresh.await.map(miss);
         }
-        if at.elapsed() >= tolerance.unasked && in_time.available_permits() > 0 {
-            match timeout(SERVER_TIMEOUT, &mut asked).await {
+        if at.elapsed() >= tolerance.without_refresh && in_time.available_permits() > 0 {
+            match timeout(SERVER_TIMEOUT, &mut refresh).await {
                 Ok(Err(error)) if is_transient(&error) => {}
                 Ok(Ok(fresh)) if fresh.index == read.index => return Ok((fresh, Cached::Hit(Duration::ZERO))),
-                Ok(answered) => return answered.map(miss),
+                Ok(result) => return result.map(miss),
                 Err(_) => {
                     if let Ok(late) = in_time.try_acquire_owned() {
                         // The read may be waiting in the fair queue, which needs a request source.
-                        tasks.spawn(Source::default().works(async move { drop((asked.await, late)) }));
+                        tasks.spawn(Source::default().works(async move { drop((refresh.await, late)) }));
                     }
                 }
             }
@@ -187,40 +187,40 @@ impl Cache {
         Ok((Read::clone(&read), Cached::Hit(at.elapsed())))
     }
 
-    async fn ask(self: Arc<Self>, key: Key, question: Question) -> Result<Read, ApiError> {
-        let Question { datacenter, credential, query, freshness, .. } = question;
+    async fn fetch(self: Arc<Self>, key: Key, request: ReadRequest) -> Result<Read, ApiError> {
+        let ReadRequest { datacenter, credential, query, freshness, .. } = request;
         let begun = Instant::now();
-        let answered = datacenter.read(&credential, query, freshness).await;
-        if !answered.as_ref().is_err_and(is_transient) {
+        let result = datacenter.read(&credential, query, freshness).await;
+        if !result.as_ref().is_err_and(is_transient) {
             // A blocking query reflects the state at the time it returns.
-            self.keep(key, answered.as_ref().ok(), if freshness.block.is_some() { Instant::now() } else { begun });
+            self.insert(key, result.as_ref().ok(), if freshness.block.is_some() { Instant::now() } else { begun });
         }
-        answered
+        result
     }
 
     fn last(&self, key: &[u8]) -> Option<Entry> {
-        let kept = self.0.lock();
-        kept.young.get(key).or_else(|| kept.old.get(key)).cloned()
+        let generations = self.0.lock();
+        generations.young.get(key).or_else(|| generations.old.get(key)).cloned()
     }
 
-    fn keep(&self, key: Key, read: Option<&Read>, at: Instant) {
+    fn insert(&self, key: Key, read: Option<&Read>, at: Instant) {
         let sized = read.map(|read| (read, encoding::encode(read).len())).filter(|(_, bytes)| *bytes < BYTES_MAX / 2);
         let bytes = ENTRY_BYTES + key.len() + sized.map_or(0, |(_, bytes)| bytes);
         let read = sized.map(|(read, _)| Arc::new(read.clone()));
-        let kept = &mut *self.0.lock();
-        let in_time = match kept.young.get(&key).or_else(|| kept.old.get(&key)) {
+        let generations = &mut *self.0.lock();
+        let in_time = match generations.young.get(&key).or_else(|| generations.old.get(&key)) {
             Some(last) if last.at > at => return,
             Some(last) => Arc::clone(&last.in_time),
             // A rejected query must not evict other entries.
             None if read.is_none() => return,
             None => Arc::new(Semaphore::new(1)),
         };
-        kept.young_bytes -= kept.young.remove(&key).map_or(0, |last| last.bytes);
-        if kept.young_bytes + bytes > BYTES_MAX {
-            (kept.old, kept.young_bytes) = (std::mem::take(&mut kept.young), 0);
+        generations.young_bytes -= generations.young.remove(&key).map_or(0, |last| last.bytes);
+        if generations.young_bytes + bytes > BYTES_MAX {
+            (generations.old, generations.young_bytes) = (std::mem::take(&mut generations.young), 0);
         }
-        kept.young_bytes += bytes;
-        kept.young.insert(key, Entry { read, bytes, at, in_time });
+        generations.young_bytes += bytes;
+        generations.young.insert(key, Entry { read, bytes, at, in_time });
     }
 }
 
@@ -241,17 +241,17 @@ mod tests {
         at(index, Answer::CheckServiceNodes(Rows::default()))
     }
 
-    /// Returns the response's status, index, `X-Cache` and `Age`, where present, while the servers respond with `said`.
-    async fn got(api: &Tested, said: Result<Read, ApiError>, path: &str, control: &str) -> String {
-        *api.fake.reads.lock() = vec![said];
+    /// Returns the response's status, index, `X-Cache` and `Age`, where present, while the servers respond with `response`.
+    async fn got(api: &Tested, response: Result<Read, ApiError>, path: &str, control: &str) -> String {
+        *api.fake.reads.lock() = vec![response];
         let got = api.send(Request::get(path).header("cache-control", control).body(Body::empty()).unwrap()).await;
-        let words = [got.status.as_str(), got.header("x-consul-index"), got.header("x-cache"), got.header("age")];
-        words.join(" ").trim_end().to_owned()
+        let parts = [got.status.as_str(), got.header("x-consul-index"), got.header("x-cache"), got.header("age")];
+        parts.join(" ").trim_end().to_owned()
     }
 
     #[tokio::test(start_paused = true)]
     async fn cached_response_is_served_on_outage_or_within_max_age() {
-        let api = Tested::answering(instances(1));
+        let api = Tested::responding(instances(1));
         assert_eq!(got(&api, instances(1), WEB, "").await, "200 1 MISS");
         assert_eq!(got(&api, instances(1), WEB, "").await, "200 1 HIT 0");
         assert_eq!(got(&api, instances(2), WEB, "").await, "200 2 MISS");
@@ -283,8 +283,8 @@ mod tests {
     async fn staleness_is_last_contact_plus_age() {
         let fake = FakeDatacenter::answering(instances(1).map(|read| Read { last_contact_millis: 5_000, ..read }));
         let (cache, tasks) = (Arc::new(Cache::default()), Tasks::new());
-        let is_answered = async |max_stale: u64| {
-            let question = Question {
+        let is_served = async |max_stale: u64| {
+            let request = ReadRequest {
                 datacenter_name: "dc1".into(),
                 datacenter: fake.clone(),
                 credential: Credential::anonymous(),
@@ -293,17 +293,17 @@ mod tests {
             };
             let mut tolerance = Tolerance::of(&HeaderMap::new()).unwrap();
             tolerance.max_stale = Some(Duration::from_secs(max_stale));
-            cache.read(question, tolerance, &tasks).await.is_ok()
+            cache.read(request, tolerance, &tasks).await.is_ok()
         };
-        assert!(is_answered(10).await);
+        assert!(is_served(10).await);
         *fake.reads.lock() = vec![Err(ApiError::no_leader())];
         sleep(Duration::from_secs(20)).await;
-        assert_eq!((is_answered(25).await, is_answered(24).await), (true, false));
+        assert_eq!((is_served(25).await, is_served(24).await), (true, false));
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_server_delays_one_request_and_refreshes_in_background() {
-        let api = Tested::answering(instances(1));
+        let api = Tested::responding(instances(1));
         got(&api, instances(1), WEB, "").await;
         *api.fake.read_time.lock() = Duration::from_secs(3);
         let begun = Instant::now();
@@ -317,20 +317,20 @@ mod tests {
 
     #[tokio::test]
     async fn kv_reads_and_disabled_cache_are_not_cached() {
-        for (fragment, path, said) in [
+        for (fragment, path, response) in [
             ("", "/v1/kv/?keys&cached", at(1, Answer::Keys(Vec::new()))),
             ("http_config { use_cache = false }", WEB, instances(1)),
             ("acl { enabled = true down_policy = \"deny\" }", WEB, instances(1)),
         ] {
-            let api = Tested::configured(said.clone(), fragment);
-            assert_eq!(got(&api, said, path, "").await, "200 1", "{fragment}");
+            let api = Tested::configured(response.clone(), fragment);
+            assert_eq!(got(&api, response, path, "").await, "200 1", "{fragment}");
             assert_eq!(got(&api, Err(ApiError::no_leader()), path, "").await, "500", "{fragment}");
         }
     }
 
     #[tokio::test]
     async fn authorize_never_uses_cached_intentions() {
-        let api = Tested::answering(at(1, Answer::Intentions(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Intentions(Vec::new())));
         api.fake.reads.lock().push(Err(ApiError::no_leader()));
         let call = r#"{"Target": "db", "ClientCertURI": "spiffe://11111111-2222-3333-4444-555555555555.consul/ns/default/dc/dc1/svc/web"}"#;
         for status in [200, 500] {
@@ -342,11 +342,11 @@ mod tests {
     fn oldest_entries_are_evicted_and_refresh_takes_no_space() {
         let (cache, now) = (Cache::default(), Instant::now());
         let large = at(1, Answer::Keys(vec!["k".repeat(BYTES_MAX / 4)])).unwrap();
-        let keep = |key: u8| cache.keep([key].into(), Some(&large), now);
-        let kept = || (0..9).filter(|key| cache.last(&[*key]).is_some()).collect::<Vec<_>>();
-        std::iter::once(0).chain([1; 9]).for_each(keep);
-        assert_eq!(kept(), [0, 1]);
-        (2..9).for_each(keep);
-        assert_eq!(kept(), [3, 4, 5, 6, 7, 8]);
+        let insert = |key: u8| cache.insert([key].into(), Some(&large), now);
+        let cached = || (0..9).filter(|key| cache.last(&[*key]).is_some()).collect::<Vec<_>>();
+        std::iter::once(0).chain([1; 9]).for_each(insert);
+        assert_eq!(cached(), [0, 1]);
+        (2..9).for_each(insert);
+        assert_eq!(cached(), [3, 4, 5, 6, 7, 8]);
     }
 }

@@ -39,7 +39,7 @@ const X_LICTOR_RELAYED_VIA: HeaderName = HeaderName::from_static(relay::HEADER);
 /// The HTTP API of `agent`.
 pub fn api(agent: Arc<Agent>) -> Answers {
     let api = Arc::new(Api::new(agent));
-    Answers::new(move |request| Arc::clone(&api).answer(request))
+    Answers::new(move |request| Arc::clone(&api).handle(request))
 }
 
 struct Api {
@@ -59,18 +59,18 @@ impl Api {
 
     /// Moves the request into its handler immediately, so the returned future, which may block for minutes, holds no
     /// copy of it.
-    fn answer(self: Arc<Self>, mut request: Request) -> impl Future<Output = Response> {
+    fn handle(self: Arc<Self>, mut request: Request) -> impl Future<Output = Response> {
         let begin = Instant::now();
         let redirect = clean_path(&mut request);
         let (is_get, is_head) = (request.method() == Method::GET, request.method() == Method::HEAD);
         let encodings: Vec<HeaderValue> = request.headers().get_all(header::ACCEPT_ENCODING).iter().cloned().collect();
         let refused = guard::refused(&self.agent.config.load().http, &request).or(redirect);
-        let answered = match refused {
+        let handling = match refused {
             Some(refused) => Box::pin(ready(refused)),
-            None => self.routes.answer(request, &self.state),
+            None => self.routes.handle(request, &self.state),
         };
         async move {
-            let (mut response, relayed_via) = relay::observe(answered).await;
+            let (mut response, relayed_via) = relay::observe(handling).await;
             // A write's response is exempt from the memory budget: an error would imply that nothing was written.
             if is_get {
                 response = counted(response).await.unwrap_or_else(IntoResponse::into_response);
@@ -133,9 +133,9 @@ pub(crate) async fn counted(response: Response) -> HandlerResult {
     }
     let (parts, body) = response.into_parts();
     // A body with an exact size is already buffered in one chunk.
-    let whole =
+    let collected =
         body.collect().await.map_err(|error| ApiError::failed(format!("failed to read the response body: {error}")))?;
-    Ok(Response::from_parts(parts, fair_queue::hold_until_written(whole.to_bytes())?.into()))
+    Ok(Response::from_parts(parts, fair_queue::hold_until_written(collected.to_bytes())?.into()))
 }
 
 /// Redirects a path with `//`, `.` or `..` to its clean form, as Go's mux does, so that a reverse proxy never sees one
@@ -171,19 +171,19 @@ fn cleaned(path: &str) -> Option<String> {
     if !path.as_bytes().windows(2).any(|pair| matches!(pair, b"//" | b"/.")) {
         return None;
     }
-    let mut kept: Vec<&str> = Vec::new();
+    let mut segments: Vec<&str> = Vec::new();
     for segment in path.split('/') {
         match segment {
             "" | "." => {}
             ".." => {
-                kept.pop();
+                segments.pop();
             }
-            segment => kept.push(segment),
+            segment => segments.push(segment),
         }
     }
     let last_is_directory = matches!(path.rsplit('/').next(), Some("" | "." | ".."));
-    let end = if last_is_directory && !kept.is_empty() { "/" } else { "" };
-    Some(format!("/{}{end}", kept.join("/")))
+    let end = if last_is_directory && !segments.is_empty() { "/" } else { "" };
+    Some(format!("/{}{end}", segments.join("/")))
 }
 
 #[cfg(test)]
@@ -206,8 +206,10 @@ mod tests {
 
     #[tokio::test]
     async fn path_that_leaves_its_endpoint_is_redirected_and_not_served() {
-        let api =
-            crate::testing::Tested::answering(lictor_rpc::testing::at(1, lictor_types::Answer::Keys(vec!["a".into()])));
+        let api = crate::testing::Tested::responding(lictor_rpc::testing::at(
+            1,
+            lictor_types::Answer::Keys(vec!["a".into()]),
+        ));
         for (method, path, status, location) in [
             ("GET", "/v1/kv/../agent/self?pretty", 301, "/v1/agent/self?pretty"),
             ("GET", "/v1//agent/self", 301, "/v1/agent/self"),

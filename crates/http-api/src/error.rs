@@ -64,14 +64,14 @@ mod tests {
 
     #[test]
     fn retry_after_is_set_only_on_429_and_503() {
-        let told = |kind| {
+        let status_and_retry_after = |kind| {
             let response = HttpError(ApiError::new(kind, "no")).into_response();
             (response.status().as_u16(), response.headers().contains_key(header::RETRY_AFTER))
         };
-        assert_eq!(told(ErrorKind::TooMany), (429, true));
-        assert_eq!(told(ErrorKind::Unavailable), (503, true));
-        assert_eq!(told(ErrorKind::Overloaded), (503, true));
-        assert_eq!(told(ErrorKind::TooLarge), (413, false));
-        assert_eq!(told(ErrorKind::Failed), (500, false));
+        assert_eq!(status_and_retry_after(ErrorKind::TooMany), (429, true));
+        assert_eq!(status_and_retry_after(ErrorKind::Unavailable), (503, true));
+        assert_eq!(status_and_retry_after(ErrorKind::Overloaded), (503, true));
+        assert_eq!(status_and_retry_after(ErrorKind::TooLarge), (413, false));
+        assert_eq!(status_and_retry_after(ErrorKind::Failed), (500, false));
     }
 }

@@ -34,7 +34,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::cache::{self, Cached, Question, Tolerance};
+use crate::cache::{self, Cached, ReadRequest, Tolerance};
 use crate::endpoints::catalog::known_datacenters;
 use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::params::Params;
@@ -97,9 +97,8 @@ impl Caller {
     /// Creates a caller that targets the datacenter named in the query string.
     fn of_datacenter(parts: &Parts, state: &Arc<HttpState>) -> Result<Self, ApiError> {
         let caller = Self::new(parts, state)?;
-        let asked =
-            caller.params.text("datacenter").or_else(|| caller.params.text("dc")).unwrap_or_default().to_owned();
-        let caller = caller.toward(&asked)?;
+        let name = caller.params.text("datacenter").or_else(|| caller.params.text("dc")).unwrap_or_default().to_owned();
+        let caller = caller.toward(&name)?;
         if caller.remote.is_some() && parts.uri.path().starts_with(AGENT_PREFIX) {
             return Err(no_path());
         }
@@ -194,9 +193,9 @@ impl Caller {
 
     /// Like [`Self::operate`] with a short timeout, for data that the response can omit.
     pub(crate) async fn operate_soon(&self, operation: Operation) -> Result<Report, HttpError> {
-        let asked = self.operate(operation);
+        let call = self.operate(operation);
         let late = || HttpError(ApiError::new(ErrorKind::NoLeader, "no server answered in time"));
-        tokio::time::timeout(SERVER_TIMEOUT, asked).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(SERVER_TIMEOUT, call).await.unwrap_or_else(|_| Err(late()))
     }
 
     /// Runs an operation: an RPC that is neither a read nor a write.
@@ -206,15 +205,15 @@ impl Caller {
 
     /// Runs an operation concurrently in every datacenter except the target, and returns the responses by name.
     pub(crate) async fn operate_in_others(&self, operation: Operation) -> Result<Vec<FromOther>, HttpError> {
-        let asked = known_datacenters(self).await?.into_iter().map(|map| map.datacenter).map(async |name| {
-            let said = match self.state.agent.datacenter_named(&name) {
+        let calls = known_datacenters(self).await?.into_iter().map(|map| map.datacenter).map(async |name| {
+            let result = match self.state.agent.datacenter_named(&name) {
                 Ok(datacenter) => datacenter.operate(&self.credential, operation.clone()).await,
                 Err(error) => Err(error),
             };
-            (name, said)
+            (name, result)
         });
         // The first entry is the target datacenter.
-        Ok(join_all(asked.skip(1)).await)
+        Ok(join_all(calls.skip(1)).await)
     }
 }
 
@@ -327,27 +326,27 @@ impl ReadContext {
             let read = self.datacenter().read(&self.credential, query, freshness).await?;
             return Ok(Meta::split(read, freshness.consistency, &self.credential));
         };
-        let question = Question {
+        let request = ReadRequest {
             datacenter_name: self.datacenter_name().to_owned(),
             datacenter: Arc::clone(self.datacenter()),
             credential: self.credential.clone(),
             query,
             freshness,
         };
-        let (read, cached) = Box::pin(self.state.cache.read(question, tolerance, &self.state.agent.tasks)).await?;
+        let (read, cached) = Box::pin(self.state.cache.read(request, tolerance, &self.state.agent.tasks)).await?;
         let (meta, answer) = Meta::split(read, freshness.consistency, &self.credential);
         Ok((Meta { cached: Some(cached), ..meta }, answer))
     }
 
     /// A JSON response with the query headers.
-    pub(crate) fn answer<T: Serialize + ?Sized>(&self, meta: Meta, value: &T) -> HandlerResult {
+    pub(crate) fn respond<T: Serialize + ?Sized>(&self, meta: Meta, value: &T) -> HandlerResult {
         Ok(meta.onto(self.json(value)?))
     }
 
-    /// Like [`Self::answer`], for rows shared by many readers: they are serialized once.
-    pub(crate) fn answer_shared<T: Serialize>(&self, meta: Meta, rows: &Rows<T>) -> HandlerResult {
+    /// Like [`Self::respond`], for rows shared by many readers: they are serialized once.
+    pub(crate) fn respond_shared<T: Serialize>(&self, meta: Meta, rows: &Rows<T>) -> HandlerResult {
         if self.is_pretty() {
-            return self.answer(meta, &**rows);
+            return self.respond(meta, &**rows);
         }
         let bytes = rows.written(|rows| json::to_bytes(rows, false)).map_err(unwritable)?;
         Ok(meta.onto(Response::new(bytes.into())))
@@ -387,7 +386,7 @@ impl Meta {
     }
 
     /// Consul's name for the consistency mode.
-    pub(crate) fn consistency_word(&self) -> &'static str {
+    pub(crate) fn consistency_name(&self) -> &'static str {
         match self.consistency {
             Consistency::Default => "leader",
             Consistency::Consistent => "consistent",
@@ -416,7 +415,7 @@ impl Meta {
     /// Adds Consul's query headers.
     pub(crate) fn onto(self, mut response: Response) -> Response {
         let headers = response.headers_mut();
-        let consistency = self.consistency_word();
+        let consistency = self.consistency_name();
         headers.reserve(HEADERS);
         // A client that gets index 0 would never block again.
         headers.insert(X_CONSUL_INDEX, self.index.0.max(1).into());

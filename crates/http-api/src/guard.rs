@@ -13,11 +13,11 @@ use crate::error::text;
 pub(crate) fn refused(config: &HttpConfig, request: &Request) -> Option<Response> {
     let head = head_bytes(request);
     if head > config.head_bytes_max {
-        let words = format!(
+        let message = format!(
             "request headers too large: {head} bytes, at most {} are allowed (http_config.max_header_bytes)",
             config.head_bytes_max
         );
-        return Some(text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, words));
+        return Some(text(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
     }
     let mut codings = request.headers().get_all(header::TRANSFER_ENCODING).iter();
     if codings.next().is_some_and(|first| !first.as_bytes().eq_ignore_ascii_case(b"chunked"))

@@ -43,7 +43,7 @@ use lictor_config::DownPolicy;
 use lictor_rpc::limits::blocking_limit::BlockingLimit;
 
 /// Maximum concurrent blocking queries on agent-local state. Each holds a connection or an HTTP/2 stream.
-const PARKED_MAX: usize = 4096;
+const BLOCKING_QUERIES_MAX: usize = 4096;
 
 /// State shared by all handlers.
 struct HttpState {
@@ -58,7 +58,7 @@ struct HttpState {
 impl HttpState {
     fn new(agent: Arc<Agent>) -> Self {
         let exceeded = agent.figures.metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", "parked")]);
-        let blocking = BlockingLimit::new(PARKED_MAX, exceeded);
+        let blocking = BlockingLimit::new(BLOCKING_QUERIES_MAX, exceeded);
         Self {
             acl: AclResolver::new(Arc::clone(&agent)),
             agent,

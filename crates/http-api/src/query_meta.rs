@@ -26,7 +26,7 @@ impl QueryMeta {
             index: 0,
             last_contact: meta.last_contact_millis,
             known_leader: meta.known_leader,
-            consistency_level: meta.consistency_word(),
+            consistency_level: meta.consistency_name(),
             not_modified: false,
             backend: 0,
             results_filtered_by_acls: meta.filtered,

@@ -142,7 +142,7 @@ impl Routes {
     }
 
     /// Routes a request to its handler.
-    pub(crate) fn answer(&self, mut request: Request, state: &Arc<HttpState>) -> Boxed<'static, Response> {
+    pub(crate) fn handle(&self, mut request: Request, state: &Arc<HttpState>) -> Boxed<'static, Response> {
         let Some((endpoint, name)) = self.find(request.uri().path()) else {
             return Box::pin(ready(unrouted(&request, state)));
         };
@@ -158,11 +158,11 @@ impl Routes {
 /// Redirects to the same path with a trailing slash, as Go's mux does.
 fn to_slash(uri: &Uri) -> Response {
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    let place = format!("{}/{query}", uri.path());
-    let mut response = text(StatusCode::MOVED_PERMANENTLY, format!("this path ends with a slash: {place}"));
+    let location = format!("{}/{query}", uri.path());
+    let mut response = text(StatusCode::MOVED_PERMANENTLY, format!("this path ends with a slash: {location}"));
     // Any part of a request URI is a valid header value.
-    if let Ok(place) = HeaderValue::try_from(place) {
-        response.headers_mut().insert(header::LOCATION, place);
+    if let Ok(location) = HeaderValue::try_from(location) {
+        response.headers_mut().insert(header::LOCATION, location);
     }
     response
 }
@@ -176,19 +176,19 @@ fn unrouted(request: &Request, state: &HttpState) -> Response {
     let config = state.agent.config.load();
     match &config.http.ui {
         Some(ui) if is_read_only => {
-            if let Some(answer) = ui::answer(ui, path, request.headers()) {
-                return answer;
+            if let Some(response) = ui::handle(ui, path, request.headers()) {
+                return response;
             }
         }
         None if path == "/" => return text(StatusCode::OK, DISABLED),
         _ => {}
     }
-    let words = if path.starts_with("/v1/") {
+    let message = if path.starts_with("/v1/") {
         "Invalid URL path: not a recognized HTTP API endpoint"
     } else {
         "Invalid URL path: if attempting to use the HTTP API, ensure the path starts with '/v1/'"
     };
-    text(StatusCode::NOT_FOUND, words)
+    text(StatusCode::NOT_FOUND, message)
 }
 
 type Table = Vec<(&'static str, Endpoint)>;
@@ -348,7 +348,7 @@ fn access_control() -> Table {
     ]
 }
 
-fn row<T: acl::Row + 'static>() -> Endpoint {
+fn row<T: acl::AclObject + 'static>() -> Endpoint {
     endpoint().get(acl::get::<T>).put(acl::update::<T>).delete(acl::delete::<T>)
 }
 
@@ -385,15 +385,15 @@ mod tests {
 
     #[tokio::test]
     async fn missing_trailing_slash_redirects() {
-        let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
-        for (path, place) in [
+        let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
+        for (path, location) in [
             ("/v1/kv?recurse&dc=dc1", "/v1/kv/?recurse&dc=dc1"),
             ("/v1/catalog/service", "/v1/catalog/service/"),
             ("/v1/agent/service/deregister", "/v1/agent/service/deregister/"),
         ] {
             for method in ["GET", "PUT"] {
                 let got = api.call(method, path, "").await;
-                assert_eq!((got.status, got.header("location")), (StatusCode::MOVED_PERMANENTLY, place));
+                assert_eq!((got.status, got.header("location")), (StatusCode::MOVED_PERMANENTLY, location));
             }
         }
         assert_eq!(api.get("/v1/nowhere").await.status, StatusCode::NOT_FOUND);

@@ -64,13 +64,13 @@ const UNSENT_BYTES: u32 = 256 * 1024;
 const WITHIN_BYTES: usize = 64 * 1024;
 
 /// A raw HTTP response that closes the connection. Each line in `headers` must end with CRLF.
-pub(crate) fn closing_response(status: &str, headers: &str, words: &str) -> String {
-    format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\n{headers}Connection: close\r\n\r\n{words}\n")
+pub(crate) fn closing_response(status: &str, headers: &str, message: &str) -> String {
+    format!("HTTP/1.1 {status}\r\nContent-Type: text/plain\r\n{headers}Connection: close\r\n\r\n{message}\n")
 }
 
 /// The raw response to a connection over the limit.
-pub(crate) fn too_many(status: &str, words: &str) -> String {
-    closing_response(status, "Retry-After: 1\r\n", words)
+pub(crate) fn too_many(status: &str, message: &str) -> String {
+    closing_response(status, "Retry-After: 1\r\n", message)
 }
 
 /// Connection limits. They are read for each new connection, so a reload takes effect.
@@ -90,11 +90,11 @@ pub struct Answers(Arc<dyn Fn(Request) -> Boxed<'static, Response> + Send + Sync
 
 impl Answers {
     /// Wraps a handler function.
-    pub fn new<F>(answer: impl Fn(Request) -> F + Send + Sync + 'static) -> Self
+    pub fn new<F>(handler: impl Fn(Request) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Response> + Send + 'static,
     {
-        Self(Arc::new(move |request| Box::pin(answer(request))))
+        Self(Arc::new(move |request| Box::pin(handler(request))))
     }
 
     /// Handles one request.
@@ -136,30 +136,30 @@ impl HttpListener {
     }
 }
 
-/// Serves `answers` on every listener until `tasks` shut down.
-pub fn serve(listeners: Vec<HttpListener>, answers: &Answers, limits: ActiveLimits, tasks: &Tasks) {
+/// Serves `handler` on every listener until `tasks` shut down.
+pub fn serve(listeners: Vec<HttpListener>, handler: &Answers, limits: ActiveLimits, tasks: &Tasks) {
     let clients = Arc::new(Clients { limits, open: Mutex::default() });
     for listener in listeners {
-        let (answers, clients, owner) = (answers.clone(), clients.clone(), tasks.clone());
-        tasks.spawn(accept(listener, answers, clients, owner));
+        let (handler, clients, owner) = (handler.clone(), clients.clone(), tasks.clone());
+        tasks.spawn(accept(listener, handler, clients, owner));
     }
 }
 
-/// Serves `answers` to in-process clients until `tasks` shut down, regardless of which listeners are open and who may
+/// Serves `handler` to in-process clients until `tasks` shut down, regardless of which listeners are open and who may
 /// use them.
-pub fn serve_within(answers: &Answers, limits: &ActiveLimits, tasks: &Tasks) -> Within {
-    let (answers, limits, tasks, source) = (answers.clone(), Arc::clone(limits), tasks.clone(), Source::default());
+pub fn serve_within(handler: &Answers, limits: &ActiveLimits, tasks: &Tasks) -> Within {
+    let (handler, limits, tasks, source) = (handler.clone(), Arc::clone(limits), tasks.clone(), Source::default());
     Within::new(move || {
         let (near, far) = tokio::io::duplex(WITHIN_BYTES);
         let client =
             Client { address: Ipv4Addr::LOCALHOST.into(), source: source.clone(), head_bytes: limits().head_bytes };
-        let (answers, connection_tasks) = (answers.clone(), tasks.clone());
-        tasks.spawn_to_end(async move { connection(Box::new(far), client, answers, &connection_tasks).await });
+        let (handler, connection_tasks) = (handler.clone(), tasks.clone());
+        tasks.spawn_to_end(async move { connection(Box::new(far), client, handler, &connection_tasks).await });
         Box::new(near)
     })
 }
 
-async fn accept(listener: HttpListener, answers: Answers, clients: Arc<Clients>, tasks: Tasks) {
+async fn accept(listener: HttpListener, handler: Answers, clients: Arc<Clients>, tasks: Tasks) {
     let mut failures = AcceptFailures::new("an HTTP connection");
     loop {
         let (stream, peer) = match listener.socket.accept().await {
@@ -169,24 +169,24 @@ async fn accept(listener: HttpListener, answers: Answers, clients: Arc<Clients>,
                 continue;
             }
         };
-        let place = match clients.admit(peer.ip()) {
-            Ok(place) => place,
+        let permit = match clients.admit(peer.ip()) {
+            Ok(permit) => permit,
             Err(error) => {
                 tracing::debug!(%peer, "too many HTTP connections");
                 refuse(stream.into_std(), &error);
                 continue;
             }
         };
-        let (tls, answers, connection_tasks) = (listener.tls.clone(), answers.clone(), tasks.clone());
+        let (tls, handler, connection_tasks) = (listener.tls.clone(), handler.clone(), tasks.clone());
         tasks.spawn_to_end(async move {
-            let client = Client { address: peer.ip(), source: place.source.clone(), head_bytes: place.head_bytes };
-            let handshake = place.handshake;
-            let _place = place;
+            let client = Client { address: peer.ip(), source: permit.source.clone(), head_bytes: permit.head_bytes };
+            let handshake = permit.handshake;
+            let _permit = permit;
             // Latency matters more than full packets. The connection also works without this option.
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%error, %peer, "failed to set TCP_NODELAY");
             }
-            through(tls, handshake, stream, client, answers, &connection_tasks).await;
+            through(tls, handshake, stream, client, handler, &connection_tasks).await;
         });
     }
 }
@@ -212,7 +212,7 @@ pub(crate) async fn through(
     handshake: Duration,
     stream: impl Duplex + 'static,
     client: Client,
-    answers: Answers,
+    handler: Answers,
     tasks: &Tasks,
 ) {
     let peer = client.address;
@@ -226,11 +226,11 @@ pub(crate) async fn through(
             Err(_) => return tracing::debug!(%peer, "TLS handshake timed out"),
         },
     };
-    connection(stream, client, answers, tasks).await;
+    connection(stream, client, handler, tasks).await;
 }
 
 /// Serves one connection until it closes.
-pub(crate) async fn connection(stream: Stream, client: Client, answers: Answers, tasks: &Tasks) {
+pub(crate) async fn connection(stream: Stream, client: Client, handler: Answers, tasks: &Tasks) {
     let Client { address, source, head_bytes } = client;
     let buffer = head_bytes * HEADS_BUFFERED;
     let mut stream = ReadAhead::new(stream, head_bytes);
@@ -244,7 +244,7 @@ pub(crate) async fn connection(stream: Stream, client: Client, answers: Answers,
     let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(ClientAddress(address));
-        source.clone().works(answers.answer(request)).map(Ok::<_, Infallible>)
+        source.clone().works(handler.answer(request)).map(Ok::<_, Infallible>)
     });
     let ended = match speaks_http2 {
         Ok(false) => {
@@ -341,15 +341,15 @@ impl Clients {
         let ConnectionLimits { per_client: limit, head_bytes, handshake } = (self.limits)();
         let mut open = self.open.lock();
         if open.all >= CONNECTIONS_MAX {
-            let words = format!("this agent serves {CONNECTIONS_MAX} HTTP connections at once; try again later");
-            return Err(too_many("503 Service Unavailable", &words));
+            let message = format!("this agent serves {CONNECTIONS_MAX} HTTP connections at once; try again later");
+            return Err(too_many("503 Service Unavailable", &message));
         }
         if limit > 0 && open.by_address.get(&address).is_some_and(|of_it| of_it.connections >= limit) {
-            let words = format!(
+            let message = format!(
                 "Your IP is issuing too many concurrent connections, please rate limit your calls (at most {limit}, \
                  limits.http_max_conns_per_client)"
             );
-            return Err(too_many("429 Too Many Requests", &words));
+            return Err(too_many("429 Too Many Requests", &message));
         }
         open.all += 1;
         let of_it = open.by_address.entry(address).or_default();
@@ -388,7 +388,7 @@ mod tests {
         ConnectionLimits { per_client, head_bytes: 32 * 1024, handshake: Duration::from_secs(5) }
     }
 
-    async fn answered(address: SocketAddr) -> (TcpStream, String) {
+    async fn served_connection(address: SocketAddr) -> (TcpStream, String) {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut bytes = vec![0; 4096];
@@ -404,13 +404,16 @@ mod tests {
         let address = listener.socket.local_addr().unwrap();
         let limits = || at_most(1);
         serve(vec![listener], &hello(), Arc::new(limits), &tasks);
-        let (first, words) = answered(address).await;
-        assert!(words.starts_with("HTTP/1.1 200 OK") && words.ends_with("hello"), "{words}");
-        let (_second, words) = answered(address).await;
-        assert!(words.starts_with("HTTP/1.1 429 ") && words.contains("limits.http_max_conns_per_client"), "{words}");
-        assert!(words.contains("Retry-After: 1\r\n"), "{words}");
+        let (first, message) = served_connection(address).await;
+        assert!(message.starts_with("HTTP/1.1 200 OK") && message.ends_with("hello"), "{message}");
+        let (_second, message) = served_connection(address).await;
+        assert!(
+            message.starts_with("HTTP/1.1 429 ") && message.contains("limits.http_max_conns_per_client"),
+            "{message}"
+        );
+        assert!(message.contains("Retry-After: 1\r\n"), "{message}");
         drop(first);
-        while !answered(address).await.1.starts_with("HTTP/1.1 200") {
+        while !served_connection(address).await.1.starts_with("HTTP/1.1 200") {
             tokio::task::yield_now().await;
         }
         assert!(tasks.stop(Duration::from_secs(5)).await, "a connection outlived the order to stop");
@@ -424,9 +427,9 @@ mod tests {
         for _ in 0..2 {
             let mut stream = within.connect();
             stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("hello"), "{answer}");
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 200 OK") && response.ends_with("hello"), "{response}");
         }
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }
@@ -437,8 +440,8 @@ mod tests {
         let admitted = |limit| {
             let limits = move || at_most(limit);
             let clients = Arc::new(Clients { limits: Arc::new(limits), open: Mutex::default() });
-            let places: Vec<_> = (0..300).map(|_| clients.admit(address)).collect();
-            places.iter().filter(|place| place.is_ok()).count()
+            let permits: Vec<_> = (0..300).map(|_| clients.admit(address)).collect();
+            permits.iter().filter(|permit| permit.is_ok()).count()
         };
         assert_eq!((admitted(0), admitted(200)), (300, 200));
     }

@@ -35,7 +35,7 @@ impl Got {
 }
 
 impl Tested {
-    pub(crate) fn answering(read: Result<Read, ApiError>) -> Self {
+    pub(crate) fn responding(read: Result<Read, ApiError>) -> Self {
         Self::configured(read, "")
     }
 

@@ -71,7 +71,7 @@ fn roots() -> CaRoots {
 
 #[tokio::test]
 async fn kv_get_returns_entry_with_query_headers() {
-    let api = Tested::answering(at(9, Answer::KvEntry(Some(entry("a<b", "hi")))));
+    let api = Tested::responding(at(9, Answer::KvEntry(Some(entry("a<b", "hi")))));
     let got = api.get("/v1/kv/a%3Cb").await;
     assert_eq!(got.status, StatusCode::OK);
     assert_eq!(
@@ -97,10 +97,10 @@ async fn kv_get_returns_entry_with_query_headers() {
 
 #[tokio::test]
 async fn missing_key_is_404_with_nonzero_index() {
-    let api = Tested::answering(at(0, Answer::KvEntry(None)));
+    let api = Tested::responding(at(0, Answer::KvEntry(None)));
     let got = api.get("/v1/kv/x").await;
     assert_eq!((got.status, got.body.as_str(), got.header("x-consul-index")), (StatusCode::NOT_FOUND, "", "1"));
-    let api = Tested::answering(at(4, Answer::Keys(Vec::new())));
+    let api = Tested::responding(at(4, Answer::Keys(Vec::new())));
     let got = api.get("/v1/kv/?keys").await;
     assert_eq!((got.status, got.body.as_str()), (StatusCode::OK, "[]"));
     assert_eq!(api.get("/v1/kv/a/?keys&separator=/").await.status, StatusCode::NOT_FOUND);
@@ -109,7 +109,7 @@ async fn missing_key_is_404_with_nonzero_index() {
 
 #[tokio::test]
 async fn query_options_reach_datacenter() {
-    let api = Tested::answering(at(9, Answer::Nodes(Vec::new())));
+    let api = Tested::responding(at(9, Answer::Nodes(Vec::new())));
     let got = api.get("/v1/catalog/nodes?stale&index=8&wait=0.016s").await;
     assert_eq!((got.body.as_str(), got.header("x-consul-effective-consistency")), ("[]", "stale"));
     let freshness = api.fake.asked.lock().reads[0].2;
@@ -120,7 +120,7 @@ async fn query_options_reach_datacenter() {
 
 #[tokio::test]
 async fn token_in_registration_body_is_ignored() {
-    let api = Tested::answering(at(9, Answer::Nodes(Vec::new())));
+    let api = Tested::responding(at(9, Answer::Nodes(Vec::new())));
     for path in ["/v1/catalog/register", "/v1/catalog/deregister"] {
         let got = api.call("PUT", path, r#"{"Node":"n1","Address":"10.0.0.1","Token":"secret"}"#).await;
         assert_eq!((got.status, got.body.as_str()), (StatusCode::OK, "true"), "{path}");
@@ -130,7 +130,7 @@ async fn token_in_registration_body_is_ignored() {
 
 #[tokio::test]
 async fn read_beyond_max_stale_is_retried_on_leader() {
-    let api = Tested::answering(at(9, Answer::Nodes(Vec::new())));
+    let api = Tested::responding(at(9, Answer::Nodes(Vec::new())));
     let mut old = at(8, Answer::Nodes(Vec::new())).unwrap();
     old.last_contact_millis = 5000;
     api.fake.reads.lock().insert(0, Ok(old));
@@ -170,7 +170,7 @@ async fn max_stale_implies_stale_consistency() {
 async fn acl_filter_header_requires_token() {
     let mut read = at(9, Answer::Nodes(Vec::new())).unwrap();
     read.filtered_by_acls = true;
-    let api = Tested::answering(Ok(read));
+    let api = Tested::responding(Ok(read));
     assert_eq!(api.get("/v1/catalog/nodes").await.header("x-consul-results-filtered-by-acls"), "");
     assert_eq!(api.get("/v1/catalog/nodes?token=t").await.header("x-consul-results-filtered-by-acls"), "true");
 }
@@ -197,8 +197,8 @@ async fn token_precedence_matches_consul() {
         (request("", "", ""), "of-the-agent"),
     ] {
         api.send(request).await;
-        let asked = api.fake.asked.lock().reads.pop().unwrap();
-        assert_eq!(asked.0, Credential::new(secret), "{secret}");
+        let read = api.fake.asked.lock().reads.pop().unwrap();
+        assert_eq!(read.0, Credential::new(secret), "{secret}");
     }
 }
 
@@ -211,7 +211,7 @@ async fn api_error_maps_to_status_and_body() {
         (ApiError::new(ErrorKind::TooMany, "slow down"), 429),
         (ApiError::new(ErrorKind::Unavailable, "later"), 503),
     ] {
-        let api = Tested::answering(Err(error.clone()));
+        let api = Tested::responding(Err(error.clone()));
         let got = api.get("/v1/kv/a").await;
         assert_eq!((got.status.as_u16(), &got.body), (status, &error.text));
         assert_eq!(got.header("content-type"), "text/plain; charset=utf-8");
@@ -223,7 +223,7 @@ async fn api_error_maps_to_status_and_body() {
 
 #[tokio::test]
 async fn unknown_paths_and_methods_get_consul_errors() {
-    let api = Tested::answering(at(1, Answer::KvEntry(None)));
+    let api = Tested::responding(at(1, Answer::KvEntry(None)));
     let unknown = api.get("/v1/nothing").await;
     assert_eq!(unknown.status, StatusCode::NOT_FOUND);
     assert_eq!(unknown.body, "Invalid URL path: not a recognized HTTP API endpoint");
@@ -244,14 +244,14 @@ async fn unknown_paths_and_methods_get_consul_errors() {
 
 #[tokio::test]
 async fn unsupported_parameters_are_rejected_before_rpc() {
-    let api = Tested::answering(at(1, Answer::Nodes(Vec::new())));
-    for (query, status, words) in [
+    let api = Tested::responding(at(1, Answer::Nodes(Vec::new())));
+    for (query, status, message) in [
         ("dc=elsewhere", 500, "No path to datacenter"),
         ("ns=x", 400, "Invalid query parameter: \"ns\" - Namespaces are a Consul Enterprise feature"),
         ("partition=x", 400, "Invalid query parameter: \"partition\" - Partitions are a Consul Enterprise feature"),
     ] {
         let got = api.get(&format!("/v1/catalog/nodes?{query}")).await;
-        assert_eq!((got.status.as_u16(), got.body.as_str()), (status, words), "{query}");
+        assert_eq!((got.status.as_u16(), got.body.as_str()), (status, message), "{query}");
     }
     assert!(api.fake.asked.lock().reads.is_empty());
     assert_eq!(api.get("/v1/catalog/nodes?dc=DC1").await.status, StatusCode::OK);
@@ -259,48 +259,48 @@ async fn unsupported_parameters_are_rejected_before_rpc() {
 
 #[tokio::test]
 async fn near_ip_uses_client_address() {
-    let api = Tested::answering(at(1, Answer::Nodes(Vec::new())));
+    let api = Tested::responding(at(1, Answer::Nodes(Vec::new())));
     let request = Request::get("/v1/catalog/nodes?near=_ip").header("x-forwarded-for", "192.0.2.7, 10.0.0.1");
     api.send(request.body(Body::empty()).unwrap()).await;
     // Without a client address the rows are not sorted.
     api.get("/v1/catalog/nodes?near=_ip").await;
-    let asked = api.fake.asked.lock();
-    let Query::Selected(selection) = &asked.reads[0].1 else { panic!("{:?}", asked.reads) };
+    let requests = api.fake.asked.lock();
+    let Query::Selected(selection) = &requests.reads[0].1 else { panic!("{:?}", requests.reads) };
     assert_eq!(selection.near, Some(Near::Address("192.0.2.7".into())));
-    assert!(matches!(asked.reads[1].1, Query::Nodes(_)));
+    assert!(matches!(requests.reads[1].1, Query::Nodes(_)));
 }
 
 #[tokio::test]
 async fn kv_put_becomes_command() {
-    let api = Tested::answering(at(1, Answer::KvEntry(None)));
+    let api = Tested::responding(at(1, Answer::KvEntry(None)));
     let written = |verb, flags| Command::Kv(KvCommand { verb, key: "a/b".into(), value: b"x".to_vec(), flags });
     assert_eq!(api.call("PUT", "/v1/kv/a/b?flags=7", "x").await.body, "true");
     *api.fake.effect.lock() = Effect::NotApplied;
     assert_eq!(api.call("PUT", "/v1/kv/a/b?cas=0", "x").await.body, "false");
     let commands: Vec<Command> = api.fake.asked.lock().writes.drain(..).map(|(_, command)| command).collect();
     assert_eq!(commands, [written(KvVerb::Set, 7), written(KvVerb::Cas(Index(0)), 0)]);
-    for (method, uri, status, words) in [
+    for (method, uri, status, message) in [
         ("PUT", "/v1/kv/", 400, "Missing key name"),
         ("PUT", "/v1/kv/a?cas=x", 400, "Invalid value for ?cas"),
         ("PUT", "/v1/kv/a?cas=1&acquire=y", 400, "Conflicting flags: acquire=y&cas=1\n"),
         ("DELETE", "/v1/kv/a?cas=1&recurse", 400, "Conflicting flags: cas=1&recurse=\n"),
     ] {
         let got = api.call(method, uri, "").await;
-        assert!(got.status.as_u16() == status && got.body.starts_with(words), "{uri}: {}", got.body);
+        assert!(got.status.as_u16() == status && got.body.starts_with(message), "{uri}: {}", got.body);
     }
     assert!(api.fake.asked.lock().writes.is_empty());
 }
 
 #[tokio::test]
 async fn oversized_value_is_rejected_with_or_without_content_length() {
-    let api = Tested::answering(at(1, Answer::KvEntry(None)));
+    let api = Tested::responding(at(1, Answer::KvEntry(None)));
     let large = "x".repeat(512 * 1024 + 1);
-    let words = "Request body(524289 bytes) too large, max size: 524288 bytes. See https://developer.hashicorp.com/docs/agent/config/config-files#kv_max_value_size.";
+    let message = "Request body(524289 bytes) too large, max size: 524288 bytes. See https://developer.hashicorp.com/docs/agent/config/config-files#kv_max_value_size.";
     let got = api.call("PUT", "/v1/kv/a", &large).await;
-    assert_eq!((got.status, got.body.as_str()), (StatusCode::PAYLOAD_TOO_LARGE, words));
+    assert_eq!((got.status, got.body.as_str()), (StatusCode::PAYLOAD_TOO_LARGE, message));
     let chunks = futures_util::stream::iter(vec![Ok::<_, std::io::Error>(large)]);
     let got = api.send(Request::put("/v1/kv/a").body(Body::from_stream(chunks)).unwrap()).await;
-    assert_eq!((got.status, got.body.as_str()), (StatusCode::PAYLOAD_TOO_LARGE, words));
+    assert_eq!((got.status, got.body.as_str()), (StatusCode::PAYLOAD_TOO_LARGE, message));
     assert!(api.fake.asked.lock().writes.is_empty());
     assert_eq!(api.call("PUT", "/v1/kv/a", &"x".repeat(512 * 1024)).await.body, "true");
 }
@@ -308,7 +308,7 @@ async fn oversized_value_is_rejected_with_or_without_content_length() {
 #[tokio::test]
 async fn exhausted_memory_budget_rejects_large_bodies_but_not_small_writes() {
     let long = "x".repeat(10_000);
-    let api = Tested::answering(at(1, Answer::KvEntries(vec![entry("a", &long)])));
+    let api = Tested::responding(at(1, Answer::KvEntries(vec![entry("a", &long)])));
     let work = async {
         assert_eq!(api.get("/v1/kv/?recurse").await.status, StatusCode::OK);
         fair_queue::hold(128 * 1024 * 1024).unwrap();
@@ -331,8 +331,8 @@ async fn exhausted_memory_budget_rejects_large_bodies_but_not_small_writes() {
 
 #[tokio::test]
 async fn invalid_registration_is_rejected_without_write() {
-    let api = Tested::answering(at(1, Answer::KvEntry(None)));
-    for (body, status, words) in [
+    let api = Tested::responding(at(1, Answer::KvEntry(None)));
+    for (body, status, message) in [
         ("{", 400, "Request decode failed: EOF"),
         (r#"{"Node":"n","Address":"a","Nope":1}"#, 400, "Request decode failed: json: unknown field \"Nope\""),
         (r#"{"Address":"a"}"#, 500, "Must provide node"),
@@ -341,7 +341,7 @@ async fn invalid_registration_is_rejected_without_write() {
         (r#"{"Node":"n","Address":"a","Datacenter":"dc9"}"#, 500, "No path to datacenter"),
     ] {
         let got = api.call("PUT", "/v1/catalog/register", body).await;
-        assert!(got.status.as_u16() == status && got.body.starts_with(words), "{body}: {} {}", got.status, got.body);
+        assert!(got.status.as_u16() == status && got.body.starts_with(message), "{body}: {} {}", got.status, got.body);
     }
     assert!(api.fake.asked.lock().writes.is_empty());
     let body = r#"{"Node":"n","Address":"a","Service":{"Service":"web","Port":80},
@@ -357,7 +357,7 @@ async fn invalid_registration_is_rejected_without_write() {
 async fn pretty_and_dev_responses_are_indented() {
     let answer = || at(1, Answer::Keys(vec!["a".into()]));
     let pretty = "[\n    \"a\"\n]\n";
-    assert_eq!(Tested::answering(answer()).get("/v1/kv/?keys&pretty").await.body, pretty);
+    assert_eq!(Tested::responding(answer()).get("/v1/kv/?keys&pretty").await.body, pretty);
     assert_eq!(Tested::dev(answer()).get("/v1/kv/?keys").await.body, pretty);
 }
 
@@ -383,21 +383,21 @@ async fn local_services_are_registered_listed_and_filtered() {
     api.fake.forbidden.lock().clear();
     assert_eq!(api.call("PUT", "/v1/agent/service/deregister/web", "").await.status, StatusCode::OK);
     assert_eq!(api.get("/v1/agent/health/service/id/web?format=text").await.status, StatusCode::NOT_FOUND);
-    for (uri, words) in [
+    for (uri, message) in [
         ("/v1/agent/service/deregister/web", "Unknown service ID \"web\". Ensure that the service ID is passed"),
         ("/v1/agent/check/pass/nope", "Unknown check ID \"nope\". Ensure that the check ID is passed"),
     ] {
         let got = api.call("PUT", uri, "").await;
-        assert!(got.status == StatusCode::NOT_FOUND && got.body.starts_with(words), "{}", got.body);
+        assert!(got.status == StatusCode::NOT_FOUND && got.body.starts_with(message), "{}", got.body);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_endpoints_work_without_servers() {
     let with_acls = Tested::guarded(at(1, Answer::KvEntry(None)));
-    let without = Tested::answering(at(1, Answer::KvEntry(None)));
+    let without = Tested::responding(at(1, Answer::KvEntry(None)));
     *without.fake.silent.lock() = true;
-    let asked = [
+    let requests = [
         ("PUT", "/v1/agent/service/register", r#"{"name":"web","check":{"ttl":"30s"}}"#),
         ("GET", "/v1/agent/services", ""),
         ("GET", "/v1/agent/checks", ""),
@@ -410,7 +410,7 @@ async fn local_endpoints_work_without_servers() {
     for api in [&with_acls, &without] {
         // No server responds, so the catalog sync never completes.
         api.local.expect_catalog();
-        for (method, path, body) in asked {
+        for (method, path, body) in requests {
             let begun = tokio::time::Instant::now();
             assert_eq!(api.call(method, path, body).await.status, StatusCode::OK, "{path}");
             // A local write waits for the catalog sync, as in Consul, but with a timeout.
@@ -429,7 +429,7 @@ async fn local_endpoints_work_without_servers() {
     }
     let unknown = with_acls.get("/v1/agent/services?token=another").await;
     assert_eq!(unknown.status, StatusCode::INTERNAL_SERVER_ERROR);
-    for (method, path, body) in asked {
+    for (method, path, body) in requests {
         assert_eq!(with_acls.call(method, path, body).await.status, StatusCode::OK, "{path}");
     }
     *with_acls.fake.silent.lock() = false;
@@ -450,8 +450,8 @@ async fn down_policy_applies_during_outage() {
         assert_eq!(api.get("/v1/agent/self").await.status, StatusCode::OK);
         *api.fake.silent.lock() = true;
         let status = async |path| api.get(path).await.status.as_u16();
-        let asked = (status("/v1/agent/self").await, status("/v1/agent/self?token=another").await);
-        assert_eq!(asked, (who_was_allowed, another), "{down_policy}");
+        let statuses = (status("/v1/agent/self").await, status("/v1/agent/self?token=another").await);
+        assert_eq!(statuses, (who_was_allowed, another), "{down_policy}");
     }
 }
 
@@ -482,7 +482,7 @@ async fn late_acl_response_applies_to_next_request() {
 
 #[tokio::test]
 async fn readiness_follows_the_leader() {
-    let api = Tested::answering(at(1, Answer::KvEntry(None)));
+    let api = Tested::responding(at(1, Answer::KvEntry(None)));
     assert_eq!(api.get("/v1/agent/ready").await.status, StatusCode::OK);
     assert_eq!(api.get("/v1/status/leader").await.body, "\"10.0.0.1:8300\"");
     *api.fake.leader.lock() = None;
@@ -508,13 +508,13 @@ async fn cached_leaf_is_authorized_on_every_read() {
 }
 
 #[test]
-fn a_planted_bug_is_noticed() {
+fn injected_fault_is_detected() {
     assert!(Bug::TakenRightCounts.is_noticed_by(cached_leaf_is_authorized_on_every_read));
 }
 
 #[tokio::test(start_paused = true)]
 async fn leaf_query_blocks_until_rotation() {
-    let api = Tested::answering(at(5, Answer::CaRoots(Some(roots()))));
+    let api = Tested::responding(at(5, Answer::CaRoots(Some(roots()))));
     let first = api.get("/v1/agent/connect/ca/leaf/web").await;
     let same = api.get("/v1/agent/connect/ca/leaf/web?index=5&wait=10s").await;
     assert_eq!(same.body, first.body);
@@ -528,7 +528,7 @@ async fn leaf_query_blocks_until_rotation() {
 
 #[tokio::test]
 async fn intention_endpoints_use_consul_responses() {
-    let api = Tested::answering(at(5, Answer::Intentions(Vec::new())));
+    let api = Tested::responding(at(5, Answer::Intentions(Vec::new())));
     let body = r#"{"SourceName":"web","DestinationName":"api","Action":"deny","Meta":null,"Precedence":9}"#;
     let exact = "/v1/connect/intentions/exact?source=web&destination=api";
     assert_eq!(api.call("PUT", exact, body).await.body, "true");

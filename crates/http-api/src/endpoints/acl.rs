@@ -31,12 +31,12 @@ pub(super) const UUID_LENGTH: usize = 36;
 const AUTHORIZATIONS_MAX: usize = 64;
 
 /// An ACL object with CRUD endpoints keyed by ID.
-pub(crate) trait Row: Serialize + DeserializeOwned + Send + Sync + Sized {
+pub(crate) trait AclObject: Serialize + DeserializeOwned + Send + Sync + Sized {
     const KIND: AclKind;
     /// The type name in Consul's decoding errors.
-    const WORD: &'static str;
+    const TYPE_NAME: &'static str;
     fn of(row: AclRow) -> Option<Self>;
-    fn into_row(self) -> AclRow;
+    fn into_acl_row(self) -> AclRow;
     /// The field that the URL path refers to.
     fn id(&mut self) -> &mut String;
     /// Whether the agent generates the ID. Otherwise the client supplies it.
@@ -50,14 +50,14 @@ pub(crate) trait Row: Serialize + DeserializeOwned + Send + Sync + Sized {
 }
 
 macro_rules! row {
-    ($row:ident, $word:literal, $id:ident, { $($more:item)* }) => {
-        impl Row for $row {
+    ($row:ident, $noun:literal, $id:ident, { $($more:item)* }) => {
+        impl AclObject for $row {
             const KIND: AclKind = AclKind::$row;
-            const WORD: &'static str = $word;
+            const TYPE_NAME: &'static str = $noun;
             fn of(row: AclRow) -> Option<Self> {
                 if let AclRow::$row(it) = row { Some(*it) } else { None }
             }
-            fn into_row(self) -> AclRow {
+            fn into_acl_row(self) -> AclRow {
                 AclRow::$row(Box::new(self))
             }
             fn id(&mut self) -> &mut String {
@@ -95,7 +95,7 @@ pub(crate) fn check_enabled(caller: &Caller) -> Result<(), ApiError> {
 }
 
 /// The name of `kind` in error messages.
-fn word_of(kind: AclKind) -> &'static str {
+fn kind_name(kind: AclKind) -> &'static str {
     match kind {
         AclKind::AuthMethod => "auth method",
         AclKind::BindingRule => "binding rule",
@@ -106,30 +106,30 @@ fn word_of(kind: AclKind) -> &'static str {
 }
 
 /// Validates the ID or name in the path, with Consul's error messages.
-fn check_named<T: Row>(id: &str) -> Result<(), ApiError> {
-    let word = word_of(T::KIND);
+fn check_named<T: AclObject>(id: &str) -> Result<(), ApiError> {
+    let noun = kind_name(T::KIND);
     if T::HAS_UUID {
-        return check_id(word, id);
+        return check_id(noun, id);
     }
-    if id.is_empty() { Err(ApiError::bad_request(format!("Missing {word} name"))) } else { Ok(()) }
+    if id.is_empty() { Err(ApiError::bad_request(format!("Missing {noun} name"))) } else { Ok(()) }
 }
 
 /// Validates an ID, with Consul's error messages.
-pub(crate) fn check_id(word: &str, id: &str) -> Result<(), ApiError> {
+pub(crate) fn check_id(noun: &str, id: &str) -> Result<(), ApiError> {
     match id.len() {
-        0 => Err(ApiError::bad_request(format!("Missing {word} ID"))),
+        0 => Err(ApiError::bad_request(format!("Missing {noun} ID"))),
         UUID_LENGTH => Ok(()),
-        _ => Err(ApiError::failed(format!("failed acl {word} lookup: index error: UUID must be 36 characters"))),
+        _ => Err(ApiError::failed(format!("failed acl {noun} lookup: index error: UUID must be 36 characters"))),
     }
 }
 
 /// Decodes a request body, with Consul's error messages.
-pub(crate) fn body_of<T: DeserializeOwned>(word: &str, body: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn body_of<T: DeserializeOwned>(noun: &str, body: &[u8]) -> Result<T, ApiError> {
     if body.is_empty() {
-        return Err(ApiError::bad_request(format!("{word} decoding failed: EOF")));
+        return Err(ApiError::bad_request(format!("{noun} decoding failed: EOF")));
     }
     decode::decode(body, Names::AnyCase).map_err(|error| {
-        let text = error.text.strip_prefix("Request decode failed").map(|rest| format!("{word} decoding failed{rest}"));
+        let text = error.text.strip_prefix("Request decode failed").map(|rest| format!("{noun} decoding failed{rest}"));
         ApiError { text: text.unwrap_or(error.text), ..error }
     })
 }
@@ -144,7 +144,7 @@ pub(crate) fn hash_of(row: &Value) -> String {
 }
 
 /// The API representation of an object.
-pub(crate) fn shown<T: Row>(row: &T, is_listed: bool) -> Value {
+pub(crate) fn shown<T: AclObject>(row: &T, is_listed: bool) -> Value {
     let mut value = serde_json::to_value(row).unwrap_or_default();
     let hash = hash_of(&value);
     if let Value::Object(fields) = &mut value {
@@ -176,7 +176,7 @@ pub(crate) async fn all_now(ctx: &ReadContext, kind: AclKind) -> Result<Vec<AclR
 }
 
 /// Reads back one object after a write.
-pub(crate) async fn row_now(ctx: &WriteContext, kind: AclKind, id: String) -> Result<AclRow, HttpError> {
+pub(crate) async fn object_now(ctx: &WriteContext, kind: AclKind, id: String) -> Result<AclRow, HttpError> {
     let query = Query::Acl(AclQuery { kind, which: AclWhich::Id(id) });
     let read = ctx.datacenter().read(&ctx.credential, query, QueryOptions::default()).await?;
     match read.answer {
@@ -188,51 +188,51 @@ pub(crate) async fn row_now(ctx: &WriteContext, kind: AclKind, id: String) -> Re
 }
 
 /// `GET /v1/acl/…s`.
-pub(crate) async fn list<T: Row>(ctx: ReadContext) -> HandlerResult {
+pub(crate) async fn list<T: AclObject>(ctx: ReadContext) -> HandlerResult {
     let (meta, rows) = rows(&ctx, T::KIND, AclWhich::All).await?;
     let mut rows: Vec<Value> =
         rows.into_iter().filter_map(T::of).filter(|row| row.is_listed(&ctx)).map(|row| shown(&row, true)).collect();
     if matches!(T::KIND, AclKind::Policy) {
         rows.sort_by_cached_key(|row| row["Name"].as_str().map(str::to_ascii_lowercase));
     }
-    ctx.answer(meta, &rows)
+    ctx.respond(meta, &rows)
 }
 
-async fn one<T: Row>(ctx: ReadContext, which: AclWhich) -> HandlerResult {
+async fn one<T: AclObject>(ctx: ReadContext, which: AclWhich) -> HandlerResult {
     let (meta, mut rows) = rows(&ctx, T::KIND, which).await?;
     match rows.pop().and_then(T::of) {
-        Some(row) => ctx.answer(meta, &shown(&row, false)),
+        Some(row) => ctx.respond(meta, &shown(&row, false)),
         None => {
-            let word = word_of(T::KIND);
-            Err(ApiError::not_found(format!("Requested {word} does not exist: ACL not found")).into())
+            let noun = kind_name(T::KIND);
+            Err(ApiError::not_found(format!("Requested {noun} does not exist: ACL not found")).into())
         }
     }
 }
 
 /// `GET /v1/acl/…/ID`; an auth method by its name.
-pub(crate) async fn get<T: Row>(ctx: ReadContext, PathSuffix(id): PathSuffix) -> HandlerResult {
+pub(crate) async fn get<T: AclObject>(ctx: ReadContext, PathSuffix(id): PathSuffix) -> HandlerResult {
     check_enabled(&ctx)?;
     check_named::<T>(&id)?;
     one::<T>(ctx, AclWhich::Id(id)).await
 }
 
 /// `GET /v1/acl/…/name/NAME`.
-pub(crate) async fn get_named<T: Row>(ctx: ReadContext, PathSuffix(name): PathSuffix) -> HandlerResult {
+pub(crate) async fn get_named<T: AclObject>(ctx: ReadContext, PathSuffix(name): PathSuffix) -> HandlerResult {
     check_enabled(&ctx)?;
     if name.is_empty() {
-        return Err(HttpError::bad_request(format!("Missing {} Name", word_of(T::KIND))));
+        return Err(HttpError::bad_request(format!("Missing {} Name", kind_name(T::KIND))));
     }
     one::<T>(ctx, AclWhich::Name(name)).await
 }
 
 /// `PUT /v1/acl/…`: creates an object.
-pub(crate) async fn create<T: Row>(ctx: WriteContext, body: JsonBody) -> HandlerResult {
+pub(crate) async fn create<T: AclObject>(ctx: WriteContext, body: JsonBody) -> HandlerResult {
     check_enabled(&ctx)?;
-    let mut row: T = body_of(T::WORD, &body.0)?;
+    let mut row: T = body_of(T::TYPE_NAME, &body.0)?;
     if T::HAS_UUID {
         if !row.id().is_empty() {
-            let word = T::WORD.to_lowercase();
-            return Err(HttpError::bad_request(format!("Cannot specify the ID when creating a new {word}")));
+            let noun = T::TYPE_NAME.to_lowercase();
+            return Err(HttpError::bad_request(format!("Cannot specify the ID when creating a new {noun}")));
         }
         *row.id() = ctx.state.agent.rng.uuid();
     }
@@ -240,27 +240,31 @@ pub(crate) async fn create<T: Row>(ctx: WriteContext, body: JsonBody) -> Handler
 }
 
 /// `PUT /v1/acl/…/ID`: replaces an object.
-pub(crate) async fn update<T: Row>(ctx: WriteContext, PathSuffix(id): PathSuffix, body: JsonBody) -> HandlerResult {
+pub(crate) async fn update<T: AclObject>(
+    ctx: WriteContext,
+    PathSuffix(id): PathSuffix,
+    body: JsonBody,
+) -> HandlerResult {
     check_enabled(&ctx)?;
-    let mut row: T = body_of(T::WORD, &body.0)?;
+    let mut row: T = body_of(T::TYPE_NAME, &body.0)?;
     if !row.id().is_empty() && *row.id() != id {
         let what = if T::HAS_UUID { "ID" } else { "name" };
-        return Err(HttpError::bad_request(format!("{} {what} in URL and payload do not match", T::WORD)));
+        return Err(HttpError::bad_request(format!("{} {what} in URL and payload do not match", T::TYPE_NAME)));
     }
     *row.id() = id;
     write(ctx, row, false).await
 }
 
-async fn write<T: Row>(ctx: WriteContext, mut row: T, create: bool) -> HandlerResult {
+async fn write<T: AclObject>(ctx: WriteContext, mut row: T, create: bool) -> HandlerResult {
     let id = row.id().clone();
-    let set = AclSet { row: row.into_row(), create, lifetime_nanos: None };
+    let set = AclSet { row: row.into_acl_row(), create, lifetime_nanos: None };
     ctx.write(Command::AclSet(Box::new(set))).await?;
-    let Some(row) = T::of(row_now(&ctx, T::KIND, id).await?) else { return unexpected() };
+    let Some(row) = T::of(object_now(&ctx, T::KIND, id).await?) else { return unexpected() };
     ctx.json(&shown(&row, false))
 }
 
 /// `DELETE /v1/acl/…/ID`.
-pub(crate) async fn delete<T: Row>(ctx: WriteContext, PathSuffix(id): PathSuffix) -> HandlerResult {
+pub(crate) async fn delete<T: AclObject>(ctx: WriteContext, PathSuffix(id): PathSuffix) -> HandlerResult {
     check_enabled(&ctx)?;
     check_named::<T>(&id)?;
     remove(ctx, T::KIND, id).await
@@ -281,8 +285,8 @@ pub(crate) async fn bootstrap(caller: Caller, body: JsonBody) -> HandlerResult {
         bootstrap_secret: String,
     }
     check_enabled(&caller)?;
-    let asked: Bootstrap = if body.0.is_empty() { Bootstrap::default() } else { body_of("Request", &body.0)? };
-    made(&caller, Operation::AclBootstrap(Credential::new(asked.bootstrap_secret)), true).await
+    let request: Bootstrap = if body.0.is_empty() { Bootstrap::default() } else { body_of("Request", &body.0)? };
+    made(&caller, Operation::AclBootstrap(Credential::new(request.bootstrap_secret)), true).await
 }
 
 /// `POST /v1/acl/login`.
@@ -315,14 +319,14 @@ pub(crate) async fn logout(ctx: WriteContext) -> HandlerResult {
 /// `GET /v1/acl/replication`: the status of replication from the primary datacenter.
 pub(crate) async fn replication(ctx: ReadContext) -> HandlerResult {
     check_enabled(&ctx)?;
-    let Report::Replication(told) = ctx.operate(Operation::Replication).await? else { return unexpected() };
-    let is_secondary = told.source.is_some();
+    let Report::Replication(report) = ctx.operate(Operation::Replication).await? else { return unexpected() };
+    let is_secondary = report.source.is_some();
     let time = |at: Option<Timestamp>| at.map_or(GO_ZERO_TIME.to_owned(), Timestamp::to_rfc3339);
     let status = json!({
-        "Enabled": is_secondary, "Running": is_secondary, "SourceDatacenter": told.source.unwrap_or_default(),
-        "ReplicationType": if is_secondary { "tokens" } else { "" }, "ReplicatedIndex": told.index,
-        "ReplicatedRoleIndex": told.index, "ReplicatedTokenIndex": told.index, "LastSuccess": time(told.last_success),
-        "LastError": time(told.last_error), "LastErrorMessage": told.error,
+        "Enabled": is_secondary, "Running": is_secondary, "SourceDatacenter": report.source.unwrap_or_default(),
+        "ReplicationType": if is_secondary { "tokens" } else { "" }, "ReplicatedIndex": report.index,
+        "ReplicatedRoleIndex": report.index, "ReplicatedTokenIndex": report.index, "LastSuccess": time(report.last_success),
+        "LastError": time(report.last_error), "LastErrorMessage": report.error,
     });
     ctx.json(&status)
 }
@@ -381,7 +385,7 @@ pub(crate) fn policy_of(template: &Template, name: &str) -> Result<Policy, ApiEr
 pub(crate) async fn authorize(ctx: WriteContext, body: JsonBody) -> HandlerResult {
     #[derive(Default, Deserialize, Serialize)]
     #[serde(rename_all = "PascalCase", default)]
-    struct Asked {
+    struct Authorization {
         resource: String,
         access: String,
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -389,17 +393,17 @@ pub(crate) async fn authorize(ctx: WriteContext, body: JsonBody) -> HandlerResul
         allow: bool,
     }
     check_enabled(&ctx)?;
-    let mut asked: Vec<Asked> = body_of("Request", &body.0)?;
-    if asked.len() > AUTHORIZATIONS_MAX {
+    let mut authorizations: Vec<Authorization> = body_of("Request", &body.0)?;
+    if authorizations.len() > AUTHORIZATIONS_MAX {
         let text = format!("Refusing to process more than {AUTHORIZATIONS_MAX} authorizations at once");
         return Err(HttpError::bad_request(text));
     }
-    let needs = asked.iter().map(|it| requirement(&it.resource, &it.access, &it.segment));
+    let needs = authorizations.iter().map(|it| requirement(&it.resource, &it.access, &it.segment));
     let denials = ctx.denials(needs.collect::<Result<_, _>>()?).await?;
-    for (it, denial) in asked.iter_mut().zip(denials) {
+    for (it, denial) in authorizations.iter_mut().zip(denials) {
         it.allow = denial.is_none();
     }
-    ctx.json(&asked)
+    ctx.json(&authorizations)
 }
 
 fn requirement(resource: &str, access: &str, name: &str) -> Result<Requirement, ApiError> {
@@ -438,7 +442,7 @@ mod tests {
     #[tokio::test]
     async fn invalid_id_is_rejected_on_get_and_delete() {
         let api = Tested::guarded(at(1, Answer::Acl(Vec::new())));
-        for (path, status, words) in [
+        for (path, status, message) in [
             ("policy/", 400, "Missing policy ID"),
             ("binding-rule/", 400, "Missing binding rule ID"),
             ("auth-method/", 400, "Missing auth method name"),
@@ -446,7 +450,7 @@ mod tests {
         ] {
             for method in ["GET", "DELETE"] {
                 let got = api.call(method, &format!("/v1/acl/{path}"), "").await;
-                assert_eq!((got.status.as_u16(), got.body.as_str()), (status, words), "{method} {path}");
+                assert_eq!((got.status.as_u16(), got.body.as_str()), (status, message), "{method} {path}");
             }
         }
         assert_eq!(api.get("/v1/acl/role/name/").await.body, "Missing role Name");

@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::acl::{Row, all_now, body_of, check_enabled, check_id, hash_of, policy_of, remove, row_now, rows, shown};
+use super::acl::{
+    AclObject, all_now, body_of, check_enabled, check_id, hash_of, object_now, policy_of, remove, rows, shown,
+};
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::extract::{PathSuffix, ReadContext, WriteContext};
@@ -162,7 +164,7 @@ pub(crate) async fn list(ctx: ReadContext) -> HandlerResult {
     let (meta, rows) = rows(&ctx, AclKind::Token, AclWhich::All).await?;
     let links =
         |links: &[Link], name: &str| ctx.params.text(name).is_none_or(|id| links.iter().any(|link| link.id == id));
-    let is_wanted = |token: &Token| {
+    let matches_filter = |token: &Token| {
         links(&token.policies, "policy")
             && links(&token.roles, "role")
             && ctx.params.text("authmethod").is_none_or(|name| token.auth_method == name)
@@ -171,9 +173,9 @@ pub(crate) async fn list(ctx: ReadContext) -> HandlerResult {
                 .text("servicename")
                 .is_none_or(|name| token.service_identities.iter().any(|it| it.service_name == name))
     };
-    let tokens: Vec<Box<Token>> = rows.into_iter().filter_map(of).filter(|token| is_wanted(token)).collect();
+    let tokens: Vec<Box<Token>> = rows.into_iter().filter_map(of).filter(|token| matches_filter(token)).collect();
     let shown: Vec<TokenView<'_>> = tokens.iter().map(|token| TokenView::new(token, false)).collect();
-    ctx.answer(meta, &shown)
+    ctx.respond(meta, &shown)
 }
 
 /// `GET /v1/acl/token/ACCESSOR`.
@@ -221,7 +223,7 @@ async fn expanded(ctx: ReadContext, id: String) -> HandlerResult {
     if let (Value::Object(view), Value::Object(more)) = (&mut view, more) {
         view.extend(more);
     }
-    ctx.answer(meta, &view)
+    ctx.respond(meta, &view)
 }
 
 /// `GET /v1/acl/token/self`: the caller's own token.
@@ -232,7 +234,7 @@ pub(crate) async fn get_own(ctx: ReadContext) -> HandlerResult {
 async fn one(ctx: ReadContext, which: AclWhich) -> HandlerResult {
     let (meta, mut rows) = rows(&ctx, AclKind::Token, which).await?;
     match rows.pop().and_then(of) {
-        Some(token) => ctx.answer(meta, &TokenView::new(&token, false)),
+        Some(token) => ctx.respond(meta, &TokenView::new(&token, false)),
         // Unlike other ACL objects, a missing token is a 403: clients rely on that.
         None => Err(ApiError::acl_not_found().into()),
     }
@@ -264,15 +266,15 @@ pub(crate) async fn update(ctx: WriteContext, PathSuffix(id): PathSuffix, body: 
 }
 
 async fn clone(ctx: WriteContext, id: String, body: JsonBody) -> HandlerResult {
-    let asked: TokenBody = body_of("Token", &body.0)?;
+    let request: TokenBody = body_of("Token", &body.0)?;
     check_id("token", &id)?;
-    let original = of(row_now(&ctx, AclKind::Token, id).await?).ok_or_else(ApiError::acl_not_found)?;
+    let original = of(object_now(&ctx, AclKind::Token, id).await?).ok_or_else(ApiError::acl_not_found)?;
     if !original.auth_method.is_empty() {
         return Err(ApiError::failed("Cannot clone a token created from an auth method").into());
     }
     let token = TokenBody {
         accessor_id: ctx.state.agent.rng.uuid(),
-        description: asked.description.filter(|text| !text.is_empty()).or_else(|| Some(original.description.clone())),
+        description: request.description.filter(|text| !text.is_empty()).or_else(|| Some(original.description.clone())),
         policies: original.policies,
         roles: original.roles,
         service_identities: original.service_identities,
@@ -288,7 +290,7 @@ async fn clone(ctx: WriteContext, id: String, body: JsonBody) -> HandlerResult {
 async fn write(ctx: WriteContext, token: TokenBody, create: bool) -> HandlerResult {
     let id = token.accessor_id.clone();
     ctx.write(Command::AclSet(Box::new(token.into_set(create)?))).await?;
-    let Some(token) = of(row_now(&ctx, AclKind::Token, id).await?) else { return unexpected() };
+    let Some(token) = of(object_now(&ctx, AclKind::Token, id).await?) else { return unexpected() };
     ctx.json(&TokenView::new(&token, false))
 }
 

@@ -66,8 +66,8 @@ pub(crate) async fn members(caller: Caller) -> HandlerResult {
     let needed = |member: &Member| Requirement::read(Resource::Node, member.name.as_str());
     let (members, filtered) = caller.visible(known_members(&caller).await?, needed).await?;
     filter_params::evaluate(&caller.params, || {
-        let wanted = members.iter().filter(|member| chosen.as_ref().is_none_or(|it| it.matches(member)));
-        caller.json_list(&wanted.map(MemberJson::from).collect::<Vec<_>>(), filtered)
+        let matching = members.iter().filter(|member| chosen.as_ref().is_none_or(|it| it.matches(member)));
+        caller.json_list(&matching.map(MemberJson::from).collect::<Vec<_>>(), filtered)
     })
     .await?
 }
@@ -79,13 +79,13 @@ async fn known_members(caller: &Caller) -> Result<Vec<Member>, HttpError> {
     }
     let mut members: BTreeMap<_, _> =
         pools.members().await.into_iter().map(|member| (member.name.clone(), member)).collect();
-    let told = match members.is_empty() {
+    let reported = match members.is_empty() {
         true => caller.operate(Operation::Members).await,
         false => caller.operate_soon(Operation::Members).await,
     };
-    match told {
-        Ok(Report::Members(told)) => {
-            for member in told {
+    match reported {
+        Ok(Report::Members(reported)) => {
+            for member in reported {
                 members.entry(member.name.clone()).or_insert(member);
             }
         }
@@ -186,7 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn version_reports_compatible_consul_version() {
-        let got = Tested::answering(at(1, Answer::Keys(Vec::new()))).get("/v1/agent/version").await;
+        let got = Tested::responding(at(1, Answer::Keys(Vec::new()))).get("/v1/agent/version").await;
         let shown: Value = serde_json::from_str(&got.body).unwrap();
         assert_eq!(shown, json!({"SHA": "", "BuildDate": BUILD_DATE, "HumanVersion": CONSUL_VERSION, "FIPS": ""}));
     }

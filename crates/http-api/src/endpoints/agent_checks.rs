@@ -77,8 +77,8 @@ pub(crate) async fn list(caller: Caller) -> HandlerResult {
     let checks = caller.state.agent.local.checks().into_iter().collect();
     let (checks, filtered) = caller.visible(checks, needed).await?;
     filter_params::evaluate(&caller.params, || {
-        let wanted = checks.into_iter().filter(|(_, check)| chosen.as_ref().is_none_or(|it| it.matches(check)));
-        caller.json_list(&wanted.collect::<BTreeMap<_, _>>(), filtered)
+        let matching = checks.into_iter().filter(|(_, check)| chosen.as_ref().is_none_or(|it| it.matches(check)));
+        caller.json_list(&matching.collect::<BTreeMap<_, _>>(), filtered)
     })
     .await?
 }
@@ -141,7 +141,7 @@ pub(crate) async fn fail(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerR
 
 async fn noted(caller: Caller, id: &str, status: CheckStatus) -> HandlerResult {
     let note = caller.params.get("note").unwrap_or_default().to_owned();
-    told(&caller, id, status, note).await
+    update_ttl(&caller, id, status, note).await
 }
 
 #[derive(Default, Deserialize)]
@@ -155,10 +155,10 @@ struct Update {
 pub(crate) async fn update(caller: Caller, PathSuffix(id): PathSuffix, body: JsonBody) -> HandlerResult {
     let Update { status, output } = decode::decode(&body.0, Names::AnyCase)?;
     let status = status.parse::<CheckStatus>().map_err(ApiError::bad_request)?;
-    told(&caller, &id, status, output).await
+    update_ttl(&caller, &id, status, output).await
 }
 
-async fn told(caller: &Caller, id: &str, status: CheckStatus, output: String) -> HandlerResult {
+async fn update_ttl(caller: &Caller, id: &str, status: CheckStatus, output: String) -> HandlerResult {
     let id = changeable(caller, id).await?;
     caller.state.agent.local.set_ttl(&id, status, &output).await?;
     Ok(Response::default())
@@ -186,8 +186,8 @@ mod tests {
             let with_alias = format!(r#"{{"Name": "web", "Check": {alias}}}"#);
             assert_eq!(put("service", &with_alias).await.0, status, "{service}");
         }
-        let elsewhere = r#"{"Name": "alias", "AliasNode": "n2", "AliasService": "db"}"#;
-        assert_eq!(put("check", elsewhere).await.0, 200, "the catalog judges what it shows");
+        let remote_alias = r#"{"Name": "alias", "AliasNode": "n2", "AliasService": "db"}"#;
+        assert_eq!(put("check", remote_alias).await.0, 200, "the catalog filters its own response");
         let with_proxy = r#"{"Name": "web", "ID": "web1", "Port": 80, "Connect": {"SidecarService": {}}}"#;
         assert_eq!(put("service", with_proxy).await, (200, String::new()));
     }

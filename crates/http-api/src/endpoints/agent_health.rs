@@ -41,8 +41,8 @@ pub(crate) async fn by_id(caller: Caller, headers: HeaderMap, PathSuffix(id): Pa
         return Err(HttpError::bad_request("Missing serviceID"));
     }
     let Some(health) = caller.state.agent.local.service_health(&id) else {
-        let nobody = Info { aggregated_status: CheckStatus::Critical.as_str(), service: None, checks: None };
-        return shown(&caller, as_text, StatusCode::NOT_FOUND, &format!("ServiceId {id} not found"), &nobody);
+        let missing = Info { aggregated_status: CheckStatus::Critical.as_str(), service: None, checks: None };
+        return shown(&caller, as_text, StatusCode::NOT_FOUND, &format!("ServiceId {id} not found"), &missing);
     };
     caller.require(Requirement::read(Resource::Service, health.service.name.as_str())).await?;
     let info = Info::of(&health, &caller.state.agent.identity.datacenter);
@@ -59,7 +59,8 @@ pub(crate) async fn by_name(caller: Caller, headers: HeaderMap, PathSuffix(name)
     let found = caller.state.agent.local.service_health_by_name(&name);
     let datacenter = &caller.state.agent.identity.datacenter;
     let infos: Vec<Info<'_>> = found.iter().map(|health| Info::of(health, datacenter)).collect();
-    let badness = |status: &&str| ["passing", "warning", "critical"].iter().position(|word| word == status);
+    let badness =
+        |status: &&str| ["passing", "warning", "critical"].iter().position(|known_status| known_status == status);
     // Any other status, that is, maintenance, ranks worst.
     let worst = found.iter().map(|health| health.status).max_by_key(|status| badness(status).unwrap_or(usize::MAX));
     match worst {

@@ -88,8 +88,8 @@ pub(crate) async fn list(caller: Caller) -> HandlerResult {
     let (services, filtered) = caller.visible(services, needed).await?;
     let datacenter = &caller.state.agent.identity.datacenter;
     filter_params::evaluate(&caller.params, || {
-        let wanted = services.iter().filter(|service| chosen.as_ref().is_none_or(|it| it.matches(service)));
-        let shown = wanted.map(|service| (service.id_text(), AgentService::of(service, datacenter)));
+        let matching = services.iter().filter(|service| chosen.as_ref().is_none_or(|it| it.matches(service)));
+        let shown = matching.map(|service| (service.id_text(), AgentService::of(service, datacenter)));
         caller.json_list(&shown.collect::<BTreeMap<_, _>>(), filtered)
     })
     .await?
@@ -102,11 +102,11 @@ pub(crate) async fn one(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerRe
     }
     const X_CONSUL_CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
     let agent = &caller.state.agent;
-    let known = caller.params.text("hash");
+    let seen_hash = caller.params.text("hash");
     let deadline = Instant::now() + caller.params.wait(&caller.state.limits())?;
     let merged = caller.params.flag("merge-central-config")?;
     // A merged read blocks on the servers and takes its permit there.
-    let _place = if known.is_none() || merged { None } else { Some(caller.state.blocking.park()?) };
+    let _permit = if seen_hash.is_none() || merged { None } else { Some(caller.state.blocking.park()?) };
     // Subscribe before the first read, so that a change between the read and the wait is not missed.
     let mut changed = agent.local.changed();
     loop {
@@ -119,7 +119,7 @@ pub(crate) async fn one(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerRe
         let shown = AgentService::of(&service, &agent.identity.datacenter);
         let hash = content_hash(&shown)?;
         let left = deadline.saturating_duration_since(Instant::now());
-        if known == Some(hash.as_str()) && !left.is_zero() {
+        if seen_hash == Some(hash.as_str()) && !left.is_zero() {
             let block = Block { after: index, wait_millis: left.as_millis() as u64 };
             // At the deadline the loop returns the unchanged instance. Agent shutdown closes the connection.
             tokio::select! {
@@ -251,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn replace_existing_checks_removes_unlisted_checks() {
-        let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
         for (query, check, status, held) in [
             ("", "a", 200, "a"),
             ("", "b", 200, "a b"),
@@ -280,13 +280,13 @@ mod tests {
 
     #[tokio::test]
     async fn maintenance_requires_valid_enable_parameter() {
-        let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
         for path in ["/v1/agent/maintenance", "/v1/agent/service/maintenance/web"] {
-            for (query, words) in
+            for (query, message) in
                 [("", "Missing value for enable"), ("?enable=maybe", "Invalid value for enable: \"maybe\"")]
             {
                 let got = api.call("PUT", &format!("{path}{query}"), "").await;
-                assert_eq!((got.status.as_u16(), got.body.as_str()), (400, words), "{path}");
+                assert_eq!((got.status.as_u16(), got.body.as_str()), (400, message), "{path}");
             }
         }
     }

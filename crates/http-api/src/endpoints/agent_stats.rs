@@ -35,8 +35,8 @@ fn counted<'c>(checks: impl Iterator<Item = &'c HealthCheck>, kinds: &[&str]) ->
 pub(crate) fn of_servers(agent: &Agent, status: &Result<Status, ApiError>, wan: &[Member]) -> Value {
     let identity = &agent.identity;
     let mut stats = json!({ "server": identity.server.to_string() });
-    let known = status.as_ref().map_or(0, |status| status.peers.len());
-    stats["known_servers"] = known.to_string().into();
+    let peer_count = status.as_ref().map_or(0, |status| status.peers.len());
+    stats["known_servers"] = peer_count.to_string().into();
     if let (true, Ok(status)) = (identity.server, status) {
         stats["acl"] = if identity.acl_enabled { "enabled" } else { "disabled" }.into();
         stats["bootstrap"] = (identity.bootstrap_expect == 1 && !identity.dev).to_string().into();
@@ -124,8 +124,8 @@ mod tests {
         let status = Status { leader: Some("s1:8300".into()), servers, ..Status::default() };
         let log =
             LogMetrics { state: "Follower".into(), term: 2, last: 9, contact_millis: 12, ..LogMetrics::default() };
-        let told = of_raft(&status, &log);
-        let text = |name: &str| told[name].as_str().unwrap().to_owned();
+        let stats = of_raft(&status, &log);
+        let text = |name: &str| stats[name].as_str().unwrap().to_owned();
         let shown = [text("state"), text("term"), text("last_log_index"), text("num_peers")];
         assert_eq!(shown, ["Follower", "2", "9", "1"]);
         assert_eq!(text("last_contact"), "12ms");
@@ -150,8 +150,8 @@ mod tests {
 
     #[tokio::test]
     async fn runtime_stats_report_cpus_and_version() {
-        let told = of_runtime();
-        assert!(told["cpu_count"].as_str().unwrap().parse::<usize>().unwrap() > 0);
-        assert!(told["version"].as_str().unwrap().starts_with("rust1."), "{told}");
+        let stats = of_runtime();
+        assert!(stats["cpu_count"].as_str().unwrap().parse::<usize>().unwrap() > 0);
+        assert!(stats["version"].as_str().unwrap().starts_with("rust1."), "{stats}");
     }
 }

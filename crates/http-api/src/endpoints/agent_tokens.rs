@@ -40,7 +40,7 @@ mod tests {
 
     #[tokio::test]
     async fn token_update_requires_agent_write() {
-        let off = Tested::answering(at(1, Answer::Keys(Vec::new())));
+        let off = Tested::responding(at(1, Answer::Keys(Vec::new())));
         let got = off.call("PUT", "/v1/agent/token/default", "{}").await;
         assert_eq!((got.status.as_u16(), got.body.as_str()), (401, "ACL support disabled"));
         let on = Tested::guarded(at(1, Answer::Keys(Vec::new())));
@@ -64,10 +64,10 @@ mod tests {
         assert_eq!(on.call("PUT", "/v1/agent/token/agent_recovery", "{\"Token\": \"key\"}").await.status, 200);
         on.fake.forbidden.lock().extend(["n1".into(), "web".into()]);
         assert_eq!(on.call("PUT", "/v1/agent/token/dns", "{}").await.status, 403, "another token");
-        let asked = on.fake.asked.lock().operations.len();
+        let count = on.fake.asked.lock().operations.len();
         assert_eq!(on.call("PUT", "/v1/agent/token/dns?token=key", "{}").await.status, 200);
         let refused = on.call("PUT", "/v1/agent/service/register?token=key", "{\"Name\": \"web\"}").await;
         assert_eq!(refused.status, 403, "{}", refused.body);
-        assert_eq!(on.fake.asked.lock().operations.len(), asked, "no server was asked");
+        assert_eq!(on.fake.asked.lock().operations.len(), count, "no server was called");
     }
 }

@@ -90,39 +90,39 @@ mod tests {
 
     #[tokio::test]
     async fn intentions_take_precedence_over_default_policy() {
-        let mut judging = intention("careful", Action::Deny);
-        judging.source.permissions =
+        let mut with_permissions = intention("careful", Action::Deny);
+        with_permissions.source.permissions =
             vec![IntentionPermission { action: Action::Allow, http: HttpPermission::default() }];
-        let known = vec![intention("web", Action::Allow), intention("bad", Action::Deny), judging];
-        let tested = Tested::guarded(at(3, Answer::Intentions(known)));
+        let intentions = vec![intention("web", Action::Allow), intention("bad", Action::Deny), with_permissions];
+        let tested = Tested::guarded(at(3, Answer::Intentions(intentions)));
         let uri = |service: &str| {
             format!("spiffe://11111111-2222-3333-4444-555555555555.consul/ns/default/dc/dc1/svc/{service}")
         };
-        let ask = async |target: &str, uri: &str| {
+        let authorize = async |target: &str, uri: &str| {
             let body =
                 serde_json::json!({"Target": target, "ClientCertURI": uri, "ClientCertSerial": "01"}).to_string();
             let got = tested.call("POST", "/v1/agent/connect/authorize", &body).await;
             (got.status.as_u16(), got.body)
         };
-        let (status, body) = ask("db", &uri("web")).await;
+        let (status, body) = authorize("db", &uri("web")).await;
         assert_eq!(status, 200, "{body}");
         assert!(body.contains("\"Authorized\":true") && body.contains("Matched L4 intention: default/web"), "{body}");
         for (target, source) in [("db", "bad"), ("DB", "Bad")] {
-            let (_, body) = ask(target, &uri(source)).await;
+            let (_, body) = authorize(target, &uri(source)).await;
             assert!(body.contains("\"Authorized\":false") && body.contains("intention: default/bad"), "{body}");
         }
-        let (_, body) = ask("db", &uri("careful")).await;
+        let (_, body) = authorize("db", &uri("careful")).await;
         let reason = r"Matched L7 intention: default/careful =\u003e default/db (Precedence: 9, Permissions: 1)";
         assert!(body.contains("\"Authorized\":false") && body.contains(reason), "{body}");
-        assert!(ask("db", &uri("other")).await.1.contains("Default intention policy"));
-        assert_eq!(ask("", &uri("web")).await, (400, "Target service must be specified".into()));
-        assert_eq!(ask("db", "x").await, (400, "ClientCertURI not a valid Connect identifier".into()));
-        let authority = "spiffe://11111111-2222-3333-4444-555555555555.consul";
-        assert_eq!(ask("db", authority).await, (400, "ClientCertURI not a valid Service identifier".into()));
+        assert!(authorize("db", &uri("other")).await.1.contains("Default intention policy"));
+        assert_eq!(authorize("", &uri("web")).await, (400, "Target service must be specified".into()));
+        assert_eq!(authorize("db", "x").await, (400, "ClientCertURI not a valid Connect identifier".into()));
+        let ca_uri = "spiffe://11111111-2222-3333-4444-555555555555.consul";
+        assert_eq!(authorize("db", ca_uri).await, (400, "ClientCertURI not a valid Service identifier".into()));
         *tested.fake.told.lock() = Some(Box::new(|_| Err(ApiError::permission_denied("no intentions"))));
         let denied = "failed getting intention match: Permission denied: no intentions";
-        assert_eq!(ask("db", &uri("web")).await, (403, denied.into()));
+        assert_eq!(authorize("db", &uri("web")).await, (403, denied.into()));
         tested.fake.forbidden.lock().push("db".into());
-        assert_eq!(ask("db", &uri("web")).await, (403, "Permission denied: \"db\"".into()));
+        assert_eq!(authorize("db", &uri("web")).await, (403, "Permission denied: \"db\"".into()));
     }
 }

@@ -75,7 +75,7 @@ pub(crate) async fn get(ctx: ReadContext) -> HandlerResult {
         create_index: settings.modify_index,
         modify_index: settings.modify_index,
     };
-    ctx.answer(meta, &shown)
+    ctx.respond(meta, &shown)
 }
 
 /// `PUT /v1/connect/ca/configuration`: replaces the configuration. Omitted fields revert to their defaults.
@@ -134,7 +134,7 @@ mod tests {
     async fn custom_root_round_trips_without_its_key() {
         let root = GivenRoot { certificate: "public".into(), key: "secret".into(), sealed_key: b"secret".to_vec() };
         let settings = CaSettings { root: Some(root), ..CaSettings::default() };
-        let api = Tested::answering(at(5, Answer::AuthoritySettings(Some(settings.clone()))));
+        let api = Tested::responding(at(5, Answer::AuthoritySettings(Some(settings.clone()))));
         let shown = api.get("/v1/connect/ca/configuration").await.body;
         assert!(shown.contains(r#""RootCert":"public""#) && !shown.contains(r#""PrivateKey":"#), "{shown}");
         assert_eq!(api.call("PUT", "/v1/connect/ca/configuration", &shown).await.status, 200);
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn unsupported_settings_are_rejected() {
-        for (body, complaint) in [
+        for (body, message) in [
             (r#"{"Provider":"vault","Config":{}}"#, "unknown CA provider \"vault\""),
             (r#"{"Config":{}}"#, "unknown CA provider \"\""),
             (r#"{"Provider":"consul","Config":{"LeafCertTTL":"59m"}}"#, "greater or equal than 1h"),
@@ -165,7 +165,7 @@ mod tests {
             (r#"{"Provider":"consul","Config":{"LeafTTL":"1h"}}"#, "unknown field \"LeafTTL\""),
         ] {
             let error = read(body).unwrap_err();
-            assert!(error.contains(complaint), "{body}: {error}");
+            assert!(error.contains(message), "{body}: {error}");
         }
     }
 }

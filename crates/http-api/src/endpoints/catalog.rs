@@ -29,7 +29,7 @@ pub(crate) async fn register(ctx: WriteContext, body: JsonBody) -> HandlerResult
         return Err(ApiError::failed("Must provide service name (Service.Service) when service ID is provided").into());
     }
     if let Some(service) = field_mut(&mut value, "Service") {
-        keep_upstream_types_empty(service);
+        preserve_empty_upstream_types(service);
     }
     let mut registration: Registration = decode::from_value(value, Names::AnyCase)?;
     let ctx = ctx.toward(&registration.datacenter)?;
@@ -48,7 +48,7 @@ pub(crate) async fn register(ctx: WriteContext, body: JsonBody) -> HandlerResult
 }
 
 /// Makes an omitted `DestinationType` explicit. Agents fill in `service`; the catalog stores what it was given.
-pub(crate) fn keep_upstream_types_empty(service: &mut Value) {
+pub(crate) fn preserve_empty_upstream_types(service: &mut Value) {
     let upstreams = field_mut(service, "Proxy").and_then(|proxy| field_mut(proxy, "Upstreams"));
     for upstream in upstreams.and_then(Value::as_array_mut).into_iter().flatten() {
         if upstream.is_object() && decode::field(upstream, "DestinationType").is_none() {
@@ -172,7 +172,7 @@ pub(crate) async fn nodes(ctx: ReadContext) -> HandlerResult {
     let (meta, Answer::Nodes(nodes)) = ctx.read_filtered(Query::Nodes(node_meta(&ctx.params))).await? else {
         return unexpected();
     };
-    ctx.answer(meta, &nodes)
+    ctx.respond(meta, &nodes)
 }
 
 /// `GET /v1/catalog/services`.
@@ -180,7 +180,7 @@ pub(crate) async fn services(ctx: ReadContext) -> HandlerResult {
     let (meta, Answer::Services(services)) = ctx.read_filtered(Query::Services(node_meta(&ctx.params))).await? else {
         return unexpected();
     };
-    ctx.answer(meta, &services)
+    ctx.respond(meta, &services)
 }
 
 /// `GET /v1/catalog/service/NAME`.
@@ -195,10 +195,10 @@ pub(crate) async fn connect(ctx: ReadContext, PathSuffix(service): PathSuffix) -
 
 async fn service_nodes(ctx: ReadContext, service: String, connect: bool) -> HandlerResult {
     let query = ServiceQuery { connect, ..instances(&ctx.params, service)? };
-    let (meta, Answer::ServiceNodes(rows)) = ctx.read_filtered(Query::ServiceNodes(query)).await? else {
+    let (meta, Answer::ServiceNodes(service_nodes)) = ctx.read_filtered(Query::ServiceNodes(query)).await? else {
         return unexpected();
     };
-    ctx.answer(meta, &rows)
+    ctx.respond(meta, &service_nodes)
 }
 
 /// Builds the query for the service in the path, filtered by all `tag` and `node-meta` parameters. Empty values count
@@ -213,7 +213,7 @@ pub(crate) async fn node(ctx: ReadContext, PathSuffix(node): PathSuffix) -> Hand
     let (meta, Answer::NodeServices(found)) = ctx.read_filtered(Query::NodeServices(node_in_path(node)?)).await? else {
         return unexpected();
     };
-    ctx.answer(meta, &found)
+    ctx.respond(meta, &found)
 }
 
 /// `GET /v1/catalog/node-services/NODE`: as `node`, with the instances in a list.
@@ -231,7 +231,7 @@ pub(crate) async fn node_services(ctx: ReadContext, PathSuffix(node): PathSuffix
         node: Some(node),
         services: services.into_values().collect(),
     });
-    ctx.answer(meta, &listed)
+    ctx.respond(meta, &listed)
 }
 
 #[cfg(test)]
@@ -243,14 +243,14 @@ mod tests {
 
     #[tokio::test]
     async fn empty_tag_and_node_meta_still_filter() {
-        let api = Tested::answering(at(1, Answer::ServiceNodes(Vec::new())));
+        let api = Tested::responding(at(1, Answer::ServiceNodes(Vec::new())));
         api.get("/v1/catalog/service/web?tag=&node-meta=").await;
         let (_, query, _) = api.fake.asked.lock().reads.remove(0);
-        let wanted = ServiceQuery {
+        let expected = ServiceQuery {
             tags: vec![String::new()],
             node_meta: BTreeMap::from([(String::new(), String::new())]),
             ..ServiceQuery::all("web".parse().unwrap())
         };
-        assert_eq!(query, Query::ServiceNodes(wanted));
+        assert_eq!(query, Query::ServiceNodes(expected));
     }
 }

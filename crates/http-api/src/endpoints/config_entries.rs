@@ -36,12 +36,12 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(path): PathSuffix) -> Handl
         let (meta, Answer::ConfigEntries(entries)) = ctx.read_filtered(Query::ConfigEntries(kind)).await? else {
             return unexpected();
         };
-        return ctx.answer(meta, &entries);
+        return ctx.respond(meta, &entries);
     }
     let key = ConfigEntryKey { kind, name: name.to_owned() };
     let (meta, Answer::ConfigEntry(entry)) = ctx.read(Query::ConfigEntry(key)).await? else { return unexpected() };
     match entry {
-        Some(entry) => ctx.answer(meta, &entry),
+        Some(entry) => ctx.respond(meta, &entry),
         None => Ok(meta.onto(absent(kind.as_str(), name))),
     }
 }
@@ -56,13 +56,13 @@ async fn get_intentions(ctx: &ReadContext, name: &str) -> HandlerResult {
         else {
             return unexpected();
         };
-        return ctx.answer(meta, &entries);
+        return ctx.respond(meta, &entries);
     }
     let (meta, Answer::ServiceIntentions(entry)) = ctx.read(Query::ServiceIntentions(name.to_owned())).await? else {
         return unexpected();
     };
     match entry {
-        Some(entry) => ctx.answer(meta, &entry),
+        Some(entry) => ctx.respond(meta, &entry),
         None => Ok(meta.onto(absent(ServiceIntentions::KIND, name))),
     }
 }

@@ -39,7 +39,7 @@ pub(crate) async fn roots(ctx: ReadContext) -> HandlerResult {
             meta.onto(([(header::CONTENT_TYPE, "application/pem-certificate-chain")], roots.pem()).into_response())
         );
     }
-    ctx.answer(meta, &roots)
+    ctx.respond(meta, &roots)
 }
 
 /// `GET /v1/connect/intentions`.
@@ -47,16 +47,16 @@ pub(crate) async fn intentions(ctx: ReadContext) -> HandlerResult {
     let (meta, Answer::Intentions(intentions)) = ctx.read_filtered(Query::Intentions).await? else {
         return unexpected();
     };
-    ctx.answer(meta, &intentions)
+    ctx.respond(meta, &intentions)
 }
 
 /// `GET /v1/connect/intentions/exact`.
 pub(crate) async fn exact(ctx: ReadContext) -> HandlerResult {
-    let (source, destination) = ends(&ctx.params)?;
+    let (source, destination) = source_and_destination(&ctx.params)?;
     let query = Query::IntentionExact(IntentionQuery { source, destination });
     let (meta, Answer::Intention(intention)) = ctx.read(query).await? else { return unexpected() };
     match intention {
-        Some(intention) => ctx.answer(meta, &intention),
+        Some(intention) => ctx.respond(meta, &intention),
         None => Err(ApiError::not_found("Intention not found").into()),
     }
 }
@@ -92,7 +92,7 @@ impl IntentionBody {
 
 /// `PUT /v1/connect/intentions/exact`. Source and destination come from the query string, not the body.
 pub(crate) async fn set_exact(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let (source, destination) = ends(&ctx.params)?;
+    let (source, destination) = source_and_destination(&ctx.params)?;
     let mut body = IntentionBody::read(&body)?;
     body.source_ns.clear();
     body.destination_ns.clear();
@@ -123,8 +123,8 @@ async fn settle_meta(
             return Ok(());
         }
     }
-    let words = "Meta must not be specified, or should be unchanged during an update. Set it in the service-intentions config entry";
-    Err(ApiError::failed(words).into())
+    let message = "Meta must not be specified, or should be unchanged during an update. Set it in the service-intentions config entry";
+    Err(ApiError::failed(message).into())
 }
 
 /// Upserts the intention from `source` to `destination`.
@@ -160,7 +160,7 @@ fn upsert(source: String, destination: String, body: IntentionBody) -> Result<Co
 
 /// `DELETE /v1/connect/intentions/exact`.
 pub(crate) async fn delete_exact(ctx: WriteContext) -> HandlerResult {
-    let (source, destination) = ends(&ctx.params)?;
+    let (source, destination) = source_and_destination(&ctx.params)?;
     ctx.write(Command::IntentionDelete(IntentionDelete { destination, source })).await?;
     ctx.json(&true)
 }
@@ -183,18 +183,18 @@ pub(crate) async fn matching(ctx: ReadContext) -> HandlerResult {
             names.len()
         )));
     }
-    let mut answered: Option<Meta> = None;
+    let mut merged_meta: Option<Meta> = None;
     let mut matched: BTreeMap<String, Vec<Intention>> = BTreeMap::new();
     let alone = names.len() == 1;
-    for (asked, name) in names {
+    for (requested, name) in names {
         let query = Query::IntentionMatch(IntentionMatch { by_source, name });
         let (meta, answer) = if alone { ctx.read(query).await? } else { ctx.read_now(query).await? };
         let Answer::Intentions(intentions) = answer else { return unexpected() };
-        answered = Some(answered.map_or(meta, |before| before.with(meta)));
-        matched.insert(asked.to_owned(), intentions);
+        merged_meta = Some(merged_meta.map_or(meta, |before| before.with(meta)));
+        matched.insert(requested.to_owned(), intentions);
     }
-    let Some(meta) = answered else { return unexpected() };
-    ctx.answer(meta, &matched)
+    let Some(meta) = merged_meta else { return unexpected() };
+    ctx.respond(meta, &matched)
 }
 
 /// `GET /v1/connect/intentions/check`: whether a call would be allowed.
@@ -204,18 +204,18 @@ pub(crate) async fn check(ctx: ReadContext) -> HandlerResult {
     struct Checked {
         allowed: bool,
     }
-    let (source, destination) = ends(&ctx.params)?;
+    let (source, destination) = source_and_destination(&ctx.params)?;
     if !matches!(ctx.params.text("source-type"), None | Some("consul")) {
         return Err(HttpError::bad_request("'source-type' must be 'consul'"));
     }
     let query = Query::IntentionCheck(IntentionQuery { source, destination });
-    let (_, Answer::IntentionCheck(said)) = ctx.read_now(query).await? else { return unexpected() };
-    let allowed = said.unwrap_or(ctx.state.agent.config.load().default_intention_allow);
+    let (_, Answer::IntentionCheck(decision)) = ctx.read_now(query).await? else { return unexpected() };
+    let allowed = decision.unwrap_or(ctx.state.agent.config.load().default_intention_allow);
     ctx.json(&Checked { allowed })
 }
 
 /// Source and destination of an exact intention.
-fn ends(params: &Params) -> Result<(String, String), ApiError> {
+fn source_and_destination(params: &Params) -> Result<(String, String), ApiError> {
     Ok((service_name(required(params, "source")?)?, service_name(required(params, "destination")?)?))
 }
 
@@ -251,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn l7_intention_round_trips() {
-        let tested = Tested::answering(at(5, Answer::Intentions(Vec::new())));
+        let tested = Tested::responding(at(5, Answer::Intentions(Vec::new())));
         let permissions = r#""Permissions":[{"Action":"allow","HTTP":{"PathPrefix":"/v2"}}]"#;
         let body = format!("{{\"Action\":\"\",\"JWT\":null,{permissions}}}");
         assert_eq!(tested.call("PUT", EXACT, &body).await.body, "true");
@@ -269,27 +269,27 @@ mod tests {
     async fn meta_is_accepted_only_if_unchanged() {
         let body = r#"{"Action":"allow","Meta":{"of":"one"}}"#;
         let entry = |entry: &str| at(5, Answer::ServiceIntentions(Some(serde_json::from_str(entry).unwrap())));
-        for (there, kept) in [
+        for (there, retained) in [
             (r#"{"Name":"api","Meta":{"of":"one"},"Sources":[{"Name":"web"}]}"#, Some(0)),
             (r#"{"Name":"api","Sources":[{"Name":"web","LegacyMeta":{"of":"one"}}]}"#, Some(1)),
             (r#"{"Name":"api","Sources":[{"Name":"web"}]}"#, None),
         ] {
-            let tested = Tested::answering(entry(there));
+            let tested = Tested::responding(entry(there));
             let got = tested.call("PUT", EXACT, body).await;
             let written = tested.fake.asked.lock().writes.pop();
             let own = written.map(|(_, command)| match command {
                 Command::IntentionUpsert(it) => it.source.own_meta.len(),
                 other => panic!("{other:?}"),
             });
-            assert_eq!(own, kept, "{there}: {}", got.body);
-            assert_eq!(got.body.starts_with("Meta must not be specified"), kept.is_none(), "{}", got.body);
+            assert_eq!(own, retained, "{there}: {}", got.body);
+            assert_eq!(got.body.starts_with("Meta must not be specified"), retained.is_none(), "{}", got.body);
         }
     }
 
     #[tokio::test]
     async fn check_falls_back_to_default_policy() {
-        for (said, allowed) in [(Some(false), false), (Some(true), true), (None, true)] {
-            let tested = Tested::answering(at(5, Answer::IntentionCheck(said)));
+        for (decision, allowed) in [(Some(false), false), (Some(true), true), (None, true)] {
+            let tested = Tested::responding(at(5, Answer::IntentionCheck(decision)));
             let checked = tested.get("/v1/connect/intentions/check?source=web&destination=api").await.body;
             assert_eq!(checked, format!("{{\"Allowed\":{allowed}}}"));
         }
@@ -297,9 +297,9 @@ mod tests {
 
     #[tokio::test]
     async fn intention_needs_either_action_or_permissions() {
-        let tested = Tested::answering(at(5, Answer::Intentions(Vec::new())));
+        let tested = Tested::responding(at(5, Answer::Intentions(Vec::new())));
         let http = r#""HTTP":{"PathExact":"/"}"#;
-        for (body, told) in [
+        for (body, message) in [
             ("{}".to_owned(), "Action must be set to 'allow' or 'deny'"),
             (r#"{"Action":"maybe","Permissions":[]}"#.to_owned(), "Action must be set to 'allow' or 'deny'"),
             (
@@ -312,7 +312,7 @@ mod tests {
             ),
         ] {
             let got = tested.call("PUT", EXACT, &body).await;
-            assert_eq!((got.status.as_u16(), got.body.as_str()), (500, told), "{body}");
+            assert_eq!((got.status.as_u16(), got.body.as_str()), (500, message), "{body}");
         }
         let body = format!(r#"{{"Permissions":[{{"Action":"allow",{http},"JWT":{{"Providers":[]}}}}]}}"#);
         let got = tested.call("PUT", EXACT, &body).await;
@@ -323,7 +323,7 @@ mod tests {
 
     #[tokio::test]
     async fn query_string_overrides_names_in_body() {
-        let tested = Tested::answering(at(5, Answer::Intentions(Vec::new())));
+        let tested = Tested::responding(at(5, Answer::Intentions(Vec::new())));
         let body = r#"{"SourceNS":"other","SourceName":"default/web","DestinationName":"db","Action":"allow"}"#;
         assert_eq!(tested.call("PUT", EXACT, body).await.body, "true");
         let Command::IntentionUpsert(set) = tested.fake.asked.lock().writes.remove(0).1 else { panic!("no intention") };
@@ -332,7 +332,7 @@ mod tests {
 
     #[tokio::test]
     async fn matches_are_keyed_by_requested_name() {
-        let tested = Tested::answering(at(5, Answer::Intentions(Vec::new())));
+        let tested = Tested::responding(at(5, Answer::Intentions(Vec::new())));
         let matched = tested.get("/v1/connect/intentions/match?by=destination&name=default/db&name=web").await.body;
         assert_eq!(matched, r#"{"default/db":[],"web":[]}"#);
     }

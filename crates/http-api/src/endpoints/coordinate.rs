@@ -26,9 +26,9 @@ pub(crate) async fn datacenters(caller: Caller) -> HandlerResult {
     let mut maps = known_datacenters(&caller).await?;
     for map in &mut maps {
         let suffix = format!(".{}", map.datacenter);
-        for row in &mut map.coordinates {
-            if let Some(node) = row.node.as_str().strip_suffix(&suffix).and_then(|name| name.parse().ok()) {
-                row.node = node;
+        for entry in &mut map.coordinates {
+            if let Some(node) = entry.node.as_str().strip_suffix(&suffix).and_then(|name| name.parse().ok()) {
+                entry.node = node;
             }
         }
     }
@@ -38,20 +38,20 @@ pub(crate) async fn datacenters(caller: Caller) -> HandlerResult {
 /// `GET /v1/coordinate/nodes`.
 pub(crate) async fn nodes(ctx: ReadContext) -> HandlerResult {
     check_enabled(&ctx)?;
-    let (meta, Answer::Coordinates(rows)) = ctx.read(Query::Coordinates).await? else { return unexpected() };
-    ctx.answer(meta, &rows)
+    let (meta, Answer::Coordinates(coordinates)) = ctx.read(Query::Coordinates).await? else { return unexpected() };
+    ctx.respond(meta, &coordinates)
 }
 
 /// `GET /v1/coordinate/node/NODE`: 404 for a node that has none.
 pub(crate) async fn node(ctx: ReadContext, PathSuffix(node): PathSuffix) -> HandlerResult {
     check_enabled(&ctx)?;
-    let (meta, Answer::Coordinates(rows)) = ctx.read(Query::CoordinatesOf(node_in_path(node)?)).await? else {
+    let (meta, Answer::Coordinates(coordinates)) = ctx.read(Query::CoordinatesOf(node_in_path(node)?)).await? else {
         return unexpected();
     };
-    if rows.is_empty() {
+    if coordinates.is_empty() {
         return Ok(meta.onto(text(StatusCode::NOT_FOUND, "")));
     }
-    ctx.answer(meta, &rows)
+    ctx.respond(meta, &coordinates)
 }
 
 /// The request body of `coordinate/update`.
@@ -111,7 +111,7 @@ mod tests {
             let got = api.call(method, path, r#"{"Node":"n1","Coord":{"Vec":[0,0,0,0,0,0,0,0]}}"#).await;
             assert_eq!((got.status.as_u16(), got.body.as_str()), (401, "Coordinate support disabled"), "{path}");
         }
-        let api = Tested::answering(at(1, Answer::Coordinates(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Coordinates(Vec::new())));
         assert_eq!(api.get("/v1/coordinate/nodes").await.body, "[]");
     }
 }

@@ -57,7 +57,7 @@ async fn chain(ctx: &ReadContext, name: String, overrides: Overrides) -> Handler
         return unexpected();
     };
     match answer {
-        Some(ChainAnswer::Compiled(chain)) => ctx.answer(meta, &Shown { chain }),
+        Some(ChainAnswer::Compiled(chain)) => ctx.respond(meta, &Shown { chain }),
         Some(ChainAnswer::Broken(problem)) => Err(ApiError::failed(problem).into()),
         None => Err(ApiError::failed("no cluster ca config setup").into()),
     }
@@ -113,9 +113,11 @@ pub(crate) async fn exported(ctx: ReadContext) -> HandlerResult {
         service: &'a str,
         consumers: Consumers<'a>,
     }
-    let (meta, Answer::ExportedServices(rows)) = ctx.read(Query::ExportedServices).await? else { return unexpected() };
-    let shown = rows.iter().map(|row| Shown { service: &row.service, consumers: Consumers { peers: &row.peers } });
-    ctx.answer(meta, &shown.collect::<Vec<_>>())
+    let (meta, Answer::ExportedServices(services)) = ctx.read(Query::ExportedServices).await? else {
+        return unexpected();
+    };
+    let shown = services.iter().map(|it| Shown { service: &it.service, consumers: Consumers { peers: &it.peers } });
+    ctx.respond(meta, &shown.collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -129,7 +131,7 @@ mod tests {
 
     #[tokio::test]
     async fn body_overrides_reach_chain_query() {
-        let api = Tested::answering(at(3, Answer::DiscoveryChain(Some(ChainAnswer::Broken("no way".into())))));
+        let api = Tested::responding(at(3, Answer::DiscoveryChain(Some(ChainAnswer::Broken("no way".into())))));
         for (body, text) in [
             (r#"{"OverrideMeshGateway":{"Mode":"far"}}"#, "Invalid OverrideMeshGateway.Mode parameter"),
             ("[]", "Request decoding failed: an object is expected"),
@@ -147,18 +149,18 @@ mod tests {
             r#"{"override_protocol":"GRPC","OverrideConnectTimeout":"7s","overridemeshgateway":{"mode":"local"}}"#;
         let got = api.call("POST", "/v1/discovery-chain/web?compile-dc=dc9", body).await;
         assert_eq!((got.status.as_u16(), got.body.as_str()), (500, "no way"));
-        let wanted = |query: ChainQuery| Query::DiscoveryChain(query);
+        let chain_query = |query: ChainQuery| Query::DiscoveryChain(query);
         let service: ServiceName = "web".parse().unwrap();
-        let asked = wanted(ChainQuery {
+        let expected = chain_query(ChainQuery {
             service: service.clone(),
             datacenter: "dc9".into(),
             protocol: "grpc".into(),
             connect_timeout_nanos: 7_000_000_000,
             mesh_gateway: "local".into(),
         });
-        assert_eq!(api.fake.asked.lock().reads[0].1, asked);
+        assert_eq!(api.fake.asked.lock().reads[0].1, expected);
         api.get("/v1/discovery-chain/web").await;
-        let plain = wanted(ChainQuery {
+        let plain = chain_query(ChainQuery {
             service,
             datacenter: "dc1".into(),
             protocol: String::new(),
@@ -170,8 +172,8 @@ mod tests {
 
     #[tokio::test]
     async fn exported_services_list_their_consumers() {
-        let rows = vec![ExportedService { service: "web".into(), peers: vec!["east".into(), "west".into()] }];
-        let api = Tested::answering(at(3, Answer::ExportedServices(rows)));
+        let services = vec![ExportedService { service: "web".into(), peers: vec!["east".into(), "west".into()] }];
+        let api = Tested::responding(at(3, Answer::ExportedServices(services)));
         let got = api.get("/v1/exported-services").await;
         assert_eq!(got.body, r#"[{"Service":"web","Consumers":{"Peers":["east","west"]}}]"#);
     }

@@ -44,7 +44,7 @@ pub(crate) async fn list(caller: Caller) -> HandlerResult {
     let wait = block.map_or(Duration::ZERO, |block| {
         if caller.params.text("wait").is_some() { block.wait() } else { limits.max_query_time }
     });
-    let _place = if wait.is_zero() { None } else { Some(caller.state.blocking.park()?) };
+    let _permit = if wait.is_zero() { None } else { Some(caller.state.blocking.park()?) };
     let deadline = Instant::now() + wait;
     let ring = &caller.state.agent.events;
     let mut changes = ring.changes();
@@ -69,7 +69,7 @@ async fn readable(caller: &Caller, mut events: Vec<UserEvent>) -> Result<(Vec<Us
     }
     for what in ["node", "service", "tag"] {
         let Some(text) = caller.params.text(what) else { continue };
-        let wanted = offload::run(true, || events::filter(what, text)).await??;
+        let filter = offload::run(true, || events::filter(what, text)).await??;
         events.retain(|event| {
             let fired_for = match what {
                 "node" => &event.node_filter,
@@ -77,7 +77,7 @@ async fn readable(caller: &Caller, mut events: Vec<UserEvent>) -> Result<(Vec<Us
                 _ => &event.tag_filter,
             };
             // An event without a filter is for everyone.
-            fired_for.is_empty() || wanted.is_match(fired_for)
+            fired_for.is_empty() || filter.is_match(fired_for)
         });
     }
     caller.visible(events, |event| Requirement::read(Resource::Event, event.name.as_str())).await

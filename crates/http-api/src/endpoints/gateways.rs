@@ -16,10 +16,10 @@ pub(crate) async fn services(ctx: ReadContext, PathSuffix(gateway): PathSuffix) 
     }
     let gateway = ServiceName::try_from(gateway).map_err(|error| ApiError::bad_request(error.to_string()))?;
     // Consul ignores `filter` on this endpoint.
-    let (meta, Answer::GatewayServices(rows)) = ctx.read(Query::GatewayServices(gateway)).await? else {
+    let (meta, Answer::GatewayServices(linked)) = ctx.read(Query::GatewayServices(gateway)).await? else {
         return unexpected();
     };
-    ctx.answer(meta, &rows)
+    ctx.respond(meta, &linked)
 }
 
 /// The request body of `PUT internal/service-virtual-ip`.

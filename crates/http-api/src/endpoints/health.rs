@@ -34,7 +34,7 @@ fn instances(params: &Params, service: String) -> Result<ServiceQuery, ApiError>
 
 async fn rows(ctx: ReadContext, query: Query) -> HandlerResult {
     let (meta, Answer::CheckServiceNodes(rows)) = ctx.read_filtered(query).await? else { return unexpected() };
-    ctx.answer_shared(meta, &rows)
+    ctx.respond_shared(meta, &rows)
 }
 
 /// `GET /v1/health/node/NODE`.
@@ -60,5 +60,5 @@ pub(crate) async fn state(ctx: ReadContext, PathSuffix(state): PathSuffix) -> Ha
 
 async fn checks_of(ctx: ReadContext, query: Query) -> HandlerResult {
     let (meta, Answer::Checks(checks)) = ctx.read_filtered(query).await? else { return unexpected() };
-    ctx.answer(meta, &checks)
+    ctx.respond(meta, &checks)
 }

@@ -43,8 +43,8 @@ async fn refuse_duplicate(caller: &Caller, source: &str, destination: &str) -> R
     match caller.datacenter().read(&caller.credential, query, QueryOptions::default()).await?.answer {
         Answer::Intention(None) => Ok(()),
         Answer::Intention(Some(there)) => {
-            let words = format!("duplicate intention found: {source} => {destination} (ID: {})", there.id());
-            Err(ApiError::failed(words).into())
+            let message = format!("duplicate intention found: {source} => {destination} (ID: {})", there.id());
+            Err(ApiError::failed(message).into())
         }
         _ => unexpected(),
     }
@@ -57,7 +57,7 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(id): PathSuffix) -> Handler
     }
     let (meta, Answer::Intentions(intentions)) = ctx.read(Query::Intentions).await? else { return unexpected() };
     match with_id(intentions, &id)? {
-        Some(intention) => ctx.answer(meta, &intention),
+        Some(intention) => ctx.respond(meta, &intention),
         None => Err(ApiError::not_found("Intention not found").into()),
     }
 }
@@ -67,8 +67,8 @@ pub(crate) async fn update(ctx: WriteContext, PathSuffix(id): PathSuffix, body: 
     let mut body = IntentionBody::read(&body)?;
     let there = existing(&ctx, &id).await?;
     if !body.destination_name.is_empty() && !body.destination_name.eq_ignore_ascii_case(&there.destination) {
-        let words = "Cannot modify Destination partition/namespace/name for an intention once it exists.";
-        return Err(ApiError::failed(words).into());
+        let message = "Cannot modify Destination partition/namespace/name for an intention once it exists.";
+        return Err(ApiError::failed(message).into());
     }
     let moves = !body.source_name.is_empty() && !body.source_name.eq_ignore_ascii_case(&there.source.name);
     let source = if moves { service_name(&body.source_name)? } else { there.source.name.clone() };
@@ -138,11 +138,11 @@ mod tests {
 
     /// The API of a datacenter with these intentions.
     fn holding(all: Vec<Intention>) -> Tested {
-        let tested = Tested::answering(at(7, Answer::Intentions(Vec::new())));
+        let tested = Tested::responding(at(7, Answer::Intentions(Vec::new())));
         *tested.fake.told.lock() = Some(Box::new(move |query| match query {
-            Query::IntentionExact(asked) => {
+            Query::IntentionExact(exact) => {
                 let is_it = |it: &&Intention| {
-                    it.source.name.eq_ignore_ascii_case(&asked.source) && it.destination == asked.destination
+                    it.source.name.eq_ignore_ascii_case(&exact.source) && it.destination == exact.destination
                 };
                 at(7, Answer::Intention(all.iter().find(is_it).cloned()))
             }

@@ -52,7 +52,7 @@ pub(crate) async fn nodes(ctx: ReadContext) -> HandlerResult {
     let (meta, Answer::Overview(found)) = ctx.read(Query::Overview(None)).await? else { return unexpected() };
     filter_params::evaluate(&ctx.params, || {
         let chosen = found.nodes.iter().filter(|row| filter.as_ref().is_none_or(|it| it.matches(row)));
-        ctx.answer(meta, &chosen.map(shown).collect::<Vec<_>>())
+        ctx.respond(meta, &chosen.map(shown).collect::<Vec<_>>())
     })
     .await?
 }
@@ -61,7 +61,7 @@ pub(crate) async fn nodes(ctx: ReadContext) -> HandlerResult {
 pub(crate) async fn node(ctx: ReadContext, PathSuffix(node): PathSuffix) -> HandlerResult {
     let query = Query::Overview(Some(node_in_path(node)?));
     let (meta, Answer::Overview(found)) = ctx.read(query).await? else { return unexpected() };
-    found.nodes.first().map_or_else(|| Ok(ReadContext::absent(meta)), |row| ctx.answer(meta, &shown(row)))
+    found.nodes.first().map_or_else(|| Ok(ReadContext::absent(meta)), |row| ctx.respond(meta, &shown(row)))
 }
 
 /// `GET /v1/internal/ui/services`: `?filter` applies to instances before they are counted.
@@ -71,7 +71,7 @@ pub(crate) async fn services(ctx: ReadContext) -> HandlerResult {
     filter_params::evaluate(&ctx.params, || {
         let all = found.nodes.iter().flat_map(instances);
         let chosen = all.filter(|row| filter.as_ref().is_none_or(|it| it.matches(row)));
-        ctx.answer(meta, &summaries(chosen, &found.links))
+        ctx.respond(meta, &summaries(chosen, &found.links))
     })
     .await?
 }
@@ -210,7 +210,7 @@ mod tests {
         let checks = [("alive", "", "passing"), ("http", "w1", "warning"), ("listens", "p1", "critical")];
         let link = GatewayService { gateway: "edge".into(), service: "web".into(), ..GatewayService::default() };
         let overview = Overview { nodes: vec![on("n1", first, &checks), on("n2", second, &[])], links: vec![link] };
-        Tested::answering(at(9, Answer::Overview(overview)))
+        Tested::responding(at(9, Answer::Overview(overview)))
     }
 
     async fn read(api: &Tested, path: &str) -> Value {
@@ -248,7 +248,7 @@ mod tests {
         let api = api();
         assert_eq!(read(&api, "/v1/internal/ui/node/n1").await["Checks"][1]["CheckID"], "http");
         assert_eq!(api.fake.asked.lock().reads[0].1, Query::Overview(Some("n1".parse().unwrap())));
-        let empty = Tested::answering(at(9, Answer::Overview(Overview::default())));
+        let empty = Tested::responding(at(9, Answer::Overview(Overview::default())));
         assert_eq!(empty.get("/v1/internal/ui/node/n1").await.status, StatusCode::NOT_FOUND);
         assert_eq!(empty.get("/v1/internal/ui/node/").await.body, "Missing node name");
     }

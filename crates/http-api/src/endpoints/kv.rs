@@ -24,14 +24,14 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
     if ctx.params.has("recurse") {
         let (meta, Answer::KvEntries(entries)) = ctx.read(Query::KvList(key)).await? else { return unexpected() };
         let entries: Vec<EntryJson<'_>> = entries.iter().map(EntryJson::of).collect();
-        return if entries.is_empty() { Ok(ReadContext::absent(meta)) } else { ctx.answer(meta, &entries) };
+        return if entries.is_empty() { Ok(ReadContext::absent(meta)) } else { ctx.respond(meta, &entries) };
     }
     check_key(&key)?;
     let (meta, Answer::KvEntry(entry)) = ctx.read(Query::KvGet(key)).await? else { return unexpected() };
     match entry {
         None => Ok(ReadContext::absent(meta)),
         Some(entry) if ctx.params.has("raw") => Ok(meta.onto(raw(entry.value))),
-        Some(entry) => ctx.answer(meta, &[EntryJson::of(&entry)]),
+        Some(entry) => ctx.respond(meta, &[EntryJson::of(&entry)]),
     }
 }
 
@@ -78,7 +78,7 @@ async fn keys(ctx: &ReadContext, prefix: String) -> HandlerResult {
     let (meta, Answer::Keys(keys)) = ctx.read(Query::KvKeys(KeysQuery { prefix, separator })).await? else {
         return unexpected();
     };
-    if keys.is_empty() && !at_root { Ok(ReadContext::absent(meta)) } else { ctx.answer(meta, &keys) }
+    if keys.is_empty() && !at_root { Ok(ReadContext::absent(meta)) } else { ctx.respond(meta, &keys) }
 }
 
 /// `PUT /v1/kv/KEY`: stores the body. `cas` requires the entry to be at that index; `acquire` and `release` require
@@ -163,7 +163,7 @@ mod tests {
 
     #[tokio::test]
     async fn both_spellings_of_separator_are_accepted() {
-        let api = Tested::answering(at(1, Answer::Keys(vec!["a/".into()])));
+        let api = Tested::responding(at(1, Answer::Keys(vec!["a/".into()])));
         for name in ["separator", "seperator"] {
             assert_eq!(api.get(&format!("/v1/kv/a?keys&{name}=/")).await.body, r#"["a/"]"#);
             let (_, query, _) = api.fake.asked.lock().reads.remove(0);
@@ -191,10 +191,10 @@ mod tests {
 
     #[tokio::test]
     async fn oversized_key_error_names_limit() {
-        let api = Tested::answering(at(1, Answer::KvEntry(None)));
+        let api = Tested::responding(at(1, Answer::KvEntry(None)));
         let got = api.call("PUT", &format!("/v1/kv/{}", "a".repeat(KEY_BYTES_MAX + 1)), "x").await;
-        let told = "the key is 8193 bytes long, at most 8192 are allowed";
-        assert_eq!((got.status.as_u16(), got.body.as_str()), (413, told));
+        let message = "the key is 8193 bytes long, at most 8192 are allowed";
+        assert_eq!((got.status.as_u16(), got.body.as_str()), (413, message));
         assert!(api.fake.asked.lock().writes.is_empty());
     }
 }

@@ -76,11 +76,11 @@ pub(crate) async fn stream(caller: Caller) -> HandlerResult {
     let needed = Requirement::read(Resource::Agent, caller.state.agent.identity.node_name.as_str());
     caller.require(needed.clone()).await?;
     let revoked = crate::revocation::revoked(&caller, needed);
-    let place = caller.state.blocking.park()?;
-    let lines = futures_util::stream::unfold((caller, place), |(caller, place)| async move {
+    let permit = caller.state.blocking.park()?;
+    let lines = futures_util::stream::unfold((caller, permit), |(caller, permit)| async move {
         tokio::time::sleep(INTERVAL).await;
         let line = serde_json::to_string(&metrics_of(&caller.state.agent)).map(|line| Bytes::from(line + "\n"));
-        Some((line, (caller, place)))
+        Some((line, (caller, permit)))
     });
     let mut response = Response::new(Body::from_stream(lines.take_until(revoked)));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

@@ -47,9 +47,9 @@ pub(crate) async fn monitor(caller: Caller) -> HandlerResult {
         return Err(ApiError::new(ErrorKind::TooMany, text).into());
     };
     let lines = stream::unfold((listener, caller), move |(mut listener, caller)| async move {
-        let heard = listener.next().await;
+        let line = listener.next().await;
         let now = Timestamp::from(caller.state.agent.clock.now());
-        let bytes = written(now, &heard, as_json);
+        let bytes = written(now, &line, as_json);
         Some((Ok::<_, std::convert::Infallible>(Bytes::from(bytes)), (listener, caller)))
     });
     let mut response = Response::new(Body::from_stream(lines.take_until(revoked)));
@@ -59,8 +59,8 @@ pub(crate) async fn monitor(caller: Caller) -> HandlerResult {
 }
 
 /// Formats a log line like Consul.
-fn written(now: Timestamp, heard: &Result<Line, Missed>, as_json: bool) -> String {
-    let (level, target, message) = match heard {
+fn written(now: Timestamp, received: &Result<Line, Missed>, as_json: bool) -> String {
+    let (level, target, message) = match received {
         Ok(line) => (line.level, line.target, line.message.to_string()),
         Err(Missed(count)) => {
             (Level::WARN, "monitor", format!("{count} lines were dropped: the client is reading too slowly"))
@@ -87,7 +87,7 @@ fn disk(path: &Path) -> Option<Value> {
         (found.f_blocks * found.f_frsize, found.f_bfree * found.f_frsize, found.f_bavail * found.f_frsize);
     let (inodes, inodes_free) = (found.f_files, found.f_ffree);
     let (used, inodes_used) = (total.saturating_sub(free), inodes.saturating_sub(inodes_free));
-    let percent = |part: u64, whole: u64| if whole > 0 { part as f64 * 100.0 / whole as f64 } else { 0.0 };
+    let percent = |part: u64, of: u64| if of > 0 { part as f64 * 100.0 / of as f64 } else { 0.0 };
     // Blocks reserved for root count as neither used nor free.
     Some(json!({
         "path": path.display().to_string(), "fstype": file_system(path, &proc_file("/proc/self/mounts")),
@@ -104,7 +104,9 @@ fn file_system(path: &Path, mounts: &str) -> String {
         Some((fields.next()?, fields.next()?))
     });
     // A later mount shadows an earlier one at the same path.
-    let nearest = mounted.filter(|(place, _)| path.starts_with(place)).max_by_key(|(place, _)| place.len());
+    let nearest = mounted
+        .filter(|(mount_point, _)| path.starts_with(mount_point))
+        .max_by_key(|(mount_point, _)| mount_point.len());
     nearest.map(|(_, kind)| kind.to_owned()).unwrap_or_default()
 }
 

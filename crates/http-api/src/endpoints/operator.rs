@@ -57,8 +57,8 @@ pub(crate) async fn create_join_token(ctx: WriteContext, body: JsonBody) -> Hand
     let JoinTokenBody { services, node, ttl, reusable } =
         if body.0.is_empty() { JoinTokenBody::default() } else { decode::decode(&body.0, Names::SnakeToo)? };
     let valid = ttl.unwrap_or(if reusable { REUSABLE_JOIN_TOKEN_VALID } else { JOIN_TOKEN_VALID });
-    let wanted = CreateJoinToken { services, valid_seconds: valid.as_secs(), node, reusable };
-    let Report::JoinToken(secret, id) = ctx.operate(Operation::CreateJoinToken(wanted)).await? else {
+    let request = CreateJoinToken { services, valid_seconds: valid.as_secs(), node, reusable };
+    let Report::JoinToken(secret, id) = ctx.operate(Operation::CreateJoinToken(request)).await? else {
         return unexpected();
     };
     ctx.json(&JoinTokenMade { id, secret_id: secret.secret, ttl: duration::format(valid) })
@@ -67,14 +67,14 @@ pub(crate) async fn create_join_token(ctx: WriteContext, body: JsonBody) -> Hand
 /// `GET /v1/operator/join-token`: the valid tokens, without their secrets.
 pub(crate) async fn join_tokens(ctx: ReadContext) -> HandlerResult {
     let Report::JoinTokens(tokens) = ctx.operate(Operation::JoinTokens).await? else { return unexpected() };
-    let rows = tokens.iter().map(|token| JoinTokenJson {
+    let entries = tokens.iter().map(|token| JoinTokenJson {
         id: token.id(),
         services: &token.services,
         node: token.node.as_ref(),
         reusable: token.reusable,
         expiration_time: (token.expiration_time != Timestamp::NEVER).then(|| token.expiration_time.to_rfc3339()),
     });
-    ctx.json(&rows.collect::<Vec<_>>())
+    ctx.json(&entries.collect::<Vec<_>>())
 }
 
 /// `DELETE /v1/operator/join-token/ID`: revokes a token.
@@ -98,7 +98,7 @@ mod tests {
     #[tokio::test]
     async fn join_tokens_are_created_listed_and_revoked() {
         const PATH: &str = "/v1/operator/join-token";
-        let api = Tested::answering(at(5, Answer::KvEntry(None)));
+        let api = Tested::responding(at(5, Answer::KvEntry(None)));
         let made = api.call("PUT", PATH, r#"{"Services":["web"],"TTL":"10m"}"#).await;
         assert_eq!(made.body, r#"{"ID":"join-id","SecretID":"join-secret","TTL":"10m0s"}"#);
         let made = api.call("PUT", PATH, r#"{"Reusable":true}"#).await;
@@ -107,9 +107,9 @@ mod tests {
         let (id, end) = ("04".repeat(16), "1970-01-01T00:00:09Z");
         assert_eq!(listed, json!([{ "ID": id, "Services": ["web"], "Reusable": true, "ExpirationTime": end }]));
         assert_eq!(api.call("DELETE", &format!("{PATH}/0404"), "").await.status, StatusCode::OK);
-        let asked = api.fake.asked.lock().operations.clone();
-        let reusable = asked.iter().filter(|(_, it)| matches!(it, Operation::CreateJoinToken(it) if it.reusable));
+        let operations = api.fake.asked.lock().operations.clone();
+        let reusable = operations.iter().filter(|(_, it)| matches!(it, Operation::CreateJoinToken(it) if it.reusable));
         assert_eq!(reusable.count(), 1);
-        assert_eq!(asked.last().unwrap().1, Operation::DeleteJoinToken("0404".into()));
+        assert_eq!(operations.last().unwrap().1, Operation::DeleteJoinToken("0404".into()));
     }
 }

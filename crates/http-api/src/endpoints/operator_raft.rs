@@ -133,8 +133,8 @@ pub(crate) async fn autopilot_configuration(ctx: ReadContext) -> HandlerResult {
 
 /// `PUT /v1/operator/autopilot/configuration`: replaces the entire configuration, as Consul does. Supports `cas`.
 pub(crate) async fn set_autopilot_configuration(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let told: ConfigurationJson = decode::decode(&body.0, Names::SnakeToo)?;
-    if !told.upgrade_version_tag.is_empty() || told.disable_upgrade_migration {
+    let request: ConfigurationJson = decode::decode(&body.0, Names::SnakeToo)?;
+    if !request.upgrade_version_tag.is_empty() || request.disable_upgrade_migration {
         return Err(HttpError::bad_request(
             "DisableUpgradeMigration and UpgradeVersionTag are Consul Enterprise features; omit them",
         ));
@@ -142,16 +142,16 @@ pub(crate) async fn set_autopilot_configuration(ctx: WriteContext, body: JsonBod
     let millis = |time: Option<Duration>| time.unwrap_or_default().as_millis() as u64;
     let usual = AutopilotConfig::default();
     let config = AutopilotConfig {
-        cleanup_dead_servers: told.cleanup_dead_servers,
+        cleanup_dead_servers: request.cleanup_dead_servers,
         // Zero means the default: with a threshold of 0 no follower would ever be healthy.
-        last_contact_threshold_millis: match millis(told.last_contact_threshold) {
+        last_contact_threshold_millis: match millis(request.last_contact_threshold) {
             0 => usual.last_contact_threshold_millis,
-            told => told,
+            request => request,
         },
-        max_trailing_logs: told.max_trailing_logs,
-        min_quorum: told.min_quorum,
-        server_stabilization_millis: millis(told.server_stabilization_time),
-        redundancy_zone_tag: Some(told.redundancy_zone_tag).filter(|tag| !tag.is_empty()),
+        max_trailing_logs: request.max_trailing_logs,
+        min_quorum: request.min_quorum,
+        server_stabilization_millis: millis(request.server_stabilization_time),
+        redundancy_zone_tag: Some(request.redundancy_zone_tag).filter(|tag| !tag.is_empty()),
         ..usual
     };
     let cas = ctx.params.number("cas")?.map(Index);

@@ -19,7 +19,7 @@ async fn look(ctx: &ReadContext) -> Result<Meta, HttpError> {
 
 /// `GET /v1/peerings`, and service lookups with `?peer`: always an empty list.
 pub(crate) async fn none(ctx: ReadContext) -> HandlerResult {
-    ctx.answer(look(&ctx).await?, &[(); 0])
+    ctx.respond(look(&ctx).await?, &[(); 0])
 }
 
 /// `GET /v1/peering/NAME`.
@@ -67,7 +67,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn peer_reads_are_empty_and_support_blocking() {
-        let api = Tested::answering(at(4, Answer::CaRoots(None)));
+        let api = Tested::responding(at(4, Answer::CaRoots(None)));
         for path in ["/v1/peerings?", "/v1/health/service/web?passing&peer=far&", "/v1/catalog/connect/web?peer=far&"] {
             let got = api.get(&format!("{path}index=4&token=t")).await;
             assert_eq!((got.status, got.body.as_str(), got.header("x-consul-index")), (StatusCode::OK, "[]", "4"));
@@ -81,7 +81,7 @@ mod tests {
 
     #[tokio::test]
     async fn local_rows_are_never_returned_for_peer() {
-        let api = Tested::answering(at(4, Answer::ServiceNodes(Vec::new())));
+        let api = Tested::responding(at(4, Answer::ServiceNodes(Vec::new())));
         for path in ["/v1/catalog/nodes?peer=far", "/v1/catalog/service/web?%70eer=far"] {
             assert_eq!(api.get(path).await.status, StatusCode::BAD_REQUEST, "{path}");
         }
@@ -91,7 +91,7 @@ mod tests {
 
     #[tokio::test]
     async fn creating_peering_suggests_wan_federation() {
-        let api = Tested::answering(at(4, Answer::CaRoots(None)));
+        let api = Tested::responding(at(4, Answer::CaRoots(None)));
         for path in ["/v1/peering/token", "/v1/peering/establish"] {
             let got = api.call("POST", path, r#"{"PeerName":"far"}"#).await;
             assert_eq!((got.status, got.body.as_str()), (StatusCode::BAD_REQUEST, NO_PEERING));

@@ -21,7 +21,7 @@ const UUID_LENGTH: usize = 36;
 /// `GET /v1/query`: the queries that the caller may read.
 pub(crate) async fn list(ctx: ReadContext) -> HandlerResult {
     let (meta, queries) = read(&ctx, Query::PreparedQueries).await?;
-    ctx.answer(meta, &queries)
+    ctx.respond(meta, &queries)
 }
 
 /// `POST /v1/query`: creates a query and returns its ID.
@@ -73,7 +73,7 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(path): PathSuffix) -> Handl
     }
     check_id(&path)?;
     let (meta, queries) = read(&ctx, Query::PreparedQuery(path)).await?;
-    if queries.is_empty() { Err(ApiError::not_found("Query not found").into()) } else { ctx.answer(meta, &queries) }
+    if queries.is_empty() { Err(ApiError::not_found("Query not found").into()) } else { ctx.respond(meta, &queries) }
 }
 
 async fn read(ctx: &ReadContext, query: Query) -> Result<(Meta, Vec<PreparedQuery>), HttpError> {
@@ -120,7 +120,7 @@ async fn execute(ctx: ReadContext, name: &str) -> HandlerResult {
         failovers: failover.as_ref().map_or(0, |it| it.asked),
         record: QueryMeta::of(&meta),
     };
-    ctx.answer(meta, &executed)
+    ctx.respond(meta, &executed)
 }
 
 async fn explain(ctx: ReadContext, name: &str) -> HandlerResult {
@@ -135,7 +135,7 @@ async fn explain(ctx: ReadContext, name: &str) -> HandlerResult {
     let (mut meta, Answer::PreparedQueries(mut queries)) = ctx.read_now(query).await? else { return unexpected() };
     meta.index = lictor_types::Index(0);
     let Some(query) = queries.pop() else { return Err(ApiError::not_found("Query not found").into()) };
-    ctx.answer(meta, &Explained { query, record: QueryMeta::of(&meta) })
+    ctx.respond(meta, &Explained { query, record: QueryMeta::of(&meta) })
 }
 
 /// Validates an ID, with Consul's error message.

@@ -80,11 +80,11 @@ async fn respond(caller: &Caller, service: &ServiceName, latest: &Latest, watchi
     let needed = || Requirement::write(Resource::Service, service.as_str());
     caller.require(needed()).await?;
     let _permit = caller.state.blocking.park()?;
-    let (known, wait) = (caller.params.text("hash"), caller.params.wait(&caller.state.limits())?);
+    let (seen_hash, wait) = (caller.params.text("hash"), caller.params.wait(&caller.state.limits())?);
     let mut plans = latest.subscribe();
     let changed = pin!(async {
         // Cannot fail: `latest` is the sender.
-        let _ = plans.wait_for(|it| it.as_ref().is_some_and(|(hash, _)| known != Some(hash.as_str()))).await;
+        let _ = plans.wait_for(|it| it.as_ref().is_some_and(|(hash, _)| seen_hash != Some(hash.as_str()))).await;
     });
     tokio::select! {
         () = watching => {}

@@ -17,8 +17,8 @@ struct ClaimJson<'a> {
 /// `GET /v1/operator/service-claims`: all claims, by service name.
 pub(crate) async fn list(ctx: ReadContext) -> HandlerResult {
     let Report::ServiceClaims(claims) = ctx.operate(Operation::ServiceClaims).await? else { return unexpected() };
-    let rows = claims.iter().map(|claim| ClaimJson { service: &claim.service, namespace: &claim.namespace });
-    ctx.json(&rows.collect::<Vec<_>>())
+    let entries = claims.iter().map(|claim| ClaimJson { service: &claim.service, namespace: &claim.namespace });
+    ctx.json(&entries.collect::<Vec<_>>())
 }
 
 /// `DELETE /v1/operator/service-claims/SERVICE`: releases a name; with `owner`, only if that namespace has it.
@@ -45,11 +45,11 @@ mod tests {
     #[tokio::test]
     async fn service_claims_are_listed_and_released() {
         const PATH: &str = "/v1/operator/service-claims";
-        let api = Tested::answering(at(5, Answer::KvEntry(None)));
+        let api = Tested::responding(at(5, Answer::KvEntry(None)));
         assert_eq!(api.get(PATH).await.body, r#"[{"Service":"web","Namespace":"shop"}]"#);
         assert_eq!(api.call("DELETE", &format!("{PATH}/"), "").await.status, StatusCode::BAD_REQUEST);
         assert_eq!(api.call("DELETE", &format!("{PATH}/web?owner=shop"), "").await.status, StatusCode::OK);
-        let asked = api.fake.asked.lock().operations.clone();
-        assert_eq!(asked.last().unwrap().1, Operation::ReleaseService("web".into(), Some("shop".into())));
+        let operations = api.fake.asked.lock().operations.clone();
+        assert_eq!(operations.last().unwrap().1, Operation::ReleaseService("web".into(), Some("shop".into())));
     }
 }

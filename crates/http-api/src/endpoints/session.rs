@@ -107,15 +107,15 @@ fn lock_delay(body: &Value) -> Result<Duration, ApiError> {
 /// Merges `NodeChecks` with the legacy `Checks`. Without `NodeChecks`, `serfHealth` is included if `Checks` is absent
 /// or non-empty. An empty or null list requests a session that no check invalidates.
 fn node_checks(body: &Value) -> Result<Vec<String>, ApiError> {
-    let is_said = |name| decode::field(body, name).is_some();
+    let is_set = |name| decode::field(body, name).is_some();
     let older = list(body, "Checks")?.unwrap_or_default();
     let mut checks: Vec<String> = Vec::new();
-    if !is_said("NodeChecks") && (!is_said("Checks") || !older.is_empty()) {
+    if !is_set("NodeChecks") && (!is_set("Checks") || !older.is_empty()) {
         checks.push(SERF_HEALTH.into());
     }
     for item in list(body, "NodeChecks")?.unwrap_or_default().iter().chain(older) {
         let check = item.as_str().ok_or_else(|| wrong("NodeChecks", &"a list of check ids is needed"))?;
-        if !checks.iter().any(|known| known == check) {
+        if !checks.iter().any(|existing| existing == check) {
             checks.push(check.into());
         }
     }
@@ -170,7 +170,7 @@ pub(crate) async fn list_all(ctx: ReadContext) -> HandlerResult {
 
 async fn sessions(ctx: &ReadContext, query: Query) -> Result<Response, HttpError> {
     let (meta, Answer::Sessions(sessions)) = ctx.read(query).await? else { return unexpected() };
-    ctx.answer(meta, &sessions)
+    ctx.respond(meta, &sessions)
 }
 
 #[cfg(test)]

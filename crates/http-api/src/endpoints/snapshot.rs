@@ -103,9 +103,9 @@ pub(crate) async fn restore(ctx: WriteContext, mut body: Body) -> HandlerResult 
     let end = Instant::now() + RESTORE_LIMIT;
     loop {
         match caller.operate(Operation::RestoreFinish(id)).await? {
-            Report::Restored(Some(index), told) => {
+            Report::Restored(Some(index), message) => {
                 // Consul sends an empty body, and its clients ignore ours.
-                let mut response = Response::new(Body::from(told.unwrap_or_default()));
+                let mut response = Response::new(Body::from(message.unwrap_or_default()));
                 mark_index(&mut response, index);
                 return Ok(response);
             }
@@ -164,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn denied_restore_drains_body_and_returns_403() {
-        let api = Tested::answering(at(1, Answer::KvEntry(None)));
+        let api = Tested::responding(at(1, Answer::KvEntry(None)));
         *api.fake.refusal.lock() = Some(ApiError::permission_denied("x"));
         let taken = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&taken);

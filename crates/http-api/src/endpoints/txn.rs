@@ -17,7 +17,7 @@ use lictor_types::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::catalog::{keep_upstream_types_empty, settle};
+use super::catalog::{preserve_empty_upstream_types, settle};
 use super::kv::check_key_length;
 use crate::body::TransactionBody;
 use crate::dispatch::counted;
@@ -57,12 +57,12 @@ struct KvBody {
 #[serde(rename_all = "PascalCase", rename = "TxnNodeOp", default)]
 struct NodeBody {
     verb: String,
-    node: NodeRow,
+    node: NodeJson,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", rename = "TxnNode", default)]
-struct NodeRow {
+struct NodeJson {
     #[serde(rename = "ID")]
     id: String,
     node: String,
@@ -94,12 +94,12 @@ struct CheckBody {
 #[serde(rename_all = "PascalCase", rename = "TxnSessionOp", default)]
 struct SessionBody {
     verb: String,
-    session: SessionRow,
+    session: SessionJson,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename = "TxnSession", default)]
-struct SessionRow {
+struct SessionJson {
     #[serde(rename = "ID")]
     id: String,
 }
@@ -189,8 +189,8 @@ fn kv(it: KvBody) -> Result<TransactionOperation, String> {
     Ok(TransactionOperation::Kv(KvOperation { verb, key, value, flags, index: Index(index), session }))
 }
 
-fn row_verb(noun: &str, word: &str) -> Result<RowVerb, String> {
-    RowVerb::from_word(word).ok_or_else(|| format!("unknown {noun} verb {word:?}"))
+fn catalog_verb(noun: &str, verb_name: &str) -> Result<RowVerb, String> {
+    RowVerb::from_word(verb_name).ok_or_else(|| format!("unknown {noun} verb {verb_name:?}"))
 }
 
 fn node_name(text: &str) -> Result<NodeName, String> {
@@ -198,8 +198,8 @@ fn node_name(text: &str) -> Result<NodeName, String> {
 }
 
 fn node(it: NodeBody, datacenter: &str) -> Result<TransactionOperation, String> {
-    let verb = row_verb("Node", &it.verb)?;
-    let NodeRow {
+    let verb = catalog_verb("Node", &it.verb)?;
+    let NodeJson {
         id,
         node,
         address,
@@ -230,7 +230,7 @@ fn node(it: NodeBody, datacenter: &str) -> Result<TransactionOperation, String> 
 }
 
 fn service(it: ServiceBody) -> Result<Result<TransactionOperation, String>, ApiError> {
-    let verb = match row_verb("Service", &it.verb) {
+    let verb = match catalog_verb("Service", &it.verb) {
         Ok(verb) => verb,
         Err(what) => return Ok(Err(what)),
     };
@@ -239,7 +239,7 @@ fn service(it: ServiceBody) -> Result<Result<TransactionOperation, String>, ApiE
         Err(what) => return Ok(Err(what)),
     };
     let mut row = it.service;
-    keep_upstream_types_empty(&mut row);
+    preserve_empty_upstream_types(&mut row);
     let id = decode::text_field(&row, "ID").to_owned();
     if decode::text_field(&row, "Service").is_empty() {
         // Reads and deletes identify the service by ID and ignore the name.
@@ -264,7 +264,7 @@ fn service(it: ServiceBody) -> Result<Result<TransactionOperation, String>, ApiE
 }
 
 fn check(it: CheckBody) -> Result<TransactionOperation, String> {
-    let verb = row_verb("Check", &it.verb)?;
+    let verb = catalog_verb("Check", &it.verb)?;
     let mut check = it.check.ok_or("unknown operation type")?;
     let node = check.node.clone().ok_or("Must provide node")?;
     check.fill_kind();
@@ -296,7 +296,7 @@ mod tests {
         let api = Tested::configured(at(1, Answer::Keys(Vec::new())), limits);
         let too_long = "Request body(201 bytes) too large, max size: 200 bytes. See \
                         https://developer.hashicorp.com/docs/agent/config/config-files#txn_max_req_len.";
-        for (body, status, words) in [
+        for (body, status, message) in [
             (
                 r#"[{"KV":{"Verb":"set","Key":"a","Value":"eHh4eHh4eHh4eHg="}}]"#.to_owned(),
                 413,
@@ -306,14 +306,14 @@ mod tests {
             ("{".into(), 400, "Failed to parse body: EOF while parsing an object at line 1 column 1"),
         ] {
             let got = api.call("PUT", "/v1/txn", &body).await;
-            assert_eq!((got.status.as_u16(), got.body.as_str()), (status, words), "{body}");
+            assert_eq!((got.status.as_u16(), got.body.as_str()), (status, message), "{body}");
         }
         assert!(api.fake.asked.lock().writes.is_empty());
     }
 
     #[tokio::test]
     async fn invalid_operation_gets_consul_error() {
-        let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
         for (operation, what) in [
             (json!({"KV": {"Verb": "get-tree"}}), "Must provide key"),
             (json!({"KV": {"Verb": "set", "Value": "MQ=="}}), "Must provide key"),
@@ -333,7 +333,7 @@ mod tests {
 
     #[tokio::test]
     async fn register_and_txn_both_reject_invalid_instance() {
-        let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
         for (service, text) in [
             (r#"{"Service":"web","Address":"0.0.0.0"}"#, "Invalid service address"),
             (r#"{"Service":"web","PeerName":"east"}"#, "cannot register requests with PeerName in them"),
@@ -360,7 +360,7 @@ mod tests {
 
     #[tokio::test]
     async fn zero_weights_become_defaults() {
-        let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
+        let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
         let service = r#"{"Service":"web","Weights":{"Passing":0,"Warning":0}}"#;
         api.call("PUT", "/v1/catalog/register", &format!(r#"{{"Node":"n1","Address":"a","Service":{service}}}"#)).await;
         api.call("PUT", "/v1/txn", &format!(r#"[{{"Service":{{"Verb":"set","Node":"n1","Service":{service}}}}}]"#))

@@ -25,10 +25,10 @@ const DASHBOARD: &str = "<meta name=\"dashboard\" content=\"\" />";
 const POLICY: &str = "default-src 'self'; base-uri 'self'; form-action 'none'; frame-ancestors 'none'";
 
 /// Serves a GET request if `path` belongs to the UI.
-pub(crate) fn answer(ui: &UiConfig, path: &str, asked: &HeaderMap) -> Option<Response> {
+pub(crate) fn handle(ui: &UiConfig, path: &str, request_headers: &HeaderMap) -> Option<Response> {
     if path == "/" || format!("{path}/") == ui.content_path {
-        let place = HeaderValue::from_str(&ui.content_path).ok()?;
-        return Some((StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, place)]).into_response());
+        let location = HeaderValue::from_str(&ui.content_path).ok()?;
+        return Some((StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, location)]).into_response());
     }
     let name = path.strip_prefix(&ui.content_path)?;
     let file = FILES.iter().find(|(file, ..)| *file == name);
@@ -37,7 +37,7 @@ pub(crate) fn answer(ui: &UiConfig, path: &str, asked: &HeaderMap) -> Option<Res
         || ("text/html; charset=utf-8", Cow::Owned(page(ui))),
         |(_, kind, content)| (*kind, Cow::Borrowed(*content)),
     );
-    Some(file_response(kind, content, asked))
+    Some(file_response(kind, content, request_headers))
 }
 
 /// Renders the index page for this configuration.
@@ -50,13 +50,15 @@ fn page(ui: &UiConfig) -> String {
 }
 
 /// Returns the content, or 304 if the browser's ETag matches.
-fn file_response(kind: &'static str, content: Cow<'static, str>, asked: &HeaderMap) -> Response {
+fn file_response(kind: &'static str, content: Cow<'static, str>, request_headers: &HeaderMap) -> Response {
     let mut hasher = DefaultHasher::new();
     hasher.write(content.as_bytes());
     // A weak ETag, because compressed and plain responses share it.
     let tag = format!("W/\"{:016x}\"", hasher.finish());
-    let is_known =
-        asked.get_all(header::IF_NONE_MATCH).iter().any(|known| known.to_str().is_ok_and(|it| it.contains(&tag)));
+    let is_cached = request_headers
+        .get_all(header::IF_NONE_MATCH)
+        .iter()
+        .any(|etags| etags.to_str().is_ok_and(|it| it.contains(&tag)));
     let headers = [
         (header::CONTENT_TYPE, kind),
         // Always revalidate: file names stay the same across releases.
@@ -66,7 +68,7 @@ fn file_response(kind: &'static str, content: Cow<'static, str>, asked: &HeaderM
         (header::REFERRER_POLICY, "no-referrer"),
     ];
     let tag = [(header::ETAG, tag)];
-    if is_known {
+    if is_cached {
         return (StatusCode::NOT_MODIFIED, headers, tag).into_response();
     }
     (headers, tag, content.into_owned()).into_response()
@@ -117,13 +119,13 @@ mod tests {
     async fn matching_etag_returns_304() {
         let api = api("ui_config { enabled = true }");
         let tag = api.get("/ui/ui.js").await.header("etag").to_owned();
-        for (path, known, status) in [
+        for (path, etags, status) in [
             ("/ui/ui.js", tag.as_str(), StatusCode::NOT_MODIFIED),
             ("/ui/ui.css", tag.as_str(), StatusCode::OK),
             ("/ui/ui.js", "W/\"0\"", StatusCode::OK),
         ] {
-            let request = Request::get(path).header("if-none-match", known).body(Body::empty()).unwrap();
-            assert_eq!(api.send(request).await.status, status, "{path} {known}");
+            let request = Request::get(path).header("if-none-match", etags).body(Body::empty()).unwrap();
+            assert_eq!(api.send(request).await.status, status, "{path} {etags}");
         }
     }
 

@@ -47,8 +47,8 @@ pub(crate) async fn usage(ctx: WriteContext) -> HandlerResult {
     let index = usage.index;
     let mut by_datacenter = BTreeMap::from([(ctx.datacenter_name().to_owned(), usage.into())]);
     if ctx.params.has("global") {
-        for (datacenter, said) in ctx.operate_in_others(Operation::Usage).await? {
-            match said {
+        for (datacenter, result) in ctx.operate_in_others(Operation::Usage).await? {
+            match result {
                 Ok(Report::Usage(usage)) => by_datacenter.insert(datacenter, usage.into()),
                 Ok(_) => return unexpected(),
                 Err(error) => {

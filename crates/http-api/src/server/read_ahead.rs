@@ -101,16 +101,16 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
         // The handlers' responses start with other headers.
         let is_empty = |rest: &[u8]| rest.starts_with(b"\r\nconnection: close\r\ncontent-length: 0\r\n");
         self.withheld = MALFORMED.into_iter().find(|status| rest.strip_prefix(status.as_bytes()).is_some_and(is_empty));
-        let is_refusal = bytes.starts_with(TOO_LARGE);
-        if is_refusal {
-            let words = format!(
+        let is_rejection = bytes.starts_with(TOO_LARGE);
+        if is_rejection {
+            let message = format!(
                 "request headers too large: at most {HEADERS_MAX} headers and {} bytes are allowed \
                  (http_config.max_header_bytes)",
                 self.head_bytes
             );
-            self.instead = closing_response("431 Request Header Fields Too Large", "", &words).into_bytes();
+            self.instead = closing_response("431 Request Header Fields Too Large", "", &message).into_bytes();
         }
-        is_refusal || self.withheld.is_some()
+        is_rejection || self.withheld.is_some()
     }
 
     /// Checks that the peer is still connected, and wakes the task when it sends data or disconnects.
@@ -152,17 +152,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
             }
             self.take_typed(read.filled());
         }
-        let told = self.early.len().min(into.remaining());
-        into.put_slice(&self.early[..told]);
-        self.early.drain(..told);
+        let count = self.early.len().min(into.remaining());
+        into.put_slice(&self.early[..count]);
+        self.early.drain(..count);
         if self.is_first_line || !self.early.is_empty() {
             return Poll::Ready(Ok(()));
         }
         // Free the buffer, so that an idle connection holds no memory.
         self.early = Vec::new();
         let read = Pin::new(&mut self.stream).poll_read(context, into);
-        self.is_awaited = read.is_pending() && told == 0;
-        if told > 0 && read.is_pending() { Poll::Ready(Ok(())) } else { read }
+        self.is_awaited = read.is_pending() && count == 0;
+        if count > 0 && read.is_pending() { Poll::Ready(Ok(())) } else { read }
     }
 }
 
@@ -226,11 +226,11 @@ mod tests {
     use super::HEADERS_MAX;
     use crate::server::{Answers, Client, connection, hello};
 
-    fn connect(answers: Answers, tasks: &Tasks) -> DuplexStream {
+    fn connect(handler: Answers, tasks: &Tasks) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(4096);
         let client = Client { address: IpAddr::from([127, 0, 0, 1]), source: Source::default(), head_bytes: 4096 };
         let owner = tasks.clone();
-        tasks.spawn(async move { connection(Box::new(theirs), client, answers, &owner).await });
+        tasks.spawn(async move { connection(Box::new(theirs), client, handler, &owner).await });
         ours
     }
 
@@ -238,7 +238,7 @@ mod tests {
     async fn client_disconnect_cancels_handler() {
         let tasks = Tasks::new();
         let (begun, mut seen) = mpsc::channel(1);
-        let answers = Answers::new(move |_| {
+        let handler = Answers::new(move |_| {
             let begun = begun.clone();
             async move {
                 // Dropped together with this future.
@@ -247,7 +247,7 @@ mod tests {
                 std::future::pending().await
             }
         });
-        let mut stream = connect(answers, &tasks);
+        let mut stream = connect(handler, &tasks);
         stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
         let mut held = seen.recv().await.unwrap();
         assert!(tokio::time::timeout(std::time::Duration::from_secs(60), held.recv()).await.is_err());
@@ -258,38 +258,38 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn illegal_uri_characters_are_percent_encoded() {
         let tasks = Tasks::new();
-        let told = Answers::new(|request| async move { Response::new(request.uri().to_string().into()) });
+        let handler = Answers::new(|request| async move { Response::new(request.uri().to_string().into()) });
         for piece_bytes in [1, 7, 4096] {
-            let mut stream = connect(told.clone(), &tasks);
-            let request = b"GET /v1/kv/<a>?filter=Node==\"n1\" HTTP/1.1\r\nHost: x\r\nX-Said: \"so\"\r\nConnection: close\r\n\r\n";
+            let mut stream = connect(handler.clone(), &tasks);
+            let request = b"GET /v1/kv/<a>?filter=Node==\"n1\" HTTP/1.1\r\nHost: x\r\nX-Note: \"so\"\r\nConnection: close\r\n\r\n";
             for piece in request.chunks(piece_bytes) {
                 stream.write_all(piece).await.unwrap();
                 tokio::task::yield_now().await;
             }
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.ends_with("\r\n\r\n/v1/kv/%3Ca%3E?filter=Node==%22n1%22"), "{answer}");
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(response.ends_with("\r\n\r\n/v1/kv/%3Ca%3E?filter=Node==%22n1%22"), "{response}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn oversized_or_excess_headers_error_names_limits() {
         let tasks = Tasks::new();
-        let answer = async |headers: String| {
-            let (mut answered, mut stream) = tokio::io::split(connect(hello(), &tasks));
+        let response = async |headers: String| {
+            let (mut reader, mut stream) = tokio::io::split(connect(hello(), &tasks));
             let request = format!("GET / HTTP/1.1\r\nConnection: close\r\n{headers}\r\n");
-            let mut answer = String::new();
+            let mut response = String::new();
             // The server may close before the write completes.
             let (read, _written) =
-                tokio::join!(answered.read_to_string(&mut answer), stream.write_all(request.as_bytes()));
+                tokio::join!(reader.read_to_string(&mut response), stream.write_all(request.as_bytes()));
             read.unwrap();
-            answer
+            response
         };
-        assert!(answer("a: b\r\n".repeat(HEADERS_MAX - 1)).await.ends_with("hello"));
+        assert!(response("a: b\r\n".repeat(HEADERS_MAX - 1)).await.ends_with("hello"));
         for headers in ["a: b\r\n".repeat(HEADERS_MAX), format!("a: {}\r\n", "b".repeat(40_000))] {
-            let answer = answer(headers).await;
+            let response = response(headers).await;
             let limits = "at most 100 headers and 4096 bytes are allowed (http_config.max_header_bytes)\n";
-            assert!(answer.starts_with("HTTP/1.1 431 ") && answer.ends_with(limits), "{answer}");
+            assert!(response.starts_with("HTTP/1.1 431 ") && response.ends_with(limits), "{response}");
         }
     }
 
@@ -297,21 +297,21 @@ mod tests {
     async fn pipelined_requests_are_served_in_order() {
         let tasks = Tasks::new();
         let echo = Answers::new(|request| async { Response::new(request.into_body()) });
-        let (mut answered, mut stream) = tokio::io::split(connect(echo, &tasks));
+        let (mut reader, mut stream) = tokio::io::split(connect(echo, &tasks));
         let requests =
             b"PUT / HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhiGET / HTTP/1.1\r\nHost: x\r\n\r\n".repeat(20);
-        let asked = async {
+        let send = async {
             for piece in requests.chunks(7) {
                 stream.write_all(piece).await.unwrap();
                 tokio::task::yield_now().await;
             }
             stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
         };
-        let mut answers = String::new();
-        let (read, ()) = tokio::join!(answered.read_to_string(&mut answers), asked);
+        let mut responses = String::new();
+        let (read, ()) = tokio::join!(reader.read_to_string(&mut responses), send);
         read.unwrap();
-        assert_eq!(answers.matches("HTTP/1.1 200 OK").count(), 41);
-        assert_eq!(answers.matches("hi").count(), 20);
+        assert_eq!(responses.matches("HTTP/1.1 200 OK").count(), 41);
+        assert_eq!(responses.matches("hi").count(), 20);
     }
 
     #[tokio::test(start_paused = true)]
@@ -328,11 +328,11 @@ mod tests {
                 Client { address: IpAddr::from([127, 0, 0, 1]), source: Source::default(), head_bytes: 1 << 20 };
             ours.write_all(request.as_bytes()).await.unwrap();
             connection(Box::new(theirs), client, hello(), &tasks).await;
-            let mut answer = String::new();
-            ours.read_to_string(&mut answer).await.unwrap();
-            let (head, body) = answer.rsplit_once("\r\n\r\n").unwrap();
-            assert!(head.contains(&format!("HTTP/1.1 {status} ")), "{answer}");
-            assert!(body.starts_with("malformed HTTP request: ") && body.contains(cause), "{answer}");
+            let mut response = String::new();
+            ours.read_to_string(&mut response).await.unwrap();
+            let (head, body) = response.rsplit_once("\r\n\r\n").unwrap();
+            assert!(head.contains(&format!("HTTP/1.1 {status} ")), "{response}");
+            assert!(body.starts_with("malformed HTTP request: ") && body.contains(cause), "{response}");
         }
     }
 }

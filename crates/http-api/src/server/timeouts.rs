@@ -196,11 +196,11 @@ mod tests {
         ours
     }
 
-    async fn ask(stream: &mut DuplexStream) {
+    async fn send_request(stream: &mut DuplexStream) {
         stream.write_all(REQUEST).await.unwrap();
-        let mut answer = [0; 1024];
-        let read = stream.read(&mut answer).await.unwrap();
-        assert!(answer[..read].starts_with(b"HTTP/1.1 200") && answer[..read].ends_with(b"hello"));
+        let mut response = [0; 1024];
+        let read = stream.read(&mut response).await.unwrap();
+        assert!(response[..read].starts_with(b"HTTP/1.1 200") && response[..read].ends_with(b"hello"));
     }
 
     async fn closed_after(stream: &mut DuplexStream) -> Duration {
@@ -215,7 +215,7 @@ mod tests {
         let tasks = Tasks::new();
         let mut stream = connect(&tasks);
         for _ in 0..3 {
-            ask(&mut stream).await;
+            send_request(&mut stream).await;
             tokio::time::sleep(Duration::from_secs(600)).await;
         }
         stream.write_all(&REQUEST[..20]).await.unwrap();
@@ -249,7 +249,7 @@ mod tests {
     async fn silent_connection_times_out() {
         let tasks = Tasks::new();
         let mut idle = connect(&tasks);
-        ask(&mut idle).await;
+        send_request(&mut idle).await;
         assert_eq!(closed_after(&mut idle).await.as_secs(), IDLE_LIMIT.as_secs());
         for (beginning, limit) in [(&b""[..], IDLE_LIMIT), (b"P", IDLE_LIMIT), (&REQUEST[..20], HEAD_LIMIT)] {
             let mut stream = connect(&tasks);
@@ -262,13 +262,13 @@ mod tests {
     async fn stalled_reader_times_out_but_slow_or_blocked_reader_does_not() {
         let (tasks, begun) = (Tasks::new(), Instant::now());
         let (mut ours, theirs) = tokio::io::duplex(4096);
-        let answers = Answers::new(|_| async {
+        let handler = Answers::new(|_| async {
             // A blocking read.
             tokio::time::sleep(Duration::from_secs(300)).await;
             Response::new(Body::from(vec![b'x'; 1024 * 1024]))
         });
         let served = async {
-            connection(Box::new(theirs), client(), answers, &tasks).await;
+            connection(Box::new(theirs), client(), handler, &tasks).await;
             begun.elapsed()
         };
         let reader = async {

@@ -72,18 +72,18 @@ impl Drop for UnixHttpListener {
     }
 }
 
-/// Serves `answers` on every socket until `tasks` shut down.
-pub fn serve_unix(listeners: Vec<UnixHttpListener>, answers: &Answers, limits: &ActiveLimits, tasks: &Tasks) {
+/// Serves `handler` on every socket until `tasks` shut down.
+pub fn serve_unix(listeners: Vec<UnixHttpListener>, handler: &Answers, limits: &ActiveLimits, tasks: &Tasks) {
     for listener in listeners {
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        tasks.spawn(accept(listener, places, answers.clone(), Arc::clone(limits), tasks.clone()));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        tasks.spawn(accept(listener, permits, handler.clone(), Arc::clone(limits), tasks.clone()));
     }
 }
 
 async fn accept(
     listener: UnixHttpListener,
-    places: Arc<Semaphore>,
-    answers: Answers,
+    permits: Arc<Semaphore>,
+    handler: Answers,
     limits: ActiveLimits,
     tasks: Tasks,
 ) {
@@ -94,17 +94,17 @@ async fn accept(
     loop {
         match listener.socket.accept().await {
             Ok((stream, _)) => {
-                let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-                    let words = format!("this socket serves {CONNECTIONS_MAX} connections at once; try again later");
-                    refuse(stream.into_std(), &too_many("503 Service Unavailable", &words));
+                let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+                    let message = format!("this socket serves {CONNECTIONS_MAX} connections at once; try again later");
+                    refuse(stream.into_std(), &too_many("503 Service Unavailable", &message));
                     continue;
                 };
-                let (tls, answers, connection_tasks) = (listener.tls.clone(), answers.clone(), tasks.clone());
+                let (tls, handler, connection_tasks) = (listener.tls.clone(), handler.clone(), tasks.clone());
                 let ConnectionLimits { head_bytes, handshake, .. } = limits();
                 let client = Client { address: CLIENT, source: source.clone(), head_bytes };
                 tasks.spawn_to_end(async move {
-                    let _place = place;
-                    through(tls, handshake, stream, client, answers, &connection_tasks).await;
+                    let _permit = permit;
+                    through(tls, handshake, stream, client, handler, &connection_tasks).await;
                 });
             }
             Err(error) => failures.rest(&error).await,
@@ -139,9 +139,9 @@ mod tests {
         serve_unix(vec![listener], &hello(), &limits, &tasks);
         let mut stream = UnixStream::connect(&path).await.unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("hello"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 OK") && response.ends_with("hello"), "{response}");
         assert!(tasks.stop(Duration::from_secs(5)).await);
         assert!(!path.exists(), "the socket was left behind");
     }
@@ -155,9 +155,9 @@ mod tests {
         let limits = || ConnectionLimits { per_client: 0, head_bytes: 32 * 1024, handshake: Duration::ZERO };
         tasks.spawn(accept(listener, Arc::new(Semaphore::new(1)), hello(), Arc::new(limits), tasks.clone()));
         let _first = UnixStream::connect(&path).await.unwrap();
-        let mut answer = String::new();
-        UnixStream::connect(&path).await.unwrap().read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("try again later"), "{answer}");
+        let mut response = String::new();
+        UnixStream::connect(&path).await.unwrap().read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("try again later"), "{response}");
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }
 }

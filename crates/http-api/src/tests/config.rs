@@ -18,7 +18,7 @@ fn entry(written: &Value) -> ConfigEntry {
 
 #[tokio::test]
 async fn entry_accepts_pascal_and_snake_case() {
-    let api = Tested::answering(at(1, Answer::ConfigEntry(None)));
+    let api = Tested::responding(at(1, Answer::ConfigEntry(None)));
     for body in [
         r#"{"Kind":"service-defaults","Name":"web","ExternalSNI":"x"}"#,
         r#"{"kind":"service_defaults","name":"web","external_sni":"x"}"#,
@@ -26,15 +26,15 @@ async fn entry_accepts_pascal_and_snake_case() {
         let got = api.call("PUT", "/v1/config?cas=3", body).await;
         assert_eq!((got.status, got.body.as_str()), (StatusCode::OK, "true"), "{body}");
     }
-    let asked = api.fake.asked.lock();
-    let Command::ConfigEntrySet(set) = &asked.writes[0].1 else { panic!("{:?}", asked.writes) };
+    let requests = api.fake.asked.lock();
+    let Command::ConfigEntrySet(set) = &requests.writes[0].1 else { panic!("{:?}", requests.writes) };
     assert_eq!((&set.entry, set.cas), (&entry(&json!({"Name": "web", "ExternalSNI": "x"})), Some(Index(3))));
-    assert_eq!(asked.writes[0].1, asked.writes[1].1);
+    assert_eq!(requests.writes[0].1, requests.writes[1].1);
 }
 
 #[tokio::test]
 async fn invalid_entry_is_400_with_reason() {
-    let api = Tested::answering(at(1, Answer::ConfigEntry(None)));
+    let api = Tested::responding(at(1, Answer::ConfigEntry(None)));
     for (body, text) in [
         ("{}", "Payload does not contain a kind/Kind key at the top level"),
         (r#"{"Kind":1}"#, "Kind value in payload is not a string"),
@@ -54,7 +54,7 @@ async fn invalid_entry_is_400_with_reason() {
 #[tokio::test]
 async fn entries_are_read_listed_and_removed() {
     let stored = entry(&json!({"Name": "web", "Protocol": "http"}));
-    let api = Tested::answering(at(4, Answer::ConfigEntry(Some(Box::new(stored.clone())))));
+    let api = Tested::responding(at(4, Answer::ConfigEntry(Some(Box::new(stored.clone())))));
     let got = api.get("/v1/config/ServiceDefaults/web").await;
     let shown: Value = serde_json::from_str(&got.body).unwrap();
     assert_eq!((shown["Protocol"].as_str(), shown["Hash"].as_u64()), (Some("http"), Some(stored.hash())));
@@ -66,12 +66,12 @@ async fn entries_are_read_listed_and_removed() {
     let delete = Command::ConfigEntryDelete(ConfigEntryDelete { key: key(), cas: None });
     assert_eq!(api.fake.asked.lock().writes[0].1, delete);
 
-    let api = Tested::answering(at(4, Answer::ConfigEntry(None)));
+    let api = Tested::responding(at(4, Answer::ConfigEntry(None)));
     let got = api.get("/v1/config/mesh/mesh").await;
     assert_eq!(got.status, StatusCode::NOT_FOUND);
     assert_eq!(got.body, r#"Config entry not found for "mesh" / "mesh""#);
     assert_eq!(got.header("x-consul-index"), "4", "who waits for an entry needs an index to wait from");
-    let api = Tested::answering(at(4, Answer::ConfigEntries(Vec::new())));
+    let api = Tested::responding(at(4, Answer::ConfigEntries(Vec::new())));
     assert_eq!(api.get("/v1/config/mesh").await.body, "[]");
     let got = api.get("/v1/config/nope").await;
     assert_eq!((got.status.as_u16(), got.body.as_str()), (500, "invalid config entry kind: nope"));
@@ -79,13 +79,13 @@ async fn entries_are_read_listed_and_removed() {
 
 #[tokio::test]
 async fn merge_central_config_reaches_query() {
-    let api = Tested::answering(at(1, Answer::CheckServiceNodes(Rows::default())));
+    let api = Tested::responding(at(1, Answer::CheckServiceNodes(Rows::default())));
     api.get("/v1/health/service/web?merge-central-config").await;
     api.get("/v1/health/service/web?merge-central-config=false").await;
-    let asked = api.fake.asked.lock();
-    let Query::Selected(selection) = &asked.reads[0].1 else { panic!("{:?}", asked.reads) };
+    let requests = api.fake.asked.lock();
+    let Query::Selected(selection) = &requests.reads[0].1 else { panic!("{:?}", requests.reads) };
     assert_eq!(selection.merge, Some(Merge::CentralConfig));
-    assert!(matches!(asked.reads[1].1, Query::HealthService(_)));
+    assert!(matches!(requests.reads[1].1, Query::HealthService(_)));
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn local_instance_merges_central_config() {
     let mut completed = NodeService::new("p".parse().unwrap());
     completed.kind = "connect-proxy".into();
     completed.proxy.mode = "transparent".into();
-    let api = Tested::answering(at(8, Answer::Completed(Box::new(completed))));
+    let api = Tested::responding(at(8, Answer::Completed(Box::new(completed))));
     let body = r#"{"Name":"p","Kind":"connect-proxy","Port":1,"Proxy":{"DestinationServiceName":"web"}}"#;
     assert_eq!(api.call("PUT", "/v1/agent/service/register", body).await.status, StatusCode::OK);
     assert!(api.get("/v1/agent/service/p").await.body.contains(r#""Mode":"""#));
@@ -110,7 +110,7 @@ async fn local_instance_merges_central_config() {
 
 #[tokio::test]
 async fn gateway_registration_is_validated_by_kind() {
-    let api = Tested::answering(at(1, Answer::ConfigEntry(None)));
+    let api = Tested::responding(at(1, Answer::ConfigEntry(None)));
     let register = |body: Value| {
         let api = &api;
         async move { api.call("PUT", "/v1/agent/service/register", &body.to_string()).await }
@@ -141,7 +141,7 @@ async fn gateway_services_use_consul_format() {
         modify_index: Index(4),
         ..GatewayService::default()
     };
-    let api = Tested::answering(at(4, Answer::GatewayServices(vec![row])));
+    let api = Tested::responding(at(4, Answer::GatewayServices(vec![row])));
     let got = api.get("/v1/catalog/gateway-services/gate?filter=Foo==1").await;
     assert_eq!(
         got.body,
@@ -156,7 +156,7 @@ async fn gateway_services_use_consul_format() {
 
 #[tokio::test]
 async fn reassigned_virtual_ips_are_reported() {
-    let api = Tested::answering(at(1, Answer::VirtualAddress(None)));
+    let api = Tested::responding(at(1, Answer::VirtualAddress(None)));
     let body = r#"{"Service":"web","ManualVIPs":["10.1.0.1"]}"#;
     *api.fake.effect.lock() = Effect::Unassigned(vec!["db".into()]);
     let got = api.call("PUT", "/v1/internal/service-virtual-ip", body).await;

@@ -9,7 +9,7 @@ use crate::testing::Tested;
 
 #[tokio::test]
 async fn catalog_stores_an_omitted_destination_type_as_empty() {
-    let api = Tested::answering(at(1, Answer::Keys(Vec::new())));
+    let api = Tested::responding(at(1, Answer::Keys(Vec::new())));
     let proxy = json!({"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 1}]});
     let service = json!({"Service": "p", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy});
     api.call("PUT", "/v1/catalog/register", &json!({"Node": "n", "Address": "a", "Service": service}).to_string())
@@ -21,7 +21,7 @@ async fn catalog_stores_an_omitted_destination_type_as_empty() {
 #[tokio::test]
 async fn read_only_transaction_has_query_meta_in_its_body() {
     let api =
-        Tested::answering(at(1, Answer::Transaction(TransactionOutcome { results: Vec::new(), errors: Vec::new() })));
+        Tested::responding(at(1, Answer::Transaction(TransactionOutcome { results: Vec::new(), errors: Vec::new() })));
     let got = api.call("PUT", "/v1/txn", r#"[{"KV": {"Verb": "get-tree", "Key": "a"}}]"#).await;
     let body: Value = serde_json::from_str(&got.body).unwrap();
     assert_eq!((&body["KnownLeader"], &body["Index"]), (&json!(true), &json!(0)), "{body}");

@@ -29,8 +29,8 @@ async fn metrics_support_both_formats_and_require_agent_read() {
     assert!(got.body.contains("# TYPE consul_api_http summary\n"), "{}", got.body);
     assert!(got.body.contains("consul_runtime_alloc_bytes "), "{}", got.body);
     let of_prometheus = "application/openmetrics-text;version=1.0.0,text/plain;q=0.5";
-    let asked = Request::get("/v1/agent/metrics").header("accept", of_prometheus).body(Body::empty()).unwrap();
-    assert!(api.send(asked).await.header("content-type").starts_with("text/plain; version=0.0.4"));
+    let request = Request::get("/v1/agent/metrics").header("accept", of_prometheus).body(Body::empty()).unwrap();
+    assert!(api.send(request).await.header("content-type").starts_with("text/plain; version=0.0.4"));
     api.fake.forbidden.lock().push("n1".into());
     for path in ["/v1/agent/metrics", "/v1/agent/metrics/stream", "/v1/agent/monitor"] {
         assert_eq!(api.get(path).await.status, StatusCode::FORBIDDEN, "{path}");
@@ -44,9 +44,9 @@ async fn metrics_stream_emits_one_line_per_interval() {
         &lictor_rpc::testing::FakeDatacenter::answering(at(9, Answer::KvEntry(None))),
         "",
     );
-    let asked = Request::get("/v1/agent/metrics/stream").body(Body::empty()).unwrap();
+    let request = Request::get("/v1/agent/metrics/stream").body(Body::empty()).unwrap();
     let begun = tokio::time::Instant::now();
-    let mut body = crate::api(agent).answer(asked).await.into_body();
+    let mut body = crate::api(agent).answer(request).await.into_body();
     for seconds in [10, 20] {
         let line = body.frame().await.unwrap().unwrap().into_data().unwrap();
         assert_eq!(line.iter().filter(|byte| **byte == b'\n').count(), 1);
@@ -73,13 +73,13 @@ async fn streams_end_when_their_token_loses_the_permission() {
 async fn monitor_honors_level_and_format() {
     use http_body_util::BodyExt;
     use lictor_runtime::log_stream::{Line, tell};
-    let asked = Request::get("/v1/agent/monitor?loglevel=warn&logjson").body(Body::empty()).unwrap();
-    let mut body = api().answer(asked).await.into_body();
-    for (level, message) in [(tracing::Level::INFO, "too much"), (tracing::Level::WARN, "heard")] {
+    let request = Request::get("/v1/agent/monitor?loglevel=warn&logjson").body(Body::empty()).unwrap();
+    let mut body = api().answer(request).await.into_body();
+    for (level, message) in [(tracing::Level::INFO, "too much"), (tracing::Level::WARN, "shown")] {
         tell(Line { level, target: "test", message: message.into() });
     }
     let line = tokio::time::timeout(Duration::from_secs(1), body.frame()).await.unwrap().unwrap().unwrap();
-    assert_eq!(serde_json::from_slice::<serde_json::Value>(line.data_ref().unwrap()).unwrap()["@message"], "heard");
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(line.data_ref().unwrap()).unwrap()["@message"], "shown");
 }
 
 #[tokio::test]
@@ -119,26 +119,26 @@ async fn service_query_blocks_on_content_hash() {
 
 #[tokio::test]
 async fn local_blocking_queries_are_limited() {
-    let api = Tested::answering(at(9, Answer::KvEntry(None)));
+    let api = Tested::responding(at(9, Answer::KvEntry(None)));
     assert_eq!(api.call("PUT", "/v1/agent/service/register", r#"{"Name":"web"}"#).await.status, StatusCode::OK);
     let hash = api.get("/v1/agent/service/web").await.header("x-consul-contenthash").to_owned();
     let by_hash = format!("/v1/agent/service/web?hash={hash}&wait=10ms");
     let waiting = ["/v1/agent/metrics/stream", "/v1/event/list?index=1&wait=10ms", &by_hash];
     // Do not read the body: a stream never ends.
-    let ask = async |path: &str| api.answer(Request::get(path).body(Body::empty()).unwrap()).await;
-    let mut parked = Vec::new();
-    for _ in 0..crate::PARKED_MAX {
-        parked.push(ask(waiting[0]).await);
+    let get = async |path: &str| api.answer(Request::get(path).body(Body::empty()).unwrap()).await;
+    let mut blocking = Vec::new();
+    for _ in 0..crate::BLOCKING_QUERIES_MAX {
+        blocking.push(get(waiting[0]).await);
     }
     for path in waiting {
-        assert_eq!(ask(path).await.status(), StatusCode::TOO_MANY_REQUESTS, "{path}");
+        assert_eq!(get(path).await.status(), StatusCode::TOO_MANY_REQUESTS, "{path}");
     }
     for path in ["/v1/event/list", "/v1/agent/service/web"] {
-        assert_eq!(ask(path).await.status(), StatusCode::OK, "{path} does not wait");
+        assert_eq!(get(path).await.status(), StatusCode::OK, "{path} does not wait");
     }
-    drop(parked);
+    drop(blocking);
     for path in waiting {
-        assert_eq!(ask(path).await.status(), StatusCode::OK, "{path}");
+        assert_eq!(get(path).await.status(), StatusCode::OK, "{path}");
     }
 }
 
@@ -154,11 +154,11 @@ async fn only_large_responses_are_compressed() {
         modify_index: lictor_types::Index(1),
     };
     for (bytes, compressed) in [(10_000, true), (100, false)] {
-        let api = Tested::answering(at(9, Answer::KvEntry(Some(entry(bytes)))));
-        let asked = Request::get("/v1/kv/k").header("accept-encoding", "gzip").body(Body::empty()).unwrap();
-        let answer = api.answer(asked).await;
-        assert_eq!(answer.headers().contains_key("content-encoding"), compressed, "{bytes} bytes");
-        let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        let api = Tested::responding(at(9, Answer::KvEntry(Some(entry(bytes)))));
+        let request = Request::get("/v1/kv/k").header("accept-encoding", "gzip").body(Body::empty()).unwrap();
+        let response = api.answer(request).await;
+        assert_eq!(response.headers().contains_key("content-encoding"), compressed, "{bytes} bytes");
+        let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
         if compressed {
             let mut text = String::new();
             flate2::read::GzDecoder::new(&body[..]).read_to_string(&mut text).unwrap();
