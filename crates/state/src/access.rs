@@ -413,8 +413,8 @@ mod tests {
             [Query::KvGet("app/a".into()), Query::KvList("app/".into()), Query::KvKeys(names)]
                 .map(|query| authorizer.authorize_query(&rules, query).err().map(|error| error.text))
         };
-        let words = "Permission denied: token with AccessorID 'acc' lacks permission 'key:list' on \"app/\"";
-        let denied = || Some(words.to_owned());
+        let message = "Permission denied: token with AccessorID 'acc' lacks permission 'key:list' on \"app/\"";
+        let denied = || Some(message.to_owned());
         assert_eq!(grants(Level::Read, true), [None, denied(), denied()]);
         assert_eq!(grants(Level::List, true), [None, None, None]);
         assert_eq!(grants(Level::Read, false), [None, None, None]);

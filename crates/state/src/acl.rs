@@ -65,15 +65,15 @@ fn check_presence(create: bool, is_there: bool, unknown: impl Fn() -> String) ->
 }
 
 /// Checks that no other row has this name.
-fn check_name<T: Listed>(table: &AclTable<T>, word: &str, id: &str, name: &str) -> Result<(), ApiError> {
+fn check_name<T: Listed>(table: &AclTable<T>, noun: &str, id: &str, name: &str) -> Result<(), ApiError> {
     match table.named(name) {
-        Some(other) if other.id() != id => taken(word, name),
+        Some(other) if other.id() != id => taken(noun, name),
         _ => Ok(()),
     }
 }
 
-fn taken(word: &str, name: &str) -> Result<(), ApiError> {
-    Err(ApiError::failed(format!("Invalid {word}: A {word} with Name {name:?} already exists")))
+fn taken(noun: &str, name: &str) -> Result<(), ApiError> {
+    Err(ApiError::failed(format!("Invalid {noun}: A {noun} with Name {name:?} already exists")))
 }
 
 impl Store {
@@ -293,57 +293,57 @@ impl Store {
     pub(crate) fn acl_rows(&self, filter: &Filter<'_>, query: &AclQuery) -> (Index, Answer) {
         let rows = match query.kind {
             AclKind::Policy => {
-                let builtin = builtin::policies().filter(|it| is_wanted(&query.which, &it.id, &it.name));
+                let builtin = builtin::policies().filter(|it| is_selected(&query.which, &it.id, &it.name));
                 let mut rows: Vec<_> = builtin.map(|it| (**it).clone()).collect();
                 rows.extend(self.policies.select(&query.which).into_iter().map(|it| (**it).clone()));
                 rows.into_iter().map(|it| AclRow::Policy(Box::new(it))).collect()
             }
             AclKind::Role => {
-                let wanted = self.roles.select(&query.which).into_iter();
-                wanted.map(|it| AclRow::Role(Box::new(self.role_with_names(it)))).collect()
+                let selected = self.roles.select(&query.which).into_iter();
+                selected.map(|it| AclRow::Role(Box::new(self.role_with_names(it)))).collect()
             }
             AclKind::Token => self.token_rows(filter, &query.which),
             AclKind::AuthMethod => {
-                let wanted = self.auth_methods.select(&query.which).into_iter().map(|it| (**it).clone());
+                let selected = self.auth_methods.select(&query.which).into_iter().map(|it| (**it).clone());
                 let shows_config = may_change(filter.rules);
-                let told = wanted.map(|mut it| {
+                let redacted = selected.map(|mut it| {
                     if !shows_config {
                         it.sealed_config = Vec::new();
                     }
                     AclRow::AuthMethod(Box::new(it))
                 });
-                told.collect()
+                redacted.collect()
             }
             AclKind::BindingRule => {
-                let wanted = self.binding_rules.select(&query.which).into_iter();
-                wanted.map(|it| AclRow::BindingRule(Box::new((**it).clone()))).collect()
+                let selected = self.binding_rules.select(&query.which).into_iter();
+                selected.map(|it| AclRow::BindingRule(Box::new((**it).clone()))).collect()
             }
         };
         (self.indexes.of_table(Table::Acl), Answer::Acl(rows))
     }
 
     fn token_rows(&self, filter: &Filter<'_>, which: &AclWhich) -> Vec<AclRow> {
-        let wanted: Vec<&Token> = match which {
+        let selected: Vec<&Token> = match which {
             AclWhich::All => self.tokens.rows().collect(),
             AclWhich::Id(id) => self.tokens.find(id).collect(),
             AclWhich::Own => filter.rules.accessor_id().and_then(|id| self.token_of(id)).into_iter().collect(),
             AclWhich::Name(_) => Vec::new(),
         };
         let shows_secrets = may_change(filter.rules) || *which == AclWhich::Own;
-        let told = wanted.into_iter().map(|token| {
-            let mut told = Token {
+        let visible = selected.into_iter().map(|token| {
+            let mut shown = Token {
                 policies: self.named_policy_links(&token.policies),
                 roles: self.named_role_links(&token.roles),
                 lookup: [0; 32],
                 ..token.clone()
             };
             if !shows_secrets {
-                told.sealed_secret = Vec::new();
-                told.secret = HIDDEN_SECRET.into();
+                shown.sealed_secret = Vec::new();
+                shown.secret = HIDDEN_SECRET.into();
             }
-            AclRow::Token(Box::new(told))
+            AclRow::Token(Box::new(shown))
         });
-        told.collect()
+        visible.collect()
     }
 
     fn role_with_names(&self, role: &Role) -> Role {
@@ -391,11 +391,11 @@ impl Store {
     }
 }
 
-fn is_wanted(which: &AclWhich, id: &str, name: &str) -> bool {
+fn is_selected(which: &AclWhich, id: &str, name: &str) -> bool {
     match which {
         AclWhich::All => true,
-        AclWhich::Id(wanted) => wanted.eq_ignore_ascii_case(id),
-        AclWhich::Name(wanted) => wanted == name,
+        AclWhich::Id(selected) => selected.eq_ignore_ascii_case(id),
+        AclWhich::Name(selected) => selected == name,
         AclWhich::Own => false,
     }
 }

@@ -30,7 +30,7 @@ impl Store {
         if old.is_some() && registration.skip_node_update {
             return None;
         }
-        let kept = |given: &str, old: Option<&String>| match old {
+        let or_previous = |given: &str, old: Option<&String>| match old {
             Some(old) if given.is_empty() => old.clone(),
             _ => given.to_owned(),
         };
@@ -38,10 +38,10 @@ impl Store {
         let by_id = self.nodes.by_id(&registration.id).filter(|_| !registration.id.is_empty());
         let before = old.or(by_id);
         let node = Node {
-            id: kept(&registration.id, old.map(|old| &old.id)),
+            id: or_previous(&registration.id, old.map(|old| &old.id)),
             name: registration.node.clone(),
             address: registration.address.clone(),
-            datacenter: kept(&registration.datacenter, before.map(|before| &before.datacenter)),
+            datacenter: or_previous(&registration.datacenter, before.map(|before| &before.datacenter)),
             tagged_addresses: registration.tagged_addresses.clone(),
             meta: registration.node_meta.clone(),
             create_index: before.map(|before| before.create_index).unwrap_or_default(),

@@ -94,20 +94,20 @@ impl<'a> Defaults<'a> {
 
     /// The string value from the most specific entry that sets it.
     fn text(&self, name: &str) -> &'a str {
-        let said = self.field(name).into_iter().filter_map(Value::as_str);
-        said.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
+        let values = self.field(name).into_iter().filter_map(Value::as_str);
+        values.into_iter().find(|text| !text.is_empty()).unwrap_or_default()
     }
 
     fn mesh_gateway(&self) -> &'a str {
-        let said = self.field("MeshGateway").into_iter().map(mode);
-        said.into_iter().find(|mode| !mode.is_empty()).unwrap_or_default()
+        let modes = self.field("MeshGateway").into_iter().map(mode);
+        modes.into_iter().find(|mode| !mode.is_empty()).unwrap_or_default()
     }
 
     fn proxy_config(&self) -> Config {
         let mut config = self.all.and_then(|entry| entry.field("Config").as_object()).cloned().unwrap_or_default();
         let Some(own) = self.own else { return config };
-        let said = PROXY_KEYS.into_iter().chain([("Protocol", "protocol")]);
-        for (name, key) in said.filter(|(name, _)| !is_empty(own.field(name))) {
+        let keys = PROXY_KEYS.into_iter().chain([("Protocol", "protocol")]);
+        for (name, key) in keys.filter(|(name, _)| !is_empty(own.field(name))) {
             config.insert(key.into(), own.field(name).clone());
         }
         config
@@ -235,8 +235,8 @@ impl Store {
         let mut configs = BTreeMap::new();
         for name in names {
             let mut config = general.clone();
-            let said = self.config_entries.service_defaults(&name).map(|entry| entry.field("Protocol"));
-            if let Some(protocol) = said.filter(|protocol| !is_empty(protocol)) {
+            let protocol_field = self.config_entries.service_defaults(&name).map(|entry| entry.field("Protocol"));
+            if let Some(protocol) = protocol_field.filter(|protocol| !is_empty(protocol)) {
                 config.insert("protocol".into(), protocol.clone());
             }
             merge_upstream(upstream_defaults, &mut config);

@@ -72,9 +72,9 @@ fn uses_escape_hatch(entry: &ConfigEntry) -> bool {
     let upstreams = entry.field("UpstreamConfig");
     let mut upstreams = upstreams["Overrides"].as_array().into_iter().flatten().chain([&upstreams["Defaults"]]);
     let is_written = |value: &Value| value.as_str().is_some_and(|text| !text.is_empty());
-    let is_program = |extension: &Value| ["builtin/lua", "builtin/wasm"].iter().any(|name| extension["Name"] == *name);
+    let is_script = |extension: &Value| ["builtin/lua", "builtin/wasm"].iter().any(|name| extension["Name"] == *name);
     upstreams.any(|it| is_written(&it["EnvoyListenerJSON"]) || is_written(&it["EnvoyClusterJSON"]))
-        || entry.rows("EnvoyExtensions").iter().any(is_program)
+        || entry.rows("EnvoyExtensions").iter().any(is_script)
 }
 
 /// Validates an entry and returns the permissions needed to write it. Routing to other services requires read on them.

@@ -32,7 +32,7 @@ const REPLY_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct Reply {
     #[cbor(n(0), with = "minicbor::bytes")]
     pub(crate) request_id: RequestId,
-    /// When its generation began.
+    /// When the reply's generation began.
     #[n(1)]
     pub(crate) time: Timestamp,
     #[n(2)]

@@ -19,8 +19,8 @@ pub(crate) const EXPORTS: &str = "default";
 impl Store {
     /// Compiles a service's chain. The index is the highest among the chain's dependencies.
     pub(crate) fn discovery_chain(&self, query: &ChainQuery) -> (Index, Answer) {
-        let of_authority = self.indexes.of_table(Table::Authority);
-        let Some(roots) = self.cluster.roots() else { return (of_authority, Answer::DiscoveryChain(None)) };
+        let of_ca = self.indexes.of_table(Table::Authority);
+        let Some(roots) = self.cluster.roots() else { return (of_ca, Answer::DiscoveryChain(None)) };
         let key = query.service.key();
         let address = self.virtual_addresses.get(&key);
         let gone = || self.indexes.of_extinction(Table::VirtualAddresses);
@@ -29,7 +29,7 @@ impl Store {
             Ok(compiled) => compiled,
             Err(problem) => {
                 // Any entry could be the cause, so use the table's index.
-                let index = self.indexes.of_table(Table::ConfigEntries).max(of_authority);
+                let index = self.indexes.of_table(Table::ConfigEntries).max(of_ca);
                 return (index, Answer::DiscoveryChain(Some(ChainAnswer::Broken(problem))));
             }
         };
@@ -44,7 +44,7 @@ impl Store {
             .max()
             .unwrap_or_default();
         let answer = ChainAnswer::Compiled(Box::new(compiled.chain));
-        (of_entries.max(of_address).max(of_authority), Answer::DiscoveryChain(Some(answer)))
+        (of_entries.max(of_address).max(of_ca), Answer::DiscoveryChain(Some(answer)))
     }
 
     /// The exported services with their peers. A wildcard exports only services that currently exist.

@@ -21,11 +21,11 @@ use crate::tables::nodes::{may_be_id, node_key};
 pub struct TurnedCritical {
     /// The service name, in lower case.
     pub service: String,
-    /// How many of its instances have turned critical.
+    /// How many of the service's instances have turned critical.
     pub critical: usize,
-    /// How many nodes those are on.
+    /// Number of nodes that host the critical instances.
     pub nodes: usize,
-    /// How many instances it has.
+    /// How many instances the service has.
     pub instances: usize,
 }
 
@@ -75,8 +75,8 @@ impl Store {
     ) -> BTreeMap<String, Vec<String>> {
         let mut tags: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (node, service) in self.services.all() {
-            let is_wanted = meta.is_empty() || self.nodes.get(node).is_some_and(|node| has_meta(&node.meta, meta));
-            if is_wanted && filter.may_read(Resource::Service, service.name.as_str()) && selects(node, service) {
+            let is_match = meta.is_empty() || self.nodes.get(node).is_some_and(|node| has_meta(&node.meta, meta));
+            if is_match && filter.may_read(Resource::Service, service.name.as_str()) && selects(node, service) {
                 tags.entry(service.name.as_str()).or_default().extend(service.tags.iter().map(String::as_str));
             }
         }
@@ -251,6 +251,6 @@ fn may_read_check(filter: &mut Filter<'_>, check: &HealthCheck) -> bool {
         && (check.service_id.is_empty() || filter.may_read(Resource::Service, &check.service_name))
 }
 
-fn has_tags(tags: &[String], wanted: &[String]) -> bool {
-    wanted.iter().all(|wanted| tags.iter().any(|tag| tag.eq_ignore_ascii_case(wanted)))
+fn has_tags(tags: &[String], required: &[String]) -> bool {
+    required.iter().all(|required| tags.iter().any(|tag| tag.eq_ignore_ascii_case(required)))
 }

@@ -170,7 +170,7 @@ mod tests {
     /// The CA may be renewed during the import, and new leaf certificates must not lose their issuer.
     #[test]
     fn import_preserves_mesh_ca() {
-        let authority = |id: &str| {
+        let ca = |id: &str| {
             let root = json!({"ID": id, "Name": id, "SerialNumber": 1, "SigningKeyID": id, "NotBefore": "", "NotAfter": "",
                 "RootCert": "", "IntermediateCerts": null, "Active": true, "PrivateKeyType": "ec", "PrivateKeyBits": 256,
                 "CreateIndex": 1, "ModifyIndex": 1});
@@ -185,9 +185,9 @@ mod tests {
             }))
         };
         let mut store = Store::new();
-        store.cluster.authority = authority("before");
+        store.cluster.authority = ca("before");
         let bytes = store.for_import().snapshot();
-        store.cluster.authority = authority("renewed");
+        store.cluster.authority = ca("renewed");
         let id = [1; 16];
         let part = Command::RestorePart(RestorePart { id, sequence: 0, bytes, continues: false });
         for (number, command) in [part, Command::RestoreCommit(RestoreCommit { id, parts: 1 })].into_iter().enumerate()

@@ -64,9 +64,9 @@ mod tests {
             it.vec[0] = first;
             it
         };
-        let places = [Some(at(0.03)), None, Some(at(0.01)), Some(at(-0.01)), None, Some(at(0.0))];
+        let coordinates = [Some(at(0.03)), None, Some(at(0.01)), Some(at(-0.01)), None, Some(at(0.0))];
         let mut rows = [0, 1, 2, 3, 4, 5];
-        sort_by_distance(&mut rows, &at(0.0), |row| places[*row].as_ref());
+        sort_by_distance(&mut rows, &at(0.0), |row| coordinates[*row].as_ref());
         assert_eq!(rows, [5, 2, 3, 0, 1, 4]);
     }
 }

@@ -153,30 +153,35 @@ impl Store {
         (self.indexes.of_table(Table::PreparedQueries), Answer::PreparedQueries(shown))
     }
 
-    fn find(&self, filter: &mut Filter<'_>, query: PreparedQuery, asked: &PreparedQueryExecute) -> PreparedQueryFound {
+    fn find(
+        &self,
+        filter: &mut Filter<'_>,
+        query: PreparedQuery,
+        request: &PreparedQueryExecute,
+    ) -> PreparedQueryFound {
         let PreparedQuery { mut service, dns, .. } = query;
-        service.connect |= asked.connect;
+        service.connect |= request.connect;
         let rows = match service.service.parse() {
             Ok(name) => {
                 let (connect, node_meta) = (service.connect, service.node_meta.clone());
                 let instances = ServiceQuery { connect, node_meta, ..ServiceQuery::all(name) };
-                self.health_service(filter, &instances).into_iter().filter(|row| is_wanted(&service, row)).collect()
+                self.health_service(filter, &instances).into_iter().filter(|row| is_match(&service, row)).collect()
             }
             // An invalid rendered service name matches nothing.
             Err(_) => Vec::new(),
         };
-        let origin = self.origin_of(asked, &service);
+        let origin = self.origin_of(request, &service);
         let distances = origin.as_deref().and_then(|origin| self.distances(origin, &rows));
         PreparedQueryFound { service, dns, rows, origin, distances, failover: None }
     }
 
     /// The name of the node that distances are measured from.
-    fn origin_of(&self, asked: &PreparedQueryExecute, service: &PreparedService) -> Option<String> {
-        match asked.near.as_deref().unwrap_or(&service.near) {
+    fn origin_of(&self, request: &PreparedQueryExecute, service: &PreparedService) -> Option<String> {
+        match request.near.as_deref().unwrap_or(&service.near) {
             "" => None,
-            NEAR_AGENT => asked.agent.clone(),
+            NEAR_AGENT => request.agent.clone(),
             NEAR_ADDRESS => {
-                let client = asked.client.as_deref()?;
+                let client = request.client.as_deref()?;
                 self.nodes.at_address(client).next().map(|node| node.name.to_string())
             }
             node => Some(node.to_owned()),
@@ -217,17 +222,17 @@ fn hide_token(filter: &Filter<'_>, mut query: PreparedQuery) -> PreparedQuery {
     query
 }
 
-fn is_wanted(wanted: &PreparedService, row: &CheckServiceNode) -> bool {
-    let counts = |id: &str| !wanted.ignore_check_ids.iter().any(|ignored| ignored == id);
+fn is_match(criteria: &PreparedService, row: &CheckServiceNode) -> bool {
+    let counts = |id: &str| !criteria.ignore_check_ids.iter().any(|ignored| ignored == id);
     let is_well =
         row.checks.iter().filter(|check| check.check_id.as_ref().is_none_or(|id| counts(id.as_str()))).all(|check| {
             match check.status {
                 CheckStatus::Passing => true,
-                CheckStatus::Warning => !wanted.only_passing,
+                CheckStatus::Warning => !criteria.only_passing,
                 CheckStatus::Critical => false,
             }
         });
     let has_tag = |tag: &str| row.service.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
     let fits = |tag: &String| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |other| !has_tag(other));
-    is_well && has_meta(&row.service.meta, &wanted.service_meta) && wanted.tags.iter().all(fits)
+    is_well && has_meta(&row.service.meta, &criteria.service_meta) && criteria.tags.iter().all(fits)
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::access::Authorized;
 use crate::changes::Changes;
 use crate::query::Answered;
-use crate::query_cache::Answers;
+use crate::query_cache::QueryCache;
 use crate::store::Store;
 use crate::watches::Watches;
 
@@ -24,7 +24,7 @@ pub struct Published {
     /// The readers' clone of the newest state, created on first use. It stays readable during the next write.
     shown: ArcSwapOption<Store>,
     watches: Watches,
-    answers: Answers,
+    cache: QueryCache,
     /// A sequence counter that is odd while the state is being swapped. See [`Published::version`].
     version: AtomicU64,
 }
@@ -80,24 +80,24 @@ impl Published {
 
     /// Like [`Store::answer`], but uses the query cache. `store` must have been loaded from this value.
     pub fn answer(&self, store: &Store, query: &Authorized<Query>) -> Answered {
-        let Query::HealthService(asked) = query.get() else { return store.answer(query) };
+        let Query::HealthService(service_query) = query.get() else { return store.answer(query) };
         if !query.rules().reads_every_instance() {
             return store.answer(query);
         }
-        let index = store.index_of_service(asked);
-        if let Some(rows) = self.answers.get(asked, index) {
+        let index = store.index_of_service(service_query);
+        if let Some(rows) = self.cache.get(service_query, index) {
             return Answered { index, answer: Answer::CheckServiceNodes(rows), filtered: false };
         }
         let answered = store.answer(query);
         if let Answer::CheckServiceNodes(rows) = &answered.answer {
-            self.answers.keep(asked, index, rows);
+            self.cache.insert(service_query, index, rows);
         }
         answered
     }
 
     /// Replaces the state with one restored from a snapshot, and wakes all watches.
     pub fn replace(&self, store: Store) {
-        self.answers.clear();
+        self.cache.clear();
         let before = self.change(|newest| (std::mem::replace(newest, store), Changes::everything()));
         drop(before);
     }

@@ -46,9 +46,9 @@ impl Filter<'_> {
     }
 }
 
-/// Whether `meta` contains all pairs of `wanted`.
-pub(crate) fn has_meta(meta: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
-    wanted.iter().all(|(key, value)| meta.get(key) == Some(value))
+/// Whether `meta` contains all pairs of `required`.
+pub(crate) fn has_meta(meta: &BTreeMap<String, String>, required: &BTreeMap<String, String>) -> bool {
+    required.iter().all(|(key, value)| meta.get(key) == Some(value))
 }
 
 fn sessions<'a>(filter: &mut Filter<'_>, rows: impl Iterator<Item = &'a Session>) -> Answer {
@@ -208,12 +208,12 @@ impl Store {
         (index, Answer::Node(node.map(|node| (**node).clone())))
     }
 
-    fn intentions_where(&self, filter: &mut Filter<'_>, is_wanted: impl Fn(&Intention) -> bool) -> Vec<Intention> {
+    fn intentions_where(&self, filter: &mut Filter<'_>, is_match: impl Fn(&Intention) -> bool) -> Vec<Intention> {
         let mut intentions: Vec<Intention> = self
             .intentions
             .rows()
             .flat_map(Destination::intentions)
-            .filter(is_wanted)
+            .filter(is_match)
             .filter(|it| filter.may_read_intention(&it.source.name, &it.destination))
             .collect();
         sort(&mut intentions);

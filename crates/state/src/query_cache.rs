@@ -19,13 +19,13 @@ const ROWS_AFTER_EVICTION: usize = ROWS_MAX / 8 * 7;
 
 /// The query cache.
 #[derive(Default)]
-pub(crate) struct Answers {
+pub(crate) struct QueryCache {
     cache: Mutex<CacheState>,
 }
 
 #[derive(Default)]
 struct CacheState {
-    answers: BTreeMap<ServiceQuery, CacheEntry>,
+    entries: BTreeMap<ServiceQuery, CacheEntry>,
     rows: usize,
     /// A logical clock for LRU eviction.
     uses: u64,
@@ -37,30 +37,30 @@ struct CacheEntry {
     used: u64,
 }
 
-impl Answers {
+impl QueryCache {
     /// The cached result of `query`, if it was computed at `index`.
     pub(crate) fn get(&self, query: &ServiceQuery, index: Index) -> Option<Rows<CheckServiceNode>> {
         let mut cache = self.cache.lock();
         cache.uses += 1;
         let uses = cache.uses;
-        let answer = cache.answers.get_mut(query).filter(|answer| answer.index == index)?;
-        answer.used = uses;
-        Some(answer.rows.clone())
+        let entry = cache.entries.get_mut(query).filter(|entry| entry.index == index)?;
+        entry.used = uses;
+        Some(entry.rows.clone())
     }
 
     /// Caches a result computed at `index`, unless a newer one is cached.
-    pub(crate) fn keep(&self, query: &ServiceQuery, index: Index, rows: &Rows<CheckServiceNode>) {
+    pub(crate) fn insert(&self, query: &ServiceQuery, index: Index, rows: &Rows<CheckServiceNode>) {
         if rows.is_empty() || rows.len() > ROWS_MAX {
             return;
         }
         let mut cache = self.cache.lock();
-        if cache.answers.get(query).is_some_and(|answer| answer.index >= index) {
+        if cache.entries.get(query).is_some_and(|entry| entry.index >= index) {
             return;
         }
         cache.rows += rows.len();
         cache.uses += 1;
-        let answer = CacheEntry { index, rows: rows.clone(), used: cache.uses };
-        if let Some(older) = cache.answers.insert(query.clone(), answer) {
+        let entry = CacheEntry { index, rows: rows.clone(), used: cache.uses };
+        if let Some(older) = cache.entries.insert(query.clone(), entry) {
             cache.rows -= older.rows.len();
         }
         if cache.rows > ROWS_MAX {
@@ -77,7 +77,7 @@ impl Answers {
 impl CacheState {
     /// Removes the least recently used entries, but never the latest.
     fn evict(&mut self) {
-        let mut by_use: Vec<_> = self.answers.values().map(|answer| (answer.used, answer.rows.len())).collect();
+        let mut by_use: Vec<_> = self.entries.values().map(|entry| (entry.used, entry.rows.len())).collect();
         by_use.sort_unstable();
         by_use.pop();
         let mut evicted_through = 0;
@@ -88,7 +88,7 @@ impl CacheState {
             self.rows -= rows;
             evicted_through = used;
         }
-        self.answers.retain(|_, answer| answer.used > evicted_through);
+        self.entries.retain(|_, entry| entry.used > evicted_through);
     }
 }
 
@@ -110,46 +110,46 @@ mod tests {
 
     #[test]
     fn entry_is_served_only_at_its_index() {
-        let answers = Answers::default();
-        answers.keep(&query("web"), Index(7), &rows(1));
-        assert!(answers.get(&query("web"), Index(7)).is_some());
-        assert!(answers.get(&query("web"), Index(8)).is_none());
-        assert!(answers.get(&ServiceQuery { passing: true, ..query("web") }, Index(7)).is_none());
+        let cache = QueryCache::default();
+        cache.insert(&query("web"), Index(7), &rows(1));
+        assert!(cache.get(&query("web"), Index(7)).is_some());
+        assert!(cache.get(&query("web"), Index(8)).is_none());
+        assert!(cache.get(&ServiceQuery { passing: true, ..query("web") }, Index(7)).is_none());
         // A result from an older state does not replace a newer one.
-        answers.keep(&query("web"), Index(6), &rows(2));
-        assert_eq!(answers.get(&query("web"), Index(7)).unwrap().len(), 1);
-        answers.clear();
-        assert!(answers.get(&query("web"), Index(7)).is_none());
+        cache.insert(&query("web"), Index(6), &rows(2));
+        assert_eq!(cache.get(&query("web"), Index(7)).unwrap().len(), 1);
+        cache.clear();
+        assert!(cache.get(&query("web"), Index(7)).is_none());
     }
 
     #[test]
     fn cache_is_bounded_and_evicts_least_recently_used() {
-        let answers = Answers::default();
+        let cache = QueryCache::default();
         for name in ["a", "b", "c", "d"] {
-            answers.keep(&query(name), Index(1), &rows(ROWS_MAX / 4));
-            assert!(answers.get(&query(name), Index(1)).is_some());
+            cache.insert(&query(name), Index(1), &rows(ROWS_MAX / 4));
+            assert!(cache.get(&query(name), Index(1)).is_some());
         }
-        assert!(answers.get(&query("a"), Index(1)).is_some());
-        answers.keep(&query("e"), Index(1), &rows(1));
-        let there = ["a", "b", "c", "d", "e"].map(|name| answers.get(&query(name), Index(1)).is_some());
+        assert!(cache.get(&query("a"), Index(1)).is_some());
+        cache.insert(&query("e"), Index(1), &rows(1));
+        let there = ["a", "b", "c", "d", "e"].map(|name| cache.get(&query(name), Index(1)).is_some());
         assert_eq!(there, [true, false, true, true, true]);
-        assert_eq!(answers.cache.lock().rows, 3 * ROWS_MAX / 4 + 1);
+        assert_eq!(cache.cache.lock().rows, 3 * ROWS_MAX / 4 + 1);
         // Results that are too large or empty are not cached.
-        answers.keep(&query("f"), Index(1), &rows(ROWS_MAX + 1));
-        answers.keep(&query("g"), Index(1), &rows(0));
-        assert!(answers.get(&query("f"), Index(1)).is_none() && answers.get(&query("g"), Index(1)).is_none());
+        cache.insert(&query("f"), Index(1), &rows(ROWS_MAX + 1));
+        cache.insert(&query("g"), Index(1), &rows(0));
+        assert!(cache.get(&query("f"), Index(1)).is_none() && cache.get(&query("g"), Index(1)).is_none());
     }
 
     #[test]
     fn eviction_frees_an_eighth_and_spares_the_latest_entry() {
-        let (answers, one) = (Answers::default(), rows(1));
-        (0..=ROWS_MAX).for_each(|number| answers.keep(&query(&format!("s{number}")), Index(1), &one));
+        let (entries, one) = (QueryCache::default(), rows(1));
+        (0..=ROWS_MAX).for_each(|number| entries.insert(&query(&format!("s{number}")), Index(1), &one));
         let size = || {
-            let cache = answers.cache.lock();
-            (cache.answers.len(), cache.rows)
+            let cache = entries.cache.lock();
+            (cache.entries.len(), cache.rows)
         };
         assert_eq!(size(), (ROWS_AFTER_EVICTION, ROWS_AFTER_EVICTION));
-        answers.keep(&query("large"), Index(1), &rows(ROWS_MAX));
+        entries.insert(&query("large"), Index(1), &rows(ROWS_MAX));
         assert_eq!(size(), (1, ROWS_MAX));
     }
 }

@@ -59,8 +59,8 @@ mod tests {
     #[test]
     fn only_expressions_invalid_in_every_dialect_are_rejected() {
         for wrong in ["/adm((in", "/a)", "*.html", "/a(?!b)", "/a\\"] {
-            let refusal = check(wrong).expect_err(wrong);
-            assert!(refusal.text.contains("that Envoy can read"), "{}", refusal.text);
+            let error = check(wrong).expect_err(wrong);
+            assert!(error.text.contains("that Envoy can read"), "{}", error.text);
         }
         for right in ["", "/v[12]/.*", "/users/{id}", "{id}", "(?i)/a", r"\Q(\E", "[[]"] {
             check(right).expect(right);
@@ -75,8 +75,8 @@ mod tests {
         };
         checked(json!({"PathRegex": "/a"})).unwrap();
         checked(json!({"PathRegex": "/a("})).unwrap_err();
-        for place in ["Header", "QueryParam"] {
-            checked(json!({place: [{"Name": "x", "Regex": "a("}]})).expect_err(place);
+        for field in ["Header", "QueryParam"] {
+            checked(json!({field: [{"Name": "x", "Regex": "a("}]})).expect_err(field);
         }
     }
 
@@ -89,8 +89,8 @@ mod tests {
         let rules = authorizer.resolve(&store, None, Timestamp(0)).unwrap();
         let one = IntentionUpsert { destination: "api".into(), source: entry.sources[0].clone() };
         for command in [Command::IntentionUpsert(one), Command::IntentionsSet(IntentionsSet { entry, cas: None })] {
-            let refusal = authorizer.authorize_command(&rules, &store, command).unwrap_err();
-            assert!(refusal.text.contains("/adm((in"), "{}", refusal.text);
+            let error = authorizer.authorize_command(&rules, &store, command).unwrap_err();
+            assert!(error.text.contains("/adm((in"), "{}", error.text);
         }
     }
 }

@@ -97,10 +97,10 @@ impl Store {
     }
 
     pub(crate) fn restore_commit(&mut self, commit: &mut Commit, what: &RestoreCommit) -> Result<Effect, ApiError> {
-        let whole = |staged: &Arc<Staged>| {
+        let is_complete = |staged: &Arc<Staged>| {
             staged.id == what.id && staged.parts == what.parts && what.parts > 0 && staged.pending.is_empty()
         };
-        let Some(staged) = self.staged.take_if(|staged| whole(staged)) else {
+        let Some(staged) = self.staged.take_if(|staged| is_complete(staged)) else {
             return Err(conflict(format!("cannot commit the restore: not all of its {} parts are staged", what.parts)));
         };
         let mut next = Arc::unwrap_or_clone(staged).store;

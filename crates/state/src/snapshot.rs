@@ -270,7 +270,7 @@ impl Store {
             section::VIRTUAL_ADDRESSES => each(from, |row: VirtualAddress| {
                 self.virtual_addresses.insert(Key::from(row.service.to_ascii_lowercase()), row);
             })?,
-            section::VIRTUAL_FREE => each(from, |place: u32| self.virtual_addresses.restore_free(place))?,
+            section::VIRTUAL_FREE => each(from, |offset: u32| self.virtual_addresses.restore_free(offset))?,
             section::VIRTUAL_HIGHEST => self.virtual_addresses.restore_highest(from.u32()?),
             section::POLICIES => each(from, |row: Policy| self.policies.restore(row))?,
             section::ROLES => each(from, |row: Role| self.roles.restore(row))?,
@@ -463,9 +463,9 @@ mod tests {
         assert_eq!(store.intentions.rows().len(), 1);
         let entry = store.intentions.get("WEB").unwrap().entry();
         let sources = entry.sources.iter();
-        let said: Vec<_> = sources.map(|it| (it.name.to_lowercase(), it.action)).collect();
+        let actions: Vec<_> = sources.map(|it| (it.name.to_lowercase(), it.action)).collect();
         assert_eq!(
-            said,
+            actions,
             [("api", deny), ("db", allow), ("pay", deny), ("shop", deny)].map(|it| (it.0.to_owned(), it.1))
         );
     }

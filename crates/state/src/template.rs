@@ -238,8 +238,8 @@ mod tests {
             "Bad evaluation for '${foo}' in Service.Service: 1:3: unknown variable accessed: foo"
         );
         for text in ["${match(0}", "${", "${name.full", "${a b}", "${1 + 1}", "${match(x)}", "${upper(name.full)}"] {
-            let refusal = refused(query("t-", "", text, &[]));
-            assert_eq!(refusal, format!("Bad format '{text}' in Service.Service: parse error: syntax error"));
+            let error = refused(query("t-", "", text, &[]));
+            assert_eq!(error, format!("Bad format '{text}' in Service.Service: parse error: syntax error"));
         }
         assert!(refused(query("t-", "(", "x", &[])).starts_with("Bad Regexp: error parsing regexp: unclosed group"));
         let mut other = query("t-", "", "x", &[]);

@@ -213,30 +213,32 @@ impl Store {
         let found = self.kv.get(key);
         match it.verb {
             Verb::Get => match found {
-                Some(kept) => Ok(vec![TransactionResult::Kv(kept.entry(key))]),
+                Some(stored) => Ok(vec![TransactionResult::Kv(stored.entry(key))]),
                 None => Err(format!("key {key:?} doesn't exist")),
             },
             Verb::GetOrEmpty => {
-                let entry = found.map_or_else(|| empty_entry(key), |kept| kept.entry(key));
+                let entry = found.map_or_else(|| empty_entry(key), |stored| stored.entry(key));
                 Ok(vec![TransactionResult::Kv(entry)])
             }
-            Verb::GetTree => Ok(self.kv.under(key).map(|(key, kept)| TransactionResult::Kv(kept.entry(key))).collect()),
+            Verb::GetTree => {
+                Ok(self.kv.under(key).map(|(key, stored)| TransactionResult::Kv(stored.entry(key))).collect())
+            }
             Verb::CheckIndex => match found {
                 None => Err(format!("failed to check index, key {key:?} doesn't exist")),
                 Some(entry) if entry.modify_index != it.index => Err(format!(
                     "failed index check for key {key:?}, current modify index {} != {}",
                     entry.modify_index, it.index
                 )),
-                Some(kept) => Ok(vec![TransactionResult::Kv(kept.without_value(key))]),
+                Some(stored) => Ok(vec![TransactionResult::Kv(stored.without_value(key))]),
             },
             Verb::CheckSession => match found {
                 None => Err(format!("failed to check session, key {key:?} doesn't exist")),
-                Some(kept) if kept.holder() != it.session => Err(format!(
+                Some(stored) if stored.holder() != it.session => Err(format!(
                     "failed session check for key {key:?}, current session {:?} != {:?}",
-                    kept.holder(),
+                    stored.holder(),
                     it.session
                 )),
-                Some(kept) => Ok(vec![TransactionResult::Kv(kept.without_value(key))]),
+                Some(stored) => Ok(vec![TransactionResult::Kv(stored.without_value(key))]),
             },
             Verb::CheckNotExists => match found {
                 Some(_) => Err(format!("key {key:?} exists")),
@@ -303,7 +305,7 @@ impl Store {
             .kv
             .get(key)
             .filter(|_| it.verb != Verb::DeleteTree)
-            .map(|kept| TransactionResult::Kv(kept.without_value(key)))
+            .map(|stored| TransactionResult::Kv(stored.without_value(key)))
             .into_iter()
             .collect())
     }

@@ -73,17 +73,17 @@ impl Trie {
 
     /// Collects the watches on `key` itself and on every prefix of it.
     pub(crate) fn collect(&self, key: &[u8], into: &mut Vec<Arc<Notify>>) {
-        let mut place = self;
+        let mut node = self;
         let mut rest = key;
         loop {
-            into.extend(place.prefix.values().cloned());
+            into.extend(node.prefix.values().cloned());
             let Some(first) = rest.first() else {
-                into.extend(place.exact.values().cloned());
+                into.extend(node.exact.values().cloned());
                 return;
             };
-            let Some(child) = place.children.get(first) else { return };
+            let Some(child) = node.children.get(first) else { return };
             let Some(below) = rest.strip_prefix(&*child.label) else { return };
-            (place, rest) = (child, below);
+            (node, rest) = (child, below);
         }
     }
 
@@ -119,15 +119,15 @@ mod tests {
     #[test]
     fn key_wakes_exact_and_prefix_watches() {
         let mut trie = Trie::default();
-        let places =
+        let locations =
             [("a/b", false), ("a/", true), ("a/bc", false), ("a/bcd", true), ("", true), ("b", false), ("a/b", true)];
-        let waiters: Vec<_> = places.map(|(key, is_prefix)| (key, is_prefix, Arc::new(Notify::new()))).into();
+        let waiters: Vec<_> = locations.map(|(key, is_prefix)| (key, is_prefix, Arc::new(Notify::new()))).into();
         for (id, (key, is_prefix, waiter)) in waiters.iter().enumerate() {
             trie.insert(key.as_bytes(), *is_prefix, id as u64, waiter.clone());
         }
         for key in ["a/b", "a/bc", "a/bcd", "a/bcde", "a", "a/", "b", "bb", "", "c"] {
-            let expected: Vec<usize> = (0..places.len())
-                .filter(|at| if places[*at].1 { key.starts_with(places[*at].0) } else { key == places[*at].0 })
+            let expected: Vec<usize> = (0..locations.len())
+                .filter(|at| if locations[*at].1 { key.starts_with(locations[*at].0) } else { key == locations[*at].0 })
                 .collect();
             assert_eq!(woken(&trie, key, &waiters), expected, "{key}");
         }

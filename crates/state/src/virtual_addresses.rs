@@ -75,10 +75,10 @@ impl Store {
             return;
         }
         // Capacity was checked before the first mutation.
-        let Some(place) = self.virtual_addresses.allocate_offset() else { return };
+        let Some(offset) = self.virtual_addresses.allocate_offset() else { return };
         let row = VirtualAddress {
             service: name.to_owned(),
-            place,
+            place: offset,
             manual: Vec::new(),
             create_index: commit.at,
             modify_index: commit.at,

@@ -65,9 +65,9 @@ impl Watches {
         let watch_keys = watch_keys(query);
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let signal = Arc::new(Notify::new());
-        for place in &watch_keys {
-            let mut trie = self.shared.tries[place.table as usize].lock();
-            trie.insert(&place.key, place.is_prefix, id, signal.clone());
+        for location in &watch_keys {
+            let mut trie = self.shared.tries[location.table as usize].lock();
+            trie.insert(&location.key, location.is_prefix, id, signal.clone());
         }
         Watch { shared: self.shared.clone(), id, signal, watch_keys }
     }
@@ -108,9 +108,9 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        for place in &self.watch_keys {
-            let mut trie = self.shared.tries[place.table as usize].lock();
-            trie.remove(&place.key, place.is_prefix, self.id);
+        for location in &self.watch_keys {
+            let mut trie = self.shared.tries[location.table as usize].lock();
+            trie.remove(&location.key, location.is_prefix, self.id);
         }
     }
 }

@@ -40,9 +40,9 @@ pub(crate) struct RuleBook {
 #[derive(Debug, PartialEq, Eq)]
 enum Source {
     Policy(Arc<Policy>),
-    /// Its identities and templated policies.
+    /// A role's identities and templated policies.
     Role(Arc<Role>),
-    /// Its identities and templated policies.
+    /// A token's identities and templated policies.
     Token(Arc<Token>),
 }
 
@@ -299,10 +299,7 @@ mod tests {
         let overruled =
             book(false, &[&[keys("a/", Level::Write), keys("a/b", Level::Read)], &[keys("a/b", Level::Write)]]);
         assert!(tree(&overruled, "a/"));
-        assert!(
-            !tree(&book(false, &[&[key("a", Level::Write)]]), "a"),
-            "an exact right says nothing of what begins so"
-        );
+        assert!(!tree(&book(false, &[&[key("a", Level::Write)]]), "a"), "an exact rule does not match by prefix");
         assert!(tree(&book(true, &[]), "") && !tree(&book(true, &[&[key("x", Level::Deny)]]), ""));
     }
 

@@ -29,14 +29,14 @@ static POLICIES: LazyLock<[Arc<Policy>; 2]> = LazyLock::new(|| {
         (GLOBAL_MANAGEMENT, "global-management", "grants unlimited access", Level::Write, "write"),
         (GLOBAL_READ_ONLY, "builtin/global-read-only", "grants unlimited read access", Level::Read, "read"),
     ]
-    .map(|(id, name, grants, level, word)| {
+    .map(|(id, name, grants, level, verb)| {
         let single = SINGLE.map(|(resource, _)| Rule::exact(resource, "", level));
         let named = NAMED.map(|(resource, _)| Rule::prefix(resource, "", level));
         let intentions = Rule::prefix(Resource::Intention, "", level);
-        let single_text: String = SINGLE.iter().map(|(_, name)| format!("{name} = \"{word}\"\n")).collect();
+        let single_text: String = SINGLE.iter().map(|(_, name)| format!("{name} = \"{verb}\"\n")).collect();
         let named_text = |name: &str| {
-            let more = if name == "service" { format!("\n\tintentions = \"{word}\"") } else { String::new() };
-            format!("{name}_prefix \"\" {{\n\tpolicy = \"{word}\"{more}\n}}\n")
+            let more = if name == "service" { format!("\n\tintentions = \"{verb}\"") } else { String::new() };
+            format!("{name}_prefix \"\" {{\n\tpolicy = \"{verb}\"{more}\n}}\n")
         };
         let named_text: String = NAMED.iter().map(|(_, name)| named_text(name)).collect();
         Arc::new(Policy {

@@ -48,12 +48,12 @@ fn is_name(text: &str, bytes_max: usize) -> bool {
     text.len() <= bytes_max && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
-fn name(word: &str, text: &str, bytes_max: usize) -> Result<(), ApiError> {
+fn name(noun: &str, text: &str, bytes_max: usize) -> Result<(), ApiError> {
     if text.is_empty() {
-        return Err(ApiError::failed(format!("Invalid {word}: no Name is set")));
+        return Err(ApiError::failed(format!("Invalid {noun}: no Name is set")));
     }
     if !is_name(text, bytes_max) {
-        return Err(ApiError::failed(format!("Invalid {word}: invalid Name. {ALLOWED}")));
+        return Err(ApiError::failed(format!("Invalid {noun}: invalid Name. {ALLOWED}")));
     }
     Ok(())
 }

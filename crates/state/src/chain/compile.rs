@@ -332,17 +332,17 @@ impl<'a> Compiler<'a> {
     /// Records the target and returns its resolver settings.
     fn end(&mut self, spot: &TargetRef<'a>, resolver: Option<&'a ConfigEntry>) -> Result<ChainResolver, String> {
         let nanos = |name: &str| {
-            let said = resolver.and_then(|it| it.field(name).as_str()).filter(|text| !text.is_empty());
-            said.and_then(|text| duration::parse(text).ok()).map_or(0, |it| it.as_nanos() as u64)
+            let value = resolver.and_then(|it| it.field(name).as_str()).filter(|text| !text.is_empty());
+            value.and_then(|text| duration::parse(text).ok()).map_or(0, |it| it.as_nanos() as u64)
         };
         let mut connect_timeout_nanos = match nanos("ConnectTimeout") {
             0 => CONNECT_TIMEOUT_NANOS,
-            said => said,
+            configured => configured,
         };
-        let asked = self.query.connect_timeout_nanos;
-        if asked != 0 && asked != connect_timeout_nanos {
-            connect_timeout_nanos = asked;
-            self.customized.insert("connect timeout", asked.to_string());
+        let requested = self.query.connect_timeout_nanos;
+        if requested != 0 && requested != connect_timeout_nanos {
+            connect_timeout_nanos = requested;
+            self.customized.insert("connect timeout", requested.to_string());
         }
         let target = self.target(spot, resolver, connect_timeout_nanos)?;
         let own = resolver.map(|it| it.field("PrioritizeByLocality")).filter(|it| it.is_object());
@@ -381,18 +381,18 @@ impl<'a> Compiler<'a> {
         {
             check_external(spot.service, resolver)?;
         }
-        let said =
+        let mode_of =
             |entry: Option<&'a ConfigEntry>| entry.map(|it| text(it.field("MeshGateway"), "Mode")).unwrap_or_default();
         let directly = |entry: Option<&ConfigEntry>| {
             entry.is_some_and(|it| it.field("TransparentProxy")["DialedDirectly"] == true)
         };
-        let mut mesh_gateway = or(said(own), said(general)).to_owned();
-        let asked = self.query.mesh_gateway.as_str();
+        let mut mesh_gateway = or(mode_of(own), mode_of(general)).to_owned();
+        let requested = self.query.mesh_gateway.as_str();
         if external_sni.is_some() {
             mesh_gateway.clear();
-        } else if !asked.is_empty() && asked != mesh_gateway {
-            asked.clone_into(&mut mesh_gateway);
-            self.customized.insert("mesh gateway", asked.to_owned());
+        } else if !requested.is_empty() && requested != mesh_gateway {
+            requested.clone_into(&mut mesh_gateway);
+            self.customized.insert("mesh gateway", requested.to_owned());
         }
         let subset = resolver.and_then(|it| it.field("Subsets").get(spot.subset));
         Ok(ChainTarget {
@@ -500,10 +500,10 @@ impl<'a> Compiler<'a> {
 }
 
 fn check_external(service: &str, resolver: &ConfigEntry) -> Result<(), String> {
-    for (name, words) in [("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")] {
+    for (name, noun) in [("Redirect", "redirects"), ("Subsets", "subsets"), ("Failover", "failover")] {
         if resolver.field(name).is_object() {
             return Err(format!(
-                "service {service:?} has an external SNI set; cannot define {words} for external services"
+                "service {service:?} has an external SNI set; cannot define {noun} for external services"
             ));
         }
     }

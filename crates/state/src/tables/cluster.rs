@@ -36,12 +36,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn initialize_authority(
-        &mut self,
-        commit: &mut Commit,
-        indexes: &mut Indexes,
-        authority: &CaRecord,
-    ) -> Effect {
+    pub(crate) fn initialize_ca(&mut self, commit: &mut Commit, indexes: &mut Indexes, authority: &CaRecord) -> Effect {
         if self.authority.is_some() {
             return Effect::NotApplied;
         }
@@ -55,7 +50,7 @@ impl Cluster {
 
     /// Rotates the CA only if the expected intermediate is still active. The proposer may have lost leadership or
     /// missed another rotation.
-    pub(crate) fn replace_authority(
+    pub(crate) fn replace_ca(
         &mut self,
         commit: &mut Commit,
         indexes: &mut Indexes,
@@ -71,7 +66,7 @@ impl Cluster {
         Effect::Applied
     }
 
-    pub(crate) fn configure_authority(
+    pub(crate) fn configure_ca(
         &mut self,
         commit: &mut Commit,
         indexes: &mut Indexes,

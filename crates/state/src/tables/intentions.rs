@@ -65,10 +65,10 @@ impl Intentions {
             entry.modify_index = entry.modify_index.max(other.modify_index);
         }
         sort_sources(&mut entry.sources);
-        entry.sources.dedup_by(|other, kept| {
-            let is_same = other.name.eq_ignore_ascii_case(&kept.name);
-            if is_same && (other.action, &other.permissions) != (kept.action, &kept.permissions) {
-                (kept.action, kept.permissions) = (Action::Deny, Vec::new());
+        entry.sources.dedup_by(|other, retained| {
+            let is_same = other.name.eq_ignore_ascii_case(&retained.name);
+            if is_same && (other.action, &other.permissions) != (retained.action, &retained.permissions) {
+                (retained.action, retained.permissions) = (Action::Deny, Vec::new());
             }
             is_same
         });
@@ -337,8 +337,8 @@ mod tests {
     #[test]
     fn upsert_of_one_source_equals_rewriting_the_entry() {
         let config = ConfigEntries::default();
-        let (mut fast, mut whole) = <(Intentions, Intentions)>::default();
-        let (mut fast_indexes, mut whole_indexes) = <(Indexes, Indexes)>::default();
+        let (mut fast, mut rebuilt) = <(Intentions, Intentions)>::default();
+        let (mut fast_indexes, mut rebuilt_indexes) = <(Indexes, Indexes)>::default();
         let sources = [
             r#"{"Name": "web", "Action": "allow"}"#,
             r#"{"Name": "*", "Action": "deny"}"#,
@@ -354,12 +354,12 @@ mod tests {
             let commit = || Commit::new(Index(step), lictor_types::Timestamp(step), lictor_types::Timestamp(step));
             assert_eq!(
                 fast.upsert(&mut commit(), &mut fast_indexes, &config, &command),
-                whole.upsert_in_entry(&mut commit(), &mut whole_indexes, &config, &command),
+                rebuilt.upsert_in_entry(&mut commit(), &mut rebuilt_indexes, &config, &command),
                 "{source}"
             );
-            assert_eq!(fast.get("api").unwrap().entry(), whole.get("api").unwrap().entry(), "{source}");
-            assert_eq!(fast_indexes.of_table(Table::Intentions), whole_indexes.of_table(Table::Intentions));
-            assert_eq!(fast.by_source, whole.by_source);
+            assert_eq!(fast.get("api").unwrap().entry(), rebuilt.get("api").unwrap().entry(), "{source}");
+            assert_eq!(fast_indexes.of_table(Table::Intentions), rebuilt_indexes.of_table(Table::Intentions));
+            assert_eq!(fast.by_source, rebuilt.by_source);
         }
         assert!(fast.get("api").unwrap().is_normal());
         assert_eq!(fast.of_source("Web").map(|it| it.source.name).collect::<Vec<_>>(), ["WEB"]);

@@ -106,7 +106,7 @@ pub(crate) struct Content<'a> {
 pub(crate) enum Locking {
     /// The lock was acquired.
     Taken,
-    /// Another session holds it.
+    /// Another session holds the lock.
     HeldByOther,
     /// A lock-delay is active.
     Delayed,

@@ -34,9 +34,9 @@ impl VirtualAddresses {
 
     /// Allocates an offset. `None` if the range is exhausted.
     pub(crate) fn allocate_offset(&mut self) -> Option<u32> {
-        if let Some(place) = self.free.get_min().copied() {
-            self.free.remove(&place);
-            return Some(place);
+        if let Some(offset) = self.free.get_min().copied() {
+            self.free.remove(&offset);
+            return Some(offset);
         }
         if self.highest == VIRTUAL_LAST {
             return None;
@@ -68,8 +68,8 @@ impl VirtualAddresses {
         self.highest
     }
 
-    pub(crate) fn restore_free(&mut self, place: u32) {
-        self.free.insert(place);
+    pub(crate) fn restore_free(&mut self, offset: u32) {
+        self.free.insert(offset);
     }
 
     pub(crate) fn restore_highest(&mut self, highest: u32) {

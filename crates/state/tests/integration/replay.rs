@@ -216,7 +216,7 @@ fn same_log_gives_same_bytes_across_snapshots() {
 }
 
 /// Queries that cover everything the random commands touch.
-fn questions() -> Vec<Query> {
+fn all_queries() -> Vec<Query> {
     let mut queries = vec![
         Query::Nodes(BTreeMap::new()),
         Query::Services(BTreeMap::new()),
@@ -253,13 +253,15 @@ fn changed_result_advances_index_and_wakes_watches() {
 
     for seed in 100..120 {
         let published = lictor_state::published::Published::default();
-        let ask = |query: &Query| published.load().answer(&Authorized::system(LeaderTask::Reconcile, query.clone()));
-        let mut asked: Vec<_> =
-            questions().into_iter().map(|query| (published.watches().register(&query), ask(&query), query)).collect();
+        let read = |query: &Query| published.load().answer(&Authorized::system(LeaderTask::Reconcile, query.clone()));
+        let mut results: Vec<_> = all_queries()
+            .into_iter()
+            .map(|query| (published.watches().register(&query), read(&query), query))
+            .collect();
         for (at, envelope) in envelopes(seed, 300).iter().enumerate() {
             published.change(|store| ((), store.apply(envelope).changes));
-            for (watch, before, query) in &mut asked {
-                let after = ask(query);
+            for (watch, before, query) in &mut results {
+                let after = read(query);
                 let is_woken = pin!(watch.changed()).poll(&mut Context::from_waker(Waker::noop())).is_ready();
                 assert!(after.index >= before.index, "seed {seed}, command {at}: the index of {query:?} went back");
                 if after.answer != before.answer {

@@ -14,12 +14,12 @@ use lictor_types::{
 const SERVICES: usize = 500;
 const INSTANCES: usize = 20;
 
-struct World {
+struct Fixture {
     published: Published,
     requests: u64,
 }
 
-impl World {
+impl Fixture {
     fn apply(&mut self, command: Command) {
         self.requests += 1;
         let mut request_id = [0; 16];
@@ -37,7 +37,7 @@ fn service(number: usize) -> ServiceName {
     format!("s{number}").parse().unwrap()
 }
 
-fn question(number: usize) -> Query {
+fn nth_query(number: usize) -> Query {
     Query::HealthService(ServiceQuery::all(service(number)))
 }
 
@@ -78,45 +78,45 @@ fn woken(watches: &mut [Watch]) -> usize {
 
 #[test]
 fn ten_thousand_instances_wake_only_their_own_watches() {
-    let mut world = World { published: Published::default(), requests: 0 };
+    let mut fixture = Fixture { published: Published::default(), requests: 0 };
     for number in 0..SERVICES {
         for instance in 0..INSTANCES {
-            world.apply(registration(number, instance, "first"));
+            fixture.apply(registration(number, instance, "first"));
         }
     }
     // Watch both existing and never-registered services.
     let mut watches: Vec<Watch> =
-        (0..SERVICES + 100).map(|number| world.published.watches().register(&question(number))).collect();
-    let before: Vec<Index> = (0..SERVICES).map(|number| world.index(question(number))).collect();
+        (0..SERVICES + 100).map(|number| fixture.published.watches().register(&nth_query(number))).collect();
+    let before: Vec<Index> = (0..SERVICES).map(|number| fixture.index(nth_query(number))).collect();
 
     // One service churns: its readers wake, the other 599 sleep and keep their index.
     for round in 0..200 {
-        world.apply(registration(7, round % INSTANCES, &format!("round {round}")));
+        fixture.apply(registration(7, round % INSTANCES, &format!("round {round}")));
         assert_eq!(woken(&mut watches), 1, "round {round}");
     }
     for (number, before) in before.iter().enumerate().filter(|(number, _)| *number != 7) {
-        assert_eq!(world.index(question(number)), *before, "s{number}");
+        assert_eq!(fixture.index(nth_query(number)), *before, "s{number}");
     }
 
     // An identical registration wakes no watches.
-    world.apply(registration(9, 0, "first"));
+    fixture.apply(registration(9, 0, "first"));
     assert_eq!(woken(&mut watches), 0);
 
     // Removing a service wakes only its own watch, exactly once per instance.
     for instance in 0..INSTANCES {
-        world.apply(removal(8, instance));
+        fixture.apply(removal(8, instance));
         assert_eq!(woken(&mut watches), 1, "instance {instance}");
     }
-    let gone = world.index(question(8));
+    let gone = fixture.index(nth_query(8));
     assert!(gone > before[8]);
     // While it is gone, the churn of others neither wakes its readers nor moves its index.
     for round in 0..50 {
-        world.apply(registration(7, 0, &format!("again {round}")));
+        fixture.apply(registration(7, 0, &format!("again {round}")));
     }
     assert_eq!(woken(&mut watches), 1);
-    assert_eq!(world.index(question(8)), gone);
+    assert_eq!(fixture.index(nth_query(8)), gone);
     // It comes back: its readers wake.
-    world.apply(registration(8, 0, "back"));
+    fixture.apply(registration(8, 0, "back"));
     assert_eq!(woken(&mut watches), 1);
-    assert!(world.index(question(8)) > gone);
+    assert!(fixture.index(nth_query(8)) > gone);
 }

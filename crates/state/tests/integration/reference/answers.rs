@@ -204,13 +204,13 @@ impl<'a> ReferenceQuery<'a> {
             lower(name) == lower(&query.service)
         };
         let has_tags = |service: &NodeService| {
-            query.tags.iter().all(|wanted| service.tags.iter().any(|tag| lower(tag) == lower(wanted)))
+            query.tags.iter().all(|matching| service.tags.iter().any(|tag| lower(tag) == lower(matching)))
         };
-        let wanted = self
+        let matching = self
             .all_instances()
             .into_iter()
             .filter(|it| is_of_it(&it.service) && has_tags(&it.service) && has_all(&it.node.meta, &query.node_meta));
-        wanted
+        matching
             .filter(|it| {
                 let sees = self.caller.sees_node(it.node.name.as_str()) && self.caller.sees_services();
                 self.may(sees)
@@ -251,11 +251,11 @@ impl<'a> ReferenceQuery<'a> {
         checks.into_iter().map(|(_, _, check)| check).collect()
     }
 
-    fn checks_where(&mut self, is_wanted: impl Fn(&Rows, &str, &HealthCheck) -> bool) -> Vec<HealthCheck> {
+    fn checks_where(&mut self, is_match: impl Fn(&Rows, &str, &HealthCheck) -> bool) -> Vec<HealthCheck> {
         let mut checks = self.rows.checks.clone();
         checks.sort_by_key(|(node, check)| (node.clone(), id_of_check(check)));
-        let wanted = checks.into_iter().filter(|(node, check)| is_wanted(self.rows, node, check));
-        wanted
+        let matching = checks.into_iter().filter(|(node, check)| is_match(self.rows, node, check));
+        matching
             .filter(|(node, check)| {
                 let of_service = check.service_id.is_empty() || self.caller.sees_services();
                 self.may(self.caller.sees_node(node) && of_service)
@@ -285,8 +285,8 @@ impl<'a> ReferenceQuery<'a> {
 
     /// No gateway has an entry here.
     fn overview(&mut self, of: Option<&NodeName>) -> Overview {
-        let wanted = self.all_nodes().into_iter().filter(|node| of.is_none_or(|of| lower(of) == lower(&node.name)));
-        let contents = wanted.filter_map(|node| {
+        let matching = self.all_nodes().into_iter().filter(|node| of.is_none_or(|of| lower(of) == lower(&node.name)));
+        let contents = matching.filter_map(|node| {
             let NodeServices { node, services } = self.node_services(&node.name)?;
             let checks = self.checks_where(|_, on, _| on == lower(&node.name));
             Some(NodeContents { node, services: services.into_values().collect(), checks })
@@ -298,8 +298,8 @@ impl<'a> ReferenceQuery<'a> {
         let mut found = Vec::new();
         for node in self.all_nodes() {
             let Some(coord) = self.rows.coordinate(node.name.as_str()).cloned() else { continue };
-            let is_wanted = of.is_none_or(|of| lower(of) == lower(&node.name));
-            if is_wanted && self.may(self.caller.sees_node(node.name.as_str())) {
+            let is_match = of.is_none_or(|of| lower(of) == lower(&node.name));
+            if is_match && self.may(self.caller.sees_node(node.name.as_str())) {
                 found.push(NodeCoordinate { node: node.name, segment: String::new(), coord });
             }
         }
@@ -335,23 +335,23 @@ impl<'a> ReferenceQuery<'a> {
                 self.rows.coordinate(node.name.as_str())
             }
         });
-        let place = |node: &str| self.rows.coordinate(node);
-        let place_of_check =
+        let coordinate = |node: &str| self.rows.coordinate(node);
+        let coordinate_of_check =
             |check: &HealthCheck| check.node.as_ref().and_then(|node| self.rows.coordinate(node.as_str()));
         // Run the inner query without the selection, then filter and sort below.
         let mut plain = ReferenceQuery::new(self.rows, self.caller, None);
         let answer = plain.answer(&selection.query)?;
         self.hidden |= plain.hidden;
         Some(match answer {
-            Answer::Nodes(rows) => Answer::Nodes(chosen(rows, expression, origin, |it| place(it.name.as_str()))),
+            Answer::Nodes(rows) => Answer::Nodes(chosen(rows, expression, origin, |it| coordinate(it.name.as_str()))),
             Answer::ServiceNodes(rows) => {
-                Answer::ServiceNodes(chosen(rows, expression, origin, |it| place(it.node.name.as_str())))
+                Answer::ServiceNodes(chosen(rows, expression, origin, |it| coordinate(it.node.name.as_str())))
             }
             Answer::CheckServiceNodes(rows) => {
-                let rows = chosen(rows.to_vec(), expression, origin, |it| place(it.node.name.as_str()));
+                let rows = chosen(rows.to_vec(), expression, origin, |it| coordinate(it.node.name.as_str()));
                 Answer::CheckServiceNodes(rows.into())
             }
-            Answer::Checks(rows) => Answer::Checks(chosen(rows, expression, origin, place_of_check)),
+            Answer::Checks(rows) => Answer::Checks(chosen(rows, expression, origin, coordinate_of_check)),
             Answer::NodeServices(Some(mut found)) => {
                 found.services.retain(|_, service| expression.is_none_or(|it| holds(it, service)));
                 Answer::NodeServices(Some(found))
@@ -361,8 +361,8 @@ impl<'a> ReferenceQuery<'a> {
     }
 }
 
-pub(crate) fn has_all(meta: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
-    wanted.iter().all(|(key, value)| meta.get(key).is_some_and(|own| own == value))
+pub(crate) fn has_all(meta: &BTreeMap<String, String>, matching: &BTreeMap<String, String>) -> bool {
+    matching.iter().all(|(key, value)| meta.get(key).is_some_and(|own| own == value))
 }
 
 fn holds(expression: &Expression, row: &impl Serialize) -> bool {
@@ -374,11 +374,11 @@ fn chosen<'a, T: Serialize>(
     rows: Vec<T>,
     expression: Option<&Expression>,
     origin: Option<&Coordinate>,
-    place: impl Fn(&T) -> Option<&'a Coordinate>,
+    coordinate: impl Fn(&T) -> Option<&'a Coordinate>,
 ) -> Vec<T> {
     let mut sorted: Vec<(f64, T)> = Vec::new();
     for row in rows.into_iter().filter(|row| expression.is_none_or(|it| holds(it, row))) {
-        let far = match (origin, place(&row)) {
+        let far = match (origin, coordinate(&row)) {
             (None, _) => 0.0,
             (Some(_), None) => f64::INFINITY,
             (Some(origin), Some(there)) => distance(origin, there),

@@ -17,7 +17,7 @@ pub(crate) enum Expression {
 #[derive(Clone, Debug)]
 pub(crate) struct Test {
     pub(crate) selector: Selector,
-    pub(crate) says: Says,
+    pub(crate) says: Predicate,
     pub(crate) negated: bool,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Selector {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum Says {
+pub(crate) enum Predicate {
     Equals(String),
     /// Membership, written with either operand order.
     Has(String, bool),
@@ -93,13 +93,13 @@ impl fmt::Display for Test {
         };
         let not = if self.negated { "not " } else { "" };
         match &self.says {
-            Says::Equals(value) => write!(f, "{path} {} {value:?}", if self.negated { "!=" } else { "==" }),
-            Says::Has(value, true) => write!(f, "{value:?} {not}in {path}"),
-            Says::Has(value, false) => write!(f, "{path} {not}contains {value:?}"),
-            Says::IsEmpty => write!(f, "{path} is {not}empty"),
-            Says::Begins(value) => write!(f, "{path} {not}matches \"^{value}\""),
-            Says::Ends(value) => write!(f, "{path} {not}matches `{value}$`"),
-            Says::Contains(value) => write!(f, "{path} {not}matches {value:?}"),
+            Predicate::Equals(value) => write!(f, "{path} {} {value:?}", if self.negated { "!=" } else { "==" }),
+            Predicate::Has(value, true) => write!(f, "{value:?} {not}in {path}"),
+            Predicate::Has(value, false) => write!(f, "{path} {not}contains {value:?}"),
+            Predicate::IsEmpty => write!(f, "{path} is {not}empty"),
+            Predicate::Begins(value) => write!(f, "{path} {not}matches \"^{value}\""),
+            Predicate::Ends(value) => write!(f, "{path} {not}matches `{value}$`"),
+            Predicate::Contains(value) => write!(f, "{path} {not}matches {value:?}"),
         }
     }
 }
@@ -139,7 +139,8 @@ impl Test {
                 Some(text) => text.as_str().unwrap().to_owned(),
                 // A missing key equals and contains nothing, but in Consul it matches every pattern.
                 None => {
-                    let matches = matches!(self.says, Says::Begins(_) | Says::Ends(_) | Says::Contains(_));
+                    let matches =
+                        matches!(self.says, Predicate::Begins(_) | Predicate::Ends(_) | Predicate::Contains(_));
                     return matches || self.negated;
                 }
             },
@@ -149,20 +150,20 @@ impl Test {
             _ => value.as_str().unwrap_or("").to_owned(),
         };
         let is_true = match &self.says {
-            Says::Equals(wanted) => text == *wanted,
-            Says::Has(wanted, _) => match value {
-                Value::Array(items) => items.iter().any(|item| item.as_str() == Some(wanted)),
-                Value::Object(fields) if self.selector.leaf == Leaf::Map => fields.contains_key(wanted),
-                _ => text.contains(wanted.as_str()),
+            Predicate::Equals(expected) => text == *expected,
+            Predicate::Has(expected, _) => match value {
+                Value::Array(items) => items.iter().any(|item| item.as_str() == Some(expected)),
+                Value::Object(fields) if self.selector.leaf == Leaf::Map => fields.contains_key(expected),
+                _ => text.contains(expected.as_str()),
             },
-            Says::IsEmpty => match value {
+            Predicate::IsEmpty => match value {
                 Value::Array(items) => items.is_empty(),
                 Value::Object(fields) => fields.is_empty(),
                 _ => true,
             },
-            Says::Begins(start) => text.starts_with(start.as_str()),
-            Says::Ends(end) => text.ends_with(end.as_str()),
-            Says::Contains(part) => text.contains(part.as_str()),
+            Predicate::Begins(start) => text.starts_with(start.as_str()),
+            Predicate::Ends(end) => text.ends_with(end.as_str()),
+            Predicate::Contains(part) => text.contains(part.as_str()),
         };
         is_true != self.negated
     }

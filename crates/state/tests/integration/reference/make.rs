@@ -15,7 +15,7 @@ use lictor_types::{
 };
 
 use super::answers::{Caller, NODE};
-use super::expression::{Expression, Leaf, Says, Selector, Test};
+use super::expression::{Expression, Leaf, Predicate, Selector, Test};
 use crate::rng::Rng;
 
 const NODES: [&str; 6] = ["n1", "N1", "n2", "n3", "n4", "ab"];
@@ -205,7 +205,7 @@ pub(crate) fn command(rng: &mut Rng) -> Command {
 }
 
 /// A query with its kind and filter expression.
-pub(crate) struct Question {
+pub(crate) struct QueryCase {
     pub(crate) name: &'static str,
     pub(crate) query: Query,
     pub(crate) expression: Option<Expression>,
@@ -275,10 +275,10 @@ fn prepared(rng: &mut Rng) -> (&'static str, Query) {
     }
 }
 
-pub(crate) fn question(rng: &mut Rng) -> Question {
+pub(crate) fn query_case(rng: &mut Rng) -> QueryCase {
     if rng.one_in(5) {
         let (name, query) = prepared(rng);
-        return Question { name, query, expression: None };
+        return QueryCase { name, query, expression: None };
     }
     let (name, query) = plain(rng);
     let fields = match &query {
@@ -287,10 +287,10 @@ pub(crate) fn question(rng: &mut Rng) -> Question {
         Query::NodeServices(_) => OF_SERVICES,
         Query::HealthService(_) => OF_HEALTH,
         Query::HealthNode(_) | Query::HealthChecks(_) | Query::HealthState(_) => OF_CHECKS,
-        _ => return Question { name, query, expression: None },
+        _ => return QueryCase { name, query, expression: None },
     };
     if rng.one_in(2) {
-        return Question { name, query, expression: None };
+        return QueryCase { name, query, expression: None };
     }
     let expression = if rng.one_in(3) { None } else { Some(expression(rng, fields, 3)) };
     let near = rarely(rng, 2, |rng| {
@@ -298,7 +298,7 @@ pub(crate) fn question(rng: &mut Rng) -> Question {
     });
     let filter = expression.as_ref().map(ToString::to_string).unwrap_or_default();
     let query = Query::Selected(Box::new(Selection { query, filter, near, merge: None }));
-    Question { name: SELECTED.iter().find(|(plain, _)| *plain == name).map_or(name, |(_, it)| it), query, expression }
+    QueryCase { name: SELECTED.iter().find(|(plain, _)| *plain == name).map_or(name, |(_, it)| it), query, expression }
 }
 
 /// The label of each query kind when it is wrapped in a selection.
@@ -417,18 +417,18 @@ fn test(rng: &mut Rng, fields: &[Selector]) -> Test {
     let value = rng.pick(&VALUES).to_owned();
     let first = rng.one_in(2);
     let says = match selector.leaf {
-        Leaf::Number => Says::Equals(rng.pick(&["0", "1", "80", "8080"]).into()),
-        Leaf::Truth => Says::Equals(rng.pick(&["true", "false"]).into()),
-        Leaf::List => Says::IsEmpty,
-        Leaf::Map | Leaf::Texts if rng.one_in(3) => Says::IsEmpty,
-        Leaf::Map => Says::Has(rng.pick(&["zone", "rack-no", "none"]).into(), first),
-        Leaf::Texts => Says::Has(rng.pick(&TAGS).into(), first),
+        Leaf::Number => Predicate::Equals(rng.pick(&["0", "1", "80", "8080"]).into()),
+        Leaf::Truth => Predicate::Equals(rng.pick(&["true", "false"]).into()),
+        Leaf::List => Predicate::IsEmpty,
+        Leaf::Map | Leaf::Texts if rng.one_in(3) => Predicate::IsEmpty,
+        Leaf::Map => Predicate::Has(rng.pick(&["zone", "rack-no", "none"]).into(), first),
+        Leaf::Texts => Predicate::Has(rng.pick(&TAGS).into(), first),
         Leaf::Text | Leaf::At(_) => match rng.below(5) {
-            0 | 1 => Says::Equals(value),
-            2 => Says::Has(value, first),
-            3 if rng.one_in(2) => Says::Begins(value),
-            3 => Says::Ends(value),
-            _ => Says::Contains(value),
+            0 | 1 => Predicate::Equals(value),
+            2 => Predicate::Has(value, first),
+            3 if rng.one_in(2) => Predicate::Begins(value),
+            3 => Predicate::Ends(value),
+            _ => Predicate::Contains(value),
         },
     };
     Test { selector, says, negated: rng.one_in(3) }

@@ -26,7 +26,7 @@ use lictor_types::gateway::VIRTUAL_TAG;
 use lictor_types::{Answer, Command, Envelope, NodeService, Query, Timestamp};
 
 use self::answers::{Caller, ReferenceQuery};
-use self::make::Question;
+use self::make::QueryCase;
 use self::rows::Rows;
 use crate::rng::Rng;
 
@@ -38,7 +38,7 @@ const SEEDS_SMALL: u64 = 40;
 const ROUNDS: u64 = 4;
 const COMMANDS: u64 = 50;
 /// Queries per round.
-const QUESTIONS: u64 = 40;
+const QUERIES: u64 = 40;
 
 static AUTHORIZER: LazyLock<Authorizer> = LazyLock::new(|| Authorizer { acl_enabled: true, ..Authorizer::default() });
 
@@ -49,7 +49,7 @@ fn number(variable: &str) -> Option<u64> {
 /// Coverage counters, which detect a generator whose queries find nothing.
 #[derive(Default)]
 struct Tally {
-    asked: BTreeMap<&'static str, u64>,
+    queries: BTreeMap<&'static str, u64>,
     /// Queries with a non-empty result.
     found: BTreeMap<&'static str, u64>,
     refused: u64,
@@ -145,14 +145,14 @@ fn try_seed(seed: u64, tally: &mut Tally) {
         if round == 2 {
             pair.restore();
         }
-        for _ in 0..QUESTIONS {
+        for _ in 0..QUERIES {
             let caller = make::caller(&mut rng);
-            let Question { name, query, expression } = make::question(&mut rng);
+            let QueryCase { name, query, expression } = make::query_case(&mut rng);
             let actual = pair.actual(caller, &query);
-            let mut asked = ReferenceQuery::new(&pair.rows, caller, expression.as_ref());
-            let expected = asked.answer(&query).map(|answer| (answer, asked.is_filtered()));
+            let mut reference = ReferenceQuery::new(&pair.rows, caller, expression.as_ref());
+            let expected = reference.answer(&query).map(|answer| (answer, reference.is_filtered()));
             assert_eq!(actual, expected, "seed {seed}, round {round}: {caller:?} queries {query:?}");
-            *tally.asked.entry(name).or_default() += 1;
+            *tally.queries.entry(name).or_default() += 1;
             *tally.found.entry(name).or_default() += u64::from(actual.as_ref().is_some_and(|(it, _)| is_something(it)));
             tally.refused += u64::from(actual.is_none());
             tally.filtered += u64::from(actual.is_some_and(|(_, filtered)| filtered));
@@ -171,12 +171,12 @@ fn store_matches_reference_model() {
     for seed in 0..seeds {
         try_seed(seed, &mut tally);
     }
-    let Tally { asked, found, refused, filtered } = tally;
-    eprintln!("{} questions, {refused} refused, {filtered} filtered", asked.values().sum::<u64>());
-    for (name, asked) in asked {
-        eprintln!("{name}: {asked} asked, {} with something in the answer", found[name]);
+    let Tally { queries, found, refused, filtered } = tally;
+    eprintln!("{} queries, {refused} refused, {filtered} filtered", queries.values().sum::<u64>());
+    for (name, queries) in queries {
+        eprintln!("{name}: {queries} queries, {} with a non-empty result", found[name]);
         // A query kind that finds nothing tests nothing.
-        assert!(seeds < SEEDS || found[name] * 20 >= asked, "too few non-empty results for {name}: {}", found[name]);
+        assert!(seeds < SEEDS || found[name] * 20 >= queries, "too few non-empty results for {name}: {}", found[name]);
     }
     assert!(seeds < SEEDS || (refused > 0 && filtered > 0), "no query was denied or filtered");
 }

@@ -90,7 +90,7 @@ impl ReferenceQuery<'_> {
             let mut query = ServiceQuery::all(name);
             query.connect = service.connect;
             query.node_meta = service.node_meta.clone();
-            rows = self.health(&query).into_iter().filter(|row| is_wanted(&service, row)).collect();
+            rows = self.health(&query).into_iter().filter(|row| is_match(&service, row)).collect();
         }
         let mut nodes: Vec<_> = self.rows.nodes.iter().collect();
         nodes.sort_by_key(|node| lower(&node.name));
@@ -104,12 +104,12 @@ impl ReferenceQuery<'_> {
             }
             _ => Some(near),
         };
-        let place = origin.as_ref().and_then(|name| self.rows.coordinate(name));
+        let coordinate = origin.as_ref().and_then(|name| self.rows.coordinate(name));
         let far = |row: &CheckServiceNode, from| match self.rows.coordinate(row.node.name.as_str()) {
             Some(to) => (distance(from, to) * 1e9).floor() as u64,
             None => u64::MAX,
         };
-        let distances = place.map(|from| rows.iter().map(|row| far(row, from)).collect());
+        let distances = coordinate.map(|from| rows.iter().map(|row| far(row, from)).collect());
         let found = PreparedQueryFound { service, dns, rows, origin, distances, failover: None };
         Some(Answer::PreparedQueryFound(Box::new(found)))
     }
@@ -129,20 +129,20 @@ fn shown(mut query: PreparedQuery) -> PreparedQuery {
     query
 }
 
-fn is_wanted(wanted: &PreparedService, row: &CheckServiceNode) -> bool {
+fn is_match(criteria: &PreparedService, row: &CheckServiceNode) -> bool {
     for check in &row.checks {
         let id = check.check_id.as_ref().unwrap().to_string();
         let is_well = match check.status {
             CheckStatus::Passing => true,
-            CheckStatus::Warning => !wanted.only_passing,
+            CheckStatus::Warning => !criteria.only_passing,
             CheckStatus::Critical => false,
         };
-        if !is_well && !wanted.ignore_check_ids.contains(&id) {
+        if !is_well && !criteria.ignore_check_ids.contains(&id) {
             return false;
         }
     }
     let tags: Vec<String> = row.service.tags.iter().map(lower).collect();
-    for tag in &wanted.tags {
+    for tag in &criteria.tags {
         let fits = match tag.strip_prefix('!') {
             Some(other) => !tags.contains(&lower(other)),
             None => tags.contains(&lower(tag)),
@@ -151,5 +151,5 @@ fn is_wanted(wanted: &PreparedService, row: &CheckServiceNode) -> bool {
             return false;
         }
     }
-    has_all(&row.service.meta, &wanted.service_meta)
+    has_all(&row.service.meta, &criteria.service_meta)
 }

@@ -99,12 +99,12 @@ impl Runner {
             }
             "watch" => {
                 let (name, query) = rest.split_once(' ').unwrap();
-                let query = query_of(query).unwrap_or_else(|| panic!("{query:?} is no question"));
+                let query = query_of(query).unwrap_or_else(|| panic!("{query:?} is not a query"));
                 self.watches.insert(name.to_owned(), self.published.watches().register(&query));
             }
             _ => {
                 return match query_of(line) {
-                    Some(query) => self.ask(query),
+                    Some(query) => self.read(query),
                     None => self.apply(command_of(line)),
                 };
             }
@@ -115,7 +115,7 @@ impl Runner {
     fn apply(&mut self, command: Command) -> Vec<String> {
         let command = match self.authorize_command(command) {
             Ok(command) => command.into_inner(),
-            Err(refusal) => return vec![format!("denied: {refusal}")],
+            Err(error) => return vec![format!("denied: {error}")],
         };
         self.requests += 1;
         // Offset automatic request IDs so that they cannot collide with a script's explicit ones.
@@ -133,7 +133,7 @@ impl Runner {
             Effect::NotApplied => format!("@{index} not applied"),
             Effect::Unassigned(names) => format!("@{index} applied, taken from {}", names.join(",")),
             Effect::Transaction(outcome) => format!("@{index} {}", show::transaction(&outcome).join("\n    ")),
-            Effect::Refused(refusal) => format!("@{index} refused {}: {refusal}", refusal.status()),
+            Effect::Refused(error) => format!("@{index} refused {}: {error}", error.status()),
         }];
         for (name, watch) in &mut self.watches {
             if pin!(watch.changed()).poll(&mut Context::from_waker(Waker::noop())).is_ready() {
@@ -160,10 +160,10 @@ impl Runner {
         authorizer.authorize_query(&rules, query)
     }
 
-    fn ask(&self, query: Query) -> Vec<String> {
+    fn read(&self, query: Query) -> Vec<String> {
         match self.authorize_query(query) {
             Ok(query) => show::answered(&self.published.load().answer(&query)),
-            Err(refusal) => vec![format!("denied: {refusal}")],
+            Err(error) => vec![format!("denied: {error}")],
         }
     }
 }
@@ -306,7 +306,7 @@ fn command_of(line: &str) -> Command {
             node: first.parse().unwrap(),
             expiration_time: Timestamp(arguments.number("expires").unwrap() * 1000),
         }),
-        "ca-create" => Command::AuthorityInitialize(Box::new(authority(first))),
+        "ca-create" => Command::AuthorityInitialize(Box::new(ca_record(first))),
         "ca-configure" => Command::AuthorityConfigure(CaSettings {
             leaf_seconds: arguments.number("leaf").unwrap(),
             signatures_per_second: arguments.number("csr").unwrap_or(50) as u32,
@@ -320,9 +320,9 @@ fn command_of(line: &str) -> Command {
         }),
         // ca-replace NAME follows=NAME retired=NAMES
         "ca-replace" => {
-            let retired = |name: String| RetiredRoot { root: authority(&name).root, trusted_until: Timestamp(0) };
+            let retired = |name: String| RetiredRoot { root: ca_record(&name).root, trusted_until: Timestamp(0) };
             let retired = Some(arguments.list("retired").into_iter().map(retired).collect());
-            let record = CaRecord { retired, ..authority(first) };
+            let record = CaRecord { retired, ..ca_record(first) };
             let follows = arguments.named.get("follows").map_or_else(String::new, |name| format!("key of {name}"));
             Command::AuthorityReplace(Box::new(CaReplacement { follows, record }))
         }
@@ -347,7 +347,7 @@ fn command_of(line: &str) -> Command {
         }),
         other => locks::command_of(&arguments, line)
             .or_else(|| acl::command_of(&arguments))
-            .unwrap_or_else(|| panic!("{other:?} is neither a question nor a command")),
+            .unwrap_or_else(|| panic!("{other:?} is neither a query nor a command")),
     }
 }
 
@@ -388,7 +388,7 @@ fn token(name: &str, arguments: &Arguments<'_>) -> Token {
     }
 }
 
-fn authority(name: &str) -> CaRecord {
+fn ca_record(name: &str) -> CaRecord {
     CaRecord {
         trust_domain: format!("{name}.consul"),
         root: CaRoot {

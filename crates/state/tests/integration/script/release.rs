@@ -166,12 +166,13 @@ fn part(id: u8, bytes: Vec<u8>) -> Command {
 
 /// Runs each line and returns it with its output.
 fn lines(runner: &mut Runner, text: &str) -> Vec<String> {
-    let said = |line: &str| runner.line(line).into_iter().map(|told| format!("{line}\n    {told}")).collect::<Vec<_>>();
-    text.lines().filter(|line| !line.is_empty()).flat_map(said).collect()
+    let run_line =
+        |line: &str| runner.line(line).into_iter().map(|result| format!("{line}\n    {result}")).collect::<Vec<_>>();
+    text.lines().filter(|line| !line.is_empty()).flat_map(run_line).collect()
 }
 
-fn written(runner: Runner, said: &[String]) -> Written {
-    println!("{}", said.join("\n"));
+fn written(runner: Runner, output: &[String]) -> Written {
+    println!("{}", output.join("\n"));
     let store = Store::clone(&runner.published.load());
     (runner.log.into_iter().map(Into::into).collect(), store)
 }
@@ -179,7 +180,7 @@ fn written(runner: Runner, said: &[String]) -> Written {
 /// The first log as release 0.1.0 wrote it.
 fn write() -> Written {
     let mut runner = Runner::default();
-    let mut said = lines(&mut runner, BEGINNING);
+    let mut output = lines(&mut runner, BEGINNING);
     let other = runner.published.load().snapshot();
     let identity =
         ClusterIdentity { cluster_id: "55555555-0000-4000-8000-000000000001".into(), seal_key_id: "k".into() };
@@ -189,26 +190,26 @@ fn write() -> Written {
         Command::ClusterInitialize(identity),
         Command::ServerRemoved("gone".into()),
     ] {
-        said.extend(runner.apply(command));
+        output.extend(runner.apply(command));
     }
-    said.extend(lines(&mut runner, LINES));
+    output.extend(lines(&mut runner, LINES));
     for command in [part(2, other.clone()), Command::RestoreAbort([2; 16]), Command::StateCompare, part(3, other)] {
-        said.extend(runner.apply(command));
+        output.extend(runner.apply(command));
     }
-    written(runner, &said)
+    written(runner, &output)
 }
 
 fn write_access() -> Written {
     let mut runner = Runner::default();
-    let said = lines(&mut runner, ACCESS);
-    written(runner, &said)
+    let output = lines(&mut runner, ACCESS);
+    written(runner, &output)
 }
 
 /// The one command that is newer than release 0.1.0.
 fn write_service_release() -> Written {
     let mut runner = Runner::default();
-    let said = lines(&mut runner, "claim web for shop\nclaim db for shop\nrelease-claim web for shop");
-    written(runner, &said)
+    let output = lines(&mut runner, "claim web for shop\nclaim db for shop\nrelease-claim web for shop");
+    written(runner, &output)
 }
 
 #[test]
@@ -275,12 +276,15 @@ fn golden_files_cover_every_command_and_section() {
 }
 
 /// Restores a golden snapshot, runs `lines` and returns their output.
-fn told(folder: &str, lines: &[&str]) -> Vec<String> {
+fn output_after_restore(folder: &str, lines: &[&str]) -> Vec<String> {
     let store = Store::restore(&read(folder, "snapshot.cbor")).unwrap();
     let mut runner = Runner { time: 1_767_225_701_000, requests: 5_000, ..Runner::default() };
     runner.published.replace(store);
-    let said = lines.iter().map(|line| (line, runner.line(line)));
-    said.filter(|(_, told)| !told.is_empty()).map(|(line, told)| format!("{line}: {}", told.join(" / "))).collect()
+    let outputs = lines.iter().map(|line| (line, runner.line(line)));
+    outputs
+        .filter(|(_, output)| !output.is_empty())
+        .map(|(line, output)| format!("{line}: {}", output.join(" / ")))
+        .collect()
 }
 
 /// Locks, lock-delays, ACLs and queries still work on the snapshots of release 0.1.0.
@@ -303,7 +307,7 @@ fn server_resumes_from_snapshots_of_release_0_1_0() {
         "entry db",
         "ca-settings",
     ];
-    assert_eq!(told("release-0.1.0", &lines), EXPECTED.trim().lines().collect::<Vec<_>>());
+    assert_eq!(output_after_restore("release-0.1.0", &lines), EXPECTED.trim().lines().collect::<Vec<_>>());
     let lines = [
         "as t1",
         "get app/a",
@@ -318,7 +322,7 @@ fn server_resumes_from_snapshots_of_release_0_1_0() {
         "bootstrap another",
         "roots",
     ];
-    assert_eq!(told("release-0.1.0-access", &lines), EXPECTED_ACL.trim().lines().collect::<Vec<_>>());
+    assert_eq!(output_after_restore("release-0.1.0-access", &lines), EXPECTED_ACL.trim().lines().collect::<Vec<_>>());
     let removed = Store::restore(&read("release-0.1.0", "snapshot.cbor")).unwrap();
     assert!(removed.is_removed_server("gone"));
 }

@@ -178,7 +178,7 @@ fn intention(it: &Intention) -> String {
         "{} -> {}: {} ({}) @{}/{} made {} changed {}",
         it.source.name,
         it.destination,
-        said(&it.source),
+        source_action(&it.source),
         it.source.precedence,
         it.create_index,
         it.modify_index,
@@ -188,7 +188,7 @@ fn intention(it: &Intention) -> String {
 }
 
 /// A source's action and its number of L7 permissions.
-fn said(source: &SourceIntention) -> String {
+fn source_action(source: &SourceIntention) -> String {
     match source.permissions.len() {
         0 => format!("{:?}", source.action),
         count => format!("{:?}, requests by {count}", source.action),
@@ -197,6 +197,6 @@ fn said(source: &SourceIntention) -> String {
 
 fn entry_rows(entry: &lictor_types::ServiceIntentions) -> Vec<String> {
     let sources: Vec<String> =
-        entry.sources.iter().map(|it| format!("{} {} ({})", it.name, said(it), it.precedence)).collect();
+        entry.sources.iter().map(|it| format!("{} {} ({})", it.name, source_action(it), it.precedence)).collect();
     vec![format!("{}: {} @{}/{}", entry.name, sources.join(", "), entry.create_index, entry.modify_index)]
 }
