@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::host::node_id;
-use crate::world::{self, World};
+use crate::world::{self, Simulation};
 
 /// Simulated time between socket polls.
 const STEP: Duration = Duration::from_millis(10);
@@ -36,14 +36,14 @@ const FILES_SPARE: u64 = 1024;
 const CHUNK: usize = 64 * 1024;
 
 /// A closure to run on the pool's thread.
-type Work = Box<dyn FnOnce(&mut World) + Send>;
+type Work = Box<dyn FnOnce(&mut Simulation) + Send>;
 
 /// Sends work to the pool's thread.
 #[derive(Clone)]
 struct PoolHandle(mpsc::Sender<Work>);
 
 impl PoolHandle {
-    async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut World) -> T + Send + 'static) -> T {
+    async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut Simulation) -> T + Send + 'static) -> T {
         let (reply, result) = oneshot::channel();
         let sent = self.0.send(Box::new(move |world| drop(reply.send(work(world))))).await;
         assert!(sent.is_ok(), "the simulated pool has ended");
@@ -83,8 +83,9 @@ impl SimulatedPool {
 
     /// Whether every member sees `expected` live members.
     pub(crate) async fn all_know(&self, expected: usize) -> Result<(), String> {
-        let others =
-            move |world: &mut World| world.cores.iter().flatten().filter(|it| it.living_count() != expected).count();
+        let others = move |world: &mut Simulation| {
+            world.cores.iter().flatten().filter(|it| it.living_count() != expected).count()
+        };
         match self.handle.with(others).await {
             0 => Ok(()),
             others => Err(format!("{others} simulated members do not hold {expected} for alive")),
@@ -98,17 +99,17 @@ impl SimulatedPool {
 }
 
 /// Members that know each other, each with the tags that its agent would have.
-fn formed(count: usize) -> World {
+fn formed(count: usize) -> Simulation {
     let (node, bind, data_dir) = (Some("any".into()), Some("127.0.0.1".into()), Some("/data".into()));
     let client = Config::load(&Flags { node, bind, data_dir, ..Flags::default() }, &Host::default()).expect("a client");
-    World::formed(1, count, Timing::lan(), move |member| {
+    Simulation::formed(1, count, Timing::lan(), move |member| {
         let identity = AgentIdentity::new(&client, node_id(world::number(member.address)));
         member.tags = identity.member().tags.into_iter().collect();
     })
 }
 
 /// Advances time and relays traffic between simulated and real members.
-async fn run(mut world: World, handle: PoolHandle, mut waiting: mpsc::Receiver<Work>, behind: &Mutex<Duration>) {
+async fn run(mut world: Simulation, handle: PoolHandle, mut waiting: mpsc::Receiver<Work>, behind: &Mutex<Duration>) {
     let (mut tasks, mut sockets) = (JoinSet::new(), Vec::new());
     for member in 0..world.cores.len() {
         let packets = Arc::new(UdpSocket::bind(world::address(member)).await.expect("a port for packets"));
@@ -168,7 +169,8 @@ async fn take_streams(member: usize, listener: TcpListener, handle: PoolHandle) 
         let (mut stream, from) = listener.accept().await.expect("a stream");
         // The peer may be killed at any time.
         let Ok(message) = read_message(&mut stream).await else { continue };
-        let serve = move |world: &mut World| world.with(member, |core, now| core.serve_stream(now, from, &message));
+        let serve =
+            move |world: &mut Simulation| world.with(member, |core, now| core.serve_stream(now, from, &message));
         if let Some(response) = handle.with(serve).await {
             drop(stream.write_all(&response).await);
         }

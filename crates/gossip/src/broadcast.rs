@@ -65,22 +65,22 @@ impl Broadcasts {
         on_finished: Option<OnFinished>,
         done: &mut Vec<OnFinished>,
     ) {
-        if let Some(rank) = about.and_then(|place| self.about.remove(&place))
+        if let Some(rank) = about.and_then(|index| self.about.remove(&index))
             && let Some(old) = self.waiting.remove(&rank)
         {
             done.extend(old.on_finished);
         }
         while self.waiting.len() >= self.limit {
             let Some((_, dropped)) = self.waiting.pop_last() else { break };
-            if let Some(place) = dropped.about {
-                self.about.remove(&place);
+            if let Some(index) = dropped.about {
+                self.about.remove(&index);
             }
             done.extend(dropped.on_finished);
         }
         self.next += 1;
         let rank = (0, Reverse(bytes.len()), Reverse(self.next));
-        if let Some(place) = about {
-            self.about.insert(place, rank);
+        if let Some(index) = about {
+            self.about.insert(index, rank);
         }
         self.waiting.insert(rank, Message { bytes, about, on_finished });
     }
@@ -114,8 +114,8 @@ impl Broadcasts {
             used += overhead + message.bytes.len();
             taken.push(message.bytes.clone());
             if times + 1 >= transmissions {
-                if let Some(place) = message.about {
-                    self.about.remove(&place);
+                if let Some(index) = message.about {
+                    self.about.remove(&index);
                 }
                 done.extend(message.on_finished);
             } else {
@@ -123,8 +123,8 @@ impl Broadcasts {
             }
         }
         for (rank, message) in again {
-            if let Some(place) = message.about {
-                self.about.insert(place, rank);
+            if let Some(index) = message.about {
+                self.about.insert(index, rank);
             }
             self.waiting.insert(rank, message);
         }
@@ -132,8 +132,8 @@ impl Broadcasts {
     }
 
     /// Detaches the queued message from a slot that is about to be reused for another member.
-    pub(crate) fn forget(&mut self, place: SlotIndex) {
-        if let Some(rank) = self.about.remove(&place)
+    pub(crate) fn forget(&mut self, index: SlotIndex) {
+        if let Some(rank) = self.about.remove(&index)
             && let Some(message) = self.waiting.get_mut(&rank)
         {
             message.about = None;

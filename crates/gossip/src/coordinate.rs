@@ -131,20 +131,20 @@ impl Locator {
     }
 
     /// The coordinate that the member last reported.
-    pub(crate) fn of(&self, place: SlotIndex) -> Option<Coordinate> {
-        self.peers.get(&place).map(|peer| peer.coordinate)
+    pub(crate) fn of(&self, index: SlotIndex) -> Option<Coordinate> {
+        self.peers.get(&index).map(|peer| peer.coordinate)
     }
 
-    pub(crate) fn forget(&mut self, place: SlotIndex) {
-        self.peers.remove(&place);
+    pub(crate) fn forget(&mut self, index: SlotIndex) {
+        self.peers.remove(&index);
     }
 
     /// Updates the local coordinate with a round-trip sample from a member at `other`.
-    pub(crate) fn observe(&mut self, place: SlotIndex, other: Coordinate, round_trip: Duration, rng: &dyn Rng) {
+    pub(crate) fn observe(&mut self, index: SlotIndex, other: Coordinate, round_trip: Duration, rng: &dyn Rng) {
         if round_trip > LONGEST_ROUND_TRIP {
             return;
         }
-        let seconds = self.filtered(place, other, round_trip.as_secs_f64());
+        let seconds = self.filtered(index, other, round_trip.as_secs_f64());
         self.attract(&other, seconds, rng);
         self.samples[self.next_sample] = seconds - self.own.raw_distance(&other);
         self.next_sample = (self.next_sample + 1) % ADJUSTMENT_WINDOW;
@@ -159,8 +159,8 @@ impl Locator {
     }
 
     /// The median of the last round trips to that member.
-    fn filtered(&mut self, place: SlotIndex, coordinate: Coordinate, seconds: f64) -> f64 {
-        let peer = self.peers.entry(place).or_insert(Peer { coordinate, round_trips: [0.0; FILTER], count: 0 });
+    fn filtered(&mut self, index: SlotIndex, coordinate: Coordinate, seconds: f64) -> f64 {
+        let peer = self.peers.entry(index).or_insert(Peer { coordinate, round_trips: [0.0; FILTER], count: 0 });
         peer.coordinate = coordinate;
         if usize::from(peer.count) == FILTER {
             peer.round_trips.rotate_left(1);

@@ -49,7 +49,7 @@ pub enum Event {
         name: String,
         /// Event payload.
         payload: Vec<u8>,
-        /// Whether only the last of that name matters.
+        /// Whether only the latest event of this name matters.
         coalesce: bool,
     },
     /// An incoming query. Responding, with [`crate::Core::respond`] or [`crate::Gossip::respond`], is optional.

@@ -190,8 +190,8 @@ impl Keyring {
             if key.cipher.open_separate_gather(nonce, Aad::from(bound), message, tag, &mut plain).is_ok() {
                 if version == PADDED {
                     let padding = usize::from(*plain.last().ok_or(WireError::Truncated)?);
-                    let kept = plain.len().checked_sub(padding).ok_or(WireError::Undecipherable)?;
-                    plain.truncate(kept);
+                    let length = plain.len().checked_sub(padding).ok_or(WireError::Undecipherable)?;
+                    plain.truncate(length);
                 }
                 return Ok(plain);
             }

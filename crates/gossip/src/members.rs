@@ -82,7 +82,7 @@ const MEASURED: usize = 16;
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     pub(crate) record: Arc<Record>,
-    /// The Lamport time of its last join or leave.
+    /// The Lamport time of the member's last join or leave.
     pub(crate) status_time: u64,
     pub(crate) incarnation: u32,
     /// When `life` changed last.
@@ -150,38 +150,38 @@ impl Members {
     pub(crate) fn reserve(&mut self, more: usize) {
         self.slots.reserve_exact(more);
         let slots = &self.slots;
-        self.by_name.reserve(more, |place| hash_of(slots, *place));
+        self.by_name.reserve(more, |index| hash_of(slots, *index));
     }
 
-    pub(crate) fn place(&self, name: &str) -> Option<SlotIndex> {
+    pub(crate) fn index_of(&self, name: &str) -> Option<SlotIndex> {
         let hash = self.pool.hash_name(name);
-        self.by_name.find(hash, |place| self.is_named(*place, name)).copied()
+        self.by_name.find(hash, |index| self.is_named(*index, name)).copied()
     }
 
     /// Looks up a name, trying slot `guess` first: member lists tend to arrive in the same order.
-    pub(crate) fn place_near(&self, name: &str, guess: SlotIndex) -> Option<SlotIndex> {
-        if self.is_named(guess, name) { Some(guess) } else { self.place(name) }
+    pub(crate) fn index_near(&self, name: &str, guess: SlotIndex) -> Option<SlotIndex> {
+        if self.is_named(guess, name) { Some(guess) } else { self.index_of(name) }
     }
 
-    fn is_named(&self, place: SlotIndex, name: &str) -> bool {
-        matches!(self.slots.get(place as usize), Some(Some(slot)) if slot.record.is_named(name))
+    fn is_named(&self, index: SlotIndex, name: &str) -> bool {
+        matches!(self.slots.get(index as usize), Some(Some(slot)) if slot.record.is_named(name))
     }
 
-    pub(crate) fn get(&self, place: SlotIndex) -> Option<&Slot> {
-        self.slots.get(place as usize).and_then(Option::as_ref)
+    pub(crate) fn get(&self, index: SlotIndex) -> Option<&Slot> {
+        self.slots.get(index as usize).and_then(Option::as_ref)
     }
 
-    pub(crate) fn get_mut(&mut self, place: SlotIndex) -> Option<&mut Slot> {
-        self.slots.get_mut(place as usize).and_then(Option::as_mut)
+    pub(crate) fn get_mut(&mut self, index: SlotIndex) -> Option<&mut Slot> {
+        self.slots.get_mut(index as usize).and_then(Option::as_mut)
     }
 
     /// Adds a member whose name is not in the table.
     pub(crate) fn insert(&mut self, slot: Slot) -> SlotIndex {
         let hash = slot.record.name_hash();
-        let place = match self.free.pop() {
-            Some(place) => {
-                self.slots[place as usize] = Some(slot);
-                place
+        let index = match self.free.pop() {
+            Some(index) => {
+                self.slots[index as usize] = Some(slot);
+                index
             }
             None => {
                 self.slots.push(Some(slot));
@@ -189,16 +189,16 @@ impl Members {
             }
         };
         let slots = &self.slots;
-        self.by_name.insert_unique(hash, place, |place| hash_of(slots, *place));
-        place
+        self.by_name.insert_unique(hash, index, |index| hash_of(slots, *index));
+        index
     }
 
-    pub(crate) fn remove(&mut self, place: SlotIndex) -> Option<Slot> {
-        let slot = self.slots.get_mut(place as usize)?.take()?;
-        if let Ok(entry) = self.by_name.find_entry(slot.record.name_hash(), |it| *it == place) {
+    pub(crate) fn remove(&mut self, index: SlotIndex) -> Option<Slot> {
+        let slot = self.slots.get_mut(index as usize)?.take()?;
+        if let Ok(entry) = self.by_name.find_entry(slot.record.name_hash(), |it| *it == index) {
             entry.remove();
         }
-        self.free.push(place);
+        self.free.push(index);
         Some(slot)
     }
 
@@ -208,12 +208,12 @@ impl Members {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SlotIndex, &Slot)> + Clone {
-        self.slots.iter().enumerate().filter_map(|(place, slot)| Some((place as SlotIndex, slot.as_ref()?)))
+        self.slots.iter().enumerate().filter_map(|(index, slot)| Some((index as SlotIndex, slot.as_ref()?)))
     }
 }
 
-fn hash_of(slots: &[Option<Slot>], place: SlotIndex) -> u64 {
-    slots[place as usize].as_ref().map_or(0, |slot| slot.record.name_hash())
+fn hash_of(slots: &[Option<Slot>], index: SlotIndex) -> u64 {
+    slots[index as usize].as_ref().map_or(0, |slot| slot.record.name_hash())
 }
 
 #[cfg(test)]
@@ -238,14 +238,14 @@ mod tests {
     fn members_are_found_by_name_until_they_are_removed() {
         let pool = RecordPool::new();
         let mut members = Members::new(pool.clone());
-        let places: Vec<_> = (0..100).map(|number| members.insert(slot(&pool, &format!("n{number}")))).collect();
-        assert_eq!(members.place("n42"), Some(places[42]));
-        assert_eq!(members.place_near("n42", places[42]), Some(places[42]));
-        assert_eq!(members.place_near("n42", places[41]), Some(places[42]));
-        members.remove(places[42]);
-        assert_eq!((members.place("n42"), members.len()), (None, 99));
-        assert_eq!(members.insert(slot(&pool, "again")), places[42], "a free slot is reused");
-        assert_eq!(members.place("again"), Some(places[42]));
+        let indexes: Vec<_> = (0..100).map(|number| members.insert(slot(&pool, &format!("n{number}")))).collect();
+        assert_eq!(members.index_of("n42"), Some(indexes[42]));
+        assert_eq!(members.index_near("n42", indexes[42]), Some(indexes[42]));
+        assert_eq!(members.index_near("n42", indexes[41]), Some(indexes[42]));
+        members.remove(indexes[42]);
+        assert_eq!((members.index_of("n42"), members.len()), (None, 99));
+        assert_eq!(members.insert(slot(&pool, "again")), indexes[42], "a free slot is reused");
+        assert_eq!(members.index_of("again"), Some(indexes[42]));
     }
 
     #[test]

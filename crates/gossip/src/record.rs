@@ -22,11 +22,11 @@ use crate::wire::tags::{self, Tags};
 pub struct Record {
     /// The pre-encoded fixed part of the push/pull entry, which contains the name and metadata.
     bytes: Box<[u8]>,
-    places: FixedOffsets,
+    offsets: FixedOffsets,
     versions: Versions,
     address: SocketAddr,
     name_hash: u64,
-    whole_hash: u64,
+    record_hash: u64,
 }
 
 impl fmt::Debug for Record {
@@ -42,20 +42,20 @@ impl Record {
     }
 
     fn name_bytes(&self) -> &[u8] {
-        &self.bytes[usize::from(self.places.name_starts)..usize::from(self.places.name_ends)]
+        &self.bytes[usize::from(self.offsets.name_start)..usize::from(self.offsets.name_end)]
     }
 
     /// The name as MessagePack.
     pub(crate) fn encoded_name(&self) -> &[u8] {
-        &self.bytes[usize::from(self.places.encoded_name_starts)..usize::from(self.places.name_ends)]
+        &self.bytes[usize::from(self.offsets.encoded_name_starts)..usize::from(self.offsets.name_end)]
     }
 
-    /// Its tags, encoded.
+    /// The member's tags, encoded.
     pub fn meta(&self) -> &[u8] {
-        &self.bytes[usize::from(self.places.meta_starts)..usize::from(self.places.meta_ends)]
+        &self.bytes[usize::from(self.offsets.meta_start)..usize::from(self.offsets.meta_end)]
     }
 
-    /// Its tags.
+    /// The member's tags.
     pub fn tags(&self) -> Tags {
         tags::decode(self.meta())
     }
@@ -96,7 +96,7 @@ impl Record {
 #[derive(Clone, Default)]
 pub struct RecordPool {
     hasher: RandomState,
-    known: Arc<Mutex<InternedRecords>>,
+    interned: Arc<Mutex<InternedRecords>>,
 }
 
 #[derive(Default)]
@@ -128,30 +128,30 @@ impl RecordPool {
     /// Returns the interned record for `alive`.
     pub(crate) fn record(&self, alive: &Alive<'_>) -> Arc<Record> {
         let versions = alive.versions.bytes();
-        let whole_hash = self.hasher.hash_one((alive.node, alive.address, alive.meta, versions));
-        let mut known = self.known.lock();
-        let found = known.records.find(whole_hash, |(hash, record)| {
-            *hash == whole_hash && record.upgrade().is_some_and(|it| it.matches_alive(alive))
+        let record_hash = self.hasher.hash_one((alive.node, alive.address, alive.meta, versions));
+        let mut interned = self.interned.lock();
+        let found = interned.records.find(record_hash, |(hash, record)| {
+            *hash == record_hash && record.upgrade().is_some_and(|it| it.matches_alive(alive))
         });
         if let Some(record) = found.and_then(|(_, record)| record.upgrade()) {
             return record;
         }
         let mut bytes = Vec::with_capacity(alive.node.len() + alive.meta.len() + 96);
-        let places = encode_fixed(alive, &mut bytes);
+        let offsets = encode_fixed(alive, &mut bytes);
         let record = Arc::new(Record {
             bytes: bytes.into_boxed_slice(),
-            places,
+            offsets,
             versions: alive.versions,
             address: alive.address,
             name_hash: self.hash_name(alive.node),
-            whole_hash,
+            record_hash,
         });
-        if known.records.len() >= known.sweep_at.max(SMALLEST_SWEEP) {
-            known.records.retain(|(_, record)| record.strong_count() > 0);
-            known.sweep_at = 2 * known.records.len();
+        if interned.records.len() >= interned.sweep_at.max(SMALLEST_SWEEP) {
+            interned.records.retain(|(_, record)| record.strong_count() > 0);
+            interned.sweep_at = 2 * interned.records.len();
         }
-        let entry = (record.whole_hash, Arc::downgrade(&record));
-        known.records.insert_unique(whole_hash, entry, |(hash, _)| *hash);
+        let entry = (record.record_hash, Arc::downgrade(&record));
+        interned.records.insert_unique(record_hash, entry, |(hash, _)| *hash);
         record
     }
 }
@@ -181,6 +181,6 @@ mod tests {
             let versions = Versions::default();
             pool.record(&Alive { incarnation: 1, node: &node, address, meta: b"", versions });
         }
-        assert!(pool.known.lock().records.len() <= 2 * SMALLEST_SWEEP);
+        assert!(pool.interned.lock().records.len() <= 2 * SMALLEST_SWEEP);
     }
 }

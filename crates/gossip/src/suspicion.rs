@@ -18,7 +18,7 @@ pub(crate) struct Suspicion {
     shortest: Duration,
     longest: Duration,
     /// Number of confirmations that reduce the timeout to the minimum.
-    wanted: u32,
+    expected: u32,
     confirmed: u32,
     /// Members that suspect it, including the original accuser.
     accusers: Vec<Box<str>>,
@@ -32,7 +32,7 @@ impl Suspicion {
     pub(crate) fn new(
         now: Duration,
         from: &str,
-        wanted: u32,
+        expected: u32,
         shortest: Duration,
         longest: Duration,
         warning_timeout: Duration,
@@ -42,7 +42,7 @@ impl Suspicion {
             start: now,
             shortest,
             longest,
-            wanted,
+            expected,
             confirmed: 0,
             accusers,
             warning_timeout,
@@ -72,17 +72,17 @@ impl Suspicion {
 
     /// The earliest time to declare the suspect dead, by Lifeguard's formula.
     fn deadline(&self) -> Duration {
-        if self.wanted == 0 {
+        if self.expected == 0 {
             return self.start + self.shortest;
         }
-        let share = f64::from(self.confirmed + 1).ln() / f64::from(self.wanted + 1).ln();
+        let share = f64::from(self.confirmed + 1).ln() / f64::from(self.expected + 1).ln();
         let seconds = self.longest.as_secs_f64() - share * (self.longest.as_secs_f64() - self.shortest.as_secs_f64());
         self.start + Duration::from_millis((seconds * 1000.0) as u64).max(self.shortest)
     }
 
     /// Records a confirmation. Returns whether it counted and should be rebroadcast.
     pub(crate) fn confirm(&mut self, from: &str) -> bool {
-        if self.confirmed >= self.wanted || self.accusers.iter().any(|it| **it == *from) {
+        if self.confirmed >= self.expected || self.accusers.iter().any(|it| **it == *from) {
             return false;
         }
         self.accusers.push(from.into());
@@ -140,7 +140,7 @@ impl Awareness {
     }
 
     /// Records the latency of a direct ack. A slow ack decays over a few dozen fast ones.
-    pub(crate) fn answered(&mut self, after: Duration) {
+    pub(crate) fn record_response(&mut self, after: Duration) {
         self.slowest = after.max(self.slowest * 7 / 8);
     }
 
@@ -154,7 +154,7 @@ impl Awareness {
     }
 
     /// How long to wait for a direct ack before probing indirectly.
-    pub(crate) fn answer_time(self) -> Duration {
+    pub(crate) fn response_time(self) -> Duration {
         self.probe_timeout.max(self.expected())
     }
 
@@ -208,7 +208,7 @@ mod tests {
     fn health_score_is_clamped() {
         let mut awareness = Awareness::new(&Timing::lan());
         awareness.apply(-1);
-        assert_eq!((awareness.answer_time(), awareness.probe_time()), (SECOND / 2, SECOND));
+        assert_eq!((awareness.response_time(), awareness.probe_time()), (SECOND / 2, SECOND));
         awareness.apply(100);
         assert_eq!((awareness.score(), awareness.probe_time()), (7, 8 * SECOND));
     }
@@ -216,12 +216,12 @@ mod tests {
     #[test]
     fn slow_acks_extend_timeouts_until_acks_are_fast() {
         let mut awareness = Awareness::new(&Timing::lan());
-        awareness.answered(SECOND);
-        assert_eq!((awareness.answer_time(), awareness.probe_time()), (2 * SECOND, 4 * SECOND));
-        awareness.answered(60 * SECOND);
-        assert_eq!((awareness.answer_time(), awareness.probe_time()), (4 * SECOND, 8 * SECOND));
-        (0..50).for_each(|_| awareness.answered(SECOND / 1000));
-        assert_eq!((awareness.answer_time(), awareness.probe_time()), (SECOND / 2, SECOND));
+        awareness.record_response(SECOND);
+        assert_eq!((awareness.response_time(), awareness.probe_time()), (2 * SECOND, 4 * SECOND));
+        awareness.record_response(60 * SECOND);
+        assert_eq!((awareness.response_time(), awareness.probe_time()), (4 * SECOND, 8 * SECOND));
+        (0..50).for_each(|_| awareness.record_response(SECOND / 1000));
+        assert_eq!((awareness.response_time(), awareness.probe_time()), (SECOND / 2, SECOND));
     }
 
     #[test]

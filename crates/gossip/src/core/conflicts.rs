@@ -13,7 +13,7 @@ impl Core {
             return;
         }
         let mut payload = Vec::new();
-        match self.members.place(&name).and_then(|place| self.members.get(place)) {
+        match self.members.index_of(&name).and_then(|index| self.members.get(index)) {
             Some(slot) => {
                 let (record, status) = (&slot.record, slot.status.number());
                 let (address, versions) = (record.address(), record.versions());
@@ -21,6 +21,6 @@ impl Core {
             }
             None => return,
         }
-        self.answer(question, 0, &payload);
+        self.send_response(question, 0, &payload);
     }
 }

@@ -64,10 +64,10 @@ impl Core {
                 looked += 1;
                 continue;
             }
-            let place = self.order[self.next_probe];
+            let index = self.order[self.next_probe];
             self.next_probe += 1;
-            if place != self.me && self.members.get(place).is_some_and(|slot| !slot.is_gone()) {
-                self.probe(place);
+            if index != self.me && self.members.get(index).is_some_and(|slot| !slot.is_gone()) {
+                self.probe(index);
                 return;
             }
             looked += 1;
@@ -81,7 +81,7 @@ impl Core {
     fn drop_long_dead(&mut self) {
         let (now, dead_for) = (self.now, self.config.timing.gossip_to_the_dead);
         let members = &mut self.members;
-        self.order.retain(|place| match members.get_mut(*place) {
+        self.order.retain(|index| match members.get_mut(*index) {
             Some(slot) if slot.is_gone() && slot.changed.age(now) > dead_for => {
                 slot.life = Life::Forgotten;
                 false
@@ -99,7 +99,7 @@ impl Core {
         let (nacks_expected, nacks, indirect_sent, reached_by_stream) = (0, 0, false, false);
         let sent = self.now;
         self.probe = Some(Probe { sequence, target, sent, nacks_expected, nacks, indirect_sent, reached_by_stream });
-        self.timers.set(sent + self.awareness.answer_time().min(within), Timer::ProbeTimeout(sequence));
+        self.timers.set(sent + self.awareness.response_time().min(within), Timer::ProbeTimeout(sequence));
         self.timers.set(sent + within, Timer::ProbeDeadline(sequence));
         let to = record.address();
         if life == Life::Alive {
@@ -128,7 +128,7 @@ impl Core {
                 probe.is_none_or(|probe| probe.sequence != sequence)
             }
             Timer::RelayTimeout(sequence) => !relays.contains_key(&sequence),
-            Timer::Suspicion(place) => !suspicions.contains_key(&place),
+            Timer::Suspicion(index) => !suspicions.contains_key(&index),
             _ => false,
         });
     }
@@ -251,7 +251,7 @@ impl Core {
         let round_trip = self.now.saturating_sub(probe.sent);
         self.metrics.probes.add(round_trip);
         if !probe.indirect_sent || !ack.payload.is_empty() {
-            self.awareness.answered(round_trip);
+            self.awareness.record_response(round_trip);
         }
         if self.config.coordinates && !probe.indirect_sent && !ack.payload.is_empty() {
             let read = serf::decode_coordinate(ack.payload)?;

@@ -58,8 +58,8 @@ impl SeenEvents {
             return false;
         }
         let at_once = self.by_time.entry(event.time).or_default();
-        let known = at_once.iter().any(|(name, payload)| name == event.name && payload == event.payload);
-        if known || at_once.len() >= MAX_EVENTS_AT_ONCE {
+        let is_seen = at_once.iter().any(|(name, payload)| name == event.name && payload == event.payload);
+        if is_seen || at_once.len() >= MAX_EVENTS_AT_ONCE {
             return false;
         }
         at_once.push((event.name.to_owned(), event.payload.to_vec()));

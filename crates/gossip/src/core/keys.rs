@@ -107,7 +107,7 @@ impl Core {
         serf::encode_key_request(key, &mut payload);
         let report = KeyReport { members: self.living, ..KeyReport::default() };
         let options = QueryOptions { relay, ..QueryOptions::default() };
-        self.ask(&format!("{INTERNAL}{}", operation.query()), &payload, &options, Purpose::Keys(report))
+        self.start_query(&format!("{INTERNAL}{}", operation.query()), &payload, &options, Purpose::Keys(report))
     }
 
     /// Replaces the local keyring without a broadcast, for a member that obtained the pool's keys out of band. Enables
@@ -115,21 +115,21 @@ impl Core {
     pub fn adopt_keys(&mut self, now: Duration, keys: Keyring) {
         self.pass(now);
         self.config.keyring = Some(keys);
-        self.keep_keys(None);
+        self.persist_keys(None);
     }
 
-    /// Reports the result of persisting an [`Output::KeepKeys`], and responds to the query in `asked`, if any.
-    pub fn keys_kept(&mut self, now: Duration, asked: Option<Question>, kept: Result<(), String>) {
+    /// Reports the result of persisting an [`Output::KeepKeys`], and responds to `query`, if any.
+    pub fn keys_kept(&mut self, now: Duration, query: Option<Question>, result: Result<(), String>) {
         self.pass(now);
-        if let Some(question) = asked {
-            let done = kept.is_ok();
-            let message = kept.err().unwrap_or_default();
-            self.answer_about_keys(&question, KeyResponse { done, message, ..KeyResponse::default() });
+        if let Some(question) = query {
+            let done = result.is_ok();
+            let message = result.err().unwrap_or_default();
+            self.respond_about_keys(&question, KeyResponse { done, message, ..KeyResponse::default() });
         }
     }
 
-    fn keep_keys(&mut self, asked: Option<Question>) {
-        self.outputs.push_back(Output::KeepKeys { keys: self.keys(), asked });
+    fn persist_keys(&mut self, query: Option<Question>) {
+        self.outputs.push_back(Output::KeepKeys { keys: self.keys(), asked: query });
     }
 
     pub(super) fn handle_internal_query(&mut self, name: &str, question: &Question) {
@@ -162,14 +162,14 @@ impl Core {
             response.primary = response.keys.first().cloned().unwrap_or_default();
         } else if response.done {
             // Persist before responding: a member that restarts with the old keys is locked out of the pool.
-            return self.keep_keys(Some(question.clone()));
+            return self.persist_keys(Some(question.clone()));
         }
-        self.answer_about_keys(question, response);
+        self.respond_about_keys(question, response);
     }
 
-    fn answer_about_keys(&mut self, question: &Question, response: KeyResponse) {
+    fn respond_about_keys(&mut self, question: &Question, response: KeyResponse) {
         let payload = self.fitting(question, response);
-        self.answer(question, 0, &payload);
+        self.send_response(question, 0, &payload);
     }
 
     /// Encodes the response, truncating the key list to fit the size limit.

@@ -48,8 +48,8 @@ impl Core {
     }
 
     fn end_phase_in(&mut self, limit: Duration) {
-        self.phase_ends = self.now + limit;
-        self.timers.set(self.phase_ends, Timer::Leave);
+        self.phase_deadline = self.now + limit;
+        self.timers.set(self.phase_deadline, Timer::Leave);
     }
 
     /// Advances the leave after the current phase has finished or timed out.
@@ -93,9 +93,9 @@ impl Core {
         number
     }
 
-    pub(super) fn finish_removal(&mut self, removal: u64, told: bool) {
+    pub(super) fn finish_removal(&mut self, removal: u64, is_sent: bool) {
         if self.removals.remove(&removal) {
-            self.emit(Event::RemovalTold { removal, told });
+            self.emit(Event::RemovalTold { removal, told: is_sent });
         }
     }
 
@@ -125,15 +125,15 @@ impl Core {
     pub(super) fn reap(&mut self) {
         self.timers.set(self.now + self.config.timing.reap_interval, Timer::Reap);
         let timing = self.config.timing;
-        for (gone, kept) in
+        for (gone, retention) in
             [(self.failed.clone(), timing.reconnect_timeout), (self.left.clone(), timing.tombstone_timeout)]
         {
-            for place in gone {
-                let Some(slot) = self.members.get(place) else { continue };
+            for index in gone {
+                let Some(slot) = self.members.get(index) else { continue };
                 let own = self.config.kept_for.filter(|_| slot.status == Status::Failed);
-                let kept = own.and_then(|of| of(&tags::decode(slot.record.meta()))).unwrap_or(kept);
-                if slot.changed.age(self.now) > kept {
-                    self.erase(place);
+                let retention = own.and_then(|of| of(&tags::decode(slot.record.meta()))).unwrap_or(retention);
+                if slot.changed.age(self.now) > retention {
+                    self.erase(index);
                 }
             }
         }
@@ -153,8 +153,8 @@ impl Core {
         if self.rng.below(others as u64) >= self.failed.len() as u64 {
             return;
         }
-        let place: SlotIndex = self.failed[self.rng.below(self.failed.len() as u64) as usize];
-        let Some(slot) = self.members.get(place) else { return };
+        let index: SlotIndex = self.failed[self.rng.below(self.failed.len() as u64) as usize];
+        let Some(slot) = self.members.get(index) else { return };
         let to = slot.record.address();
         self.start_push_pull(to, true, Purpose::PushPull(self.now));
     }

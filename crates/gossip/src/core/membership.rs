@@ -24,9 +24,9 @@ const MAX_MERGED_EVENTS: usize = 4096;
 /// An intent of a member that is not known yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EarlyIntent {
-    leaves: bool,
+    is_leave: bool,
     time: u64,
-    heard: Duration,
+    received_at: Duration,
 }
 
 impl Core {
@@ -52,7 +52,7 @@ impl Core {
             }
             kind::QUERY => {
                 if self.handle_query(&serf::Query::decode(body)?) {
-                    self.queue_question(message);
+                    self.queue_query(message);
                 }
             }
             kind::QUERY_RESPONSE => self.handle_query_response(&serf::QueryResponse::decode(body)?),
@@ -80,16 +80,16 @@ impl Core {
         if !self.clock.witness(intent.time) {
             return false;
         }
-        let Some(place) = self.members.place(intent.node) else {
+        let Some(index) = self.members.index_of(intent.node) else {
             return self.buffer_intent(intent.node, true, intent.time);
         };
-        self.leave_at(place, intent.time, intent.prune)
+        self.leave_at(index, intent.time, intent.prune)
     }
 
     /// Handles a peer reporting that `node` left at `time`. Serf creates a new leave intent for every such report,
     /// which advances the clocks of an idle pool; this ignores leaves that are already known.
     fn handle_left(&mut self, node: &str, time: u64) {
-        let known = self.members.place(node).and_then(|place| self.members.get(place));
+        let known = self.members.index_of(node).and_then(|index| self.members.get(index));
         let news =
             known.is_none_or(|slot| time >= slot.status_time && !matches!(slot.status, Status::Left | Status::Leaving));
         if news {
@@ -97,12 +97,12 @@ impl Core {
         }
     }
 
-    fn leave_at(&mut self, place: SlotIndex, time: u64, prune: bool) -> bool {
-        let Some(slot) = self.members.get_mut(place) else { return false };
+    fn leave_at(&mut self, index: SlotIndex, time: u64, prune: bool) -> bool {
+        let Some(slot) = self.members.get_mut(index) else { return false };
         if time <= slot.status_time {
             return false;
         }
-        if place == self.me && self.phase == Phase::Present {
+        if index == self.me && self.phase == Phase::Present {
             // The intent is from before a restart. Refute it with a newer join.
             self.announce_join();
             return false;
@@ -112,141 +112,141 @@ impl Core {
             Status::Alive => slot.status = Status::Leaving,
             Status::Failed => {
                 slot.status = Status::Left;
-                self.failed.retain(|it| *it != place);
-                self.left.push(place);
-                self.emit_change(place, Change::Left);
+                self.failed.retain(|it| *it != index);
+                self.left.push(index);
+                self.emit_change(index, Change::Left);
             }
             Status::Leaving | Status::Left => {}
         }
         if prune {
-            self.prune(place);
+            self.prune(index);
         }
         true
     }
 
     /// Erases a member immediately, or after a grace period if it is still leaving.
-    fn prune(&mut self, place: SlotIndex) {
-        let Some(slot) = self.members.get(place) else { return };
+    fn prune(&mut self, index: SlotIndex) {
+        let Some(slot) = self.members.get(index) else { return };
         if slot.status == Status::Leaving {
             let wait = self.config.timing.broadcast_timeout + self.config.timing.leave_propagate;
-            self.timers.set(self.now + wait, Timer::Prune(place, slot.status_time));
+            self.timers.set(self.now + wait, Timer::Prune(index, slot.status_time));
         } else if slot.is_gone() {
-            self.erase(place);
+            self.erase(index);
         }
     }
 
-    pub(super) fn prune_later(&mut self, place: SlotIndex, status_time: u64) {
-        let still = self.members.get(place).is_some_and(|slot| slot.status_time == status_time && slot.is_gone());
+    pub(super) fn prune_later(&mut self, index: SlotIndex, status_time: u64) {
+        let still = self.members.get(index).is_some_and(|slot| slot.status_time == status_time && slot.is_gone());
         if still {
-            self.erase(place);
+            self.erase(index);
         }
     }
 
     /// Applies a join intent. Returns the member's slot and whether to rebroadcast the intent.
     fn handle_join(&mut self, node: &str, time: u64, guess: SlotIndex) -> (Option<SlotIndex>, bool) {
         let is_accepted = self.clock.witness(time);
-        let Some(place) = self.members.place_near(node, guess) else {
+        let Some(index) = self.members.index_near(node, guess) else {
             return (None, is_accepted && self.buffer_intent(node, false, time));
         };
-        let Some(slot) = self.members.get_mut(place) else { return (Some(place), false) };
+        let Some(slot) = self.members.get_mut(index) else { return (Some(index), false) };
         if !is_accepted || time <= slot.status_time {
-            return (Some(place), false);
+            return (Some(index), false);
         }
         slot.status_time = time;
         if slot.status == Status::Leaving {
             slot.status = Status::Alive;
         }
-        (Some(place), true)
+        (Some(index), true)
     }
 
-    fn buffer_intent(&mut self, node: &str, leaves: bool, time: u64) -> bool {
+    fn buffer_intent(&mut self, node: &str, is_leave: bool, time: u64) -> bool {
         let known = self.early_intents.get(node).map(|it| it.time);
         if known.is_some_and(|it| time <= it) || (known.is_none() && self.early_intents.len() >= MAX_EARLY_INTENTS) {
             return false;
         }
-        self.early_intents.insert(node.into(), EarlyIntent { leaves, time, heard: self.now });
+        self.early_intents.insert(node.into(), EarlyIntent { is_leave, time, received_at: self.now });
         true
     }
 
     pub(super) fn forget_early_intents(&mut self) {
         let now = self.now;
-        self.early_intents.retain(|_, intent| now.saturating_sub(intent.heard) <= EARLY_INTENT_TIMEOUT);
+        self.early_intents.retain(|_, intent| now.saturating_sub(intent.received_at) <= EARLY_INTENT_TIMEOUT);
     }
 
     /// Called when the failure detector sees a new member.
-    pub(super) fn on_first_join(&mut self, place: SlotIndex) {
-        let Some(slot) = self.members.get_mut(place) else { return };
+    pub(super) fn on_first_join(&mut self, index: SlotIndex) {
+        let Some(slot) = self.members.get_mut(index) else { return };
         if let Some(intent) = self.early_intents.remove(slot.record.name()) {
             slot.status_time = intent.time;
-            if intent.leaves {
+            if intent.is_leave {
                 slot.status = Status::Leaving;
             }
         }
-        self.emit_change(place, Change::Joined);
+        self.emit_change(index, Change::Joined);
     }
 
     /// Called when a dead or left member is alive again.
-    pub(super) fn on_rejoin(&mut self, place: SlotIndex) {
-        let Some(slot) = self.members.get_mut(place) else { return };
+    pub(super) fn on_rejoin(&mut self, index: SlotIndex) {
+        let Some(slot) = self.members.get_mut(index) else { return };
         slot.status = Status::Alive;
-        self.failed.retain(|it| *it != place);
-        self.left.retain(|it| *it != place);
-        self.challenged.remove(&place);
-        self.emit_change(place, Change::Joined);
+        self.failed.retain(|it| *it != index);
+        self.left.retain(|it| *it != index);
+        self.challenged.remove(&index);
+        self.emit_change(index, Change::Joined);
     }
 
-    pub(super) fn changed_tags(&mut self, place: SlotIndex) {
-        self.emit_change(place, Change::Updated);
+    pub(super) fn changed_tags(&mut self, index: SlotIndex) {
+        self.emit_change(index, Change::Updated);
     }
 
     /// Called when the failure detector marks a member dead or left.
-    pub(super) fn on_gone(&mut self, place: SlotIndex) {
-        let Some(slot) = self.members.get_mut(place) else { return };
+    pub(super) fn on_gone(&mut self, index: SlotIndex) {
+        let Some(slot) = self.members.get_mut(index) else { return };
         let change = match slot.status {
             // The member's own `dead` message may overtake the intent, or the intent may be lost.
             Status::Alive if slot.life == Life::Left => {
                 slot.status = Status::Left;
-                self.left.push(place);
+                self.left.push(index);
                 Change::Left
             }
             Status::Leaving => {
                 slot.status = Status::Left;
-                self.left.push(place);
+                self.left.push(index);
                 Change::Left
             }
             Status::Alive => {
                 slot.status = Status::Failed;
-                self.failed.push(place);
+                self.failed.push(index);
                 Change::Failed
             }
             Status::Left | Status::Failed => return,
         };
-        self.emit_change(place, change);
+        self.emit_change(index, change);
     }
 
-    fn emit_change(&mut self, place: SlotIndex, change: Change) {
-        let Some(slot) = self.members.get(place) else { return };
+    fn emit_change(&mut self, index: SlotIndex, change: Change) {
+        let Some(slot) = self.members.get(index) else { return };
         let member = Member { record: slot.record.clone(), status: slot.status };
         self.emit(Event::Member { change, member });
     }
 
     /// Removes all state about a member.
-    pub(super) fn erase(&mut self, place: SlotIndex) {
-        if place == self.me {
+    pub(super) fn erase(&mut self, index: SlotIndex) {
+        if index == self.me {
             return;
         }
-        self.emit_change(place, Change::Reaped);
-        let Some(slot) = self.members.remove(place) else { return };
+        self.emit_change(index, Change::Reaped);
+        let Some(slot) = self.members.remove(index) else { return };
         if !slot.is_gone() {
             self.living = self.living.saturating_sub(1);
         }
-        self.order.retain(|it| *it != place);
-        self.failed.retain(|it| *it != place);
-        self.left.retain(|it| *it != place);
-        self.suspicions.remove(&place);
-        self.challenged.remove(&place);
-        self.locator.forget(place);
-        self.rumours.forget(place);
+        self.order.retain(|it| *it != index);
+        self.failed.retain(|it| *it != index);
+        self.left.retain(|it| *it != index);
+        self.suspicions.remove(&index);
+        self.challenged.remove(&index);
+        self.locator.forget(index);
+        self.rumours.forget(index);
     }
 
     /// Broadcasts a join intent that supersedes all earlier intents for the local member.
@@ -267,15 +267,15 @@ impl Core {
         let name = self.members.largest_of_first(|record| record.encoded_name().len());
         out.reserve((name + STATUS_SIZE) * self.members.len());
         let left: Vec<&str> =
-            self.left.iter().filter_map(|place| self.members.get(*place)).map(|slot| slot.record.name()).collect();
+            self.left.iter().filter_map(|index| self.members.get(*index)).map(|slot| slot.record.name()).collect();
         let statuses = self.members.iter().map(|(_, slot)| (slot.record.encoded_name(), slot.status_time));
         serf::encode_push_pull(clocks, self.members.len(), statuses, &left, &self.seen_events.all(), out);
     }
 
     /// Returns the length of the leading entry in `bytes` if it is this slot's status and is not newer than ours, else
     /// 0.
-    fn no_news_of_status(&self, place: SlotIndex, bytes: &[u8]) -> usize {
-        let Some(slot) = self.members.get(place) else { return 0 };
+    fn no_news_of_status(&self, index: SlotIndex, bytes: &[u8]) -> usize {
+        let Some(slot) = self.members.get(index) else { return 0 };
         match serf::read_status_of(slot.record.encoded_name(), bytes) {
             Some((time, length)) if time <= slot.status_time => length,
             _ => 0,
@@ -309,8 +309,8 @@ impl Core {
                     self.handle_left(node, time);
                 }
                 StateEntry::Status(node, time) => {
-                    let place = self.handle_join(node, time, guess).0;
-                    guess = place.unwrap_or(guess) + 1;
+                    let index = self.handle_join(node, time, guess).0;
+                    guess = index.unwrap_or(guess) + 1;
                 }
                 StateEntry::Event(event) if events.len() < MAX_MERGED_EVENTS => events.push(event),
                 StateEntry::Event(_) => {}
@@ -319,7 +319,7 @@ impl Core {
         })?;
         // Left members whose status time preceded the left list in the message: their time is merged by now.
         for node in left {
-            let known = self.members.place(node).and_then(|place| self.members.get(place));
+            let known = self.members.index_of(node).and_then(|index| self.members.get(index));
             if let Some(time) = known.map(|slot| slot.status_time) {
                 self.handle_left(node, time);
             }
@@ -339,8 +339,8 @@ impl Core {
 
 /// Wraps a Serf message in a memberlist user message.
 pub(super) fn as_user_message(message: &[u8]) -> Bytes {
-    let mut whole = Vec::with_capacity(1 + message.len());
-    whole.push(swim_kind::USER);
-    whole.extend_from_slice(message);
-    Bytes::from(whole)
+    let mut framed = Vec::with_capacity(1 + message.len());
+    framed.push(swim_kind::USER);
+    framed.extend_from_slice(message);
+    Bytes::from(framed)
 }

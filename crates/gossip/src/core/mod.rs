@@ -98,7 +98,7 @@ enum Phase {
     Intending,
     /// Broadcasting the local member's own `dead` message.
     Departing,
-    /// Waiting for that message to propagate.
+    /// Waiting for the leave message to propagate.
     Fading,
     Gone,
 }
@@ -133,7 +133,7 @@ pub struct Core {
 
     rumours: Broadcasts,
     intents: Broadcasts,
-    questions: Broadcasts,
+    query_queue: Broadcasts,
     user_events: Broadcasts,
     gossip_at: Option<Duration>,
     last_gossip: Option<Duration>,
@@ -151,7 +151,7 @@ pub struct Core {
     early_intents: HashMap<Box<str>, membership::EarlyIntent>,
     phase: Phase,
     /// Deadline of the current leave phase.
-    phase_ends: Duration,
+    phase_deadline: Duration,
     removals: HashSet<u64>,
     seen_events: events::SeenEvents,
     seen_queries: queries::SeenQueries,
@@ -213,7 +213,7 @@ impl Core {
             locator: Locator::default(),
             rumours: Broadcasts::new(MAX_BROADCASTS),
             intents: Broadcasts::new(MAX_BROADCASTS),
-            questions: Broadcasts::new(MAX_BROADCASTS),
+            query_queue: Broadcasts::new(MAX_BROADCASTS),
             user_events: Broadcasts::new(MAX_BROADCASTS),
             gossip_at: None,
             last_gossip: None,
@@ -228,7 +228,7 @@ impl Core {
             left: Vec::new(),
             early_intents: HashMap::new(),
             phase: Phase::Present,
-            phase_ends: Duration::ZERO,
+            phase_deadline: Duration::ZERO,
             removals: HashSet::new(),
             running: HashMap::new(),
             move_announced_at: None,
@@ -269,7 +269,7 @@ impl Core {
             if record.is_named(&self.config.name) {
                 continue;
             }
-            let place = self.members.insert(Slot {
+            let index = self.members.insert(Slot {
                 record: record.clone(),
                 status_time: 0,
                 incarnation: 1,
@@ -277,7 +277,7 @@ impl Core {
                 life: Life::Alive,
                 status: Status::Alive,
             });
-            self.order.push(place);
+            self.order.push(index);
             self.living += 1;
         }
         self.shuffle_order();
@@ -327,14 +327,14 @@ impl Core {
                 Timer::RelayTimeout(sequence) => self.relay_timed_out(sequence),
                 Timer::Gossip => self.gossip(),
                 Timer::PushPull => self.push_pull(),
-                Timer::Suspicion(place) => self.suspicion_due(place),
+                Timer::Suspicion(index) => self.suspicion_due(index),
                 Timer::Reap => self.reap(),
                 Timer::Reconnect => self.reconnect(),
                 Timer::QueryDeadline(time) => self.query_ended(time),
-                Timer::Leave if self.now >= self.phase_ends => self.leave_step(),
+                Timer::Leave if self.now >= self.phase_deadline => self.leave_step(),
                 Timer::Leave => {}
                 Timer::Removal(number) => self.finish_removal(number, false),
-                Timer::Prune(place, status_time) => self.prune_later(place, status_time),
+                Timer::Prune(index, status_time) => self.prune_later(index, status_time),
             }
         }
         self.skip_stale_timers();
@@ -382,7 +382,7 @@ impl Core {
 
     /// Looks up a member by name.
     pub fn member(&self, name: &str) -> Option<Member> {
-        let slot = self.members.get(self.members.place(name)?)?;
+        let slot = self.members.get(self.members.index_of(name)?)?;
         Some(Member { record: slot.record.clone(), status: slot.status })
     }
 
@@ -408,7 +408,7 @@ impl Core {
             queued_rumours: self.rumours.len(),
             queued_intents: self.intents.len(),
             queued_events: self.user_events.len(),
-            queued_queries: self.questions.len(),
+            queued_queries: self.query_queue.len(),
             ..self.metrics
         }
     }
@@ -420,8 +420,8 @@ impl Core {
 
     /// The network coordinate that a member last reported.
     pub fn coordinate_of(&self, name: &str) -> Option<Coordinate> {
-        let place = self.members.place(name)?;
-        if place == self.me { Some(self.locator.own()) } else { self.locator.of(place) }
+        let index = self.members.index_of(name)?;
+        if index == self.me { Some(self.locator.own()) } else { self.locator.of(index) }
     }
 
     /// The latest membership, event and query Lamport times seen, as persisted in the snapshot.
@@ -445,7 +445,7 @@ impl Core {
             ("query_time", self.query_clock.time().to_string()),
             ("intent_queue", self.intents.len().to_string()),
             ("event_queue", self.user_events.len().to_string()),
-            ("query_queue", self.questions.len().to_string()),
+            ("query_queue", self.query_queue.len().to_string()),
             ("encrypted", self.config.keyring.is_some().to_string()),
             ("coordinate_resets", self.locator.resets().to_string()),
         ]

@@ -88,7 +88,7 @@ impl Core {
         let interval = push_pull_interval(self.config.timing.push_pull_interval, self.order.len());
         self.timers.set(self.now + interval, Timer::PushPull);
         let chosen = self.random_members(1, |slot| slot.life == Life::Alive);
-        let Some(slot) = chosen.first().and_then(|place| self.members.get(*place)) else { return };
+        let Some(slot) = chosen.first().and_then(|index| self.members.get(*index)) else { return };
         let to = slot.record.address();
         self.start_push_pull(to, false, Purpose::PushPull(self.now));
     }
@@ -223,14 +223,14 @@ impl Core {
             return None;
         }
         self.metrics.streams_served += 1;
-        let answer = self.serve(stream).unwrap_or_else(|error| {
+        let response = self.serve(stream).unwrap_or_else(|error| {
             tracing::debug!(%from, %error, "rejected gossip stream");
             let mut rejection = Vec::new();
             swim::encode_error(&error.to_string(), &mut rejection);
             Some(self.seal_stream(rejection))
         });
-        self.metrics.stream_bytes_sent += answer.as_ref().map_or(0, |answer| answer.len() as u64);
-        answer
+        self.metrics.stream_bytes_sent += response.as_ref().map_or(0, |response| response.len() as u64);
+        response
     }
 
     fn serve(&mut self, stream: &[u8]) -> Result<Option<Vec<u8>>, WireError> {
@@ -239,11 +239,11 @@ impl Core {
         match *kind {
             kind::PUSH_PULL => {
                 // Encode the local state before merging, so that the peer's own state is not echoed back.
-                let mut answer = Vec::new();
-                self.write_state(false, &mut answer);
-                let answer = self.seal_stream(answer);
+                let mut response = Vec::new();
+                self.write_state(false, &mut response);
+                let response = self.seal_stream(response);
                 self.merge_state(body, false)?;
-                Ok(Some(answer))
+                Ok(Some(response))
             }
             kind::USER => {
                 self.handle_serf(decode_user(body)?)?;
@@ -254,9 +254,9 @@ impl Core {
                 if !ping.node.is_empty() && ping.node != self.config.name {
                     return Ok(None);
                 }
-                let mut answer = Vec::new();
-                Ack { sequence: ping.sequence, payload: &[] }.encode(&mut answer);
-                Ok(Some(self.seal_stream(answer)))
+                let mut response = Vec::new();
+                Ack { sequence: ping.sequence, payload: &[] }.encode(&mut response);
+                Ok(Some(self.seal_stream(response)))
             }
             other => Err(WireError::Kind(other)),
         }
@@ -264,9 +264,9 @@ impl Core {
 
     /// Returns the length of the leading entry in `bytes` if it only repeats that this slot's member is alive, else 0.
     /// Almost all entries do, so this fast path compares bytes instead of decoding.
-    fn nothing_new_in(&self, place: SlotIndex, bytes: &[u8]) -> usize {
-        match self.members.get(place) {
-            Some(slot) if place != self.me && !slot.is_gone() => {
+    fn nothing_new_in(&self, index: SlotIndex, bytes: &[u8]) -> usize {
+        match self.members.get(index) {
+            Some(slot) if index != self.me && !slot.is_gone() => {
                 match swim::read_state_of(slot.record.fixed(), bytes) {
                     Some((incarnation, swim::Life::Alive, length)) if incarnation <= slot.incarnation => length,
                     _ => 0,
@@ -290,27 +290,27 @@ impl Core {
                 Entry::Read(member) => member,
             };
             let alive = &member.alive;
-            let place = match member.life {
+            let index = match member.life {
                 swim::Life::Alive => self.handle_alive(alive, guess),
                 swim::Life::Left => {
-                    let place = self.members.place_near(alive.node, guess);
+                    let index = self.members.index_near(alive.node, guess);
                     let (incarnation, node) = (alive.incarnation, alive.node);
-                    if let Some(place) = place {
-                        self.mark_dead_at(place, &Accusation { incarnation, node, from: node });
+                    if let Some(index) = index {
+                        self.mark_dead_at(index, &Accusation { incarnation, node, from: node });
                     }
-                    place
+                    index
                 }
                 // A peer's `dead` only counts as a suspicion here, so that the member can refute it.
                 swim::Life::Dead | swim::Life::Suspect => {
-                    let place = self.members.place_near(alive.node, guess);
+                    let index = self.members.index_near(alive.node, guess);
                     let (incarnation, node) = (alive.incarnation, alive.node);
-                    if let Some(place) = place {
-                        self.suspect_at(place, &Accusation { incarnation, node, from: &name });
+                    if let Some(index) = index {
+                        self.suspect_at(index, &Accusation { incarnation, node, from: &name });
                     }
-                    place
+                    index
                 }
             };
-            guess = place.unwrap_or(guess) as SlotIndex + 1;
+            guess = index.unwrap_or(guess) as SlotIndex + 1;
             0
         })?;
         if serf.is_empty() { Ok(()) } else { self.merge_serf_state(serf, ignore_old) }

@@ -120,7 +120,7 @@ pub(super) struct Running {
     id: u32,
     pub(super) purpose: Purpose,
     received: HashSet<String>,
-    answered: HashSet<String>,
+    responded: HashSet<String>,
 }
 
 impl Core {
@@ -136,10 +136,10 @@ impl Core {
         options: &QueryOptions,
     ) -> Result<u64, QueryError> {
         self.pass(now);
-        self.ask(name, payload, options, Purpose::User)
+        self.start_query(name, payload, options, Purpose::User)
     }
 
-    pub(super) fn ask(
+    pub(super) fn start_query(
         &mut self,
         name: &str,
         payload: &[u8],
@@ -173,11 +173,11 @@ impl Core {
         if message.len() > MAX_QUERY {
             return Err(QueryError::TooLong(message.len()));
         }
-        let running = Running { id: query.id, purpose, received: HashSet::new(), answered: HashSet::new() };
+        let running = Running { id: query.id, purpose, received: HashSet::new(), responded: HashSet::new() };
         self.running.insert(query.time, running);
         self.timers.set(self.now + timeout, Timer::QueryDeadline(query.time));
         self.handle_query(&query);
-        self.queue_question(&message);
+        self.queue_query(&message);
         Ok(query.time)
     }
 
@@ -187,9 +187,9 @@ impl Core {
         timing.gossip_interval * timing.query_timeout * scale
     }
 
-    pub(super) fn queue_question(&mut self, message: &[u8]) {
+    pub(super) fn queue_query(&mut self, message: &[u8]) {
         let mut done = Vec::new();
-        self.questions.push(as_user_message(message), None, None, &mut done);
+        self.query_queue.push(as_user_message(message), None, None, &mut done);
         self.broadcasts_finished(done);
         self.wake_gossip();
     }
@@ -216,7 +216,7 @@ impl Core {
             deadline: self.now + query.timeout.min(LONGEST_QUERY),
         };
         if query.flags & FLAG_ACK != 0 {
-            self.answer(&question, FLAG_ACK, &[]);
+            self.send_response(&question, FLAG_ACK, &[]);
         }
         match query.name.strip_prefix(INTERNAL) {
             Some(internal) => self.handle_internal_query(internal, &question),
@@ -238,7 +238,7 @@ impl Core {
         if size > MAX_QUERY {
             return Err(QueryError::TooLong(size));
         }
-        self.answer(question, 0, payload);
+        self.send_response(question, 0, payload);
         Ok(())
     }
 
@@ -253,7 +253,7 @@ impl Core {
         self.encode_response(question, 0, payload).len()
     }
 
-    pub(super) fn answer(&mut self, question: &Question, flags: u32, payload: &[u8]) {
+    pub(super) fn send_response(&mut self, question: &Question, flags: u32, payload: &[u8]) {
         let Some(to) = question.source else { return };
         let message = self.encode_response(question, flags, payload);
         self.send_serf(to, &message);
@@ -278,7 +278,7 @@ impl Core {
 
     pub(super) fn handle_query_response(&mut self, response: &QueryResponse<'_>) {
         let Some(running) = self.running.get_mut(&response.time) else { return };
-        if running.id != response.id || running.received.len() + running.answered.len() > 2 * self.members.len() {
+        if running.id != response.id || running.received.len() + running.responded.len() > 2 * self.members.len() {
             return;
         }
         let query = response.time;
@@ -288,7 +288,7 @@ impl Core {
             }
             return;
         }
-        if !running.answered.insert(response.from.to_owned()) {
+        if !running.responded.insert(response.from.to_owned()) {
             return;
         }
         match &mut running.purpose {

@@ -44,7 +44,7 @@ impl Core {
     }
 
     fn handle_message(&mut self, kind: u8, body: &[u8], from: SocketAddr) {
-        let heard = match kind {
+        let result = match kind {
             kind::PING => self.handle_ping(body, from),
             kind::INDIRECT_PING => self.handle_indirect_ping(body, from),
             kind::ACK => self.handle_ack(body),
@@ -54,7 +54,7 @@ impl Core {
             kind::USER => self.handle_serf(body),
             other => Err(crate::wire::WireError::Kind(other)),
         };
-        if let Err(error) = heard {
+        if let Err(error) = result {
             tracing::debug!(%from, kind, %error, "rejected gossip message");
         }
     }
@@ -97,7 +97,7 @@ impl Core {
     fn has_broadcasts(&self) -> bool {
         !(self.rumours.is_empty()
             && self.intents.is_empty()
-            && self.questions.is_empty()
+            && self.query_queue.is_empty()
             && self.user_events.is_empty())
     }
 
@@ -110,7 +110,7 @@ impl Core {
         let (mut taken, mut done) = (Vec::new(), Vec::new());
         // Each part takes at least two bytes plus its length, so `room` bounds the count. The truncation is a
         // safeguard.
-        for queue in [&mut self.rumours, &mut self.intents, &mut self.questions, &mut self.user_events] {
+        for queue in [&mut self.rumours, &mut self.intents, &mut self.query_queue, &mut self.user_events] {
             let used = queue.take(COMPOUND_PART, room, transmissions, &mut taken, &mut done);
             room = room.saturating_sub(used);
         }
@@ -146,12 +146,12 @@ impl Core {
             Life::Dead => slot.changed.age(now) <= dead_for,
             Life::Left | Life::Forgotten => false,
         });
-        for place in targets {
+        for index in targets {
             let messages = self.take_broadcasts(self.packet_room(), MAX_PARTS);
             if messages.is_empty() {
                 break;
             }
-            let Some(slot) = self.members.get(place) else { continue };
+            let Some(slot) = self.members.get(index) else { continue };
             let to = slot.record.address();
             let checksum = slot.record.versions().protocol_max >= CHECKSUM_SINCE;
             let mut message = std::mem::take(&mut self.scratch);
@@ -169,9 +169,9 @@ impl Core {
 
     /// Picks the targets of a gossip round. Random choice reaches every member of a large pool. In a small pool it can
     /// miss a member before the retransmit limit is used up, so targets rotate instead.
-    fn gossip_partners(&mut self, count: usize, wanted: impl Fn(&crate::members::Slot) -> bool) -> Vec<SlotIndex> {
+    fn gossip_partners(&mut self, count: usize, is_eligible: impl Fn(&crate::members::Slot) -> bool) -> Vec<SlotIndex> {
         if self.order.len() > SMALL_POOL {
-            return self.random_members(count, wanted);
+            return self.random_members(count, is_eligible);
         }
         let mut found = Vec::with_capacity(count);
         for _ in 0..self.order.len() {
@@ -179,9 +179,9 @@ impl Core {
                 break;
             }
             self.next_gossip = (self.next_gossip + 1) % self.order.len();
-            let place = self.order[self.next_gossip];
-            if place != self.me && self.members.get(place).is_some_and(&wanted) {
-                found.push(place);
+            let index = self.order[self.next_gossip];
+            if index != self.me && self.members.get(index).is_some_and(&is_eligible) {
+                found.push(index);
             }
         }
         found
@@ -191,7 +191,7 @@ impl Core {
     pub(super) fn random_members(
         &self,
         count: usize,
-        wanted: impl Fn(&crate::members::Slot) -> bool,
+        is_eligible: impl Fn(&crate::members::Slot) -> bool,
     ) -> Vec<SlotIndex> {
         let mut found = Vec::with_capacity(count);
         let tries = 3 * self.order.len();
@@ -199,9 +199,9 @@ impl Core {
             if found.len() >= count {
                 break;
             }
-            let place = self.order[self.rng.below(self.order.len() as u64) as usize];
-            if place != self.me && !found.contains(&place) && self.members.get(place).is_some_and(&wanted) {
-                found.push(place);
+            let index = self.order[self.rng.below(self.order.len() as u64) as usize];
+            if index != self.me && !found.contains(&index) && self.members.get(index).is_some_and(&is_eligible) {
+                found.push(index);
             }
         }
         found

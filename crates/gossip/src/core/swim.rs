@@ -41,12 +41,12 @@ impl Core {
 
     /// Applies an `alive` message. Returns the member's slot if it is now known; `guess` is a lookup hint.
     pub(super) fn handle_alive(&mut self, alive: &Alive<'_>, guess: SlotIndex) -> Option<SlotIndex> {
-        let Some(place) = self.members.place_near(alive.node, guess) else { return self.first_alive(alive) };
-        if place == self.me {
+        let Some(index) = self.members.index_near(alive.node, guess) else { return self.first_alive(alive) };
+        if index == self.me {
             self.handle_alive_of_self(alive);
-            return Some(place);
+            return Some(index);
         }
-        let slot = self.members.get(place)?;
+        let slot = self.members.get(index)?;
         let is_stale = alive.incarnation <= slot.incarnation;
         if slot.record.address() != alive.address {
             let is_moved = is_same_node(slot.record.meta(), alive.meta);
@@ -59,26 +59,26 @@ impl Core {
             if !free {
                 // A new address is accepted only once the member stops responding at the old one.
                 if !is_moved {
-                    self.conflict(place, alive.address);
+                    self.conflict(index, alive.address);
                 }
-                return Some(place);
+                return Some(index);
             }
         } else if is_stale && !slot.is_gone() {
-            return Some(place);
+            return Some(index);
         }
         let needs_proof = is_stale && slot.is_gone() && !Bug::LeftIsRaised.is_injected();
         if !self.acceptable(alive) {
-            return Some(place);
+            return Some(index);
         }
         if needs_proof {
-            self.challenge(place, alive.address);
-            return Some(place);
+            self.challenge(index, alive.address);
+            return Some(index);
         }
         self.metrics.alive += 1;
-        self.suspicions.remove(&place);
-        self.broadcast_alive(alive, place, None);
+        self.suspicions.remove(&index);
+        self.broadcast_alive(alive, index, None);
         let record = self.members.pool().record(alive);
-        let slot = self.members.get_mut(place)?;
+        let slot = self.members.get_mut(index)?;
         let (life, other_tags) = (slot.life, slot.record.meta() != alive.meta);
         let other_record = !std::sync::Arc::ptr_eq(&slot.record, &record);
         slot.record = record;
@@ -91,18 +91,18 @@ impl Core {
         }
         match life {
             Life::Forgotten => {
-                self.order_at_random(place);
+                self.order_at_random(index);
                 self.living += 1;
-                self.on_rejoin(place);
+                self.on_rejoin(index);
             }
             Life::Dead | Life::Left => {
                 self.living += 1;
-                self.on_rejoin(place);
+                self.on_rejoin(index);
             }
-            Life::Alive | Life::Suspect if other_tags || other_record => self.changed_tags(place),
+            Life::Alive | Life::Suspect if other_tags || other_record => self.changed_tags(index),
             Life::Alive | Life::Suspect => {}
         }
-        Some(place)
+        Some(index)
     }
 
     fn first_alive(&mut self, alive: &Alive<'_>) -> Option<SlotIndex> {
@@ -117,7 +117,7 @@ impl Core {
             );
             return None;
         }
-        let place = self.members.insert(Slot {
+        let index = self.members.insert(Slot {
             record: self.members.pool().record(alive),
             status_time: 0,
             incarnation: alive.incarnation,
@@ -126,17 +126,17 @@ impl Core {
             status: Status::Alive,
         });
         self.metrics.alive += 1;
-        self.order_at_random(place);
+        self.order_at_random(index);
         self.living += 1;
-        self.broadcast_alive(alive, place, None);
-        self.on_first_join(place);
-        Some(place)
+        self.broadcast_alive(alive, index, None);
+        self.on_first_join(index);
+        Some(index)
     }
 
     /// Inserts a member at a random position in the probe order, so that members that join together are not probed
     /// together.
-    fn order_at_random(&mut self, place: SlotIndex) {
-        self.order.push(place);
+    fn order_at_random(&mut self, index: SlotIndex) {
+        self.order.push(index);
         let last = self.order.len() - 1;
         let other = self.rng.below(self.order.len() as u64) as usize;
         self.order.swap(last, other);
@@ -203,14 +203,14 @@ impl Core {
 
     /// Handles a stale `alive` for a dead or left member by sending `dead` to `address`. A member that really is back
     /// refutes that within one round trip, while a stale message resurrects no member.
-    fn challenge(&mut self, place: SlotIndex, address: SocketAddr) {
-        let recently = self.challenged.get(&place).is_some_and(|last| self.now < *last + CHALLENGE_INTERVAL);
-        let Some(slot) = self.members.get(place) else { return };
+    fn challenge(&mut self, index: SlotIndex, address: SocketAddr) {
+        let recently = self.challenged.get(&index).is_some_and(|last| self.now < *last + CHALLENGE_INTERVAL);
+        let Some(slot) = self.members.get(index) else { return };
         if recently {
             return;
         }
         let (record, incarnation, name) = (slot.record.clone(), slot.incarnation, self.config.name.clone());
-        self.challenged.insert(place, self.now);
+        self.challenged.insert(index, self.now);
         let mut message = Vec::new();
         Accusation { incarnation, node: record.name(), from: &name }.encode(kind::DEAD, &mut message);
         self.send_alone(address, &message, false);
@@ -236,7 +236,7 @@ impl Core {
         {
             return;
         }
-        let accuser = self.members.place(accusation.from).and_then(|place| self.members.get(place));
+        let accuser = self.members.index_of(accusation.from).and_then(|index| self.members.get(index));
         if accuser.is_some_and(|slot| slot.record.address() == from) {
             let record = self.own_record();
             let mut message = Vec::with_capacity(96 + record.meta().len());
@@ -247,26 +247,26 @@ impl Core {
 
     /// Applies a `suspect` message.
     pub(super) fn suspect(&mut self, accusation: &Accusation<'_>) {
-        let Some(place) = self.members.place(accusation.node) else { return };
-        self.suspect_at(place, accusation);
+        let Some(index) = self.members.index_of(accusation.node) else { return };
+        self.suspect_at(index, accusation);
     }
 
-    pub(super) fn suspect_at(&mut self, place: SlotIndex, accusation: &Accusation<'_>) {
-        let Some(slot) = self.members.get(place) else { return };
+    pub(super) fn suspect_at(&mut self, index: SlotIndex, accusation: &Accusation<'_>) {
+        let Some(slot) = self.members.get(index) else { return };
         if accusation.incarnation < slot.incarnation {
             return;
         }
-        if let Some(suspicion) = self.suspicions.get_mut(&place) {
+        if let Some(suspicion) = self.suspicions.get_mut(&index) {
             if suspicion.confirm(accusation.from) {
-                self.timers.set(suspicion.due(), Timer::Suspicion(place));
-                self.broadcast_accusation(kind::SUSPECT, accusation, place, None);
+                self.timers.set(suspicion.due(), Timer::Suspicion(index));
+                self.broadcast_accusation(kind::SUSPECT, accusation, index, None);
             }
             return;
         }
         if slot.life != Life::Alive {
             return;
         }
-        if place == self.me {
+        if index == self.me {
             if self.phase == Phase::Present {
                 tracing::debug!(from = accusation.from, "refuting suspect message");
                 self.refute(accusation.incarnation);
@@ -274,48 +274,49 @@ impl Core {
             return;
         }
         self.metrics.suspect += 1;
-        self.broadcast_accusation(kind::SUSPECT, accusation, place, None);
+        self.broadcast_accusation(kind::SUSPECT, accusation, index, None);
         let moment = Moment::of(self.now);
-        if let Some(slot) = self.members.get_mut(place) {
+        if let Some(slot) = self.members.get_mut(index) {
             slot.incarnation = accusation.incarnation;
             slot.life = Life::Suspect;
             slot.changed = moment;
         }
         let (timing, members) = (self.config.timing, self.order.len());
-        let wanted = timing.suspicion.saturating_sub(2);
-        let wanted = if members < wanted as usize + 2 { 0 } else { wanted };
+        let confirmations = timing.suspicion.saturating_sub(2);
+        let confirmations = if members < confirmations as usize + 2 { 0 } else { confirmations };
         let shortest = suspicion_timeout(timing.suspicion, members, self.awareness.pace());
         let longest = shortest * timing.suspicion_longest;
-        let suspicion = Suspicion::new(self.now, accusation.from, wanted, shortest, longest, timing.probe_timeout);
-        self.timers.set(suspicion.due(), Timer::Suspicion(place));
-        self.suspicions.insert(place, suspicion);
+        let suspicion =
+            Suspicion::new(self.now, accusation.from, confirmations, shortest, longest, timing.probe_timeout);
+        self.timers.set(suspicion.due(), Timer::Suspicion(index));
+        self.suspicions.insert(index, suspicion);
     }
 
     /// Suspects a member on evidence from outside this pool, and declares it dead unless it refutes that `within` this
     /// time. Meanwhile the same node may take the name to a new address.
     pub fn suspect_within(&mut self, now: Duration, node: &str, within: Duration) {
         self.pass(now);
-        let Some(place) = self.members.place(node).filter(|place| *place != self.me) else { return };
-        let Some(incarnation) = self.members.get(place).map(|slot| slot.incarnation) else { return };
+        let Some(index) = self.members.index_of(node).filter(|index| *index != self.me) else { return };
+        let Some(incarnation) = self.members.get(index).map(|slot| slot.incarnation) else { return };
         let from = self.config.name.clone();
-        self.suspect_at(place, &Accusation { incarnation, node, from: &from });
-        if let Some(suspicion) = self.suspicions.get_mut(&place) {
+        self.suspect_at(index, &Accusation { incarnation, node, from: &from });
+        if let Some(suspicion) = self.suspicions.get_mut(&index) {
             // The four direct warnings take the second half of the time.
             *suspicion = Suspicion::new(self.now, &from, 0, within, within, within / 8);
-            self.timers.set(suspicion.due(), Timer::Suspicion(place));
+            self.timers.set(suspicion.due(), Timer::Suspicion(index));
         }
     }
 
     /// Handles the suspicion timer: warns the suspect directly, or declares it dead.
-    pub(super) fn suspicion_due(&mut self, place: SlotIndex) {
-        let Some(suspicion) = self.suspicions.get_mut(&place).filter(|it| it.due() <= self.now) else { return };
-        let Some(slot) = self.members.get(place) else { return };
+    pub(super) fn suspicion_due(&mut self, index: SlotIndex) {
+        let Some(suspicion) = self.suspicions.get_mut(&index).filter(|it| it.due() <= self.now) else { return };
+        let Some(slot) = self.members.get(index) else { return };
         let (record, incarnation, from) = (slot.record.clone(), slot.incarnation, self.config.name.clone());
         let accusation = Accusation { incarnation, node: record.name(), from: &from };
         if !suspicion.warn(self.now) {
-            return self.mark_dead_at(place, &accusation);
+            return self.mark_dead_at(index, &accusation);
         }
-        self.timers.set(suspicion.due(), Timer::Suspicion(place));
+        self.timers.set(suspicion.due(), Timer::Suspicion(index));
         let mut message = Vec::with_capacity(96);
         accusation.encode(kind::SUSPECT, &mut message);
         self.send_alone(record.address(), &message, false);
@@ -323,20 +324,20 @@ impl Core {
 
     /// Applies a `dead` message.
     fn mark_dead(&mut self, accusation: &Accusation<'_>) {
-        let Some(place) = self.members.place(accusation.node) else { return };
-        self.mark_dead_at(place, accusation);
+        let Some(index) = self.members.index_of(accusation.node) else { return };
+        self.mark_dead_at(index, accusation);
     }
 
-    pub(super) fn mark_dead_at(&mut self, place: SlotIndex, accusation: &Accusation<'_>) {
-        let Some(slot) = self.members.get(place) else { return };
+    pub(super) fn mark_dead_at(&mut self, index: SlotIndex, accusation: &Accusation<'_>) {
+        let Some(slot) = self.members.get(index) else { return };
         if accusation.incarnation < slot.incarnation {
             return;
         }
-        self.suspicions.remove(&place);
+        self.suspicions.remove(&index);
         if slot.is_gone() {
             return;
         }
-        let on_finished = if place == self.me {
+        let on_finished = if index == self.me {
             if self.phase == Phase::Present {
                 tracing::debug!(from = accusation.from, "refuting dead message");
                 self.refute(accusation.incarnation);
@@ -347,15 +348,15 @@ impl Core {
             None
         };
         self.metrics.dead += 1;
-        self.broadcast_accusation(kind::DEAD, accusation, place, on_finished);
+        self.broadcast_accusation(kind::DEAD, accusation, index, on_finished);
         let moment = Moment::of(self.now);
-        if let Some(slot) = self.members.get_mut(place) {
+        if let Some(slot) = self.members.get_mut(index) {
             slot.incarnation = accusation.incarnation;
             slot.life = if accusation.node == accusation.from { Life::Left } else { Life::Dead };
             slot.changed = moment;
         }
         self.living = self.living.saturating_sub(1);
-        self.on_gone(place);
+        self.on_gone(index);
     }
 
     fn broadcast_accusation(
@@ -371,14 +372,14 @@ impl Core {
     }
 
     /// Reports that another address claims a name. The current holder keeps it until it dies or leaves.
-    fn conflict(&mut self, place: SlotIndex, other: SocketAddr) {
-        let recently = self.challenged.get(&place).is_some_and(|last| self.now < *last + CONFLICT_REPORT_INTERVAL);
-        let Some(slot) = self.members.get(place) else { return };
+    fn conflict(&mut self, index: SlotIndex, other: SocketAddr) {
+        let recently = self.challenged.get(&index).is_some_and(|last| self.now < *last + CONFLICT_REPORT_INTERVAL);
+        let Some(slot) = self.members.get(index) else { return };
         if recently {
             return;
         }
         let (name, holder) = (slot.record.name().to_owned(), slot.record.address());
-        self.challenged.insert(place, self.now);
+        self.challenged.insert(index, self.now);
         self.emit(Event::Conflict { name, holder, other });
     }
 }

@@ -81,7 +81,7 @@ impl Files {
     ///
     /// # Errors
     /// The write failed. The message is returned to the client that changed the keys.
-    pub(super) fn keep_keys(&self, keys: &[String]) -> Result<(), String> {
+    pub(super) fn persist_keys(&self, keys: &[String]) -> Result<(), String> {
         let Some(path) = &self.keyring else { return Ok(()) };
         let text = serde_json::to_vec_pretty(keys).map_err(io::Error::from);
         text.and_then(|text| write_whole(&*self.fs, path, &text)).map_err(|error| {

@@ -16,7 +16,7 @@ use crate::wire::WireError;
 use crate::wire::tags::Tags;
 
 /// Maximum number of buffered responses per query.
-const MAX_ANSWERS: usize = 1024;
+const MAX_RESPONSES: usize = 1024;
 /// Overall timeout of a request, such as a join with all its streams or a leave with all its phases.
 const REQUEST_LIMIT: Duration = Duration::from_secs(60);
 
@@ -142,12 +142,12 @@ impl Gossip {
         &self,
         work: impl FnOnce(&mut Core, Duration) -> T + Send + 'static,
     ) -> Result<T, GossipError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let command = Command::Run(Box::new(move |core, now| {
             let _ = reply.send(work(core, now));
         }));
         self.commands.send(command).await.map_err(|_| GossipError::Stopped)?;
-        answer.await.map_err(|_| GossipError::Stopped)
+        response.await.map_err(|_| GossipError::Stopped)
     }
 
     async fn until(
@@ -179,8 +179,8 @@ impl Gossip {
     pub async fn join(&self, addresses: &[String], ignore_old: bool) -> Result<usize, GossipError> {
         let (mut resolved, mut failures) = (Vec::new(), Vec::new());
         for address in addresses {
-            let place = address.rsplit_once('/').map_or(address.as_str(), |(_, place)| place);
-            match self.resolver.resolve(place).await {
+            let index = address.rsplit_once('/').map_or(address.as_str(), |(_, index)| index);
+            match self.resolver.resolve(index).await {
                 Ok(found) => resolved.extend(found),
                 Err(error) => failures.push(format!("Failed to resolve {address}: {error}")),
             }
@@ -239,11 +239,11 @@ impl Gossip {
     /// # Errors
     /// The query is too large, or too many queries are running.
     pub async fn query(&self, name: &str, payload: &[u8], options: QueryOptions) -> Result<Answers, GossipError> {
-        let (answers, received) = mpsc::channel(MAX_ANSWERS);
-        let (reply, asked) = oneshot::channel();
+        let (answers, received) = mpsc::channel(MAX_RESPONSES);
+        let (reply, response) = oneshot::channel();
         let command = Command::Query { name: name.to_owned(), payload: payload.to_vec(), options, answers, reply };
         self.commands.send(command).await.map_err(|_| GossipError::Stopped)?;
-        asked.await.map_err(|_| GossipError::Stopped)??;
+        response.await.map_err(|_| GossipError::Stopped)??;
         Ok(received)
     }
 

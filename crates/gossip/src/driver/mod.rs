@@ -270,9 +270,9 @@ impl Driver {
                     });
                 }
                 Output::KeepKeys { keys, asked } => {
-                    let kept = self.files.keep_keys(&keys);
+                    let persisted = self.files.persist_keys(&keys);
                     let now = self.now();
-                    self.core.keys_kept(now, asked, kept);
+                    self.core.keys_kept(now, asked, persisted);
                 }
                 Output::Event(event) => self.event(event),
             }
@@ -335,11 +335,11 @@ impl Driver {
                 }
             },
             Command::Query { name, payload, options, answers, reply } => {
-                let asked = self.core.query(now, &name, &payload, &options);
-                if let Ok(query) = asked {
+                let started = self.core.query(now, &name, &payload, &options);
+                if let Ok(query) = started {
                     self.answers.insert(query, answers);
                 }
-                let _ = reply.send(asked);
+                let _ = reply.send(started);
             }
         }
     }

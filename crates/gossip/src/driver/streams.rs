@@ -61,10 +61,10 @@ async fn read_message(stream: &mut TcpStream, share: &mut Share) -> io::Result<V
             ));
         }
         share.grow(read)?;
-        let whole = assembler
+        let is_complete = assembler
             .push(&chunk[..read])
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
-        if whole {
+        if is_complete {
             return Ok(assembler.into_bytes());
         }
     }
@@ -108,12 +108,12 @@ async fn serve(
     mut share: Share,
 ) -> io::Result<()> {
     let message = read_message(&mut stream, &mut share).await?;
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     if inbound.send(Inbound { from, stream: message, reply }).await.is_err() {
         return Ok(());
     }
-    if let Ok(Some(answer)) = answer.await {
-        stream.write_all(&answer).await?;
+    if let Ok(Some(response)) = response.await {
+        stream.write_all(&response).await?;
         stream.shutdown().await?;
     }
     Ok(())

@@ -102,7 +102,7 @@ pub struct UserEvent<'a> {
     pub name: &'a str,
     /// Event payload.
     pub payload: &'a [u8],
-    /// Whether only the last of many of that name matters.
+    /// Whether only the latest event of this name matters.
     pub coalesce: bool,
 }
 

@@ -128,7 +128,7 @@ impl<'a> IndirectPing<'a> {
 pub struct Ack<'a> {
     /// The ping's sequence number.
     pub sequence: u32,
-    /// Serf puts its coordinate here.
+    /// The ack's payload, in which Serf sends the member's coordinate.
     pub payload: &'a [u8],
 }
 
@@ -226,7 +226,7 @@ pub struct Alive<'a> {
     pub node: &'a str,
     /// Advertise address.
     pub address: SocketAddr,
-    /// Its tags, encoded.
+    /// The member's tags, encoded.
     pub meta: &'a [u8],
     /// Supported protocol versions.
     pub versions: Versions,
@@ -327,12 +327,12 @@ impl<'a> MemberState<'a> {
 /// Offsets of the name and metadata in the output of [`encode_fixed`]. Both are bounded, so 16 bits suffice.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FixedOffsets {
-    pub(crate) meta_starts: u16,
-    pub(crate) meta_ends: u16,
+    pub(crate) meta_start: u16,
+    pub(crate) meta_end: u16,
     /// Offset of the name's length prefix.
     pub(crate) encoded_name_starts: u16,
-    pub(crate) name_starts: u16,
-    pub(crate) name_ends: u16,
+    pub(crate) name_start: u16,
+    pub(crate) name_end: u16,
 }
 
 /// Encodes the fixed part of a [`MemberState`]: everything before the incarnation. Returns the offsets of the name and
@@ -341,17 +341,17 @@ pub(crate) fn encode_fixed(alive: &Alive<'_>, out: &mut Vec<u8>) -> FixedOffsets
     let mut writer = Writer::new(out);
     writer.map(7).text("Addr");
     write_ip(&mut writer, alive.address.ip());
-    let meta_ends = writer.text("Meta").bytes(alive.meta).position();
+    let meta_end = writer.text("Meta").bytes(alive.meta).position();
     let encoded_name_starts = writer.text("Name").position();
-    let name_ends = writer.text(alive.node).position();
+    let name_end = writer.text(alive.node).position();
     writer.text("Port").unsigned(alive.address.port().into()).text("Vsn").bytes(&alive.versions.bytes());
     writer.text("Incarnation");
     FixedOffsets {
-        meta_starts: (meta_ends - alive.meta.len()) as u16,
-        meta_ends: meta_ends as u16,
+        meta_start: (meta_end - alive.meta.len()) as u16,
+        meta_end: meta_end as u16,
         encoded_name_starts: encoded_name_starts as u16,
-        name_starts: (name_ends - alive.node.len()) as u16,
-        name_ends: name_ends as u16,
+        name_start: (name_end - alive.node.len()) as u16,
+        name_end: name_end as u16,
     }
 }
 
@@ -409,10 +409,10 @@ mod tests {
         let versions = Versions { protocol_max: 5, ..Versions::default() };
         let alive = Alive { incarnation: 0, node: "node-1", address, meta: b"role", versions };
         let (mut fixed, mut other) = (Vec::new(), Vec::new());
-        let places = encode_fixed(&alive, &mut fixed);
+        let offsets = encode_fixed(&alive, &mut fixed);
         encode_fixed(&Alive { node: "node-11", ..alive.clone() }, &mut other);
-        assert_eq!(&fixed[places.name_starts.into()..places.name_ends.into()], b"node-1");
-        assert_eq!(&fixed[places.meta_starts.into()..places.meta_ends.into()], b"role");
+        assert_eq!(&fixed[offsets.name_start.into()..offsets.name_end.into()], b"node-1");
+        assert_eq!(&fixed[offsets.meta_start.into()..offsets.meta_end.into()], b"role");
         for incarnation in [0, 1, 127, 128, 255, 65_536, u32::MAX] {
             for life in [Life::Alive, Life::Suspect, Life::Dead, Life::Left] {
                 let mut bytes = Vec::new();
@@ -422,8 +422,8 @@ mod tests {
                 assert_eq!(read_state_of(&fixed, &bytes), Some((incarnation, life, whole)));
                 assert_eq!(read_state_of(&other, &bytes), None);
                 let mut reader = Reader::new(&bytes);
-                let wanted = MemberState { alive: Alive { incarnation, ..alive.clone() }, life };
-                assert_eq!((MemberState::read(&mut reader), reader.position()), (Ok(wanted), whole));
+                let expected = MemberState { alive: Alive { incarnation, ..alive.clone() }, life };
+                assert_eq!((MemberState::read(&mut reader), reader.position()), (Ok(expected), whole));
                 assert_eq!(read_state_of(&fixed, &bytes[..whole - 1]), None, "an end too early");
             }
         }

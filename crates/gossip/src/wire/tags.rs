@@ -37,8 +37,8 @@ pub fn decode(meta: &[u8]) -> Tags {
 }
 
 /// Looks up one tag in encoded metadata.
-pub(crate) fn value_of<'a>(meta: &'a [u8], wanted: &str) -> Option<&'a str> {
-    each(meta).find(|(name, _)| *name == wanted).map(|(_, value)| value)
+pub(crate) fn value_of<'a>(meta: &'a [u8], key: &str) -> Option<&'a str> {
+    each(meta).find(|(name, _)| *name == key).map(|(_, value)| value)
 }
 
 /// Iterates over encoded tags, stopping at the first malformed one.

@@ -50,15 +50,15 @@ async fn start(name: &str, home: &Path, change: impl FnOnce(&mut Settings)) -> M
 }
 
 impl Member {
-    async fn hears(&mut self, wanted: impl Fn(&Event) -> bool) {
-        let heard = async {
+    async fn expect_event(&mut self, is_match: impl Fn(&Event) -> bool) {
+        let received = async {
             loop {
-                if wanted(&self.events.recv().await.expect("the member runs")) {
+                if is_match(&self.events.recv().await.expect("the member runs")) {
                     return;
                 }
             }
         };
-        tokio::time::timeout(LIMIT, heard).await.expect("the event arrives");
+        tokio::time::timeout(LIMIT, received).await.expect("the event arrives");
     }
 
     async fn status(&self, name: &str) -> Option<Status> {
@@ -86,9 +86,9 @@ async fn restart_rejoins_from_snapshot_unless_member_left() {
     let mut one = start("one", home.path(), |_| {}).await;
     let two = start("two", home.path(), |_| {}).await;
     assert_eq!(two.gossip.join(&[one.gossip.address().to_string()], false).await.unwrap(), 1);
-    one.hears(joined("two")).await;
-    two.gossip.user_event("told", b"once", false).await.unwrap();
-    one.hears(|event| matches!(event, Event::User { .. })).await;
+    one.expect_event(joined("two")).await;
+    two.gossip.user_event("deploy", b"once", false).await.unwrap();
+    one.expect_event(|event| matches!(event, Event::User { .. })).await;
     let address = two.gossip.address();
     two.stop().await;
 
@@ -98,13 +98,14 @@ async fn restart_rejoins_from_snapshot_unless_member_left() {
         settings.config.address = address;
     };
     let mut two = start("two", home.path(), again).await;
-    two.hears(joined("one")).await;
+    two.expect_event(joined("one")).await;
     assert_eq!(two.status("one").await, Some(Status::Alive));
-    let old = tokio::time::timeout(Duration::from_millis(500), two.hears(|it| matches!(it, Event::User { .. }))).await;
+    let old =
+        tokio::time::timeout(Duration::from_millis(500), two.expect_event(|it| matches!(it, Event::User { .. }))).await;
     assert!(old.is_err(), "an event from before the restart must not be delivered again");
     two.gossip.leave().await.unwrap();
     two.stop().await;
-    one.hears(|event| matches!(event, Event::Member { change: Change::Left, .. })).await;
+    one.expect_event(|event| matches!(event, Event::Member { change: Change::Left, .. })).await;
 
     let two = start("two", home.path(), again).await;
     let alone = two.gossip.members().await.unwrap();
@@ -121,8 +122,8 @@ async fn keyring_is_persisted_before_response() {
     let one = start("one", home.path(), encrypting).await;
     let report = one.gossip.change_keys(KeyOperation::Install, NEW, 0).await.unwrap();
     assert_eq!((report.members, report.responses, report.errors), (1, 1, 0));
-    let kept = |text: String| serde_json::from_str::<Vec<String>>(&text).unwrap();
-    assert_eq!(kept(std::fs::read_to_string(home.path().join("one.keyring")).unwrap()), [OLD, NEW]);
+    let persisted = |text: String| serde_json::from_str::<Vec<String>>(&text).unwrap();
+    assert_eq!(persisted(std::fs::read_to_string(home.path().join("one.keyring")).unwrap()), [OLD, NEW]);
     assert!(one.gossip.change_keys(KeyOperation::Remove, OLD, 0).await.is_err(), "the primary stays");
     assert!(one.gossip.change_keys(KeyOperation::Install, "short", 0).await.is_err());
     one.stop().await;
@@ -139,7 +140,7 @@ async fn keyring_write_failure_is_reported_to_caller() {
     })
     .await;
     two.gossip.join(&[one.gossip.address().to_string()], false).await.unwrap();
-    one.hears(joined("two")).await;
+    one.expect_event(joined("two")).await;
     disk.fail_from(0, Fault::StorageFull);
     let refused = one.gossip.change_keys(KeyOperation::Install, NEW, 0).await;
     let Err(GossipError::Keys(report)) = refused else { panic!("it would begin without the key: {refused:?}") };
@@ -175,7 +176,7 @@ async fn malformed_input_does_not_disrupt_pool() {
     assert!(matches!(closed, Ok(0) | Err(_)));
     let two = start("two", home.path(), |_| {}).await;
     two.gossip.join(&[address.to_string()], false).await.unwrap();
-    one.hears(joined("two")).await;
+    one.expect_event(joined("two")).await;
     let refused = two.gossip.join(&["127.0.0.1:1".to_owned()], false).await.unwrap_err();
     assert!(refused.to_string().contains("Failed to join 127.0.0.1:1"), "{refused}");
     two.stop().await;

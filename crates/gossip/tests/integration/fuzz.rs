@@ -85,10 +85,10 @@ fn feed(keyring: Option<Keyring>, packet: Option<&[u8]>, stream: Option<&[u8]>) 
     if let Some(packet) = packet {
         core.handle_packet(Duration::ZERO, from, packet);
     }
-    let answer = stream.and_then(|stream| {
+    let response = stream.and_then(|stream| {
         let mut assembler = Assembler::default();
-        let is_whole = matches!(assembler.push(stream), Ok(true));
-        is_whole.then(|| core.serve_stream(Duration::ZERO, from, stream)).flatten()
+        let is_complete = matches!(assembler.push(stream), Ok(true));
+        is_complete.then(|| core.serve_stream(Duration::ZERO, from, stream)).flatten()
     });
     core.handle_timers(Duration::from_secs(1));
     let (mut packets, mut exchanges, mut events) = (0_usize, 0_usize, 0_usize);
@@ -113,12 +113,12 @@ fn feed(keyring: Option<Keyring>, packet: Option<&[u8]>, stream: Option<&[u8]>) 
         exchanges.min(4),
         events.min(8),
         core.member_count().min(8),
-        answer.map(|it| it.len().min(4)),
+        response.map(|it| it.len().min(4)),
     ))
 }
 
 /// Keeps only letters, because offsets and numbers would make every outcome unique.
-fn words_of(error: &dyn std::fmt::Display) -> String {
+fn message_of(error: &dyn std::fmt::Display) -> String {
     error.to_string().chars().filter(|it| it.is_ascii_alphabetic() || *it == ' ').collect()
 }
 
@@ -130,7 +130,7 @@ fn summarize(packet: &[u8]) -> (Vec<u8>, Option<String>) {
             kinds.extend([kind, message.len().min(2) as u8]);
         }
     });
-    (kinds, unfolded.err().map(|error| words_of(&error)))
+    (kinds, unfolded.err().map(|error| message_of(&error)))
 }
 
 fn target(name: &str) -> Target<'_> {
@@ -172,8 +172,8 @@ fn fuzz_compressed() {
             let at = usize::from(u16::from_be_bytes([*first, *last])) % damaged.len();
             damaged[at] ^= 1 << (last % 8);
         }
-        let said = (summarize(&packet), summarize(&damaged));
-        outcome((feed(None, Some(&packet), Some(&stream)), feed(None, Some(&damaged), None), said))
+        let summaries = (summarize(&packet), summarize(&damaged));
+        outcome((feed(None, Some(&packet), Some(&stream)), feed(None, Some(&damaged), None), summaries))
     });
 }
 
@@ -197,12 +197,12 @@ fn fuzz_encrypted() {
 #[test]
 fn fuzz_streams() {
     target("gossip-streams").run(|stream| {
-        let opened = envelope(None).open_stream(stream).err().map(|error| words_of(&error));
+        let opened = envelope(None).open_stream(stream).err().map(|error| message_of(&error));
         let (mut whole, mut pieces) = (Assembler::default(), Assembler::default());
-        let at_once = whole.push(stream).map_err(|error| words_of(&error));
+        let at_once = whole.push(stream).map_err(|error| message_of(&error));
         let mut in_pieces = Ok(false);
         for piece in stream.chunks(7) {
-            in_pieces = pieces.push(piece).map_err(|error| words_of(&error));
+            in_pieces = pieces.push(piece).map_err(|error| message_of(&error));
             if in_pieces != Ok(false) {
                 break;
             }

@@ -167,10 +167,10 @@ fn keys_conflicts_and_coordinates() {
     let clocks = serf::read_push_pull(&golden["serf_push_pull"][1..], |it| known.push(it)).expect("a push/pull");
     assert_eq!((clocks.members, clocks.events, clocks.queries), (12, 6, 2));
     let event = UserEvent { time: 5, name: "deploy", payload: b"1.2.3", coalesce: false };
-    for wanted in
+    for expected in
         [StateEntry::Event(event), StateEntry::Left("b"), StateEntry::Status("a", 3), StateEntry::Status("b", 4)]
     {
-        assert!(known.contains(&wanted), "{wanted:?} is not in {known:?}");
+        assert!(known.contains(&expected), "{expected:?} is not in {known:?}");
     }
     assert_eq!(known.len(), 4);
 }

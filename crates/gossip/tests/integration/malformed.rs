@@ -138,10 +138,10 @@ fn encrypted_member_ignores_unauthenticated_input() {
     for _ in 0..20_000 {
         let packet = mutator.packet();
         core.handle_packet(Duration::ZERO, from, &packet);
-        if let Some(answer) = core.serve_stream(Duration::ZERO, from, &packet) {
-            assert_eq!(answer[0], 10, "the response is encrypted");
+        if let Some(response) = core.serve_stream(Duration::ZERO, from, &packet) {
+            assert_eq!(response[0], 10, "the response is encrypted");
         }
-        assert!(core.poll().is_none(), "nothing is said to a stranger");
+        assert!(core.poll().is_none(), "nothing is sent to an unknown peer");
     }
     assert_eq!(core.member_count(), 1);
 }
@@ -165,8 +165,8 @@ fn maximum_lamport_time_does_not_block_joins() {
     while let Some(output) = newcomer.poll() {
         match output {
             Output::Exchange { id, bytes, .. } => {
-                let answer = member.serve_stream(Duration::ZERO, stranger, &bytes);
-                newcomer.exchange_ended(Duration::ZERO, id, answer.ok_or_else(|| "no answer".to_owned()));
+                let response = member.serve_stream(Duration::ZERO, stranger, &bytes);
+                newcomer.exchange_ended(Duration::ZERO, id, response.ok_or_else(|| "no answer".to_owned()));
             }
             Output::Event(Event::Joined { reached, failures, .. }) => joined = Some((reached, failures)),
             _ => {}

@@ -5,7 +5,7 @@ use lictor_gossip::wire::swim::Accusation;
 use lictor_gossip::{KeyOperation, Keyring, Status, Timing};
 use lictor_runtime::Bug;
 
-use crate::world::{World, name, old_alive};
+use crate::world::{Simulation, name, old_alive};
 use crate::{SECOND, seed, status};
 
 /// Members of each pool.
@@ -21,51 +21,51 @@ const GUARANTEES: &[(Guarantee, &[Bug])] = &[
     (member_that_missed_key_change_stays_alive, &[Bug::OldKeysDropped]),
 ];
 
-fn pool() -> World {
-    let mut world = World::formed(seed(), COUNT, Timing::lan(), |_| {});
-    world.run(5 * SECOND);
-    world
+fn pool() -> Simulation {
+    let mut sim = Simulation::formed(seed(), COUNT, Timing::lan(), |_| {});
+    sim.run(5 * SECOND);
+    sim
 }
 
 /// Whether every running member sees `of` with this status.
-fn all_see(world: &World, of: usize, wanted: Status) -> bool {
-    world.living().into_iter().all(|by| status(world, of, by) == Some(wanted))
+fn all_see(sim: &Simulation, of: usize, expected: Status) -> bool {
+    sim.living().into_iter().all(|by| status(sim, of, by) == Some(expected))
 }
 
 fn false_suspicion_is_refuted() -> bool {
-    let (mut world, mut lie) = (pool(), Vec::new());
+    let (mut sim, mut lie) = (pool(), Vec::new());
     Accusation { incarnation: 1, node: &name(3), from: &name(4) }.encode(kind::SUSPECT, &mut lie);
-    world.inject(5, &lie);
-    world.run(60 * SECOND);
-    all_see(&world, 3, Status::Alive)
+    sim.inject(5, &lie);
+    sim.run(60 * SECOND);
+    all_see(&sim, 3, Status::Alive)
 }
 
 fn left_member_stays_left() -> bool {
-    let mut world = pool();
-    world.with(3, |core, now| core.leave(now));
-    world.run(15 * SECOND);
-    let record = world.cores[3].as_ref().expect("the core exists").own_record();
-    world.kill(3);
-    world.inject(5, &old_alive(&record, 1));
-    world.run(5 * SECOND);
-    all_see(&world, 3, Status::Left)
+    let mut sim = pool();
+    sim.with(3, |core, now| core.leave(now));
+    sim.run(15 * SECOND);
+    let record = sim.cores[3].as_ref().expect("the core exists").own_record();
+    sim.kill(3);
+    sim.inject(5, &old_alive(&record, 1));
+    sim.run(5 * SECOND);
+    all_see(&sim, 3, Status::Left)
 }
 
 fn member_that_missed_key_change_stays_alive() -> bool {
     let (old, new) = ([1u8; 32], [2u8; 32]);
-    let mut world = World::formed(seed(), COUNT, Timing::lan(), move |config| {
+    let mut sim = Simulation::formed(seed(), COUNT, Timing::lan(), move |config| {
         config.keyring = Some(Keyring::new(&[old]).expect("a key"));
     });
-    world.run(5 * SECOND);
-    world.with(0, |core, now| core.change_keys(now, KeyOperation::Install, &new, 0)).expect("room for a query");
-    world.run(10 * SECOND);
+    sim.run(5 * SECOND);
+    sim.with(0, |core, now| core.change_keys(now, KeyOperation::Install, &new, 0)).expect("room for a query");
+    sim.run(10 * SECOND);
     // Partition the member until the query is no longer rebroadcast.
-    world.side[3] = 1;
-    world.with(0, |core, now| core.change_keys(now, KeyOperation::Use, &new, 0)).expect("room for a query");
-    world.run(10 * SECOND);
-    world.side[3] = 0;
-    world.run(90 * SECOND);
-    all_see(&world, 3, Status::Alive)
+    sim.side[3] = 1;
+    sim.with(0, |core, now| core.change_keys(now, KeyOperation::Use, &new, 0)).expect("room for a query");
+    sim.run(10 * SECOND);
+    sim.side[3] = 0;
+    sim.run(90 * SECOND);
+    all_see(&sim, 3, Status::Alive)
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lictor_gossip::{Change, Core, Event, KeyOperation, Keyring, Status, Timing, suspicion_timeout};
 use lictor_runtime::Rng;
 
-use crate::world::{World, name};
+use crate::world::{Simulation, name};
 use crate::{SECOND, from_environment, processor_time, seed, sized};
 
 /// How many members the pools here have.
@@ -24,12 +24,12 @@ fn members_of_slow_tests() -> usize {
 const ONE_AT_A_TIME: usize = 3_000;
 
 pub(crate) fn serialize() -> Option<MutexGuard<'static, ()>> {
-    static TURN: Mutex<()> = Mutex::new(());
-    (members() >= ONE_AT_A_TIME).then(|| TURN.lock().unwrap_or_else(PoisonError::into_inner))
+    static SERIAL: Mutex<()> = Mutex::new(());
+    (members() >= ONE_AT_A_TIME).then(|| SERIAL.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-pub(crate) fn large(timing: Timing) -> World {
-    World::formed(seed(), members(), timing, |_| {})
+pub(crate) fn large(timing: Timing) -> Simulation {
+    Simulation::formed(seed(), members(), timing, |_| {})
 }
 
 /// RSS of this process in bytes.
@@ -45,22 +45,22 @@ fn within(sorted: &[Duration], share: f64) -> f64 {
 
 #[test]
 fn idle_member_costs_two_packets_and_one_wakeup_per_second() {
-    let _turn = serialize();
+    let _guard = serialize();
     let before = resident();
-    let (mut world, count) = (large(Timing::lan()), members() as u64);
-    world.run(5 * SECOND);
-    let (packets, bytes, streamed, woken) = (world.packets, world.bytes, world.streamed, world.woken);
-    let clocks = |world: &World| world.cores.iter().flatten().map(Core::seen_clocks).collect::<Vec<_>>();
-    let (seconds, seen, began) = (30, clocks(&world), processor_time());
-    world.run(seconds as u32 * SECOND);
+    let (mut sim, count) = (large(Timing::lan()), members() as u64);
+    sim.run(5 * SECOND);
+    let (packets, bytes, streamed, woken) = (sim.packets, sim.bytes, sim.streamed, sim.woken);
+    let clocks = |sim: &Simulation| sim.cores.iter().flatten().map(Core::seen_clocks).collect::<Vec<_>>();
+    let (seconds, seen, began) = (30, clocks(&sim), processor_time());
+    sim.run(seconds as u32 * SECOND);
     let took = processor_time() - began;
     let each = |after: u64, before: u64| (after - before) as f64 / (count * seconds) as f64;
-    let (packets, woken) = (each(world.packets, packets), each(world.woken, woken));
+    let (packets, woken) = (each(sim.packets, packets), each(sim.woken, woken));
     println!(
         "\nsummary: gossip: {count} idle members: {packets:.2} packets with {:.0} B, {:.0} B by streams and {woken:.2} wakes \
          per member and second; {} KB each; {:.1}x real time",
-        each(world.bytes, bytes),
-        each(world.streamed, streamed),
+        each(sim.bytes, bytes),
+        each(sim.streamed, streamed),
         resident().saturating_sub(before) / 1024 / members(),
         seconds as f64 / took.as_secs_f64()
     );
@@ -69,28 +69,28 @@ fn idle_member_costs_two_packets_and_one_wakeup_per_second() {
     // The probe, plus other timers about every 30 s.
     assert!(woken < 1.3, "{woken} wakes");
     // Only events and clock changes cause snapshot writes.
-    assert!(world.heard.is_empty(), "nothing happens: {:?}", world.heard.first());
-    assert!(clocks(&world) == seen, "a clock has moved: an idle member would write to its disk");
+    assert!(sim.events.is_empty(), "nothing happens: {:?}", sim.events.first());
+    assert!(clocks(&sim) == seen, "a clock has moved: an idle member would write to its disk");
 }
 
 #[test]
 fn failures_are_detected_in_time_without_false_positives() {
-    let _turn = serialize();
-    let (mut world, count) = (large(Timing::lan()), members());
+    let _guard = serialize();
+    let (mut sim, count) = (large(Timing::lan()), members());
     let began = processor_time();
-    world.run(10 * SECOND);
+    sim.run(10 * SECOND);
     let victims: Vec<usize> = (0..5).map(|it| 7 + it * count / 6).collect();
-    let (killed, bytes) = (world.now, world.bytes);
+    let (killed, bytes) = (sim.now, sim.bytes);
     for victim in &victims {
-        world.kill(*victim);
+        sim.kill(*victim);
     }
-    world.run(60 * SECOND);
+    sim.run(60 * SECOND);
     let took = processor_time() - began;
 
     let mut known: HashMap<String, Vec<Duration>> = HashMap::new();
-    for heard in &world.heard {
-        if let Some(name) = heard.changed(Change::Failed) {
-            known.entry(name).or_default().push(heard.at - killed);
+    for events in &sim.events {
+        if let Some(name) = events.changed(Change::Failed) {
+            known.entry(name).or_default().push(events.at - killed);
         }
     }
     let dead: HashSet<String> = victims.iter().map(|it| name(*it)).collect();
@@ -112,7 +112,7 @@ fn failures_are_detected_in_time_without_false_positives() {
         within(&times, 0.99),
         last.as_secs_f64(),
         shortest.as_secs_f64(),
-        (world.bytes - bytes) as f64 / (60 * count) as f64,
+        (sim.bytes - bytes) as f64 / (60 * count) as f64,
         70.0 / took.as_secs_f64()
     );
     assert!(first >= shortest, "a member was declared dead before it could refute: {first:?} < {shortest:?}");
@@ -121,17 +121,17 @@ fn failures_are_detected_in_time_without_false_positives() {
 
 /// Returns an event's latency to each member and the bytes sent.
 fn spread(timing: Timing) -> (Vec<Duration>, u64) {
-    let mut world = large(timing);
-    world.run(5 * SECOND);
-    let (told, bytes) = (world.now, world.bytes);
-    world.with(3, |core, now| core.user_event(now, "deploy", b"1.2.3", false)).expect("a short event");
-    world.run(10 * SECOND);
-    let quiet = world.bytes - bytes;
-    let mut times: Vec<Duration> = world
-        .heard
+    let mut sim = large(timing);
+    sim.run(5 * SECOND);
+    let (sent_at, bytes) = (sim.now, sim.bytes);
+    sim.with(3, |core, now| core.user_event(now, "deploy", b"1.2.3", false)).expect("a short event");
+    sim.run(10 * SECOND);
+    let quiet = sim.bytes - bytes;
+    let mut times: Vec<Duration> = sim
+        .events
         .iter()
         .filter(|it| matches!(&it.event, Event::User { name, .. } if name == "deploy"))
-        .map(|it| it.at - told)
+        .map(|it| it.at - sent_at)
         .collect();
     assert_eq!(times.len(), members(), "every member receives it once");
     times.sort_unstable();
@@ -140,7 +140,7 @@ fn spread(timing: Timing) -> (Vec<Duration>, u64) {
 
 #[test]
 fn event_reaches_all_once_and_faster_than_fixed_ticks() {
-    let _turn = serialize();
+    let _guard = serialize();
     let (eager, eager_bytes) = spread(Timing::lan());
     let (beat, beat_bytes) = spread(Timing { eager: None, ..Timing::lan() });
     println!(
@@ -165,23 +165,23 @@ fn event_reaches_all_once_and_faster_than_fixed_ticks() {
 
 #[test]
 fn packet_loss_and_stalls_cause_no_false_deaths() {
-    let _turn = serialize();
+    let _guard = serialize();
     let count = members_of_slow_tests();
-    let mut world = World::formed(seed(), count, Timing::lan(), |_| {});
-    world.loss_per_mille = 10;
+    let mut sim = Simulation::formed(seed(), count, Timing::lan(), |_| {});
+    sim.loss_per_mille = 10;
     // Each round stalls a different 1% of the members for 5 s. Runs for two minutes, or one in very large pools.
     let rounds = if count < ONE_AT_A_TIME { 24 } else { 12 };
     let (mut stalls, began) = (0, processor_time());
     for _ in 0..rounds {
         for _ in 0..count / 100 {
-            let number = world.rng.below(count as u64) as usize;
-            world.stalled[number] = world.now + 5 * SECOND;
+            let number = sim.rng.below(count as u64) as usize;
+            sim.stalled[number] = sim.now + 5 * SECOND;
             stalls += 1;
         }
-        world.run(5 * SECOND);
+        sim.run(5 * SECOND);
     }
-    world.run(60 * SECOND);
-    let held: Vec<String> = world.heard.iter().filter_map(|it| it.changed(Change::Failed)).collect();
+    sim.run(60 * SECOND);
+    let held: Vec<String> = sim.events.iter().filter_map(|it| it.changed(Change::Failed)).collect();
     println!(
         "\nsummary: gossip: {count} members, 1 % loss, 1 % stalled for 5 s, {stalls} stalls: {} false deaths; {:.1}x real time",
         held.iter().collect::<HashSet<_>>().len(),
@@ -192,16 +192,16 @@ fn packet_loss_and_stalls_cause_no_false_deaths() {
 
 #[test]
 fn key_rotation_under_packet_loss_does_not_split_pool() {
-    let _turn = serialize();
+    let _guard = serialize();
     let (old, new) = ([1u8; 32], [2u8; 16]);
     let count = members();
-    let mut world = World::formed(seed(), count, Timing::lan(), move |config| {
+    let mut sim = Simulation::formed(seed(), count, Timing::lan(), move |config| {
         config.keyring = Some(Keyring::new(&[old]).expect("a key"));
     });
     let began = processor_time();
-    world.loss_per_mille = 20;
-    world.run(10 * SECOND);
-    let mut asked = Vec::new();
+    sim.loss_per_mille = 20;
+    sim.run(10 * SECOND);
+    let mut attempts = Vec::new();
     for (operation, key) in
         [(KeyOperation::Install, &new[..]), (KeyOperation::Use, &new[..]), (KeyOperation::Remove, &old[..])]
     {
@@ -210,38 +210,38 @@ fn key_rotation_under_packet_loss_does_not_split_pool() {
         loop {
             rounds += 1;
             assert!(rounds < 10, "{operation:?} was not done by all");
-            let query = world.with(5, |core, now| core.change_keys(now, operation, key, 3)).expect("room for a query");
-            let end = world.now + 30 * SECOND;
-            world.run_until(end, |world| {
-                world.heard.iter().any(|it| matches!(&it.event, Event::Keys { query: it, .. } if *it == query))
+            let query = sim.with(5, |core, now| core.change_keys(now, operation, key, 3)).expect("room for a query");
+            let end = sim.now + 30 * SECOND;
+            sim.run_until(end, |sim| {
+                sim.events.iter().any(|it| matches!(&it.event, Event::Keys { query: it, .. } if *it == query))
             });
-            let done = world.heard.iter().any(
+            let done = sim.events.iter().any(
                 |it| matches!(&it.event, Event::Keys { query: it, report } if *it == query && report.is_complete()),
             );
             if done {
                 break;
             }
         }
-        asked.push(rounds);
-        world.run(10 * SECOND);
+        attempts.push(rounds);
+        sim.run(10 * SECOND);
     }
-    for by in world.living() {
-        let core = world.cores[by].as_ref().expect("it lives");
+    for by in sim.living() {
+        let core = sim.cores[by].as_ref().expect("the member is running");
         assert_eq!(core.keys().len(), 1);
         assert_eq!(core.living_count(), count, "as {by} sees it");
     }
-    assert!(!world.heard.iter().any(|it| it.changed(Change::Failed).is_some()));
+    assert!(!sim.events.iter().any(|it| it.changed(Change::Failed).is_some()));
     println!(
-        "\nsummary: gossip: {count} members, 2 % loss: a key installed, used and the old one removed in {asked:?} rounds and {:.0} \
+        "\nsummary: gossip: {count} members, 2 % loss: a key installed, used and the old one removed in {attempts:?} rounds and {:.0} \
          s; {:.1}x real time",
-        world.now.as_secs_f64(),
-        world.now.as_secs_f64() / (processor_time() - began).as_secs_f64()
+        sim.now.as_secs_f64(),
+        sim.now.as_secs_f64() / (processor_time() - began).as_secs_f64()
     );
 }
 
 #[test]
 fn partitioned_minority_rejoins_after_heal() {
-    let _turn = serialize();
+    let _guard = serialize();
     let count = members_of_slow_tests();
     cut(count, from_environment("LICTOR_GOSSIP_CUT", (count / 10).min(100)));
 }
@@ -253,18 +253,18 @@ fn even_partition_heals() {
 
 /// Partitions `one_side` members until each side declares the other dead, then heals the partition.
 fn cut(count: usize, one_side: usize) {
-    let (mut world, began) = (World::formed(seed(), count, Timing::lan(), |_| {}), processor_time());
-    world.run(5 * SECOND);
-    world.side[..one_side].fill(1);
+    let (mut sim, began) = (Simulation::formed(seed(), count, Timing::lan(), |_| {}), processor_time());
+    sim.run(5 * SECOND);
+    sim.side[..one_side].fill(1);
     let pairs = 2 * one_side * (count - one_side);
     // The minority's health scores rise first, so it probes eight times slower and gets no confirmations.
     let longest = 8 * 6 * suspicion_timeout(4, count, SECOND);
-    let held = until_all(&mut world, pairs, Change::Failed, longest);
-    world.side.fill(0);
-    let whole = until_all(&mut world, pairs, Change::Joined, 180 * SECOND);
-    world.run(30 * SECOND);
-    for by in world.living() {
-        let core = world.cores[by].as_ref().expect("it lives");
+    let held = until_all(&mut sim, pairs, Change::Failed, longest);
+    sim.side.fill(0);
+    let whole = until_all(&mut sim, pairs, Change::Joined, 180 * SECOND);
+    sim.run(30 * SECOND);
+    for by in sim.living() {
+        let core = sim.cores[by].as_ref().expect("the member is running");
         assert_eq!(core.members().filter(|it| it.status == Status::Alive).count(), count, "as {by} sees it");
     }
     println!(
@@ -272,18 +272,18 @@ fn cut(count: usize, one_side: usize) {
          was one with it {:.0} s after the cut healed; {:.1}x real time",
         held.as_secs_f64(),
         whole.as_secs_f64(),
-        world.now.as_secs_f64() / (processor_time() - began).as_secs_f64()
+        sim.now.as_secs_f64() / (processor_time() - began).as_secs_f64()
     );
 }
 
 /// Runs until `count` such member events have occurred, and returns the elapsed time.
-fn until_all(world: &mut World, count: usize, change: Change, limit: Duration) -> Duration {
-    let (from, mut looked, mut told) = (world.now, world.heard.len(), 0);
-    while told < count {
-        assert!(world.now - from < limit, "{told} of {count} times {change:?} in {limit:?}");
-        world.run(SECOND);
-        told += world.heard[looked..].iter().filter(|it| it.changed(change).is_some()).count();
-        looked = world.heard.len();
+fn until_all(sim: &mut Simulation, count: usize, change: Change, limit: Duration) -> Duration {
+    let (from, mut looked, mut sent_at) = (sim.now, sim.events.len(), 0);
+    while sent_at < count {
+        assert!(sim.now - from < limit, "{sent_at} of {count} times {change:?} in {limit:?}");
+        sim.run(SECOND);
+        sent_at += sim.events[looked..].iter().filter(|it| it.changed(change).is_some()).count();
+        looked = sim.events.len();
     }
-    world.now - from
+    sim.now - from
 }

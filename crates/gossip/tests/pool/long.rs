@@ -5,7 +5,7 @@ use std::time::Duration;
 use lictor_gossip::{Change, Timing};
 use lictor_runtime::Rng;
 
-use crate::world::World;
+use crate::world::Simulation;
 use crate::{SECOND, from_environment, processor_time, seed, sized};
 
 const MEMBERS: usize = 100;
@@ -19,29 +19,29 @@ fn soak_with_loss_and_stalls_has_no_false_deaths() {
         0 => sized(10, 60),
         hours => hours * 60,
     };
-    let (mut world, began) = (World::formed(seed(), MEMBERS, Timing::lan(), |_| {}), processor_time());
-    world.loss_per_mille = 10;
-    let (end, mut stalls, mut dead) = (world.now + minutes * 60 * SECOND, 0, Vec::new());
-    while world.now < end {
+    let (mut sim, began) = (Simulation::formed(seed(), MEMBERS, Timing::lan(), |_| {}), processor_time());
+    sim.loss_per_mille = 10;
+    let (end, mut stalls, mut dead) = (sim.now + minutes * 60 * SECOND, 0, Vec::new());
+    while sim.now < end {
         for _ in 0..LOOK {
             // 1% of the members is stalled at any time.
-            let number = world.rng.below(MEMBERS as u64) as usize;
-            world.stalled[number] = world.now + STALL;
+            let number = sim.rng.below(MEMBERS as u64) as usize;
+            sim.stalled[number] = sim.now + STALL;
             stalls += 1;
-            world.run(STALL);
+            sim.run(STALL);
         }
-        dead.extend(world.heard.drain(..).filter_map(|it| Some((it.at, it.by, it.changed(Change::Failed)?))));
+        dead.extend(sim.events.drain(..).filter_map(|it| Some((it.at, it.by, it.changed(Change::Failed)?))));
     }
-    world.run(60 * SECOND);
+    sim.run(60 * SECOND);
     println!(
         "\nsummary: gossip: {MEMBERS} members, 1 % loss, one always stalled for 5 s, {minutes} min: {stalls} stalls, {} false deaths; \
          {:.0}x real time",
         dead.len(),
-        world.now.as_secs_f64() / (processor_time() - began).as_secs_f64()
+        sim.now.as_secs_f64() / (processor_time() - began).as_secs_f64()
     );
     assert!(dead.is_empty(), "seed {}: declared dead: {dead:?}", seed());
-    for by in world.living() {
-        let core = world.cores[by].as_ref().expect("it lives");
+    for by in sim.living() {
+        let core = sim.cores[by].as_ref().expect("the member is running");
         assert_eq!(core.living_count(), MEMBERS, "as {by} sees it");
         for queue in ["intent_queue", "event_queue", "query_queue"] {
             assert!(core.stats().contains(&(queue, "0".to_owned())), "{queue} of {by} is not empty");

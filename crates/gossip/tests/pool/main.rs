@@ -20,7 +20,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use lictor_gossip::{GossipMetrics, Status, Timing};
-use world::{World, name};
+use world::{Simulation, name};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -49,30 +49,30 @@ fn processor_time() -> Duration {
     Duration::from_nanos(text.split(' ').next().and_then(|it| it.parse().ok()).unwrap_or(1))
 }
 
-fn status(world: &World, of: usize, by: usize) -> Option<Status> {
-    world.cores[by].as_ref()?.member(&name(of)).map(|it| it.status)
+fn status(sim: &Simulation, of: usize, by: usize) -> Option<Status> {
+    sim.cores[by].as_ref()?.member(&name(of)).map(|it| it.status)
 }
 
 #[test]
 fn metrics_count_traffic_and_member_changes() {
-    let mut world = World::formed(seed(), 10, Timing::lan(), |_| {});
-    world.run(40 * SECOND);
-    let metrics = |world: &World, of: usize| world.cores[of].as_ref().expect("it lives").figures();
-    let sum = |of: fn(&GossipMetrics) -> u64| (0..10).map(|core| of(&metrics(&world, core))).sum::<u64>();
-    assert_eq!((sum(|it| it.packet_bytes_sent), sum(|it| it.stream_bytes_sent)), (world.bytes, world.streamed));
-    assert!(sum(|it| it.packet_bytes_received) > world.bytes / 2);
+    let mut sim = Simulation::formed(seed(), 10, Timing::lan(), |_| {});
+    sim.run(40 * SECOND);
+    let metrics = |sim: &Simulation, of: usize| sim.cores[of].as_ref().expect("the member is running").figures();
+    let sum = |of: fn(&GossipMetrics) -> u64| (0..10).map(|core| of(&metrics(&sim, core))).sum::<u64>();
+    assert_eq!((sum(|it| it.packet_bytes_sent), sum(|it| it.stream_bytes_sent)), (sim.bytes, sim.streamed));
+    assert!(sum(|it| it.packet_bytes_received) > sim.bytes / 2);
     assert!(sum(|it| it.streams_served) > 0 && sum(|it| it.streams_served) <= sum(|it| it.streams_opened));
-    let probes = metrics(&world, 0).probes;
+    let probes = metrics(&sim, 0).probes;
     let mean = probes.took / u32::try_from(probes.count).expect("a few");
     assert!(probes.count >= 30 && mean < SECOND / 100, "{probes:?}");
 
-    world.kill(3);
-    let end = world.now + 60 * SECOND;
-    assert!(world.run_until(end, |world| status(world, 3, 0) == Some(Status::Failed)));
-    world.restart(3);
-    world.with(3, |core, now| core.join(now, &[world::address(0)], false));
-    world.run(20 * SECOND);
-    let seen = metrics(&world, 0);
+    sim.kill(3);
+    let end = sim.now + 60 * SECOND;
+    assert!(sim.run_until(end, |sim| status(sim, 3, 0) == Some(Status::Failed)));
+    sim.restart(3);
+    sim.with(3, |core, now| core.join(now, &[world::address(0)], false));
+    sim.run(20 * SECOND);
+    let seen = metrics(&sim, 0);
     assert_eq!((seen.dead, seen.flaps), (1, 1), "{seen:?}");
     // A member that has not yet seen the rejoin may suspect it once more.
     assert!((1..=2).contains(&seen.suspect) && seen.alive > 0 && seen.push_pulls.count > 0, "{seen:?}");
@@ -81,12 +81,12 @@ fn metrics_count_traffic_and_member_changes() {
 #[test]
 fn same_seed_gives_same_run() {
     let trace = || {
-        let mut world = World::formed(42, 60, Timing::lan(), |_| {});
-        world.loss_per_mille = 50;
-        world.kill(3);
-        world.run(40 * SECOND);
-        let heard: Vec<_> = world.heard.iter().map(|it| (it.at, it.by, format!("{:?}", it.event))).collect();
-        (world.packets, world.bytes, heard)
+        let mut sim = Simulation::formed(42, 60, Timing::lan(), |_| {});
+        sim.loss_per_mille = 50;
+        sim.kill(3);
+        sim.run(40 * SECOND);
+        let events: Vec<_> = sim.events.iter().map(|it| (it.at, it.by, format!("{:?}", it.event))).collect();
+        (sim.packets, sim.bytes, events)
     };
     let first = trace();
     assert!(!first.2.is_empty());

@@ -133,6 +133,6 @@ fn items_are_popped_in_time_order() {
             },
         ));
     }
-    let wanted = [(2, "a"), (3, "b"), (3, "c"), (3, "1"), (3, "3"), (4, "4"), (5, "0")];
-    assert_eq!(seen, wanted.map(|(at, what)| (at, what.to_owned())));
+    let expected = [(2, "a"), (3, "b"), (3, "c"), (3, "1"), (3, "3"), (4, "4"), (5, "0")];
+    assert_eq!(seen, expected.map(|(at, what)| (at, what.to_owned())));
 }

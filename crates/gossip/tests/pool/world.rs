@@ -81,27 +81,27 @@ impl Message {
 
 /// An event emitted by a member.
 #[derive(Clone, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct RecordedEvent {
     pub(crate) at: Duration,
     pub(crate) by: usize,
     pub(crate) event: Event,
 }
 
-impl Heard {
-    /// The affected member's name, if this is a `wanted` change.
-    pub(crate) fn changed(&self, wanted: Change) -> Option<String> {
+impl RecordedEvent {
+    /// The affected member's name, if this is a `expected` change.
+    pub(crate) fn changed(&self, expected: Change) -> Option<String> {
         match &self.event {
-            Event::Member { change, member } if *change == wanted => Some(member.record.name().to_owned()),
+            Event::Member { change, member } if *change == expected => Some(member.record.name().to_owned()),
             _ => None,
         }
     }
 }
 
 /// All members and the messages in flight between them.
-pub(crate) struct World {
+pub(crate) struct Simulation {
     pub(crate) now: Duration,
     pub(crate) cores: Vec<Option<Core>>,
-    pub(crate) heard: Vec<Heard>,
+    pub(crate) events: Vec<RecordedEvent>,
     /// Packet loss per thousand.
     pub(crate) loss_per_mille: u64,
     /// Partition ID of each member. Only members on the same side can communicate.
@@ -127,12 +127,12 @@ pub(crate) struct World {
     change: Box<dyn Fn(&mut Config)>,
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn new(seed: u64, timing: Timing, change: impl Fn(&mut Config) + 'static) -> Self {
         Self {
             now: Duration::from_secs(1),
             cores: Vec::new(),
-            heard: Vec::new(),
+            events: Vec::new(),
             loss_per_mille: 0,
             side: Vec::new(),
             severed: None,
@@ -178,16 +178,16 @@ impl World {
 
     /// Creates a converged pool of `count` members.
     pub(crate) fn formed(seed: u64, count: usize, timing: Timing, change: impl Fn(&mut Config) + 'static) -> Self {
-        let mut world = Self::new(seed, timing, change);
+        let mut sim = Self::new(seed, timing, change);
         // Allocate the records first so that they are contiguous, as after a single push/pull.
-        let records: Vec<Arc<Record>> = (0..count).map(|number| world.core(number).own_record()).collect();
+        let records: Vec<Arc<Record>> = (0..count).map(|number| sim.core(number).own_record()).collect();
         for _ in 0..count {
-            world.add();
+            sim.add();
         }
-        for core in world.cores.iter_mut().flatten() {
+        for core in sim.cores.iter_mut().flatten() {
             core.assume_members(&records);
         }
-        world
+        sim
     }
 
     fn latency(&self) -> Duration {
@@ -202,7 +202,7 @@ impl World {
     /// Runs `work` on a member, then processes its outputs.
     pub(crate) fn with<T>(&mut self, number: usize, work: impl FnOnce(&mut Core, Duration) -> T) -> T {
         let now = self.now;
-        let done = work(self.cores[number].as_mut().expect("it lives"), now);
+        let done = work(self.cores[number].as_mut().expect("the member is running"), now);
         self.settle(number);
         done
     }
@@ -236,7 +236,7 @@ impl World {
                         core.keys_kept(self.now, asked, Ok(()));
                     }
                 }
-                Output::Event(event) => self.heard.push(Heard { at: self.now, by: number, event }),
+                Output::Event(event) => self.events.push(RecordedEvent { at: self.now, by: number, event }),
             }
         }
         let wake = self.cores[number].as_ref().map_or(Duration::MAX, |core| core.next_wake().max(self.now));
@@ -310,12 +310,12 @@ impl World {
             Message::Request { from, id, bytes, .. } => {
                 let (requester, from) = (from, from as usize);
                 let reached = self.reaches(from, to);
-                let answer = match self.cores.get_mut(to).and_then(Option::as_mut) {
+                let response = match self.cores.get_mut(to).and_then(Option::as_mut) {
                     Some(core) if reached => core.serve_stream(now, address(from), &bytes),
                     _ => None,
                 };
-                self.streamed += answer.as_ref().map_or(0, |answer| answer.len() as u64);
-                let result = answer.ok_or_else(|| "no response".to_owned());
+                self.streamed += response.as_ref().map_or(0, |response| response.len() as u64);
+                let result = response.ok_or_else(|| "no response".to_owned());
                 let at = now + self.latency();
                 self.agenda.push(at, Message::Reply { to: requester, id, result });
                 if !reached {

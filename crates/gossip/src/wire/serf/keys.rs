@@ -34,9 +34,9 @@ pub struct KeyResponse {
     pub done: bool,
     /// Error or warning message.
     pub message: String,
-    /// The keys it holds, in base64.
+    /// The keys the member holds, in base64.
     pub keys: Vec<String>,
-    /// Its primary key, in base64.
+    /// The member's primary key, in base64.
     pub primary: String,
 }
 
