@@ -67,14 +67,14 @@ mod tests {
     #[test]
     fn cert_info_uses_consul_notation() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000);
-        let authority = crate::ServerCa::create("dc1", "consul", now).unwrap();
-        let facts = certificate_facts(authority.certificate_pem()).unwrap();
+        let ca = crate::ServerCa::create("dc1", "consul", now).unwrap();
+        let facts = certificate_facts(ca.certificate_pem()).unwrap();
         for text in [&facts.fingerprint, &facts.key_id] {
             let pairs: Vec<&str> = text.split(':').collect();
             assert_eq!(pairs.len(), 20, "{text}");
             assert!(pairs.iter().all(|pair| pair.len() == 2 && u8::from_str_radix(pair, 16).is_ok()), "{text}");
         }
-        assert_eq!(facts.not_after, authority.not_after());
+        assert_eq!(facts.not_after, ca.not_after());
         assert_ne!(facts.serial_number, 0);
         assert_eq!((facts.key_type, facts.key_bits), ("ec", 256));
     }

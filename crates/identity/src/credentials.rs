@@ -134,11 +134,11 @@ mod tests {
 
     #[tokio::test]
     async fn credential_is_absent_before_publish_and_after_withdraw() {
-        let authority = MeshCa::create("abc.consul".parse().unwrap(), "dc1", now(), &SystemRng).unwrap();
-        let id = SpiffeId::service(authority.trust_domain(), "dc1", "web").unwrap();
+        let ca = MeshCa::create("abc.consul".parse().unwrap(), "dc1", now(), &SystemRng).unwrap();
+        let id = SpiffeId::service(ca.trust_domain(), "dc1", "web").unwrap();
         let request = SigningRequest::create(&id).unwrap();
-        let leaf = authority.sign_leaf(&request.csr_pem, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
-        let credential = Credential::from_pem(&leaf.chain_pem, &request.key_pem, authority.root_pem(), now()).unwrap();
+        let leaf = ca.sign_leaf(&request.csr_pem, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
+        let credential = Credential::from_pem(&leaf.chain_pem, &request.key_pem, ca.root_pem(), now()).unwrap();
         assert_eq!(*credential.id(), id);
         assert!(!format!("{credential:?}").contains("PRIVATE"));
 
@@ -154,13 +154,13 @@ mod tests {
 
     #[test]
     fn invalid_material_is_rejected() {
-        let authority = MeshCa::create("abc.consul".parse().unwrap(), "dc1", now(), &SystemRng).unwrap();
-        let id = SpiffeId::service(authority.trust_domain(), "dc1", "web").unwrap();
+        let ca = MeshCa::create("abc.consul".parse().unwrap(), "dc1", now(), &SystemRng).unwrap();
+        let id = SpiffeId::service(ca.trust_domain(), "dc1", "web").unwrap();
         let request = SigningRequest::create(&id).unwrap();
         let other = SigningRequest::create(&id).unwrap();
-        let leaf = authority.sign_leaf(&request.csr_pem, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
+        let leaf = ca.sign_leaf(&request.csr_pem, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
         let read = |key: &str, roots: &str, at| Credential::from_pem(&leaf.chain_pem, key, roots, at);
-        let roots = authority.root_pem();
+        let roots = ca.root_pem();
         assert!(matches!(read(&request.key_pem, roots, leaf.valid_before), Err(MaterialError::Expired(_))));
         assert!(matches!(read(&request.key_pem, roots, SystemTime::UNIX_EPOCH), Err(MaterialError::NotYetValid(_))));
         assert!(matches!(read(&other.key_pem, roots, now()), Err(MaterialError::KeyMismatch)));

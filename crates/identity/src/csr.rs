@@ -94,9 +94,9 @@ pub fn requested_id(csr_pem: &str) -> Result<SpiffeId, RequestError> {
 
 /// The public key of a CSR for `authorised`. Ignores the trust domain, which may have changed since the caller saw it.
 pub(crate) fn verified_key(csr_pem: &str, authorised: &SpiffeId) -> Result<SubjectPublicKeyInfo, RequestError> {
-    let (asked, key) = read(csr_pem)?;
-    if asked.clone().in_domain(authorised.trust_domain()) != *authorised {
-        return Err(RequestError::OtherIdentity { asked: asked.to_string(), authorised: authorised.to_string() });
+    let (requested, key) = read(csr_pem)?;
+    if requested.clone().in_domain(authorised.trust_domain()) != *authorised {
+        return Err(RequestError::OtherIdentity { asked: requested.to_string(), authorised: authorised.to_string() });
     }
     Ok(key)
 }

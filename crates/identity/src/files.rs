@@ -15,12 +15,12 @@ use crate::pki::MAX_PEM_BYTES;
 use crate::seal::{SealError, SealKey};
 
 /// Maximum files in a CA directory.
-const AUTHORITY_FILES_MAX: usize = 256;
+const CA_FILES_MAX: usize = 256;
 
 /// A certificate or key file could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// It is missing or may not be read.
+    /// The file is missing or unreadable.
     #[error("cannot read {}: {source}", path.display())]
     Unreadable {
         /// The file.
@@ -41,7 +41,7 @@ pub enum FileError {
     Material {
         /// The file.
         path: PathBuf,
-        /// What is wrong with its content.
+        /// What is wrong with the file's content.
         source: MaterialError,
     },
     /// The file is not a valid seal key.
@@ -49,7 +49,7 @@ pub enum FileError {
     SealKey {
         /// The file.
         path: PathBuf,
-        /// What is wrong with its content.
+        /// What is wrong with the file's content.
         source: SealError,
     },
 }
@@ -87,9 +87,9 @@ pub fn authority_files(path: &Path) -> Result<Vec<PathBuf>, FileError> {
             files.push(file);
         }
     }
-    if files.is_empty() || files.len() > AUTHORITY_FILES_MAX {
+    if files.is_empty() || files.len() > CA_FILES_MAX {
         let found = files.len();
-        let reason = format!("it holds {found} files of CAs; from 1 to {AUTHORITY_FILES_MAX} are read");
+        let reason = format!("it holds {found} files of CAs; from 1 to {CA_FILES_MAX} are read");
         return Err(unreadable(io::Error::other(reason)));
     }
     files.sort();
@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn errors_name_file_and_cause() {
         let directory = tempfile::tempdir().unwrap();
-        let authority = ServerCa::create("dc1", "consul", now()).unwrap();
-        let issue = || authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now()).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now()).unwrap();
+        let issue = || ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now()).unwrap();
         let (issued, other) = (issue(), issue());
         let file = |name: &str, content: &[u8]| {
             let path = directory.path().join(name);
@@ -177,7 +177,7 @@ mod tests {
         let later = now() + Duration::from_secs(3 * 365 * 24 * 3600);
 
         assert!(read_keyed_chain(&certificate, &key, now()).is_ok());
-        for (certificate, key, at, culprit, complaint) in [
+        for (certificate, key, at, culprit, message) in [
             (&missing, &key, now(), "missing", "No such file"),
             (&certificate, &missing, now(), "missing", "No such file"),
             (&empty, &key, now(), "empty", "no certificate"),
@@ -187,7 +187,7 @@ mod tests {
             (&certificate, &key, later, "tls.crt", "expired"),
         ] {
             let error = read_keyed_chain(certificate, key, at).unwrap_err().to_string();
-            assert!(error.contains(culprit) && error.contains(complaint), "{error}");
+            assert!(error.contains(culprit) && error.contains(message), "{error}");
         }
         let error = read_roots(&key).unwrap_err().to_string();
         assert!(error.contains("tls.key") && error.contains("no certificate"), "{error}");
@@ -195,7 +195,7 @@ mod tests {
         fs::create_dir(&authorities).unwrap();
         let error = read_roots(&authorities).unwrap_err().to_string();
         assert!(error.contains("authorities") && error.contains("0 files"), "{error}");
-        file("authorities/a.pem", authority.certificate_pem().as_bytes());
+        file("authorities/a.pem", ca.certificate_pem().as_bytes());
         assert!(read_roots(&authorities).is_ok());
         file("authorities/b.pem", b"a note");
         let error = read_roots(&authorities).unwrap_err().to_string();
@@ -213,10 +213,9 @@ mod tests {
             fs::write(&path, bytes).unwrap();
             path
         };
-        let authority = ServerCa::create("dc1", "consul", now()).unwrap();
-        let chain =
-            read_keyed_chain(&file("crt", authority.certificate_pem()), &file("key", authority.key_pem()), now());
-        assert_eq!(chain.unwrap().not_after(), authority.not_after());
+        let ca = ServerCa::create("dc1", "consul", now()).unwrap();
+        let chain = read_keyed_chain(&file("crt", ca.certificate_pem()), &file("key", ca.key_pem()), now());
+        assert_eq!(chain.unwrap().not_after(), ca.not_after());
         let seal = SealKey::from_bytes(&[7; 32]).unwrap();
         assert_eq!(read_seal_key(&file("seal", &seal.to_base64())).unwrap().id(), seal.id());
     }

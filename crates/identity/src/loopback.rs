@@ -29,7 +29,7 @@ use crate::server_ca::{ServerCa, ServerCertificateRequest};
 /// Timeout for acquiring the lock while another process generates the material.
 pub const LOCK_LIMIT: Duration = Duration::from_secs(10);
 /// Lock polling interval.
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A server certificate or CA that expires within this time is regenerated.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Random bytes in a join token.
@@ -82,7 +82,7 @@ pub struct LoopbackMaterial {
     pub directory: PathBuf,
     /// The server CA's certificate, as PEM text.
     pub server_ca_pem: String,
-    /// The same, ready for verification.
+    /// The server CA's roots, parsed for verification.
     pub server_roots: Roots,
     /// The server certificate with its key.
     pub server: KeyedChain,
@@ -179,37 +179,37 @@ impl Maker<'_> {
             (Some(certificate), Some(key)) => Some(ServerCa::from_pem(&certificate, &key)?),
             _ => None,
         };
-        let (authority, is_new) = match stored {
-            Some(authority) if self.lasts(authority.not_after()) => (authority, false),
+        let (ca, is_new) = match stored {
+            Some(ca) if self.lasts(ca.not_after()) => (ca, false),
             _ => {
-                let authority = ServerCa::create(self.datacenter, self.domain, self.now)?;
+                let ca = ServerCa::create(self.datacenter, self.domain, self.now)?;
                 // Write the key first: if only the certificate existed, the next process would regenerate both.
-                self.write("ca.key", authority.key_pem())?;
-                self.write("ca.crt", authority.certificate_pem())?;
-                (authority, true)
+                self.write("ca.key", ca.key_pem())?;
+                self.write("ca.crt", ca.certificate_pem())?;
+                (ca, true)
             }
         };
         if !is_new
             && let (Some(chain), Some(key)) = (self.read("server.crt")?, self.read("server.key")?)
             && let Ok(server) = KeyedChain::from_pem(&chain, &key)
             && self.lasts(server.not_after())
-            && self.is_ours(&authority, &server)?
+            && self.is_ours(&ca, &server)?
         {
-            return Ok((authority.certificate_pem().to_owned(), server));
+            return Ok((ca.certificate_pem().to_owned(), server));
         }
         let mut request = ServerCertificateRequest::new(self.datacenter, self.domain);
         request.dns_names = vec!["localhost".into()];
         request.ip_addresses = vec![IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-        let issued = authority.sign_server(&request, self.now)?;
+        let issued = ca.sign_server(&request, self.now)?;
         self.write("server.key", &issued.key_pem)?;
         self.write("server.crt", &issued.chain_pem)?;
         let server = KeyedChain::from_pem(&issued.chain_pem, &issued.key_pem)?;
-        Ok((authority.certificate_pem().to_owned(), server))
+        Ok((ca.certificate_pem().to_owned(), server))
     }
 
     /// Whether the stored server certificate is of this CA and for this datacenter and domain.
-    fn is_ours(&self, authority: &ServerCa, server: &KeyedChain) -> Result<bool, LoopbackError> {
-        let roots = Roots::from_pem(authority.certificate_pem())?;
+    fn is_ours(&self, ca: &ServerCa, server: &KeyedChain) -> Result<bool, LoopbackError> {
+        let roots = Roots::from_pem(ca.certificate_pem())?;
         let chain = server.certificates();
         let chained = roots.verify_server(&chain[0], &chain[1..], crate::peers::unix_time(self.now)).is_ok();
         let role = crate::server_ca::server_name(self.datacenter, self.domain);
@@ -256,7 +256,7 @@ fn lock(path: &Path) -> Result<File, LoopbackError> {
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_LIMIT => std::thread::sleep(LOCK_PAUSE),
+            Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_LIMIT => std::thread::sleep(LOCK_RETRY_INTERVAL),
             Err(TryLockError::WouldBlock) => return Err(LoopbackError::Locked { path: path.to_owned() }),
             Err(TryLockError::Error(source)) => return Err(failed(source)),
         }

@@ -32,13 +32,13 @@ pub enum MaterialError {
     /// The input exceeds the size or certificate limit.
     #[error("it has more than {} bytes or more than {MAX_CERTIFICATES} certificates", pki::MAX_PEM_BYTES)]
     TooLong,
-    /// There is no certificate in it.
+    /// The PEM contains no certificate.
     #[error("there is no certificate in it; a PEM block `CERTIFICATE` is needed")]
     NoCertificate,
     /// A certificate cannot be parsed.
     #[error("a certificate in it cannot be read: {0}")]
     UnreadableCertificate(String),
-    /// There is no key in it.
+    /// The PEM contains no key.
     #[error("there is no private key in it; a PEM block `PRIVATE KEY` is needed")]
     NoKey,
     /// The key is corrupt or of an unsupported type.

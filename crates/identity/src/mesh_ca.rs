@@ -50,7 +50,7 @@ const SERIAL_BYTES: usize = 16;
 pub struct CaShape {
     /// EC key size: 256, 384 or 521.
     pub key_bits: u32,
-    /// How long its root is valid.
+    /// How long the CA's root is valid.
     pub root_lifetime: Duration,
     /// Intermediate lifetime, capped at the root's expiry.
     pub intermediate_lifetime: Duration,
@@ -115,7 +115,7 @@ pub struct LeafChain {
     pub valid_after: SystemTime,
     /// End of validity.
     pub valid_before: SystemTime,
-    /// The identity in it.
+    /// The identity in the leaf.
     pub uri: String,
 }
 
@@ -165,7 +165,7 @@ impl MeshCa {
         now: SystemTime,
         rng: &dyn Rng,
     ) -> Result<Self, CaError> {
-        Maker { shape, trust_domain: &trust_domain, datacenter, now, rng }.authority(None)
+        Maker { shape, trust_domain: &trust_domain, datacenter, now, rng }.ca(None)
     }
 
     /// Rotates the intermediate under the same root. Existing leaves stay valid.
@@ -199,8 +199,8 @@ impl MeshCa {
         now: SystemTime,
         rng: &dyn Rng,
     ) -> Result<String, SignError> {
-        let authority = SpiffeId::Authority { trust_domain: self.trust_domain.clone() };
-        let key = csr::verified_key(csr_pem, &authority)?;
+        let ca = SpiffeId::Authority { trust_domain: self.trust_domain.clone() };
+        let key = csr::verified_key(csr_pem, &ca)?;
         let maker = Maker { shape, trust_domain: &self.trust_domain, datacenter, now, rng };
         let pem = maker.signed_intermediate(self.own_root()?, &key)?;
         let ours = self.intermediate.certificate_pem.split_once(CERTIFICATE_END);
@@ -222,7 +222,7 @@ impl MeshCa {
         rng: &dyn Rng,
     ) -> Result<Self, CaError> {
         let maker = Maker { shape, trust_domain: &self.trust_domain, datacenter, now, rng };
-        maker.authority(self.own_root().ok())
+        maker.ca(self.own_root().ok())
     }
 
     /// Loads a stored CA.
@@ -335,7 +335,7 @@ struct Maker<'a> {
 
 impl Maker<'_> {
     /// Generates a root and an intermediate. `before` cross-signs the root if it is still valid.
-    fn authority(&self, before: Option<&SigningPair>) -> Result<MeshCa, CaError> {
+    fn ca(&self, before: Option<&SigningPair>) -> Result<MeshCa, CaError> {
         let key = KeyPair::generate_for(algorithm(self.shape.key_bits)?)?;
         // Path length 2: the intermediate, and eventually a cross-signed successor root.
         let mut params = self.params("pri", 2)?;
@@ -383,7 +383,7 @@ impl Maker<'_> {
         let mut tag = [0; 4];
         self.rng.fill(&mut tag);
         let name = format!("{kind}-{}.consul.ca.{}.consul", pki::hex(&tag), self.trust_domain.short());
-        let mut params = pki::authority_params(&name, path_length);
+        let mut params = pki::ca_params(&name, path_length);
         let identity = SpiffeId::Authority { trust_domain: self.trust_domain.clone() }.to_string();
         params.subject_alt_names = vec![SanType::URI(identity.try_into()?)];
         params.serial_number = Some(new_serial(self.rng));
@@ -424,19 +424,19 @@ mod tests {
         "11111111-2222-3333-4444-555555555555.consul".parse().unwrap()
     }
 
-    fn authority() -> MeshCa {
+    fn ca() -> MeshCa {
         MeshCa::create(domain(), "dc1", now(), &SystemRng).unwrap()
     }
 
-    fn sign(authority: &MeshCa, id: &SpiffeId, at: SystemTime) -> Result<LeafChain, SignError> {
+    fn sign(ca: &MeshCa, id: &SpiffeId, at: SystemTime) -> Result<LeafChain, SignError> {
         let request = SigningRequest::create(id).unwrap();
-        authority.sign_leaf(&request.csr_pem, id, LEAF_LIFETIME, at, &SystemRng)
+        ca.sign_leaf(&request.csr_pem, id, LEAF_LIFETIME, at, &SystemRng)
     }
 
     #[test]
     fn leaf_has_one_uri_and_is_not_a_ca() {
         let id = SpiffeId::service(&domain(), "dc1", "web").unwrap();
-        let leaf = sign(&authority(), &id, now()).unwrap();
+        let leaf = sign(&ca(), &id, now()).unwrap();
         let der = pki::certificate_from_pem("leaf", &leaf.leaf_pem).unwrap();
         let certificate = pki::parse_certificate("leaf", &der).unwrap();
         assert_eq!(pki::uri_names(&certificate).unwrap(), [id.to_string()]);
@@ -451,14 +451,14 @@ mod tests {
     #[test]
     fn csr_names_and_ca_flag_are_not_copied_to_leaf() {
         let id = SpiffeId::service(&domain(), "dc1", "web").unwrap();
-        let mut params = pki::authority_params("server.dc1.consul", 3);
+        let mut params = pki::ca_params("server.dc1.consul", 3);
         params.use_authority_key_identifier_extension = false;
         params.subject_alt_names = vec![
             SanType::DnsName("server.dc1.consul".try_into().unwrap()),
             SanType::URI(id.to_string().try_into().unwrap()),
         ];
         let csr = params.serialize_request(&pki::new_key().unwrap()).unwrap().pem().unwrap();
-        let leaf = authority().sign_leaf(&csr, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
+        let leaf = ca().sign_leaf(&csr, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
         let der = pki::certificate_from_pem("leaf", &leaf.leaf_pem).unwrap();
         let certificate = pki::parse_certificate("leaf", &der).unwrap();
         assert!(!certificate.is_ca());
@@ -468,30 +468,30 @@ mod tests {
 
     #[test]
     fn leaf_never_outlives_issuer_and_expired_issuer_cannot_sign() {
-        let authority = authority();
+        let ca = ca();
         let id = SpiffeId::client(&domain(), "dc1", "node-1").unwrap();
-        let end = authority.intermediate.not_after;
-        let leaf = sign(&authority, &id, end - Duration::from_secs(3600)).unwrap();
+        let end = ca.intermediate.not_after;
+        let leaf = sign(&ca, &id, end - Duration::from_secs(3600)).unwrap();
         assert_eq!(leaf.valid_before, end);
-        assert!(matches!(sign(&authority, &id, end), Err(SignError::Authority(CaError::OutsideValidity { .. }))));
+        assert!(matches!(sign(&ca, &id, end), Err(SignError::Authority(CaError::OutsideValidity { .. }))));
     }
 
     #[test]
     fn server_ca_and_foreign_identities_are_not_signed() {
-        let authority = authority();
+        let ca = ca();
         let other: TrustDomain = "99999999-2222-3333-4444-555555555555.consul".parse().unwrap();
         for id in [
             SpiffeId::Server { trust_domain: domain(), datacenter: "dc1".parse().unwrap() },
             SpiffeId::Authority { trust_domain: domain() },
             SpiffeId::service(&other, "dc1", "web").unwrap(),
         ] {
-            assert!(matches!(sign(&authority, &id, now()), Err(SignError::NotOurs { .. })), "{id}");
+            assert!(matches!(sign(&ca, &id, now()), Err(SignError::NotOurs { .. })), "{id}");
         }
     }
 
     #[test]
     fn reloaded_ca_keeps_root_and_uses_fresh_serials() {
-        let first = authority();
+        let first = ca();
         let again = MeshCa::from_parts(&first.to_parts()).unwrap();
         assert_eq!(first.root_pem(), again.root_pem());
         let id = SpiffeId::service(&domain(), "dc1", "web").unwrap();
@@ -506,25 +506,25 @@ mod tests {
             let shape = CaShape { key_bits, root_lifetime: day * 30, intermediate_lifetime: day * 20 };
             MeshCa::create_as(shape, domain(), "dc1", now(), &SystemRng)
         };
-        let authority = create(384).unwrap();
-        for pair in [authority.own_root().unwrap(), &authority.intermediate] {
+        let ca = create(384).unwrap();
+        for pair in [ca.own_root().unwrap(), &ca.intermediate] {
             assert_eq!(pair.issuer_at(now()).unwrap().key().algorithm(), &rcgen::PKCS_ECDSA_P384_SHA384);
         }
-        assert_eq!(authority.own_root().unwrap().not_after, now() + day * 30);
-        assert_eq!(authority.intermediate.not_after, now() + day * 20);
-        let later = authority.with_new_intermediate(CaShape::default(), "dc1", now() + day, &SystemRng).unwrap();
+        assert_eq!(ca.own_root().unwrap().not_after, now() + day * 30);
+        assert_eq!(ca.intermediate.not_after, now() + day * 20);
+        let later = ca.with_new_intermediate(CaShape::default(), "dc1", now() + day, &SystemRng).unwrap();
         assert_eq!(later.intermediate.not_after, now() + day * 30, "it ends with its root");
         assert!(matches!(create(224), Err(CaError::KeyBits(224))));
     }
 
     #[test]
     fn secondary_intermediate_signs_only_leaves() {
-        let (ours, authority_id) = (authority(), SpiffeId::Authority { trust_domain: domain() });
-        let mut params = pki::authority_params("server.dc1.consul", 3);
+        let (ours, ca_id) = (ca(), SpiffeId::Authority { trust_domain: domain() });
+        let mut params = pki::ca_params("server.dc1.consul", 3);
         params.use_authority_key_identifier_extension = false;
         params.subject_alt_names = vec![
             SanType::DnsName("server.dc1.consul".try_into().unwrap()),
-            SanType::URI(authority_id.to_string().try_into().unwrap()),
+            SanType::URI(ca_id.to_string().try_into().unwrap()),
         ];
         let key = pki::new_key().unwrap();
         let csr = params.serialize_request(&key).unwrap().pem().unwrap();
@@ -533,7 +533,7 @@ mod tests {
         let certificate = pki::parse_certificate("intermediate", &der).unwrap();
         let constraints = certificate.basic_constraints().unwrap().unwrap().value;
         assert_eq!((constraints.ca, constraints.path_len_constraint), (true, Some(0)));
-        assert_eq!(pki::uri_names(&certificate).unwrap(), [authority_id.to_string()]);
+        assert_eq!(pki::uri_names(&certificate).unwrap(), [ca_id.to_string()]);
         assert_eq!(certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 1);
         assert!(certificate.subject().to_string().contains("CN=dc2-"), "{}", certificate.subject());
 
@@ -560,7 +560,7 @@ mod tests {
         let id = SpiffeId::service(&domain(), "dc1", "web").unwrap();
         let request = SigningRequest::create(&id).unwrap();
         for lifetime in [Duration::from_secs(1), MAX_LEAF_LIFETIME + Duration::from_secs(1)] {
-            let refused = authority().sign_leaf(&request.csr_pem, &id, lifetime, now(), &SystemRng);
+            let refused = ca().sign_leaf(&request.csr_pem, &id, lifetime, now(), &SystemRng);
             assert!(matches!(refused, Err(SignError::Authority(CaError::InvalidLifetime { .. }))));
         }
     }

@@ -195,13 +195,13 @@ impl RpcTrust {
         if has_dns_name(certificate, &self.role)? {
             return Ok(PeerIdentity::Server);
         }
-        let elsewhere = |name: &str| {
+        let remote_server = |name: &str| {
             let datacenter = name.strip_prefix("server.")?.split('.').next()?.to_ascii_lowercase();
-            let is_whole =
+            let is_exact =
                 !datacenter.contains('*') && server_name(&datacenter, &self.domain).eq_ignore_ascii_case(name);
-            is_whole.then_some(PeerIdentity::ServerElsewhere { datacenter })
+            is_exact.then_some(PeerIdentity::ServerElsewhere { datacenter })
         };
-        find_dns_name(certificate, elsewhere)?.ok_or_else(|| PeerError::NotAServer(self.role.clone()))
+        find_dns_name(certificate, remote_server)?.ok_or_else(|| PeerError::NotAServer(self.role.clone()))
     }
 
     fn identify_member(&self, mesh: &MeshTrust, id: SpiffeId) -> Result<PeerIdentity, PeerError> {

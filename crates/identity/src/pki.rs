@@ -158,7 +158,7 @@ pub(crate) fn name_of(subject: &X509Name<'_>) -> Option<DistinguishedName> {
 }
 
 /// Parameters of a CA certificate with the given path length constraint.
-pub(crate) fn authority_params(common_name: &str, path_length: u8) -> CertificateParams {
+pub(crate) fn ca_params(common_name: &str, path_length: u8) -> CertificateParams {
     let mut params = named_params(common_name);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
@@ -189,8 +189,8 @@ pub(crate) fn set_validity(
     valid_for: Duration,
     limit: Option<SystemTime>,
 ) -> (SystemTime, SystemTime) {
-    let wanted = now + valid_for;
-    let not_after = whole_seconds(limit.map_or(wanted, |limit| wanted.min(limit)));
+    let requested = now + valid_for;
+    let not_after = whole_seconds(limit.map_or(requested, |limit| requested.min(limit)));
     let not_before = whole_seconds(now.checked_sub(CLOCK_SKEW).unwrap_or(SystemTime::UNIX_EPOCH));
     params.not_before = OffsetDateTime::from(not_before);
     params.not_after = OffsetDateTime::from(not_after);

@@ -16,7 +16,7 @@ use crate::ca_error::CaError;
 use crate::pki::{self, SigningPair};
 
 /// How long a new server CA is valid.
-const SERVER_AUTHORITY_LIFETIME: Duration = Duration::from_secs(5 * 365 * 24 * 60 * 60);
+const SERVER_CA_LIFETIME: Duration = Duration::from_secs(5 * 365 * 24 * 60 * 60);
 /// Default lifetime of a server certificate.
 const SERVER_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 /// Minimum lifetime of a server certificate.
@@ -53,7 +53,7 @@ pub struct ServerCaRequest {
     pub domain: String,
     /// The common name. Defaults to one derived from the datacenter and domain.
     pub common_name: Option<String>,
-    /// How long it is valid.
+    /// How long the CA is valid.
     pub valid_for: Duration,
     /// Name constraints: the DNS domains that the CA may sign. Empty allows all.
     pub permitted_domains: Vec<String>,
@@ -108,7 +108,7 @@ impl ServerCa {
     /// A name is not a valid DNS name, or key generation failed.
     pub fn create(datacenter: &str, domain: &str, now: SystemTime) -> Result<Self, CaError> {
         let (datacenter, domain) = (datacenter.to_owned(), domain.to_owned());
-        let valid_for = SERVER_AUTHORITY_LIFETIME;
+        let valid_for = SERVER_CA_LIFETIME;
         let request =
             ServerCaRequest { datacenter, domain, common_name: None, valid_for, permitted_domains: Vec::new() };
         Self::create_as(&request, now)
@@ -123,7 +123,7 @@ impl ServerCa {
         check_dns_name(&server_name(datacenter, domain))?;
         permitted_domains.iter().try_for_each(|domain| check_dns_name(domain))?;
         let key = pki::new_key()?;
-        let mut params = pki::authority_params("", 0);
+        let mut params = pki::ca_params("", 0);
         let tag = pki::hex(&params.key_identifier(&key)[..4]);
         let domain = domain.trim_matches('.');
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -206,7 +206,7 @@ impl ServerCa {
         if !successor.is_ca() {
             return Err(CaError::NotAnAuthority { what });
         }
-        let mut params = pki::authority_params("", 0);
+        let mut params = pki::ca_params("", 0);
         // The successor may issue through intermediates of its own.
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         params.name_constraints = constraints;
@@ -218,7 +218,7 @@ impl ServerCa {
                 params.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
             }
         }
-        pki::set_validity(&mut params, now, SERVER_AUTHORITY_LIFETIME, Some(self.pair.not_after));
+        pki::set_validity(&mut params, now, SERVER_CA_LIFETIME, Some(self.pair.not_after));
         let key = SubjectPublicKeyInfo::from_der(successor.public_key().raw)?;
         Ok(params.signed_by(&key, self.pair.issuer_at(now)?)?.pem())
     }
@@ -260,7 +260,7 @@ impl ServerCa {
         request: &ServerCertificateRequest,
         now: SystemTime,
     ) -> Result<IssuedCertificate, CaError> {
-        let allowed = MIN_SERVER_CERTIFICATE_LIFETIME..=SERVER_AUTHORITY_LIFETIME;
+        let allowed = MIN_SERVER_CERTIFICATE_LIFETIME..=SERVER_CA_LIFETIME;
         if !allowed.contains(&request.valid_for) {
             return Err(CaError::InvalidLifetime {
                 seconds: request.valid_for.as_secs(),
@@ -367,17 +367,17 @@ mod tests {
 
     #[test]
     fn server_certificate_has_role_and_requested_names() {
-        let authority = ServerCa::create("dc1", "consul.", now()).unwrap();
+        let ca = ServerCa::create("dc1", "consul.", now()).unwrap();
         let mut request = ServerCertificateRequest::new("dc1", "consul");
         request.dns_names = vec!["localhost".into(), "*.lictor-server.ns.svc".into(), "localhost".into()];
         request.ip_addresses = vec![[127, 0, 0, 1].into()];
-        let issued = authority.sign_server(&request, now()).unwrap();
+        let issued = ca.sign_server(&request, now()).unwrap();
         assert_eq!(
             names_of(&issued.chain_pem),
             ["dns:server.dc1.consul", "dns:localhost", "dns:*.lictor-server.ns.svc", "ip:[127, 0, 0, 1]"]
         );
         assert!(issued.key_pem.contains("PRIVATE KEY"));
-        assert!(!format!("{issued:?}{authority:?}").contains("PRIVATE KEY"));
+        assert!(!format!("{issued:?}{ca:?}").contains("PRIVATE KEY"));
     }
 
     #[test]
@@ -424,27 +424,27 @@ mod tests {
 
     #[test]
     fn server_certificate_is_not_a_ca_and_does_not_outlive_it() {
-        let authority = ServerCa::create("dc1", "consul", now()).unwrap();
-        let late = authority.not_after() - Duration::from_secs(3600);
-        let issued = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), late).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now()).unwrap();
+        let late = ca.not_after() - Duration::from_secs(3600);
+        let issued = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), late).unwrap();
         let der = pki::certificate_from_pem("test", &issued.chain_pem).unwrap();
         let certificate = pki::parse_certificate("test", &der).unwrap();
-        assert_eq!(pki::validity_of(&certificate), (late - pki::CLOCK_SKEW, authority.not_after()));
-        let as_authority = ServerCa::from_pem(&issued.chain_pem, &issued.key_pem);
-        assert!(matches!(as_authority, Err(CaError::NotAnAuthority { .. })));
+        assert_eq!(pki::validity_of(&certificate), (late - pki::CLOCK_SKEW, ca.not_after()));
+        let as_ca = ServerCa::from_pem(&issued.chain_pem, &issued.key_pem);
+        assert!(matches!(as_ca, Err(CaError::NotAnAuthority { .. })));
     }
 
     #[test]
     fn expired_ca_and_invalid_requests_are_rejected() {
-        let authority = ServerCa::create("dc1", "consul", now()).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now()).unwrap();
         let request = ServerCertificateRequest::new("dc1", "consul");
-        let ended = authority.sign_server(&request, authority.not_after());
+        let ended = ca.sign_server(&request, ca.not_after());
         assert!(matches!(ended, Err(CaError::OutsideValidity { .. })));
         for name in ["", "a..b", "a.*.b", "with space", "nul\0byte", "*"] {
             let request = ServerCertificateRequest { dns_names: vec![name.into()], ..request.clone() };
-            assert!(authority.sign_server(&request, now()).is_err(), "{name:?}");
+            assert!(ca.sign_server(&request, now()).is_err(), "{name:?}");
         }
         let request = ServerCertificateRequest { valid_for: Duration::ZERO, ..request };
-        assert!(matches!(authority.sign_server(&request, now()), Err(CaError::InvalidLifetime { .. })));
+        assert!(matches!(ca.sign_server(&request, now()), Err(CaError::InvalidLifetime { .. })));
     }
 }

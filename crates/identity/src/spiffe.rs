@@ -106,11 +106,11 @@ impl fmt::Display for Segment {
 /// An identity.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum SpiffeId {
-    /// A workload, by the service it is.
+    /// A workload, identified by its service.
     Service {
         /// The installation.
         trust_domain: TrustDomain,
-        /// The datacenter it is registered in.
+        /// The datacenter the service is registered in.
         datacenter: Segment,
         /// The service's name.
         service: Segment,
@@ -119,7 +119,7 @@ pub enum SpiffeId {
     Client {
         /// The installation.
         trust_domain: TrustDomain,
-        /// The datacenter it is a member of.
+        /// The datacenter the client agent is a member of.
         datacenter: Segment,
         /// The node's name.
         node: Segment,
@@ -128,7 +128,7 @@ pub enum SpiffeId {
     Server {
         /// The installation.
         trust_domain: TrustDomain,
-        /// The datacenter it serves.
+        /// The datacenter the server serves.
         datacenter: Segment,
     },
     /// A certificate authority.

@@ -178,13 +178,13 @@ pub fn cipher_suites() -> Vec<CipherSuite> {
 /// # Errors
 /// The identity is no service, or its names do not fit into a DNS name.
 pub fn mesh_server_name(expected: &SpiffeId) -> Result<ServerName<'static>, PeerError> {
-    let wanted = || PeerError::OtherIdentity {
+    let other_identity = || PeerError::OtherIdentity {
         found: expected.to_string(),
         wanted: "a service whose names fit into a DNS name".into(),
     };
-    let SpiffeId::Service { trust_domain, datacenter, service } = expected else { return Err(wanted()) };
+    let SpiffeId::Service { trust_domain, datacenter, service } = expected else { return Err(other_identity()) };
     let name = format!("{service}.default.{datacenter}.internal.{trust_domain}");
-    ServerName::try_from(name).map_err(|_| wanted())
+    ServerName::try_from(name).map_err(|_| other_identity())
 }
 
 /// Prefers AES-128-GCM, as Envoy does. It matches the strength of the key exchange, and is the fastest suite.

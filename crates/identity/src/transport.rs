@@ -266,7 +266,7 @@ async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: m
         match listener.accept().await {
             Ok((stream, address)) => {
                 let at_most = material.connections_of_one.load(Ordering::Relaxed);
-                let Some(place) = open.take(address.ip(), at_most) else {
+                let Some(permit) = open.take(address.ip(), at_most) else {
                     tracing::info!(%address, at_most, "one address has too many connections (limits.rpc_max_conns_per_client)");
                     continue;
                 };
@@ -274,7 +274,7 @@ async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: m
                 let (material, ready, permits) = (Arc::clone(&material), ready.clone(), Arc::clone(&permits));
                 tasks.spawn(async move {
                     let _held = (stranger, share);
-                    match handshake(stream, address, place, &material, &permits).await {
+                    match handshake(stream, address, permit, &material, &permits).await {
                         Ok(accepted) => {
                             // The receiver is dropped only at shutdown.
                             let _ = ready.send(accepted).await;
@@ -291,7 +291,7 @@ async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: m
 async fn handshake(
     stream: TcpStream,
     address: SocketAddr,
-    place: ConnPermit,
+    slot: ConnPermit,
     material: &RpcMaterial,
     permits: &Semaphore,
 ) -> io::Result<Accepted> {
@@ -327,8 +327,8 @@ async fn handshake(
         (_, Some(chain)) => Some(valid_until(chain).map_err(refused)?.duration_since(now).unwrap_or_default()),
     };
     let protocol = String::from_utf8_lossy(protocol.unwrap_or_default()).into_owned();
-    let place = Some(place).filter(|_| peer != PeerIdentity::Server);
-    Ok(Accepted { peer, protocol, address: address.to_string(), stream: Box::new(stream), place, valid_for })
+    let slot = Some(slot).filter(|_| peer != PeerIdentity::Server);
+    Ok(Accepted { peer, protocol, address: address.to_string(), stream: Box::new(stream), place: slot, valid_for })
 }
 
 /// Acquires a handshake permit. Gives up after the client's own timeout, as the handshake would then be wasted work.

@@ -151,10 +151,10 @@ pub fn explain(error: &(dyn Error + 'static)) -> String {
         }
         cause.downcast_ref::<TlsError>()
     });
-    tls.and_then(plain_words).map_or_else(|| error_chain::format(error), str::to_owned)
+    tls.and_then(explanation).map_or_else(|| error_chain::format(error), str::to_owned)
 }
 
-fn plain_words(error: &TlsError) -> Option<&'static str> {
+fn explanation(error: &TlsError) -> Option<&'static str> {
     use AlertDescription as Alert;
     Some(match error {
         TlsError::InvalidCertificate(CertificateError::UnknownIssuer) => {
@@ -211,7 +211,7 @@ mod tests {
 
     /// A certificate as `openssl req -x509` makes it: self-signed and marked as a CA.
     fn self_signed() -> CertificateDer<'static> {
-        let mut params = pki::authority_params("localhost", 0);
+        let mut params = pki::ca_params("localhost", 0);
         params.subject_alt_names = vec![rcgen::SanType::DnsName("localhost".try_into().unwrap())];
         pki::set_validity(&mut params, at(NOW), Duration::from_secs(DAY), None);
         params.self_signed(&pki::new_key().unwrap()).unwrap().der().clone()

@@ -33,18 +33,18 @@ const BACKDATED: Duration = Duration::from_secs(24 * 3600);
 /// The datacenter or domain is not valid in a certificate.
 pub fn material(datacenter: &str, domain: &str, now: SystemTime) -> Result<LoopbackMaterial, LoopbackError> {
     let since = now - BACKDATED;
-    let authority = authority(since)?;
+    let ca = ca(since)?;
     let request = ServerCertificateRequest {
         dns_names: vec!["localhost".into()],
         ip_addresses: vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
         valid_for: LIFETIME,
         ..ServerCertificateRequest::new(datacenter, domain)
     };
-    let issued = authority.sign_server(&request, since)?;
+    let issued = ca.sign_server(&request, since)?;
     Ok(LoopbackMaterial {
         directory: PathBuf::new(),
-        server_ca_pem: authority.certificate_pem().to_owned(),
-        server_roots: Roots::from_pem(authority.certificate_pem())?,
+        server_ca_pem: ca.certificate_pem().to_owned(),
+        server_roots: Roots::from_pem(ca.certificate_pem())?,
         server: KeyedChain::from_pem(&issued.chain_pem, &issued.key_pem)?,
         seal_key: SealKey::from_bytes(SEAL_KEY)?,
         join_token: Zeroizing::new(JOIN_TOKEN.into()),
@@ -52,9 +52,9 @@ pub fn material(datacenter: &str, domain: &str, now: SystemTime) -> Result<Loopb
 }
 
 /// Each agent signs its own copy of the CA certificate. Verification uses only its name and key.
-fn authority(now: SystemTime) -> Result<ServerCa, CaError> {
+fn ca(now: SystemTime) -> Result<ServerCa, CaError> {
     let key = KeyPair::try_from([PKCS8_HEADER.as_slice(), CA_SEED].concat())?;
-    let mut params = pki::authority_params(CA_NAME, 0);
+    let mut params = pki::ca_params(CA_NAME, 0);
     pki::set_validity(&mut params, now, LIFETIME, None);
     ServerCa::from_pem(&params.self_signed(&key)?.pem(), &pki::key_to_pem(&key))
 }

@@ -136,23 +136,23 @@ impl Maker<'_> {
         if let Some(id) = given.key_id {
             params.key_identifier_method = KeyIdMethod::PreSpecified(id);
         }
-        let authority = self.under(given.pair, params, before)?;
-        self.try_out(&authority).map_err(|error| {
+        let ca = self.under(given.pair, params, before)?;
+        self.try_out(&ca).map_err(|error| {
             CaError::UnfitRoot(format!(
                 "certificates that it issues fail verification ({error}); its name constraints must permit spiffe:// URIs"
             ))
         })?;
-        Ok(authority)
+        Ok(ca)
     }
 
     /// Signs a test leaf and verifies it against the root alone.
-    fn try_out(&self, authority: &MeshCa) -> Result<(), Box<dyn Error>> {
+    fn try_out(&self, ca: &MeshCa) -> Result<(), Box<dyn Error>> {
         let id = SpiffeId::service(self.trust_domain, "dc1", "web")?;
         let request = SigningRequest::create(&id)?;
-        let leaf = authority.sign_leaf(&request.csr_pem, &id, MIN_LEAF_LIFETIME, self.now, self.rng)?;
+        let leaf = ca.sign_leaf(&request.csr_pem, &id, MIN_LEAF_LIFETIME, self.now, self.rng)?;
         let chain = KeyedChain::from_pem(&leaf.chain_pem, &request.key_pem)?;
         let now = UnixTime::since_unix_epoch(self.now.duration_since(UNIX_EPOCH)?);
-        Ok(Roots::from_pem(authority.root_pem())?.verify_client(chain.certificates(), now)?)
+        Ok(Roots::from_pem(ca.root_pem())?.verify_client(chain.certificates(), now)?)
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
 
     /// A corporate root with no mesh-specific fields, as certificate and key.
     fn corporate(key: &KeyPair, change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
-        let mut params = pki::authority_params("Corporate Root", 3);
+        let mut params = pki::ca_params("Corporate Root", 3);
         params.distinguished_name.push(DnType::CountryName, DnValue::PrintableString("DE".try_into().unwrap()));
         params.distinguished_name.push(DnType::OrganizationName, "Müller & Söhne");
         pki::set_validity(&mut params, now(), YEAR * 5, None);
@@ -220,11 +220,11 @@ mod tests {
         RootPair::from_pem(certificate, key)
     }
 
-    /// Whether a new leaf of `authority` verifies against `root` alone.
-    fn is_taken(authority: &MeshCa, root: &str) -> bool {
+    /// Whether a new leaf of `ca` verifies against `root` alone.
+    fn is_taken(ca: &MeshCa, root: &str) -> bool {
         let id = SpiffeId::service(&domain(), "dc1", "web").unwrap();
         let request = SigningRequest::create(&id).unwrap();
-        let leaf = authority.sign_leaf(&request.csr_pem, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
+        let leaf = ca.sign_leaf(&request.csr_pem, &id, LEAF_LIFETIME, now(), &SystemRng).unwrap();
         let chain = KeyedChain::from_pem(&leaf.chain_pem, &request.key_pem).unwrap();
         let at = UnixTime::since_unix_epoch(now().duration_since(UNIX_EPOCH).unwrap());
         Roots::from_pem(root).unwrap().verify_client(chain.certificates(), at).is_ok()
@@ -234,10 +234,10 @@ mod tests {
     fn leaves_verify_against_custom_and_previous_root() {
         let shape = CaShape { key_bits: 384, ..CaShape::default() };
         let before = MeshCa::create(domain(), "dc1", now(), &SystemRng).unwrap();
-        let company = Issuer::new(pki::authority_params("Company", 4), pki::new_key().unwrap());
+        let company = Issuer::new(pki::ca_params("Company", 4), pki::new_key().unwrap());
         let (curve, rsa) =
             (pki::new_key().unwrap(), KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, RsaKeySize::_2048));
-        let mut below = pki::authority_params("Mesh of the company", 3);
+        let mut below = pki::ca_params("Mesh of the company", 3);
         pki::set_validity(&mut below, now(), YEAR * 5, None);
         for given in [
             (below.signed_by(&curve, &company).unwrap().pem(), curve.serialize_pem()),
@@ -249,7 +249,10 @@ mod tests {
             assert_eq!(next.root_pem(), given.0);
             assert!(is_taken(&next, &given.0) && is_taken(&next, before.root_pem()));
             let later = next.with_new_intermediate(shape, "dc1", now(), &SystemRng).unwrap();
-            assert!(is_taken(&later, &given.0) && !is_taken(&later, before.root_pem()), "nobody vouches any more");
+            assert!(
+                is_taken(&later, &given.0) && !is_taken(&later, before.root_pem()),
+                "the previous root no longer verifies new leaves"
+            );
             let own = next.with_new_root(shape, "dc1", now(), &SystemRng).unwrap();
             assert!(is_taken(&own, own.root_pem()) && is_taken(&own, &given.0));
             let first = MeshCa::create_under(read(&given).unwrap(), shape, domain(), "dc1", now(), &SystemRng).unwrap();
@@ -271,14 +274,14 @@ mod tests {
         let other_key = pki::new_key().unwrap().serialize_pem();
         let edwards = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let uri = |uri: &str| vec![SanType::URI(uri.try_into().unwrap())];
-        for (given, words) in [
+        for (given, message) in [
             ((good.0.clone(), other_key), "give the key that the certificate was made with"),
             ((good.0.clone(), String::new()), "a PEM block `PRIVATE KEY`"),
             ((String::new(), good.1.clone()), "a PEM block `CERTIFICATE` is needed"),
             ((good.0.repeat(2), good.1.clone()), "there are 2 certificates; give the root alone"),
             (corporate(&key, |it| it.is_ca = IsCa::ExplicitNoCa), "CA:TRUE is needed"),
             (corporate(&key, |it| it.key_usages = vec![KeyUsagePurpose::CrlSign]), "keyCertSign is needed"),
-            (corporate(&key, |it| it.is_ca = pki::authority_params("", 0).is_ca), "1 at least is needed"),
+            (corporate(&key, |it| it.is_ca = pki::ca_params("", 0).is_ca), "1 at least is needed"),
             (corporate(&edwards, |_| {}), "must be of an elliptic curve (P-256, P-384 or P-521), or RSA"),
             (
                 corporate(&key, |it| {
@@ -289,14 +292,14 @@ mod tests {
             ),
         ] {
             let error = read(&given).unwrap_err().to_string();
-            assert!(error.contains(words), "{words}: {error}");
+            assert!(error.contains(message), "{message}: {error}");
         }
         let adopt = |given: &(String, String), at| {
             let shape = CaShape::default();
             MeshCa::create_under(read(given).unwrap(), shape, domain(), "dc1", at, &SystemRng).map(|_| ())
         };
-        let elsewhere = corporate(&key, |it| it.subject_alt_names = uri("spiffe://other.consul"));
-        let error = adopt(&elsewhere, now()).unwrap_err().to_string();
+        let other_domain = corporate(&key, |it| it.subject_alt_names = uri("spiffe://other.consul"));
+        let error = adopt(&other_domain, now()).unwrap_err().to_string();
         assert!(error.contains("names the trust domain other.consul; one that names 11111111-"), "{error}");
         let ours = corporate(&key, |it| it.subject_alt_names = uri(&format!("spiffe://{}", domain())));
         assert!(adopt(&ours, now()).is_ok());

@@ -18,8 +18,8 @@ const KEY: &str = include_str!("../data/consul-agent-ca-key.pem");
 async fn servers_signed_by_consul_ca_authenticate() {
     // A week after the CA's beginning.
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_796_000_000);
-    let authority = ServerCa::from_pem(CERTIFICATE, KEY).unwrap();
-    let issued = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+    let ca = ServerCa::from_pem(CERTIFICATE, KEY).unwrap();
+    let issued = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
     let server = KeyedChain::from_pem(&issued.chain_pem, &issued.key_pem).unwrap();
     let trust = Arc::new(RpcTrust::new(Roots::from_pem(CERTIFICATE).unwrap(), "dc1", "consul").unwrap());
     let tls = tls_at(now);

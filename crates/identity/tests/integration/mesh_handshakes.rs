@@ -20,18 +20,18 @@ async fn meet(inbound: &Credential, outbound: &Credential, expected: &SpiffeId) 
 }
 
 /// A sidecar that presents a forged chain on its inbound side, dialled by `web`.
-async fn web_takes(world: &World, presented: &KeyedChain, expected: &SpiffeId) -> bool {
+async fn web_takes(fixture: &Fixture, presented: &KeyedChain, expected: &SpiffeId) -> bool {
     let tls = tls_at(now());
-    let listener = server_presenting(presented, &world.trust);
-    let dialler = tls.mesh_client(&world.workload("web"), expected).unwrap();
+    let listener = server_presenting(presented, &fixture.trust);
+    let dialler = tls.mesh_client(&fixture.workload("web"), expected).unwrap();
     shake(listener, dialler, name()).await.1.is_ok()
 }
 
 /// A dialler that presents a forged chain, as the inbound side of `api` sees it.
-async fn api_takes(world: &World, presented: Option<&KeyedChain>) -> bool {
+async fn api_takes(fixture: &Fixture, presented: Option<&KeyedChain>) -> bool {
     let tls = tls_at(now());
-    let api = world.workload("api");
-    let dialler = tls.rpc_client(presented, &world.trust, "any").unwrap();
+    let api = fixture.workload("api");
+    let dialler = tls.rpc_client(presented, &fixture.trust, "any").unwrap();
     let mut dialler = (*dialler).clone();
     dialler.alpn_protocols.clear();
     dialler.dangerous().set_certificate_verifier(std::sync::Arc::new(Gullible));
@@ -79,15 +79,15 @@ impl rustls::client::danger::ServerCertVerifier for Gullible {
 
 #[tokio::test]
 async fn services_authenticate_each_other() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let tls = tls_at(now());
-    let (api, web) = (world.workload("api"), world.workload("web"));
-    let expected = world.service("api");
+    let (api, web) = (fixture.workload("api"), fixture.workload("web"));
+    let expected = fixture.service("api");
     let server_name = mesh_server_name(&expected).unwrap();
     let (server, client) =
         shake(tls.mesh_server(&api).unwrap(), tls.mesh_client(&web, &expected).unwrap(), server_name).await;
     let (server, client) = (server.unwrap(), client.unwrap());
-    assert_eq!(peer_spiffe_id(server.get_ref().1.peer_certificates().unwrap()).unwrap(), world.service("web"));
+    assert_eq!(peer_spiffe_id(server.get_ref().1.peer_certificates().unwrap()).unwrap(), fixture.service("web"));
     assert_eq!(peer_spiffe_id(client.get_ref().1.peer_certificates().unwrap()).unwrap(), expected);
     assert_eq!(server.get_ref().1.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
     assert_eq!(server.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
@@ -95,15 +95,15 @@ async fn services_authenticate_each_other() {
 
 #[tokio::test]
 async fn unexpected_service_is_rejected() {
-    let world = World::new();
-    let (_, taken) = meet(&world.workload("evil"), &world.workload("web"), &world.service("api")).await;
+    let fixture = Fixture::new();
+    let (_, taken) = meet(&fixture.workload("evil"), &fixture.workload("web"), &fixture.service("api")).await;
     assert!(!taken);
 }
 
 #[tokio::test]
 async fn service_name_match_is_case_insensitive() {
-    let world = World::new();
-    assert_eq!(meet(&world.workload("Api"), &world.workload("web"), &world.service("api")).await, (true, true));
+    let fixture = Fixture::new();
+    assert_eq!(meet(&fixture.workload("Api"), &fixture.workload("web"), &fixture.service("api")).await, (true, true));
 }
 
 #[test]
@@ -113,105 +113,114 @@ fn injected_fault_is_detected() {
 
 #[tokio::test]
 async fn foreign_root_is_rejected_on_both_sides() {
-    let (world, other) = (World::new(), World::new());
-    let (inbound, outbound) = (world.workload("api"), other.workload("web"));
-    assert_eq!(meet(&inbound, &outbound, &world.service("api")).await, (false, false));
-    assert!(!api_takes(&world, Some(outbound.chain())).await);
+    let (fixture, other) = (Fixture::new(), Fixture::new());
+    let (inbound, outbound) = (fixture.workload("api"), other.workload("web"));
+    assert_eq!(meet(&inbound, &outbound, &fixture.service("api")).await, (false, false));
+    assert!(!api_takes(&fixture, Some(outbound.chain())).await);
 }
 
 #[tokio::test]
 async fn two_uris_are_rejected_on_both_sides() {
-    let world = World::new();
+    let fixture = Fixture::new();
     for names in [
-        vec![uri(&world.service("api")), uri(&world.service("admin"))],
-        vec![uri(&world.service("admin")), uri(&world.service("api"))],
+        vec![uri(&fixture.service("api")), uri(&fixture.service("admin"))],
+        vec![uri(&fixture.service("admin")), uri(&fixture.service("api"))],
     ] {
-        let forged = forged_by_mesh(&world.mesh, names);
-        assert!(!web_takes(&world, &forged, &world.service("api")).await);
-        assert!(!api_takes(&world, Some(&forged)).await);
+        let forged = forged_by_mesh(&fixture.mesh, names);
+        assert!(!web_takes(&fixture, &forged, &fixture.service("api")).await);
+        assert!(!api_takes(&fixture, Some(&forged)).await);
     }
 }
 
 #[tokio::test]
 async fn dns_sans_do_not_establish_identity() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let sni = dns("web.default.dc1.internal.example");
-    assert!(!web_takes(&world, &forged_by_mesh(&world.mesh, vec![sni.clone()]), &world.service("api")).await);
+    assert!(!web_takes(&fixture, &forged_by_mesh(&fixture.mesh, vec![sni.clone()]), &fixture.service("api")).await);
     assert!(
-        !web_takes(&world, &forged_by_mesh(&world.mesh, vec![sni, uri(&world.service("evil"))]), &world.service("api"))
-            .await
+        !web_takes(
+            &fixture,
+            &forged_by_mesh(&fixture.mesh, vec![sni, uri(&fixture.service("evil"))]),
+            &fixture.service("api")
+        )
+        .await
     );
     assert!(
-        web_takes(&world, &forged_by_mesh(&world.mesh, vec![uri(&world.service("api"))]), &world.service("api")).await
+        web_takes(
+            &fixture,
+            &forged_by_mesh(&fixture.mesh, vec![uri(&fixture.service("api"))]),
+            &fixture.service("api")
+        )
+        .await
     );
 }
 
 #[tokio::test]
 async fn inbound_requires_service_certificate() {
-    let world = World::new();
-    assert!(api_takes(&world, Some(world.workload("web").chain())).await);
-    assert!(!api_takes(&world, None).await);
-    assert!(!api_takes(&world, Some(world.client().chain())).await);
-    assert!(!api_takes(&world, Some(&world.server())).await);
+    let fixture = Fixture::new();
+    assert!(api_takes(&fixture, Some(fixture.workload("web").chain())).await);
+    assert!(!api_takes(&fixture, None).await);
+    assert!(!api_takes(&fixture, Some(fixture.client().chain())).await);
+    assert!(!api_takes(&fixture, Some(&fixture.server())).await);
     let foreign = SpiffeId::service(&"other.consul".parse().unwrap(), "dc1", "web").unwrap();
-    assert!(!api_takes(&world, Some(&forged_by_mesh(&world.mesh, vec![uri(&foreign)]))).await);
+    assert!(!api_takes(&fixture, Some(&forged_by_mesh(&fixture.mesh, vec![uri(&foreign)]))).await);
 }
 
 #[tokio::test]
 async fn expired_peer_is_rejected_on_both_sides() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let later = tls_at(now() + Duration::from_secs(4 * 24 * 3600));
-    let (api, web) = (world.workload("api"), world.workload("web"));
-    let dialler = later.mesh_client(&web, &world.service("api")).unwrap();
+    let (api, web) = (fixture.workload("api"), fixture.workload("web"));
+    let dialler = later.mesh_client(&web, &fixture.service("api")).unwrap();
     let (_, client) = shake(tls_at(now()).mesh_server(&api).unwrap(), dialler, name()).await;
     assert!(client.unwrap_err().to_string().to_lowercase().contains("expired"));
-    let dialler = tls_at(now()).mesh_client(&web, &world.service("api")).unwrap();
+    let dialler = tls_at(now()).mesh_client(&web, &fixture.service("api")).unwrap();
     let (server, _) = shake(later.mesh_server(&api).unwrap(), dialler, name()).await;
     assert!(server.unwrap_err().to_string().to_lowercase().contains("expired"));
 }
 
 #[tokio::test]
 async fn leaves_of_two_intermediates_trust_each_other() {
-    let world = World::new();
-    let next = with_new_intermediate(&world.mesh);
-    assert_ne!(next.intermediate_pem(), world.mesh.intermediate_pem());
-    let (api, web) = (world.workload("api"), credential(&next, &world.service("web")));
-    assert_eq!(meet(&api, &web, &world.service("api")).await, (true, true));
-    assert_eq!(meet(&web, &api, &world.service("web")).await, (true, true));
+    let fixture = Fixture::new();
+    let next = with_new_intermediate(&fixture.mesh);
+    assert_ne!(next.intermediate_pem(), fixture.mesh.intermediate_pem());
+    let (api, web) = (fixture.workload("api"), credential(&next, &fixture.service("web")));
+    assert_eq!(meet(&api, &web, &fixture.service("api")).await, (true, true));
+    assert_eq!(meet(&web, &api, &fixture.service("web")).await, (true, true));
 }
 
 #[tokio::test]
 async fn datacenters_trust_each_other_across_root_rotation() {
-    let world = World::new();
-    let next = with_new_root(&world.mesh, 384);
-    let of_web = SpiffeId::service(world.domain(), "dc2", "web").unwrap();
+    let fixture = Fixture::new();
+    let next = with_new_root(&fixture.mesh, 384);
+    let of_web = SpiffeId::service(fixture.domain(), "dc2", "web").unwrap();
     // Api knows the first root alone.
-    let api = world.workload("api");
-    for mesh in [&world.mesh, &next] {
-        let web = credential(&elsewhere(mesh, "dc2"), &of_web);
-        let web = web.with_roots(&format!("{}{}", world.mesh.root_pem(), next.root_pem())).unwrap();
-        assert_eq!(meet(&api, &web, &world.service("api")).await, (true, true));
+    let api = fixture.workload("api");
+    for mesh in [&fixture.mesh, &next] {
+        let web = credential(&secondary(mesh, "dc2"), &of_web);
+        let web = web.with_roots(&format!("{}{}", fixture.mesh.root_pem(), next.root_pem())).unwrap();
+        assert_eq!(meet(&api, &web, &fixture.service("api")).await, (true, true));
         assert_eq!(meet(&web, &api, &of_web).await, (true, true));
-        assert!(!meet(&web, &api, &world.service("web")).await.1, "that is another one, of dc1");
+        assert!(!meet(&web, &api, &fixture.service("web")).await.1, "that is another one, of dc1");
     }
 }
 
 #[tokio::test]
 async fn old_root_verifies_cross_signed_leaves() {
-    let world = World::new();
-    let mut before = with_new_intermediate(&world.mesh);
+    let fixture = Fixture::new();
+    let mut before = with_new_intermediate(&fixture.mesh);
     for key_bits in [256, 384, 521, 256] {
         let next = with_new_root(&before, key_bits);
         let next = lictor_identity::MeshCa::from_parts(&next.to_parts()).unwrap();
-        let old_api = credential(&before, &world.service("api"));
+        let old_api = credential(&before, &fixture.service("api"));
         // Trusting only the new root does not verify the old leaf, so both roots are distributed.
-        let web = credential(&next, &world.service("web"));
-        assert_eq!(meet(&old_api, &web, &world.service("api")).await, (false, false), "{key_bits}");
+        let web = credential(&next, &fixture.service("web"));
+        assert_eq!(meet(&old_api, &web, &fixture.service("api")).await, (false, false), "{key_bits}");
         let web = web.with_roots(&format!("{}{}", before.root_pem(), next.root_pem())).unwrap();
-        assert_eq!(meet(&old_api, &web, &world.service("api")).await, (true, true), "{key_bits}");
-        assert_eq!(meet(&web, &old_api, &world.service("web")).await, (true, true), "{key_bits}");
-        let new_api = credential(&next, &world.service("api"));
-        assert_eq!(meet(&new_api, &web, &world.service("api")).await, (true, true), "{key_bits}");
+        assert_eq!(meet(&old_api, &web, &fixture.service("api")).await, (true, true), "{key_bits}");
+        assert_eq!(meet(&web, &old_api, &fixture.service("web")).await, (true, true), "{key_bits}");
+        let new_api = credential(&next, &fixture.service("api"));
+        assert_eq!(meet(&new_api, &web, &fixture.service("api")).await, (true, true), "{key_bits}");
         before = next;
     }
 }
@@ -237,10 +246,10 @@ async fn roots_of_two_trust_domains_verify_both() {
 
 #[tokio::test]
 async fn https_negotiates_tls_1_2_and_1_3_with_configured_suites() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let chosen = rustls::CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256;
     for spoken in [SpokenTls::default(), SpokenTls { cipher_suites: vec![chosen], ..SpokenTls::default() }] {
-        let listener = tls_at(now()).https_server(&world.server(), None, &spoken).unwrap();
+        let listener = tls_at(now()).https_server(&fixture.server(), None, &spoken).unwrap();
         for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
             let mut dialler = rustls::ClientConfig::builder_with_provider(lictor_identity::material::provider())
                 .with_protocol_versions(&[version])

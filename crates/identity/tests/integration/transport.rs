@@ -23,8 +23,8 @@ async fn listening(material: &Arc<RpcMaterial>, tasks: &Tasks) -> (TlsTransport,
     (transport, address)
 }
 
-fn material(world: &World, own: Option<KeyedChain>) -> Arc<RpcMaterial> {
-    RpcMaterial::new(tls_at(now()), Arc::clone(&world.trust), own)
+fn material(fixture: &Fixture, own: Option<KeyedChain>) -> Arc<RpcMaterial> {
+    RpcMaterial::new(tls_at(now()), Arc::clone(&fixture.trust), own)
 }
 
 fn dialler(material: Arc<RpcMaterial>) -> TlsTransport {
@@ -33,9 +33,9 @@ fn dialler(material: Arc<RpcMaterial>) -> TlsTransport {
 
 #[tokio::test]
 async fn authenticated_peers_exchange_data() {
-    let (world, tasks) = (World::new(), Tasks::new());
-    let (server, address) = listening(&material(&world, Some(world.server())), &tasks).await;
-    let client = dialler(material(&world, Some(world.client().chain().clone())));
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let (server, address) = listening(&material(&fixture, Some(fixture.server())), &tasks).await;
+    let client = dialler(material(&fixture, Some(fixture.client().chain().clone())));
     let (accepted, dialled) = tokio::join!(server.accept(), client.dial(&address, ALPN_RPC));
     let (mut accepted, mut dialled) = (accepted.unwrap(), dialled.unwrap());
     assert_eq!(accepted.peer, PeerIdentity::Client { node: "node-1".into() });
@@ -43,22 +43,22 @@ async fn authenticated_peers_exchange_data() {
     assert_eq!(accepted.valid_for, Some(LEAF_LIFETIME), "it ends with the certificate");
     dialled.write_all(b"ping").await.unwrap();
     dialled.flush().await.unwrap();
-    let mut heard = [0; 4];
-    accepted.stream.read_exact(&mut heard).await.unwrap();
+    let mut received = [0; 4];
+    accepted.stream.read_exact(&mut received).await.unwrap();
     accepted.stream.write_all(b"pong").await.unwrap();
     accepted.stream.flush().await.unwrap();
-    dialled.read_exact(&mut heard).await.unwrap();
-    assert_eq!(&heard, b"pong");
+    dialled.read_exact(&mut received).await.unwrap();
+    assert_eq!(&received, b"pong");
     assert!(tasks.stop(Duration::from_secs(5)).await);
     assert_eq!(server.accept().await.err().unwrap().kind(), std::io::ErrorKind::BrokenPipe);
 }
 
 #[tokio::test]
 async fn dial_uses_bind_address_when_routable() {
-    let (world, tasks) = (World::new(), Tasks::new());
-    let (server, address) = listening(&material(&world, Some(world.server())), &tasks).await;
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let (server, address) = listening(&material(&fixture, Some(fixture.server())), &tasks).await;
     for (bound, seen) in [("127.0.0.9", "127.0.0.9:"), ("0.0.0.0", "127.0.0.1:"), ("::1", "127.0.0.1:")] {
-        let client = dialler(material(&world, None)).with_source(bound.parse().unwrap());
+        let client = dialler(material(&fixture, None)).with_source(bound.parse().unwrap());
         let _dialled = client.dial(&address, ALPN_LOGIN).await.unwrap();
         let from = server.accept().await.unwrap().address;
         assert!(from.starts_with(seen), "bound to {bound}, and seen as {from}");
@@ -76,30 +76,34 @@ impl Provider for FixedAddresses {
 
 #[tokio::test]
 async fn name_with_several_addresses_expands_to_each() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let behind = async |found: &[[u8; 4]]| {
         let found = found.iter().map(|address| IpAddr::from(*address)).collect();
         let resolver = Resolver::from_system().with_provider(Arc::new(FixedAddresses(found)));
-        let transport = TlsTransport::dialling(material(&world, None), resolver);
+        let transport = TlsTransport::dialling(material(&fixture, None), resolver);
         transport.all_behind("provider=k8s namespace=own:8300").await
     };
     assert_eq!(behind(&[[10, 0, 0, 1], [10, 0, 0, 2]]).await, ["10.0.0.1:8300", "10.0.0.2:8300"]);
-    assert_eq!(behind(&[[10, 0, 0, 1]]).await, ["provider=k8s namespace=own:8300"], "people read what they wrote");
+    assert_eq!(
+        behind(&[[10, 0, 0, 1]]).await,
+        ["provider=k8s namespace=own:8300"],
+        "the configured address is shown unresolved"
+    );
 }
 
 #[tokio::test]
 async fn rejected_and_silent_peers_do_not_block_others() {
-    let (world, tasks) = (World::new(), Tasks::new());
-    let (server, address) = listening(&material(&world, Some(world.server())), &tasks).await;
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let (server, address) = listening(&material(&fixture, Some(fixture.server())), &tasks).await;
     let _silent = TcpStream::connect(&address).await.unwrap();
     let mut garbage = TcpStream::connect(&address).await.unwrap();
     garbage.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     // A workload that tries raft: its handshake passes, its classification does not, and the stream just ends.
-    let workload = dialler(material(&world, Some(world.workload("web").chain().clone())));
+    let workload = dialler(material(&fixture, Some(fixture.workload("web").chain().clone())));
     if let Ok(mut refused) = workload.dial(&address, ALPN_RAFT).await {
         assert!(!matches!(refused.read(&mut [0; 1]).await, Ok(1..)));
     }
-    let other_server = dialler(material(&world, Some(world.server())));
+    let other_server = dialler(material(&fixture, Some(fixture.server())));
     let (accepted, dialled) = tokio::join!(server.accept(), other_server.dial(&address, ALPN_RAFT));
     let accepted = accepted.unwrap();
     assert_eq!((accepted.peer, accepted.valid_for), (PeerIdentity::Server, None));
@@ -108,9 +112,9 @@ async fn rejected_and_silent_peers_do_not_block_others() {
 }
 
 /// A serialized ClientHello.
-fn hello(world: &World) -> Vec<u8> {
-    let config = tls_at(now()).rpc_client(None, &world.trust, ALPN_LOGIN).unwrap();
-    let mut client = rustls::ClientConnection::new(config, world.trust.server_name().clone()).unwrap();
+fn hello(fixture: &Fixture) -> Vec<u8> {
+    let config = tls_at(now()).rpc_client(None, &fixture.trust, ALPN_LOGIN).unwrap();
+    let mut client = rustls::ClientConnection::new(config, fixture.trust.server_name().clone()).unwrap();
     let mut hello = Vec::new();
     client.write_tls(&mut hello).unwrap();
     hello
@@ -119,17 +123,17 @@ fn hello(world: &World) -> Vec<u8> {
 #[tokio::test]
 async fn thousand_stalled_handshakes_do_not_block_others() {
     const LIMIT: Duration = Duration::from_secs(3);
-    let (world, tasks) = (World::new(), Tasks::new());
-    let own = material(&world, Some(world.server()));
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let own = material(&fixture, Some(fixture.server()));
     own.limit_accepted(LIMIT, 0);
-    let client = dialler(material(&world, Some(world.client().chain().clone())));
-    for words in [Vec::new(), hello(&world)] {
+    let client = dialler(material(&fixture, Some(fixture.client().chain().clone())));
+    for payload in [Vec::new(), hello(&fixture)] {
         let (server, address) = listening(&own, &tasks).await;
         // Loopback is exempt from per-address limits, so it can simulate a thousand peers.
         let mut silent = Vec::new();
         for _ in 0..1_000 {
             let mut stream = TcpStream::connect(&address).await.unwrap();
-            stream.write_all(&words).await.unwrap();
+            stream.write_all(&payload).await.unwrap();
             silent.push(stream);
         }
         let both = async { tokio::join!(server.accept(), client.dial(&address, ALPN_RPC)) };
@@ -138,15 +142,15 @@ async fn thousand_stalled_handshakes_do_not_block_others() {
         assert_eq!(accepted.unwrap().peer, PeerIdentity::Client { node: "node-1".into() });
         dialled.unwrap();
         let ended = timeout(3 * LIMIT, silent[0].read_to_end(&mut Vec::new())).await;
-        assert!(ended.is_ok(), "who says no more is given up");
+        assert!(ended.is_ok(), "a silent client times out");
     }
     tasks.stop(Duration::from_secs(5)).await;
 }
 
 #[tokio::test]
 async fn oversized_client_hello_is_rejected() {
-    let (world, tasks) = (World::new(), Tasks::new());
-    let own = material(&world, Some(world.server()));
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let own = material(&fixture, Some(fixture.server()));
     own.limit_accepted(Duration::from_secs(600), 0);
     let (_server, address) = listening(&own, &tasks).await;
     let mut stream = TcpStream::connect(&address).await.unwrap();
@@ -161,16 +165,16 @@ async fn oversized_client_hello_is_rejected() {
 
 #[tokio::test]
 async fn only_login_is_dialled_until_certificate_is_set() {
-    let (world, tasks) = (World::new(), Tasks::new());
-    let (server, address) = listening(&material(&world, Some(world.server())), &tasks).await;
-    let own = material(&world, None);
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let (server, address) = listening(&material(&fixture, Some(fixture.server())), &tasks).await;
+    let own = material(&fixture, None);
     let client = dialler(Arc::clone(&own));
     let error = client.dial(&address, ALPN_RPC).await.err().unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::NotConnected);
     let (accepted, dialled) = tokio::join!(server.accept(), client.dial(&address, ALPN_LOGIN));
     assert_eq!(accepted.unwrap().peer, PeerIdentity::Anonymous);
     dialled.unwrap();
-    own.set_own(world.client().chain().clone());
+    own.set_own(fixture.client().chain().clone());
     let (accepted, _dialled) = tokio::join!(server.accept(), client.dial(&address, ALPN_RPC));
     assert_eq!(accepted.unwrap().peer, PeerIdentity::Client { node: "node-1".into() });
     tasks.stop(Duration::from_secs(5)).await;
@@ -178,37 +182,37 @@ async fn only_login_is_dialled_until_certificate_is_set() {
 
 #[tokio::test]
 async fn replaced_roots_apply_to_next_handshake() {
-    let (world, tasks) = (World::new(), Tasks::new());
-    let (server, address) = listening(&material(&world, Some(world.server())), &tasks).await;
-    let next = mesh(world.domain().as_str());
-    let id = lictor_identity::SpiffeId::client(world.domain(), "dc1", "node-2").unwrap();
-    world.trust.set_mesh_roots(world.domain().clone(), next.root_pem()).unwrap();
+    let (fixture, tasks) = (Fixture::new(), Tasks::new());
+    let (server, address) = listening(&material(&fixture, Some(fixture.server())), &tasks).await;
+    let next = mesh(fixture.domain().as_str());
+    let id = lictor_identity::SpiffeId::client(fixture.domain(), "dc1", "node-2").unwrap();
+    fixture.trust.set_mesh_roots(fixture.domain().clone(), next.root_pem()).unwrap();
     // The old member first: if it were still taken, it would come out of `accept` before the new one.
-    let old = dialler(material(&world, Some(world.client().chain().clone())));
+    let old = dialler(material(&fixture, Some(fixture.client().chain().clone())));
     if let Ok(mut refused) = old.dial(&address, ALPN_RPC).await {
         assert!(!matches!(refused.read(&mut [0; 1]).await, Ok(1..)));
     }
-    let new = dialler(material(&world, Some(credential(&next, &id).chain().clone())));
+    let new = dialler(material(&fixture, Some(credential(&next, &id).chain().clone())));
     let (accepted, _dialled) = tokio::join!(server.accept(), new.dial(&address, ALPN_RPC));
     assert_eq!(accepted.unwrap().peer, PeerIdentity::Client { node: "node-2".into() });
 
     // The server authority too: a dialler that has the new one refuses the old server.
-    let other = World::new();
-    world.trust.set_server_roots(Roots::from_pem(other.server_authority.certificate_pem()).unwrap());
+    let other = Fixture::new();
+    fixture.trust.set_server_roots(Roots::from_pem(other.server_ca.certificate_pem()).unwrap());
     assert!(new.dial(&address, ALPN_LOGIN).await.is_err());
     tasks.stop(Duration::from_secs(5)).await;
 }
 
 #[tokio::test]
 async fn dial_error_names_address() {
-    let world = World::new();
+    let fixture = Fixture::new();
     let closed = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = closed.local_addr().unwrap().to_string();
     drop(closed);
-    let client = dialler(material(&world, None));
+    let client = dialler(material(&fixture, None));
     let error = client.dial(&address, ALPN_LOGIN).await.err().unwrap().to_string();
     assert!(error.contains(&address) && error.contains("refused"), "{error}");
     assert_eq!(client.accept().await.err().unwrap().kind(), std::io::ErrorKind::Unsupported);
-    let roots = Roots::from_pem(world.server_authority.certificate_pem()).unwrap();
+    let roots = Roots::from_pem(fixture.server_ca.certificate_pem()).unwrap();
     assert!(RpcTrust::new(roots, "no spaces", "consul").is_err());
 }

@@ -18,9 +18,9 @@ use rustls::{ClientConfig, ServerConfig};
 use tokio::io::DuplexStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-pub struct StandingClock(pub SystemTime);
+pub struct FixedClock(pub SystemTime);
 
-impl Clock for StandingClock {
+impl Clock for FixedClock {
     fn now(&self) -> SystemTime {
         self.0
     }
@@ -31,27 +31,27 @@ pub fn now() -> SystemTime {
 }
 
 pub fn tls_at(now: SystemTime) -> Tls {
-    Tls::new(Arc::new(StandingClock(now)))
+    Tls::new(Arc::new(FixedClock(now)))
 }
 
-pub struct World {
-    pub server_authority: ServerCa,
+pub struct Fixture {
+    pub server_ca: ServerCa,
     pub mesh: MeshCa,
     pub trust: Arc<RpcTrust>,
 }
 
-impl World {
+impl Fixture {
     pub fn new() -> Self {
-        let server_authority = ServerCa::create("dc1", "consul", now()).unwrap();
+        let server_ca = ServerCa::create("dc1", "consul", now()).unwrap();
         let mesh = mesh("11111111-2222-3333-4444-555555555555.consul");
-        let roots = Roots::from_pem(server_authority.certificate_pem()).unwrap();
+        let roots = Roots::from_pem(server_ca.certificate_pem()).unwrap();
         let trust = RpcTrust::new(roots, "dc1", "consul").unwrap();
         trust.set_mesh_roots(mesh.trust_domain().clone(), mesh.root_pem()).unwrap();
-        Self { server_authority, mesh, trust: Arc::new(trust) }
+        Self { server_ca, mesh, trust: Arc::new(trust) }
     }
 
     pub fn server(&self) -> KeyedChain {
-        server_of(&self.server_authority, "dc1")
+        server_of(&self.server_ca, "dc1")
     }
 
     pub fn domain(&self) -> &TrustDomain {
@@ -75,8 +75,8 @@ pub fn mesh(domain: &str) -> MeshCa {
     MeshCa::create(domain.parse().unwrap(), "dc1", now(), &SystemRng).unwrap()
 }
 
-pub fn server_of(authority: &ServerCa, datacenter: &str) -> KeyedChain {
-    let issued = authority.sign_server(&ServerCertificateRequest::new(datacenter, "consul"), now()).unwrap();
+pub fn server_of(ca: &ServerCa, datacenter: &str) -> KeyedChain {
+    let issued = ca.sign_server(&ServerCertificateRequest::new(datacenter, "consul"), now()).unwrap();
     KeyedChain::from_pem(&issued.chain_pem, &issued.key_pem).unwrap()
 }
 
@@ -92,7 +92,7 @@ pub fn with_new_intermediate(mesh: &MeshCa) -> MeshCa {
 }
 
 /// The CA of another datacenter under the same root.
-pub fn elsewhere(mesh: &MeshCa, datacenter: &str) -> MeshCa {
+pub fn secondary(mesh: &MeshCa, datacenter: &str) -> MeshCa {
     let request = SigningRequest::create(&SpiffeId::Authority { trust_domain: mesh.trust_domain().clone() }).unwrap();
     let chain = mesh.sign_intermediate(CaShape::default(), &request.csr_pem, datacenter, now(), &SystemRng).unwrap();
     MeshCa::from_parts(&MeshCaParts {
