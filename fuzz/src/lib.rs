@@ -62,7 +62,7 @@ const EDGES: [u64; 16] = [
 
 /// A fuzz target.
 pub struct Target<'a> {
-    /// Its name, which is that of its folder in the corpus.
+    /// The target's name, which is also its directory in the corpus.
     pub name: &'a str,
     /// Well-formed inputs to begin with.
     pub seeds: Vec<Vec<u8>>,
@@ -108,8 +108,8 @@ impl Target<'_> {
         let limit = seconds.map(Duration::from_secs);
         while limit.map_or(number < self.cases, |limit| begin.elapsed() < limit) {
             let input = mutated(&rng, &seeds, self.words);
-            let said = self.attempt(&case, &input, &format!("input {number} of LICTOR_FUZZ_SEED={first}"));
-            if seeds.len() < SEEDS_MAX && seen.insert(said) {
+            let output = self.attempt(&case, &input, &format!("input {number} of LICTOR_FUZZ_SEED={first}"));
+            if seeds.len() < SEEDS_MAX && seen.insert(output) {
                 seeds.push(input);
             }
             number += 1;
@@ -123,7 +123,7 @@ impl Target<'_> {
 
     fn attempt(&self, case: &impl Fn(&[u8]) -> u64, input: &[u8], what: &str) -> u64 {
         match catch_unwind(AssertUnwindSafe(|| case(input))) {
-            Ok(said) => said,
+            Ok(output) => output,
             Err(panic) => {
                 let smallest = shrunk(input, |input| catch_unwind(AssertUnwindSafe(|| case(input))).is_err());
                 let bytes = smallest.len();
@@ -175,8 +175,8 @@ fn variable(name: &str) -> Option<u64> {
 
 /// Loads earlier findings. `.hex` files are hex-encoded, and all others are raw.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
-    let place = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
-    let Ok(entries) = std::fs::read_dir(place) else { return Vec::new() };
+    let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
+    let Ok(entries) = std::fs::read_dir(directory) else { return Vec::new() };
     let mut files: Vec<PathBuf> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
     files.sort();
     let read = |path: PathBuf| {
@@ -209,8 +209,8 @@ pub fn mutated(rng: &dyn Rng, seeds: &[Vec<u8>], words: &[&[u8]]) -> Vec<u8> {
             3 => input.truncate(at),
             4 => {
                 let copy = input[at..to].to_vec();
-                let place = below(rng, input.len() + 1);
-                input.splice(place..place, copy);
+                let offset = below(rng, input.len() + 1);
+                input.splice(offset..offset, copy);
             }
             5 if !words.is_empty() => {
                 let word = words[below(rng, words.len())];
@@ -252,13 +252,13 @@ pub fn mutated(rng: &dyn Rng, seeds: &[Vec<u8>], words: &[&[u8]]) -> Vec<u8> {
 /// Mutates a possible length or count field, in either byte order.
 fn number(rng: &dyn Rng, input: &mut [u8], at: usize) {
     let width = [1, 2, 4, 8][below(rng, 4)];
-    let Some(place) = input.get_mut(at..at + width) else { return };
+    let Some(field) = input.get_mut(at..at + width) else { return };
     let mut wide = [0; 8];
     let is_big = rng.below(2) == 0;
     if is_big {
-        wide[8 - width..].copy_from_slice(place);
+        wide[8 - width..].copy_from_slice(field);
     } else {
-        place.iter().rev().enumerate().for_each(|(index, byte)| wide[8 - width + index] = *byte);
+        field.iter().rev().enumerate().for_each(|(index, byte)| wide[8 - width + index] = *byte);
     }
     let old = u64::from_be_bytes(wide);
     let new = match rng.below(4) {
@@ -269,9 +269,9 @@ fn number(rng: &dyn Rng, input: &mut [u8], at: usize) {
     }
     .to_be_bytes();
     if is_big {
-        place.copy_from_slice(&new[8 - width..]);
+        field.copy_from_slice(&new[8 - width..]);
     } else {
-        place.iter_mut().zip(new.iter().rev()).for_each(|(byte, new)| *byte = *new);
+        field.iter_mut().zip(new.iter().rev()).for_each(|(byte, new)| *byte = *new);
     }
 }
 
@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     /// A parser with a bug that no single mutation reaches: an oversized count in a nested list, after a magic word.
-    fn planted(input: &[u8]) -> u64 {
+    fn faulty(input: &[u8]) -> u64 {
         let Some(rest) = input.strip_prefix(b"head") else { return 0 };
         let [7, count, rest @ ..] = rest else { return 1 };
         if usize::from(*count) > rest.len() {
@@ -327,11 +327,12 @@ mod tests {
 
     #[test]
     fn deep_bug_is_found_and_minimized() {
-        let found = catch_unwind(|| target("planted").run(planted)).unwrap_err();
-        let said = found.downcast_ref::<&str>().copied().map(str::to_owned).or(found.downcast_ref::<String>().cloned());
-        assert_eq!(said.as_deref(), Some("read beyond the end"));
+        let panic = catch_unwind(|| target("planted").run(faulty)).unwrap_err();
+        let message =
+            panic.downcast_ref::<&str>().copied().map(str::to_owned).or(panic.downcast_ref::<String>().cloned());
+        assert_eq!(message.as_deref(), Some("read beyond the end"));
         let large = [&b"head"[..], &[7, 3, 7, 250, 1, 2, 3, 4, 5]].concat();
-        let small = shrunk(&large, |input| catch_unwind(|| planted(input)).is_err());
+        let small = shrunk(&large, |input| catch_unwind(|| faulty(input)).is_err());
         assert_eq!(small, [&b"head"[..], &[7, 0, 7, 250]].concat());
     }
 
@@ -339,7 +340,7 @@ mod tests {
     fn deep_bug_is_missed_without_outcome_feedback() {
         // The same bug with a constant outcome: mutation alone does not find it in as many attempts.
         target("blind").run(|input| {
-            planted(input);
+            faulty(input);
             0
         });
     }

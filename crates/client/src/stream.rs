@@ -109,8 +109,8 @@ impl Client {
             .body(body)
             .map_err(|error| ClientError::Settings(format!("failed to build the request for {path:?}: {error}")))?;
         let unreachable = |reason: String| ClientError::Unreachable { address: self.address.clone(), reason };
-        let answered = tokio::time::timeout(limit, self.streams.0.request(request)).await;
-        let response = answered
+        let result = tokio::time::timeout(limit, self.streams.0.request(request)).await;
+        let response = result
             .map_err(|_| ClientError::TooLate(self.address.clone()))?
             .map_err(|error| unreachable(error_chain::format(&error)))?;
         let (head, body) = response.into_parts();

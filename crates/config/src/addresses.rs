@@ -183,14 +183,14 @@ fn advertised(keys: &mut Keys<'_>, bind: IpAddr, host: &Host) -> Option<IpAddr> 
     if !bind.is_unspecified() {
         return Some(bind);
     }
-    let (wanted, found): (_, Vec<IpAddr>) = match bind {
+    let (expected, found): (_, Vec<IpAddr>) = match bind {
         IpAddr::V4(_) => ("private IPv4", host.private_addresses.iter().copied().map(IpAddr::V4).collect()),
         IpAddr::V6(_) => ("public IPv6", host.reachable_sixes()),
     };
     let problem = match found[..] {
         [address] => return Some(address),
-        [] => format!("No {wanted} address found"),
-        _ => format!("Multiple {wanted} addresses found"),
+        [] => format!("No {expected} address found"),
+        _ => format!("Multiple {expected} addresses found"),
     };
     keys.invalid(format!("{problem}. Please configure one with 'bind' and/or 'advertise'."));
     None

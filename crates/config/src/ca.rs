@@ -63,7 +63,7 @@ pub fn from_request(body: &[u8]) -> Result<CaSettings, ApiError> {
 pub(crate) fn from_file(config: Value) -> Result<CaSettings, String> {
     let body = json!({ "Provider": PROVIDER, "Config": config });
     let read = decode::from_value(body, Names::SnakeToo).and_then(settings);
-    let settings = read.map_err(|refusal| refusal.text)?;
+    let settings = read.map_err(|error| error.text)?;
     if let Some(root) = &settings.root {
         RootPair::from_pem(&root.certificate, &root.key).map_err(|error| error.to_string())?;
     }

@@ -38,9 +38,9 @@ fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {
             settle_action(source, &format!("Sources[{at}]."))?;
         }
     }
-    let entry: ServiceIntentions = decode::from_value(value, Names::SnakeToo).map_err(|refusal| ApiError {
-        text: refusal.text.replacen("Request decode failed", "Request decoding failed", 1),
-        ..refusal
+    let entry: ServiceIntentions = decode::from_value(value, Names::SnakeToo).map_err(|error| ApiError {
+        text: error.text.replacen("Request decode failed", "Request decoding failed", 1),
+        ..error
     })?;
     if entry.name.is_empty() {
         return Err(ApiError::failed("Name is required"));
@@ -49,22 +49,22 @@ fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {
 }
 
 /// Checks that the intention source `written` has either an action, or permissions with an action each. An empty action
-/// next to permissions is removed. `place` is the field path for error messages.
+/// next to permissions is removed. `location` is the field path for error messages.
 ///
 /// # Errors
 /// The source has both or neither. The messages are Consul's.
-pub fn settle_action(written: &mut Value, place: &str) -> Result<(), ApiError> {
-    let is_said = |row: &Value| matches!(decode::text_field(row, "Action"), "allow" | "deny");
-    let unsaid = |place: &str| ApiError::failed(format!("{place}Action must be set to 'allow' or 'deny'"));
+pub fn settle_action(written: &mut Value, location: &str) -> Result<(), ApiError> {
+    let has_action = |item: &Value| matches!(decode::text_field(item, "Action"), "allow" | "deny");
+    let unsaid = |location: &str| ApiError::failed(format!("{location}Action must be set to 'allow' or 'deny'"));
     let permissions = decode::field(written, "Permissions").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
     if permissions.is_empty() {
-        return if is_said(written) { Ok(()) } else { Err(unsaid(place)) };
+        return if has_action(written) { Ok(()) } else { Err(unsaid(location)) };
     }
     if !decode::text_field(written, "Action").is_empty() {
-        return Err(ApiError::failed(format!("{place}Action must be omitted if Permissions are specified")));
+        return Err(ApiError::failed(format!("{location}Action must be omitted if Permissions are specified")));
     }
-    if let Some(at) = permissions.iter().position(|it| !is_said(it)) {
-        return Err(unsaid(&format!("{place}Permissions[{at}].")));
+    if let Some(at) = permissions.iter().position(|it| !has_action(it)) {
+        return Err(unsaid(&format!("{location}Permissions[{at}].")));
     }
     if let Some(fields) = written.as_object_mut() {
         fields.retain(|name, _| !name.eq_ignore_ascii_case("Action"));
@@ -99,14 +99,14 @@ mod tests {
 
     #[test]
     fn source_with_both_or_neither_action_and_permissions_is_rejected_by_index() {
-        let refusal = |second: serde_json::Value| {
+        let rejection = |second: serde_json::Value| {
             let sources = json!([{"Name": "web", "Action": "allow"}, second]);
             set(json!({"Kind": "service-intentions", "Name": "api", "Sources": sources}), None).unwrap_err().text
         };
-        assert_eq!(refusal(json!({"Name": "db"})), "Sources[1].Action must be set to 'allow' or 'deny'");
+        assert_eq!(rejection(json!({"Name": "db"})), "Sources[1].Action must be set to 'allow' or 'deny'");
         let permissions = json!([{"Action": "allow", "HTTP": {"PathExact": "/"}}]);
         assert_eq!(
-            refusal(json!({"Name": "db", "Action": "deny", "Permissions": permissions})),
+            rejection(json!({"Name": "db", "Action": "deny", "Permissions": permissions})),
             "Sources[1].Action must be omitted if Permissions are specified"
         );
     }

@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 pub enum Names {
     /// `ServiceID`, case-insensitive.
     AnyCase,
-    /// Also `service_id`.
+    /// Snake-case names such as `service_id` match too.
     SnakeToo,
 }
 
@@ -271,7 +271,7 @@ impl<'de> Deserializer<'de> for Loose {
         visitor: V,
     ) -> Result<V::Value, DecodeError> {
         match self.value {
-            Value::String(word) => visitor.visit_enum(word.into_deserializer()),
+            Value::String(variant) => visitor.visit_enum(variant.into_deserializer()),
             other => Err(DecodeError(format!("expected a string, found {other}"))),
         }
     }
@@ -378,7 +378,7 @@ mod tests {
 
     use super::*;
 
-    fn refusal(body: &str) -> String {
+    fn error_of(body: &str) -> String {
         decode::<Registration>(body.as_bytes(), Names::AnyCase).unwrap_err().text
     }
 
@@ -402,21 +402,21 @@ mod tests {
 
     #[test]
     fn errors_name_the_field() {
-        assert_eq!(refusal(r#"{"Node":"n","Adress":"x"}"#), "Request decode failed: json: unknown field \"Adress\"");
+        assert_eq!(error_of(r#"{"Node":"n","Adress":"x"}"#), "Request decode failed: json: unknown field \"Adress\"");
         assert_eq!(
-            refusal(r#"{"Node":"n","Namespace":"x"}"#),
+            error_of(r#"{"Node":"n","Namespace":"x"}"#),
             "Request decode failed: json: unknown field \"Namespace\" - Namespaces are a Consul Enterprise feature"
         );
         assert_eq!(
-            refusal(r#"{"Node":"n","Service":{"Service":"web","Port":"80"}}"#),
+            error_of(r#"{"Node":"n","Service":{"Service":"web","Port":"80"}}"#),
             "Request decode failed: Service: Port: invalid type: string \"80\", expected u16"
         );
         assert_eq!(
-            refusal(r#"{"Node":"n","Checks":[{"Name":"x","Status":"good"}]}"#),
+            error_of(r#"{"Node":"n","Checks":[{"Name":"x","Status":"good"}]}"#),
             "Request decode failed: Checks: [0]: Status: Invalid check status: 'good'"
         );
-        assert!(refusal("{").starts_with("Request decode failed: EOF while parsing"));
-        assert!(refusal("[1]").starts_with("Request decode failed: invalid type: sequence"));
+        assert!(error_of("{").starts_with("Request decode failed: EOF while parsing"));
+        assert!(error_of("[1]").starts_with("Request decode failed: invalid type: sequence"));
     }
 
     #[test]
@@ -424,7 +424,7 @@ mod tests {
         let body = br#"{"Node":"n","Partition":"default","Service":{"Service":"web","Namespace":""}}"#;
         assert!(decode::<Registration>(body, Names::AnyCase).is_ok());
         assert_eq!(
-            refusal(r#"{"Node":"n","Service":{"Service":"web","Partition":"x"}}"#),
+            error_of(r#"{"Node":"n","Service":{"Service":"web","Partition":"x"}}"#),
             "Request decode failed: json: unknown field \"Partition\" - Partitions are a Consul Enterprise feature"
         );
     }
@@ -435,7 +435,7 @@ mod tests {
         assert!(decode::<Registration>(body, Names::AnyCase).is_ok());
         for body in [r#"{"Node":"n","PeerName":"east"}"#, r#"{"Node":"n","Check":{"Name":"c","PeerName":"east"}}"#] {
             assert!(
-                refusal(body)
+                error_of(body)
                     .ends_with("json: unknown field \"PeerName\" - cannot register requests with PeerName in them")
             );
         }

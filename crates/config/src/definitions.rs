@@ -46,7 +46,7 @@ fn field_of<T>(definition: &Value, problem: &str, parse: impl Fn(&Value) -> Resu
 /// Parses `config_entries.bootstrap`. A new leader creates each entry only if it does not exist.
 pub(crate) fn config_entries(keys: &mut Keys<'_>) -> Vec<Command> {
     definitions(keys, "config_entries.bootstrap", |written| {
-        let command = config_entry::set(written.clone(), Some(Index(0))).map_err(|refusal| refusal.text)?;
+        let command = config_entry::set(written.clone(), Some(Index(0))).map_err(|error| error.text)?;
         if let Command::ConfigEntrySet(set) = &command {
             set.entry.admit()?;
         }
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_field() {
-        for (fragment, complaint) in [
+        for (fragment, message) in [
             ("service { name = \"a\" port = \"80\" }", "services[0] (a): Port: invalid type: string \"80\""),
             ("service { name = \"a\" prot = 80 }", "services[0] (a): json: unknown field \"prot\""),
             ("service { port = 80 }", "services[0] (unnamed): Missing service name"),
@@ -131,7 +131,7 @@ mod tests {
             let base = "bind_addr = \"127.0.0.1\"\ndata_dir = \"/data\"".to_owned();
             let flags = Flags { fragments: vec![base, fragment.to_owned()], ..Flags::default() };
             let text = Config::load(&flags, &Host { name: "n1".into(), ..Host::default() }).unwrap_err().to_string();
-            assert!(text.contains(complaint), "{fragment}: {text}");
+            assert!(text.contains(message), "{fragment}: {text}");
         }
     }
 }

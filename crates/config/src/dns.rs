@@ -11,10 +11,10 @@ use crate::{DnsConfig, Host, Soa};
 /// How recursors are chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strategy {
-    /// In the configured order.
+    /// Recursors are tried in the configured order.
     #[default]
     Sequential,
-    /// In a random order for each query.
+    /// Recursors are tried in a random order for each query.
     Random,
 }
 

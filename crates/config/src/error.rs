@@ -8,7 +8,7 @@ pub enum ConfigProblem {
     /// A file or directory cannot be read.
     #[error("{file}: cannot be read: {reason}")]
     Unreadable {
-        /// Its path.
+        /// The file's path.
         file: String,
         /// The operating system's error.
         reason: String,
@@ -18,13 +18,13 @@ pub enum ConfigProblem {
         "Missing or invalid file extension for {file:?}. Please use \".json\" or \".hcl\", or give -config-format."
     )]
     Extension {
-        /// Its path.
+        /// The file's path.
         file: String,
     },
     /// A file has a syntax error.
     #[error("{file}: {reason}")]
     Syntax {
-        /// Its path.
+        /// The file's path.
         file: String,
         /// The parser's error.
         reason: String,

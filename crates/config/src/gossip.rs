@@ -134,7 +134,8 @@ pub(crate) fn gossip(
         // As with Consul, servers and clients may share one configuration file.
         if server { keys.invalid(why) } else { keys.warnings.push(why) }
     }
-    let advertised_reconnect_timeout = keys.duration("advertise_reconnect_timeout").filter(|kept| !kept.is_zero());
+    let advertised_reconnect_timeout =
+        keys.duration("advertise_reconnect_timeout").filter(|timeout| !timeout.is_zero());
     if server && advertised_reconnect_timeout.is_some() {
         keys.invalid("advertise_reconnect_timeout can only be used on a client".into());
     }

@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn syntax_error_names_its_line() {
-        for (text, complaint) in [
+        for (text, message) in [
             ("a = 1\nb = ", "line 2: expected a quoted string"),
             ("a {\n b = 1\n", "expected a key"),
             ("a = \"x\ny\"", "line 1: expected a string closed by \""),
@@ -309,7 +309,7 @@ mod tests {
             ("a = <<X\none", "X on a line of its own"),
         ] {
             let error = parse(text).unwrap_err();
-            assert!(error.contains(complaint), "{text:?}: {error}");
+            assert!(error.contains(message), "{text:?}: {error}");
         }
         let deep = "a { ".repeat(100);
         assert!(parse(&deep).unwrap_err().contains("levels deep"));

@@ -203,7 +203,7 @@ pub struct IgnoredKey {
     pub file: String,
     /// The key's dotted path.
     pub key: String,
-    /// Why it has no effect.
+    /// Why the key has no effect.
     pub reason: &'static str,
 }
 
@@ -303,7 +303,7 @@ pub struct TlsFiles {
     pub ca: Option<PathBuf>,
     /// Our certificate chain.
     pub cert_file: Option<PathBuf>,
-    /// Its key.
+    /// The certificate's key.
     pub key_file: Option<PathBuf>,
     /// Whether clients must present a certificate.
     pub verify_incoming: bool,
@@ -545,7 +545,7 @@ pub struct Limits {
     pub rpc_client_timeout: Option<Duration>,
     /// Maximum RPCs per second from a client agent; `None` for no limit.
     pub rpc_rate: Option<f64>,
-    /// Burst size of that rate limit.
+    /// Burst size of the RPC rate limit.
     pub rpc_max_burst: u32,
     /// Default wait time of a blocking query.
     pub default_query_time: Duration,
@@ -574,9 +574,9 @@ pub enum LimitMode {
     /// There is no limit.
     #[default]
     Disabled,
-    /// They are served, counted and logged.
+    /// Excess requests are served, counted and logged.
     Permissive,
-    /// They are rejected.
+    /// Excess requests are rejected.
     Enforcing,
 }
 

@@ -66,7 +66,7 @@ pub(crate) fn log(keys: &mut Keys<'_>, dev: bool) -> LogConfig {
 fn file(keys: &Keys<'_>) -> Option<LogFile> {
     let rotate_bytes = keys.number("log_rotate_bytes").filter(|bytes| *bytes > 0.0);
     let rotate_after = keys.duration("log_rotate_duration").filter(|after| !after.is_zero());
-    let kept = keys.number("log_rotate_max_files").unwrap_or(0.0);
+    let max_files = keys.number("log_rotate_max_files").unwrap_or(0.0);
     let mut path = keys.text("log_file")?;
     if path.ends_with('/') {
         path.push_str(FILE_NAME);
@@ -76,14 +76,14 @@ fn file(keys: &Keys<'_>) -> Option<LogFile> {
         rotate_bytes: rotate_bytes.map(|bytes| bytes as u64),
         rotate_after: rotate_after.unwrap_or(ROTATE_AFTER),
         // As in Consul, 0 retains all files and a negative number retains none.
-        kept_files: (kept != 0.0).then_some(kept.max(0.0) as usize),
+        kept_files: (max_files != 0.0).then_some(max_files.max(0.0) as usize),
     })
 }
 
 fn facility(keys: &mut Keys<'_>) -> u8 {
     let name = keys.text("syslog_facility").unwrap_or_else(|| "LOCAL0".into()).to_ascii_uppercase();
-    let place = FACILITIES.iter().position(|known| *known == name);
-    place.and_then(|place| u8::try_from(place).ok()).unwrap_or_else(|| {
+    let position = FACILITIES.iter().position(|known| *known == name);
+    position.and_then(|position| u8::try_from(position).ok()).unwrap_or_else(|| {
         keys.invalid(format!(
             "syslog_facility {name:?} must be one of LOCAL0 to LOCAL7, DAEMON, USER, or another syslog facility"
         ));

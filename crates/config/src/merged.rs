@@ -12,7 +12,7 @@ use crate::{Cidr, ConfigProblem};
 #[cfg(test)]
 thread_local! {
     /// Every key that was read on this thread.
-    pub(crate) static ASKED: std::cell::RefCell<std::collections::BTreeSet<String>> = const {
+    pub(crate) static KEYS_READ: std::cell::RefCell<std::collections::BTreeSet<String>> = const {
         std::cell::RefCell::new(std::collections::BTreeSet::new())
     };
 }
@@ -27,7 +27,7 @@ pub(crate) struct Keys<'a> {
 impl Keys<'_> {
     pub(crate) fn get(&self, path: &str) -> Option<&Value> {
         #[cfg(test)]
-        ASKED.with_borrow_mut(|asked| asked.insert(path.to_owned()));
+        KEYS_READ.with_borrow_mut(|read| read.insert(path.to_owned()));
         let mut names = path.split('.');
         let first = self.root.get(names.next()?)?;
         names.try_fold(first, |value, name| value.get(name))

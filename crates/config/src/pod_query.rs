@@ -72,14 +72,14 @@ mod tests {
             "/api/v1/namespaces/own/pods?resourceVersion=0&labelSelector=app%3Dconsul%2Ccomponent%3Dserver&fieldSelector="
         );
         assert_eq!(PodQuery::parse("provider=k8s").unwrap().namespace, "default");
-        for (entry, words) in [
+        for (entry, message) in [
             ("provider=aws tag_key=a", "DNS name that resolves to all"),
             ("provider=k8s label=a", "unknown key \"label\""),
             ("provider=k8s namespace=\"a", "not closed"),
             ("provider=k8s namespace", "KEY=VALUE"),
         ] {
             let problem = PodQuery::parse(entry).unwrap_err();
-            assert!(problem.contains(words), "{entry}: {problem}");
+            assert!(problem.contains(message), "{entry}: {problem}");
         }
     }
 }

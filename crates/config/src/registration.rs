@@ -28,29 +28,29 @@ pub struct ServiceDefinition {
     /// Unique on this agent; the name when empty.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The service it is an instance of.
+    /// The service name.
     pub name: String,
     /// Tags for filtering instances.
     pub tags: Vec<String>,
-    /// Where it listens; the node's address when empty.
+    /// The instance's address; the node's address when empty.
     pub address: String,
     /// Additional addresses, by tag.
     pub tagged_addresses: BTreeMap<String, ServiceAddress>,
     /// User-defined metadata.
     pub meta: BTreeMap<String, String>,
-    /// The port it listens on.
+    /// The port the instance listens on.
     pub port: u16,
     /// Named ports of a multi-port service.
     #[serde(deserialize_with = "lictor_types::json::filled_list")]
     pub ports: Option<Vec<ServicePort>>,
-    /// The Unix socket it listens on.
+    /// The Unix socket the instance listens on.
     pub socket_path: String,
     /// Load-balancing weights.
     pub weights: Option<Weights>,
     /// Whether tags in the catalog override the local ones.
     pub enable_tag_override: bool,
     /// A health check. As in Consul, an empty object means none, because clients send one.
-    #[serde(deserialize_with = "said_check")]
+    #[serde(deserialize_with = "optional_check")]
     pub check: Option<CheckDefinition>,
     /// Additional health checks.
     pub checks: Vec<CheckDefinition>,
@@ -58,7 +58,7 @@ pub struct ServiceDefinition {
     pub proxy: ConnectProxy,
     /// Service mesh settings.
     pub connect: ConnectDefinition,
-    /// Its region and zone.
+    /// The instance's region and zone.
     pub locality: Option<Locality>,
     /// The registration token. Defaults to the request's token or the agent's default token.
     #[serde(with = "token_text")]
@@ -139,7 +139,7 @@ pub struct CheckDefinition {
     pub deregister_critical_service_after: Option<Duration>,
     /// Maximum stored output, in bytes; 0 for the default.
     pub output_max_size: i64,
-    /// The token it is registered with.
+    /// The token the check is registered with.
     #[serde(with = "token_text")]
     pub token: Credential,
     /// `host:port` of a UDP check.
@@ -181,15 +181,15 @@ impl ServiceDefinition {
     /// The definition is invalid. Messages that clients match on are Consul's.
     pub fn from_json(value: &Value) -> Result<Self, String> {
         let mut written = canonical::service(value)?;
-        for place in ["/Weights", "/Connect/SidecarService/Weights"] {
-            if let Some(Value::Object(weights)) = written.pointer_mut(place) {
+        for pointer in ["/Weights", "/Connect/SidecarService/Weights"] {
+            if let Some(Value::Object(weights)) = written.pointer_mut(pointer) {
                 for health in ["Passing", "Warning"] {
                     weights.entry(health).or_insert_with(|| 1.into());
                 }
             }
         }
         let definition: Self = known_fields(written)?;
-        definition.validate().map_err(|refusal| refusal.text)?;
+        definition.validate().map_err(|error| error.text)?;
         Ok(definition)
     }
 
@@ -279,7 +279,7 @@ impl CheckDefinition {
     /// The definition is invalid. Messages that clients match on are Consul's.
     pub fn from_json(value: &Value) -> Result<Self, String> {
         let definition = Self::parse(value)?;
-        definition.validate_alone().map_err(|refusal| refusal.text)?;
+        definition.validate_alone().map_err(|error| error.text)?;
         Ok(definition)
     }
 
@@ -347,7 +347,7 @@ impl CheckDefinition {
 }
 
 /// Deserializes a check, mapping an empty one to `None`.
-fn said_check<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<CheckDefinition>, D::Error> {
+fn optional_check<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<CheckDefinition>, D::Error> {
     let written = Option::<CheckDefinition>::deserialize(deserializer)?;
     Ok(written.filter(|check| *check != CheckDefinition::default()))
 }
@@ -394,9 +394,9 @@ mod tests {
     fn catalog_check_omits_target() {
         let written = json!({"Name": "up", "HTTP": "http://127.0.0.1/?key=secret", "Interval": "10s"});
         let check = CheckDefinition::from_json(&written).unwrap().to_health_check("up".parse().unwrap());
-        let told = serde_json::to_value(&check).unwrap();
+        let json = serde_json::to_value(&check).unwrap();
         assert_eq!(
-            (&told["Type"], &told["Interval"], &told["Definition"]),
+            (&json["Type"], &json["Interval"], &json["Definition"]),
             (&json!("http"), &json!("10s"), &json!({}))
         );
     }
@@ -426,7 +426,7 @@ mod tests {
             "upstreams": {"destination_name": "db", "local_bind_port": 9, "mesh_gateway": {"MODE": "remote"}},
         });
         let proxy = serde_json::to_value(of_proxy(written).unwrap().proxy).unwrap();
-        for (place, expected) in [
+        for (pointer, expected) in [
             ("/Mode", json!("transparent")),
             ("/MeshGateway", json!({"Mode": "local"})),
             ("/TransparentProxy", json!({"OutboundListenerPort": 15101, "DialedDirectly": true})),
@@ -434,7 +434,7 @@ mod tests {
             ("/Expose/Paths", json!([{"Path": "/healthz", "ListenerPort": 21500, "LocalPathPort": 80}])),
             ("/Upstreams/0/MeshGateway", json!({"Mode": "remote"})),
         ] {
-            assert_eq!(proxy.pointer(place), Some(&expected), "{place}");
+            assert_eq!(proxy.pointer(pointer), Some(&expected), "{pointer}");
         }
         let nothing =
             json!({"Mode": "", "MeshGateway": {}, "Expose": {}, "MutualTLSMode": "", "EnvoyExtensions": null});
@@ -485,13 +485,13 @@ mod tests {
         assert_eq!((service.port, service.ports.as_ref().map(Vec::len)), (8080, Some(2)));
         assert_eq!(service.tagged_addresses["lan_ipv4"].port, 8080);
         let upstream = serde_json::to_value(&service.proxy.upstreams[0]).unwrap();
-        let kept = [
+        let retained = [
             ("DestinationPeer", json!("east")),
             ("LocalBindSocketPath", json!("/run/db")),
             ("LocalBindSocketMode", json!("0600")),
             ("CentrallyConfigured", json!(true)),
         ];
-        for (field, value) in kept {
+        for (field, value) in retained {
             assert_eq!(upstream[field], value, "{field}");
         }
         let one = json!({"Name": "web", "Port": 80, "Ports": null});

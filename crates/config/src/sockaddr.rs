@@ -17,7 +17,7 @@ use regex::Regex;
 /// An address of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostAddress {
-    /// The network interface that has it.
+    /// The network interface that has the address.
     pub interface: String,
     /// The address.
     pub address: IpAddr,
@@ -192,7 +192,7 @@ pub(crate) fn call(step: &[String], input: Option<Value>, all: &[HostAddress]) -
 }
 
 fn source(step: &[String], all: &[HostAddress]) -> Result<Value, String> {
-    let words: Vec<&str> = step.iter().map(String::as_str).collect();
+    let arguments: Vec<&str> = step.iter().map(String::as_str).collect();
     let routed = |is_private: bool| -> Vec<HostAddress> {
         let mut routed: Vec<HostAddress> = all.iter().filter(|it| it.is_up && it.is_forwardable()).cloned().collect();
         routed
@@ -201,11 +201,11 @@ fn source(step: &[String], all: &[HostAddress]) -> Result<Value, String> {
         routed
     };
     let text = |addresses: Vec<HostAddress>, all: bool| {
-        let wanted = if all { addresses.len() } else { 1 };
-        let texts: Vec<String> = addresses.iter().take(wanted).map(|it| it.address.to_string()).collect();
+        let limit = if all { addresses.len() } else { 1 };
+        let texts: Vec<String> = addresses.iter().take(limit).map(|it| it.address.to_string()).collect();
         Value::Text(texts.join(" "))
     };
-    Ok(match words.as_slice() {
+    Ok(match arguments.as_slice() {
         ["GetAllInterfaces"] => Value::Addresses(all.to_vec()),
         ["GetDefaultInterfaces"] => Value::Addresses(all.iter().filter(|it| it.is_default).cloned().collect()),
         ["GetPrivateInterfaces"] => Value::Addresses(routed(true)),
@@ -231,17 +231,17 @@ fn source(step: &[String], all: &[HostAddress]) -> Result<Value, String> {
 }
 
 fn applied(mut addresses: Vec<HostAddress>, step: &[String]) -> Result<Value, String> {
-    let words: Vec<&str> = step.iter().map(String::as_str).collect();
+    let arguments: Vec<&str> = step.iter().map(String::as_str).collect();
     let number = |text: &str| text.parse::<i64>().map_err(|_| format!("{text:?} is not a number"));
-    match words.as_slice() {
+    match arguments.as_slice() {
         [filter @ ("include" | "exclude"), selector, argument] => {
-            let mut kept = Vec::new();
+            let mut retained = Vec::new();
             for address in addresses {
                 if is_selected(&address, selector, argument)? == (*filter == "include") {
-                    kept.push(address);
+                    retained.push(address);
                 }
             }
-            return Ok(Value::Addresses(kept));
+            return Ok(Value::Addresses(retained));
         }
         ["sort", keys] => {
             let keys: Vec<&str> = keys.split(',').map(str::trim).collect();
@@ -270,10 +270,10 @@ fn applied(mut addresses: Vec<HostAddress>, step: &[String]) -> Result<Value, St
             for address in &addresses {
                 seen.push(address.attribute(attribute)?);
             }
-            let mut place = 0;
+            let mut position = 0;
             addresses.retain(|_| {
-                place += 1;
-                !seen[..place - 1].contains(&seen[place - 1])
+                position += 1;
+                !seen[..position - 1].contains(&seen[position - 1])
             });
         }
         ["math", operand, offset] => {
@@ -294,7 +294,7 @@ fn applied(mut addresses: Vec<HostAddress>, step: &[String]) -> Result<Value, St
             return Err(format!(
                 "{:?} is not supported: use include, exclude, sort, limit, offset, unique, math, attr or join, \
                  each with its arguments",
-                words.join(" ")
+                arguments.join(" ")
             ));
         }
     }

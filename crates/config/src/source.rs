@@ -14,9 +14,9 @@ const CONFIG_DIR: &str = "${config_dir}/";
 
 /// A parsed source that is not validated yet.
 pub(crate) struct Source {
-    /// Its path, for messages.
+    /// The source's path, for messages.
     pub(crate) name: String,
-    /// Its keys.
+    /// The source's keys.
     pub(crate) root: Map<String, Value>,
 }
 

@@ -27,7 +27,7 @@ fn load(fragments: &[&str]) -> Result<Config, ConfigErrors> {
     Config::load(&Flags { fragments, ..Flags::default() }, &host())
 }
 
-fn complaints(fragments: &[&str]) -> String {
+fn errors(fragments: &[&str]) -> String {
     load(fragments).expect_err("this configuration has mistakes").to_string()
 }
 
@@ -73,13 +73,13 @@ fn insecure_settings_must_be_explicit_and_cause_warnings() {
     .unwrap();
     assert!(config.warnings.iter().any(|warning| warning.contains("plain HTTP")), "{:?}", config.warnings);
     assert!(config.warnings.iter().any(|warning| warning.contains("default_policy")), "{:?}", config.warnings);
-    let text = complaints(&["bind_addr = \"127.0.0.1\"\ndata_dir = \"/data\"\nclient_addr = \"0.0.0.0\""]);
+    let text = errors(&["bind_addr = \"127.0.0.1\"\ndata_dir = \"/data\"\nclient_addr = \"0.0.0.0\""]);
     assert!(text.contains("default_policy = \"deny\"") && text.contains("FLAGS -insecure"), "{text}");
 }
 
 #[test]
 fn all_errors_are_reported_with_source_and_key() {
-    let text = complaints(&[
+    let text = errors(&[
         "bind_addr = \"127.0.0.1\"\ndatacentre = \"x\"\nports { htpp = 1 }",
         "server = \"maybe\"\ndns_config { node_ttl = \"5\" }\nlog_level = \"loud\"",
     ]);
@@ -97,7 +97,7 @@ fn all_errors_are_reported_with_source_and_key() {
 
 #[test]
 fn unreadable_source_suppresses_validation_errors() {
-    let text = complaints(&["bind_addr = \"127.0.0.1\"\ndata_dir = [", "datacentre = \"x\""]);
+    let text = errors(&["bind_addr = \"127.0.0.1\"\ndata_dir = [", "datacentre = \"x\""]);
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 2, "{text}");
     assert!(lines[0].starts_with("-hcl fragment 1: line 2: "), "{text}");
@@ -136,7 +136,7 @@ fn keys_ignore_case_but_user_defined_names_keep_it() {
     assert_eq!(config.services[0].name.as_str(), "web");
     assert_eq!(config.node_meta["Rack"], "a");
     assert_eq!(config.dns.node_ttl.as_secs(), 5);
-    let text = complaints(&[LOOPBACK, "Datacenter = \"a\" datacenter = \"b\""]);
+    let text = errors(&[LOOPBACK, "Datacenter = \"a\" datacenter = \"b\""]);
     assert!(text.contains("invalid config key Datacenter"), "{text}");
 }
 
@@ -230,14 +230,14 @@ fn deprecated_keys_work_with_warning() {
 #[test]
 fn script_checks_require_opt_in() {
     let script = "check { name = \"a\"\nargs = [\"/bin/true\"]\ninterval = \"1s\" }";
-    let text = complaints(&[LOOPBACK, script]);
+    let text = errors(&[LOOPBACK, script]);
     assert!(text.contains("Scripts are disabled on this agent"), "{text}");
     let config = load(&[LOOPBACK, script, "enable_local_script_checks = true"]).unwrap();
     assert!(config.check_settings.scripts_of_files && !config.check_settings.scripts_of_api);
     let config = load(&[LOOPBACK, "enable_script_checks = true"]).unwrap();
     assert!(config.check_settings.scripts_of_api);
     assert!(config.warnings.iter().any(|warning| warning.contains("enable_script_checks")), "{:?}", config.warnings);
-    let text = complaints(&[
+    let text = errors(&[
         LOOPBACK,
         "server = true\nenable_script_checks = true\naddresses { https = \"0.0.0.0\" }\nports { https = 8501 }",
     ]);
@@ -265,7 +265,7 @@ fn unsupported_settings_are_rejected() {
         ("ports { expose_min_port = 5 expose_max_port = 4 }", "expose_min_port must be less than expose_max_port"),
         ("server_addresses = [\"server-0\"]", "must be host:port"),
     ] {
-        let text = complaints(&[LOOPBACK, fragment]);
+        let text = errors(&[LOOPBACK, fragment]);
         assert!(text.contains(part), "{fragment}: {text}");
     }
 }
@@ -325,7 +325,7 @@ fn shared_unix_socket_goes_to_http_and_fails_only_explicit_listeners() {
         assert!(grpc.is_empty() && grpc_tls.is_empty());
         assert_eq!(sockets, Sockets { http: vec![PathBuf::from("/run/lictor.sock")], ..Sockets::default() });
     }
-    let text = complaints(&[LOOPBACK, shared, "ports { grpc_tls = 8503 }"]);
+    let text = errors(&[LOOPBACK, shared, "ports { grpc_tls = 8503 }"]);
     assert!(text.contains("client_addr \"unix:///run/lictor.sock\": only http, https, grpc and grpc_tls"), "{text}");
 }
 
@@ -354,7 +354,7 @@ fn gossip_accepts_templates_and_cidrs() {
         ("raft_snapshot_interval = \"1ms\"", "raft_snapshot_interval 1ms must be between 5ms and 24h0m0s"),
         ("serf_wan = \"{{ GetPrivateIP\"", "unterminated template"),
     ] {
-        let text = complaints(&[LOOPBACK, fragment]);
+        let text = errors(&[LOOPBACK, fragment]);
         assert!(text.contains(part), "{fragment}: {text}");
     }
 }
@@ -379,7 +379,7 @@ fn node_advertises_tagged_address_per_family() {
             "wan_ipv6 2001:db8::1"
         ]
     );
-    let text = complaints(&[LOOPBACK, "advertise_addr_ipv6 = \"10.0.0.1\""]);
+    let text = errors(&[LOOPBACK, "advertise_addr_ipv6 = \"10.0.0.1\""]);
     assert!(text.contains("advertise_addr_ipv6 must be an ipv6 address"), "{text}");
 }
 
@@ -390,7 +390,7 @@ fn node_meta_follows_catalog_rules() {
         ("node_meta { \"consul-x\" = \"c\" }", "Key prefix 'consul-' is reserved for internal use"),
         (&format!("node_meta {{ a = \"{}\" }}", "x".repeat(513)), "Value is too long (limit: 512 characters)"),
     ] {
-        let text = complaints(&[LOOPBACK, fragment]);
+        let text = errors(&[LOOPBACK, fragment]);
         assert!(text.contains(part), "{fragment}: {text}");
     }
 }
@@ -504,7 +504,7 @@ fn limits_watches_and_http_config_are_parsed_and_validated() {
     assert_eq!(others.locality.map(|it| (it.region, it.zone)), Some(("eu".into(), "eu-1".into())));
     let unlimited = load(&[LOOPBACK, "limits { rpc_rate = -1 }"]).unwrap();
     assert_eq!(unlimited.limits.rpc_rate, None);
-    for (fragment, words) in [
+    for (fragment, message) in [
         (r#"watches = [{ type = "foo" args = ["x"] }]"#, "Unsupported watch type: foo"),
         (r#"max_query_time = "24h""#, "max_query_time 24h0m0s must be between 1s and 1h0m0s"),
         (r#"http_config { allow_write_http_from = ["10.0.0.0"] }"#, "is not a CIDR range"),
@@ -514,8 +514,8 @@ fn limits_watches_and_http_config_are_parsed_and_validated() {
         (r#"session_ttl_min = "1ms""#, "session_ttl_min 1ms must be between 1s and 24h0m0s"),
         (r#"locality { zone = "eu-1" }"#, "zone cannot be set without region"),
     ] {
-        let text = complaints(&[LOOPBACK, fragment]);
-        assert!(text.contains(words), "{fragment}: {text}");
+        let text = errors(&[LOOPBACK, fragment]);
+        assert!(text.contains(message), "{fragment}: {text}");
     }
 }
 
@@ -562,7 +562,7 @@ fn gossip_keys_are_parsed_and_validated() {
     assert!(config.gossip.is_encrypted() && !config.gossip.verify_incoming && config.gossip.rejoin_after_leave);
     assert!(!format!("{config:?}").contains("pUqJ"), "the key is redacted");
 
-    let text = complaints(&[
+    let text = errors(&[
         LOOPBACK,
         r#"
         server = true
@@ -574,16 +574,16 @@ fn gossip_keys_are_parsed_and_validated() {
         retry_join_wan = ["provider=aws"]
         "#,
     ]);
-    for words in [
+    for message in [
         "encrypt is not a valid gossip key",
         "serf_wan \"here\"",
         "gossip_lan.gossip_nodes",
         "at least 8 hours",
         "cloud auto-join",
     ] {
-        assert!(text.contains(words), "{words}: {text}");
+        assert!(text.contains(message), "{message}: {text}");
     }
-    let without_pool = complaints(&[LOOPBACK, r#"server = true ports { serf_wan = -1 } retry_join_wan = ["a"]"#]);
+    let without_pool = errors(&[LOOPBACK, r#"server = true ports { serf_wan = -1 } retry_join_wan = ["a"]"#]);
     assert!(without_pool.contains("only servers join the WAN pool"), "{without_pool}");
     assert!(!text.contains("c2hvcnQ="), "{text}");
     let client = load(&[LOOPBACK, "retry_join_wan = [\"other\"]"]).unwrap();
@@ -593,6 +593,6 @@ fn gossip_keys_are_parsed_and_validated() {
 #[test]
 fn invalid_bootstrap_config_entry_fails_startup() {
     let entry = r#"config_entries { bootstrap { kind = "mesh" tls { incoming { cipher_suites = ["TLS_NULL"] } } } }"#;
-    let text = complaints(&[LOOPBACK, entry]);
+    let text = errors(&[LOOPBACK, entry]);
     assert!(text.contains("config_entries.bootstrap[0]") && text.contains("cipher suite found for TLS_NULL"), "{text}");
 }

@@ -42,10 +42,10 @@ fn suites(keys: &mut Keys<'_>, listener: &str, newest_only: bool) -> Vec<CipherS
             "tls.{listener}: tls_cipher_suites applies only to TLS 1.2, which tls_min_version rules out"
         ));
     }
-    let known = cipher_suites();
+    let supported = cipher_suites();
     let (mut suites, mut unknown) = (Vec::new(), Vec::new());
     for name in written.split(',').map(str::trim) {
-        match known.iter().find(|suite| suite.as_str() == Some(name)) {
+        match supported.iter().find(|suite| suite.as_str() == Some(name)) {
             Some(suite) => suites.push(*suite),
             // Consul still accepts these.
             None if name.ends_with("_CBC_SHA") => {
@@ -55,10 +55,10 @@ fn suites(keys: &mut Keys<'_>, listener: &str, newest_only: bool) -> Vec<CipherS
         }
     }
     if suites.is_empty() || !unknown.is_empty() {
-        let known: Vec<&str> = known.iter().filter_map(CipherSuite::as_str).collect();
+        let supported: Vec<&str> = supported.iter().filter_map(CipherSuite::as_str).collect();
         keys.invalid(format!(
             "tls.{listener}: invalid tls_cipher_suites {written:?}; the supported suites are {}",
-            known.join(", ")
+            supported.join(", ")
         ));
     }
     suites
@@ -113,13 +113,13 @@ mod tests {
         let chosen =
             [CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384];
         assert_eq!((&config.https_tls.spoken.cipher_suites[..], config.ignored.len()), (&chosen[..], 0));
-        for (fragment, words) in [
+        for (fragment, message) in [
             ("tls { https { tls_cipher_suites = \"TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA\" } }", "suites are TLS_ECDHE_"),
             ("tls { https { tls_cipher_suites = \"TLS_RSA_WITH_RC4_128_SHA\" } }", "suites are TLS_ECDHE_"),
             (&format!("{suites}\ntls_min_version = \"tls13\""), "which tls_min_version rules out"),
         ] {
             let text = load(&[LOOPBACK, fragment]).unwrap_err().to_string();
-            assert!(text.contains(words), "{fragment}: {text}");
+            assert!(text.contains(message), "{fragment}: {text}");
         }
     }
 

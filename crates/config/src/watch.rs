@@ -117,8 +117,8 @@ impl WatchDefinition {
     /// # Errors
     /// A parameter is missing or not allowed. The messages are Consul's.
     pub fn target(&self) -> Result<WatchTarget, String> {
-        let named = |text: &str, refusal: &str| {
-            if text.is_empty() { Err(refusal.to_owned()) } else { Ok(text.to_owned()) }
+        let named = |text: &str, message: &str| {
+            if text.is_empty() { Err(message.to_owned()) } else { Ok(text.to_owned()) }
         };
         let mut query = Vec::new();
         let (endpoint, name) = match self.kind.as_str() {

@@ -73,10 +73,12 @@ fn charge_patterns(expression: &Expression, budget: &mut Budget) -> Result<(), P
         Expression::Any(parts) | Expression::All(parts) => parts.iter().try_for_each(|it| charge_patterns(it, budget)),
         Expression::Not(inner) => charge_patterns(inner, budget),
         // A longer value is rejected before it is compiled.
-        Expression::Match(wanted) if wanted.operator == Operator::Matches && wanted.value.len() <= VALUE_BYTES_MAX => {
+        Expression::Match(matcher)
+            if matcher.operator == Operator::Matches && matcher.value.len() <= VALUE_BYTES_MAX =>
+        {
             let failed =
-                |error: lictor_regex::Error| Problem::Regex { pattern: wanted.value.clone(), why: error.to_string() };
-            budget.charge(&wanted.value).map_err(failed)
+                |error: lictor_regex::Error| Problem::Regex { pattern: matcher.value.clone(), why: error.to_string() };
+            budget.charge(&matcher.value).map_err(failed)
         }
         Expression::Match(_) => Ok(()),
     }
@@ -88,59 +90,59 @@ fn bind<T: 'static>(expression: &Expression, fields: fn(&mut Fields<'_, T>)) -> 
         Expression::Any(parts) => Node::Any(all(parts)?),
         Expression::All(parts) => Node::All(all(parts)?),
         Expression::Not(inner) => Node::Not(Box::new(bind(inner, fields)?)),
-        Expression::Match(wanted) => {
-            if wanted.value.len() > VALUE_BYTES_MAX {
-                return Err(Problem::ValueTooLong(wanted.value.len(), wanted.selector.join(".")));
+        Expression::Match(matcher) => {
+            if matcher.value.len() > VALUE_BYTES_MAX {
+                return Err(Problem::ValueTooLong(matcher.value.len(), matcher.selector.join(".")));
             }
-            Node::Match(descend(wanted, 0, fields)?)
+            Node::Match(descend(matcher, 0, fields)?)
         }
     })
 }
 
 /// The field of a struct that the selector names at `depth`.
-fn descend<T: 'static>(wanted: &Match, depth: usize, fields: fn(&mut Fields<'_, T>)) -> Result<Test<T>, Problem> {
-    if depth == wanted.selector.len() {
-        return Err(no_operator(wanted));
+fn descend<T: 'static>(matcher: &Match, depth: usize, fields: fn(&mut Fields<'_, T>)) -> Result<Test<T>, Problem> {
+    if depth == matcher.selector.len() {
+        return Err(no_operator(matcher));
     }
-    let mut scope = Fields { wanted, depth, found: None };
+    let mut scope = Fields { matcher, depth, found: None };
     fields(&mut scope);
-    scope.found.unwrap_or_else(|| Err(Problem::Selector(wanted.selector[..=depth].join("."))))
+    scope.found.unwrap_or_else(|| Err(Problem::Selector(matcher.selector[..=depth].join("."))))
 }
 
-fn no_operator(wanted: &Match) -> Problem {
-    Problem::Operator { operator: wanted.operator_name(), selector: wanted.selector.join(".") }
+fn no_operator(matcher: &Match) -> Problem {
+    Problem::Operator { operator: matcher.operator_name(), selector: matcher.selector.join(".") }
 }
 
 /// Visitor through which a row type declares its fields. Only the field that the selector names is bound.
 pub struct Fields<'a, T: ?Sized> {
-    wanted: &'a Match,
+    matcher: &'a Match,
     depth: usize,
     found: Option<Result<Test<T>, Problem>>,
 }
 
 impl<T: 'static> Fields<'_, T> {
     fn is(&self, name: &str) -> bool {
-        self.found.is_none() && self.wanted.selector[self.depth] == name
+        self.found.is_none() && self.matcher.selector[self.depth] == name
     }
 
     /// Whether this field is the selector's last segment.
     fn is_last(&self) -> bool {
-        self.depth + 1 == self.wanted.selector.len()
+        self.depth + 1 == self.matcher.selector.len()
     }
 
     fn leaf(&mut self, bound: impl FnOnce(&Match) -> Result<Test<T>, Problem>) {
-        let wanted = self.wanted;
+        let matcher = self.matcher;
         self.found = Some(if self.is_last() {
-            bound(wanted)
+            bound(matcher)
         } else {
-            Err(Problem::Selector(wanted.selector[..=self.depth + 1].join(".")))
+            Err(Problem::Selector(matcher.selector[..=self.depth + 1].join(".")))
         });
     }
 
     /// Declares a string field.
     pub fn text(&mut self, name: &str, get: fn(&T) -> &str) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| text(wanted).map(|test| -> Test<T> { Box::new(move |row| test(get(row))) }));
+            self.leaf(|matcher| text(matcher).map(|test| -> Test<T> { Box::new(move |row| test(get(row))) }));
         }
         self
     }
@@ -148,7 +150,7 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a computed string field.
     pub fn made_text(&mut self, name: &str, make: fn(&T) -> String) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| text(wanted).map(|test| -> Test<T> { Box::new(move |row| test(&make(row))) }));
+            self.leaf(|matcher| text(matcher).map(|test| -> Test<T> { Box::new(move |row| test(&make(row))) }));
         }
         self
     }
@@ -156,7 +158,7 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a boolean field.
     pub fn boolean(&mut self, name: &str, get: fn(&T) -> bool) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| equal(wanted, coerce::boolean, get));
+            self.leaf(|matcher| equal(matcher, coerce::boolean, get));
         }
         self
     }
@@ -164,7 +166,7 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a signed integer field.
     pub fn integer(&mut self, name: &str, get: fn(&T) -> i64) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| equal(wanted, coerce::integer, get));
+            self.leaf(|matcher| equal(matcher, coerce::integer, get));
         }
         self
     }
@@ -172,7 +174,7 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares an unsigned integer field.
     pub fn unsigned(&mut self, name: &str, get: fn(&T) -> u64) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| equal(wanted, coerce::unsigned, get));
+            self.leaf(|matcher| equal(matcher, coerce::unsigned, get));
         }
         self
     }
@@ -180,7 +182,7 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a floating-point field.
     pub fn float(&mut self, name: &str, get: fn(&T) -> f64) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| equal(wanted, coerce::float, get));
+            self.leaf(|matcher| equal(matcher, coerce::float, get));
         }
         self
     }
@@ -188,9 +190,9 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a list of strings.
     pub fn texts(&mut self, name: &str, get: fn(&T) -> &[String]) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| {
-                let value = wanted.value.clone();
-                container(wanted, move |row: &T| get(row).is_empty(), move |row| get(row).contains(&value))
+            self.leaf(|matcher| {
+                let value = matcher.value.clone();
+                container(matcher, move |row: &T| get(row).is_empty(), move |row| get(row).contains(&value))
             });
         }
         self
@@ -199,10 +201,10 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a JSON array of strings. Other elements never match.
     pub fn values(&mut self, name: &str, get: fn(&T) -> &[serde_json::Value]) -> &mut Self {
         if self.is(name) {
-            self.leaf(|wanted| {
-                let value = wanted.value.clone();
+            self.leaf(|matcher| {
+                let value = matcher.value.clone();
                 let has = move |row: &T| get(row).iter().any(|it| it.as_str() == Some(value.as_str()));
-                container(wanted, move |row: &T| get(row).is_empty(), has)
+                container(matcher, move |row: &T| get(row).is_empty(), has)
             });
         }
         self
@@ -211,11 +213,11 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a map of strings.
     pub fn texts_by_key(&mut self, name: &str, get: fn(&T) -> &BTreeMap<String, String>) -> &mut Self {
         if self.is(name) {
-            self.found = Some(self.by_key(get, |wanted, depth| {
-                if depth < wanted.selector.len() {
-                    return Err(Problem::Selector(wanted.selector[..=depth].join(".")));
+            self.found = Some(self.by_key(get, |matcher, depth| {
+                if depth < matcher.selector.len() {
+                    return Err(Problem::Selector(matcher.selector[..=depth].join(".")));
                 }
-                text(wanted).map(|test| -> Test<String> { Box::new(move |value| test(value)) })
+                text(matcher).map(|test| -> Test<String> { Box::new(move |value| test(value)) })
             }));
         }
         self
@@ -224,12 +226,12 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a map of string lists.
     pub fn lists_by_key(&mut self, name: &str, get: fn(&T) -> &BTreeMap<String, Vec<String>>) -> &mut Self {
         if self.is(name) {
-            self.found = Some(self.by_key(get, |wanted, depth| {
-                if depth < wanted.selector.len() {
-                    return Err(Problem::Selector(wanted.selector[..=depth].join(".")));
+            self.found = Some(self.by_key(get, |matcher, depth| {
+                if depth < matcher.selector.len() {
+                    return Err(Problem::Selector(matcher.selector[..=depth].join(".")));
                 }
-                let value = wanted.value.clone();
-                container(wanted, |list: &Vec<String>| list.is_empty(), move |list| list.contains(&value))
+                let value = matcher.value.clone();
+                container(matcher, |list: &Vec<String>| list.is_empty(), move |list| list.contains(&value))
             }));
         }
         self
@@ -243,7 +245,7 @@ impl<T: 'static> Fields<'_, T> {
         fields: fn(&mut Fields<'_, U>),
     ) -> &mut Self {
         if self.is(name) {
-            self.found = Some(self.by_key(get, |wanted, depth| descend(wanted, depth, fields)));
+            self.found = Some(self.by_key(get, |matcher, depth| descend(matcher, depth, fields)));
         }
         self
     }
@@ -253,15 +255,15 @@ impl<T: 'static> Fields<'_, T> {
         get: fn(&T) -> &BTreeMap<String, U>,
         inner: impl FnOnce(&Match, usize) -> Result<Test<U>, Problem>,
     ) -> Result<Test<T>, Problem> {
-        let wanted = self.wanted;
+        let matcher = self.matcher;
         if self.is_last() {
-            let value = wanted.value.clone();
-            return container(wanted, move |row: &T| get(row).is_empty(), move |row| get(row).contains_key(&value));
+            let value = matcher.value.clone();
+            return container(matcher, move |row: &T| get(row).is_empty(), move |row| get(row).contains_key(&value));
         }
-        let key = wanted.selector[self.depth + 1].clone();
-        let test = inner(wanted, self.depth + 2)?;
+        let key = matcher.selector[self.depth + 1].clone();
+        let test = inner(matcher, self.depth + 2)?;
         // A missing key equals and contains nothing. As in Consul, it matches every regular expression.
-        let without = match (wanted.operator, wanted.negated) {
+        let without = match (matcher.operator, matcher.negated) {
             (Operator::Equal | Operator::In, false) | (Operator::IsEmpty, true) => false,
             (Operator::Equal | Operator::In, true) | (Operator::IsEmpty, false) | (Operator::Matches, _) => true,
         };
@@ -271,7 +273,7 @@ impl<T: 'static> Fields<'_, T> {
     /// Declares a nested struct.
     pub fn within<U: 'static>(&mut self, name: &str, get: fn(&T) -> &U, fields: fn(&mut Fields<'_, U>)) -> &mut Self {
         if self.is(name) {
-            let test = descend(self.wanted, self.depth + 1, fields);
+            let test = descend(self.matcher, self.depth + 1, fields);
             self.found = Some(test.map(|test| -> Test<T> { Box::new(move |row| test(get(row))) }));
         }
         self
@@ -286,9 +288,9 @@ impl<T: 'static> Fields<'_, T> {
     ) -> &mut Self {
         if self.is(name) {
             self.found = Some(if self.is_last() {
-                emptiness(self.wanted, move |row: &T| get(row).is_empty())
+                emptiness(self.matcher, move |row: &T| get(row).is_empty())
             } else {
-                let test = descend(self.wanted, self.depth + 1, fields);
+                let test = descend(self.matcher, self.depth + 1, fields);
                 test.map(|test| -> Test<T> { Box::new(move |row| get(row).iter().any(&test)) })
             });
         }
@@ -298,34 +300,34 @@ impl<T: 'static> Fields<'_, T> {
 
 /// A predicate for a number or boolean. Only equality is supported.
 fn equal<T: 'static, V: PartialEq + Send + Sync + 'static>(
-    wanted: &Match,
+    matcher: &Match,
     coerce: fn(&str) -> Result<V, String>,
     get: fn(&T) -> V,
 ) -> Result<Test<T>, Problem> {
-    if wanted.operator != Operator::Equal {
-        return Err(no_operator(wanted));
+    if matcher.operator != Operator::Equal {
+        return Err(no_operator(matcher));
     }
-    let value = coerce(&wanted.value).map_err(|why| Problem::Coercion {
-        value: wanted.value.clone(),
-        selector: wanted.selector.join("."),
+    let value = coerce(&matcher.value).map_err(|why| Problem::Coercion {
+        value: matcher.value.clone(),
+        selector: matcher.selector.join("."),
         why,
     })?;
-    let equals = !wanted.negated;
+    let equals = !matcher.negated;
     Ok(Box::new(move |row| (get(row) == value) == equals))
 }
 
 /// A predicate for a string.
-fn text(wanted: &Match) -> Result<Test<str>, Problem> {
-    let value = wanted.value.clone();
-    let holds = !wanted.negated;
-    match wanted.operator {
+fn text(matcher: &Match) -> Result<Test<str>, Problem> {
+    let value = matcher.value.clone();
+    let holds = !matcher.negated;
+    match matcher.operator {
         Operator::Equal => Ok(Box::new(move |text| (text == value) == holds)),
         Operator::In => Ok(Box::new(move |text| text.contains(&value) == holds)),
         Operator::Matches => {
-            let pattern = regex(&wanted.value)?;
+            let pattern = regex(&matcher.value)?;
             Ok(Box::new(move |text| pattern.is_match(text) == holds))
         }
-        Operator::IsEmpty => Err(no_operator(wanted)),
+        Operator::IsEmpty => Err(no_operator(matcher)),
     }
 }
 
@@ -336,24 +338,24 @@ fn regex(pattern: &str) -> Result<Regex, Problem> {
 
 /// A predicate for a list or map: membership or emptiness.
 fn container<T: 'static>(
-    wanted: &Match,
+    matcher: &Match,
     is_empty: impl Fn(&T) -> bool + Send + Sync + 'static,
     has: impl Fn(&T) -> bool + Send + Sync + 'static,
 ) -> Result<Test<T>, Problem> {
-    let holds = !wanted.negated;
-    match wanted.operator {
+    let holds = !matcher.negated;
+    match matcher.operator {
         Operator::In => Ok(Box::new(move |row| has(row) == holds)),
-        Operator::IsEmpty | Operator::Equal | Operator::Matches => emptiness(wanted, is_empty),
+        Operator::IsEmpty | Operator::Equal | Operator::Matches => emptiness(matcher, is_empty),
     }
 }
 
 fn emptiness<T: 'static>(
-    wanted: &Match,
+    matcher: &Match,
     is_empty: impl Fn(&T) -> bool + Send + Sync + 'static,
 ) -> Result<Test<T>, Problem> {
-    if wanted.operator != Operator::IsEmpty {
-        return Err(no_operator(wanted));
+    if matcher.operator != Operator::IsEmpty {
+        return Err(no_operator(matcher));
     }
-    let holds = !wanted.negated;
+    let holds = !matcher.negated;
     Ok(Box::new(move |row| is_empty(row) == holds))
 }

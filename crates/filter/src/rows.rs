@@ -153,13 +153,13 @@ fn proxy(of: &mut Fields<'_, ConnectProxy>) {
 }
 
 fn transparent_proxy(of: &mut Fields<'_, ConnectProxy>) {
-    fn said<'a>(it: &'a ConnectProxy, name: &str) -> Option<&'a Value> {
+    fn setting<'a>(it: &'a ConnectProxy, name: &str) -> Option<&'a Value> {
         it.transparent_proxy.as_ref()?.get(name)
     }
     of.integer("OutboundListenerPort", |it| {
-        said(it, "OutboundListenerPort").and_then(Value::as_i64).unwrap_or_default()
+        setting(it, "OutboundListenerPort").and_then(Value::as_i64).unwrap_or_default()
     })
-    .boolean("DialedDirectly", |it| said(it, "DialedDirectly").and_then(Value::as_bool).unwrap_or_default());
+    .boolean("DialedDirectly", |it| setting(it, "DialedDirectly").and_then(Value::as_bool).unwrap_or_default());
 }
 
 fn access_logs(of: &mut Fields<'_, ConnectProxy>) {

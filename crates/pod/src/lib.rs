@@ -31,7 +31,7 @@ pub struct PodConfig {
     /// The instances' tags. The sidecar replaces `$POD_NAME` and `$POD_UID`.
     #[serde(skip_serializing_if = "is_default")]
     pub tags: Vec<String>,
-    /// The instances' meta, with the same replacements in values.
+    /// The instances' meta, with `$POD_NAME` and `$POD_UID` replaced in values.
     #[serde(skip_serializing_if = "is_default")]
     pub meta: BTreeMap<String, String>,
     /// The listen addresses of upstreams that do not use 127.0.0.1, by port.
@@ -130,9 +130,9 @@ pub struct HttpGet {
 /// The listener for Prometheus.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metrics {
-    /// Its port.
+    /// The metrics listener's port.
     pub port: u16,
-    /// The path that it serves.
+    /// The path that the metrics listener serves.
     pub path: String,
     /// Port and path of the application's metrics, which are appended to the sidecar's.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -143,7 +143,7 @@ pub struct Metrics {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Graceful {
-    /// Its port.
+    /// The lifecycle listener's port.
     pub port: u16,
     /// The path that waits for the sidecar's start.
     pub startup_path: String,

@@ -34,7 +34,7 @@ pub struct Target {
     pub datacenter: String,
     /// The TLS server name, by which gateways route. Empty means that of the service.
     pub sni: String,
-    /// Its instances, or the mesh gateways that lead to them. `None` while unknown: a proxy keeps those it has.
+    /// The backend's instances, or the mesh gateways that lead to them. `None` while unknown: a proxy keeps those it has.
     pub endpoints: Option<Vec<Endpoint>>,
 }
 
@@ -48,7 +48,7 @@ pub enum Balancing {
     Random,
     /// The least loaded of some random endpoints.
     LeastRequest {
-        /// How many are compared; 2 if unset.
+        /// Number of endpoints that are compared; 2 if unset.
         choices: Option<u32>,
     },
     /// Consistent hashing on a ring.
@@ -100,7 +100,7 @@ pub struct OutlierDetection {
     pub interval: Option<Duration>,
     /// Consecutive failures that eject an endpoint.
     pub max_failures: Option<u32>,
-    /// The chance that they do, in percent.
+    /// Percent chance that an ejection is enforced.
     pub enforcing_percent: Option<u32>,
     /// The largest share of a target's endpoints that is ejected.
     pub max_ejection_percent: Option<u32>,
@@ -111,11 +111,11 @@ pub struct OutlierDetection {
 /// A resolver node of a discovery chain.
 #[derive(Clone, Debug)]
 pub struct Resolver<'a> {
-    /// Its own target, then its failover targets. Never empty. Routes name the resolver by the first one's id.
+    /// The resolver's own target, then its failover targets. Never empty. Routes name the resolver by the first one's id.
     pub targets: Vec<&'a ChainTarget>,
-    /// Its `ConnectTimeout`.
+    /// The resolver's `ConnectTimeout`.
     pub connect_timeout: Duration,
-    /// Its load balancing policy.
+    /// The resolver's load balancing policy.
     pub balancing: Balancing,
     /// Whether `PrioritizeByLocality` prefers instances near the caller.
     pub prefers_near: bool,

@@ -48,9 +48,9 @@ pub struct Match {
 pub struct Parameter {
     /// The parameter's name.
     pub name: String,
-    /// Its value.
+    /// The parameter's value.
     pub exact: String,
-    /// A regular expression for its complete value.
+    /// A regular expression for the parameter's complete value.
     pub regex: String,
 }
 
@@ -120,6 +120,6 @@ pub(crate) struct CookieConfig {
 }
 
 /// Parses a timeout. `None` uses the proxy's default. Zero disables it, and is written as a negative duration.
-pub(crate) fn timeout(said: &str) -> Option<Duration> {
-    if said.starts_with('-') { Some(Duration::ZERO) } else { duration::parse(said).ok() }
+pub(crate) fn timeout(value: &str) -> Option<Duration> {
+    if value.starts_with('-') { Some(Duration::ZERO) } else { duration::parse(value).ok() }
 }

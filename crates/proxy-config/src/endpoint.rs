@@ -18,9 +18,9 @@ pub struct Endpoint {
     pub host: String,
     /// The port.
     pub port: u16,
-    /// Whether it may receive traffic.
+    /// Whether the endpoint may receive traffic.
     pub is_healthy: bool,
-    /// From 1 to 128.
+    /// The load balancing weight, from 1 to 128.
     pub weight: u32,
     /// Endpoints with the lowest priority are used first: 0 in the caller's zone, 1 in its region, 2 elsewhere.
     pub priority: u8,

@@ -19,7 +19,7 @@ const HEADERS_KB_MAX: u32 = 8192;
 pub struct InboundPlan {
     /// The service's name.
     pub service: String,
-    /// All intentions that may match it.
+    /// All intentions that may match the service.
     #[serde(serialize_with = "serialize_intentions", deserialize_with = "deserialize_intentions")]
     pub intentions: Vec<Intention>,
     /// The decision where no intention or permission matches.
@@ -115,24 +115,24 @@ pub struct Normalization {
 /// `PathWithEscapedSlashesAction`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EscapedSlashes {
-    /// Forward them unchanged.
+    /// Forward escaped slashes unchanged.
     Keep,
     /// Respond with 400.
     Reject,
     /// Redirect the client to the unescaped path.
     Redirect,
-    /// Unescape them.
+    /// Unescape the slashes.
     Unescape,
 }
 
 /// `HeadersWithUnderscoresAction`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Underscores {
-    /// Forward them.
+    /// Forward headers with underscores in their names.
     Allow,
     /// Respond with 400.
     Reject,
-    /// Remove them.
+    /// Remove headers with underscores in their names.
     Drop,
 }
 

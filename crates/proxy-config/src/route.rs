@@ -46,7 +46,7 @@ pub enum Destination {
 pub struct Split {
     /// The backend's name.
     pub backend: String,
-    /// Its share, in hundredths of a percent.
+    /// The split's share, in hundredths of a percent.
     pub weight: u32,
     /// Changes to the request.
     pub request_headers: HeaderChanges,
@@ -94,7 +94,7 @@ pub enum HashInput {
     QueryParameter(String),
     /// A cookie.
     Cookie {
-        /// Its name.
+        /// The cookie's name.
         name: String,
         /// If set, the proxy generates a missing cookie. Zero makes it a session cookie.
         ttl: Option<Duration>,

@@ -19,7 +19,7 @@ fn plain(name: &str) -> String {
 }
 
 impl<'a> Settings<'a> {
-    /// Those of a `Config`.
+    /// The settings in a `Config`.
     pub fn of(config: &'a Opaque) -> Self {
         Self::named(config.iter())
     }
@@ -66,10 +66,10 @@ impl<'a> Settings<'a> {
     pub fn number(&self, name: &str) -> Option<u32> {
         let value = self.get(name)?;
         // HCL yields integers as floats.
-        let whole = |number: f64| {
+        let to_integer = |number: f64| {
             (number.fract() == 0.0 && (0.0..=f64::from(u32::MAX)).contains(&number)).then_some(number as u32)
         };
-        value.as_f64().and_then(whole).or_else(|| value.as_str()?.parse().ok())
+        value.as_f64().and_then(to_integer).or_else(|| value.as_str()?.parse().ok())
     }
 
     /// A number; 0 counts as not set.
@@ -90,8 +90,8 @@ impl<'a> Settings<'a> {
     /// A duration like `"10s"`, or a number of nanoseconds, as Go's JSON has it; 0 counts as not set.
     pub fn duration(&self, name: &str) -> Option<Duration> {
         let value = self.get(name)?;
-        let said = value.as_str().and_then(|text| duration::parse(text).ok());
-        said.or_else(|| value.as_u64().map(Duration::from_nanos)).filter(|duration| !duration.is_zero())
+        let parsed = value.as_str().and_then(|text| duration::parse(text).ok());
+        parsed.or_else(|| value.as_u64().map(Duration::from_nanos)).filter(|duration| !duration.is_zero())
     }
 }
 

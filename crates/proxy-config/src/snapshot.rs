@@ -17,7 +17,7 @@ use crate::settings::Settings;
 pub struct ProxySnapshot {
     /// The registration, merged with central config. Its kind is `connect-proxy` or a gateway kind.
     pub proxy: NodeService,
-    /// The datacenter it is in.
+    /// The proxy's datacenter.
     pub datacenter: String,
     /// The mesh's trust domain: `UUID.consul`.
     pub trust_domain: String,
@@ -38,7 +38,7 @@ pub struct ProxySnapshot {
     pub passed_on: Vec<PassthroughSnapshot>,
     /// The service's checks that are exposed through the proxy.
     pub checks: Vec<ExposedCheck>,
-    /// The IP address of the agent that runs them.
+    /// The IP address of the agent that runs the exposed checks.
     pub agent: String,
     /// Whether a transparent proxy blocks traffic to destinations outside the mesh.
     pub mesh_destinations_only: bool,
@@ -65,7 +65,7 @@ pub struct LinkedServiceSnapshot {
     pub sidecar: ProxySnapshot,
     /// The service's settings in the gateway's config entry.
     pub link: GatewayService,
-    /// Its instances.
+    /// The service's instances.
     pub instances: Vec<CheckServiceNode>,
 }
 
@@ -100,7 +100,7 @@ impl std::fmt::Debug for Leaf {
 pub struct UpstreamSnapshot {
     /// The upstream's registration.
     pub upstream: Upstream,
-    /// Its discovery chain.
+    /// The upstream's discovery chain.
     pub chain: CompiledChain,
     /// The mesh instances in each target's subset, by target key. A target is absent while its instances are unknown.
     pub instances: BTreeMap<String, Vec<CheckServiceNode>>,

@@ -32,7 +32,7 @@ pub enum Error {
     Iptables {
         /// The command.
         command: String,
-        /// What it wrote to stderr.
+        /// What the command wrote to stderr.
         message: String,
     },
     /// The probe was not redirected.

@@ -72,9 +72,9 @@ fn changes(rules: &Rules, family: Family, current: &str) -> String {
 
 /// Returns `None` for a rule of the other family.
 fn arguments(rule: &Rule, family: Family) -> Option<String> {
-    let mut words = Vec::new();
+    let mut arguments = Vec::new();
     for condition in &rule.conditions {
-        words.push(match condition {
+        arguments.push(match condition {
             Condition::User(uid) => format!("-m owner --uid-owner {uid}"),
             Condition::Local => "-o lo".to_owned(),
             Condition::Destination(network) => family.has(network.addr()).then(|| format!("-d {network}"))?,
@@ -83,12 +83,12 @@ fn arguments(rule: &Rule, family: Family) -> Option<String> {
             Condition::Ports(ports) => format!("--dport {}:{}", ports.start(), ports.end()),
         });
     }
-    words.push(match rule.action {
+    arguments.push(match rule.action {
         Action::Pass => "-j RETURN".to_owned(),
         Action::Redirect(None) => "-j REDIRECT".to_owned(),
         Action::Redirect(Some(port)) => format!("-j REDIRECT --to-ports {port}"),
     });
-    Some(words.join(" "))
+    Some(arguments.join(" "))
 }
 
 /// Runs an iptables command with `input` on stdin and returns its stdout.

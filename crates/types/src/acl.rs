@@ -114,13 +114,13 @@ pub struct AclQuery {
 /// Selects rows of an ACL table.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum AclWhich {
-    /// All, in the order of their ids.
+    /// All objects, in the order of their ids.
     #[n(0)]
     All,
-    /// The one with this id.
+    /// The object with this id.
     #[n(1)]
     Id(#[n(0)] String),
-    /// The one with this name.
+    /// The object with this name.
     #[n(2)]
     Name(#[n(0)] String),
     /// The caller's token. Every token may read itself.
@@ -133,11 +133,11 @@ pub enum AclWhich {
 #[cbor(map)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Link {
-    /// Its id.
+    /// The linked object's id.
     #[n(0)]
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its name.
+    /// The linked object's name.
     #[n(1)]
     #[cbor(default, skip_if = "String::is_empty")]
     pub name: String,
@@ -178,10 +178,10 @@ pub struct Policy {
     #[n(4)]
     #[serde(deserialize_with = "json::null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub datacenters: Vec<String>,
-    /// The index at which it was created.
+    /// The index at which the policy was created.
     #[n(5)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the policy's last modification.
     #[n(6)]
     pub modify_index: Index,
     /// `rules` as parsed by the leader.
@@ -205,26 +205,26 @@ pub struct Role {
     /// A human-readable description.
     #[n(2)]
     pub description: String,
-    /// Its policies.
+    /// The role's policies.
     #[n(3)]
     #[serde(deserialize_with = "json::null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<Link>,
-    /// Its service identities.
+    /// The role's service identities.
     #[n(4)]
     #[serde(deserialize_with = "json::null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub service_identities: Vec<ServiceIdentity>,
-    /// Its node identities.
+    /// The role's node identities.
     #[n(5)]
     #[serde(deserialize_with = "json::null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub node_identities: Vec<NodeIdentity>,
-    /// Its templated policies.
+    /// The role's templated policies.
     #[n(6)]
     #[serde(deserialize_with = "json::null_is_default", skip_serializing_if = "Vec::is_empty")]
     pub templated_policies: Vec<TemplatedPolicy>,
-    /// The index at which it was created.
+    /// The index at which the role was created.
     #[n(7)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the role's last modification.
     #[n(8)]
     pub modify_index: Index,
 }
@@ -368,7 +368,7 @@ pub struct TemplatedPolicy {
 #[cbor(map)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TemplateVariables {
-    /// For `${name}`.
+    /// The value of `${name}` in the template.
     #[n(0)]
     pub name: String,
 }
@@ -400,7 +400,7 @@ pub struct AuthMethod {
     #[n(3)]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
-    /// TTL of the tokens it issues, as a Go duration. If empty, they are valid until logout.
+    /// TTL of the tokens that the auth method issues, as a Go duration. If empty, they are valid until logout.
     #[n(4)]
     #[serde(rename = "MaxTokenTTL", skip_serializing_if = "String::is_empty")]
     pub max_token_ttl: String,
@@ -411,10 +411,10 @@ pub struct AuthMethod {
     /// Type-specific configuration, including secrets. Always empty in the state; see `sealed_config`.
     #[n(6)]
     pub config: json::Opaque,
-    /// The index at which it was created.
+    /// The index at which the auth method was created.
     #[n(7)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the auth method's last modification.
     #[n(8)]
     pub modify_index: Index,
     /// `config` as JSON text, sealed.
@@ -457,10 +457,10 @@ pub struct BindingRule {
     #[n(6)]
     #[serde(deserialize_with = "json::null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub bind_vars: BTreeMap<String, String>,
-    /// The index at which it was created.
+    /// The index at which the binding rule was created.
     #[n(7)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the binding rule's last modification.
     #[n(8)]
     pub modify_index: Index,
 }

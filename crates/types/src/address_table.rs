@@ -61,7 +61,7 @@ pub struct ServicePort {
     /// The port on the ClusterIP.
     #[n(0)]
     pub port: u16,
-    /// Its endpoints.
+    /// The port's endpoints.
     #[n(1)]
     pub groups: Vec<EndpointGroup>,
     /// Whether endpoints count as ready although their pods are not (`publishNotReadyAddresses`).
@@ -91,10 +91,10 @@ pub struct EndpointGroup {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct MeshPod {
-    /// Its primary address, at which it is registered.
+    /// The pod's primary address, at which it is registered.
     #[n(0)]
     pub address: IpAddr,
-    /// Its services.
+    /// The pod's services.
     #[n(1)]
     pub services: Vec<PodService>,
     /// The target ports of the Services that select it, other than its services' main ports.
@@ -106,7 +106,7 @@ pub struct MeshPod {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(map)]
 pub struct PodService {
-    /// Its name.
+    /// The service's name.
     #[n(0)]
     pub name: ServiceName,
     /// The application's main port; 0 for a pure client.

@@ -26,7 +26,7 @@ pub struct SnapshotOpen {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct SnapshotOpened {
-    /// The index of the state in it.
+    /// The index of the state in the snapshot.
     #[n(0)]
     pub index: Index,
     /// Milliseconds since the server's last contact with the leader.
@@ -71,7 +71,7 @@ pub struct RestoreWrite {
     /// The zero-based piece number. The most recent piece may be resent.
     #[n(1)]
     pub piece: u64,
-    /// Its bytes.
+    /// The piece's bytes.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub bytes: Vec<u8>,
 }

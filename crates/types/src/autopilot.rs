@@ -28,10 +28,10 @@ pub struct AutopilotConfig {
     /// Milliseconds that a new server must be healthy before it is promoted to voter.
     #[n(4)]
     pub server_stabilization_millis: u64,
-    /// The index at which it was first set; 0 while it never was.
+    /// The index at which the configuration was first set; 0 if it never was.
     #[n(5)]
     pub create_index: Index,
-    /// The index of its last change.
+    /// The index of the configuration's last modification.
     #[n(6)]
     pub modify_index: Index,
     /// The node meta key that holds a server's redundancy zone (failure domain). One healthy server per zone votes and
@@ -90,13 +90,13 @@ pub struct ServerHealth {
     /// The server's identity and address.
     #[n(0)]
     pub server: ServerAddress,
-    /// Its member status: `alive`, `left`, `failed`, or `none` if it has not reported yet.
+    /// The server's member status: `alive`, `left`, `failed`, or `none` if it has not reported yet.
     #[n(1)]
     pub member_status: String,
     /// The version that the server reports.
     #[n(2)]
     pub version: String,
-    /// Whether it is the leader.
+    /// Whether the server is the leader.
     #[n(3)]
     pub leader: bool,
     /// Whether it is a voter rather than a learner.
@@ -108,7 +108,7 @@ pub struct ServerHealth {
     /// The term of the last entry of its log, as far as the leader knows.
     #[n(6)]
     pub last_term: u64,
-    /// The index of that entry.
+    /// The index of the server's last log entry.
     #[n(7)]
     pub last_index: u64,
     /// Whether it is alive, responsive and caught up.
@@ -120,7 +120,7 @@ pub struct ServerHealth {
     /// Set if its state hash differed from the majority's at the last comparison: the index of that comparison.
     #[n(90)]
     pub differs_at: Option<Index>,
-    /// Its redundancy zone, if zones are enabled and it has one.
+    /// The server's redundancy zone, if zones are enabled and it has one.
     #[n(91)]
     pub redundancy_zone: Option<String>,
     /// Whether it is a read replica, which never votes. `None` if not reported.
@@ -135,7 +135,7 @@ pub struct RaftPeer {
     /// The server's identity and address.
     #[n(0)]
     pub server: ServerAddress,
-    /// Whether it is the leader.
+    /// Whether the server is the leader.
     #[n(1)]
     pub leader: bool,
     /// Whether it is a voter rather than a learner.

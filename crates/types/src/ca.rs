@@ -93,7 +93,7 @@ pub struct CaSettings {
     /// Signing rate limit per server (`CSRMaxPerSecond`). 0 means unlimited.
     #[n(1)]
     pub signatures_per_second: u32,
-    /// The index of its last modification.
+    /// The index of the CA configuration's last modification.
     #[n(2)]
     pub modify_index: Index,
     /// Size of the EC keys generated for root and intermediate (`PrivateKeyBits`). Defaults to 256. Changing it rotates
@@ -118,7 +118,7 @@ pub struct CaSettings {
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct GivenRoot {
-    /// Its certificate, PEM.
+    /// The root's certificate, PEM.
     #[n(0)]
     pub certificate: String,
     /// The PEM private key. Set only in transit to the leader, which seals it.
@@ -287,10 +287,10 @@ pub struct CaRoot {
     /// The key size. 256 by default.
     #[n(11)]
     pub private_key_bits: u32,
-    /// The index at which it was created.
+    /// The index at which the root was created.
     #[n(12)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the root's last modification.
     #[n(13)]
     pub modify_index: Index,
 }
@@ -341,7 +341,7 @@ pub struct LeafCertificate {
     /// The leaf and its intermediate, PEM.
     #[n(1)]
     pub chain_pem: String,
-    /// The SPIFFE id in it.
+    /// The SPIFFE id in the leaf.
     #[n(2)]
     pub uri: String,
     /// Milliseconds since the epoch.

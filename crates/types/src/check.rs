@@ -93,7 +93,7 @@ pub struct HealthCheck {
     #[n(6)]
     #[serde(rename = "ServiceID", default)]
     pub service_id: String,
-    /// The service of that instance; filled in by the servers.
+    /// The name of the checked instance's service; filled in by the servers.
     #[n(7)]
     #[serde(default)]
     pub service_name: String,
@@ -121,11 +121,11 @@ pub struct HealthCheck {
     #[n(13)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub definition: CheckDefinition,
-    /// The index at which it was first registered.
+    /// The index at which the check was first registered.
     #[n(14)]
     #[serde(default)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the check's last modification.
     #[n(15)]
     #[serde(default)]
     pub modify_index: Index,

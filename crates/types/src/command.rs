@@ -236,7 +236,7 @@ pub struct Registration {
     /// The node.
     #[n(1)]
     pub node: NodeName,
-    /// Its address; may be empty only with `skip_node_update`.
+    /// The node's address; may be empty only with `skip_node_update`.
     #[n(2)]
     #[serde(default)]
     pub address: String,
@@ -443,7 +443,7 @@ pub struct IntentionDelete {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Outcome {
-    /// The index it was applied at.
+    /// The index the command was applied at.
     #[n(0)]
     pub index: Index,
     /// The command's effect.
@@ -454,7 +454,7 @@ pub struct Outcome {
 /// The command's effect.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Effect {
-    /// It took effect.
+    /// The command took effect.
     #[n(0)]
     Applied,
     /// A precondition such as CAS failed. Nothing changed.

@@ -167,10 +167,10 @@ pub fn is_intentions(kind: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ConfigEntry {
-    /// Its kind.
+    /// The entry's kind.
     #[n(0)]
     pub kind: ConfigKind,
-    /// Its name; unique within its kind.
+    /// The entry's name; unique within its kind.
     #[n(1)]
     pub name: String,
     /// User-defined metadata.
@@ -179,10 +179,10 @@ pub struct ConfigEntry {
     /// All other fields, normalized.
     #[n(3)]
     pub body: Opaque,
-    /// The index at which it was created.
+    /// The index at which the entry was created.
     #[n(4)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the entry's last modification.
     #[n(5)]
     pub modify_index: Index,
 }
@@ -309,7 +309,7 @@ pub struct ConfigEntrySet {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ConfigEntryDelete {
-    /// Its kind and name.
+    /// The entry's kind and name.
     #[n(0)]
     pub key: ConfigEntryKey,
     /// Check-and-set: the expected modify index.
@@ -321,10 +321,10 @@ pub struct ConfigEntryDelete {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ConfigEntryKey {
-    /// Its kind.
+    /// The entry's kind.
     #[n(0)]
     pub kind: ConfigKind,
-    /// Its name.
+    /// The entry's name.
     #[n(1)]
     pub name: String,
 }

@@ -88,7 +88,7 @@ pub struct NodeCoordinate {
     #[n(1)]
     #[serde(default)]
     pub segment: String,
-    /// Its coordinate.
+    /// The node's coordinate.
     #[n(2)]
     pub coord: Coordinate,
 }
@@ -105,7 +105,7 @@ pub struct DatacenterMap {
     #[n(1)]
     #[serde(rename = "AreaID")]
     pub area_id: String,
-    /// Its servers, named as in the WAN pool; none where there is no such pool.
+    /// The datacenter's servers, named as in the WAN pool; none where there is no such pool.
     #[n(2)]
     pub coordinates: Vec<NodeCoordinate>,
 }

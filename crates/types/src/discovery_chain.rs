@@ -52,7 +52,7 @@ pub enum ChainAnswer {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct CompiledChain {
-    /// The service it is of.
+    /// The service that the chain was compiled for.
     #[n(0)]
     pub service: String,
     /// The datacenter in which the chain is evaluated.
@@ -94,7 +94,7 @@ pub struct CompiledChain {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ChainNode {
-    /// Its name, unique among nodes of its type.
+    /// The node's name, unique among nodes of its type.
     #[n(0)]
     pub name: String,
     /// The node's type and settings.
@@ -189,7 +189,7 @@ pub struct ChainResolver {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ChainTarget {
-    /// Its key.
+    /// The target's key.
     #[n(0)]
     pub id: String,
     /// The service.
@@ -216,7 +216,7 @@ pub struct ChainTarget {
     /// The connect timeout in nanoseconds.
     #[n(8)]
     pub connect_timeout_nanos: u64,
-    /// It is outside of the mesh.
+    /// The target is outside of the mesh.
     #[n(9)]
     pub is_external: bool,
     /// The TLS SNI.

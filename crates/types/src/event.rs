@@ -19,7 +19,7 @@ pub struct UserEvent {
     #[n(0)]
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its name.
+    /// The event's name.
     #[n(1)]
     pub name: String,
     /// An opaque payload.

@@ -44,10 +44,10 @@ pub struct GatewayService {
     /// The listener port, or 0 if the gateway sets none.
     #[n(3)]
     pub port: u16,
-    /// The protocol of that port.
+    /// The protocol of the gateway's listener.
     #[n(4)]
     pub protocol: String,
-    /// The hosts it is called by.
+    /// The host names that route to the service.
     #[n(5)]
     pub hosts: Vec<String>,
     /// The CA file used to verify the service's certificate.
@@ -137,10 +137,10 @@ pub struct VirtualAddress {
     /// Manually assigned addresses.
     #[n(2)]
     pub manual: Vec<String>,
-    /// The index at which it was allocated.
+    /// The index at which the address was allocated.
     #[n(3)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the address's last modification.
     #[n(4)]
     pub modify_index: Index,
 }
@@ -159,7 +159,7 @@ pub struct VirtualAddressesSet {
     /// The service.
     #[n(0)]
     pub service: String,
-    /// The addresses, which replace its current manual ones.
+    /// The addresses that replace the service's current manual addresses.
     #[n(1)]
     pub addresses: Vec<String>,
 }
@@ -172,7 +172,7 @@ pub struct Locality {
     /// The region.
     #[n(0)]
     pub region: String,
-    /// The zone within it.
+    /// The zone within the region.
     #[n(1)]
     pub zone: String,
 }

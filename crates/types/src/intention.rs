@@ -119,7 +119,7 @@ pub struct HttpPermission {
 #[cbor(map)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct HeaderPermission {
-    /// Its name.
+    /// The header's name.
     #[n(0)]
     pub name: String,
     /// Matches if the header is present.
@@ -277,7 +277,7 @@ pub struct ServiceIntentions {
     /// The called service, or [`WILDCARD`].
     #[n(1)]
     pub name: String,
-    /// Who may call it, most specific first.
+    /// The sources of the destination's intentions, most specific first.
     #[n(2)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub sources: Vec<SourceIntention>,
@@ -285,11 +285,11 @@ pub struct ServiceIntentions {
     #[n(3)]
     #[serde(default, deserialize_with = "json::null_is_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub meta: BTreeMap<String, String>,
-    /// The index at which it was created.
+    /// The index at which the entry was created.
     #[n(4)]
     #[serde(default)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the entry's last modification.
     #[n(5)]
     #[serde(default)]
     pub modify_index: Index,

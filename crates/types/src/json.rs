@@ -197,8 +197,8 @@ mod tests {
     fn float_round_trips_bit_for_bit() {
         // Servers compare state hashes, so a state restored from a snapshot must be identical.
         let parts = (1..1000).map(|it| (it.to_string(), (1.0 / f64::from(it)).into()));
-        let kept = Opaque(parts.collect());
-        let again: Opaque = minicbor::decode(&minicbor::to_vec(&kept).unwrap()).unwrap();
-        assert_eq!(again, kept);
+        let retained = Opaque(parts.collect());
+        let again: Opaque = minicbor::decode(&minicbor::to_vec(&retained).unwrap()).unwrap();
+        assert_eq!(again, retained);
     }
 }

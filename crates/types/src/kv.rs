@@ -35,7 +35,7 @@ pub struct KvEntry {
     /// When the key was made.
     #[n(5)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the entry's last modification.
     #[n(6)]
     pub modify_index: Index,
 }

@@ -15,7 +15,7 @@ pub const READ_REPLICA_TAG: &str = "read_replica";
 
 /// How long to retain a failed member, if its tags override the default.
 pub fn reconnect_timeout(tags: &BTreeMap<String, String>) -> Option<Duration> {
-    duration::parse(tags.get(RECONNECT_TIMEOUT_TAG)?).ok().filter(|kept| !kept.is_zero())
+    duration::parse(tags.get(RECONNECT_TIMEOUT_TAG)?).ok().filter(|timeout| !timeout.is_zero())
 }
 
 /// A member's status. The numbers are Serf's, which Consul's API exposes.
@@ -64,16 +64,16 @@ pub const PROTOCOLS: [u8; 6] = [1, 5, 2, 2, 5, 5];
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Member {
-    /// Its node name.
+    /// The member's node name.
     #[n(0)]
     pub name: NodeName,
-    /// Its node id, a UUID.
+    /// The member's node id, a UUID.
     #[n(1)]
     pub id: String,
-    /// Its IP address.
+    /// The member's IP address.
     #[n(2)]
     pub address: String,
-    /// Its LAN gossip port, which Consul's API shows.
+    /// The member's LAN gossip port, which Consul's API shows.
     #[n(3)]
     pub port: u16,
     /// Consul's tags: `role`, `dc`, `id`, `build`, `vsn`, `port` and so on.
@@ -82,10 +82,10 @@ pub struct Member {
     /// Node meta that goes into the catalog.
     #[n(5)]
     pub meta: BTreeMap<String, String>,
-    /// Its status.
+    /// The member's status.
     #[n(6)]
     pub status: MemberStatus,
-    /// Its protocol versions, if they differ from [`PROTOCOLS`].
+    /// The member's protocol versions, if they differ from [`PROTOCOLS`].
     #[n(130)]
     pub protocols: Option<[u8; 6]>,
 }

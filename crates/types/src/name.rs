@@ -21,7 +21,7 @@ pub enum NameError {
     /// More than [`NAME_BYTES_MAX`] bytes.
     #[error("{0} is {1} bytes long, at most {NAME_BYTES_MAX} are allowed")]
     TooLong(&'static str, usize),
-    /// A control character is in it.
+    /// The name contains a control character.
     #[error("{0} {1:?} contains a control character")]
     Control(&'static str, String),
 }

@@ -16,14 +16,14 @@ pub struct Node {
     #[n(0)]
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its name.
+    /// The node's name.
     #[n(1)]
     #[serde(rename = "Node")]
     pub name: NodeName,
     /// An IP address or a name.
     #[n(2)]
     pub address: String,
-    /// The datacenter it is in.
+    /// The node's datacenter.
     #[n(3)]
     pub datacenter: String,
     /// Addresses by purpose: `lan`, `wan`, `lan_ipv4` and so on.
@@ -34,15 +34,15 @@ pub struct Node {
     #[n(5)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub meta: BTreeMap<String, String>,
-    /// The index at which it was first registered.
+    /// The index at which the node was first registered.
     #[n(6)]
     #[serde(default)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the node's last modification.
     #[n(7)]
     #[serde(default)]
     pub modify_index: Index,
-    /// Its region and zone.
+    /// The node's region and zone.
     #[n(80)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locality: Option<Locality>,

@@ -49,17 +49,17 @@ pub struct PreparedQuery {
     #[n(6)]
     #[serde(rename = "DNS", deserialize_with = "json::null_is_default")]
     pub dns: QueryDns,
-    /// The index at which it was created.
+    /// The index at which the query was created.
     #[n(7)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the query's last modification.
     #[n(8)]
     pub modify_index: Index,
-    /// The HMAC of the token it runs with.
+    /// The HMAC of the token the query runs with.
     #[n(9)]
     #[serde(skip)]
     pub token_lookup: Option<[u8; 32]>,
-    /// The token it runs with, sealed.
+    /// The token the query runs with, sealed.
     #[cbor(n(10), with = "minicbor::bytes")]
     #[serde(skip)]
     pub sealed_token: Vec<u8>,
@@ -214,7 +214,7 @@ pub struct PreparedQuerySet {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct PreparedQueryDelete {
-    /// Its id.
+    /// The query's id.
     #[n(0)]
     pub id: String,
     /// As in [`PreparedQuerySet`].

@@ -74,7 +74,7 @@ pub enum Query {
     /// The entry with all intentions of a destination.
     #[n(15)]
     ServiceIntentions(#[n(0)] String),
-    /// All such entries.
+    /// All `service-intentions` entries.
     #[n(16)]
     ServiceIntentionsList,
     /// One node by name.
@@ -161,7 +161,7 @@ pub enum Query {
     /// The named node, or all nodes, with their services and checks.
     #[n(180)]
     Overview(#[n(0)] Option<NodeName>),
-    /// A sample of [`Query::HealthService`]. Servers of 0.1.0 do not know it, so only a server asks it, of itself.
+    /// A sample of [`Query::HealthService`]. Servers of 0.1.0 do not know it, so only a server sends it, to itself.
     #[n(121)]
     HealthSample(#[n(0)] SampleQuery),
 }
@@ -228,10 +228,10 @@ pub struct SampleQuery {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct AddressNames {
-    /// The nodes at it.
+    /// The nodes at the address.
     #[n(0)]
     pub nodes: Vec<NodeName>,
-    /// The services with instances of their own at it.
+    /// The services with instances of their own at the address.
     #[n(1)]
     pub services: Vec<ServiceName>,
 }
@@ -425,10 +425,10 @@ pub struct NodeContents {
     /// The node.
     #[n(0)]
     pub node: Node,
-    /// Its instances, by id.
+    /// The node's instances, by id.
     #[n(1)]
     pub services: Vec<NodeService>,
-    /// Its checks and theirs, by id.
+    /// The checks of the node and of its instances, by id.
     #[n(2)]
     pub checks: Vec<HealthCheck>,
 }

@@ -399,7 +399,7 @@ pub struct StateHash {
     /// The index of the state.
     #[n(0)]
     pub index: Index,
-    /// The leader's hash of it.
+    /// The leader's hash of the state at `index`.
     #[n(1)]
     pub hash: u32,
     /// The name of the leader.
@@ -414,7 +414,7 @@ pub struct StateHash {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ForceLeave {
-    /// Its name.
+    /// The member's name.
     #[n(0)]
     pub node: String,
     /// Also removes the member from the member list.
@@ -438,13 +438,13 @@ pub struct SignLeaf {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ServerAddress {
-    /// Its raft node id, a UUID.
+    /// The server's raft node id, a UUID.
     #[n(0)]
     pub id: String,
-    /// Its node name.
+    /// The server's node name.
     #[n(1)]
     pub name: NodeName,
-    /// `host:port` of its server port.
+    /// The server's RPC address, as `host:port`.
     #[n(2)]
     pub address: String,
 }

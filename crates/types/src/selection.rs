@@ -36,10 +36,10 @@ pub enum Merge {
 /// The node to sort by distance from.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Near {
-    /// By name.
+    /// A node, by name.
     #[n(0)]
     Node(#[n(0)] String),
-    /// By the client's IP address.
+    /// The node at the client's IP address.
     #[n(1)]
     Address(#[n(0)] String),
 }
@@ -49,9 +49,9 @@ const SELECTED: u32 = 30;
 
 /// Decodes any query except a selection, whose nesting depth would be bounded only by the message size.
 fn decode_plain<C>(decoder: &mut minicbor::Decoder<'_>, context: &mut C) -> Result<Query, minicbor::decode::Error> {
-    let mut ahead = decoder.probe();
-    ahead.array()?;
-    if ahead.u32()? == SELECTED {
+    let mut probe = decoder.probe();
+    probe.array()?;
+    if probe.u32()? == SELECTED {
         return Err(minicbor::decode::Error::message("a selection within a selection"));
     }
     decoder.decode_with(context)

@@ -93,11 +93,11 @@ pub struct Upstream {
     #[n(130)]
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "json::filled_text")]
     pub local_bind_socket_path: Option<String>,
-    /// The mode of that socket, in octal.
+    /// The mode of the upstream's Unix socket, in octal.
     #[n(131)]
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "json::filled_text")]
     pub local_bind_socket_mode: Option<String>,
-    /// The peer whose service it is.
+    /// The peer that exports the destination service.
     #[n(132)]
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "json::filled_text")]
     pub destination_peer: Option<String>,
@@ -159,7 +159,7 @@ pub struct ConnectProxy {
     #[n(5)]
     #[serde(skip_serializing_if = "json::Opaque::is_empty")]
     pub config: json::Opaque,
-    /// The services it dials.
+    /// The services the proxy dials.
     #[n(6)]
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "json::null_is_default")]
     pub upstreams: Vec<Upstream>,
@@ -204,7 +204,7 @@ impl ConnectProxy {
     }
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(port: &u16) -> bool {
     *port == 0
 }
@@ -233,7 +233,7 @@ pub struct NodeService {
     #[n(1)]
     #[serde(rename = "ID", default, with = "json::optional_text")]
     pub id: Option<ServiceId>,
-    /// The service it is an instance of.
+    /// The service name.
     #[n(2)]
     #[serde(rename = "Service")]
     pub name: ServiceName,
@@ -241,7 +241,7 @@ pub struct NodeService {
     #[n(3)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub tags: Vec<String>,
-    /// Where it listens; the node's address when empty.
+    /// The instance's address; the node's address when empty.
     #[n(4)]
     #[serde(default)]
     pub address: String,
@@ -253,15 +253,15 @@ pub struct NodeService {
     #[n(6)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub meta: Shared<BTreeMap<String, String>>,
-    /// The port it listens on.
+    /// The port the instance listens on.
     #[n(7)]
     #[serde(default)]
     pub port: u16,
-    /// The Unix socket it listens on.
+    /// The Unix socket the instance listens on.
     #[n(8)]
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub socket_path: String,
-    /// How much traffic it takes.
+    /// How much traffic the instance takes.
     #[n(9)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub weights: Weights,
@@ -269,11 +269,11 @@ pub struct NodeService {
     #[n(10)]
     #[serde(default)]
     pub enable_tag_override: bool,
-    /// Its proxy configuration.
+    /// The instance's proxy configuration.
     #[n(11)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub proxy: Shared<ConnectProxy>,
-    /// Whether it is mesh-native.
+    /// Whether the instance is mesh-native.
     #[n(12)]
     #[serde(default, deserialize_with = "json::null_is_default")]
     pub connect: ServiceConnect,
@@ -281,19 +281,19 @@ pub struct NodeService {
     #[n(13)]
     #[serde(default)]
     pub peer_name: String,
-    /// The index at which it was first registered.
+    /// The index at which the instance was first registered.
     #[n(14)]
     #[serde(default)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the instance's last modification.
     #[n(15)]
     #[serde(default)]
     pub modify_index: Index,
-    /// Its region and zone.
+    /// The instance's region and zone.
     #[n(80)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locality: Option<Locality>,
-    /// Named ports, if it has several. The default one is also in `port`.
+    /// Named ports, if the instance has several. The default one is also in `port`.
     #[n(130)]
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "json::filled_list")]
     pub ports: Option<Vec<ServicePort>>,
@@ -366,7 +366,7 @@ impl NodeService {
         if self.port == 0 && needs_port {
             return Err(format!("Port must be non-zero for a {}", self.kind));
         }
-        let said = [
+        let fields = [
             ("DestinationServiceName", !proxy.destination_service_name.is_empty()),
             ("DestinationServiceID", !proxy.destination_service_id.is_empty()),
             ("LocalServiceAddress", !proxy.local_service_address.is_empty()),
@@ -374,13 +374,13 @@ impl NodeService {
             ("LocalServiceSocketPath", proxy.local_service_socket_path.as_ref().is_some_and(|it| !it.is_empty())),
             ("Upstreams", !proxy.upstreams.is_empty()),
         ];
-        match said.into_iter().find(|(_, said)| *said) {
+        match fields.into_iter().find(|(_, is_set)| *is_set) {
             Some((name, _)) => Err(format!("The Proxy.{name} configuration is invalid for a {}", self.kind)),
             None => Ok(()),
         }
     }
 
-    /// Its id as text; the service name where none was given.
+    /// The instance's id as a string; the service name where none was given.
     pub fn id_text(&self) -> &str {
         self.id.as_ref().map_or(self.name.as_str(), ServiceId::as_str)
     }
@@ -390,7 +390,7 @@ impl NodeService {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ServiceNode {
-    /// The node it is on.
+    /// The node that hosts the instance.
     #[n(0)]
     pub node: Node,
     /// The instance.
@@ -467,7 +467,7 @@ impl Serialize for ServiceNode {
 #[cbor(map)]
 #[serde(rename_all = "PascalCase")]
 pub struct CheckServiceNode {
-    /// The node it is on.
+    /// The node that hosts the instance.
     #[n(0)]
     pub node: Node,
     /// The instance.
@@ -486,7 +486,7 @@ pub struct NodeServices {
     /// The node.
     #[n(0)]
     pub node: Node,
-    /// Its instances by id.
+    /// The node's instances by id.
     #[n(1)]
     pub services: BTreeMap<String, NodeService>,
 }

@@ -22,11 +22,11 @@ pub const CHECKS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SessionBehavior {
-    /// Their locks are released.
+    /// The session's locks are released.
     #[n(0)]
     #[default]
     Release,
-    /// They are deleted.
+    /// The keys that the session holds are deleted.
     #[n(1)]
     Delete,
 }
@@ -65,7 +65,7 @@ pub struct Session {
     /// Nanoseconds for which its locks cannot be acquired after invalidation. An explicit release has no delay.
     #[n(3)]
     pub lock_delay: u64,
-    /// What happens to the keys that it holds.
+    /// What happens to the keys that the session holds.
     #[n(4)]
     pub behavior: SessionBehavior,
     /// The TTL as a Go duration. Empty means that the session does not expire.
@@ -76,15 +76,15 @@ pub struct Session {
     #[n(6)]
     #[serde(default, deserialize_with = "crate::json::null_is_default")]
     pub node_checks: Vec<String>,
-    /// Checks of instances on its node, likewise.
+    /// Service checks on the session's node. They invalidate the session as `node_checks` do.
     #[n(7)]
     #[serde(default, serialize_with = "null_for_none", deserialize_with = "crate::json::null_is_default")]
     pub service_checks: Vec<ServiceCheck>,
-    /// The index at which it was created.
+    /// The index at which the session was created.
     #[n(8)]
     #[serde(default)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the session's last modification.
     #[n(9)]
     #[serde(default)]
     pub modify_index: Index,
@@ -96,7 +96,7 @@ impl Session {
         self.node_checks.iter().map(String::as_str).chain(self.service_checks.iter().map(|check| check.id.as_str()))
     }
 
-    /// Its TTL; none when it has none. A stored session's is always legal.
+    /// The session's TTL, if it has one. The TTL of a stored session is always valid.
     pub fn time_to_live(&self) -> Option<Duration> {
         crate::duration::parse(&self.ttl).ok().filter(|ttl| !ttl.is_zero())
     }
@@ -116,7 +116,7 @@ fn null_for_none<S: serde::Serializer>(checks: &[ServiceCheck], serializer: S) -
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct SessionDestroy {
-    /// Its id.
+    /// The session's id.
     #[n(0)]
     pub id: String,
     /// The session's node at authorization, empty if the session did not exist. If it has changed since, the request is

@@ -31,13 +31,13 @@ pub struct Token {
     /// A human-readable description.
     #[n(3)]
     pub description: String,
-    /// Its policies.
+    /// The token's policies.
     #[cbor(n(4), with = "token_policies")]
     pub policies: Vec<Link>,
-    /// Its service identities.
+    /// The token's service identities.
     #[n(5)]
     pub service_identities: Vec<ServiceIdentity>,
-    /// Its node identities.
+    /// The token's node identities.
     #[n(6)]
     pub node_identities: Vec<NodeIdentity>,
     /// The creation time.
@@ -46,28 +46,28 @@ pub struct Token {
     /// The expiration time, if any.
     #[n(8)]
     pub expiration_time: Option<Timestamp>,
-    /// The index at which it was created.
+    /// The index at which the token was created.
     #[n(9)]
     pub create_index: Index,
-    /// The index of its last modification.
+    /// The index of the token's last modification.
     #[n(10)]
     pub modify_index: Index,
     /// The node whose login created the token. The node's next login replaces the token, and deregistering the node
     /// deletes it.
     #[n(11)]
     pub login_node: Option<String>,
-    /// The id of that node.
+    /// The id of the node that logged in.
     #[n(60)]
     pub login_node_id: Option<String>,
     /// The plaintext secret, set only between caller and leader. Always empty in the state; see `sealed_secret`.
     #[n(150)]
     #[cbor(default, skip_if = "String::is_empty")]
     pub secret: String,
-    /// Its roles.
+    /// The token's roles.
     #[n(151)]
     #[cbor(default, skip_if = "Vec::is_empty")]
     pub roles: Vec<Link>,
-    /// Its templated policies.
+    /// The token's templated policies.
     #[n(152)]
     #[cbor(default, skip_if = "Vec::is_empty")]
     pub templated_policies: Vec<TemplatedPolicy>,
@@ -109,7 +109,7 @@ pub struct JoinToken {
     /// shared by members on one loopback interface.
     #[n(1)]
     pub services: Vec<String>,
-    /// It stays valid after use.
+    /// The token stays valid after use.
     #[n(2)]
     pub reusable: bool,
     /// The expiration time.

@@ -188,7 +188,7 @@ pub struct ServiceOperation {
     /// The operation to perform.
     #[n(0)]
     pub verb: RowVerb,
-    /// Its node.
+    /// The instance's node.
     #[n(1)]
     pub node: NodeName,
     /// The instance; its modify index is the one to compare with.
@@ -203,7 +203,7 @@ pub struct CheckOperation {
     /// The operation to perform.
     #[n(0)]
     pub verb: RowVerb,
-    /// Its node.
+    /// The check's node.
     #[n(1)]
     pub node: NodeName,
     /// The check; its modify index is the one to compare with.

@@ -7,17 +7,17 @@ pub type Fields = &'static [Field];
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Field {
-    /// Its name in a manifest.
+    /// The field's name in a manifest.
     pub name: &'static str,
-    /// Its type.
+    /// The field's type.
     pub shape: Shape,
-    /// What the operator does with its value.
+    /// What the operator does with the field's value.
     pub handling: Handling,
-    /// Whether a manifest must set it.
+    /// Whether a manifest must set the field.
     pub is_required: bool,
-    /// Whether only admin namespaces may set it under `trust: Owner`.
+    /// Whether only admin namespaces may set the field under `trust: Owner`.
     pub is_admin_only: bool,
-    /// Its description in the CRD.
+    /// The field's description in the CRD.
     pub description: &'static str,
 }
 
@@ -51,13 +51,13 @@ pub enum Shape {
 pub enum Handling {
     /// Sends it to the servers, with the first letter of its name in upper case.
     Stored,
-    /// Sends it under this name.
+    /// Sends the value under this name.
     Renamed(&'static str),
-    /// Sends it, or this string in its absence.
+    /// Sends the value, or this string in its absence.
     Defaulted(&'static str),
     /// Sends it, and reports that sidecars do not act on it.
     Unenforced,
-    /// Leaves it out, and reports that it has no effect.
+    /// Leaves the value out, and reports that it has no effect.
     Dropped,
     /// A condition of an intention that cannot be checked: reports it, and withholds the access that it would grant.
     Withheld,

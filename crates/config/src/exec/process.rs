@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 /// Prefixes of the agent's environment variables.
 const OURS: [&str; 2] = ["CONSUL_", "LICTOR_"];
 /// A prefixed variable whose name contains one of these words holds a secret.
-const SECRET_WORDS: [&str; 6] = ["AUTH", "ENCRYPT", "KEY", "PASSWORD", "SECRET", "TOKEN"];
+const SECRET_NAME_PARTS: [&str; 6] = ["AUTH", "ENCRYPT", "KEY", "PASSWORD", "SECRET", "TOKEN"];
 /// Exceptions: variables with these suffixes hold paths of files, which have their own permissions.
 const OF_FILES: [&str; 2] = ["_FILE", "CONSUL_CLIENT_KEY"];
 /// Variables meant only for the agent: complete configurations, which contain secrets, and service manager state.
@@ -50,7 +50,7 @@ impl Programs {
         let Some(name) = name.to_str() else { return true };
         let is_ours = OURS.iter().any(|prefix| name.starts_with(prefix));
         let is_secret = is_ours
-            && SECRET_WORDS.iter().any(|word| name.contains(word))
+            && SECRET_NAME_PARTS.iter().any(|part| name.contains(part))
             && !OF_FILES.iter().any(|end| name.ends_with(end));
         let is_wrong = self.user.is_some() && OF_THE_USER.contains(&name);
         !(is_secret || is_wrong || OF_THE_AGENT.contains(&name))
@@ -108,7 +108,7 @@ pub fn end(child: &Child) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn said(programs: Programs, script: &str) -> String {
+    fn output_of(programs: Programs, script: &str) -> String {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", script]).stdout(std::process::Stdio::piped());
         let child = programs.start(&mut command).unwrap();
@@ -137,16 +137,16 @@ mod tests {
     #[test]
     fn child_cannot_gain_privileges_by_default() {
         let look = "sed -n 's/^NoNewPrivs:[[:space:]]*//p' /proc/self/status";
-        assert_eq!(said(Programs::default(), look), "1");
+        assert_eq!(output_of(Programs::default(), look), "1");
         assert!(!rustix::thread::no_new_privs().unwrap(), "the calling thread is unaffected");
-        assert_eq!(said(Programs { new_privileges: true, ..Programs::default() }, look), "0");
+        assert_eq!(output_of(Programs { new_privileges: true, ..Programs::default() }, look), "0");
     }
 
     #[test]
     fn child_inherits_no_sockets_or_files() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let open = said(Programs::default(), "for it in /proc/self/fd/*; do readlink $it; done; true");
+        let open = output_of(Programs::default(), "for it in /proc/self/fd/*; do readlink $it; done; true");
         assert!(!open.contains("socket:"), "{open}");
         assert!(!open.contains(file.path().to_str().unwrap()), "{open}");
         drop(socket);
@@ -156,7 +156,7 @@ mod tests {
     fn only_root_can_run_child_as_another_user() {
         let programs = Programs { user: Some((65_534, 65_534)), ..Programs::default() };
         if rustix::process::geteuid().is_root() {
-            assert_eq!(said(programs, "echo $(id -u) $(id -g) $(id -G) $HOME"), "65534 65534 65534");
+            assert_eq!(output_of(programs, "echo $(id -u) $(id -g) $(id -G) $HOME"), "65534 65534 65534");
         } else {
             let refused = programs.start(&mut Command::new("/bin/true")).unwrap_err();
             assert!(refused.to_string().contains("runs as root"), "{refused}");

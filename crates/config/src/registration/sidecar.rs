@@ -75,7 +75,7 @@ impl ServiceDefinition {
             sidecar.port = 1;
         }
         sidecar.add_default_checks();
-        sidecar.validate().map_err(|refusal| wrong(&refusal.text))
+        sidecar.validate().map_err(|error| wrong(&error.text))
     }
 
     /// Adds the default checks to a sidecar that has none: a TCP check and an alias of its parent.

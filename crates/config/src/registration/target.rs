@@ -10,7 +10,7 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 /// The default host of a target.
 const HERE: &str = "localhost";
 
-/// Characters that people leave unencoded in a path or query, but that a request line cannot carry.
+/// Characters that users leave unencoded in a path or query, but that a request line cannot carry.
 const UNENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// The target of an HTTP check.

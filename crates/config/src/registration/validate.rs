@@ -203,13 +203,13 @@ mod tests {
     use super::*;
 
     fn service(value: &Value) -> (u16, String) {
-        let refusal = ServiceDefinition::parse(value).unwrap().validate().unwrap_err();
-        (refusal.status(), refusal.text)
+        let error = ServiceDefinition::parse(value).unwrap().validate().unwrap_err();
+        (error.status(), error.text)
     }
 
     fn check(value: &Value) -> (u16, String) {
-        let refusal = CheckDefinition::parse(value).unwrap().validate_alone().unwrap_err();
-        (refusal.status(), refusal.text)
+        let error = CheckDefinition::parse(value).unwrap().validate_alone().unwrap_err();
+        (error.status(), error.text)
     }
 
     #[test]

@@ -15,7 +15,7 @@ fn start_beyond_loopback_offers_init_and_insecure() {
         ),
         (r#"node_name = "web" retry_join = ["s1"]"#, "login_token_file", "-server=s1 -client=web && "),
     ] {
-        let text = complaints(&[PLAIN, fragment]);
+        let text = errors(&[PLAIN, fragment]);
         let init = format!("\n  lictor init -datacenter=dc1 {init}lictor agent FLAGS -config-dir=lictor-config/");
         assert!(text.contains(missing) && text.contains(&init), "{text}");
         assert!(text.ends_with("\n  lictor agent FLAGS -insecure"), "{text}");
@@ -61,7 +61,7 @@ fn unsupported_cloud_provider_is_skipped_if_another_entry_remains() {
         let config = load(&[LOOPBACK, &format!(r#"server = true {key} = [{cloud}, "a"]"#)]).unwrap();
         assert_eq!([config.join.retry_join, config.gossip.retry_join_wan].concat(), ["a"]);
         let warnings = config.warnings.join("\n");
-        let error = complaints(&[LOOPBACK, &format!("server = true {key} = [{cloud}]")]);
+        let error = errors(&[LOOPBACK, &format!("server = true {key} = [{cloud}]")]);
         for text in [warnings, error] {
             assert!(text.contains("provider \"aws\"") && !text.contains("hidden"), "{text}");
         }
@@ -90,6 +90,6 @@ fn keys_of_consul_1_22_are_accepted() {
 
 #[test]
 fn weak_initial_token_is_rejected_without_showing_it() {
-    let text = complaints(&[LOOPBACK, r#"initial_tokens { join { web = "hunter2" } }"#]);
+    let text = errors(&[LOOPBACK, r#"initial_tokens { join { web = "hunter2" } }"#]);
     assert!(text.contains("at least 16 characters") && !text.contains("hunter2"), "{text}");
 }

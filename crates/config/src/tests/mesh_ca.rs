@@ -23,14 +23,14 @@ fn initial_ca_settings_are_parsed_and_validated() {
     let other = load(&[LOOPBACK, other]).unwrap();
     assert_eq!(other.mesh_authority, None);
     assert!(other.warnings.iter().any(|it| it.contains("\"vault\" has no effect")), "{:?}", other.warnings);
-    for (written, words) in [
+    for (written, message) in [
         ("{ leaf_cert_ttl = \"59m\" }", "connect.ca_config: leaf cert TTL must be greater or equal than 1h"),
         ("{ private_key_type = \"rsa\" }", "only \"ec\" is supported"),
         ("{ leaf_ttl = \"1h\" }", "unknown field \"leaf_ttl\""),
         ("\"24h\"", "connect.ca_config must be an object"),
     ] {
-        let text = complaints(&[LOOPBACK, &format!("connect {{ ca_config = {written} }}")]);
-        assert!(text.contains(words), "{written}: {text}");
+        let text = errors(&[LOOPBACK, &format!("connect {{ ca_config = {written} }}")]);
+        assert!(text.contains(message), "{written}: {text}");
     }
 }
 
@@ -44,13 +44,13 @@ fn configured_root_applies_only_in_primary_datacenter() {
     assert!(!format!("{config:?}").contains("PRIVATE"));
     let root = config.mesh_authority.unwrap().root.unwrap();
     assert_eq!((&root.certificate, &*root.key), (certificate, key));
-    let text = complaints(&[LOOPBACK, &written("")]);
+    let text = errors(&[LOOPBACK, &written("")]);
     assert!(text.contains("connect.ca_config: the given root key cannot be read"), "{text}");
-    let elsewhere = load(&[LOOPBACK, &written(key), "datacenter = \"dc2\" primary_datacenter = \"dc1\""]).unwrap();
-    assert_eq!(elsewhere.mesh_authority.unwrap().root, None);
+    let secondary = load(&[LOOPBACK, &written(key), "datacenter = \"dc2\" primary_datacenter = \"dc1\""]).unwrap();
+    assert_eq!(secondary.mesh_authority.unwrap().root, None);
     assert!(
-        elsewhere.warnings.iter().any(|it| it.contains("root CA of the primary datacenter dc1")),
+        secondary.warnings.iter().any(|it| it.contains("root CA of the primary datacenter dc1")),
         "{:?}",
-        elsewhere.warnings
+        secondary.warnings
     );
 }

@@ -47,17 +47,17 @@ fn leaves(above: &str, known: &[(&str, keys::Kind)], found: &mut Vec<String>) {
 
 #[test]
 fn every_schema_key_is_read() {
-    merged::ASKED.with_borrow_mut(std::collections::BTreeSet::clear);
+    merged::KEYS_READ.with_borrow_mut(std::collections::BTreeSet::clear);
     load(&[LOOPBACK]).unwrap();
     load(&[LOOPBACK, "server = true"]).unwrap();
     let mut taken = Vec::new();
     leaves("", keys::KEYS, &mut taken);
-    let asked = merged::ASKED.with_borrow(Clone::clone);
-    let unread: Vec<&String> = taken.iter().filter(|key| !asked.contains(*key)).collect();
+    let read = merged::KEYS_READ.with_borrow(Clone::clone);
+    let unread: Vec<&String> = taken.iter().filter(|key| !read.contains(*key)).collect();
     assert!(unread.is_empty(), "{unread:?} are never read: list them in WITHOUT_EFFECT, or read them");
     // Conversely, every key that is read must be in the schema.
     let known = |path: &str| has_effect(path, keys::KEYS);
-    let unknown: Vec<&String> = asked.iter().filter(|key| !known(key)).collect();
+    let unknown: Vec<&String> = read.iter().filter(|key| !known(key)).collect();
     assert!(unknown.is_empty(), "{unknown:?} are read but rejected as unknown");
 }
 
@@ -86,17 +86,23 @@ fn unsupported_consul_keys_are_accepted() {
 
 #[test]
 fn ignored_key_matching_actual_behaviour_is_not_reported() {
-    let told = |fragment: &str| {
+    let warnings_for = |fragment: &str| {
         let config = load(&[LOOPBACK, fragment]).unwrap();
         (config.ignored.len(), config.warnings.iter().filter(|it| it.contains("has no effect")).count())
     };
-    assert_eq!((told("auto_encrypt { tls = false }"), told("auto_encrypt { tls = true }")), ((0, 0), (1, 1)));
-    let verified = told("tls { internal_rpc { verify_incoming = true verify_server_hostname = true } }");
-    assert_eq!((verified, told("tls { internal_rpc { verify_outgoing = false } }")), ((0, 0), (1, 0)));
-    assert_eq!((told("primary_gateways = []"), told("primary_gateways = [\"a\"]")), ((0, 0), (1, 1)));
-    assert_eq!((told("enable_acl_replication = false"), told("enable_acl_replication = true")), ((1, 0), (0, 0)));
     assert_eq!(
-        (told("tls { grpc { use_auto_cert = false } }"), told("tls { grpc { use_auto_cert = true } }")),
+        (warnings_for("auto_encrypt { tls = false }"), warnings_for("auto_encrypt { tls = true }")),
+        ((0, 0), (1, 1))
+    );
+    let verified = warnings_for("tls { internal_rpc { verify_incoming = true verify_server_hostname = true } }");
+    assert_eq!((verified, warnings_for("tls { internal_rpc { verify_outgoing = false } }")), ((0, 0), (1, 0)));
+    assert_eq!((warnings_for("primary_gateways = []"), warnings_for("primary_gateways = [\"a\"]")), ((0, 0), (1, 1)));
+    assert_eq!(
+        (warnings_for("enable_acl_replication = false"), warnings_for("enable_acl_replication = true")),
+        ((1, 0), (0, 0))
+    );
+    assert_eq!(
+        (warnings_for("tls { grpc { use_auto_cert = false } }"), warnings_for("tls { grpc { use_auto_cert = true } }")),
         ((0, 0), (1, 0))
     );
 }

@@ -5,7 +5,7 @@
 pub struct Template {
     /// The template's name.
     pub name: &'static str,
-    /// The UUID that Consul uses for it.
+    /// The UUID that Consul uses for the template.
     pub id: &'static str,
     /// A human-readable description.
     pub description: &'static str,

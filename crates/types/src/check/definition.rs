@@ -48,11 +48,11 @@ pub struct CheckDetails {
     #[n(0)]
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub header: BTreeMap<String, Vec<String>>,
-    /// Its method.
+    /// The request's method.
     #[n(1)]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub method: String,
-    /// Its body.
+    /// The request's body.
     #[n(2)]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub body: String,
@@ -104,7 +104,7 @@ pub struct CheckDetails {
     #[n(14)]
     #[serde(rename = "DockerContainerID", skip_serializing_if = "String::is_empty")]
     pub docker_container_id: String,
-    /// The shell that runs it.
+    /// The shell that runs the script.
     #[n(15)]
     #[serde(skip_serializing_if = "String::is_empty")]
     pub shell: String,
@@ -126,12 +126,12 @@ pub struct CheckDetails {
     pub output_max_size: u64,
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_false(it: &bool) -> bool {
     !it
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks so")]
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_zero(it: &u64) -> bool {
     *it == 0
 }

@@ -49,9 +49,9 @@ pub(super) enum Shape {
 /// When a field is serialized.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// When it is not empty.
+    /// The field is present when it is not empty.
     Filled,
-    /// When it was given, even if it is empty.
+    /// The field is present when it was given, even if it is empty.
     Given,
     /// Always.
     Always,
@@ -103,19 +103,19 @@ fn object(
     let mut result = Map::new();
     for (key, value) in written {
         let folded = fold(key);
-        let place = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+        let child_path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
         let Some(field) = fields.iter().find(|field| fold(field.name) == folded) else {
             unknown.push(match folded.as_str() {
-                "namespace" => format!("{place:?} - namespaces are a Consul Enterprise feature"),
-                "partition" => format!("{place:?} - partitions are a Consul Enterprise feature"),
-                _ => format!("invalid config key {place:?}"),
+                "namespace" => format!("{child_path:?} - namespaces are a Consul Enterprise feature"),
+                "partition" => format!("{child_path:?} - partitions are a Consul Enterprise feature"),
+                _ => format!("invalid config key {child_path:?}"),
             });
             continue;
         };
         if value.is_null() || matches!(field.shape, Shape::Dropped) {
             continue;
         }
-        let value = shaped(value, field.shape, &place, unknown)?;
+        let value = shaped(value, field.shape, &child_path, unknown)?;
         if field.presence != Presence::Filled || !is_empty(&value) {
             result.insert(field.name.into(), value);
         }
@@ -172,11 +172,11 @@ fn shaped(value: &Value, shape: Shape, path: &str, unknown: &mut Vec<String>) ->
             };
             let mut rows = Vec::with_capacity(items.len());
             for (at, item) in items.iter().enumerate() {
-                let place = format!("{path}[{at}]");
+                let child_path = format!("{path}[{at}]");
                 let Some(written) = item.as_object() else {
-                    return Err(Problem::Shape { path: place, expected: "an object", found: brief(item) });
+                    return Err(Problem::Shape { path: child_path, expected: "an object", found: brief(item) });
                 };
-                rows.push(Value::Object(object(written, fields, &place, unknown)?));
+                rows.push(Value::Object(object(written, fields, &child_path, unknown)?));
             }
             Value::Array(rows)
         }
@@ -184,11 +184,11 @@ fn shaped(value: &Value, shape: Shape, path: &str, unknown: &mut Vec<String>) ->
             let entries = lone(value).ok_or_else(|| wrong("an object"))?;
             let mut rows = Map::new();
             for (key, entry) in entries {
-                let place = format!("{path}[{key}]");
+                let child_path = format!("{path}[{key}]");
                 let Some(written) = lone(&entry) else {
-                    return Err(Problem::Shape { path: place, expected: "an object", found: brief(&entry) });
+                    return Err(Problem::Shape { path: child_path, expected: "an object", found: brief(&entry) });
                 };
-                rows.insert(key, Value::Object(object(&written, fields, &place, unknown)?));
+                rows.insert(key, Value::Object(object(&written, fields, &child_path, unknown)?));
             }
             Value::Object(rows)
         }

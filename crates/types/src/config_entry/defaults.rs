@@ -18,10 +18,10 @@ pub(super) fn fill(kind: ConfigKind, body: &mut Map<String, Value>) {
         ConfigKind::HttpRoute | ConfigKind::TcpRoute => {
             each(body.get_mut("Parents"), |parent| set_empty(parent, "Kind", ConfigKind::ApiGateway.as_str().into()));
             each(body.get_mut("Rules"), |rule| {
-                each(rule.get_mut("Matches"), |wanted| {
-                    if wanted["Path"]["Match"] == "" {
-                        wanted["Path"]["Match"] = "prefix".into();
-                        wanted["Path"]["Value"] = "/".into();
+                each(rule.get_mut("Matches"), |matcher| {
+                    if matcher["Path"]["Match"] == "" {
+                        matcher["Path"]["Match"] = "prefix".into();
+                        matcher["Path"]["Value"] = "/".into();
                     }
                 });
                 each(rule.get_mut("Services"), |service| {

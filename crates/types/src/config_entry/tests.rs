@@ -79,7 +79,7 @@ fn unknown_field_is_reported_with_its_path() {
 #[test]
 fn invalid_entry_is_rejected_with_consuls_message() {
     use ConfigKind as Kind;
-    for (kind, written, words) in [
+    for (kind, written, message) in [
         (Kind::ServiceDefaults, json!({"Name": "*"}), "service-defaults name must be the name of a service"),
         (Kind::ServiceDefaults, json!({}), "Name is required"),
         (
@@ -155,7 +155,7 @@ fn invalid_entry_is_rejected_with_consuls_message() {
         ),
     ] {
         let text = refused(kind, &written);
-        assert!(text.contains(words), "{kind} {written}: {text}");
+        assert!(text.contains(message), "{kind} {written}: {text}");
     }
 }
 

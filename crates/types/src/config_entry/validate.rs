@@ -226,13 +226,13 @@ fn upstream_config(upstream: &Value) -> Valid {
     mesh_gateway_mode(&upstream["MeshGateway"])?;
     passive_health_check(&upstream["PassiveHealthCheck"])?;
     let limits = &upstream["Limits"];
-    for (name, words) in [
+    for (name, label) in [
         ("MaxConnections", "max connections"),
         ("MaxPendingRequests", "max pending requests"),
         ("MaxConcurrentRequests", "max concurrent requests"),
     ] {
         if number(limits, name) < 0 {
-            return Err(format!("{words} cannot be negative"));
+            return Err(format!("{label} cannot be negative"));
         }
     }
     balance(text(upstream, "BalanceOutboundConnections"), "balance_outbound_connections")
@@ -242,11 +242,11 @@ fn passive_health_check(check: &Value) -> Valid {
     if number(check, "Interval") < 0 {
         return Err("passive health check interval cannot be negative".into());
     }
-    for (name, words) in
+    for (name, label) in
         [("EnforcingConsecutive5xx", "enforcing_consecutive_5xx"), ("MaxEjectionPercent", "max_ejection_percent")]
     {
         if !(0..=100).contains(&number(check, name)) {
-            return Err(format!("passive health check {words} must be a percentage between 0 and 100"));
+            return Err(format!("passive health check {label} must be a percentage between 0 and 100"));
         }
     }
     if number(check, "BaseEjectionTime") < 0 {

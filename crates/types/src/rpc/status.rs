@@ -18,7 +18,7 @@ pub struct Status {
     /// The state's index at the server that answered.
     #[n(2)]
     pub index: Index,
-    /// That server is the leader.
+    /// Whether the responding server is the leader.
     #[n(3)]
     pub is_leader: bool,
     /// Every server in raft.
@@ -46,7 +46,7 @@ pub struct LogMetrics {
     /// Up to which index entries are committed.
     #[n(3)]
     pub committed: u64,
-    /// Up to which index they are applied.
+    /// The index of the last applied log entry.
     #[n(4)]
     pub applied: u64,
     /// The index that the latest snapshot ends with.
@@ -85,13 +85,13 @@ pub struct Probe {
     /// The responding server.
     #[n(0)]
     pub server: ServerAddress,
-    /// The cluster it is part of, if any.
+    /// The cluster the server is part of, if any.
     #[n(1)]
     pub cluster_id: Option<String>,
-    /// How many servers it expects.
+    /// How many servers the server expects.
     #[n(2)]
     pub bootstrap_expect: u32,
-    /// The servers it has found, itself among them.
+    /// The servers that this server has discovered, including itself.
     #[n(3)]
     pub found: Vec<ServerAddress>,
     /// Whether it is already a voter or learner, or has a log.

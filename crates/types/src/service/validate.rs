@@ -117,11 +117,11 @@ impl ConnectProxy {
             if !called.insert(upstream.key()) {
                 return Err(format!("upstreams cannot contain duplicates of {}", upstream.key()));
             }
-            let place = upstream.place();
+            let listen_address = upstream.place();
             // An upstream added by a config entry has no listener of its own.
-            if !listened.insert(place.clone()) && upstream.centrally_configured != Some(true) {
+            if !listened.insert(listen_address.clone()) && upstream.centrally_configured != Some(true) {
                 return Err(format!(
-                    "upstreams cannot contain duplicates by local bind address and port or unix path; {place:?} is \
+                    "upstreams cannot contain duplicates by local bind address and port or unix path; {listen_address:?} is \
                      specified twice"
                 ));
             }

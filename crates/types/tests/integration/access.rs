@@ -94,12 +94,12 @@ fn acl_encoding_is_stable() {
     check("query-acl", Query::Acl(AclQuery { kind: AclKind::Policy, which: AclWhich::Name("app".into()) }));
     check("answer-acl", Answer::Acl(rows()));
     check("operation-replication", Operation::Replication);
-    let told = Replication {
+    let replication = Replication {
         source: Some("dc1".into()),
         index: Index(7),
         last_success: Some(Timestamp(2)),
         last_error: Some(Timestamp(1)),
         error: "No path to datacenter".into(),
     };
-    check("report-replication", Report::Replication(told));
+    check("report-replication", Report::Replication(replication));
 }

@@ -18,10 +18,10 @@ fn keyring_encoding_is_stable() {
         ("use", KeyringOperation::Use),
         ("remove", KeyringOperation::Remove),
     ] {
-        let asked = KeyringRequest { operation, key: Credential::new("k"), relay_factor: 2, local_only: true };
-        check(&format!("operation-keyring-{name}"), Operation::Keyring(asked));
+        let request = KeyringRequest { operation, key: Credential::new("k"), relay_factor: 2, local_only: true };
+        check(&format!("operation-keyring-{name}"), Operation::Keyring(request));
     }
-    let answer = KeyringAnswer {
+    let response = KeyringAnswer {
         wan: true,
         datacenter: "dc1".into(),
         segment: String::new(),
@@ -31,5 +31,5 @@ fn keyring_encoding_is_stable() {
         num_nodes: 3,
         error: "2/3 nodes reported success".into(),
     };
-    check("report-keyring", Report::Keyring(vec![answer]));
+    check("report-keyring", Report::Keyring(vec![response]));
 }

@@ -57,8 +57,8 @@ fn login_encoding_is_stable() {
     check("operation-join-tokens", Operation::JoinTokens);
     check("operation-delete-join-token", Operation::DeleteJoinToken("0404".into()));
     let create = CreateJoinToken { services: vec!["web".into()], valid_seconds: 60, node: None, reusable: false };
-    let asked = RequestBody::Operate(Operation::CreateJoinToken(create.clone()));
-    check("operation-create-join-token", Request::between_servers(Credential::new("secret"), asked));
+    let request = RequestBody::Operate(Operation::CreateJoinToken(create.clone()));
+    check("operation-create-join-token", Request::between_servers(Credential::new("secret"), request));
     let reusable = CreateJoinToken { reusable: true, ..create.clone() };
     check("operation-create-join-token-reusable", Operation::CreateJoinToken(reusable));
     let named = CreateJoinToken { node: Some("web-1".parse().unwrap()), ..create };

@@ -157,7 +157,7 @@ fn root() -> CaRoot {
     }
 }
 
-fn refusal() -> ApiError {
+fn api_error() -> ApiError {
     ApiError::new(ErrorKind::Forbidden, "Permission denied: no")
 }
 
@@ -281,7 +281,7 @@ fn command_encoding_is_stable() {
     let outcome = |effect| Outcome { index: Index(12), effect };
     check("outcome-applied", outcome(Effect::Applied));
     check("outcome-not-applied", outcome(Effect::NotApplied));
-    check("outcome-refused", outcome(Effect::Refused(refusal())));
+    check("outcome-refused", outcome(Effect::Refused(api_error())));
 }
 
 #[test]
@@ -497,20 +497,20 @@ fn rpc_message_encoding_is_stable() {
         ("probe", Report::Probe(probe)),
         ("read-index", Report::ReadIndex(4)),
         ("servers", Report::Servers(vec![server()], None)),
-        ("authorized", Report::Authorized(vec![None, Some(refusal())])),
+        ("authorized", Report::Authorized(vec![None, Some(api_error())])),
         ("granted", Report::Granted(Box::new(grant.clone()))),
     ];
     for (name, report) in reports {
         check(&format!("report-{name}"), Response::Report(report));
     }
     check("response-written", Response::Written(Outcome { index: Index(1), effect: Effect::Applied }));
-    check("response-refused", Response::Refused(refusal()));
+    check("response-refused", Response::Refused(api_error()));
     let hello = LoginHello { trust_domain: "t.consul".into(), datacenter: "dc1".into(), cluster_id: None };
     check("login-hello", hello.clone());
     check("login-hello-cluster", LoginHello { cluster_id: Some("t".into()), ..hello });
     check("login-request", login);
     check("login-granted", LoginReply::Granted(grant));
-    check("login-refused", LoginReply::Refused(refusal()));
+    check("login-refused", LoginReply::Refused(api_error()));
 }
 
 /// Simulates a newer release with one more field and one more command.

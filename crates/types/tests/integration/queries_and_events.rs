@@ -88,8 +88,8 @@ fn query_and_answer_encoding_is_stable() {
         ..execute
     };
     check("query-prepared-query-execute-near", Query::PreparedQueryExecute(near));
-    let elsewhere = PreparedQueryExecute::failing_over(service());
-    check("query-prepared-query-execute-failing-over", Query::PreparedQueryExecute(elsewhere));
+    let remote = PreparedQueryExecute::failing_over(service());
+    check("query-prepared-query-execute-failing-over", Query::PreparedQueryExecute(remote));
     check("answer-prepared-queries", Answer::PreparedQueries(vec![query()]));
     let node = Node {
         id: String::new(),
@@ -115,8 +115,8 @@ fn query_and_answer_encoding_is_stable() {
     let near = PreparedQueryFound { origin: Some("n1".into()), distances: Some(vec![7_000_000]), ..found.clone() };
     check("answer-prepared-query-found-near", Answer::PreparedQueryFound(Box::new(near)));
     let failover = Some(FailedOver { datacenter: "dc2".into(), asked: 1 });
-    let elsewhere = PreparedQueryFound { failover, ..found };
-    check("answer-prepared-query-found-elsewhere", Answer::PreparedQueryFound(Box::new(elsewhere)));
+    let remote = PreparedQueryFound { failover, ..found };
+    check("answer-prepared-query-found-elsewhere", Answer::PreparedQueryFound(Box::new(remote)));
 }
 
 #[test]

@@ -9,9 +9,9 @@ use super::check;
 #[test]
 fn state_hash_encoding_is_stable() {
     check("command-state-compare", Command::StateCompare);
-    let asked = StateHash { index: Index(9), hash: 0xdead_beef, leader: "s1".into(), wait_millis: 5_000 };
-    check("operation-compare-state", Operation::CompareState(asked.clone()));
-    check("operation-compare-state-v2", Operation::CompareStateV2(asked));
+    let request = StateHash { index: Index(9), hash: 0xdead_beef, leader: "s1".into(), wait_millis: 5_000 };
+    check("operation-compare-state", Operation::CompareState(request.clone()));
+    check("operation-compare-state-v2", Operation::CompareStateV2(request));
     check("report-state-hash", Report::StateHash(Some(0xdead_beef)));
     check("report-state-hash-none", Report::StateHash(None));
     let differing = ServerHealth {

@@ -9,8 +9,8 @@ use super::{Valid, rows, text};
 /// Applies the admission rules. They ignore the kind, because these fields mean the same in every kind that has them.
 pub(crate) fn admission_rules(entry: &ConfigEntry) -> Valid {
     let tls = entry.field("TLS");
-    for (name, words) in [("Incoming", "incoming"), ("Outgoing", "outgoing")] {
-        cipher_suites(&tls[name]).map_err(|problem| format!("error in {words} TLS configuration: {problem}"))?;
+    for (name, label) in [("Incoming", "incoming"), ("Outgoing", "outgoing")] {
+        cipher_suites(&tls[name]).map_err(|problem| format!("error in {label} TLS configuration: {problem}"))?;
     }
     cipher_suites(tls)?;
     entry.rows("Listeners").iter().try_for_each(|listener| cipher_suites(&listener["TLS"]))?;

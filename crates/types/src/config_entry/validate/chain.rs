@@ -162,7 +162,7 @@ fn redirect(entry: &ConfigEntry, has_failover: bool) -> Valid {
     let target = entry.field("Redirect");
     let [service, subset, datacenter, peer] =
         ["Service", "ServiceSubset", "Datacenter", "Peer"].map(|name| text(target, name));
-    let refused = |words: &str| Err(words.to_owned());
+    let refused = |message: &str| Err(message.to_owned());
     if has_failover {
         return refused("Redirect and Failover cannot both be set");
     }
@@ -189,7 +189,7 @@ fn redirect(entry: &ConfigEntry, has_failover: bool) -> Valid {
 }
 
 fn failover_of(entry: &ConfigEntry, subset: &str, failover: &Value) -> Valid {
-    let refused = |words: &str| Err(format!("Bad Failover[{subset:?}]: {words}"));
+    let refused = |message: &str| Err(format!("Bad Failover[{subset:?}]: {message}"));
     let is_subset = |name: &str| entry.field("Subsets").get(name).is_some();
     if subset != "*" && !is_subset(subset) {
         return refused("not a valid subset subset");
@@ -205,17 +205,17 @@ fn failover_of(entry: &ConfigEntry, subset: &str, failover: &Value) -> Valid {
     if !target_subset.is_empty() && (service.is_empty() || service == entry.name) && !is_subset(target_subset) {
         return refused(&format!("ServiceSubset {target_subset:?} is not a valid subset of {service:?}"));
     }
-    for (name, is_said) in [
+    for (name, is_set) in [
         ("Datacenters", !datacenters.is_empty()),
         ("ServiceSubset", !target_subset.is_empty()),
         ("Service", !service.is_empty()),
     ] {
-        if is_said && !targets.is_empty() {
+        if is_set && !targets.is_empty() {
             return refused(&format!("Targets cannot be set with {name}"));
         }
     }
     for (at, target) in targets.iter().enumerate() {
-        let refused = |words: &str| Err(format!("Bad Failover[{subset:?}].Targets[{at}]: {words}"));
+        let refused = |message: &str| Err(format!("Bad Failover[{subset:?}].Targets[{at}]: {message}"));
         let [service, subset, datacenter, peer] =
             ["Service", "ServiceSubset", "Datacenter", "Peer"].map(|name| text(target, name));
         if !peer.is_empty() && !subset.is_empty() {

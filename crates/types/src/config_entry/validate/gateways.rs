@@ -52,7 +52,7 @@ fn ingress_services(entry: &ConfigEntry, listener: &Value, port: i64) -> Valid {
     let (mut names, mut all_hosts) = (BTreeSet::new(), BTreeSet::new());
     for service in rows(listener, "Services") {
         let (name, hosts) = (text(service, "Name"), rows(service, "Hosts"));
-        let refused = |words: &str| Err(format!("{words} (listener on port {port})"));
+        let refused = |message: &str| Err(format!("{message} (listener on port {port})"));
         if !is_http(protocol) {
             if name == WILDCARD {
                 return refused("Wildcard service name is only valid for protocol = 'http'");
@@ -60,10 +60,10 @@ fn ingress_services(entry: &ConfigEntry, listener: &Value, port: i64) -> Valid {
             if !hosts.is_empty() {
                 return refused("Associating hosts to a service is not supported for the tcp protocol");
             }
-            for (field, words) in [("RequestHeaders", "request headers"), ("ResponseHeaders", "response headers")] {
+            for (field, message) in [("RequestHeaders", "request headers"), ("ResponseHeaders", "response headers")] {
                 if service[field].is_object() {
                     return Err(format!(
-                        "{words} only valid for http, grpc or http2 (service {name:?} on listener on port {port})"
+                        "{message} only valid for http, grpc or http2 (service {name:?} on listener on port {port})"
                     ));
                 }
             }
@@ -126,9 +126,8 @@ pub(super) fn terminating(entry: &ConfigEntry) -> Valid {
         if !seen.insert(name) {
             return Err(format!("Service {name:?} was specified more than once within a namespace"));
         }
-        let [authority, certificate, key] =
-            ["CAFile", "CertFile", "KeyFile"].map(|field| !text(service, field).is_empty());
-        if (certificate || key) && !(authority && certificate && key) {
+        let [ca, certificate, key] = ["CAFile", "CertFile", "KeyFile"].map(|field| !text(service, field).is_empty());
+        if (certificate || key) && !(ca && certificate && key) {
             return Err(format!(
                 "Service {name:?} must have a CertFile, CAFile, and KeyFile specified for TLS origination"
             ));
@@ -230,8 +229,8 @@ pub(super) fn http_route(entry: &ConfigEntry) -> Valid {
     }
     parents(entry)?;
     for (at, rule) in entry.rows("Rules").iter().enumerate() {
-        for (number, wanted) in rows(rule, "Matches").iter().enumerate() {
-            http_match(wanted).map_err(|problem| format!("Rule[{at}], Match[{number}], {problem}"))?;
+        for (number, matcher) in rows(rule, "Matches").iter().enumerate() {
+            http_match(matcher).map_err(|problem| format!("Rule[{at}], Match[{number}], {problem}"))?;
         }
         for (number, service) in rows(rule, "Services").iter().enumerate() {
             if text(service, "Name").is_empty() {
@@ -242,25 +241,25 @@ pub(super) fn http_route(entry: &ConfigEntry) -> Valid {
     Ok(())
 }
 
-fn http_match(wanted: &Value) -> Valid {
-    let method = text(wanted, "Method");
+fn http_match(matcher: &Value) -> Valid {
+    let method = text(matcher, "Method");
     if !method.is_empty() && !chain::is_method(method) {
         return Err(format!("Method contains an invalid method {method:?}"));
     }
-    for (list, words, kinds) in [
+    for (list, message, kinds) in [
         ("Query", "present, exact, or regex", &["present", "exact", "regex"][..]),
         ("Headers", "present, exact, prefix, suffix, or regex", &["present", "exact", "prefix", "suffix", "regex"][..]),
     ] {
-        for (at, row) in rows(wanted, list).iter().enumerate() {
+        for (at, row) in rows(matcher, list).iter().enumerate() {
             if text(row, "Name").is_empty() {
                 return Err(format!("{list}[{at}], missing required Name field"));
             }
             if !kinds.contains(&text(row, "Match")) {
-                return Err(format!("{list}[{at}], match type should be one of {words}"));
+                return Err(format!("{list}[{at}], match type should be one of {message}"));
             }
         }
     }
-    let path = &wanted["Path"];
+    let path = &matcher["Path"];
     let (kind, value) = (text(path, "Match"), text(path, "Value"));
     match kind {
         "" | "regex" => Ok(()),

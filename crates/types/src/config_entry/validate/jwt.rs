@@ -25,9 +25,9 @@ pub(super) fn jwt_provider(entry: &ConfigEntry) -> Valid {
         if count_set(&sides) != 1 {
             return Err("must set exactly one of: JWT location header, query param or cookie".into());
         }
-        for (name, words) in [("Header", "header"), ("QueryParam", "query param"), ("Cookie", "cookie")] {
+        for (name, label) in [("Header", "header"), ("QueryParam", "query param"), ("Cookie", "cookie")] {
             if location[name].is_object() && text(&location[name], "Name").is_empty() {
-                return Err(format!("JWT location {words} name must be specified"));
+                return Err(format!("JWT location {label} name must be specified"));
             }
         }
     }
@@ -56,9 +56,9 @@ fn remote(keys: &Value) -> Valid {
     if !uri.starts_with("http://") && !uri.starts_with("https://") {
         return Err(format!("Remote JWKS URI is invalid: it must begin with http:// or https://, uri: {uri}"));
     }
-    let pause = &keys["RetryPolicy"]["RetryPolicyBackOff"];
-    let most = number(pause, "MaxInterval");
-    if most != 0 && number(pause, "BaseInterval") > most {
+    let backoff = &keys["RetryPolicy"]["RetryPolicyBackOff"];
+    let most = number(backoff, "MaxInterval");
+    if most != 0 && number(backoff, "BaseInterval") > most {
         return Err("retry policy backoff's MaxInterval should be greater or equal to BaseInterval".into());
     }
     let cluster = &keys["JWKSCluster"];

@@ -38,19 +38,19 @@ const HEADER_ACTIONS: [&str; 3] = ["ALLOW", "REJECT_REQUEST", "DROP_HEADER"];
 
 /// Validates the TLS settings that several kinds share.
 pub(super) fn tls_versions(least: &str, most: &str, suites: &[Value]) -> Valid {
-    let place = |version: &str| VERSIONS.iter().position(|it| *it == version);
+    let rank = |version: &str| VERSIONS.iter().position(|it| *it == version);
     for version in [least, most] {
-        if !version.is_empty() && place(version).is_none() {
+        if !version.is_empty() && rank(version).is_none() {
             return Err(format!(
                 "no matching TLS version found for {version}, please specify one of {}",
                 VERSIONS.join(", ")
             ));
         }
     }
-    if let (Some(least_place), Some(most_place)) = (place(least), place(most))
-        && least_place > 0
-        && most_place > 0
-        && most_place < least_place
+    if let (Some(least_rank), Some(most_rank)) = (rank(least), rank(most))
+        && least_rank > 0
+        && most_rank > 0
+        && most_rank < least_rank
     {
         return Err(format!("configuring max version {most} less than the configured min version {least} is invalid"));
     }
@@ -67,10 +67,10 @@ pub(super) fn mesh(entry: &ConfigEntry) -> Valid {
         return Err(format!("invalid name ({:?}), only \"mesh\" is supported", entry.name));
     }
     let tls = entry.field("TLS");
-    for (name, words) in [("Incoming", "incoming"), ("Outgoing", "outgoing")] {
+    for (name, label) in [("Incoming", "incoming"), ("Outgoing", "outgoing")] {
         let side = &tls[name];
         tls_versions(text(side, "TLSMinVersion"), text(side, "TLSMaxVersion"), rows(side, "CipherSuites"))
-            .map_err(|problem| format!("error in {words} TLS configuration: {problem}"))?;
+            .map_err(|problem| format!("error in {label} TLS configuration: {problem}"))?;
     }
     let normalization = &entry.field("HTTP")["Incoming"]["RequestNormalization"];
     for (name, actions) in
@@ -102,7 +102,7 @@ pub(super) fn exported_services(entry: &ConfigEntry) -> Valid {
             return Err(format!("Services[{at}]: must have at least one consumer"));
         }
         for (number, consumer) in consumers.iter().enumerate() {
-            let refused = |words: &str| Err(format!("Services[{at}].Consumers[{number}]: {words}"));
+            let refused = |label: &str| Err(format!("Services[{at}].Consumers[{number}]: {label}"));
             let [peer, group] = ["Peer", "SamenessGroup"].map(|name| text(consumer, name));
             if !group.is_empty() {
                 return refused("sameness groups are a Consul Enterprise feature");
