@@ -192,28 +192,28 @@ impl Cluster {
     /// Index of the leader.
     pub(crate) fn leader(&self) -> anyhow::Result<usize> {
         eventually("a leader", || {
-            let asked = self.servers.iter().find_map(|it| get(&it.http(), "/v1/status/leader").ok());
-            let leader: String = serde_json::from_slice(&asked.context("no server responds")?)?;
-            let place = self.servers.iter().position(|it| leader == format!("{}:8300", it.address));
-            place.with_context(|| format!("the leader is {leader:?}"))
+            let response = self.servers.iter().find_map(|it| get(&it.http(), "/v1/status/leader").ok());
+            let leader: String = serde_json::from_slice(&response.context("no server responds")?)?;
+            let position = self.servers.iter().position(|it| leader == format!("{}:8300", it.address));
+            position.with_context(|| format!("the leader is {leader:?}"))
         })
     }
 
     /// Kills a server with SIGKILL.
-    pub(crate) fn end(&mut self, place: usize) {
-        let server = &mut self.servers[place];
+    pub(crate) fn end(&mut self, position: usize) {
+        let server = &mut self.servers[position];
         // The process may already have exited.
         drop(server.child.kill());
         drop(server.child.wait());
     }
 
     /// Restarts a killed server and waits until it knows the leader.
-    pub(crate) fn start_again(&mut self, lictor: &Path, place: usize) -> anyhow::Result<()> {
-        let (name, address) = (self.servers[place].name.clone(), self.servers[place].address.clone());
+    pub(crate) fn start_again(&mut self, lictor: &Path, position: usize) -> anyhow::Result<()> {
+        let (name, address) = (self.servers[position].name.clone(), self.servers[position].address.clone());
         let arguments = server(&name, &address, &self.directory, &self.join);
-        self.servers[place] = Process::start(lictor, &self.directory, &name, &address, &arguments)?;
+        self.servers[position] = Process::start(lictor, &self.directory, &name, &address, &arguments)?;
         eventually("the server knows the leader again", || {
-            let leader: String = serde_json::from_slice(&get(&self.servers[place].http(), "/v1/status/leader")?)?;
+            let leader: String = serde_json::from_slice(&get(&self.servers[position].http(), "/v1/status/leader")?)?;
             if leader.is_empty() { bail!("no leader") } else { Ok(()) }
         })
     }

@@ -55,11 +55,11 @@ impl Connection {
 
     /// Sends a request and reads the full response. For gRPC, returns the message and treats a non-zero status as an
     /// error.
-    pub(crate) async fn ask(&mut self, request: Request<Bytes>) -> anyhow::Result<(StatusCode, Bytes)> {
+    pub(crate) async fn send(&mut self, request: Request<Bytes>) -> anyhow::Result<(StatusCode, Bytes)> {
         match self {
             Self::Http(connection) => {
                 connection.send(&request).await?;
-                connection.answer().await
+                connection.response().await
             }
             Self::Grpc(sender) => {
                 sender.ready().await?;
@@ -123,10 +123,10 @@ pub(crate) fn once(address: &str, method: &str, path: &str, body: Vec<u8>) -> an
 pub(crate) fn alone(protocol: Protocol, address: &str, request: Request<Bytes>) -> anyhow::Result<(StatusCode, Bytes)> {
     runtime()?.block_on(async {
         let tasks = Tasks::new();
-        let asked = async { Connection::open(protocol, address, &tasks).await?.ask(request).await };
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, asked).await.context("request timed out");
+        let exchange = async { Connection::open(protocol, address, &tasks).await?.send(request).await };
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.context("request timed out");
         tasks.cancel();
-        answer?
+        response?
     })
 }
 

@@ -81,7 +81,8 @@ pub(crate) fn range(address: &str, key: String, serializable: bool) -> anyhow::R
 /// Whether this server reports itself as leader.
 pub(crate) fn leads(address: &str) -> anyhow::Result<bool> {
     let body = grpc_frame(&StatusRequest {});
-    let (_, answer) = alone(Protocol::Grpc, address, grpc_request(address, "etcdserverpb.Maintenance/Status", body)?)?;
-    let status = Status::decode(answer)?;
+    let (_, response) =
+        alone(Protocol::Grpc, address, grpc_request(address, "etcdserverpb.Maintenance/Status", body)?)?;
+    let status = Status::decode(response)?;
     Ok(status.leader != 0 && status.leader == status.header.context("a status without a header")?.member_id)
 }

@@ -48,7 +48,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http1<S> {
     }
 
     /// Reads the next complete response.
-    pub(crate) async fn answer(&mut self) -> anyhow::Result<(StatusCode, Bytes)> {
+    pub(crate) async fn response(&mut self) -> anyhow::Result<(StatusCode, Bytes)> {
         let Head { status, length, .. } = self.parsed(head).await?;
         let Some(length) = length else { return Ok((status, self.chunks().await?)) };
         Ok((status, self.take(length).await?.freeze()))
@@ -167,18 +167,18 @@ mod tests {
 
     #[tokio::test]
     async fn fragmented_responses_parse_and_truncated_one_fails() {
-        let said = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue\
+        let responses = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue\
                     HTTP/1.1 404 Not Found\r\ntransfer-encoding: chunked\r\n\r\n2\r\nno\r\nb\r\n such\r\n key\r\n0\r\n\r\n\
                     HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntru";
-        for piece in [1, 7, said.len()] {
+        for piece in [1, 7, responses.len()] {
             let (near, mut far) = tokio::io::duplex(piece);
             let mut connection = Http1::new(near);
-            let heard = async {
-                assert_eq!(connection.answer().await.unwrap(), (StatusCode::OK, "true".into()));
-                assert_eq!(connection.answer().await.unwrap(), (StatusCode::NOT_FOUND, "no such\r\n key".into()));
-                assert!(connection.answer().await.is_err());
+            let received = async {
+                assert_eq!(connection.response().await.unwrap(), (StatusCode::OK, "true".into()));
+                assert_eq!(connection.response().await.unwrap(), (StatusCode::NOT_FOUND, "no such\r\n key".into()));
+                assert!(connection.response().await.is_err());
             };
-            tokio::join!(heard, async move { far.write_all(said.as_bytes()).await.unwrap() });
+            tokio::join!(received, async move { far.write_all(responses.as_bytes()).await.unwrap() });
         }
     }
 }

@@ -86,7 +86,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     crate::load::fill(Protocol::Http, &cluster.servers[leader].http(), Kind::Put, KEYS, 1)?;
     let mut rows: Vec<Row> = Vec::new();
     for _ in 0..flags.rounds {
-        let mut place = 0;
+        let mut position = 0;
         for connections in [flags.connections as usize, 1] {
             for (at, server) in [("leader", leader), ("follower", follower)] {
                 for kind in KINDS {
@@ -98,12 +98,12 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
                         warm_up: WARM_UP,
                         measured: Duration::from_secs(flags.seconds),
                     };
-                    if rows.len() == place {
+                    if rows.len() == position {
                         let title = format!("{} at the {at}, {connections} connections", kind.name());
                         rows.push(Row { title, ..Row::default() });
                     }
-                    measure(&cluster, &load, &mut rows[place])?;
-                    place += 1;
+                    measure(&cluster, &load, &mut rows[position])?;
+                    position += 1;
                 }
             }
         }

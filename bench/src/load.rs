@@ -28,7 +28,7 @@ pub(crate) fn next_number() -> u64 {
 pub(crate) struct Outcome {
     /// Successful requests during the measurement.
     pub(crate) done: usize,
-    /// Their latencies, sorted.
+    /// Latencies of the successful requests, sorted.
     times: Vec<Duration>,
     /// Failed requests.
     pub(crate) errors: u64,
@@ -41,8 +41,8 @@ pub(crate) struct Outcome {
 impl Outcome {
     /// The latency quantile.
     pub(crate) fn quantile(&self, share: f64) -> Duration {
-        let place = (self.times.len() as f64 * share) as usize;
-        self.times.get(place.min(self.times.len().saturating_sub(1))).copied().unwrap_or_default()
+        let rank = (self.times.len() as f64 * share) as usize;
+        self.times.get(rank.min(self.times.len().saturating_sub(1))).copied().unwrap_or_default()
     }
 
     /// Requests per second.
@@ -114,11 +114,12 @@ impl Load {
         let mut connection = None;
         while Instant::now() < end {
             let begun = Instant::now();
-            let asked = ask(self.protocol, &self.address, self.kind, next_number(), &mut connection, &tasks);
+            let exchange =
+                send_request(self.protocol, &self.address, self.kind, next_number(), &mut connection, &tasks);
             let left = end.saturating_duration_since(begun);
-            let answered = tokio::time::timeout(left.min(REQUEST_TIMEOUT), asked).await;
+            let response = tokio::time::timeout(left.min(REQUEST_TIMEOUT), exchange).await;
             let now = Instant::now();
-            match answered.unwrap_or_else(|_| bail!("no response within {REQUEST_TIMEOUT:?}")) {
+            match response.unwrap_or_else(|_| bail!("no response within {REQUEST_TIMEOUT:?}")) {
                 // Count requests that began during the warm-up, to offset those still in flight at the end. Otherwise
                 // slow responses would be underrepresented.
                 Ok(()) if now >= start && now <= end => taken.times.push(now - begun),
@@ -137,7 +138,7 @@ impl Load {
 }
 
 /// Sends one request, opening the connection if needed.
-async fn ask(
+async fn send_request(
     protocol: Protocol,
     address: &str,
     kind: Kind,
@@ -149,7 +150,7 @@ async fn ask(
         *connection = Some(Connection::open(protocol, address, tasks).await?);
     }
     let open = connection.as_mut().context("it was opened above")?;
-    let (status, body) = open.ask(kind.request(protocol, address, number)?).await?;
+    let (status, body) = open.send(kind.request(protocol, address, number)?).await?;
     if !kind.is_expected(protocol, status, &body) {
         let body = String::from_utf8_lossy(&body[..body.len().min(200)]).into_owned();
         bail!("{status}: {body}");
@@ -184,8 +185,8 @@ pub(crate) fn fill(
             if Instant::now() >= end {
                 bail!("only {number} of {count} within {FILL_LIMIT:?}");
             }
-            let asked = ask(protocol, address, kind, number, &mut connection, &tasks);
-            tokio::time::timeout(REQUEST_TIMEOUT, asked).await.context("request timed out")??;
+            let exchange = send_request(protocol, address, kind, number, &mut connection, &tasks);
+            tokio::time::timeout(REQUEST_TIMEOUT, exchange).await.context("request timed out")??;
         }
         tasks.cancel();
         Ok(())

@@ -79,14 +79,14 @@ struct Common {
 
 impl Common {
     fn lictor(&self) -> anyhow::Result<PathBuf> {
-        let program = match &self.lictor {
+        let binary = match &self.lictor {
             Some(path) => path.clone(),
             None => std::env::current_exe()?.with_file_name("lictor"),
         };
         let missing = || {
-            format!("no binary at {}: build it with `cargo build --release` or pass --lictor PATH", program.display())
+            format!("no binary at {}: build it with `cargo build --release` or pass --lictor PATH", binary.display())
         };
-        program.canonicalize().with_context(missing)
+        binary.canonicalize().with_context(missing)
     }
 
     fn directory(&self) -> anyhow::Result<tempfile::TempDir> {

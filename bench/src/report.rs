@@ -7,8 +7,8 @@ use std::process::Command;
 pub(crate) fn heading(lictor: &Path) {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     println!("command: cargo run --release -p lictor-bench -- {}", arguments.join(" "));
-    let said = Command::new(lictor).arg("version").output().map(|it| it.stdout).unwrap_or_default();
-    let version = String::from_utf8_lossy(&said).lines().next().unwrap_or("unknown").to_owned();
+    let output = Command::new(lictor).arg("version").output().map(|it| it.stdout).unwrap_or_default();
+    let version = String::from_utf8_lossy(&output).lines().next().unwrap_or("unknown").to_owned();
     println!("program: {} ({version})", lictor.display());
     let processors = std::thread::available_parallelism().map_or(0, usize::from);
     let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

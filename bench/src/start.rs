@@ -27,7 +27,7 @@ pub(crate) struct Flags {
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let lictor = flags.common.lictor()?;
     heading(&lictor);
-    let (mut answers, mut writes) = (Vec::new(), Vec::new());
+    let (mut reads, mut writes) = (Vec::new(), Vec::new());
     for round in 0..flags.rounds {
         // Use a fresh directory so that certificates are generated each time, as on a new machine.
         let directory = flags.common.directory()?;
@@ -35,21 +35,21 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         let arguments = ["agent".into(), "-dev".into(), format!("-bind={address}"), format!("-client={address}")];
         let begun = Instant::now();
         let process = Process::start(&lictor, directory.path(), "dev", &address, &arguments)?;
-        answers.push(first(begun, || get(&process.http(), "/v1/agent/self"))?);
+        reads.push(first(begun, || get(&process.http(), "/v1/agent/self"))?);
         writes.push(first(begun, || connection::once(&process.http(), "PUT", "/v1/kv/first", b"1".to_vec()))?);
     }
     println!("{} starts of `agent -dev`, milliseconds from exec: median (min to max)", flags.rounds);
     println!();
     println!("| what | ms |");
     println!("|---|---|");
-    println!("| first response of /v1/agent/self | {} |", spread(&answers, 0));
+    println!("| first response of /v1/agent/self | {} |", spread(&reads, 0));
     println!("| first write acknowledged | {} |", spread(&writes, 0));
     Ok(())
 }
 
-fn first(begun: Instant, ask: impl Fn() -> anyhow::Result<Vec<u8>>) -> anyhow::Result<f64> {
+fn first(begun: Instant, send: impl Fn() -> anyhow::Result<Vec<u8>>) -> anyhow::Result<f64> {
     loop {
-        match ask() {
+        match send() {
             Ok(_) => return Ok(begun.elapsed().as_secs_f64() * 1e3),
             Err(error) if begun.elapsed() > START_LIMIT => bail!("no response within {START_LIMIT:?}: {error:#}"),
             Err(_) => std::thread::sleep(POLL_INTERVAL),

@@ -138,11 +138,11 @@ fn measure(
     measured: Duration,
 ) -> anyhow::Result<Sample> {
     let leader = group.leader()?;
-    let place = match at {
+    let server = match at {
         At::Leader => leader,
         At::Follower => follower(leader),
     };
-    let address = group.address(place);
+    let address = group.address(server);
     let load = Load { protocol: group.system.protocol(), address, kind, connections, warm_up: WARM_UP, measured };
     let look = || (group.cpu_time(), cpu_time("self"), Instant::now());
     let (outcome, (servers, own, begun)) = load.run(look)?;

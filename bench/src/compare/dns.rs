@@ -11,7 +11,7 @@ use clap::Args;
 use lictor_tests::debian;
 
 use crate::compare::results::quantile;
-use crate::compare::systems::{Group, Programs, System};
+use crate::compare::systems::{Binaries, Group, System};
 use crate::compare::{cache, consul_binary};
 use crate::kind::Kind;
 use crate::report::{heading, median, spread};
@@ -25,7 +25,7 @@ const DNSPERF_LOAD: [&str; 3] = ["-c16", "-T2", "-q200"];
 const TIMEOUT: &str = "-t2";
 
 /// A query to benchmark.
-struct Question {
+struct QueryCase {
     title: &'static str,
     /// The line in dnsperf's input file.
     line: &'static str,
@@ -35,11 +35,21 @@ struct Question {
     target: f64,
 }
 
-const QUESTIONS: [Question; 4] = [
-    Question { title: "A, 3 instances", line: "few.service.consul A", edns: false, target: 4.0 },
-    Question { title: "A, 100 instances, plain (3 answers)", line: "many.service.consul A", edns: false, target: 15.0 },
-    Question { title: "A, 100 instances, EDNS (100 answers)", line: "many.service.consul A", edns: true, target: 15.0 },
-    Question { title: "SRV, 3 instances, EDNS", line: "few.service.consul SRV", edns: true, target: 4.0 },
+const QUERY_CASES: [QueryCase; 4] = [
+    QueryCase { title: "A, 3 instances", line: "few.service.consul A", edns: false, target: 4.0 },
+    QueryCase {
+        title: "A, 100 instances, plain (3 answers)",
+        line: "many.service.consul A",
+        edns: false,
+        target: 15.0,
+    },
+    QueryCase {
+        title: "A, 100 instances, EDNS (100 answers)",
+        line: "many.service.consul A",
+        edns: true,
+        target: 15.0,
+    },
+    QueryCase { title: "SRV, 3 instances, EDNS", line: "few.service.consul SRV", edns: true, target: 4.0 },
 ];
 
 /// Flags of this benchmark.
@@ -75,20 +85,20 @@ struct Measured {
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let ours = flags.common.lictor()?;
     let consul = consul_binary(flags.consul.as_deref())?;
-    let programs = Programs { ours, etcd: consul.clone(), consul };
+    let binaries = Binaries { ours, etcd: consul.clone(), consul };
     let directory = flags.common.directory()?;
-    heading(&programs.ours);
+    heading(&binaries.ours);
     let dnsperf = dnsperf()?.arg("-h").output().context("dnsperf")?;
     let version = String::from_utf8_lossy(&[dnsperf.stdout, dnsperf.stderr].concat()).into_owned();
     let version = version.lines().find_map(|line| line.strip_prefix("Version ")).unwrap_or("of no version").to_owned();
     println!(
         "compared with: {}; load from dnsperf {version} {}",
-        programs.version(System::Consul),
+        binaries.version(System::Consul),
         DNSPERF_LOAD.join(" ")
     );
     let mut groups = Vec::new();
     for (number, system) in SYSTEMS.into_iter().enumerate() {
-        let group = Group::start(&programs, system, directory.path(), 30 + number as u32, 1)?;
+        let group = Group::start(&binaries, system, directory.path(), 30 + number as u32, 1)?;
         for (prefix, count) in [("few", 3), ("many", 100)] {
             load::fill(system.protocol(), &group.address(0), Kind::Instance { services: 1, prefix }, count, 4)?;
         }
@@ -100,19 +110,19 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
          | at Consul's best: p50, p99 ms of ours | of Consul | lost |"
     );
     println!("|---|---|---|---|---|---|---|---|---|---|---|");
-    for question in &QUESTIONS {
-        println!("{}", line(question, flags, &groups, directory.path())?);
+    for case in &QUERY_CASES {
+        println!("{}", line(case, flags, &groups, directory.path())?);
     }
     Ok(())
 }
 
 /// One line of the table.
-fn line(question: &Question, flags: &Flags, groups: &[Group], directory: &Path) -> anyhow::Result<String> {
+fn line(case: &QueryCase, flags: &Flags, groups: &[Group], directory: &Path) -> anyhow::Result<String> {
     let mut best: [Vec<Measured>; 2] = Default::default();
     for round in 0..flags.rounds {
         for (at, group) in groups.iter().enumerate() {
-            let measured = ask(question, group, flags.seconds, None, directory)?;
-            eprintln!("{}, round {}: {} {:.0}/s", question.title, round + 1, group.system.name(), measured.per_second);
+            let measured = run_dnsperf(case, group, flags.seconds, None, directory)?;
+            eprintln!("{}, round {}: {} {:.0}/s", case.title, round + 1, group.system.name(), measured.per_second);
             best[at].push(measured);
         }
     }
@@ -122,7 +132,7 @@ fn line(question: &Question, flags: &Flags, groups: &[Group], directory: &Path) 
     let mut lost: u64 = best.iter().flatten().map(|it| it.lost).sum();
     for _ in 0..flags.rounds {
         for (at, group) in groups.iter().enumerate() {
-            let measured = ask(question, group, flags.seconds, Some(rate), directory)?;
+            let measured = run_dnsperf(case, group, flags.seconds, Some(rate), directory)?;
             lost += measured.lost;
             slow[at].extend(measured.latencies);
         }
@@ -132,11 +142,11 @@ fn line(question: &Question, flags: &Flags, groups: &[Group], directory: &Path) 
     let shares = slow.map(|all| format!("{:.3}, {:.3}", quantile(all.clone(), 0.5), quantile(all, 0.99)));
     Ok(format!(
         "| {} | {} | {} | {ratio:.1} | ≥ {}x | {} | {:.1}, {:.1} | {:.0}, {:.0} | {} | {} | {lost} |",
-        question.title,
+        case.title,
         rates(0),
         rates(1),
-        question.target,
-        if ratio >= question.target { "met" } else { "**missed**" },
+        case.target,
+        if ratio >= case.target { "met" } else { "**missed**" },
         middle(0, |it| it.cost),
         middle(1, |it| it.cost),
         middle(0, |it| it.answer_bytes as f64),
@@ -151,20 +161,20 @@ fn dnsperf() -> anyhow::Result<Command> {
 }
 
 /// Runs dnsperf against one server: at full speed, or at `rate` while recording each latency.
-fn ask(
-    question: &Question,
+fn run_dnsperf(
+    case: &QueryCase,
     group: &Group,
     seconds: u64,
     rate: Option<f64>,
     directory: &Path,
 ) -> anyhow::Result<Measured> {
-    let lines = directory.join("questions");
-    std::fs::write(&lines, format!("{}\n", question.line))?;
+    let lines = directory.join("queries");
+    std::fs::write(&lines, format!("{}\n", case.line))?;
     let server = &group.servers[0];
     let mut command = dnsperf()?;
     command.args(DNSPERF_LOAD).args([TIMEOUT, "-p8600", "-s", &server.address]).arg(format!("-l{seconds}"));
     command.arg("-d").arg(&lines);
-    if question.edns {
+    if case.edns {
         command.arg("-e");
     }
     if let Some(rate) = rate {
@@ -223,7 +233,7 @@ mod tests {
 
     #[test]
     fn dnsperf_output_is_parsed() {
-        let said = "DNS Performance Testing Tool\n\
+        let output = "DNS Performance Testing Tool\n\
                     > NOERROR few.service.consul A 0.000250\n\
                     > NOERROR few.service.consul A 0.000500\n\
                     > T few.service.consul A\n\
@@ -243,7 +253,7 @@ mod tests {
             latencies: vec![0.25, 0.5],
             cost: 0.0,
         };
-        assert_eq!(read(said.as_bytes()).unwrap(), expected);
+        assert_eq!(read(output.as_bytes()).unwrap(), expected);
         assert!(read("  Response codes:       SERVFAIL 999 (100.00%)\n".as_bytes()).is_err());
         assert!(read("> NXDOMAIN few.service.consul A 0.000250\n".as_bytes()).is_err());
     }

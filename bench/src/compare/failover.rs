@@ -52,7 +52,7 @@ pub(crate) fn run(comparison: &mut Comparison<'_>) -> anyhow::Result<()> {
 fn kill_the_leader(group: &mut Group, kill: u32) -> anyhow::Result<Duration> {
     let leader = group.leader()?;
     let survivors: Vec<String> =
-        (0..group.servers.len()).filter(|place| *place != leader).map(|place| group.address(place)).collect();
+        (0..group.servers.len()).filter(|server| *server != leader).map(|server| group.address(server)).collect();
     let begun = Instant::now();
     group.servers[leader].kill()?;
     let taken = first_acknowledged(group.system.protocol(), survivors, begun)?;
@@ -67,7 +67,7 @@ fn kill_the_leader(group: &mut Group, kill: u32) -> anyhow::Result<Duration> {
 fn first_acknowledged(protocol: Protocol, survivors: Vec<String>, begun: Instant) -> anyhow::Result<Duration> {
     runtime()?.block_on(async {
         let (tasks, survivors) = (Tasks::new(), Arc::new(survivors));
-        let (told, mut acknowledged) = channel(1);
+        let (sender, mut acknowledged) = channel(1);
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         let mut number = 0;
         let first = async {
@@ -76,7 +76,7 @@ fn first_acknowledged(protocol: Protocol, survivors: Vec<String>, begun: Instant
                     at = acknowledged.recv() => return at.context("all writers ended"),
                     _ = ticks.tick() => {}
                 }
-                tasks.spawn(probe(protocol, Arc::clone(&survivors), number, told.clone()));
+                tasks.spawn(probe(protocol, Arc::clone(&survivors), number, sender.clone()));
                 number += 1;
             }
         };
@@ -88,7 +88,7 @@ fn first_acknowledged(protocol: Protocol, survivors: Vec<String>, begun: Instant
 }
 
 /// Sends one write. Failures are ignored, since the next write is already in flight.
-async fn probe(protocol: Protocol, survivors: Arc<Vec<String>>, number: usize, told: Sender<Instant>) {
+async fn probe(protocol: Protocol, survivors: Arc<Vec<String>>, number: usize, sender: Sender<Instant>) {
     let address = &survivors[number % survivors.len()];
     let tasks = Tasks::new();
     let written = async {
@@ -100,12 +100,12 @@ async fn probe(protocol: Protocol, survivors: Arc<Vec<String>>, number: usize, t
                 .header("Host", address)
                 .body(number.to_string().into())?,
         };
-        let (status, body) = Connection::open(protocol, address, &tasks).await?.ask(request).await?;
+        let (status, body) = Connection::open(protocol, address, &tasks).await?.send(request).await?;
         anyhow::Ok(status.is_success() && (protocol == Protocol::Grpc || body.trim_ascii() == b"true"))
     };
     if tokio::time::timeout(LIMIT, written).await.is_ok_and(|it| it.unwrap_or(false)) {
         // Only the first success counts; later ones find the channel full or closed.
-        let _ = told.try_send(Instant::now());
+        let _ = sender.try_send(Instant::now());
     }
     tasks.cancel();
 }

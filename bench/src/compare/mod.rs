@@ -37,7 +37,7 @@ use serde_json::json;
 
 use crate::compare::results::{Results, Sample};
 use crate::compare::rows::{ROWS, Row, Setting};
-use crate::compare::systems::{Group, Programs, SERVERS, System};
+use crate::compare::systems::{Binaries, Group, SERVERS, System};
 use crate::report::heading;
 use crate::{Common, disk};
 
@@ -102,7 +102,7 @@ impl Plan {
 /// State of one comparison run.
 pub(crate) struct Comparison<'a> {
     plan: &'a Plan,
-    programs: &'a Programs,
+    binaries: &'a Binaries,
     /// The directory with the data of all servers.
     base: &'a Path,
     results: Results,
@@ -127,28 +127,28 @@ impl Comparison<'_> {
     /// Three servers that are ready for reads and writes.
     fn start(&mut self, system: System) -> anyhow::Result<Group> {
         self.groups += 1;
-        Group::start(self.programs, system, self.base, self.groups, SERVERS)
+        Group::start(self.binaries, system, self.base, self.groups, SERVERS)
     }
 }
 
 /// Evicts a binary from the page cache, as after a reboot. A freshly written binary is cached in large folios, which
 /// inflate the RSS of a process that maps it.
-fn evict_from_page_cache(program: &Path) -> anyhow::Result<()> {
-    let file = File::open(program).with_context(|| format!("opening {}", program.display()))?;
+fn evict_from_page_cache(binary: &Path) -> anyhow::Result<()> {
+    let file = File::open(binary).with_context(|| format!("opening {}", binary.display()))?;
     file.sync_all()?;
     Ok(rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?)
 }
 
 /// Measures and prints.
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
-    let programs = programs(flags)?;
+    let binaries = binaries(flags)?;
     let directory = flags.common.directory()?;
     if rustix::fs::statfs(directory.path())?.f_type as i64 == TMPFS {
         bail!("{} is on tmpfs, which is not durable: choose a disk with --directory", directory.path().display());
     }
     raise_file_limit()?;
     let systems: Vec<System> = System::ALL.into_iter().filter(|system| flags.systems.contains(system)).collect();
-    systems.iter().try_for_each(|system| evict_from_page_cache(programs.path(*system)))?;
+    systems.iter().try_for_each(|system| evict_from_page_cache(binaries.path(*system)))?;
     let plan = Plan {
         only: flags.only.clone(),
         systems,
@@ -157,13 +157,13 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
         kills: flags.kills,
         measured: Duration::from_secs(flags.seconds),
     };
-    heading(&programs.ours);
-    let versions: Vec<String> = plan.systems.iter().map(|system| programs.version(*system)).collect();
+    heading(&binaries.ours);
+    let versions: Vec<String> = plan.systems.iter().map(|system| binaries.version(*system)).collect();
     println!("systems: {}", versions.join("; "));
     let before = disk::sync_time(directory.path())?;
     let mut comparison = Comparison {
         plan: &plan,
-        programs: &programs,
+        binaries: &binaries,
         base: directory.path(),
         results: Results::default(),
         begun: Instant::now(),
@@ -190,8 +190,8 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     results.print_details();
     if let Some(path) = &flags.json {
         let machine = json!({
-            "ours": programs.version(System::Ours), "consul": programs.version(System::Consul),
-            "etcd": programs.version(System::Etcd), "sync_us_before": before.as_micros() as u64,
+            "ours": binaries.version(System::Ours), "consul": binaries.version(System::Consul),
+            "etcd": binaries.version(System::Etcd), "sync_us_before": before.as_micros() as u64,
             "sync_us_after": after.as_micros() as u64, "rounds": flags.rounds, "seconds": flags.seconds,
         });
         results.write(path, &machine).with_context(|| format!("writing {}", path.display()))?;
@@ -200,13 +200,13 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     finished
 }
 
-fn programs(flags: &Flags) -> anyhow::Result<Programs> {
+fn binaries(flags: &Flags) -> anyhow::Result<Binaries> {
     let ours = flags.common.lictor()?;
     // A system that is not selected is not fetched.
     let is_selected = |system| flags.systems.contains(&system);
     let consul = is_selected(System::Consul).then(|| consul_binary(flags.consul.as_deref()));
     let etcd = is_selected(System::Etcd).then(|| binary(flags.etcd.as_deref(), |cache| debian::ETCD.program(cache)));
-    Ok(Programs { ours, consul: consul.transpose()?.unwrap_or_default(), etcd: etcd.transpose()?.unwrap_or_default() })
+    Ok(Binaries { ours, consul: consul.transpose()?.unwrap_or_default(), etcd: etcd.transpose()?.unwrap_or_default() })
 }
 
 /// The Consul binary that `--consul` names, or the current release.

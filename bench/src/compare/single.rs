@@ -51,7 +51,7 @@ impl Comparison<'_> {
     fn start_one(&mut self, system: System) -> anyhow::Result<(Group, Duration)> {
         self.groups += 1;
         let begun = Instant::now();
-        let group = Group::launch(self.programs, system, self.base, self.groups, 1)?;
+        let group = Group::launch(self.binaries, system, self.base, self.groups, 1)?;
         let taken = first(begun, || group.write(0, "first"))?;
         Ok((group, taken))
     }
@@ -116,9 +116,9 @@ impl Comparison<'_> {
     }
 }
 
-fn first(begun: Instant, ask: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<Duration> {
+fn first(begun: Instant, request: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<Duration> {
     loop {
-        match ask() {
+        match request() {
             Ok(()) => return Ok(begun.elapsed()),
             Err(error) if begun.elapsed() > START_LIMIT => bail!("not ready within {START_LIMIT:?}: {error:#}"),
             Err(_) => std::thread::sleep(POLL_INTERVAL),

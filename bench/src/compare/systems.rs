@@ -54,13 +54,13 @@ impl System {
 }
 
 /// Paths of the three binaries.
-pub(crate) struct Programs {
+pub(crate) struct Binaries {
     pub(crate) ours: PathBuf,
     pub(crate) consul: PathBuf,
     pub(crate) etcd: PathBuf,
 }
 
-impl Programs {
+impl Binaries {
     pub(crate) fn path(&self, system: System) -> &Path {
         match system {
             System::Ours => &self.ours,
@@ -72,8 +72,8 @@ impl Programs {
     /// The first line of the binary's version output.
     pub(crate) fn version(&self, system: System) -> String {
         let argument = if system == System::Etcd { "--version" } else { "version" };
-        let said = Command::new(self.path(system)).arg(argument).output().map(|it| it.stdout).unwrap_or_default();
-        String::from_utf8_lossy(&said).lines().next().unwrap_or("unknown").trim().to_owned()
+        let output = Command::new(self.path(system)).arg(argument).output().map(|it| it.stdout).unwrap_or_default();
+        String::from_utf8_lossy(&output).lines().next().unwrap_or("unknown").trim().to_owned()
     }
 
     /// Whether this Consul has a log store without BoltDB's second sync.
@@ -90,14 +90,14 @@ pub(crate) struct Group {
     pub(crate) servers: Vec<Process>,
     arguments: Vec<Vec<String>>,
     pub(crate) directory: PathBuf,
-    program: PathBuf,
+    binary: PathBuf,
 }
 
 impl Group {
     /// Starts `count` servers with empty data directories under `base`, without waiting. `number` must be unique per
     /// group.
     pub(crate) fn launch(
-        programs: &Programs,
+        binaries: &Binaries,
         system: System,
         base: &Path,
         number: u32,
@@ -105,18 +105,19 @@ impl Group {
     ) -> anyhow::Result<Self> {
         let directory = base.join(format!("{}-{number}", system.name()));
         std::fs::create_dir_all(&directory)?;
-        let addresses: Vec<String> = (0..count).map(|place| agents::address(number * 4 + place as u32 + 1)).collect();
+        let addresses: Vec<String> =
+            (0..count).map(|position| agents::address(number * 4 + position as u32 + 1)).collect();
         let arguments: Vec<Vec<String>> = (0..count)
-            .map(|place| match system {
-                System::Ours => ours(&directory, &addresses, place),
-                System::Consul => Ok(consul(programs, &directory, &addresses, place)),
-                System::Etcd => Ok(etcd(&directory, &addresses, place)),
+            .map(|position| match system {
+                System::Ours => ours(&directory, &addresses, position),
+                System::Consul => Ok(consul(binaries, &directory, &addresses, position)),
+                System::Etcd => Ok(etcd(&directory, &addresses, position)),
             })
             .collect::<anyhow::Result<_>>()?;
-        let program = programs.path(system).to_owned();
-        let mut group = Self { system, servers: Vec::new(), arguments, directory, program };
-        for (place, address) in addresses.iter().enumerate() {
-            let server = group.spawn(place, address)?;
+        let binary = binaries.path(system).to_owned();
+        let mut group = Self { system, servers: Vec::new(), arguments, directory, binary };
+        for (position, address) in addresses.iter().enumerate() {
+            let server = group.spawn(position, address)?;
             group.servers.push(server);
         }
         Ok(group)
@@ -124,57 +125,57 @@ impl Group {
 
     /// Like `launch`, but waits until every server accepts writes.
     pub(crate) fn start(
-        programs: &Programs,
+        binaries: &Binaries,
         system: System,
         base: &Path,
         number: u32,
         count: usize,
     ) -> anyhow::Result<Self> {
-        let mut group = Self::launch(programs, system, base, number, count)?;
-        for place in 0..count {
-            eventually(&format!("{} takes writes at server {}", system.name(), place + 1), || {
-                group.servers[place].still_runs()?;
-                group.write(place, "ready")
+        let mut group = Self::launch(binaries, system, base, number, count)?;
+        for server in 0..count {
+            eventually(&format!("{} takes writes at server {}", system.name(), server + 1), || {
+                group.servers[server].still_runs()?;
+                group.write(server, "ready")
             })?;
         }
         Ok(group)
     }
 
-    fn spawn(&self, place: usize, address: &str) -> anyhow::Result<Process> {
-        let name = format!("server-{}", place + 1);
-        Process::start(&self.program, &self.directory, &name, address, &self.arguments[place])
+    fn spawn(&self, server: usize, address: &str) -> anyhow::Result<Process> {
+        let name = format!("server-{}", server + 1);
+        Process::start(&self.binary, &self.directory, &name, address, &self.arguments[server])
     }
 
     /// Starts another process of the same binary, sharing the group's state directory.
     pub(crate) fn beside(&self, name: &str, address: &str, arguments: &[String]) -> anyhow::Result<Process> {
-        Process::start(&self.program, &self.directory, name, address, arguments)
+        Process::start(&self.binary, &self.directory, name, address, arguments)
     }
 
     /// Restarts a killed server with its data.
-    pub(crate) fn restart(&mut self, place: usize) -> anyhow::Result<()> {
-        let address = self.servers[place].address.clone();
-        self.servers[place] = self.spawn(place, &address)?;
+    pub(crate) fn restart(&mut self, server: usize) -> anyhow::Result<()> {
+        let address = self.servers[server].address.clone();
+        self.servers[server] = self.spawn(server, &address)?;
         Ok(())
     }
 
     /// The server's client address.
-    pub(crate) fn address(&self, place: usize) -> String {
-        format!("{}:{}", self.servers[place].address, self.system.port())
+    pub(crate) fn address(&self, server: usize) -> String {
+        format!("{}:{}", self.servers[server].address, self.system.port())
     }
 
     /// Index of the server that reports itself as leader.
     pub(crate) fn leader(&self) -> anyhow::Result<usize> {
         eventually(&format!("a leader of {}", self.system.name()), || {
-            for place in 0..self.servers.len() {
+            for server in 0..self.servers.len() {
                 let leads = if self.system == System::Etcd {
-                    etcd::leads(&self.address(place)).unwrap_or(false)
+                    etcd::leads(&self.address(server)).unwrap_or(false)
                 } else {
-                    get(&self.address(place), "/v1/status/leader").is_ok_and(|it| {
-                        String::from_utf8_lossy(&it).contains(&format!("\"{}:", self.servers[place].address))
+                    get(&self.address(server), "/v1/status/leader").is_ok_and(|it| {
+                        String::from_utf8_lossy(&it).contains(&format!("\"{}:", self.servers[server].address))
                     })
                 };
                 if leads {
-                    return Ok(place);
+                    return Ok(server);
                 }
             }
             bail!("no server is the leader")
@@ -182,9 +183,9 @@ impl Group {
     }
 
     /// Writes a new value through this server. An unchanged value would wake no watcher.
-    pub(crate) fn write(&self, place: usize, key: &str) -> anyhow::Result<()> {
+    pub(crate) fn write(&self, server: usize, key: &str) -> anyhow::Result<()> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let (address, value) = (self.address(place), NEXT.fetch_add(1, Ordering::Relaxed).to_string());
+        let (address, value) = (self.address(server), NEXT.fetch_add(1, Ordering::Relaxed).to_string());
         if self.system == System::Etcd {
             alone(Protocol::Grpc, &address, etcd::put(&address, key.into(), value.into())?)?;
         } else if once(&address, "PUT", &format!("/v1/kv/{key}"), value.into_bytes())?.trim_ascii() != b"true" {
@@ -194,11 +195,11 @@ impl Group {
     }
 
     /// Whether a stale read at this server finds the key.
-    pub(crate) fn knows(&self, place: usize, key: &str) -> anyhow::Result<()> {
-        let address = self.address(place);
+    pub(crate) fn knows(&self, server: usize, key: &str) -> anyhow::Result<()> {
+        let address = self.address(server);
         if self.system == System::Etcd {
-            let (_, answer) = alone(Protocol::Grpc, &address, etcd::range(&address, key.into(), true)?)?;
-            if !answer.windows(key.len()).any(|it| it == key.as_bytes()) {
+            let (_, response) = alone(Protocol::Grpc, &address, etcd::range(&address, key.into(), true)?)?;
+            if !response.windows(key.len()).any(|it| it == key.as_bytes()) {
                 bail!("it does not know {key}");
             }
         } else {
@@ -208,8 +209,8 @@ impl Group {
     }
 
     /// Reads the numbered key in the default consistency mode.
-    pub(crate) fn read(&self, place: usize, number: u64) -> anyhow::Result<()> {
-        let (address, protocol) = (self.address(place), self.system.protocol());
+    pub(crate) fn read(&self, server: usize, number: u64) -> anyhow::Result<()> {
+        let (address, protocol) = (self.address(server), self.system.protocol());
         let key = format!("bench/new/{number}");
         let (status, body) = if protocol == Protocol::Grpc {
             alone(protocol, &address, etcd::range(&address, key, false)?)?
@@ -268,8 +269,8 @@ fn write_settings(directory: &Path, mut settings: Value) -> anyhow::Result<PathB
     Ok(file)
 }
 
-fn ours(directory: &Path, addresses: &[String], place: usize) -> anyhow::Result<Vec<String>> {
-    let mut arguments = agents::agent(&format!("server-{}", place + 1), &addresses[place], directory);
+fn ours(directory: &Path, addresses: &[String], server: usize) -> anyhow::Result<Vec<String>> {
+    let mut arguments = agents::agent(&format!("server-{}", server + 1), &addresses[server], directory);
     let settings = write_settings(directory, json!({}))?;
     arguments.extend(["-server".into(), format!("-bootstrap-expect={}", addresses.len())]);
     arguments.push(format!("-config-file={}", settings.display()));
@@ -278,9 +279,9 @@ fn ours(directory: &Path, addresses: &[String], place: usize) -> anyhow::Result<
 }
 
 /// Tuned for the benchmark: fastest Raft timers, connection limits above the load, little logging.
-fn consul(programs: &Programs, directory: &Path, addresses: &[String], place: usize) -> Vec<String> {
-    let mut arguments = agents::agent(&format!("server-{}", place + 1), &addresses[place], directory);
-    let wal = if programs.consul_has_wal() { "raft_logstore { backend = \"wal\" }" } else { "" };
+fn consul(binaries: &Binaries, directory: &Path, addresses: &[String], server: usize) -> Vec<String> {
+    let mut arguments = agents::agent(&format!("server-{}", server + 1), &addresses[server], directory);
+    let wal = if binaries.consul_has_wal() { "raft_logstore { backend = \"wal\" }" } else { "" };
     arguments.extend(["-server".into(), format!("-bootstrap-expect={}", addresses.len()), "-log-level=warn".into()]);
     arguments.push(format!(
         "-hcl=performance {{ raft_multiplier = 1 }} disable_update_check = true {wal} limits {{ \
@@ -294,13 +295,13 @@ fn consul(programs: &Programs, directory: &Path, addresses: &[String], place: us
     arguments
 }
 
-fn etcd(directory: &Path, addresses: &[String], place: usize) -> Vec<String> {
-    let address = &addresses[place];
+fn etcd(directory: &Path, addresses: &[String], server: usize) -> Vec<String> {
+    let address = &addresses[server];
     let all: Vec<String> =
-        addresses.iter().enumerate().map(|(place, it)| format!("server-{}=http://{it}:2380", place + 1)).collect();
+        addresses.iter().enumerate().map(|(server, it)| format!("server-{}=http://{it}:2380", server + 1)).collect();
     vec![
-        format!("--name=server-{}", place + 1),
-        format!("--data-dir={}", directory.join(format!("server-{}", place + 1)).display()),
+        format!("--name=server-{}", server + 1),
+        format!("--data-dir={}", directory.join(format!("server-{}", server + 1)).display()),
         format!("--listen-peer-urls=http://{address}:2380"),
         format!("--initial-advertise-peer-urls=http://{address}:2380"),
         format!("--listen-client-urls=http://{address}:2379"),

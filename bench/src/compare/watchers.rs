@@ -45,18 +45,18 @@ pub(crate) enum Watched {
 }
 
 impl Watched {
-    fn create(self, group: &Group, place: usize) -> anyhow::Result<()> {
+    fn create(self, group: &Group, server: usize) -> anyhow::Result<()> {
         if self == Self::Key {
-            return group.write(place, KEY);
+            return group.write(server, KEY);
         }
-        load::fill(Protocol::Http, &group.address(place), Kind::Instance { services: 1, prefix: KEY }, INSTANCES, 1)
+        load::fill(Protocol::Http, &group.address(server), Kind::Instance { services: 1, prefix: KEY }, INSTANCES, 1)
     }
 
-    fn change(self, group: &Group, place: usize) -> anyhow::Result<()> {
+    fn change(self, group: &Group, server: usize) -> anyhow::Result<()> {
         if self == Self::Key {
-            return group.write(place, KEY);
+            return group.write(server, KEY);
         }
-        let (address, kind) = (group.address(place), Kind::Change { instances: INSTANCES, prefix: KEY });
+        let (address, kind) = (group.address(server), Kind::Change { instances: INSTANCES, prefix: KEY });
         let (status, _) = alone(Protocol::Http, &address, kind.request(Protocol::Http, &address, next_number())?)?;
         ensure!(status.is_success(), "failed to change an instance: {status}");
         Ok(())
@@ -92,36 +92,36 @@ pub(crate) struct Woken {
     pub(crate) first_error: Option<String>,
 }
 
-/// Opens `count` watchers on a server, calls `parked`, makes the change and waits for all responses.
+/// Opens `count` watchers on a server, calls `while_blocked`, makes the change and waits for all responses.
 pub(crate) fn run<T>(
     group: &Group,
-    place: usize,
+    server: usize,
     watched: Watched,
     count: usize,
-    parked: impl FnOnce() -> anyhow::Result<T>,
+    while_blocked: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<(Woken, T)> {
-    watched.create(group, place)?;
-    let address = group.address(place);
-    let question = if group.system == System::Etcd { None } else { Some(watched.blocking_query(&address)?) };
+    watched.create(group, server)?;
+    let address = group.address(server);
+    let request = if group.system == System::Etcd { None } else { Some(watched.blocking_query(&address)?) };
     std::thread::scope(|scope| {
-        let (told, all_parked) = channel();
+        let (sender, all_blocked) = channel();
         let threads: Vec<_> = shares(count)
             .map(|share| {
-                let (told, address, question) = (told.clone(), address.as_str(), question.as_ref());
-                scope.spawn(move || runtime()?.block_on(watch(group, address, question, share, &told)))
+                let (sender, address, request) = (sender.clone(), address.as_str(), request.as_ref());
+                scope.spawn(move || runtime()?.block_on(watch(group, address, request, share, &sender)))
             })
             .collect();
-        drop(told);
+        drop(sender);
         for _ in &threads {
             // A failed thread reports its error when joined below.
-            if all_parked.recv_timeout(LIMIT).is_err() {
+            if all_blocked.recv_timeout(LIMIT).is_err() {
                 break;
             }
         }
         std::thread::sleep(SETTLE);
-        let looked = parked();
+        let looked = while_blocked();
         let (before, begun) = (group.thread_cpu_time()?, Instant::now());
-        watched.change(group, place)?;
+        watched.change(group, server)?;
         let (mut times, mut first_error, mut cpu) = (Vec::new(), None, Duration::ZERO);
         for thread in threads {
             let ((some, error), after) =
@@ -138,50 +138,50 @@ pub(crate) fn run<T>(
     })
 }
 
-type Answers = (Vec<Instant>, Option<String>);
+type Responses = (Vec<Instant>, Option<String>);
 
 /// Also returns the servers' CPU time at the last response, before the connections close.
 async fn watch(
     group: &Group,
     address: &str,
-    question: Option<&Request<Bytes>>,
+    request: Option<&Request<Bytes>>,
     count: usize,
-    told: &Sender<()>,
-) -> anyhow::Result<(Answers, Duration)> {
+    sender: &Sender<()>,
+) -> anyhow::Result<(Responses, Duration)> {
     let tasks = Tasks::new();
-    let opened = stream::iter(0..count).map(|_| Parked::open(address, question, &tasks)).buffer_unordered(AT_ONCE);
+    let opened = stream::iter(0..count).map(|_| Watcher::open(address, request, &tasks)).buffer_unordered(AT_ONCE);
     let opened: Vec<_> =
         tokio::time::timeout(LIMIT, opened.collect()).await.context("timed out opening the watchers")?;
-    let mut parked = opened.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
-    told.send(()).context("the main thread stopped waiting")?;
-    let answers: RefCell<Answers> = RefCell::default();
-    let wait = async |parked: &mut Parked| match parked.answer().await {
-        Ok(at) => answers.borrow_mut().0.push(at),
-        Err(error) => drop(answers.borrow_mut().1.get_or_insert_with(|| format!("{error:#}")).len()),
+    let mut watchers = opened.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    sender.send(()).context("the main thread stopped waiting")?;
+    let responses: RefCell<Responses> = RefCell::default();
+    let wait = async |watchers: &mut Watcher| match watchers.response().await {
+        Ok(at) => responses.borrow_mut().0.push(at),
+        Err(error) => drop(responses.borrow_mut().1.get_or_insert_with(|| format!("{error:#}")).len()),
     };
     // Keep all connections open until the last response, as real watchers reuse theirs.
     // Opt out of tokio's cooperative budget: once it is spent, every ready watcher would be polled repeatedly without
     // progress.
-    let all = tokio::task::unconstrained(join_all(parked.iter_mut().map(wait)));
+    let all = tokio::task::unconstrained(join_all(watchers.iter_mut().map(wait)));
     if tokio::time::timeout(LIMIT, all).await.is_err() {
-        answers.borrow_mut().1.get_or_insert_with(|| format!("not all watchers got a response within {LIMIT:?}"));
+        responses.borrow_mut().1.get_or_insert_with(|| format!("not all watchers got a response within {LIMIT:?}"));
     }
     let cpu = group.thread_cpu_time()?;
     tasks.cancel();
-    Ok((answers.into_inner(), cpu))
+    Ok((responses.into_inner(), cpu))
 }
 
 /// A waiting watcher.
-enum Parked {
+enum Watcher {
     Http(Http1<TcpStream>),
     Grpc { body: Incoming, _connection: Connection },
 }
 
-impl Parked {
-    async fn open(address: &str, question: Option<&Request<Bytes>>, tasks: &Tasks) -> anyhow::Result<Self> {
-        let Some(question) = question else { return Self::open_stream(address, tasks).await };
+impl Watcher {
+    async fn open(address: &str, request: Option<&Request<Bytes>>, tasks: &Tasks) -> anyhow::Result<Self> {
+        let Some(request) = request else { return Self::open_stream(address, tasks).await };
         let mut connection = Http1::new(TcpStream::connect(address.parse::<SocketAddr>()?).await?);
-        connection.send(question).await?;
+        connection.send(request).await?;
         Ok(Self::Http(connection))
     }
 
@@ -202,10 +202,10 @@ impl Parked {
     }
 
     /// Waits for the change and returns its arrival time.
-    async fn answer(&mut self) -> anyhow::Result<Instant> {
+    async fn response(&mut self) -> anyhow::Result<Instant> {
         match self {
             Self::Http(connection) => {
-                let (status, _) = connection.answer().await?;
+                let (status, _) = connection.response().await?;
                 if !status.is_success() {
                     bail!("{status}");
                 }

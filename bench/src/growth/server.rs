@@ -84,7 +84,7 @@ impl Server {
                 }
             };
             let request = Request::builder().method(method).uri(path).header("Host", &address).body(body)?;
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, connection.ask(request)).await;
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, connection.send(request)).await;
             let (status, body) = response.with_context(|| format!("{method} {path} timed out"))??;
             ensure!(status.is_success(), "{method} {path}: {status}: {}", String::from_utf8_lossy(&body));
         }

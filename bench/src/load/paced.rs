@@ -10,7 +10,7 @@ use anyhow::anyhow;
 use futures_util::future::{join_all, try_join_all};
 use lictor_runtime::Tasks;
 
-use super::{Outcome, ask, next_number};
+use super::{Outcome, next_number, send_request};
 use crate::connection::{Connection, Protocol, REQUEST_TIMEOUT, runtime};
 use crate::kind::Kind;
 
@@ -31,8 +31,8 @@ pub(crate) fn run(
         let opened = try_join_all((0..CONNECTIONS).map(|_| Connection::open(Protocol::Http, address, &tasks))).await?;
         let (start, interval) = (Instant::now(), Duration::from_secs(1) / per_second);
         let (outcome, has_ended) = (RefCell::new(Outcome::default()), Cell::new(false));
-        let send = async |(place, connection): (u32, Connection)| {
-            let (mut connection, mut due) = (Some(connection), start + interval * place);
+        let send = async |(position, connection): (u32, Connection)| {
+            let (mut connection, mut due) = (Some(connection), start + interval * position);
             loop {
                 let is_late = Instant::now() > due;
                 if !is_late {
@@ -43,7 +43,7 @@ pub(crate) fn run(
                 }
                 // The timer's granularity of a millisecond is not the server's latency.
                 let begun = if is_late { due } else { Instant::now() };
-                let sent = ask(Protocol::Http, address, kind, next_number(), &mut connection, &tasks);
+                let sent = send_request(Protocol::Http, address, kind, next_number(), &mut connection, &tasks);
                 let result = tokio::time::timeout(REQUEST_TIMEOUT, sent).await;
                 let outcome = &mut *outcome.borrow_mut();
                 match result.unwrap_or_else(|_| Err(anyhow!("no response within {REQUEST_TIMEOUT:?}"))) {

@@ -161,15 +161,15 @@ enum Dialer {
 }
 
 impl Dialer {
-    fn new(group: &Group, place: usize, client: Client) -> anyhow::Result<Self> {
+    fn new(group: &Group, server: usize, client: Client) -> anyhow::Result<Self> {
         if client == Client::Http {
-            return Ok(Self::Http(group.address(place).parse()?));
+            return Ok(Self::Http(group.address(server).parse()?));
         }
         let sidecars = Sidecars::of(group)?;
         let session = sidecars.session(0)?;
         let granted = runtime()?.block_on(async { tokio::time::timeout(LOGIN_LIMIT, session.login()).await });
         let token = granted.context("the login timed out")?.grant.token;
-        let address = format!("{}:8300", group.servers[place].address);
+        let address = format!("{}:8300", group.servers[server].address);
         Ok(Self::Sidecar { address, sidecars, material: session.material, token })
     }
 
