@@ -186,13 +186,13 @@ impl ApiFlags {
             (&self.namespace, "-namespace", "CONSUL_NAMESPACE", "Namespaces"),
             (&self.partition, "-partition", "CONSUL_PARTITION", "Partitions"),
         ] {
-            let (from, wanted) = match given {
-                Some(wanted) => (flag, Some(wanted.clone())),
+            let (from, value) = match given {
+                Some(value) => (flag, Some(value.clone())),
                 None => (name, variable(name)),
             };
-            if let Some(wanted) = wanted.filter(|wanted| !matches!(wanted.as_str(), "" | "default")) {
+            if let Some(value) = value.filter(|value| !matches!(value.as_str(), "" | "default")) {
                 return Err(Failure::new(format!(
-                    "{from} is {wanted:?}, but {feature} are a Consul Enterprise feature: omit it or set it to \
+                    "{from} is {value:?}, but {feature} are a Consul Enterprise feature: omit it or set it to \
                      \"default\""
                 )));
             }
@@ -354,8 +354,8 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut read = [0; 4096];
             let count = stream.read(&mut read).await.unwrap();
-            let is_asked = read[..count].starts_with(b"GET /v1/status/leader HTTP/1.1\r\n");
-            let body = if is_asked { "\"10.0.0.1:8300\"" } else { "\"\"" };
+            let is_leader_request = read[..count].starts_with(b"GET /v1/status/leader HTTP/1.1\r\n");
+            let body = if is_leader_request { "\"10.0.0.1:8300\"" } else { "\"\"" };
             let reply = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
             stream.write_all(reply.as_bytes()).await.unwrap();
         });
@@ -363,8 +363,8 @@ mod tests {
         let leader: String =
             Api::connect(&ApiFlags::at(&address)).unwrap().get("/v1/status/leader", &[]).await.unwrap();
         assert_eq!(leader, "10.0.0.1:8300");
-        let nobody = Api::connect(&ApiFlags::at(&format!("{address}.gone"))).unwrap();
-        let error = nobody.get::<String>("/v1/status/leader", &[]).await.unwrap_err().to_string();
+        let unreachable = Api::connect(&ApiFlags::at(&format!("{address}.gone"))).unwrap();
+        let error = unreachable.get::<String>("/v1/status/leader", &[]).await.unwrap_err().to_string();
         assert!(error.contains("http.sock.gone"), "{error}");
         assert!(Api::connect(&ApiFlags::at("unix://")).is_err());
     }

@@ -77,10 +77,10 @@ fn normalise(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     let mut arguments = arguments.into_iter();
     normal.extend(arguments.next());
     // Positional arguments seen after the command.
-    let mut words = 0;
+    let mut positionals = 0;
     while let Some(argument) = arguments.next() {
         let Some(text) = argument.to_str().filter(|text| text.len() > 1 && text.starts_with('-')) else {
-            match argument.to_str().and_then(|text| command.find_subcommand(text)).filter(|_| words == 0) {
+            match argument.to_str().and_then(|text| command.find_subcommand(text)).filter(|_| positionals == 0) {
                 Some(found) => command = found,
                 // A child command has its own flags: stop parsing at its first word.
                 None if command.get_positionals().any(clap::Arg::is_trailing_var_arg_set) => {
@@ -88,7 +88,7 @@ fn normalise(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
                     normal.push(argument);
                     break;
                 }
-                None => words += 1,
+                None => positionals += 1,
             }
             normal.push(argument);
             continue;
@@ -101,7 +101,7 @@ fn normalise(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
         let (name, value) = bare.split_once('=').map_or((bare, None), |(name, value)| (name, Some(value)));
         // As in Go, where the first positional argument ends the flags: an argument in a data position is data, even if
         // it looks like a flag.
-        let is_data = command.get_positionals().nth(words).is_some_and(clap::Arg::is_allow_hyphen_values_set);
+        let is_data = command.get_positionals().nth(positionals).is_some_and(clap::Arg::is_allow_hyphen_values_set);
         if normal.len() == 1 && matches!(name, "v" | "version") {
             normal.push("version".into());
         } else if is_data && !matches!(name, "h" | "help") {
@@ -142,15 +142,15 @@ fn push_flag(
             Err(_) => normal.push(format!("--{name}={value}").into()),
         },
         None => {
-            let mut whole = OsString::from(format!("--{name}"));
+            let mut joined = OsString::from(format!("--{name}"));
             if takes_value
                 && !value_may_be_absent
                 && let Some(value) = rest.next()
             {
-                whole.push("=");
-                whole.push(value);
+                joined.push("=");
+                joined.push(value);
             }
-            normal.push(whole);
+            normal.push(joined);
         }
     }
 }
@@ -321,13 +321,13 @@ mod tests {
 
     #[test]
     fn help_before_command_prints_command_help() {
-        let said = |line: &[&str]| match parse(line.iter().map(OsString::from).collect()) {
+        let message = |line: &[&str]| match parse(line.iter().map(OsString::from).collect()) {
             Parsed::Help(text) | Parsed::Wrong(text) => text,
             Parsed::Command { .. } => panic!("{line:?} was accepted"),
         };
-        assert!(said(&["consul", "--help", "kv"]).contains("consul kv"));
-        assert!(!said(&["consul", "--help", "sh"]).contains("consul sh"));
-        assert!(said(&["consul", "--help"]).contains("consul <COMMAND>"));
+        assert!(message(&["consul", "--help", "kv"]).contains("consul kv"));
+        assert!(!message(&["consul", "--help", "sh"]).contains("consul sh"));
+        assert!(message(&["consul", "--help"]).contains("consul <COMMAND>"));
     }
 
     #[test]

@@ -109,8 +109,8 @@ async fn serve(plan: &Plan, home: &DataDir, begun: Instant) -> Result<Output, Fa
         }
     };
     let result = match started {
-        Ok(found) => {
-            say(&banner::ready(plan, home, &found, begun.elapsed()));
+        Ok(info) => {
+            say(&banner::ready(plan, home, &info, begun.elapsed()));
             tokio::select! {
                 _ = signals.stop() => {
                     say("\nStopping ...\n");

@@ -138,17 +138,17 @@ mod tests {
     use super::*;
 
     #[derive(Debug, thiserror::Error)]
-    #[error("{words}")]
+    #[error("{message}")]
     struct Link {
-        words: &'static str,
+        message: &'static str,
         source: Option<Box<Link>>,
     }
 
     #[test]
     fn error_chain_lists_each_cause_once() {
-        let end = Link { words: "in use", source: None };
-        let middle = Link { words: "cannot listen: in use", source: Some(Box::new(end)) };
-        let outer = Link { words: "cannot start", source: Some(Box::new(middle)) };
+        let end = Link { message: "in use", source: None };
+        let middle = Link { message: "cannot listen: in use", source: Some(Box::new(end)) };
+        let outer = Link { message: "cannot start", source: Some(Box::new(middle)) };
         assert_eq!(Failure::of(&outer).to_string(), "cannot start: cannot listen: in use");
     }
 }

@@ -92,10 +92,10 @@ fn build(mut builder: Builder) -> Result<Runtime, Failure> {
 /// Raises the soft file descriptor limit. The usual default of 1,024 is exhausted by a thousand idle connections.
 fn take_descriptors() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(DESCRIPTORS, |maximum| maximum.min(DESCRIPTORS));
-    if current.is_some_and(|current| current < wanted) {
+    let limit = maximum.map_or(DESCRIPTORS, |maximum| maximum.min(DESCRIPTORS));
+    if current.is_some_and(|current| current < limit) {
         // Raising to the hard limit needs no privilege. If it fails anyway, exhaustion is reported where it occurs.
-        let _either = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
+        let _either = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
     }
 }
 

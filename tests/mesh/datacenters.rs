@@ -48,7 +48,7 @@ async fn two_datacenters_federate_fail_over_and_relay() {
         output.lines().find(|line| line.contains("service-resolver")).and_then(|line| line.split('\'').nth(1));
     assert_eq!(request(dev.http, "PUT /v1/config", resolver.expect("the banner has a resolver")).await.body, "true");
     fault("/api/stop").await;
-    web_says(&dev, "web called api, which said: hello from api in dc2\n").await;
+    web_says(&dev, "web called api, which replied: hello from api in dc2\n").await;
     fault("/api/start").await;
     web_says(&dev, CALLED).await;
 

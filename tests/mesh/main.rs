@@ -21,7 +21,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(5);
 /// Target startup time on an idle machine. Tests share the machine, so it is printed but not asserted.
 const START_GOAL: Duration = Duration::from_secs(3);
 
-const CALLED: &str = "web called api, which said: hello from api\n";
+const CALLED: &str = "web called api, which replied: hello from api\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn suggested_commands_work_and_shutdown_is_clean() {
@@ -64,7 +64,7 @@ async fn suggested_commands_work_and_shutdown_is_clean() {
         client.put_bytes("/v1/config", &[], Bytes::from(entry.to_owned())).await.expect("the entry is valid");
     }
     for version in ["api-v2", "api"] {
-        let expected = format!("web called api, which said: hello from {version}\n");
+        let expected = format!("web called api, which replied: hello from {version}\n");
         eventually(version, ROTATION_LIMIT, async || match call(dev.web) {
             (200, body) if body == expected => Ok(()),
             (_, body) => Err(body),

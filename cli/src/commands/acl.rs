@@ -293,7 +293,7 @@ impl Head {
 /// Describes one kind of ACL object: its display name, API paths and formatter.
 #[derive(Clone, Copy)]
 struct Table {
-    word: &'static str,
+    noun: &'static str,
     one: &'static str,
     all: &'static str,
     /// Width of the label column.
@@ -305,8 +305,8 @@ struct Table {
 impl Table {
     /// Expands an ID prefix. As in Consul, two built-in objects also have an alias for their ID.
     async fn resolve_id(self, api: &Api, start: &str) -> Result<String, Failure> {
-        let word = self.word;
-        match (word, start) {
+        let noun = self.noun;
+        match (noun, start) {
             ("token", "anonymous") => return Ok(ANONYMOUS_ACCESSOR.to_owned()),
             ("policy", "global-management") => return Ok(GLOBAL_MANAGEMENT.to_owned()),
             _ => {}
@@ -314,14 +314,14 @@ impl Table {
         if start.len() == 36 {
             return Ok(start.to_owned());
         }
-        let problem = |text: String| Failure::new(format!("Error determining {word} ID: {text}"));
+        let problem = |text: String| Failure::new(format!("Error determining {noun} ID: {text}"));
         let rows: Vec<Head> = api.get(self.all, &[]).await.map_err(|error| problem(error.to_string()))?;
         let ids = rows.into_iter().map(|row| if row.accessor_id.is_empty() { row.id } else { row.accessor_id });
         let mut found: Vec<String> = ids.filter(|id| id.starts_with(start)).collect();
         match (found.pop(), found.is_empty()) {
             (Some(id), true) if !start.is_empty() => Ok(id),
             (Some(_), _) => Err(problem(format!("prefix {start:?} matches multiple IDs"))),
-            (None, _) => Err(problem(format!("No such {word} ID with prefix: {start}"))),
+            (None, _) => Err(problem(format!("No such {noun} ID with prefix: {start}"))),
         }
     }
 
@@ -339,15 +339,15 @@ impl Table {
         let path = match (&which.id, &which.name) {
             (Some(id), None) => format!("{}/{}", self.one, self.resolve_id(api, id).await?),
             (None, Some(name)) => format!("{}/name/{}", self.one, encode_path(name)),
-            _ => return Err(Failure::new(format!("Must specify either the -id or -name of the {}", self.word))),
+            _ => return Err(Failure::new(format!("Must specify either the -id or -name of the {}", self.noun))),
         };
         match api.find(&path, &[]).await {
             Ok(Some(row)) => Ok(row),
             Ok(None) => {
                 let by = which.name.as_ref().or(which.id.as_ref()).map_or("", String::as_str);
-                Err(Failure::new(format!("Error determining {0} ID: No such {0} with name {by}", self.word)))
+                Err(Failure::new(format!("Error determining {0} ID: No such {0} with name {by}", self.noun)))
             }
-            Err(error) => Err(Failure::because(format!("Error reading {}", self.word))(error)),
+            Err(error) => Err(Failure::because(format!("Error reading {}", self.noun))(error)),
         }
     }
 
@@ -359,17 +359,17 @@ impl Table {
     /// Deletes the selected object.
     async fn remove(self, flags: &DeleteFlags) -> Result<Output, Failure> {
         let api = Api::connect(&flags.api)?;
-        let row = self.find(&api, &flags.which).await?;
-        self.delete(&api, row["ID"].as_str().unwrap_or_default()).await
+        let object = self.find(&api, &flags.which).await?;
+        self.delete(&api, object["ID"].as_str().unwrap_or_default()).await
     }
 
     async fn list(self, api: &Api) -> Result<Vec<Value>, Failure> {
-        api.get(self.all, &[]).await.map_err(Failure::because(format!("Failed to retrieve the {} list", self.word)))
+        api.get(self.all, &[]).await.map_err(Failure::because(format!("Failed to retrieve the {} list", self.noun)))
     }
 
     /// Creates an object and prints the result.
     async fn create(self, api: &Api, row: &impl serde::Serialize, flags: &ShowFlags) -> Result<Output, Failure> {
-        let failed = Failure::because(format!("Failed to create new {}", self.word));
+        let failed = Failure::because(format!("Failed to create new {}", self.noun));
         self.show(&api.client().put_json(self.one, &[], row).await.map_err(failed)?, flags)
     }
 
@@ -381,17 +381,17 @@ impl Table {
         row: &impl serde::Serialize,
         flags: &ShowFlags,
     ) -> Result<Output, Failure> {
-        let failed = Failure::because(format!("Error updating {} {id}", self.word));
+        let failed = Failure::because(format!("Error updating {} {id}", self.noun));
         let path = format!("{}/{}", self.one, encode_path(id));
         self.show(&api.client().put_json(&path, &[], row).await.map_err(failed)?, flags)
     }
 
     async fn delete(self, api: &Api, id: &str) -> Result<Output, Failure> {
-        let failed = Failure::because(format!("Error deleting {} {id:?}", self.word));
+        let failed = Failure::because(format!("Error deleting {} {id:?}", self.noun));
         api.client().delete(&format!("{}/{}", self.one, encode_path(id)), &[]).await.map_err(failed)?;
-        let mut word = self.word.to_owned();
-        word[..1].make_ascii_uppercase();
-        Ok(Output::line(format!("{word} {id:?} deleted successfully")))
+        let mut noun = self.noun.to_owned();
+        noun[..1].make_ascii_uppercase();
+        Ok(Output::line(format!("{noun} {id:?} deleted successfully")))
     }
 
     /// Prints one object.
@@ -529,7 +529,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("token");
         std::fs::write(&file, "secret\n").unwrap();
-        let fake = Fake::answering(&[("PUT /v1/agent/token/config_file_service_registration", 200, "")]).await;
+        let fake = Fake::responding(&[("PUT /v1/agent/token/config_file_service_registration", 200, "")]).await;
         let kind = "config_file_registration".to_owned();
         let flags = AgentTokenFlags { kind, secret: format!("@{}", file.display()), api: ApiFlags::default() };
         let set = set_agent_token(&fake.api(), &flags).await.unwrap();

@@ -266,7 +266,7 @@ pub(super) fn insecure(flag: Option<bool>) -> Result<Option<bool>, Failure> {
 /// Returns the command line for a shell, unless it may hold a secret or need quoting.
 fn command_line(arguments: &[String]) -> Option<String> {
     let is_plain = |argument: &String| {
-        !["encrypt", "hcl", "provider="].iter().any(|word| argument.trim_start_matches('-').starts_with(word))
+        !["encrypt", "hcl", "provider="].iter().any(|prefix| argument.trim_start_matches('-').starts_with(prefix))
             && !argument.is_empty()
             && argument.chars().all(|c| c.is_ascii_alphanumeric() || "-_=.,:/@+".contains(c))
     };
@@ -439,7 +439,7 @@ async fn until_the_end<S: Clone + PartialEq>(
                 // `reload` has logged any error.
                 let _ = reloader.reload(running, &mut watches).await;
             }
-            heard = signals.next() => match heard {
+            signal = signals.next() => match signal {
                 ControlSignal::Stop(stop) => return Ending::Signal(stop),
                 ControlSignal::Reload => {
                     // `reload` has logged any error, and a signal has no caller to respond to.

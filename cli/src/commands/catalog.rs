@@ -67,7 +67,7 @@ pub(crate) struct ServicesFlags {
 /// The printed fields, common to node and service instance responses.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct NodeRow {
+struct NodeJson {
     #[serde(rename = "ID", default)]
     id: String,
     node: String,
@@ -115,7 +115,7 @@ async fn nodes(api: &Api, flags: &NodesFlags) -> Result<Output, Failure> {
     let mut query: Vec<_> = meta.iter().map(|pair| ("node-meta", pair.as_str())).collect();
     query.extend(flags.filter.as_deref().map(|filter| ("filter", filter)));
     query.extend(flags.near.as_deref().map(|near| ("near", near)));
-    let answer: Value = match &flags.service {
+    let response: Value = match &flags.service {
         Some(service) => api
             .get(&format!("/v1/catalog/service/{}", encode_path(service)), &query)
             .await
@@ -123,9 +123,10 @@ async fn nodes(api: &Api, flags: &NodesFlags) -> Result<Output, Failure> {
         None => api.get("/v1/catalog/nodes", &query).await.map_err(Failure::because("Error listing nodes"))?,
     };
     if flags.view.format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
-    let mut rows: Vec<NodeRow> = Deserialize::deserialize(answer).map_err(Failure::because("Error listing nodes"))?;
+    let mut rows: Vec<NodeJson> =
+        Deserialize::deserialize(response).map_err(Failure::because("Error listing nodes"))?;
     if rows.is_empty() {
         return Ok(Output::remark("No nodes match the given query - try expanding your search."));
     }
@@ -140,7 +141,7 @@ async fn nodes(api: &Api, flags: &NodesFlags) -> Result<Output, Failure> {
     Ok(Output::lines(if flags.detailed { detailed(rows) } else { brief(rows) }))
 }
 
-fn brief(rows: Vec<NodeRow>) -> Vec<String> {
+fn brief(rows: Vec<NodeJson>) -> Vec<String> {
     let mut cells = vec![["Node", "ID", "Address", "DC"].map(str::to_owned)];
     cells.extend(
         rows.into_iter().map(|row| [row.node, row.id.chars().take(SHORT_ID).collect(), row.address, row.datacenter]),
@@ -148,7 +149,7 @@ fn brief(rows: Vec<NodeRow>) -> Vec<String> {
     columns(&cells, LIST_GAP)
 }
 
-fn detailed(rows: Vec<NodeRow>) -> Vec<String> {
+fn detailed(rows: Vec<NodeJson>) -> Vec<String> {
     let mut cells = vec![["Node", "ID", "Address", "DC", "TaggedAddresses", "Meta"].map(str::to_owned)];
     cells.extend(rows.into_iter().map(|row| {
         let (tagged, meta) = (joined(row.tagged_addresses), joined(row.meta));
@@ -211,10 +212,10 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_are_listed_brief_and_detailed() {
-        let answer = r#"[{"ID":"40e4a748-2192-161a-0510-9bf59fe950b5","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1",
+        let response = r#"[{"ID":"40e4a748-2192-161a-0510-9bf59fe950b5","Node":"n1","Address":"10.0.0.1","Datacenter":"dc1",
             "TaggedAddresses":{"lan":"10.0.0.1"},"Meta":{"a":"1","b":"2"}}]"#;
-        let fake = Fake::answering(&[
-            ("GET /v1/catalog/nodes", 200, answer),
+        let fake = Fake::responding(&[
+            ("GET /v1/catalog/nodes", 200, response),
             ("GET /v1/catalog/nodes?node-meta=no%3A1", 200, "[]"),
         ])
         .await;
@@ -240,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn services_are_listed_with_tags_and_by_node() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/catalog/services", 200, r#"{"web":["v2","v1"],"consul":[]}"#),
             (
                 "GET /v1/catalog/node/n1",

@@ -15,16 +15,16 @@ const SHELL: &str = "/bin/sh";
 /// Grace period before a signalled child is killed.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Builds a command from `words`, either directly or joined into one shell command line.
-pub(super) fn command(words: &[String], shell: bool) -> Command {
+/// Builds a command from `arguments`, either directly or joined into one shell command line.
+pub(super) fn command(arguments: &[String], shell: bool) -> Command {
     if shell {
         let shell = std::env::var_os("SHELL").filter(|shell| !shell.is_empty());
         let mut command = Command::new(shell.unwrap_or_else(|| SHELL.into()));
-        command.arg("-c").arg(words.join(" "));
+        command.arg("-c").arg(arguments.join(" "));
         return command;
     }
-    let mut command = Command::new(words.first().map_or("", String::as_str));
-    command.args(words.iter().skip(1));
+    let mut command = Command::new(arguments.first().map_or("", String::as_str));
+    command.args(arguments.iter().skip(1));
     command
 }
 

@@ -66,8 +66,8 @@ mod tests {
     fn completions_cover_commands_in_every_shell() {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let text = String::from_utf8(completion(&CompletionFlags { shell }).unwrap().bytes).unwrap();
-            for word in ["snapshot", "restore", "members", "http-addr", "completion"] {
-                assert!(text.contains(word), "{shell} does not know {word}");
+            for name in ["snapshot", "restore", "members", "http-addr", "completion"] {
+                assert!(text.contains(name), "{shell} does not know {name}");
             }
         }
     }

@@ -176,7 +176,7 @@ mod tests {
 
     #[tokio::test]
     async fn singleton_entry_name_is_implied() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("PUT /v1/config", 200, "true"),
             ("GET /v1/config/mesh", 200, r#"[{"Kind":"mesh","TransparentProxy":{}}]"#),
         ])
@@ -191,7 +191,7 @@ mod tests {
 
     #[tokio::test]
     async fn entry_is_written_read_listed_and_deleted() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("PUT /v1/config", 200, "true"),
             ("PUT /v1/config?cas=4", 200, "false"),
             ("GET /v1/config/service-intentions/api", 200, r#"{"Kind":"service-intentions","Name":"api"}"#),

@@ -67,7 +67,7 @@ pub(crate) struct RootsFlags {
 
 pub(super) fn run(command: ConnectCommand) -> Result<Output, Failure> {
     match command {
-        ConnectCommand::Ca(command) => run_here(authority(command)),
+        ConnectCommand::Ca(command) => run_here(run_ca(command)),
         ConnectCommand::Expose(flags) => run_here(expose::run(flags)),
         ConnectCommand::Proxy(flags) => proxy::run(*flags),
         ConnectCommand::Envoy(flags) => envoy::run(*flags),
@@ -75,7 +75,7 @@ pub(super) fn run(command: ConnectCommand) -> Result<Output, Failure> {
     }
 }
 
-async fn authority(command: CaCommand) -> Result<Output, Failure> {
+async fn run_ca(command: CaCommand) -> Result<Output, Failure> {
     match command {
         CaCommand::Roots(flags) => roots(&Api::connect(&flags.api)?, flags.pem).await,
         CaCommand::GetConfig(flags) => get_config(&Api::connect(&flags)?).await,
@@ -83,12 +83,12 @@ async fn authority(command: CaCommand) -> Result<Output, Failure> {
             let named = flags.config_file.display().to_string();
             let content = crate::input::named(&named).map_err(Failure::because("-config-file"))?;
             let text = crate::input::text(&named, &content)?;
-            let mut wanted: Value =
+            let mut expected: Value =
                 serde_json::from_str(&text).map_err(Failure::because(format!("-config-file {named}")))?;
-            if let (true, Some(fields)) = (flags.force_without_cross_signing, wanted.as_object_mut()) {
+            if let (true, Some(fields)) = (flags.force_without_cross_signing, expected.as_object_mut()) {
                 fields.insert("ForceWithoutCrossSigning".into(), true.into());
             }
-            set_config(&Api::connect(&flags.api)?, &wanted).await
+            set_config(&Api::connect(&flags.api)?, &expected).await
         }
     }
 }
@@ -99,8 +99,8 @@ async fn get_config(api: &Api) -> Result<Output, Failure> {
     Output::json(&found, 2)
 }
 
-async fn set_config(api: &Api, wanted: &Value) -> Result<Output, Failure> {
-    let bytes = serde_json::to_vec(wanted).map_err(Failure::because("Error setting CA configuration"))?;
+async fn set_config(api: &Api, expected: &Value) -> Result<Output, Failure> {
+    let bytes = serde_json::to_vec(expected).map_err(Failure::because("Error setting CA configuration"))?;
     let set = api.client().put_bytes("/v1/connect/ca/configuration", &[], bytes.into()).await;
     set.map_err(Failure::because("Error setting CA configuration"))?;
     Ok(Output::line("Configuration updated!"))
@@ -132,8 +132,8 @@ mod tests {
             ("consul exec -node=web -shell=false uptime -p", "lictor event"),
             ("consul peering generate-token -name far", "join -wan"),
         ] {
-            let words = line.split(' ').map(OsString::from).collect();
-            let Parsed::Command { command, .. } = parse(words) else { panic!("{line} was rejected") };
+            let arguments = line.split(' ').map(OsString::from).collect();
+            let Parsed::Command { command, .. } = parse(arguments) else { panic!("{line} was rejected") };
             let message = crate::commands::run(*command, false).unwrap_err().to_string();
             assert!(message.contains(instead), "{line}: {message}");
         }
@@ -141,24 +141,24 @@ mod tests {
 
     #[tokio::test]
     async fn ca_configuration_is_read_and_set() {
-        let answer = r#"{"Provider":"consul"}"#;
-        let fake = Fake::answering(&[
-            ("GET /v1/connect/ca/configuration", 200, answer),
+        let response = r#"{"Provider":"consul"}"#;
+        let fake = Fake::responding(&[
+            ("GET /v1/connect/ca/configuration", 200, response),
             ("PUT /v1/connect/ca/configuration", 200, ""),
         ])
         .await;
         assert_eq!(get_config(&fake.api()).await.unwrap().bytes, b"{\n  \"Provider\": \"consul\"\n}\n");
-        let wanted: Value = serde_json::from_str(answer).unwrap();
-        assert_eq!(set_config(&fake.api(), &wanted).await.unwrap().bytes, b"Configuration updated!\n");
-        assert_eq!(fake.last_body(), answer);
+        let expected: Value = serde_json::from_str(response).unwrap();
+        assert_eq!(set_config(&fake.api(), &expected).await.unwrap().bytes, b"Configuration updated!\n");
+        assert_eq!(fake.last_body(), response);
     }
 
     #[tokio::test]
     async fn roots_are_printed_as_json_or_pem() {
-        let answer = r#"{"TrustDomain":"t","Roots":[{"RootCert":"one\n"},{"RootCert":"two\n"}]}"#;
-        let fake = Fake::answering(&[("GET /v1/connect/ca/roots", 200, answer)]).await;
+        let response = r#"{"TrustDomain":"t","Roots":[{"RootCert":"one\n"},{"RootCert":"two\n"}]}"#;
+        let fake = Fake::responding(&[("GET /v1/connect/ca/roots", 200, response)]).await;
         assert_eq!(roots(&fake.api(), true).await.unwrap().bytes, b"one\ntwo\n");
-        let whole: Value = serde_json::from_slice(&roots(&fake.api(), false).await.unwrap().bytes).unwrap();
-        assert_eq!(whole, serde_json::from_str::<Value>(answer).unwrap());
+        let all: Value = serde_json::from_slice(&roots(&fake.api(), false).await.unwrap().bytes).unwrap();
+        assert_eq!(all, serde_json::from_str::<Value>(response).unwrap());
     }
 }

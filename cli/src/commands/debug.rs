@@ -96,22 +96,22 @@ pub(super) async fn run(flags: DebugFlags) -> Result<Output, Failure> {
 }
 
 /// Resolves capture targets, including Consul's aliases. An empty list selects all.
-fn targets(words: &[String]) -> Result<Vec<&'static str>, Failure> {
-    if words.is_empty() {
+fn targets(names: &[String]) -> Result<Vec<&'static str>, Failure> {
+    if names.is_empty() {
         return Ok(TARGETS.to_vec());
     }
     let mut targets = Vec::new();
-    for word in words {
-        let word = match word.as_str() {
+    for name in names {
+        let name = match name.as_str() {
             "cluster" => "members",
             "log" => "logs",
             other => other,
         };
-        match TARGETS.into_iter().find(|target| *target == word) {
+        match TARGETS.into_iter().find(|target| *target == name) {
             Some(target) => targets.push(target),
             None => {
-                let known = TARGETS.join(", ");
-                return Err(Failure::new(format!("-capture {word:?} is not a valid target; expected one of {known}")));
+                let valid = TARGETS.join(", ");
+                return Err(Failure::new(format!("-capture {name:?} is not a valid target; expected one of {valid}")));
             }
         }
     }
@@ -250,7 +250,7 @@ mod tests {
 
     #[tokio::test]
     async fn archive_contains_captures_and_lists_failures() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/agent/self", 200, "{\"Config\":{}}"),
             ("GET /v1/agent/members", 200, "[]"),
             ("GET /v1/agent/host", 403, "Permission denied"),
@@ -258,8 +258,8 @@ mod tests {
         ])
         .await;
         let mut captured = Capture::default();
-        let wanted = ["agent", "host", "cluster", "metrics", "log"].map(str::to_owned);
-        let targets = targets(&wanted).unwrap();
+        let expected = ["agent", "host", "cluster", "metrics", "log"].map(str::to_owned);
+        let targets = targets(&expected).unwrap();
         captured.once(&fake.api(), &targets).await;
         let never = std::future::pending();
         captured.follow(&fake.api(), &targets, Duration::from_millis(200), INTERVAL_MIN, never).await;
@@ -282,17 +282,17 @@ mod tests {
         );
         let index: Value = serde_json::from_str(&files["found/index.json"]).unwrap();
         assert_eq!(index["Missing"][0]["File"], "host.json");
-        let place = directory.path().join("found");
-        captured.write_directory(&place, 1_795_367_100).unwrap();
-        assert_eq!(std::fs::read(place.join("agent.json")).unwrap(), b"{\"Config\":{}}");
-        assert!(place.join("0/metrics.json").exists() && captured.write_directory(&place, 0).is_err());
+        let output_path = directory.path().join("found");
+        captured.write_directory(&output_path, 1_795_367_100).unwrap();
+        assert_eq!(std::fs::read(output_path.join("agent.json")).unwrap(), b"{\"Config\":{}}");
+        assert!(output_path.join("0/metrics.json").exists() && captured.write_directory(&output_path, 0).is_err());
         assert!(super::targets(&["pprof".to_owned()]).unwrap_err().to_string().contains("expected one of agent, host"));
         assert!(captured.write(&path, "found", 0).is_err(), "an existing file is never replaced");
     }
 
     #[tokio::test]
     async fn interrupt_stops_capture_early() {
-        let fake = Fake::answering(&[]).await;
+        let fake = Fake::responding(&[]).await;
         let (api, mut captured) = (fake.api(), Capture::default());
         let (hour, now) = (Duration::from_secs(3600), std::future::ready(Stop::Interrupt));
         let followed = captured.follow(&api, &["metrics"], hour, INTERVAL_MIN, now);

@@ -68,7 +68,7 @@ mod tests {
     #[tokio::test]
     async fn event_is_fired_with_filters_and_payload() {
         let fake =
-            Fake::answering(&[("PUT /v1/event/fire/deploy?node=n1", 200, r#"{"ID":"7ea1","Name":"deploy"}"#)]).await;
+            Fake::responding(&[("PUT /v1/event/fire/deploy?node=n1", 200, r#"{"ID":"7ea1","Name":"deploy"}"#)]).await;
         let flags = EventFlags {
             name: Some("deploy".into()),
             node: Some("n1".into()),

@@ -11,19 +11,19 @@ use crate::api::{Api, ApiFlags};
 pub(crate) struct Fake {
     address: String,
     last_body: Arc<Mutex<String>>,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Fake {
     /// Starts a fake with a status and body for each `METHOD /path?query`.
-    pub(crate) async fn answering(answers: &[(&'static str, u16, &'static str)]) -> Self {
+    pub(crate) async fn responding(responses: &[(&'static str, u16, &'static str)]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let answers = answers.to_vec();
+        let responses = responses.to_vec();
         let last_body = Arc::new(Mutex::new(String::new()));
         let bodies = last_body.clone();
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let requests = asked.clone();
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let recorded = requests.clone();
         lictor_runtime::Tasks::new().spawn(async move {
             // A client may cancel its request, for example a blocking query of a listener that stops.
             'accept: loop {
@@ -50,14 +50,14 @@ impl Fake {
                 }
                 *bodies.lock().unwrap() = String::from_utf8(read[head.len() + 4..].to_vec()).unwrap();
                 let request = head.split(" HTTP/").next().unwrap();
-                requests.lock().unwrap().push(request.to_owned());
-                let (status, body) = answers.iter().find(|it| it.0 == request).map_or((404, ""), |it| (it.1, it.2));
+                recorded.lock().unwrap().push(request.to_owned());
+                let (status, body) = responses.iter().find(|it| it.0 == request).map_or((404, ""), |it| (it.1, it.2));
                 let reply =
                     format!("HTTP/1.1 {status} x\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len());
                 drop(stream.write_all(reply.as_bytes()).await);
             }
         });
-        Self { address, last_body, asked }
+        Self { address, last_body, requests }
     }
 
     /// A client for the fake.
@@ -76,8 +76,8 @@ impl Fake {
     }
 
     /// `METHOD /path?query` of every request so far.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap().clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 
     /// The body of the last request.

@@ -42,8 +42,8 @@ mod tests {
 
     #[tokio::test]
     async fn stats_are_printed_by_group() {
-        let answer = r#"{"Config":{},"Stats":{"raft":{"state":"Leader","term":2},"agent":{"checks":"0"}}}"#;
-        let fake = Fake::answering(&[("GET /v1/agent/self", 200, answer)]).await;
+        let response = r#"{"Config":{},"Stats":{"raft":{"state":"Leader","term":2},"agent":{"checks":"0"}}}"#;
+        let fake = Fake::responding(&[("GET /v1/agent/self", 200, response)]).await;
         let shown = show(&fake.api(), Format::Pretty).await.unwrap().bytes;
         let as_json = show(&fake.api(), Format::Json).await.unwrap().bytes;
         assert!(String::from_utf8(as_json).unwrap().contains("\"state\": \"Leader\""));

@@ -53,7 +53,7 @@ struct File {
 /// The secrets and the CA of the new cluster.
 struct Cluster<'a> {
     flags: &'a InitFlags,
-    authority: ServerCa,
+    ca: ServerCa,
     seal: SealKey,
     management_token: String,
     dns_token: String,
@@ -89,7 +89,7 @@ pub(super) fn run(flags: &InitFlags) -> Result<Output, Failure> {
 
 impl<'a> Cluster<'a> {
     fn new(flags: &'a InitFlags) -> Result<Self, Failure> {
-        let authority = ServerCa::create(&flags.datacenter, DOMAIN, SystemClock.now());
+        let ca = ServerCa::create(&flags.datacenter, DOMAIN, SystemClock.now());
         let clients = flags.client.iter().map(|(name, address)| ClientAgent {
             name,
             address: *address,
@@ -98,7 +98,7 @@ impl<'a> Cluster<'a> {
         });
         Ok(Self {
             flags,
-            authority: authority.map_err(Failure::because("failed to create the CA"))?,
+            ca: ca.map_err(Failure::because("failed to create the CA"))?,
             seal: SealKey::generate(&SystemRng).map_err(Failure::because("failed to generate the seal key"))?,
             management_token: SystemRng.uuid(),
             dns_token: SystemRng.uuid(),
@@ -112,9 +112,9 @@ impl<'a> Cluster<'a> {
             let content = Zeroizing::new(format!("{}\n", content.trim_end()));
             files.push(File { path: Path::new(directory).join(name), content, secrecy });
         };
-        let ca = self.authority.certificate_pem();
+        let ca = self.ca.certificate_pem();
         add("", CA_FILE, ca, Secrecy::Public);
-        add("", CA_KEY_FILE, self.authority.key_pem(), Secrecy::Secret);
+        add("", CA_KEY_FILE, self.ca.key_pem(), Secrecy::Secret);
         add("", TOKEN_FILE, &self.management_token, Secrecy::Secret);
         for number in 0..self.flags.server.len().max(1) {
             let (directory, host) = (format!("server-{}", number + 1), self.flags.server.get(number));
@@ -127,7 +127,7 @@ impl<'a> Cluster<'a> {
                 ip_addresses: [IpAddr::from([127, 0, 0, 1])].into_iter().chain(address).collect(),
                 ..ServerCertificateRequest::new(&self.flags.datacenter, DOMAIN)
             };
-            let issued = self.authority.sign_server(&request, SystemClock.now());
+            let issued = self.ca.sign_server(&request, SystemClock.now());
             let issued = issued.map_err(Failure::because("failed to sign a server certificate"))?;
             add(&directory, CA_FILE, ca, Secrecy::Public);
             add(&directory, "server.pem", &issued.chain_pem, Secrecy::Public);

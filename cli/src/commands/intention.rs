@@ -24,7 +24,7 @@ const NONE: u8 = 2;
 #[derive(Subcommand)]
 pub(crate) enum IntentionCommand {
     /// Check whether a connection between two services is allowed
-    Check(EndsFlags),
+    Check(PairFlags),
     /// Create an intention
     Create(CreateFlags),
     /// Delete an intention
@@ -39,7 +39,7 @@ pub(crate) enum IntentionCommand {
 
 /// Flags of `lictor intention check`.
 #[derive(Args)]
-pub(crate) struct EndsFlags {
+pub(crate) struct PairFlags {
     /// Source service.
     #[arg(value_name = "SRC")]
     source: String,
@@ -104,7 +104,7 @@ pub(crate) struct MatchFlags {
 /// The intention fields that the CLI reads and writes.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Row {
+struct IntentionJson {
     #[serde(rename = "ID", skip_serializing)]
     id: String,
     #[serde(rename = "SourceNS", skip_serializing_if = "String::is_empty")]
@@ -127,7 +127,7 @@ struct Row {
     created_at: String,
 }
 
-impl Row {
+impl IntentionJson {
     fn source(&self) -> String {
         in_namespace(&self.source_ns, &self.source_name)
     }
@@ -165,7 +165,7 @@ pub(super) async fn run(command: IntentionCommand) -> Result<Output, Failure> {
     }
 }
 
-impl EndsFlags {
+impl PairFlags {
     fn query(&self) -> [(&str, &str); 2] {
         [("source", &self.source), ("destination", &self.destination)]
     }
@@ -180,7 +180,7 @@ struct IntentionUrl<'a> {
 }
 
 impl ChosenFlags {
-    fn place(&self) -> Result<IntentionUrl<'_>, Failure> {
+    fn url(&self) -> Result<IntentionUrl<'_>, Failure> {
         match self.names.as_slice() {
             [id] => Ok(IntentionUrl {
                 path: format!("{ALL}/{}", encode_path(id)),
@@ -197,7 +197,7 @@ impl ChosenFlags {
     }
 }
 
-async fn check(api: &Api, flags: &EndsFlags) -> Result<Output, Failure> {
+async fn check(api: &Api, flags: &PairFlags) -> Result<Output, Failure> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Checked {
@@ -211,12 +211,12 @@ async fn check(api: &Api, flags: &EndsFlags) -> Result<Output, Failure> {
 }
 
 async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
-    let rows = rows_of(flags).map_err(Failure::because("Error"))?;
+    let rows = intentions_of(flags).map_err(Failure::because("Error"))?;
     let mut lines = Vec::new();
     for row in &rows {
         let (source, destination) = (row.source(), row.destination());
         let query = [("source", source.as_str()), ("destination", destination.as_str())];
-        let before: Option<Row> = api.find(EXACT, &query).await.map_err(Failure::because(format!(
+        let before: Option<IntentionJson> = api.find(EXACT, &query).await.map_err(Failure::because(format!(
             "Error looking up intention with source {source:?} and destination {destination:?}"
         )))?;
         if before.is_some() && !flags.replace {
@@ -237,7 +237,12 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
 }
 
 /// Writes an intention. One with metadata goes through the ID-based API, because the name-based API accepts none.
-async fn set(api: &Api, row: &Row, before: Option<&Row>, ends: &[(&str, &str)]) -> Result<(), ClientError> {
+async fn set(
+    api: &Api,
+    row: &IntentionJson,
+    before: Option<&IntentionJson>,
+    pair: &[(&str, &str)],
+) -> Result<(), ClientError> {
     let client = api.client();
     match before {
         None if !row.meta.is_empty() => client.post_json(ALL, &[], row).await.map(drop),
@@ -245,17 +250,17 @@ async fn set(api: &Api, row: &Row, before: Option<&Row>, ends: &[(&str, &str)]) 
             let path = format!("{ALL}/{}", encode_path(&there.id));
             client.put_json::<_, Value>(&path, &[], row).await.map(drop)
         }
-        _ => client.put_json::<_, bool>(EXACT, ends, row).await.map(drop),
+        _ => client.put_json::<_, bool>(EXACT, pair, row).await.map(drop),
     }
 }
 
 /// Splits a service into its optional namespace and its name.
 fn in_parts(text: &str) -> (String, String) {
-    let (place, name) = text.rsplit_once('/').unwrap_or(("", text));
-    (place.rsplit('/').next().unwrap_or_default().to_owned(), name.to_owned())
+    let (url, name) = text.rsplit_once('/').unwrap_or(("", text));
+    (url.rsplit('/').next().unwrap_or_default().to_owned(), name.to_owned())
 }
 
-fn rows_of(flags: &CreateFlags) -> Result<Vec<Row>, Failure> {
+fn intentions_of(flags: &CreateFlags) -> Result<Vec<IntentionJson>, Failure> {
     if flags.file {
         return flags
             .names
@@ -267,7 +272,7 @@ fn rows_of(flags: &CreateFlags) -> Result<Vec<Row>, Failure> {
         return Err(Failure::new("Must specify two arguments: source and destination"));
     };
     let ((source_ns, source_name), (destination_ns, destination_name)) = (in_parts(source), in_parts(destination));
-    Ok(vec![Row {
+    Ok(vec![IntentionJson {
         source_ns,
         source_name,
         destination_ns,
@@ -275,19 +280,20 @@ fn rows_of(flags: &CreateFlags) -> Result<Vec<Row>, Failure> {
         source_type: "consul".into(),
         action: if flags.deny { "deny" } else { "allow" }.into(),
         meta: flags.meta.iter().cloned().collect(),
-        ..Row::default()
+        ..IntentionJson::default()
     }])
 }
 
 async fn delete(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
-    let IntentionUrl { path, query, .. } = flags.place()?;
+    let IntentionUrl { path, query, .. } = flags.url()?;
     api.client().delete(&path, &query).await.map_err(Failure::because("Error deleting the intention"))?;
     Ok(Output::line("Intention deleted."))
 }
 
 async fn get(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
-    let IntentionUrl { path, query, named } = flags.place()?;
-    let found: Option<Row> = api.find(&path, &query).await.map_err(Failure::because("Error reading the intention"))?;
+    let IntentionUrl { path, query, named } = flags.url()?;
+    let found: Option<IntentionJson> =
+        api.find(&path, &query).await.map_err(Failure::because("Error reading the intention"))?;
     let Some(row) = found else {
         return Err(Failure::new(format!("Intention not found with {named}")));
     };
@@ -305,12 +311,13 @@ async fn get(api: &Api, flags: &ChosenFlags) -> Result<Output, Failure> {
 }
 
 async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
-    let answer: Value = api.get(ALL, &[]).await.map_err(Failure::because("Failed to retrieve the intentions list"))?;
+    let response: Value =
+        api.get(ALL, &[]).await.map_err(Failure::because("Failed to retrieve the intentions list"))?;
     if format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
-    let intentions: Vec<Row> =
-        Deserialize::deserialize(answer).map_err(Failure::because("Failed to retrieve the intentions list"))?;
+    let intentions: Vec<IntentionJson> =
+        Deserialize::deserialize(response).map_err(Failure::because("Failed to retrieve the intentions list"))?;
     if intentions.is_empty() {
         return Ok(Output::remark("There are no intentions.").with_code(NONE));
     }
@@ -325,16 +332,16 @@ async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
 
 async fn matching(api: &Api, flags: &MatchFlags) -> Result<Output, Failure> {
     let by = if flags.source { "source" } else { "destination" };
-    let answer: Value = api
+    let response: Value = api
         .get("/v1/connect/intentions/match", &[("by", by), ("name", &flags.name)])
         .await
         .map_err(Failure::because("Error matching the connection"))?;
     if flags.view.format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
-    let matched: BTreeMap<String, Vec<Row>> =
-        Deserialize::deserialize(answer).map_err(Failure::because("Error matching the connection"))?;
-    Ok(Output::lines(matched.values().flatten().map(Row::shown)))
+    let matched: BTreeMap<String, Vec<IntentionJson>> =
+        Deserialize::deserialize(response).map_err(Failure::because("Error matching the connection"))?;
+    Ok(Output::lines(matched.values().flatten().map(IntentionJson::shown)))
 }
 
 #[cfg(test)]
@@ -342,8 +349,8 @@ mod tests {
     use super::*;
     use crate::commands::fake::Fake;
 
-    const ASKED: &str = "GET /v1/connect/intentions/exact?source=web&destination=api";
-    const FOUND: &str = r#"{"ID":"8b97023e","SourceNS":"default","SourceName":"web",
+    const GET_BY_NAMES: &str = "GET /v1/connect/intentions/exact?source=web&destination=api";
+    const INTENTION: &str = r#"{"ID":"8b97023e","SourceNS":"default","SourceName":"web",
         "DestinationNS":"default","DestinationName":"api",
         "Action":"deny","Precedence":9,"Meta":{"why":"test"},"CreatedAt":"2026-01-02T03:04:05Z"}"#;
 
@@ -351,8 +358,8 @@ mod tests {
         String::from_utf8(output.bytes).unwrap()
     }
 
-    fn ends() -> EndsFlags {
-        EndsFlags { source: "web".into(), destination: "api".into(), api: ApiFlags::default() }
+    fn pair() -> PairFlags {
+        PairFlags { source: "web".into(), destination: "api".into(), api: ApiFlags::default() }
     }
 
     fn chosen(names: &[&str]) -> ChosenFlags {
@@ -366,13 +373,13 @@ mod tests {
     #[tokio::test]
     async fn create_overwrites_only_with_replace() {
         let set = ("PUT /v1/connect/intentions/exact?source=web&destination=api", 200, "true");
-        let fake = Fake::answering(&[set]).await;
+        let fake = Fake::responding(&[set]).await;
         assert_eq!(text(create(&fake.api(), &deny()).await.unwrap()), "Created: web => api (deny)\n");
         let body: serde_json::Value = serde_json::from_str(&fake.last_body()).unwrap();
         assert_eq!(body["Action"], "deny");
         assert_eq!(body["SourceType"], "consul");
 
-        let fake = Fake::answering(&[set, (ASKED, 200, FOUND)]).await;
+        let fake = Fake::responding(&[set, (GET_BY_NAMES, 200, INTENTION)]).await;
         let refused = create(&fake.api(), &deny()).await.unwrap_err().to_string();
         assert!(refused.contains("\"web => api (deny)\"") && refused.contains("-replace"), "{refused}");
         let replace = CreateFlags { replace: true, ..deny() };
@@ -389,14 +396,14 @@ mod tests {
         let changed = ("PUT /v1/connect/intentions/8b97023e", 200, r#"{"ID":"8b97023e"}"#);
         let names = vec!["default/web".to_owned(), "api".to_owned()];
         let flags = CreateFlags { names, meta: vec![("why".into(), "test".into())], replace: true, ..deny() };
-        let fake = Fake::answering(&[made]).await;
+        let fake = Fake::responding(&[made]).await;
         assert_eq!(text(create(&fake.api(), &flags).await.unwrap()), "Created: web => api (deny)\n");
         let body: Value = serde_json::from_str(&fake.last_body()).unwrap();
-        let said = [&body["SourceNS"], &body["SourceName"], &body["Meta"]["why"]].map(Value::as_str);
-        assert_eq!(said, [Some("default"), Some("web"), Some("test")]);
-        let fake = Fake::answering(&[changed, (ASKED, 200, FOUND)]).await;
+        let sent = [&body["SourceNS"], &body["SourceName"], &body["Meta"]["why"]].map(Value::as_str);
+        assert_eq!(sent, [Some("default"), Some("web"), Some("test")]);
+        let fake = Fake::responding(&[changed, (GET_BY_NAMES, 200, INTENTION)]).await;
         create(&fake.api(), &flags).await.unwrap();
-        assert_eq!(fake.asked(), [ASKED, changed.0]);
+        assert_eq!(fake.requests(), [GET_BY_NAMES, changed.0]);
     }
 
     #[tokio::test]
@@ -408,13 +415,13 @@ mod tests {
         let file = directory.path().join("web.json");
         std::fs::write(&file, judging).unwrap();
         let set = ("PUT /v1/connect/intentions/exact?source=web&destination=api", 200, "true");
-        let fake = Fake::answering(&[set]).await;
+        let fake = Fake::responding(&[set]).await;
         let from_file = CreateFlags { names: vec![file.display().to_string()], file: true, ..CreateFlags::default() };
         assert_eq!(text(create(&fake.api(), &from_file).await.unwrap()), "Created: web => api (1 permission)\n");
         let body: Value = serde_json::from_str(&fake.last_body()).unwrap();
         assert_eq!(body["Permissions"][0]["HTTP"]["PathPrefix"], "/v2");
 
-        let fake = Fake::answering(&[(ASKED, 200, judging), ("GET /v1/connect/intentions", 200, LISTED)]).await;
+        let fake = Fake::responding(&[(GET_BY_NAMES, 200, judging), ("GET /v1/connect/intentions", 200, LISTED)]).await;
         let shown = text(get(&fake.api(), &chosen(&["web", "api"])).await.unwrap());
         assert!(!shown.contains("Action:") && shown.contains("\nPermissions:\n[\n  {\n"), "{shown}");
         let listed = text(list(&fake.api(), Format::Pretty).await.unwrap());
@@ -423,27 +430,27 @@ mod tests {
 
     #[tokio::test]
     async fn check_exit_code_reflects_decision() {
-        let asked = "GET /v1/connect/intentions/check?source=web&destination=api";
+        let request = "GET /v1/connect/intentions/check?source=web&destination=api";
         for (status, body, shown, code) in
             [(200, r#"{"Allowed":true}"#, "Allowed\n", 0), (200, r#"{"Allowed":false}"#, "Denied\n", 1)]
         {
-            let fake = Fake::answering(&[(asked, status, body)]).await;
-            let output = check(&fake.api(), &ends()).await.unwrap();
+            let fake = Fake::responding(&[(request, status, body)]).await;
+            let output = check(&fake.api(), &pair()).await.unwrap();
             assert_eq!((output.code, text(output)), (code, shown.to_owned()));
         }
-        let fake = Fake::answering(&[(asked, 403, "Permission denied")]).await;
-        let failure = check(&fake.api(), &ends()).await.unwrap_err();
+        let fake = Fake::responding(&[(request, 403, "Permission denied")]).await;
+        let failure = check(&fake.api(), &pair()).await.unwrap_err();
         assert_eq!(failure, Failure::new(failure.to_string()).with_code(2));
     }
 
     #[tokio::test]
     async fn intention_is_read_and_deleted_by_names_or_id() {
-        const ASKED_BY_ID: &str = "GET /v1/connect/intentions/8b97023e";
+        const GET_BY_ID: &str = "GET /v1/connect/intentions/8b97023e";
         const REMOVED: &str = "DELETE /v1/connect/intentions/exact?source=web&destination=api";
         const REMOVED_BY_ID: &str = "DELETE /v1/connect/intentions/8b97023e";
-        let found = [(ASKED, 200, FOUND), (ASKED_BY_ID, 200, FOUND)];
+        let found = [(GET_BY_NAMES, 200, INTENTION), (GET_BY_ID, 200, INTENTION)];
         let fake =
-            Fake::answering(&[&found[..], &[(REMOVED, 200, "true"), (REMOVED_BY_ID, 200, "true")]].concat()).await;
+            Fake::responding(&[&found[..], &[(REMOVED, 200, "true"), (REMOVED_BY_ID, 200, "true")]].concat()).await;
         for names in [&["web", "api"][..], &["8b97023e"]] {
             assert_eq!(
                 text(get(&fake.api(), &chosen(names)).await.unwrap()),
@@ -452,7 +459,7 @@ mod tests {
             );
             assert_eq!(text(delete(&fake.api(), &chosen(names)).await.unwrap()), "Intention deleted.\n");
         }
-        assert_eq!(fake.asked(), [ASKED, REMOVED, ASKED_BY_ID, REMOVED_BY_ID]);
+        assert_eq!(fake.requests(), [GET_BY_NAMES, REMOVED, GET_BY_ID, REMOVED_BY_ID]);
         for (names, expected) in [
             (&["web", "db"][..], "Intention not found with source \"web\" and destination \"db\""),
             (&["other"], "Intention not found with ID \"other\""),

@@ -57,7 +57,7 @@ pub(crate) struct DeleteFlags {
 /// The join token fields that are printed.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Row {
+struct JoinTokenJson {
     #[serde(rename = "ID")]
     id: String,
     services: Vec<String>,
@@ -81,19 +81,19 @@ pub(super) async fn run(command: JoinTokenCommand) -> Result<Output, Failure> {
 }
 
 async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
-    let mut wanted = Map::from_iter([("Services".to_owned(), json!(flags.service))]);
+    let mut request = Map::from_iter([("Services".to_owned(), json!(flags.service))]);
     if let Some(node) = &flags.node {
-        wanted.insert("Node".into(), json!(node));
+        request.insert("Node".into(), json!(node));
     }
     if let Some(ttl) = &flags.ttl {
-        wanted.insert("TTL".into(), json!(ttl));
+        request.insert("TTL".into(), json!(ttl));
     }
     if flags.reusable {
-        wanted.insert("Reusable".into(), json!(true));
+        request.insert("Reusable".into(), json!(true));
     }
     let made: Value = api
         .client()
-        .put_json("/v1/operator/join-token", &[], &wanted)
+        .put_json("/v1/operator/join-token", &[], &request)
         .await
         .map_err(Failure::because("Error creating the join token"))?;
     if flags.format == Format::Json {
@@ -106,18 +106,19 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
 
 async fn list(api: &Api, format: Format) -> Result<Output, Failure> {
     let failed = Failure::because("Error listing the join tokens");
-    let answer: Value = api.get("/v1/operator/join-token", &[]).await.map_err(failed)?;
+    let response: Value = api.get("/v1/operator/join-token", &[]).await.map_err(failed)?;
     if format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
-    let rows = Vec::<Row>::deserialize(answer).map_err(Failure::because("Error listing the join tokens"))?;
-    if rows.is_empty() {
+    let tokens =
+        Vec::<JoinTokenJson>::deserialize(response).map_err(Failure::because("Error listing the join tokens"))?;
+    if tokens.is_empty() {
         return Ok(Output::remark("There are no join tokens."));
     }
     let mut cells = vec![["ID", "Services", "Node", "Reusable", "Ends"].map(str::to_owned)];
-    cells.extend(rows.into_iter().map(|row| {
-        let end = row.expiration_time.unwrap_or_else(|| "never".into());
-        [row.id, row.services.join(","), row.node, row.reusable.to_string(), end]
+    cells.extend(tokens.into_iter().map(|token| {
+        let end = token.expiration_time.unwrap_or_else(|| "never".into());
+        [token.id, token.services.join(","), token.node, token.reusable.to_string(), end]
     }));
     Ok(Output::lines(columns(&cells, LIST_GAP)))
 }
@@ -136,7 +137,7 @@ mod tests {
     #[tokio::test]
     async fn create_prints_only_the_secret() {
         let fake =
-            Fake::answering(&[("PUT /v1/operator/join-token", 200, r#"{"SecretID":"s3cret","TTL":"10m"}"#)]).await;
+            Fake::responding(&[("PUT /v1/operator/join-token", 200, r#"{"SecretID":"s3cret","TTL":"10m"}"#)]).await;
         let flags = CreateFlags {
             service: vec!["web".into()],
             node: Some("web-1".into()),
@@ -154,7 +155,7 @@ mod tests {
     async fn tokens_are_listed_and_deleted_by_id() {
         const LIST: &str = r#"[{"ID":"04","Services":["web","db"],"Reusable":true,"ExpirationTime":"2030-01-01T00:00:00Z"},
             {"ID":"05","Services":[],"Node":"n1","Reusable":false}]"#;
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/operator/join-token", 200, LIST),
             ("DELETE /v1/operator/join-token/04", 200, ""),
         ])

@@ -86,7 +86,7 @@ async fn change(api: &Api, flags: &KeyringFlags) -> Result<Output, Failure> {
     }
     let failed = Failure::because("error");
     let client = api.client();
-    let (words, done) = match (&flags.install, &flags.use_key, &flags.remove) {
+    let (message, done) = match (&flags.install, &flags.use_key, &flags.remove) {
         (Some(key), ..) => {
             ("Installing new gossip encryption key...", client.post_json(PATH, &query, &Key { key }).await)
         }
@@ -98,11 +98,11 @@ async fn change(api: &Api, flags: &KeyringFlags) -> Result<Output, Failure> {
             ("Removing gossip encryption key...", client.delete_json(PATH, &query, &Key { key }).await)
         }
         (None, None, None) if lists => {
-            let answer: Value = api.get(PATH, &query).await.map_err(failed)?;
+            let response: Value = api.get(PATH, &query).await.map_err(failed)?;
             if flags.view.format == Format::Json {
-                return Output::json(&answer, 2);
+                return Output::json(&response, 2);
             }
-            let pools: Vec<Pool> = Deserialize::deserialize(answer).map_err(Failure::because("error"))?;
+            let pools: Vec<Pool> = Deserialize::deserialize(response).map_err(Failure::because("error"))?;
             return Ok(listed(&pools, !flags.list));
         }
         (None, None, None) => {
@@ -110,7 +110,7 @@ async fn change(api: &Api, flags: &KeyringFlags) -> Result<Output, Failure> {
         }
     };
     done.map_err(failed)?;
-    Ok(Output::line(format!("==> {words}")))
+    Ok(Output::line(format!("==> {message}")))
 }
 
 fn listed(pools: &[Pool], primary: bool) -> Output {
@@ -138,7 +138,7 @@ mod tests {
         let pools = r#"[{"WAN":true,"Datacenter":"dc1","Keys":{"k1":3},"NumNodes":3},
             {"WAN":false,"Datacenter":"dc1","Keys":{"k1":5,"k2":4},"PrimaryKeys":{"k1":5},"NumNodes":5}]"#;
         let error_body = "1 error occurred:\n\t* dc1 (LAN) error: Keyring is empty (encryption not enabled)\n\n";
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/operator/keyring?local-only=true", 200, pools),
             ("POST /v1/operator/keyring?relay-factor=2", 200, ""),
             ("PUT /v1/operator/keyring", 200, ""),

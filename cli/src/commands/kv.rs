@@ -334,7 +334,7 @@ mod tests {
 
     #[tokio::test]
     async fn value_is_printed_in_each_format() {
-        let fake = Fake::answering(&[("GET /v1/kv/a", 200, ENTRY)]).await;
+        let fake = Fake::responding(&[("GET /v1/kv/a", 200, ENTRY)]).await;
         let flags = |change: fn(&mut GetFlags)| {
             let mut flags = GetFlags { key: "/a".into(), ..GetFlags::default() };
             change(&mut flags);
@@ -356,7 +356,7 @@ mod tests {
 
     #[tokio::test]
     async fn keys_stop_at_separator_unless_recursive() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/kv/a?keys&separator=%2F", 200, r#"["a","a/"]"#),
             ("GET /v1/kv/a?keys", 200, r#"["a","a/b/c"]"#),
             ("GET /v1/kv/a?recurse", 200, ENTRY),
@@ -389,7 +389,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_key_is_an_error_and_missing_prefix_is_empty() {
-        let fake = Fake::answering(&[]).await;
+        let fake = Fake::responding(&[]).await;
         let one = GetFlags { key: "no".into(), ..GetFlags::default() };
         assert_eq!(get(&fake.api(), &one).await.unwrap_err().to_string(), "Error! No key exists at: no");
         let under = GetFlags { key: "no".into(), recurse: true, ..GetFlags::default() };
@@ -402,7 +402,7 @@ mod tests {
 
     #[tokio::test]
     async fn put_reports_success_or_cas_failure() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("PUT /v1/kv/a/b%20c?flags=7", 200, "true"),
             ("PUT /v1/kv/new?cas=0", 200, "true"),
             ("PUT /v1/kv/a?cas=0", 200, "false"),
@@ -428,7 +428,7 @@ mod tests {
 
     #[tokio::test]
     async fn api_error_includes_status_and_omits_token() {
-        let fake = Fake::answering(&[("DELETE /v1/kv/a", 403, "Permission denied")]).await;
+        let fake = Fake::responding(&[("DELETE /v1/kv/a", 403, "Permission denied")]).await;
         let flags = DeleteFlags { key: "a".into(), ..DeleteFlags::default() };
         assert_eq!(
             delete(&fake.api(), &flags).await.unwrap_err().to_string(),
@@ -438,7 +438,7 @@ mod tests {
 
     #[tokio::test]
     async fn recursive_delete_reports_count_and_dry_run_deletes_nothing() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/kv/a?keys", 200, r#"["a","a/b","ab"]"#),
             ("DELETE /v1/kv/a?recurse", 200, "true"),
             ("DELETE /v1/kv/b?recurse", 200, "true"),

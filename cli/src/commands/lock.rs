@@ -55,7 +55,7 @@ pub(crate) struct LockFlags {
     verbose: bool,
     /// KV prefix of the lock, followed by the child command and its arguments.
     #[arg(value_name = "PREFIX CHILD", trailing_var_arg = true, required = true)]
-    words: Vec<String>,
+    arguments: Vec<String>,
     #[command(flatten)]
     api: ApiFlags,
 }
@@ -69,7 +69,7 @@ impl LockFlags {
 }
 
 pub(super) async fn run(flags: LockFlags) -> Result<Output, Failure> {
-    let (prefix, command) = match flags.words.split_first() {
+    let (prefix, command) = match flags.arguments.split_first() {
         Some((prefix, command)) if !command.is_empty() => (prefix.trim_matches('/').to_owned(), command),
         _ => return Err(Failure::new("Key prefix and child command must be specified")),
     };
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Whole {
+    struct Cli {
         #[command(flatten)]
         flags: LockFlags,
     }
@@ -171,22 +171,22 @@ mod tests {
     #[test]
     fn shell_flag_accepts_go_booleans() {
         for (flag, shell) in [("--shell", Some(true)), ("--shell=1", Some(true)), ("--shell=0", Some(false))] {
-            assert_eq!(Whole::parse_from(["lock", flag, "--", "p", "true"]).flags.shell, shell, "{flag}");
+            assert_eq!(Cli::parse_from(["lock", flag, "--", "p", "true"]).flags.shell, shell, "{flag}");
         }
     }
 
     #[tokio::test]
     async fn child_receives_fencing_token() {
-        let flags = Whole::parse_from(["lock", "p", "true"]).flags;
+        let flags = Cli::parse_from(["lock", "p", "true"]).flags;
         let script = "test \"$CONSUL_LOCK_HELD$LICTOR_FENCING_TOKEN\" = true7".to_owned();
         assert!(start(&flags, &[script], "7").unwrap().ended().await.unwrap().success());
     }
 
     #[test]
     fn shorter_timeout_applies_and_zero_waits_forever() {
-        let wait = |words: &[&str]| {
-            let words = ["lock"].iter().chain(words).chain(&["p", "true"]);
-            Whole::parse_from(words).flags.longest_wait()
+        let wait = |arguments: &[&str]| {
+            let arguments = ["lock"].iter().chain(arguments).chain(&["p", "true"]);
+            Cli::parse_from(arguments).flags.longest_wait()
         };
         assert_eq!(wait(&[]), None);
         assert_eq!(wait(&["--timeout=0s"]), None);

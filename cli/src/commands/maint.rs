@@ -100,7 +100,7 @@ mod tests {
     async fn maintenance_output_matches_consul() {
         let checks = r#"{"_node_maintenance":{"CheckID":"_node_maintenance","Notes":"disk"},
             "_service_maintenance:web":{"CheckID":"_service_maintenance:web","ServiceID":"web","Notes":"y"},"c":{"CheckID":"c"}}"#;
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/agent/self", 200, r#"{"Config":{"NodeName":"n1"}}"#),
             ("GET /v1/agent/checks", 200, checks),
             ("PUT /v1/agent/maintenance?enable=true&reason=disk", 200, ""),

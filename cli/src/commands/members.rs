@@ -43,7 +43,7 @@ pub(crate) struct MembersFlags {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Row {
+struct MemberJson {
     name: String,
     addr: String,
     port: u16,
@@ -52,7 +52,7 @@ struct Row {
     status: u8,
 }
 
-impl Row {
+impl MemberJson {
     fn tag(&self, name: &str) -> &str {
         self.tags.get(name).map_or("", String::as_str)
     }
@@ -111,28 +111,28 @@ pub(super) async fn run(flags: MembersFlags) -> Result<Output, Failure> {
 }
 
 async fn list(api: &Api, flags: &MembersFlags) -> Result<Output, Failure> {
-    let wanted = flags.status.as_deref().map(having).transpose()?;
+    let status_filter = flags.status.as_deref().map(having).transpose()?;
     let segment = flags.segment.as_deref().unwrap_or(ALL_SEGMENTS);
     let mut query = vec![("segment", ALL_SEGMENTS)];
     query.extend(flags.wan.then_some(("wan", "1")));
     query.extend(flags.filter.as_deref().map(|filter| ("filter", filter)));
-    let answer: Value = api.get(PATH, &query).await.map_err(Failure::because("Error retrieving members"))?;
-    let mut members: Vec<(Row, Value)> = Vec::new();
-    for member in answer.as_array().into_iter().flatten() {
-        let row = Row::deserialize(member).map_err(Failure::because("Error retrieving members"))?;
-        if row.is_in(segment) && wanted.as_ref().is_none_or(|wanted| wanted.matches(&row)) {
+    let response: Value = api.get(PATH, &query).await.map_err(Failure::because("Error retrieving members"))?;
+    let mut members: Vec<(MemberJson, Value)> = Vec::new();
+    for member in response.as_array().into_iter().flatten() {
+        let row = MemberJson::deserialize(member).map_err(Failure::because("Error retrieving members"))?;
+        if row.is_in(segment) && status_filter.as_ref().is_none_or(|status_filter| status_filter.matches(&row)) {
             members.push((row, member.clone()));
         }
     }
     if members.is_empty() {
         // The agent is always a member, so an empty list means that ACLs filtered it.
-        let are_hidden = flags.filter.is_none() && answer.as_array().is_some_and(Vec::is_empty);
-        let said = if are_hidden {
+        let are_hidden = flags.filter.is_none() && response.as_array().is_some_and(Vec::is_empty);
+        let output = if are_hidden {
             Output::remark("No members are visible to this ACL token (requires node:read)")
         } else {
             Output::default()
         };
-        return Ok(said.with_code(NO_MATCH));
+        return Ok(output.with_code(NO_MATCH));
     }
     // Servers first, then by name.
     members.sort_by(|(one, _), (other, _)| (!one.is_server(), &one.name).cmp(&(!other.is_server(), &other.name)));
@@ -156,9 +156,9 @@ async fn list(api: &Api, flags: &MembersFlags) -> Result<Output, Failure> {
 }
 
 /// Builds a filter for members whose status matches a regular expression.
-fn having(status: &str) -> Result<Filter<Row>, Failure> {
+fn having(status: &str) -> Result<Filter<MemberJson>, Failure> {
     // JSON string quoting is also valid in a filter expression.
-    let filter = Filter::<Row>::compile(&format!("Status matches {}", Value::from(status)), |of| {
+    let filter = Filter::<MemberJson>::compile(&format!("Status matches {}", Value::from(status)), |of| {
         of.text("Status", |row| row.status());
     });
     filter.map_err(|error| Failure::new(format!("Failed to compile status regexp: {}", error.problem())))
@@ -169,12 +169,12 @@ mod tests {
     use super::*;
     use crate::commands::fake::Fake;
 
-    const ANSWER: &str = r#"[
+    const RESPONSE: &str = r#"[
         {"Name":"c1","Addr":"10.0.0.9","Port":8301,"Status":4,"Tags":{"role":"node","dc":"dc1","vsn":"2","build":"1.21.4:abc","segment":""}},
         {"Name":"s1","Addr":"::1","Port":8301,"Status":1,"Tags":{"role":"consul","dc":"dc1","vsn":"2","build":"1.21.4"}}]"#;
 
     async fn listed(flags: MembersFlags) -> Result<Output, Failure> {
-        let fake = Fake::answering(&[("GET /v1/agent/members?segment=%5Fall", 200, ANSWER)]).await;
+        let fake = Fake::responding(&[("GET /v1/agent/members?segment=%5Fall", 200, RESPONSE)]).await;
         list(&fake.api(), &flags).await
     }
 
@@ -206,7 +206,7 @@ mod tests {
 
     #[tokio::test]
     async fn list_emptied_by_acls_prints_hint() {
-        let fake = Fake::answering(&[("GET /v1/agent/members?segment=%5Fall", 200, "[]")]).await;
+        let fake = Fake::responding(&[("GET /v1/agent/members?segment=%5Fall", 200, "[]")]).await;
         let output = list(&fake.api(), &MembersFlags::default()).await.unwrap();
         assert_eq!(
             output,
@@ -235,6 +235,6 @@ mod tests {
     #[test]
     fn member_without_gossip_is_listed_without_port() {
         let row = serde_json::json!({"Name": "a", "Addr": "127.0.0.1", "Port": 0, "Status": 1});
-        assert_eq!(Row::deserialize(&row).unwrap().address(), "127.0.0.1");
+        assert_eq!(MemberJson::deserialize(&row).unwrap().address(), "127.0.0.1");
     }
 }

@@ -81,8 +81,8 @@ pub(super) async fn force_leave(flags: ForceLeaveFlags) -> Result<Output, Failur
         return Err(Failure::new("A single node name must be specified to force leave."));
     };
     let path = format!("/v1/agent/force-leave/{}", encode_path(node));
-    let asked = [("prune", flags.prune), ("wan", flags.wan)];
-    let query: Vec<(&str, &str)> = asked.into_iter().filter(|(_, is)| *is).map(|(name, _)| (name, "1")).collect();
+    let options = [("prune", flags.prune), ("wan", flags.wan)];
+    let query: Vec<(&str, &str)> = options.into_iter().filter(|(_, is)| *is).map(|(name, _)| (name, "1")).collect();
     let left = api.client().put_bytes(&path, &query, Bytes::new()).await;
     left.map_err(Failure::because("Error force leaving"))?;
     Ok(Output::default())
@@ -95,7 +95,7 @@ mod tests {
 
     #[tokio::test]
     async fn join_succeeds_if_any_address_does() {
-        let fake = Fake::answering(&[("PUT /v1/agent/join/10.0.0.1", 200, "")]).await;
+        let fake = Fake::responding(&[("PUT /v1/agent/join/10.0.0.1", 200, "")]).await;
         let addresses = ["10.0.0.1".to_owned(), "10.0.0.2".to_owned()];
         let output = join_all(&fake.api(), &addresses, false).await.unwrap();
         assert_eq!(output.bytes, b"Successfully joined cluster by contacting 1 nodes.\n");

@@ -72,8 +72,8 @@ pub(super) fn run(flags: OperatorFlags) -> Result<Output, Failure> {
         Some(OperatorCommand::SelfTest) | None => {}
     }
     let settings = OperatorSettings::from_environment(|name| std::env::var(name).ok()).map_err(|error| {
-        let elsewhere = "For Raft, Autopilot and other subcommands, see `lictor operator -help`";
-        Failure::new(format!("Error starting the Kubernetes operator: {error}\n{elsewhere}"))
+        let hint = "For Raft, Autopilot and other subcommands, see `lictor operator -help`";
+        Failure::new(format!("Error starting the Kubernetes operator: {error}\n{hint}"))
     })?;
     lictor_operator::detect_cluster().map_err(|error| Failure::of(&error))?;
     if is_self_test {
@@ -117,8 +117,8 @@ mod tests {
     /// Consul users run `consul operator` without arguments to list its subcommands.
     #[test]
     fn running_outside_kubernetes_points_to_help() {
-        let said =
+        let message =
             run(OperatorFlags { command: None, log_level: Level::Info, log_json: false }).unwrap_err().to_string();
-        assert!(said.contains("POD_NAMESPACE") && said.contains("lictor operator -help"), "{said}");
+        assert!(message.contains("POD_NAMESPACE") && message.contains("lictor operator -help"), "{message}");
     }
 }

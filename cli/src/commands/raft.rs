@@ -101,8 +101,8 @@ pub(super) async fn run_raft(command: RaftCommand) -> Result<Output, Failure> {
         RaftCommand::TransferLeader(flags) => {
             let query: Vec<(&str, &str)> = flags.id.as_deref().map(|id| ("id", id)).into_iter().collect();
             let api = Api::connect(&flags.api)?;
-            let asked = api.client().put_bytes("/v1/operator/raft/transfer-leader", &query, Bytes::new()).await;
-            asked.map_err(Failure::because("Error transfering leadership"))?;
+            let result = api.client().put_bytes("/v1/operator/raft/transfer-leader", &query, Bytes::new()).await;
+            result.map_err(Failure::because("Error transfering leadership"))?;
             Ok(Output::line("Success"))
         }
     }
@@ -137,13 +137,13 @@ struct Peer {
 }
 
 async fn list_peers(api: &Api, format: Format) -> Result<Output, Failure> {
-    let asked = api.get::<Value>("/v1/operator/raft/configuration", &[]).await;
-    let answer = asked.map_err(Failure::because("Error getting peers"))?;
+    let result = api.get::<Value>("/v1/operator/raft/configuration", &[]).await;
+    let response = result.map_err(Failure::because("Error getting peers"))?;
     if format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
     let Configuration { servers } =
-        Deserialize::deserialize(answer).map_err(Failure::because("Error getting peers"))?;
+        Deserialize::deserialize(response).map_err(Failure::because("Error getting peers"))?;
     let head = ["Node", "ID", "Address", "State", "Voter", "RaftProtocol", "Commit Index", "Trails Leader By"];
     let mut rows = vec![head.map(str::to_owned)];
     let leader_index = servers.iter().find(|it| it.leader).map(|it| it.last_index);
@@ -198,8 +198,8 @@ struct Autopilot {
 }
 
 async fn get_config(api: &Api, format: Format) -> Result<Output, Failure> {
-    let asked = api.get::<Autopilot>(AUTOPILOT, &[]).await;
-    let config = asked.map_err(Failure::because("Error querying Autopilot configuration"))?;
+    let result = api.get::<Autopilot>(AUTOPILOT, &[]).await;
+    let config = result.map_err(Failure::because("Error querying Autopilot configuration"))?;
     if format == Format::Json {
         return Output::json(&config, 2);
     }
@@ -216,12 +216,12 @@ async fn get_config(api: &Api, format: Format) -> Result<Output, Failure> {
 }
 
 async fn set_config(api: &Api, flags: &SetConfigFlags) -> Result<Output, Failure> {
-    let asked = api.get::<Autopilot>(AUTOPILOT, &[]).await;
-    let mut config = asked.map_err(Failure::because("Error querying Autopilot configuration"))?;
+    let result = api.get::<Autopilot>(AUTOPILOT, &[]).await;
+    let mut config = result.map_err(Failure::because("Error querying Autopilot configuration"))?;
     config.cleanup_dead_servers = flags.cleanup_dead_servers.unwrap_or(config.cleanup_dead_servers);
     config.max_trailing_logs = flags.max_trailing_logs.unwrap_or(config.max_trailing_logs);
     config.min_quorum = flags.min_quorum.unwrap_or(config.min_quorum);
-    let text = |given: &Option<String>, known: String| given.clone().unwrap_or(known);
+    let text = |given: &Option<String>, current: String| given.clone().unwrap_or(current);
     config.last_contact_threshold = text(&flags.last_contact_threshold, config.last_contact_threshold);
     config.server_stabilization_time = text(&flags.server_stabilization_time, config.server_stabilization_time);
     config.redundancy_zone_tag = text(&flags.redundancy_zone_tag, config.redundancy_zone_tag);
@@ -248,8 +248,8 @@ fn without_effect(flags: &SetConfigFlags) -> String {
 }
 
 async fn state(api: &Api, format: Format) -> Result<Output, Failure> {
-    let asked = api.get::<Value>("/v1/operator/autopilot/state", &[]).await;
-    let state = asked.map_err(Failure::because("Error querying Autopilot state"))?;
+    let result = api.get::<Value>("/v1/operator/autopilot/state", &[]).await;
+    let state = result.map_err(Failure::because("Error querying Autopilot state"))?;
     if format == Format::Json {
         return Output::json(&state, 4);
     }
@@ -306,11 +306,11 @@ mod tests {
 
     #[tokio::test]
     async fn peers_are_listed_in_consuls_columns() {
-        let answer = r#"{"Servers":[
+        let response = r#"{"Servers":[
             {"ID":"a1","Node":"s1","Address":"10.0.0.1:8300","Leader":true,"ProtocolVersion":"3","Voter":true,"LastIndex":9},
             {"ID":"b2","Node":"s2","Address":"10.0.0.2:8300","Leader":false,"ProtocolVersion":"3","Voter":false,"LastIndex":8}
         ],"Index":9}"#;
-        let fake = Fake::answering(&[("GET /v1/operator/raft/configuration", 200, answer)]).await;
+        let fake = Fake::responding(&[("GET /v1/operator/raft/configuration", 200, response)]).await;
         let shown = String::from_utf8(list_peers(&fake.api(), Format::Pretty).await.unwrap().bytes).unwrap();
         let expected = "Node  ID  Address        State     Voter  RaftProtocol  Commit Index  Trails Leader By\n\
                         s1    a1  10.0.0.1:8300  leader    true   3             9             -\n\
@@ -320,7 +320,7 @@ mod tests {
 
     #[tokio::test]
     async fn remove_peer_requires_exactly_one_of_id_and_address() {
-        let fake = Fake::answering(&[("DELETE /v1/operator/raft/peer?id=a1", 200, "")]).await;
+        let fake = Fake::responding(&[("DELETE /v1/operator/raft/peer?id=a1", 200, "")]).await;
         let api = fake.api();
         assert_eq!(remove_peer(&api, Some("a1"), None).await.unwrap().bytes, b"Removed peer with id \"a1\"\n");
         assert!(remove_peer(&api, None, None).await.unwrap_err().to_string().contains("required"));
@@ -329,11 +329,11 @@ mod tests {
 
     #[tokio::test]
     async fn set_config_preserves_other_fields_and_uses_cas() {
-        let known = r#"{"CleanupDeadServers":true,"LastContactThreshold":"200ms","MaxTrailingLogs":250,"MinQuorum":0,
+        let current = r#"{"CleanupDeadServers":true,"LastContactThreshold":"200ms","MaxTrailingLogs":250,"MinQuorum":0,
             "ServerStabilizationTime":"10s","RedundancyZoneTag":"","DisableUpgradeMigration":false,
             "UpgradeVersionTag":"","CreateIndex":4,"ModifyIndex":7}"#;
-        let fake = Fake::answering(&[
-            ("GET /v1/operator/autopilot/configuration", 200, known),
+        let fake = Fake::responding(&[
+            ("GET /v1/operator/autopilot/configuration", 200, current),
             ("PUT /v1/operator/autopilot/configuration?cas=7", 200, "true"),
         ])
         .await;

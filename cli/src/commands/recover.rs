@@ -37,9 +37,9 @@ pub(super) fn run(flags: RecoverFlags) -> Result<Output, Failure> {
     }
     let chosen = servers.remove(0);
     let holding = chosen.holding();
-    let answering = run_here(async { Ok(answering(holding).await) })?;
-    refuse(&text, &flags.data_dir, holding, &servers, &answering)?;
-    let _infallible = write!(text, "{}", plan(holding, &answering));
+    let reachable = run_here(async { Ok(reachable(holding).await) })?;
+    refuse(&text, &flags.data_dir, holding, &servers, &reachable)?;
+    let _infallible = write!(text, "{}", plan(holding, &reachable));
     if !flags.yes {
         eprint!("{text}\nContinue? Only 'yes' is accepted: ");
         let mut answer = String::new();
@@ -75,13 +75,13 @@ fn shown(holding: &Holding) -> String {
 }
 
 /// Returns the addresses of the other voters that still respond as members of this cluster.
-async fn answering(holding: &Holding) -> Vec<String> {
+async fn reachable(holding: &Holding) -> Vec<String> {
     let others = holding.members.voters.iter().filter(|it| it.id != holding.id).map(|it| it.server.address.clone());
-    let asked = others.map(async |address| {
-        let answers = probe::answers(&address, holding.cluster_id.as_deref()).await;
-        answers.then_some(address)
+    let probes = others.map(async |address| {
+        let responds = probe::responds(&address, holding.cluster_id.as_deref()).await;
+        responds.then_some(address)
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Identifies the current user for the recovery log.
@@ -99,16 +99,16 @@ fn refuse(
     paths: &[PathBuf],
     chosen: &Holding,
     others: &[StoppedServer],
-    answering: &[String],
+    reachable: &[String],
 ) -> Result<(), Failure> {
     let voters = &chosen.members.voters;
     let quorum = voters.len() / 2 + 1;
-    let there = answering.len() + usize::from(voters.iter().any(|it| it.id == chosen.id));
+    let there = reachable.len() + usize::from(voters.iter().any(|it| it.id == chosen.id));
     if there >= quorum {
         return Err(Failure::new(format!(
             "{text}Nothing was changed: {} of {} voters respond, {there} including this one, which is a quorum: start \
              this server, and the cluster resumes without data loss",
-            answering.len(),
+            reachable.len(),
             voters.len()
         )));
     }
@@ -130,7 +130,7 @@ fn refuse(
     Ok(())
 }
 
-fn plan(holding: &Holding, answering: &[String]) -> String {
+fn plan(holding: &Holding, reachable: &[String]) -> String {
     let mut text = String::from("Plan:\n");
     let own = holding.members.voters.iter().chain(&holding.members.learners).find(|it| it.id == holding.id);
     let name = own.map_or("this server", |it| it.server.name.as_str());
@@ -144,7 +144,7 @@ fn plan(holding: &Holding, answering: &[String]) -> String {
         let _infallible = writeln!(text, "       {} at {} ({})", member.server.name, member.server.address, member.id);
     }
     text.push_str("  3. Other servers rejoin as new servers, with empty data directories.\n");
-    for address in answering {
+    for address in reachable {
         let _infallible = writeln!(
             text,
             "Warning: {address} is still running: stop it and empty its data directory before you continue."

@@ -50,26 +50,29 @@ async fn estimate(api: &Api, flags: &RttFlags) -> Result<Output, Failure> {
         Some(other) => other.clone(),
         None => this_agent(api, flags.wan).await?,
     };
-    let (one_place, other_place, pool) = if flags.wan {
+    let (one_coordinate, other_coordinate, pool) = if flags.wan {
         let failed = Failure::because("Error getting coordinates");
         let datacenters: Vec<Datacenter> = api.get("/v1/coordinate/datacenters", &[]).await.map_err(failed)?;
-        let place = |name: &str| {
-            let mut all = datacenters.iter().flat_map(|map| map.coordinates.iter().map(move |row| (map, row)));
+        let coordinate = |name: &str| {
+            let mut all = datacenters.iter().flat_map(|map| map.coordinates.iter().map(move |entry| (map, entry)));
             // Agents of release 0.1.0 report the name with its datacenter.
-            let found = all.find(|(map, row)| {
-                [&format!("{}.{}", row.node, map.datacenter), &row.node].iter().any(|it| it.eq_ignore_ascii_case(name))
+            let require_unused = all.find(|(map, entry)| {
+                [&format!("{}.{}", entry.node, map.datacenter), &entry.node]
+                    .iter()
+                    .any(|it| it.eq_ignore_ascii_case(name))
             });
-            found.map(|(_, row)| row.coord.clone())
+            require_unused.map(|(_, entry)| entry.coord.clone())
         };
-        (place(&flags.one), place(&other), "WAN")
+        (coordinate(&flags.one), coordinate(&other), "WAN")
     } else {
         (of_node(api, &flags.one).await?, of_node(api, &other).await?, "LAN")
     };
-    let found = |place: Option<Coordinate>, name: &str| {
-        place.ok_or_else(|| Failure::new(format!("Could not find a coordinate for node {name:?}")))
+    let require_unused = |coordinate: Option<Coordinate>, name: &str| {
+        coordinate.ok_or_else(|| Failure::new(format!("Could not find a coordinate for node {name:?}")))
     };
-    let (one_place, other_place) = (found(one_place, &flags.one)?, found(other_place, &other)?);
-    let millis = one_place.round_trip(&other_place).as_nanos() as f64 / 1e6;
+    let (one_coordinate, other_coordinate) =
+        (require_unused(one_coordinate, &flags.one)?, require_unused(other_coordinate, &other)?);
+    let millis = one_coordinate.round_trip(&other_coordinate).as_nanos() as f64 / 1e6;
     if flags.view.format == Format::Json {
         let estimate = json!({ "Node1": flags.one, "Node2": other, "Milliseconds": millis, "Pool": pool });
         return Output::json(&estimate, 2);
@@ -88,7 +91,7 @@ async fn of_node(api: &Api, node: &str) -> Result<Option<Coordinate>, Failure> {
     let path = format!("/v1/coordinate/node/{}", encode_path(node));
     let found: Option<Vec<NodeCoordinate>> =
         api.find(&path, &[]).await.map_err(Failure::because("Error getting coordinates"))?;
-    Ok(found.into_iter().flatten().next().map(|row| row.coord))
+    Ok(found.into_iter().flatten().next().map(|entry| entry.coord))
 }
 
 #[cfg(test)]
@@ -102,7 +105,7 @@ mod tests {
 
     #[tokio::test]
     async fn rtt_output_matches_consul() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/coordinate/node/a", 200, HERE),
             ("GET /v1/coordinate/node/b", 200, THERE),
             ("GET /v1/coordinate/node/c", 404, ""),

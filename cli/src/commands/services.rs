@@ -122,11 +122,11 @@ async fn deregister(api: &Api, flags: &DeregisterFlags) -> Result<Output, Failur
 /// Parses `name=address:port`.
 fn tagged_address(text: &str) -> Result<(String, ServiceAddress), String> {
     let wrong = || "expected NAME=ADDRESS:PORT, with an IPv6 address in brackets".to_owned();
-    let (name, place) = key_value(text).map_err(|_| wrong())?;
+    let (name, host_port) = key_value(text).map_err(|_| wrong())?;
     // As in Consul, the port is optional.
-    let has_port = !place.ends_with(']') && place.parse::<std::net::IpAddr>().is_err();
-    let Some((address, port)) = place.rsplit_once(':').filter(|_| has_port) else {
-        return Ok((name, ServiceAddress { address: place.trim_matches(['[', ']']).to_owned(), port: 0 }));
+    let has_port = !host_port.ends_with(']') && host_port.parse::<std::net::IpAddr>().is_err();
+    let Some((address, port)) = host_port.rsplit_once(':').filter(|_| has_port) else {
+        return Ok((name, ServiceAddress { address: host_port.trim_matches(['[', ']']).to_owned(), port: 0 }));
     };
     let port = port.parse().map_err(|_| wrong())?;
     let bare = address.trim_start_matches('[').trim_end_matches(']');
@@ -204,7 +204,7 @@ mod tests {
 
     #[tokio::test]
     async fn services_from_files_are_registered_and_deregistered() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("PUT /v1/agent/service/register", 200, ""),
             ("PUT /v1/agent/service/deregister/web-1", 200, ""),
             ("PUT /v1/agent/service/deregister/api", 200, ""),
@@ -271,7 +271,7 @@ mod tests {
 
     #[tokio::test]
     async fn directory_is_read_and_an_id_may_start_with_a_slash() {
-        let fake = Fake::answering(&[("PUT /v1/agent/service/deregister/%2Fa/b", 200, "")]).await;
+        let fake = Fake::responding(&[("PUT /v1/agent/service/deregister/%2Fa/b", 200, "")]).await;
         let directory = tempfile::tempdir().unwrap();
         for (name, text) in [
             ("a.json", "\u{feff}{\"service\": {\"id\": \"/a/b\"}}"),

@@ -93,7 +93,7 @@ pub(crate) struct NodeFlags {
 /// The session fields that are printed.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Row {
+struct SessionJson {
     #[serde(rename = "ID")]
     id: String,
     name: String,
@@ -108,7 +108,7 @@ struct Row {
     modify_index: u64,
 }
 
-impl Row {
+impl SessionJson {
     fn checks(&self) -> String {
         let of_services = self.service_checks.iter().flatten().filter_map(|check| check.get("ID").cloned());
         let all: Vec<String> = self.node_checks.iter().flatten().cloned().chain(of_services).collect();
@@ -159,7 +159,7 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
         body.insert("ServiceChecks".into(), json!(checks));
     }
     let made = api.client().put_json("/v1/session/create", &[], &body).await;
-    let made: Row = made.map_err(Failure::because("Error creating session"))?;
+    let made: SessionJson = made.map_err(Failure::because("Error creating session"))?;
     Ok(Output::line(made.id))
 }
 
@@ -172,12 +172,12 @@ async fn destroy(api: &Api, id: &str) -> Result<Output, Failure> {
 
 async fn renew(api: &Api, id: &str) -> Result<Output, Failure> {
     let path = format!("/v1/session/renew/{}", encode_path(id));
-    let renewed: Result<Vec<Row>, _> = api.client().put_json(&path, &[], &()).await;
+    let renewed: Result<Vec<SessionJson>, _> = api.client().put_json(&path, &[], &()).await;
     match renewed {
         Ok(rows) => {
             let ttl = rows.into_iter().next().unwrap_or_default().ttl;
-            let words = if ttl.is_empty() { "it has no TTL".to_owned() } else { format!("valid for another {ttl}") };
-            Ok(Output::line(format!("Session {id} renewed: {words}")))
+            let validity = if ttl.is_empty() { "it has no TTL".to_owned() } else { format!("valid for another {ttl}") };
+            Ok(Output::line(format!("Session {id} renewed: {validity}")))
         }
         Err(error) if error.is_not_found() => Err(Failure::new(format!("No session exists with id: {id}"))),
         Err(error) => Err(Failure::because("Error renewing session")(error)),
@@ -186,11 +186,12 @@ async fn renew(api: &Api, id: &str) -> Result<Output, Failure> {
 
 async fn list(api: &Api, path: &str, format: Format) -> Result<Output, Failure> {
     let failed = || Failure::because("Error listing sessions");
-    let answer: Value = api.get(path, &[]).await.map_err(failed())?;
+    let response: Value = api.get(path, &[]).await.map_err(failed())?;
     if format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
-    let rows: Vec<Row> = Deserialize::deserialize(&answer).map_err(Failure::because("Error listing sessions"))?;
+    let rows: Vec<SessionJson> =
+        Deserialize::deserialize(&response).map_err(Failure::because("Error listing sessions"))?;
     if rows.is_empty() {
         return Ok(Output::remark("No sessions exist."));
     }
@@ -212,7 +213,7 @@ async fn read(api: &Api, id: &str, format: Format) -> Result<Output, Failure> {
     if format == Format::Json {
         return Output::json(found, 2);
     }
-    let row: Row = Deserialize::deserialize(found).map_err(Failure::because("Error reading session"))?;
+    let row: SessionJson = Deserialize::deserialize(found).map_err(Failure::because("Error reading session"))?;
     let rows = [
         ["ID".to_owned(), row.id.clone()],
         ["Name".to_owned(), row.name.clone()],
@@ -241,7 +242,7 @@ mod tests {
 
     #[tokio::test]
     async fn sessions_are_listed_and_shown() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/session/list", 200, ONE),
             ("GET /v1/session/node/n2", 200, "[]"),
             ("GET /v1/session/info/adf4", 200, ONE),
@@ -263,7 +264,7 @@ mod tests {
 
     #[tokio::test]
     async fn session_is_created_renewed_and_destroyed() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("PUT /v1/session/create", 200, r#"{"ID":"adf4"}"#),
             ("PUT /v1/session/renew/adf4", 200, ONE),
             ("PUT /v1/session/destroy/adf4", 200, "true"),

@@ -154,8 +154,8 @@ fn node_id(
         return Ok(given);
     }
     if let Some(directory) = data_dir {
-        let kept = kept_node_id(directory, &RealFs, &SystemRng);
-        return kept.map(Some).map_err(Failure::because(format!("-data-dir {}", directory.display())));
+        let persisted = kept_node_id(directory, &RealFs, &SystemRng);
+        return persisted.map(Some).map_err(Failure::because(format!("-data-dir {}", directory.display())));
     }
     // Containers often have no machine ID. The ID is then random, and the name is free again once this node is marked
     // failed.
@@ -177,8 +177,8 @@ fn drain(flags: &DrainFlags) -> Result<Output, Failure> {
     if reply.starts_with("HTTP/1.1 200 ") {
         return Ok(Output::line("drained"));
     }
-    let said = reply.lines().last().unwrap_or("empty response");
-    Err(Failure::new(format!("failed to drain the sidecar at {address}: {said}")))
+    let last_line = reply.lines().last().unwrap_or("empty response");
+    Err(Failure::new(format!("failed to drain the sidecar at {address}: {last_line}")))
 }
 
 pub(super) fn run(flags: SidecarFlags) -> Result<Output, Failure> {

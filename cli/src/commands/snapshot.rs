@@ -300,16 +300,16 @@ fn inspect(flags: &InspectFlags) -> Result<Output, Failure> {
         let meta_json = json!({
             "ID": meta.id, "Size": meta.size, "Index": meta.index, "Term": meta.term, "Version": meta.version,
         });
-        let mut answer = json!({ "Meta": meta_json, "Stats": stats, "TotalSize": total });
+        let mut report = json!({ "Meta": meta_json, "Stats": stats, "TotalSize": total });
         if flags.kvdetails {
             let stats = keys.iter().map(|(name, rows, bytes)| json!({ "Name": name, "Sum": bytes, "Count": rows }));
-            answer["StatsKV"] = stats.collect();
-            answer["TotalSizeKV"] = keys_total.into();
+            report["StatsKV"] = stats.collect();
+            report["TotalSizeKV"] = keys_total.into();
         }
         if !summary.is_empty() {
-            answer["Restore"] = summary.into();
+            report["Restore"] = summary.into();
         }
-        return Output::json(&answer, 3);
+        return Output::json(&report, 3);
     }
     let pair = |name: &str, value: String| [format!(" {name}"), value];
     let mut lines = columns(
@@ -376,8 +376,8 @@ mod tests {
 
     #[tokio::test]
     async fn agent_attributes_are_appended_to_file_name() {
-        let answer = r#"{"Config":{"Version":"1.21.4","Datacenter":"dc1","NodeName":"s1"},"Stats":{"consul":{"leader":"true"}}}"#;
-        let fake = crate::commands::fake::Fake::answering(&[("GET /v1/agent/self", 200, answer)]).await;
+        let response = r#"{"Config":{"Version":"1.21.4","Datacenter":"dc1","NodeName":"s1"},"Stats":{"consul":{"leader":"true"}}}"#;
+        let fake = crate::commands::fake::Fake::responding(&[("GET /v1/agent/self", 200, response)]).await;
         let all = [Appended::Version, Appended::Dc, Appended::Node, Appended::Status];
         let name = named(&fake.api(), "/x/backup.snap".into(), &all).await.unwrap();
         assert_eq!(name, PathBuf::from("/x/backup-1.21.4-dc1-s1-leader.snap"));

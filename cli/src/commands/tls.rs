@@ -116,12 +116,12 @@ pub(crate) struct CertFlags {
 
 pub(super) fn run(command: TlsCommand) -> Result<Output, Failure> {
     match command {
-        TlsCommand::Ca(CaCommand::Create(flags)) => create_authority(&flags),
+        TlsCommand::Ca(CaCommand::Create(flags)) => create_ca(&flags),
         TlsCommand::Cert(CertCommand::Create(flags)) => create_certificate(&flags),
     }
 }
 
-fn create_authority(flags: &CaFlags) -> Result<Output, Failure> {
+fn create_ca(flags: &CaFlags) -> Result<Output, Failure> {
     let constrained = flags.name_constraint.then(|| ["localhost".to_owned(), flags.domain.clone()]);
     let request = ServerCaRequest {
         datacenter: flags.dc.clone(),
@@ -130,13 +130,12 @@ fn create_authority(flags: &CaFlags) -> Result<Output, Failure> {
         valid_for: Duration::from_secs(u64::from(flags.days) * DAY),
         permitted_domains: constrained.into_iter().flatten().chain(flags.additional_name_constraint.clone()).collect(),
     };
-    let authority =
-        ServerCa::create_as(&request, SystemClock.now()).map_err(Failure::because("failed to create the CA"))?;
+    let ca = ServerCa::create_as(&request, SystemClock.now()).map_err(Failure::because("failed to create the CA"))?;
     let certificate = format!("{}-agent-ca.pem", flags.domain);
     let key = format!("{}-agent-ca-key.pem", flags.domain);
     create_all(&[
-        (&flags.directory.join(&certificate), authority.certificate_pem(), Secrecy::Public),
-        (&flags.directory.join(&key), authority.key_pem(), Secrecy::Secret),
+        (&flags.directory.join(&certificate), ca.certificate_pem(), Secrecy::Public),
+        (&flags.directory.join(&key), ca.key_pem(), Secrecy::Secret),
     ])?;
     Ok(Output::lines([format!("==> Saved {certificate}"), format!("==> Saved {key}")]))
 }
@@ -156,7 +155,7 @@ fn create_certificate(flags: &CertFlags) -> Result<Output, Failure> {
             .map(zeroize::Zeroizing::new)
     };
     let (ca, key) = (read(&ca_file, "CA")?, read(&key_file, "CA key")?);
-    let authority = ServerCa::from_pem(&ca, &key).map_err(Failure::because("failed to load the CA"))?;
+    let server_ca = ServerCa::from_pem(&ca, &key).map_err(Failure::because("failed to load the CA"))?;
 
     let mut request = ServerCertificateRequest::new(&flags.dc, &flags.domain);
     request.valid_for = Duration::from_secs(u64::from(flags.days) * DAY);
@@ -174,8 +173,8 @@ fn create_certificate(flags: &CertFlags) -> Result<Output, Failure> {
     }
     let now = SystemClock.now();
     let issued = match whose {
-        None => authority.sign_server(&request, now),
-        Some(whose) => authority.sign_https(whose, &request, now),
+        None => server_ca.sign_server(&request, now),
+        Some(whose) => server_ca.sign_https(whose, &request, now),
     };
     let issued = issued.map_err(Failure::because("cannot sign the certificate"))?;
 
@@ -212,8 +211,8 @@ mod tests {
 
     use super::*;
 
-    fn authority(directory: &Path) -> Result<Output, Failure> {
-        create_authority(&CaFlags { directory: directory.to_owned(), ..ca_flags(&[]) })
+    fn ca(directory: &Path) -> Result<Output, Failure> {
+        create_ca(&CaFlags { directory: directory.to_owned(), ..ca_flags(&[]) })
     }
 
     fn ca_flags(flags: &[&str]) -> CaFlags {
@@ -246,11 +245,11 @@ mod tests {
     fn files_have_consuls_names_and_are_numbered() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        authority(path).unwrap();
+        ca(path).unwrap();
         for number in 0..2 {
-            let said = String::from_utf8(create_certificate(&certificate(path)).unwrap().bytes).unwrap();
-            assert!(said.contains("==> Using consul-agent-ca.pem and consul-agent-ca-key.pem\n"), "{said}");
-            assert!(said.ends_with(&format!("==> Saved dc2-server-consul-{number}-key.pem\n")), "{said}");
+            let output = String::from_utf8(create_certificate(&certificate(path)).unwrap().bytes).unwrap();
+            assert!(output.contains("==> Using consul-agent-ca.pem and consul-agent-ca-key.pem\n"), "{output}");
+            assert!(output.ends_with(&format!("==> Saved dc2-server-consul-{number}-key.pem\n")), "{output}");
             let (chain, key) =
                 (format!("dc2-server-consul-{number}.pem"), format!("dc2-server-consul-{number}-key.pem"));
             read_keyed_chain(&path.join(chain), &path.join(key), SystemClock.now()).unwrap();
@@ -263,7 +262,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         let flags = ["--days=30", "--name-constraint", "--additional-name-constraint=example", "--common-name=Ours"];
-        create_authority(&CaFlags { directory: path.to_owned(), ..ca_flags(&flags) }).unwrap();
+        create_ca(&CaFlags { directory: path.to_owned(), ..ca_flags(&flags) }).unwrap();
         create_certificate(&certificate(path)).unwrap();
         let read = |name: &str| std::fs::read(path.join(name)).unwrap();
         let [ca, server] = ["consul-agent-ca.pem", "dc2-server-consul-0.pem"].map(read);
@@ -284,8 +283,8 @@ mod tests {
             "the certificate has expired"
         );
         // One name outside the constraints invalidates the certificate.
-        let elsewhere = CertFlags { additional_dnsname: vec!["www.other".into()], ..certificate(path) };
-        create_certificate(&elsewhere).unwrap();
+        let other_domain = CertFlags { additional_dnsname: vec!["www.other".into()], ..certificate(path) };
+        create_certificate(&other_domain).unwrap();
         let other = CertificateDer::from_pem_slice(&read("dc2-server-consul-1.pem")).unwrap();
         let name = ServerName::try_from("server.dc2.consul").unwrap();
         assert!(verifier.verify_server_cert(&other, &[], &name, &[], UnixTime::now()).is_err());
@@ -294,9 +293,9 @@ mod tests {
     #[test]
     fn existing_ca_is_never_overwritten() {
         let directory = tempfile::tempdir().unwrap();
-        authority(directory.path()).unwrap();
+        ca(directory.path()).unwrap();
         let before = std::fs::read(directory.path().join("consul-agent-ca-key.pem")).unwrap();
-        let error = authority(directory.path()).unwrap_err().to_string();
+        let error = ca(directory.path()).unwrap_err().to_string();
         assert!(error.ends_with("consul-agent-ca.pem already exists."), "{error}");
         assert_eq!(std::fs::read(directory.path().join("consul-agent-ca-key.pem")).unwrap(), before);
     }
@@ -305,12 +304,12 @@ mod tests {
     fn https_certificate_is_not_a_server_identity() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        authority(path).unwrap();
+        ca(path).unwrap();
         for (client, kind) in [(true, "client"), (false, "cli")] {
             let flags = CertFlags { server: false, client, cli: !client, node: None, ..certificate(path) };
-            let said = String::from_utf8(create_certificate(&flags).unwrap().bytes).unwrap();
-            assert!(said.ends_with(&format!("==> Saved dc2-{kind}-consul-0-key.pem\n")), "{said}");
-            assert!(!said.contains("WARNING"), "{said}");
+            let output = String::from_utf8(create_certificate(&flags).unwrap().bytes).unwrap();
+            assert!(output.ends_with(&format!("==> Saved dc2-{kind}-consul-0-key.pem\n")), "{output}");
+            assert!(!output.contains("WARNING"), "{output}");
             let (chain, key) = (format!("dc2-{kind}-consul-0.pem"), format!("dc2-{kind}-consul-0-key.pem"));
             let chain = read_keyed_chain(&path.join(chain), &path.join(key), SystemClock.now()).unwrap();
             let roots = read_roots(&path.join("consul-agent-ca.pem")).unwrap();

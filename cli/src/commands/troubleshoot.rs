@@ -50,8 +50,8 @@ pub(super) async fn run(command: TroubleshootCommand) -> Result<Output, Failure>
 
 /// Builds a client without a token. The scheme of `address` is optional.
 fn plain_client(address: &str) -> Result<Client, Failure> {
-    let whole = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
-    Client::new(ClientSettings { address: whole, ..ClientSettings::default() }).map_err(Failure::because(address))
+    let url = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
+    Client::new(ClientSettings { address: url, ..ClientSettings::default() }).map_err(Failure::because(address))
 }
 
 fn host(flag: Option<String>, variable: &dyn Fn(&str) -> Option<String>) -> Result<String, Failure> {
@@ -59,8 +59,8 @@ fn host(flag: Option<String>, variable: &dyn Fn(&str) -> Option<String>) -> Resu
         (Some(host), _) => Ok(host),
         (None, Some(address)) => {
             // Only the host is needed, so drop the scheme that would require a CA.
-            let place = address.strip_prefix("https://").unwrap_or(&address);
-            Ok(plain_client(place)?.host().to_owned())
+            let host_port = address.strip_prefix("https://").unwrap_or(&address);
+            Ok(plain_client(host_port)?.host().to_owned())
         }
         (None, None) => Err(Failure::new("-host is required, unless CONSUL_HTTP_ADDR is set")),
     }

@@ -16,5 +16,5 @@ pub(super) const PEERING: &str = "Cluster peering is not supported. Federate dat
 #[derive(Args)]
 pub(crate) struct Anything {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-    _words: Vec<OsString>,
+    _arguments: Vec<OsString>,
 }

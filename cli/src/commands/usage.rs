@@ -51,13 +51,13 @@ pub(crate) async fn run(UsageCommand::Instances(flags): UsageCommand) -> Result<
 
 async fn instances(api: &Api, flags: &InstancesFlags) -> Result<Output, Failure> {
     let query: &[(&str, &str)] = if flags.all_datacenters { &[("global", "")] } else { &[] };
-    let answer: Value =
+    let response: Value =
         api.get("/v1/operator/usage", query).await.map_err(Failure::because("Error fetching usage information"))?;
     if flags.format == Format::Json {
-        return Output::json(&answer, 2);
+        return Output::json(&response, 2);
     }
     let usage: BTreeMap<String, Counted> =
-        Deserialize::deserialize(&answer["Usage"]).map_err(Failure::because("Error decoding usage information"))?;
+        Deserialize::deserialize(&response["Usage"]).map_err(Failure::because("Error decoding usage information"))?;
     let (mut services, mut billable, mut connect) = (0, 0, 0);
     let mut totals = Vec::new();
     let (mut billable_rows, mut connect_rows) = (Vec::new(), Vec::new());
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use crate::commands::fake::Fake;
 
-    const ANSWER: &str = r#"{"Usage":{"dc1":{"Nodes":3,"Services":2,"ServiceInstances":4,"BillableServiceInstances":2,
+    const RESPONSE: &str = r#"{"Usage":{"dc1":{"Nodes":3,"Services":2,"ServiceInstances":4,"BillableServiceInstances":2,
         "ConnectServiceInstances":{"connect-native":0,"connect-proxy":1}}},"Index":9}"#;
     const BILLABLE: &str = "Billable Service Instances Total: 2\ndc1 Billable Service Instances: 2\n\nBillable Services\n\
                             Services      Service instances\n2             2\n\n";
@@ -113,7 +113,7 @@ mod tests {
                            connect-proxy       1\n";
 
     async fn shown(path: &'static str, flags: InstancesFlags) -> String {
-        let fake = Fake::answering(&[(path, 200, ANSWER)]).await;
+        let fake = Fake::responding(&[(path, 200, RESPONSE)]).await;
         String::from_utf8(instances(&fake.api(), &flags).await.unwrap().bytes).unwrap()
     }
 

@@ -79,7 +79,7 @@ async fn watch(
     shell: bool,
     stopped: impl Future<Output = Stop>,
 ) -> Result<Output, Failure> {
-    let mut follower = Follower::new(api, view, |words| eprintln!("{words}"));
+    let mut follower = Follower::new(api, view, |message| eprintln!("{message}"));
     tokio::pin!(stopped);
     loop {
         let shown = tokio::select! {
@@ -121,8 +121,8 @@ mod tests {
 
     #[tokio::test]
     async fn view_is_printed_once_without_handler() {
-        let answer = r#"[ {"Node": "n1","Address":"10.0.0.1", "Meta":{}, "Tags": []} ]"#;
-        let fake = Fake::answering(&[("GET /v1/catalog/nodes?wait=50s", 200, answer)]).await;
+        let response = r#"[ {"Node": "n1","Address":"10.0.0.1", "Meta":{}, "Tags": []} ]"#;
+        let fake = Fake::responding(&[("GET /v1/catalog/nodes?wait=50s", 200, response)]).await;
         let output = watched(&fake, View::of(&flags("nodes")).unwrap(), &[], true).await.unwrap();
         let shown = "[\n    {\n        \"Node\": \"n1\",\n        \"Address\": \"10.0.0.1\",\n        \"Meta\": {},\n        \
                      \"Tags\": []\n    }\n]\n";
@@ -131,7 +131,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_key_is_null() {
-        let fake = Fake::answering(&[]).await;
+        let fake = Fake::responding(&[]).await;
         let key = WatchFlags { key: Some("a/b".into()), ..flags("key") };
         let output = watched(&fake, View::of(&key).unwrap(), &[], true).await.unwrap();
         assert_eq!(output.bytes, b"null\n");
@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test]
     async fn filter_is_sent_with_query() {
-        let fake = Fake::answering(&[("GET /v1/catalog/nodes?filter=Node%3D%3Dn1&wait=50s", 200, "[1]")]).await;
+        let fake = Fake::responding(&[("GET /v1/catalog/nodes?filter=Node%3D%3Dn1&wait=50s", 200, "[1]")]).await;
         let chosen = WatchFlags { filter: Some("Node==n1".into()), ..flags("nodes") };
         let output = watched(&fake, View::of(&chosen).unwrap(), &[], true).await.unwrap();
         assert_eq!(output.bytes, b"[\n    1\n]\n");
@@ -154,7 +154,7 @@ mod tests {
             ended.display(),
             begun.display()
         );
-        let fake = Fake::answering(&[("GET /v1/catalog/services?wait=50s", 200, "{}")]).await;
+        let fake = Fake::responding(&[("GET /v1/catalog/services?wait=50s", 200, "{}")]).await;
         let stopped = async {
             eventually("the handler starts", Duration::from_secs(20), || holds(begun.exists())).await;
             Stop::Terminate
@@ -170,7 +170,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("seen");
         let script = format!("cat > {}; echo $CONSUL_INDEX; exit 3", file.display());
-        let fake = Fake::answering(&[("GET /v1/catalog/services?wait=50s", 200, r#"{ "web": ["a"] }"#)]).await;
+        let fake = Fake::responding(&[("GET /v1/catalog/services?wait=50s", 200, r#"{ "web": ["a"] }"#)]).await;
         let view = || View::of(&flags("services")).unwrap();
         let failed = watched(&fake, view(), std::slice::from_ref(&script), true).await.unwrap_err();
         assert_eq!(failed.to_string(), "Error executing handler: exit status: 3");

@@ -15,20 +15,20 @@ pub(super) fn starting(plan: &Plan) -> String {
 }
 
 /// Printed once everything is ready.
-pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Duration) -> String {
+pub(super) fn ready(plan: &Plan, home: &DataDir, info: &StartInfo, took: Duration) -> String {
     let Plan { servers, http, dns, web, api, upstream, web_inbound, api_inbound, federation } = plan;
     let servers: Vec<String> = servers
         .iter()
         .map(|port| {
             let address = format!("127.0.0.1:{port}");
-            if address == found.leader { format!("{address} (leader)") } else { address }
+            if address == info.leader { format!("{address} (leader)") } else { address }
         })
         .collect();
     let (dc2, examples) = match federation {
         Some(ports) => (federation_addresses(ports), federation_examples(plan, ports).to_vec()),
         None => (String::new(), things_to_try(plan).to_vec()),
     };
-    let kept = if home.is_temporary() { "removed on exit" } else { "kept" };
+    let retention = if home.is_temporary() { "removed on exit" } else { "kept" };
     let mut text = format!(
         "Ready in {:.2} s. Ctrl-C stops everything.\n\n\
          \x20 web UI    http://127.0.0.1:{http}/ui/\n\
@@ -38,7 +38,7 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
          \x20 web       http://127.0.0.1:{web}  sidecar 127.0.0.1:{web_inbound}, calls api at 127.0.0.1:{upstream}\n\
          \x20 api       http://127.0.0.1:{api}  sidecar 127.0.0.1:{api_inbound}\n\
          {dc2}\
-         \x20 data      {} ({kept})\n\n\
+         \x20 data      {} ({retention})\n\n\
          ACLs are on, with default deny. The HTTP API uses a management token for requests without a token\n\
          (its acl.tokens.default, from the file management-token there), so these commands need none.\n\n\
          Try, in another terminal:\n",
@@ -50,7 +50,7 @@ pub(super) fn ready(plan: &Plan, home: &DataDir, found: &StartInfo, took: Durati
         // Writing to a string cannot fail.
         let _ = write!(text, "\n  {at}. {what}\n     {}\n", commands.join("\n     "));
     }
-    if !found.allowed {
+    if !info.allowed {
         text.push_str(
             "\nAn intention stored in this data directory denies web -> api: calls fail until you allow it.\n",
         );
@@ -152,8 +152,8 @@ mod tests {
     fn banner_shows_planned_ports_and_marks_leader() {
         let home = DataDir::open(None, 0, &SystemRng).unwrap();
         let plan = Plan::new(1000, None, None);
-        let found = StartInfo { leader: "127.0.0.1:9310".into(), allowed: true };
-        let text = ready(&plan, &home, &found, Duration::from_millis(1234));
+        let info = StartInfo { leader: "127.0.0.1:9310".into(), allowed: true };
+        let text = ready(&plan, &home, &info, Duration::from_millis(1234));
         for shown in [
             "Ready in 1.23 s.",
             "http://127.0.0.1:9500/ui/\n",
@@ -169,7 +169,7 @@ mod tests {
             assert!(text.contains(shown), "{shown:?} is not in:\n{text}");
         }
         assert!(!text.contains(home.token()) && !text.contains("denies web"), "{text}");
-        let denied = StartInfo { allowed: false, ..found };
+        let denied = StartInfo { allowed: false, ..info };
         assert!(ready(&plan, &home, &denied, Duration::ZERO).contains("denies web -> api"));
         home.leave().unwrap();
     }

@@ -72,8 +72,8 @@ impl DataDir {
     /// The file cannot be read or written.
     pub(super) fn persistent_uuid(&self, name: &str, rng: &dyn Rng) -> Result<Zeroizing<String>, Failure> {
         let file = self.path.join(name);
-        if let Some(kept) = read(&file)? {
-            return Ok(kept);
+        if let Some(persisted) = read(&file)? {
+            return Ok(persisted);
         }
         let made = Zeroizing::new(rng.uuid());
         create_all(&[(&file, &made, Secrecy::Secret)])?;

@@ -224,11 +224,11 @@ async fn allow_unless_decided(api: &Client, service: &str) -> Result<bool, Clien
         #[serde(default)]
         action: String,
     }
-    let ends = [("source", "web"), ("destination", service)];
-    match api.get_json::<Decided>(EXACT, &ends).await {
+    let pair = [("source", "web"), ("destination", service)];
+    match api.get_json::<Decided>(EXACT, &pair).await {
         Ok((Decided { action }, _)) => Ok(action == "allow"),
         Err(error) if error.is_not_found() => {
-            let _: bool = api.put_json(EXACT, &ends, &json!({ "Action": "allow" })).await?;
+            let _: bool = api.put_json(EXACT, &pair, &json!({ "Action": "allow" })).await?;
             Ok(true)
         }
         Err(error) => Err(error),

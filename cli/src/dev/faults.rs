@@ -61,11 +61,11 @@ impl Faults {
         let faults = Arc::clone(self);
         serve_http(listener, &self.tasks, move |request| {
             let faults = Arc::clone(&faults);
-            async move { faults.answer(request.method(), request.uri().path()).await }
+            async move { faults.handle(request.method(), request.uri().path()).await }
         });
     }
 
-    async fn answer(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
+    async fn handle(&self, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let done = match (method == Method::PUT, path) {
             (true, "/api/stop") => {
                 let mut api = self.api.lock().await;

@@ -25,7 +25,7 @@ const HEAD_LIMIT: Duration = Duration::from_secs(10);
 /// Timeout of `web`'s request to `api`.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Size limit of `api`'s response.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// A sample service.
 #[derive(Clone, Copy, Debug)]
@@ -43,17 +43,17 @@ pub(super) enum Sample {
 impl Sample {
     /// Serves `listener` until `tasks` are stopped.
     pub(super) fn serve(self, listener: TcpListener, tasks: &Tasks) {
-        serve_http(listener, tasks, move |request| self.answer(request));
+        serve_http(listener, tasks, move |request| self.handle(request));
     }
 
-    async fn answer(self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn handle(self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         match (self, request.uri().path()) {
             (Self::Api, "/") => text(StatusCode::OK, "hello from api\n"),
             (Self::RemoteApi, "/") => text(StatusCode::OK, "hello from api in dc2\n"),
             (Self::Canary, "/") => text(StatusCode::OK, "hello from api-v2\n"),
             (Self::Web(_), "/") => text(StatusCode::OK, "hello from web; GET /api makes me call api\n"),
             (Self::Web(upstream), "/api") => match tokio::time::timeout(CALL_LIMIT, call(upstream)).await {
-                Ok(Ok(said)) => text(StatusCode::OK, format!("web called api, which said: {said}")),
+                Ok(Ok(reply)) => text(StatusCode::OK, format!("web called api, which replied: {reply}")),
                 Ok(Err(reason)) => text(StatusCode::BAD_GATEWAY, format!("web could not call api: {reason}\n")),
                 Err(_) => text(StatusCode::GATEWAY_TIMEOUT, "web could not call api: request timed out\n"),
             },
@@ -84,11 +84,11 @@ where
             let handler = handler.clone();
             tasks.spawn(async move {
                 let _permit = permit;
-                let answer = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
+                let handle = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
                 let mut server = http1::Builder::new();
                 server.timer(TokioTimer::new()).header_read_timeout(HEAD_LIMIT);
                 // Errors are client disconnects, including TCP health checks.
-                let _ = server.serve_connection(TokioIo::new(stream), answer).await;
+                let _ = server.serve_connection(TokioIo::new(stream), handle).await;
             });
         }
     });
@@ -113,7 +113,7 @@ async fn call(upstream: SocketAddr) -> Result<String, String> {
     let exchange = async move {
         let response = sender.send_request(request).await.map_err(lost)?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body = body.map_err(|error| format!("failed to read the response: {error}"))?.to_bytes();
         if status == StatusCode::OK {
             Ok(String::from_utf8_lossy(&body).into_owned())
@@ -122,8 +122,8 @@ async fn call(upstream: SocketAddr) -> Result<String, String> {
         }
     };
     // The connection closes when the exchange drops its sender. The exchange has the more useful error.
-    let (answered, _) = tokio::join!(exchange, connection);
-    answered
+    let (result, _) = tokio::join!(exchange, connection);
+    result
 }
 
 #[cfg(test)]
@@ -140,7 +140,7 @@ mod tests {
         address
     }
 
-    async fn ask(address: SocketAddr, path: &str) -> Result<String, ClientError> {
+    async fn get(address: SocketAddr, path: &str) -> Result<String, ClientError> {
         let client = Client::new(ClientSettings { address: address.to_string(), ..ClientSettings::default() }).unwrap();
         client.get_bytes(path, &[]).await.map(|(body, _)| String::from_utf8(body.to_vec()).unwrap())
     }
@@ -150,9 +150,9 @@ mod tests {
         let tasks = Tasks::new();
         let api = start(Sample::Api, &tasks).await;
         let web = start(Sample::Web(api), &tasks).await;
-        assert_eq!(ask(web, "/api").await.unwrap(), "web called api, which said: hello from api\n");
-        assert!(ask(web, "/").await.unwrap().contains("hello from web"));
-        assert!(ask(api, "/nothing").await.unwrap_err().is_not_found());
+        assert_eq!(get(web, "/api").await.unwrap(), "web called api, which replied: hello from api\n");
+        assert!(get(web, "/").await.unwrap().contains("hello from web"));
+        assert!(get(api, "/nothing").await.unwrap_err().is_not_found());
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }
 
@@ -162,7 +162,7 @@ mod tests {
         let shut = TcpListener::bind(loopback(0)).await.unwrap();
         let web = start(Sample::Web(shut.local_addr().unwrap()), &tasks).await;
         tasks.spawn(async move { while shut.accept().await.is_ok() {} });
-        let error = ask(web, "/api").await.unwrap_err();
+        let error = get(web, "/api").await.unwrap_err();
         assert!(matches!(&error, ClientError::Status { status: 502, body } if body.contains("was closed")), "{error}");
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }

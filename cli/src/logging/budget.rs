@@ -100,13 +100,13 @@ impl<W: io::Write> io::Write for Line<W> {
             None => return Ok(line.len()),
             Some(Dropped { lines: 0, .. }) => {}
             Some(Dropped { lines, bytes }) => {
-                let words = format!("{lines} log lines ({bytes} bytes) dropped: log rate limit exceeded");
-                let words = if self.json {
-                    json::line(Level::WARN, "lictor", &words, Map::new()) + "\n"
+                let message = format!("{lines} log lines ({bytes} bytes) dropped: log rate limit exceeded");
+                let message = if self.json {
+                    json::line(Level::WARN, "lictor", &message, Map::new()) + "\n"
                 } else {
-                    format!(" WARN lictor: {words}\n")
+                    format!(" WARN lictor: {message}\n")
                 };
-                self.to.write_all(words.as_bytes())?;
+                self.to.write_all(message.as_bytes())?;
             }
         }
         self.to.write_all(line)?;
@@ -162,7 +162,7 @@ mod tests {
             let lines = tracing_subscriber::fmt::layer().with_writer(to).with_ansi(false);
             tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
                 for _ in 0..100 {
-                    tracing::debug!("a detail that nobody counts the bytes of");
+                    tracing::debug!("a debug line outside of the byte budget");
                 }
                 for _ in 0..100 {
                     tracing::warn!("a storm that must not fill a disk");

@@ -145,9 +145,9 @@ impl Rotated {
             _ => {}
         }
         *self = Self { since: now, ..Self::open(self.settings.clone())? };
-        let Some(kept) = self.settings.kept_files else { return Ok(()) };
+        let Some(retained) = self.settings.kept_files else { return Ok(()) };
         let rotated_files = rotated_files(&self.settings.path)?;
-        rotated_files.iter().take(rotated_files.len().saturating_sub(kept)).try_for_each(fs::remove_file)
+        rotated_files.iter().take(rotated_files.len().saturating_sub(retained)).try_for_each(fs::remove_file)
     }
 }
 
@@ -193,7 +193,7 @@ mod tests {
     fn file_rotates_by_size_and_age_and_prunes_oldest() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("consul.log");
-        fs::write(directory.path().join("consul-audit.log"), "of somebody else").unwrap();
+        fs::write(directory.path().join("consul-audit.log"), "of another process").unwrap();
         let at = |seconds: u64| UNIX_EPOCH + Duration::from_secs(seconds);
         let mut file = Rotated { since: at(10), ..Rotated::open(settings(path.clone())).unwrap() };
         for (line, seconds) in [("one\n", 11), ("two\n", 12), ("three\n", 13), ("four\n", 14), ("five\n", 3614)] {

@@ -21,10 +21,10 @@ where
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let mut said = EventFields::default();
-        event.record(&mut said);
+        let mut event_fields = EventFields::default();
+        event.record(&mut event_fields);
         let metadata = event.metadata();
-        writeln!(writer, "{}", line(*metadata.level(), metadata.target(), &said.message, said.fields))
+        writeln!(writer, "{}", line(*metadata.level(), metadata.target(), &event_fields.message, event_fields.fields))
     }
 }
 

@@ -72,15 +72,15 @@ mod tests {
         outlet.take(Level::INFO, b"nobody listens yet\n");
         let log = UnixDatagram::bind(&path).unwrap();
         outlet.take(Level::WARN, b"one\ntwo\n");
-        let heard = || {
+        let receive = || {
             let mut bytes = [0; LINE_BYTES_MAX + 1];
             let count = log.recv(&mut bytes).unwrap();
             String::from_utf8_lossy(&bytes[..count]).into_owned()
         };
         let id = std::process::id();
-        assert_eq!([heard(), heard()], [format!("<132>consul[{id}]: one"), format!("<132>consul[{id}]: two")]);
+        assert_eq!([receive(), receive()], [format!("<132>consul[{id}]: one"), format!("<132>consul[{id}]: two")]);
         outlet.take(Level::ERROR, &[b'x'; 2 * LINE_BYTES_MAX]);
-        assert_eq!(heard().len(), LINE_BYTES_MAX);
+        assert_eq!(receive().len(), LINE_BYTES_MAX);
         (0..10_000).for_each(|_| outlet.take(Level::ERROR, b"more than it takes\n"));
     }
 }

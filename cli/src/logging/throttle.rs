@@ -91,11 +91,11 @@ where
             Some(0) => {}
             Some(suppressed) => {
                 let (level, target) = (metadata.level(), metadata.target());
-                let words = format!("{suppressed} lines like the next one were suppressed");
+                let message = format!("{suppressed} lines like the next one were suppressed");
                 if self.json {
-                    writeln!(writer, "{}", json::line(*level, target, &words, Map::new()))?;
+                    writeln!(writer, "{}", json::line(*level, target, &message, Map::new()))?;
                 } else {
-                    writeln!(writer, "{level:>5} {target}: {words}")?;
+                    writeln!(writer, "{level:>5} {target}: {message}")?;
                 }
             }
         }
@@ -158,25 +158,25 @@ pub(super) mod tests {
                 for _ in 0..500 {
                     tracing::warn!(target: "a_library::replication", "stalled");
                 }
-                tracing::warn!(target: "a_library::replication", "another place");
+                tracing::warn!(target: "a_library::replication", "another call site");
                 for number in 0..300 {
-                    tracing::debug!(target: "lictor_server", number, "asked for");
+                    tracing::debug!(target: "lictor_server", number, "verbose");
                 }
             });
-            let of = |words: &str| lines.iter().filter(|line| line.contains(words)).count();
-            assert_eq!((of("stalled"), of("another place"), of("asked for")), (3, 1, 300), "json: {json}");
+            let of = |message: &str| lines.iter().filter(|line| line.contains(message)).count();
+            assert_eq!((of("stalled"), of("another call site"), of("verbose")), (3, 1, 300), "json: {json}");
         }
     }
 
     #[test]
     fn suppressed_count_is_reported_with_next_line() {
-        let mut place = CallSite::default();
+        let mut call_site = CallSite::default();
         let now = 1_000_000;
         let rate = Rate { lines: 10, interval: Duration::from_secs(10) };
-        assert_eq!((0..25).filter(|_| place.take(now, &rate).is_some()).count(), 10);
-        assert_eq!(place.take(now + 9_999, &rate), None);
-        assert_eq!(place.take(now + 10_000, &rate), Some(16));
-        assert_eq!(place.take(now + 10_001, &rate), Some(0));
-        assert_eq!(place.take(5, &rate), Some(0), "the clock was set back");
+        assert_eq!((0..25).filter(|_| call_site.take(now, &rate).is_some()).count(), 10);
+        assert_eq!(call_site.take(now + 9_999, &rate), None);
+        assert_eq!(call_site.take(now + 10_000, &rate), Some(16));
+        assert_eq!(call_site.take(now + 10_001, &rate), Some(0));
+        assert_eq!(call_site.take(5, &rate), Some(0), "the clock was set back");
     }
 }

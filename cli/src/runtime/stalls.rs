@@ -248,9 +248,9 @@ mod tests {
             assert_eq!(seen.look(at(2, round)), None, "busy, round {round}");
         }
         let found: Vec<_> = (0..41).map(|_| seen.look(at(2, 99))).enumerate().filter(|(_, it)| it.is_some()).collect();
-        let said =
+        let expected =
             [(4, 5), (9, 10), (19, 20), (39, 40)].map(|(round, samples)| (round, Some(StallEvent::Stalled(samples))));
-        assert_eq!(found, said);
+        assert_eq!(found, expected);
         assert!(seen.has_stalled());
         assert_eq!(seen.look(at(2, 100)), Some(StallEvent::Moves(41)));
         assert!(!seen.has_stalled());

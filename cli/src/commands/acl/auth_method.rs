@@ -19,7 +19,7 @@ use crate::input;
 use crate::output::{Failure, Output};
 
 const METHODS: Table = Table {
-    word: "auth method",
+    noun: "auth method",
     one: "/v1/acl/auth-method",
     all: "/v1/acl/auth-methods",
     width: METHOD_WIDTH,
@@ -27,7 +27,7 @@ const METHODS: Table = Table {
 };
 const METHOD_WIDTH: usize = 15;
 const RULES: Table = Table {
-    word: "binding rule",
+    noun: "binding rule",
     one: "/v1/acl/binding-rule",
     all: "/v1/acl/binding-rules",
     width: RULE_WIDTH,
@@ -447,16 +447,16 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Whole {
+    struct Cli {
         #[command(flatten)]
         flags: RuleFlags,
     }
 
     #[test]
     fn bind_type_defaults_to_service() {
-        let kind = |words: &[&str]| {
-            let words = ["rule", "--bind-name=web"].iter().chain(words);
-            new_rule("pods".into(), &Whole::parse_from(words).flags).bind_type
+        let kind = |arguments: &[&str]| {
+            let arguments = ["rule", "--bind-name=web"].iter().chain(arguments);
+            new_rule("pods".into(), &Cli::parse_from(arguments).flags).bind_type
         };
         assert_eq!(kind(&[]), "service");
         assert_eq!(kind(&["--bind-type=role"]), "role");

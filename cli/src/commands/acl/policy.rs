@@ -15,7 +15,7 @@ use crate::output::{Failure, Output};
 
 /// API paths and formatter of policies.
 pub(super) const TABLE: Table =
-    Table { word: "policy", one: "/v1/acl/policy", all: "/v1/acl/policies", width: WIDTH, lines };
+    Table { noun: "policy", one: "/v1/acl/policy", all: "/v1/acl/policies", width: WIDTH, lines };
 const WIDTH: usize = 14;
 
 /// Subcommands of `lictor acl policy`.
@@ -255,7 +255,7 @@ mod tests {
 
     #[tokio::test]
     async fn update_merges_fields_unless_no_merge() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/acl/policies", 200, r#"[{"ID":"7866a445-2c1e-abd5-4ed5-086230a3e68b"},{"ID":"78"}]"#),
             ("GET /v1/acl/policy/7866a445-2c1e-abd5-4ed5-086230a3e68b", 200, ONE),
             ("GET /v1/acl/policy/name/cp", 200, ONE),

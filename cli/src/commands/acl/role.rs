@@ -10,7 +10,7 @@ use crate::api::Api;
 use crate::output::{Failure, Output};
 
 /// API paths and formatter of roles.
-pub(super) const TABLE: Table = Table { word: "role", one: "/v1/acl/role", all: "/v1/acl/roles", width: WIDTH, lines };
+pub(super) const TABLE: Table = Table { noun: "role", one: "/v1/acl/role", all: "/v1/acl/roles", width: WIDTH, lines };
 const WIDTH: usize = 14;
 
 /// Subcommands of `lictor acl role`.

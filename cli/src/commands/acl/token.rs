@@ -12,7 +12,7 @@ use crate::output::{Failure, Output};
 
 /// API paths and formatter of tokens.
 pub(super) const TABLE: Table =
-    Table { word: "token", one: "/v1/acl/token", all: "/v1/acl/tokens", width: WIDTH, lines };
+    Table { noun: "token", one: "/v1/acl/token", all: "/v1/acl/tokens", width: WIDTH, lines };
 const WIDTH: usize = 18;
 
 /// Subcommands of `lictor acl token`.
@@ -350,7 +350,7 @@ mod tests {
 
     #[tokio::test]
     async fn builtin_objects_have_id_aliases() {
-        let fake = Fake::answering(&[("GET /v1/acl/token/00000000-0000-0000-0000-000000000002", 200, ONE)]).await;
+        let fake = Fake::responding(&[("GET /v1/acl/token/00000000-0000-0000-0000-000000000002", 200, ONE)]).await;
         read(&fake.api(), Some("anonymous"), false).await.unwrap();
         let management = GrantFlags { policy_ids: vec!["global-management".into()], ..GrantFlags::default() };
         assert_eq!(management.policies(&fake.api()).await.unwrap()[0].id, "00000000-0000-0000-0000-000000000001");
@@ -358,7 +358,7 @@ mod tests {
 
     #[tokio::test]
     async fn update_changes_only_given_fields() {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/acl/token/c761cee6-d475-f377-685a-ae7bc05cd7aa", 200, ONE),
             ("PUT /v1/acl/token/c761cee6-d475-f377-685a-ae7bc05cd7aa", 200, ONE),
         ])

@@ -237,19 +237,19 @@ async fn agent(
 ) -> Result<(Value, Option<String>), Failure> {
     let of = |flag: &Option<PathBuf>, name: &str| flag.clone().or_else(|| variable(name).map(PathBuf::from));
     let own = of(&flags.grpc_ca_file, "CONSUL_GRPC_CACERT").or_else(|| of(&flags.grpc_ca_path, "CONSUL_GRPC_CAPATH"));
-    let known = match &own {
+    let roots = match &own {
         Some(own) => Some(authorities(own)?),
         None => flags.api.authorities(variable)?,
     };
     let address = match flags.grpc_addr.clone().or_else(|| variable("CONSUL_GRPC_ADDR")) {
         Some(address) => address,
-        None => discover_grpc_address(api, known.is_some()).await?,
+        None => discover_grpc_address(api, roots.is_some()).await?,
     };
-    let (scheme, place) = address.split_once("://").unwrap_or(("http", address.as_str()));
-    let (place, speaks_tls) = match scheme.to_ascii_lowercase().as_str() {
-        "unix" => (bootstrap::pipe(place), own.is_some()),
+    let (scheme, target) = address.split_once("://").unwrap_or(("http", address.as_str()));
+    let (target, speaks_tls) = match scheme.to_ascii_lowercase().as_str() {
+        "unix" => (bootstrap::pipe(target), own.is_some()),
         scheme @ ("http" | "https") => {
-            let found = resolved(place).await.map_err(Failure::because("the agent's gRPC address"))?;
+            let found = resolved(target).await.map_err(Failure::because("the agent's gRPC address"))?;
             (bootstrap::socket(found), scheme == "https")
         }
         _ => {
@@ -258,12 +258,12 @@ async fn agent(
             )));
         }
     };
-    if speaks_tls && known.is_none() {
+    if speaks_tls && roots.is_none() {
         return Err(Failure::new(format!(
             "{address} uses TLS, but no CA is configured to verify the agent: set -grpc-ca-file"
         )));
     }
-    Ok((place, known.filter(|_| speaks_tls)))
+    Ok((target, roots.filter(|_| speaks_tls)))
 }
 
 /// Queries the agent for its gRPC address. Prefers TLS if a CA is configured, and plaintext otherwise.
@@ -376,7 +376,7 @@ mod tests {
     }
 
     async fn agent_with_a_proxy() -> Fake {
-        Fake::answering(&[
+        Fake::responding(&[
             ("GET /v1/agent/services", 200, SERVICES),
             ("GET /v1/agent/service/web-proxy?merge-central-config", 200, SERVICE),
             ("GET /v1/agent/self", 200, OWN),
@@ -404,24 +404,24 @@ mod tests {
     async fn catalog_only_proxy_is_found_by_node_name() {
         let listed = r#"{"Node":{"Datacenter":"dc1"},"Services":[{"ID":"web-1"},{"Kind":"connect-proxy","ID":"web-proxy",
             "Proxy":{"DestinationServiceName":"web"}}]}"#;
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/catalog/node-services/n1?merge-central-config", 200, listed),
             ("GET /v1/agent/self", 200, OWN),
         ])
         .await;
-        let asked = async |line: &str| {
+        let bootstrap_for = async |line: &str| {
             let given = flags(&format!("{line} -http-addr {}", fake.address()));
             configuration(&given, &|_| None).await.map(|mut built| built["node"].take())
         };
         let metadata = json!({ "namespace": "default", "partition": "default", "node_name": "n1" });
         let expected = json!({ "id": "web-proxy", "cluster": "web", "metadata": metadata });
-        assert_eq!(asked("-node-name n1 -proxy-id web-proxy").await.unwrap(), expected);
+        assert_eq!(bootstrap_for("-node-name n1 -proxy-id web-proxy").await.unwrap(), expected);
         for (line, expected_error) in [
             ("-node-name n1 -proxy-id web-1", "No proxy is registered with the ID web-1"),
             ("-node-name n1 -sidecar-for web-1", "requires '-proxy-id'"),
             ("-bootstrap", "One of -proxy-id, -sidecar-for"),
         ] {
-            let message = asked(line).await.unwrap_err().to_string();
+            let message = bootstrap_for(line).await.unwrap_err().to_string();
             assert!(message.contains(expected_error), "{line}: {message}");
         }
     }
@@ -465,7 +465,7 @@ mod tests {
             (403, "Permission denied", false, "http://127.0.0.1:8502"),
             (500, "No cluster leader", false, "No cluster leader"),
         ] {
-            let fake = Fake::answering(&[("GET /v1/agent/self", status, own)]).await;
+            let fake = Fake::responding(&[("GET /v1/agent/self", status, own)]).await;
             let message =
                 discover_grpc_address(&fake.api(), has_authorities).await.unwrap_or_else(|failure| failure.to_string());
             assert!(message.contains(expected), "{own}: {message}");

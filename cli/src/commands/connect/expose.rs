@@ -49,13 +49,13 @@ async fn expose(api: &Api, flags: &ExposeFlags) -> Result<Output, Failure> {
     if !written {
         return Err(Failure::new("Ingress config entry was changed while attempting to update, please try again."));
     }
-    let ends = [("source", gateway.as_str()), ("destination", service.as_str())];
+    let pair = [("source", gateway.as_str()), ("destination", service.as_str())];
     const INTENTION: &str = "/v1/connect/intentions/exact";
-    let there = api.find::<Value>(INTENTION, &ends).await;
+    let there = api.find::<Value>(INTENTION, &pair).await;
     let there = there.map_err(Failure::because("Error looking up existing intention"))?;
     let is_there = there.is_some_and(|intention| intention["Action"] == "allow");
     if !is_there {
-        let allowed = api.client().put_json::<_, Value>(INTENTION, &ends, &json!({ "Action": "allow" })).await;
+        let allowed = api.client().put_json::<_, Value>(INTENTION, &pair, &json!({ "Action": "allow" })).await;
         allowed.map_err(Failure::because("Error upserting intention"))?;
     }
     let intention = if is_there { "Intention already exists" } else { "Successfully set up intention" };

@@ -96,8 +96,8 @@ pub(crate) struct ProxyFlags {
 
 /// Parses a listen address. `:8443` means that port on all interfaces.
 pub(super) fn listened(text: &str) -> Result<SocketAddr, String> {
-    let whole = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
-    whole.parse().map_err(|_| "expected ADDRESS:PORT, or :PORT for all interfaces".into())
+    let address = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
+    address.parse().map_err(|_| "expected ADDRESS:PORT, or :PORT for all interfaces".into())
 }
 
 /// Resolves `host:port` for consumers that need an IP. Prefers IPv4, as Consul does, because applications that bind
@@ -130,7 +130,7 @@ async fn serve(flags: ProxyFlags, workers: Workers) -> Result<Output, Failure> {
     });
     let (publisher, credentials) = Credentials::closed();
     let upkeep = Tasks::new();
-    upkeep.spawn(agent.clone().keep_credential(settings.service.clone(), publisher));
+    upkeep.spawn(agent.clone().renew_credential(settings.service.clone(), publisher));
     let deps = ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
     let (client, id) = (agent.0.clone(), followed.as_ref().and_then(|registered| registered.id.clone()));
     let mut carried = ProxyListeners::new(agent, followed, credentials, deps, workers);
@@ -141,7 +141,7 @@ async fn serve(flags: ProxyFlags, workers: Workers) -> Result<Output, Failure> {
     tracing::info!("proxy started");
     let presence = Tasks::new();
     if let Some(registration) = registration {
-        presence.spawn_to_end(registration.keep(presence.clone()));
+        presence.spawn_to_end(registration.run(presence.clone()));
     }
     let following = async {
         match id {
@@ -321,24 +321,24 @@ fn intention(source: &str, destination: &str, action: Action, precedence: u32) -
 
 impl AgentApi {
     /// Runs a query, blocking until its index exceeds `after`.
-    async fn ask(&self, query: Query, after: Option<Index>) -> Result<(Answer, Index), ClientError> {
+    async fn run_query(&self, query: Query, after: Option<Index>) -> Result<(Answer, Index), ClientError> {
         let after = after.map(|after| after.0.to_string());
-        let mut wanted: Vec<(&str, &str)> = Vec::new();
+        let mut params: Vec<(&str, &str)> = Vec::new();
         if let Some(after) = &after {
-            wanted.extend([("index", after.as_str()), WAIT]);
+            params.extend([("index", after.as_str()), WAIT]);
         }
         match query {
             Query::HealthService(service) => {
-                wanted.push(("passing", ""));
+                params.push(("passing", ""));
                 let path = format!("/v1/health/connect/{}", encode_path(service.service.as_str()));
-                let (rows, meta) = self.0.get_json::<Vec<CheckServiceNode>>(&path, &wanted).await?;
-                Ok((Answer::CheckServiceNodes(rows.into()), Index(meta.index)))
+                let (instances, meta) = self.0.get_json::<Vec<CheckServiceNode>>(&path, &params).await?;
+                Ok((Answer::CheckServiceNodes(instances.into()), Index(meta.index)))
             }
             Query::IntentionMatch(IntentionMatch { name, .. }) => {
-                wanted.extend([("by", "destination"), ("name", name.as_str())]);
+                params.extend([("by", "destination"), ("name", name.as_str())]);
                 // Consul returns null when nothing matches.
                 type Matched = BTreeMap<String, Option<Vec<ShownIntention>>>;
-                let matched = self.0.get_json::<Matched>("/v1/connect/intentions/match", &wanted);
+                let matched = self.0.get_json::<Matched>("/v1/connect/intentions/match", &params);
                 let (matched, meta) = matched.await?;
                 let of_each = |it: ShownIntention| {
                     let action = it.action.unwrap_or(Action::Deny);
@@ -346,8 +346,8 @@ impl AgentApi {
                 };
                 let mut intentions: Vec<Intention> = matched.into_values().flatten().flatten().map(of_each).collect();
                 // The decision for an unknown source is the default for every source without an intention.
-                let ends = [("source", UNKNOWN_SOURCE), ("destination", name.as_str())];
-                let (stranger, _) = self.0.get_json::<Checked>("/v1/connect/intentions/check", &ends).await?;
+                let pair = [("source", UNKNOWN_SOURCE), ("destination", name.as_str())];
+                let (stranger, _) = self.0.get_json::<Checked>("/v1/connect/intentions/check", &pair).await?;
                 let default = if stranger.allowed { Action::Allow } else { Action::Deny };
                 intentions.push(intention(WILDCARD, WILDCARD, default, 0));
                 if meta.index > 0 {
@@ -367,16 +367,16 @@ impl AgentApi {
     }
 
     /// Keeps the leaf certificate and CA roots current, forever. The agent renews the leaf and unblocks the query.
-    async fn keep_credential(self, service: ServiceName, publisher: CredentialsPublisher) {
+    async fn renew_credential(self, service: ServiceName, publisher: CredentialsPublisher) {
         let path = format!("/v1/agent/connect/ca/leaf/{}", encode_path(service.as_str()));
         let (mut leaf, mut roots) = (None::<(Leaf, u64)>, None::<(CaRoots, u64)>);
         let mut failures = 0;
         loop {
             // Take whichever changes first. The other query is cancelled and reissued.
             let changed = tokio::select! {
-                answered = self.newer::<Leaf>(&path, leaf.as_ref().map(|it| it.1)) => answered.map(|it| leaf = Some(it)),
-                answered = self.newer::<CaRoots>("/v1/agent/connect/ca/roots", roots.as_ref().map(|it| it.1)) =>
-                    answered.map(|it| roots = Some(it)),
+                result = self.newer::<Leaf>(&path, leaf.as_ref().map(|it| it.1)) => result.map(|it| leaf = Some(it)),
+                result = self.newer::<CaRoots>("/v1/agent/connect/ca/roots", roots.as_ref().map(|it| it.1)) =>
+                    result.map(|it| roots = Some(it)),
             };
             let published = changed.map_err(|error| error.to_string()).and_then(|()| {
                 let (Some((leaf, _)), Some((roots, _))) = (&leaf, &roots) else { return Ok(()) };
@@ -424,8 +424,8 @@ impl Datacenter for AgentApi {
         freshness: QueryOptions,
     ) -> Boxed<'a, Result<Read, ApiError>> {
         Box::pin(async move {
-            let asked = self.ask(query, freshness.block.map(|block| block.after)).await;
-            let (answer, index) = asked.map_err(|error| ApiError::failed(error.to_string()))?;
+            let result = self.run_query(query, freshness.block.map(|block| block.after)).await;
+            let (answer, index) = result.map_err(|error| ApiError::failed(error.to_string()))?;
             Ok(Read { index, answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true })
         })
     }
@@ -475,13 +475,13 @@ mod tests {
     #[tokio::test]
     async fn flags_configure_unregistered_proxy_by_name_or_address() {
         #[derive(Parser)]
-        struct Whole {
+        struct Cli {
             #[command(flatten)]
             flags: ProxyFlags,
         }
-        let agent = AgentApi(Fake::answering(&[]).await.api().client().clone());
-        let words = ["proxy", "--service=web", "--listen=:8443", "--service-addr=localhost:8080"];
-        let (settings, _) = settings(&Whole::parse_from(words).flags, &agent, &|_| None).await.unwrap();
+        let agent = AgentApi(Fake::responding(&[]).await.api().client().clone());
+        let arguments = ["proxy", "--service=web", "--listen=:8443", "--service-addr=localhost:8080"];
+        let (settings, _) = settings(&Cli::parse_from(arguments).flags, &agent, &|_| None).await.unwrap();
         let (listens, application) = settings.inbound.unwrap();
         assert_eq!((listens.to_string(), application.to_string()), ("0.0.0.0:8443".into(), "127.0.0.1:8080".into()));
     }
@@ -499,19 +499,19 @@ mod tests {
 
     #[tokio::test]
     async fn remote_upstream_is_queried_in_its_datacenter() {
-        let fake = Fake::answering(&[("GET /v1/health/connect/db?passing&dc=dc2", 200, "[]")]).await;
+        let fake = Fake::responding(&[("GET /v1/health/connect/db?passing&dc=dc2", 200, "[]")]).await;
         let agent = Arc::new(AgentApi(fake.api().client().clone()));
         let query = Query::HealthService(ServiceQuery::all("db".parse().unwrap()));
         let there = agent.elsewhere("dc2").unwrap();
         let read = there.read(&Credential::anonymous(), query, QueryOptions::default()).await.unwrap();
-        assert!(matches!(read.answer, Answer::CheckServiceNodes(rows) if rows.is_empty()));
+        assert!(matches!(read.answer, Answer::CheckServiceNodes(instances) if instances.is_empty()));
     }
 
     #[tokio::test]
     async fn unmatched_source_gets_default_policy() {
         let matched = r#"{"db":[{"SourceName":"web","DestinationName":"db","Action":"allow","Precedence":9}]}"#;
         for (stranger, allowed) in [(r#"{"Allowed":true}"#, true), (r#"{"Allowed":false}"#, false)] {
-            let fake = Fake::answering(&[
+            let fake = Fake::responding(&[
                 ("GET /v1/connect/intentions/match?by=destination&name=db", 200, matched),
                 (
                     "GET /v1/connect/intentions/check?source=0%2Dnobody%2Dhas%2Dthis%2Dname&destination=db",
@@ -522,7 +522,9 @@ mod tests {
             .await;
             let agent = AgentApi(fake.api().client().clone());
             let query = Query::IntentionMatch(IntentionMatch { by_source: false, name: "db".into() });
-            let (Answer::Intentions(intentions), _) = agent.ask(query, None).await.unwrap() else { panic!("others") };
+            let (Answer::Intentions(intentions), _) = agent.run_query(query, None).await.unwrap() else {
+                panic!("others")
+            };
             let may = |source: &str| decide(&intentions, source, "db").map(|it| it.source.action == Action::Allow);
             assert_eq!((may("web"), may("other")), (Some(true), Some(allowed)));
         }

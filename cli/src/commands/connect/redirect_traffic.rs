@@ -136,7 +136,7 @@ async fn ports_for_checks(api: &Api) -> Option<String> {
     let own = api.get::<Value>("/v1/agent/self", &[]).await.unwrap_or_default();
     let configured = |name: &str, usual: u16| match &own["DebugConfig"][name] {
         Value::Null => Some(usual),
-        said => port(said),
+        value => port(value),
     };
     Some(format!("{}:{}", configured("ExposeMinPort", 21500)?, configured("ExposeMaxPort", 21755)?))
 }
@@ -164,10 +164,10 @@ fn take_registration(redirection: &mut Redirection, proxy: &Value) -> Result<(),
 }
 
 /// Parses a port given as a number or a string.
-fn port(said: &Value) -> Option<u16> {
+fn port(value: &Value) -> Option<u16> {
     // HCL files decode integers as floats.
-    let whole = |number: f64| (number.fract() == 0.0 && (0.0..=65535.0).contains(&number)).then_some(number as u16);
-    let port = said.as_f64().and_then(whole).or_else(|| said.as_str()?.parse().ok());
+    let to_port = |number: f64| (number.fract() == 0.0 && (0.0..=65535.0).contains(&number)).then_some(number as u16);
+    let port = value.as_f64().and_then(to_port).or_else(|| value.as_str()?.parse().ok());
     port.filter(|port| *port != 0)
 }
 
@@ -193,7 +193,7 @@ mod tests {
         }
     }
 
-    async fn found(line: &str) -> Result<Redirection, String> {
+    async fn redirection_for(line: &str) -> Result<Redirection, String> {
         redirection(&flags(line).unwrap()).await.map_err(|failure| failure.to_string())
     }
 
@@ -211,7 +211,7 @@ mod tests {
             dns: Some((Ipv4Addr::LOCALHOST.into(), Some(8600))),
             has_ipv6: false,
         };
-        assert_eq!(found(line).await, Ok(expected));
+        assert_eq!(redirection_for(line).await, Ok(expected));
         for wrong in ["-proxy-inbound-port 1", "-proxy-uid -j", "-proxy-uid 1 -exclude-inbound-port ssh"] {
             assert!(flags(wrong).is_none(), "{wrong}");
         }
@@ -219,7 +219,7 @@ mod tests {
             ("-proxy-uid 1", "either -proxy-id or -proxy-inbound-port"),
             ("-proxy-uid 1 -proxy-id web -proxy-outbound-port 1", "cannot be provided together with -proxy-id"),
         ] {
-            assert!(found(line).await.unwrap_err().contains(expected_error), "{line}");
+            assert!(redirection_for(line).await.unwrap_err().contains(expected_error), "{line}");
         }
     }
 
@@ -230,7 +230,7 @@ mod tests {
             (r#"{"DebugConfig":{"ExposeMinPort":0,"ExposeMaxPort":0}}"#, None),
             ("{}", Some("21500:21755")),
         ] {
-            let fake = Fake::answering(&[
+            let fake = Fake::responding(&[
                 ("GET /v1/agent/service/web?merge-central-config", 200, r#"{"Kind":"","ID":"web"}"#),
                 ("GET /v1/agent/service/web-proxy?merge-central-config", 200, PROXY),
                 ("GET /v1/agent/self", 200, own),
@@ -245,8 +245,8 @@ mod tests {
                 has_ipv6: true,
                 ..Redirection::default()
             };
-            assert_eq!(found(&of("web-proxy")).await, Ok(expected));
-            assert!(found(&of("web")).await.unwrap_err().contains("not a proxy"));
+            assert_eq!(redirection_for(&of("web-proxy")).await, Ok(expected));
+            assert!(redirection_for(&of("web")).await.unwrap_err().contains("not a proxy"));
         }
     }
 }

@@ -46,25 +46,25 @@ impl Registration {
 
     /// Keeps the proxy registered and passing until `tasks` stop, then deregisters it. Not cancel safe: dropping the
     /// future can leak an in-flight registration.
-    pub(super) async fn keep(self, tasks: Tasks) {
+    pub(super) async fn run(self, tasks: Tasks) {
         let (mut is_registered, mut failures) = (false, 0u32);
         loop {
-            let pause = match self.heartbeat(is_registered).await {
+            let delay = match self.heartbeat(is_registered).await {
                 Ok(()) => {
                     (is_registered, failures) = (true, 0);
                     HEARTBEAT_INTERVAL
                 }
                 Err(error) => {
                     tracing::warn!(id = self.id, %error, "proxy registration or heartbeat failed; retrying");
-                    let pause = RETRY.after(failures, &SystemRng);
+                    let delay = RETRY.after(failures, &SystemRng);
                     (is_registered, failures) = (false, failures.saturating_add(1));
-                    pause
+                    delay
                 }
             };
             tokio::select! {
                 biased;
                 () = tasks.stopping() => break,
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
         let path = format!("/v1/agent/service/deregister/{}", encode_path(&self.id));
@@ -99,16 +99,16 @@ mod tests {
 
     #[tokio::test]
     async fn proxy_registers_and_deregisters_on_stop() {
-        let fake = Fake::answering(&[(REGISTER, 200, ""), (PASS, 200, ""), (DEREGISTER, 200, "")]).await;
+        let fake = Fake::responding(&[(REGISTER, 200, ""), (PASS, 200, ""), (DEREGISTER, 200, "")]).await;
         let tasks = Tasks::new();
         tasks.cancel();
-        registration(&fake, "127.0.0.1:8443").keep(tasks).await;
-        assert_eq!(fake.asked(), [REGISTER, PASS, DEREGISTER]);
+        registration(&fake, "127.0.0.1:8443").run(tasks).await;
+        assert_eq!(fake.requests(), [REGISTER, PASS, DEREGISTER]);
     }
 
     #[tokio::test]
     async fn wildcard_listener_registers_empty_address() {
-        let fake = Fake::answering(&[]).await;
+        let fake = Fake::responding(&[]).await;
         let address = |listens| registration(&fake, listens).definition["Address"].clone();
         assert_eq!((address("0.0.0.0:8443"), address("10.0.0.1:8443")), (json!(""), json!("10.0.0.1")));
     }

@@ -103,7 +103,7 @@ mod tests {
 
     #[tokio::test]
     async fn import_reports_each_key_and_stops_at_first_failure() {
-        let fake = Fake::answering(&[("PUT /v1/kv/p/a?flags=7", 200, "true")]).await;
+        let fake = Fake::responding(&[("PUT /v1/kv/p/a?flags=7", 200, "true")]).await;
         let flags = |data: &str| ImportFlags { data: data.into(), prefix: "p/".into(), api: fake.flags() };
         let done = import(&flags(r#"[{"key":"a","flags":7,"value":"eA=="}]"#)).await.unwrap();
         assert_eq!((done.bytes, fake.last_body()), (b"Imported: p/a\n".to_vec(), "x".to_owned()));
@@ -114,7 +114,7 @@ mod tests {
 
     #[tokio::test]
     async fn import_reads_api_responses_and_wrapped_base64() {
-        let fake = Fake::answering(&[("PUT /v1/kv/a?flags=0", 200, "true")]).await;
+        let fake = Fake::responding(&[("PUT /v1/kv/a?flags=0", 200, "true")]).await;
         let data = "\u{feff}[{\"LockIndex\": 0, \"Key\": \"a\", \"Flags\": null, \"Value\": \"eHl6\\r\\neHl6\\n\"}]";
         let done = import(&ImportFlags { data: data.into(), prefix: String::new(), api: fake.flags() }).await.unwrap();
         assert_eq!((done.bytes, fake.last_body()), (b"Imported: a\n".to_vec(), "xyzxyz".to_owned()));

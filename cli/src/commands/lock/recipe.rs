@@ -92,7 +92,7 @@ impl LockRecipe {
         let taking = async {
             tokio::select! {
                 taken = self.contend() => taken,
-                lost = self.keep_session() => Err(Failure::new(lost)),
+                lost = self.renew_session() => Err(Failure::new(lost)),
             }
         };
         match deadline {
@@ -223,12 +223,12 @@ impl LockRecipe {
         };
         tokio::select! {
             why = watching => why,
-            why = self.keep_session() => why,
+            why = self.renew_session() => why,
         }
     }
 
     /// Renews the session until it is lost, and returns the reason.
-    async fn keep_session(&self) -> String {
+    async fn renew_session(&self) -> String {
         let mut renewed = Instant::now();
         loop {
             sleep(RENEWAL).await;

@@ -17,12 +17,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// Probe timeout. It is generous so that an overloaded server is not mistaken for a lost one.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a server of `cluster` responds at `address`. If the cluster ID is unknown, any cluster matches.
-pub(super) async fn answers(address: &str, cluster: Option<&str>) -> bool {
+pub(super) async fn responds(address: &str, cluster: Option<&str>) -> bool {
     let Some(connector) = connector() else { return false };
-    let asked = async {
+    let exchange = async {
         for socket in Resolver::from_system().resolve(address).await.ok()? {
             let Ok(stream) = TcpStream::connect(socket).await else { continue };
             let Ok(mut stream) = connector.connect(ServerName::from(socket.ip()), stream).await else { continue };
@@ -32,7 +32,7 @@ pub(super) async fn answers(address: &str, cluster: Option<&str>) -> bool {
         }
         None
     };
-    let hello = tokio::time::timeout(ANSWER_LIMIT, asked).await.ok().flatten();
+    let hello = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.ok().flatten();
     hello.is_some_and(|hello| is_of(&hello, cluster))
 }
 
@@ -61,23 +61,23 @@ mod tests {
     async fn non_server_listener_is_ignored() {
         let tasks = Tasks::new();
         let mut addresses = Vec::new();
-        for words in [&b"HTTP/1.1 200 OK\r\n\r\n"[..], b""] {
+        for response in [&b"HTTP/1.1 200 OK\r\n\r\n"[..], b""] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             addresses.push(listener.local_addr().unwrap().to_string());
             tasks.spawn(async move {
                 let mut held = Vec::new();
                 loop {
                     let (mut stream, _) = listener.accept().await.unwrap();
-                    stream.write_all(words).await.unwrap();
+                    stream.write_all(response).await.unwrap();
                     // The second listener stays silent and keeps the connection open.
                     held.push(stream);
                 }
             });
         }
         for address in &addresses {
-            assert!(!answers(address, None).await, "{address}");
+            assert!(!responds(address, None).await, "{address}");
         }
-        assert!(!answers("127.0.0.1:1", None).await);
+        assert!(!responds("127.0.0.1:1", None).await);
     }
 
     #[test]

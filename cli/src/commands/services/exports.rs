@@ -99,11 +99,11 @@ async fn export_by(api: &Api, flags: &ExportFlags) -> Result<Output, Failure> {
 
 /// Adds the service and its peers, skipping those already present.
 fn add(services: &mut Vec<Value>, name: &str, peers: &[String]) {
-    let place = services.iter().position(|service| service["Name"] == name).unwrap_or_else(|| {
+    let position = services.iter().position(|service| service["Name"] == name).unwrap_or_else(|| {
         services.push(json!({"Name": name, "Consumers": []}));
         services.len() - 1
     });
-    let Some(consumers) = services[place]["Consumers"].as_array_mut() else { return };
+    let Some(consumers) = services[position]["Consumers"].as_array_mut() else { return };
     for peer in peers {
         if !consumers.iter().any(|consumer| consumer["Peer"] == peer.as_str()) {
             consumers.push(json!({"Peer": peer}));
@@ -147,13 +147,13 @@ mod tests {
     async fn export_preserves_existing_exports() {
         let entry = r#"{"Kind":"exported-services","Name":"default","ModifyIndex":7,
             "Services":[{"Name":"web","Consumers":[{"Peer":"east"}]}]}"#;
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/config/exported-services/default", 200, entry),
             ("PUT /v1/config?cas=7", 200, "true"),
         ])
         .await;
-        let said = text(export_by(&fake.api(), &flags("web", &["east", "west"])).await.unwrap());
-        assert_eq!(said, "Successfully exported service \"web\" to peers \"east,west\"\n");
+        let output = text(export_by(&fake.api(), &flags("web", &["east", "west"])).await.unwrap());
+        assert_eq!(output, "Successfully exported service \"web\" to peers \"east,west\"\n");
         let sent: Value = serde_json::from_str(&fake.last_body()).unwrap();
         assert_eq!(sent["Services"], json!([{"Name": "web", "Consumers": [{"Peer": "east"}, {"Peer": "west"}]}]));
         export_by(&fake.api(), &flags("db", &["east"])).await.unwrap();
@@ -163,23 +163,23 @@ mod tests {
 
     #[tokio::test]
     async fn cas_conflict_and_invalid_flags_are_reported() {
-        let fake = Fake::answering(&[("PUT /v1/config?cas=0", 200, "false")]).await;
+        let fake = Fake::responding(&[("PUT /v1/config?cas=0", 200, "false")]).await;
         let late = export_by(&fake.api(), &flags("web", &["east"])).await.unwrap_err().to_string();
         assert_eq!(late, "Config entry was changed during update. Please try again");
-        for (wrong, words) in [
+        for (wrong, message) in [
             (flags("", &["east"]), "Missing the required -name flag"),
             (flags("web", &[]), "Missing the required -consumer-peers flag"),
             (flags("web", &["east", ""]), "Invalid peer \"\""),
         ] {
-            assert_eq!(export_by(&fake.api(), &wrong).await.unwrap_err().to_string(), words);
+            assert_eq!(export_by(&fake.api(), &wrong).await.unwrap_err().to_string(), message);
         }
     }
 
     #[tokio::test]
     async fn exported_services_are_listed_and_filtered() {
-        let answer = r#"[{"Service":"db","Consumers":{"Peers":["east"]}},
+        let response = r#"[{"Service":"db","Consumers":{"Peers":["east"]}},
             {"Service":"web","Consumers":{"Peers":["east","west"]}}]"#;
-        let fake = Fake::answering(&[("GET /v1/exported-services", 200, answer)]).await;
+        let fake = Fake::responding(&[("GET /v1/exported-services", 200, response)]).await;
         let listed = |filter: &str, format| {
             let flags = ListFlags { filter: filter.into(), view: ViewFlags { format, ..ViewFlags::default() } };
             let api = fake.api();

@@ -21,7 +21,7 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    fn ask(&self, query: Query) -> Answer {
+    fn read(&self, query: Query) -> Answer {
         self.store.answer(&Authorized::system(LeaderTask::Restore, query)).answer
     }
 
@@ -34,18 +34,18 @@ impl Lines<'_> {
     }
 
     fn catalog(&mut self) -> Result<(), Failure> {
-        let Answer::Nodes(nodes) = self.ask(Query::Nodes(BTreeMap::new())) else { return Ok(()) };
+        let Answer::Nodes(nodes) = self.read(Query::Nodes(BTreeMap::new())) else { return Ok(()) };
         self.rows("Node", &nodes)?;
         for node in &nodes {
             self.services_of(&node.name)?;
         }
         let state = StateQuery { state: "any".into(), node_meta: BTreeMap::new() };
-        let Answer::Checks(checks) = self.ask(Query::HealthState(state)) else { return Ok(()) };
+        let Answer::Checks(checks) = self.read(Query::HealthState(state)) else { return Ok(()) };
         self.rows("Check", &checks)
     }
 
     fn services_of(&mut self, node: &NodeName) -> Result<(), Failure> {
-        let Answer::NodeServices(Some(found)) = self.ask(Query::NodeServices(node.clone())) else { return Ok(()) };
+        let Answer::NodeServices(Some(found)) = self.read(Query::NodeServices(node.clone())) else { return Ok(()) };
         let rows: Vec<_> =
             found.services.values().map(|service| json!({"Node": node.as_str(), "Service": service})).collect();
         self.rows("Service", &rows)
@@ -53,24 +53,24 @@ impl Lines<'_> {
 
     fn all(&mut self) -> Result<(), Failure> {
         self.catalog()?;
-        if let Answer::KvEntries(rows) = self.ask(Query::KvList(String::new())) {
+        if let Answer::KvEntries(rows) = self.read(Query::KvList(String::new())) {
             self.rows("KVS", &rows)?;
         }
-        if let Answer::Sessions(rows) = self.ask(Query::Sessions) {
+        if let Answer::Sessions(rows) = self.read(Query::Sessions) {
             self.rows("Session", &rows)?;
         }
-        if let Answer::ServiceIntentionsList(rows) = self.ask(Query::ServiceIntentionsList) {
+        if let Answer::ServiceIntentionsList(rows) = self.read(Query::ServiceIntentionsList) {
             self.rows("Intention", &rows)?;
         }
         for kind in ConfigKind::ALL {
-            if let Answer::ConfigEntries(rows) = self.ask(Query::ConfigEntries(kind)) {
+            if let Answer::ConfigEntries(rows) = self.read(Query::ConfigEntries(kind)) {
                 self.rows("ConfigEntry", &rows)?;
             }
         }
-        if let Answer::PreparedQueries(rows) = self.ask(Query::PreparedQueries) {
+        if let Answer::PreparedQueries(rows) = self.read(Query::PreparedQueries) {
             self.rows("PreparedQuery", &rows)?;
         }
-        if let Answer::Coordinates(rows) = self.ask(Query::Coordinates) {
+        if let Answer::Coordinates(rows) = self.read(Query::Coordinates) {
             self.rows("Coordinate", &rows)?;
         }
         Ok(())
@@ -82,7 +82,7 @@ impl Lines<'_> {
 pub(super) fn key_sizes(file: &Path, depth: usize, prefix: &str) -> Result<Vec<(String, u64, u64)>, Failure> {
     let (_, store) = stored(file)?;
     let lines = Lines { store: &store, output: Output::default() };
-    let Answer::KvEntries(rows) = lines.ask(Query::KvList(prefix.to_owned())) else { return Ok(Vec::new()) };
+    let Answer::KvEntries(rows) = lines.read(Query::KvList(prefix.to_owned())) else { return Ok(Vec::new()) };
     let mut sizes: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for row in rows {
         let begin: Vec<&str> = row.key.split('/').take(depth.max(1)).collect();

@@ -44,19 +44,19 @@ pub(crate) struct ProxyFlags {
 
 impl AdminFlags {
     async fn get(&self, path: &str, query: &[(&str, &str)]) -> Result<Value, Failure> {
-        let answer = plain_client(&self.envoy_admin_endpoint)?.get_json(path, query).await;
-        Ok(answer.map_err(Failure::because("Error querying Envoy's admin API (-envoy-admin-endpoint)"))?.0)
+        let response = plain_client(&self.envoy_admin_endpoint)?.get_json(path, query).await;
+        Ok(response.map_err(Failure::because("Error querying Envoy's admin API (-envoy-admin-endpoint)"))?.0)
     }
 
     /// Sums the counters whose names have this suffix.
     async fn count(&self, ending: &str) -> Result<u64, Failure> {
         let response = self.get("/stats", &[("format", "json"), ("filter", ending)]).await?;
-        let counters = rows(&response["stats"]).filter(|it| text(&it["name"]).ends_with(ending));
+        let counters = items(&response["stats"]).filter(|it| text(&it["name"]).ends_with(ending));
         Ok(counters.filter_map(|it| it["value"].as_u64()).sum())
     }
 }
 
-fn rows(list: &Value) -> impl Iterator<Item = &Value> {
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
@@ -74,7 +74,7 @@ struct Dump(Value);
 impl Dump {
     /// Iterates over the resources in the named list, selecting `pointer` in each entry.
     fn all(&self, list: &'static str, pointer: &'static str) -> impl Iterator<Item = &Value> {
-        rows(&self.0["configs"]).flat_map(move |it| rows(&it[list])).filter_map(move |it| it.pointer(pointer))
+        items(&self.0["configs"]).flat_map(move |it| items(&it[list])).filter_map(move |it| it.pointer(pointer))
     }
 
     fn listeners(&self) -> impl Iterator<Item = &Value> {
@@ -93,9 +93,9 @@ impl Dump {
 
     /// Transparent proxy upstreams, as virtual IPs and filter chain.
     fn redirected(&self) -> impl Iterator<Item = (Vec<&str>, &Value)> {
-        let chains = self.listeners().filter(|it| takes_redirected(it)).flat_map(|it| rows(&it["filter_chains"]));
+        let chains = self.listeners().filter(|it| takes_redirected(it)).flat_map(|it| items(&it["filter_chains"]));
         chains.map(|chain| {
-            let ranges = rows(&chain["filter_chain_match"]["prefix_ranges"]);
+            let ranges = items(&chain["filter_chain_match"]["prefix_ranges"]);
             (ranges.map(|it| text(&it["address_prefix"])).collect(), chain)
         })
     }
@@ -103,17 +103,17 @@ impl Dump {
     /// Returns the clusters that a filter chain routes to, or the name of a missing route configuration as the error.
     fn clusters_of<'a>(&'a self, chain: &'a Value) -> Result<BTreeSet<&'a str>, &'a str> {
         let mut names = BTreeSet::new();
-        for filter in rows(&chain["filters"]).map(|it| &it["typed_config"]) {
+        for filter in items(&chain["filters"]).map(|it| &it["typed_config"]) {
             let mut configs = self.all("dynamic_route_configs", "/route_config");
             let routes = match filter["rds"]["route_config_name"].as_str() {
                 Some(name) => configs.find(|it| it["name"] == name).ok_or(name)?,
                 None => &filter["route_config"],
             };
-            let actions = rows(&routes["virtual_hosts"]).flat_map(|it| rows(&it["routes"])).map(|it| &it["route"]);
+            let actions = items(&routes["virtual_hosts"]).flat_map(|it| items(&it["routes"])).map(|it| &it["route"]);
             // A TCP proxy filter names its clusters with the same fields as a route action.
             for action in actions.chain([filter]) {
                 names.extend(action["cluster"].as_str());
-                names.extend(rows(&action["weighted_clusters"]["clusters"]).map(|it| text(&it["name"])));
+                names.extend(items(&action["weighted_clusters"]["clusters"]).map(|it| text(&it["name"])));
             }
         }
         Ok(names)
@@ -143,9 +143,9 @@ pub(super) async fn proxy(flags: &ProxyFlags) -> Result<Output, Failure> {
     let admin = &flags.admin;
     let rejected = admin.count("update_rejected").await?;
     let failed = admin.count("upstream_cx_connect_fail").await?;
-    let counted = |count: u64, said: String, advice: &str| match count {
-        0 => Ok(said),
-        _ => Err(format!("{said}\n  -> {advice}")),
+    let counted = |count: u64, message: String, advice: &str| match count {
+        0 => Ok(message),
+        _ => Err(format!("{message}\n  -> {advice}")),
     };
     let mut findings = vec![
         certificates(&admin.get("/certs", &[]).await?, Timestamp(SystemClock.unix_millis())),
@@ -172,7 +172,7 @@ pub(super) async fn proxy(flags: &ProxyFlags) -> Result<Output, Failure> {
 
 fn certificates(response: &Value, now: Timestamp) -> Finding {
     const ADVICE: &str = "-> Envoy gets certificates from its agent: check the agent's logs";
-    let of = |list: &'static str| rows(&response["certificates"]).flat_map(move |it| rows(&it[list]));
+    let of = |list: &'static str| items(&response["certificates"]).flat_map(move |it| items(&it[list]));
     if of("cert_chain").next().is_none() {
         return Err(format!("No certificates found\n  {ADVICE}"));
     }
@@ -214,7 +214,7 @@ fn trace_upstream(flags: &ProxyFlags, dump: &Dump, hosts: &Value) -> Vec<Finding
         if found["type"] == "ORIGINAL_DST" {
             continue;
         }
-        let mut failing_over = rows(&found["cluster_type"]["typed_config"]["clusters"]).map(text);
+        let mut failing_over = items(&found["cluster_type"]["typed_config"]["clusters"]).map(text);
         findings.push(if has_healthy_host(hosts, cluster) || failing_over.any(|it| has_healthy_host(hosts, it)) {
             Ok(format!("Healthy endpoints for cluster {which} found"))
         } else {
@@ -228,8 +228,8 @@ fn trace_upstream(flags: &ProxyFlags, dump: &Dump, hosts: &Value) -> Vec<Finding
 }
 
 fn has_healthy_host(hosts: &Value, cluster: &str) -> bool {
-    let of_cluster = rows(&hosts["cluster_statuses"]).filter(|it| it["name"] == cluster);
-    let mut states = of_cluster.flat_map(|it| rows(&it["host_statuses"])).map(|it| &it["health_status"]);
+    let of_cluster = items(&hosts["cluster_statuses"]).filter(|it| it["name"] == cluster);
+    let mut states = of_cluster.flat_map(|it| items(&it["host_statuses"])).map(|it| &it["health_status"]);
     states.any(|it| it["eds_health_status"] == "HEALTHY" && it["failed_outlier_check"] != true)
 }
 
@@ -261,7 +261,7 @@ mod tests {
     const REJECTED: &str = r#"{"stats":[{"name":"listener_manager.lds.update_rejected","value":2},{"histograms":{}}]}"#;
 
     async fn envoy() -> (Fake, AdminFlags) {
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /config_dump", 200, DUMP),
             ("GET /clusters?format=json", 200, HOSTS),
             ("GET /certs", 200, CERTIFICATES),

@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - Each watch runs one handler at a time. Changes in the meantime are coalesced into one further run.
-//! - Scripts run as [`Programs`] configures. One that exceeds [`PROGRAM_LIMIT`] is killed with its descendants.
+//! - Scripts run as [`Programs`] configures. One that exceeds [`HANDLER_TIMEOUT`] is killed with its descendants.
 //! - A reload that does not change the watches does not restart them.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::api::Api;
 use crate::output::Failure;
 
 /// Timeout of a script handler.
-const PROGRAM_LIMIT: Duration = Duration::from_secs(600);
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The running watches.
 #[derive(Default)]
@@ -72,7 +72,7 @@ fn follower(definition: &WatchDefinition, agent: &Within) -> Result<Follower, Fa
         ..ClientSettings::default()
     };
     let api = Api::of(Client::within(agent.clone(), settings));
-    Ok(Follower::new(api, View::of_definition(definition)?, |words| tracing::error!("{words}")))
+    Ok(Follower::new(api, View::of_definition(definition)?, |message| tracing::error!("{message}")))
 }
 
 async fn follow(definition: WatchDefinition, mut follower: Follower, programs: Programs) {
@@ -105,9 +105,9 @@ fn program(definition: &WatchDefinition) -> (Vec<String>, bool) {
 async fn run(program: Vec<String>, shell: bool, shown: Shown, programs: Programs) -> Result<(), String> {
     let (sender, ended) = oneshot::channel();
     let thread = std::thread::Builder::new().name("watch-handler".into()).spawn(move || {
-        let said = handler::run_quietly(&program, shell, shown, PROGRAM_LIMIT, programs);
+        let result = handler::run_quietly(&program, shell, shown, HANDLER_TIMEOUT, programs);
         // The receiver is gone if the watch has stopped.
-        let _ = sender.send(said);
+        let _ = sender.send(result);
     });
     thread.map_err(|error| format!("failed to spawn handler thread: {error}"))?;
     let output = ended
@@ -148,22 +148,22 @@ mod tests {
                         watches { type = \"services\" args = [\"true\"] token = \"t\" }";
         let flags = Flags { fragments: vec![fragment.into()], ..Flags::default() };
         let config = Config::load(&flags, &Host::default()).unwrap();
-        let (asked, mut asks) = mpsc::channel(1);
+        let (sender, mut requests) = mpsc::channel(1);
         let tasks = Tasks::new();
         let agent = Within::new(move || {
             let (near, mut far) = tokio::io::duplex(4096);
-            let asked = asked.clone();
+            let sender = sender.clone();
             tasks.spawn(async move {
                 let mut head = [0; 4096];
                 let count = far.read(&mut head).await.unwrap();
-                asked.send(String::from_utf8_lossy(&head[..count]).into_owned()).await.unwrap();
+                sender.send(String::from_utf8_lossy(&head[..count]).into_owned()).await.unwrap();
                 std::future::pending::<()>().await;
             });
             Box::new(near)
         });
         let mut watches = Watches::default();
         watches.set(&config, &agent);
-        let head = asks.recv().await.unwrap();
+        let head = requests.recv().await.unwrap();
         assert!(head.starts_with("GET /v1/catalog/services?wait=50s HTTP/1.1\r\n"), "{head}");
         assert!(head.contains("x-consul-token: t\r\n"), "{head}");
     }

@@ -30,20 +30,20 @@ pub(crate) struct Follower {
     view: View,
     seen: Seen,
     failures: u32,
-    pause: bool,
+    should_sleep: bool,
     on_error: fn(&str),
 }
 
 impl Follower {
     /// Follows `view`, reporting errors to `on_error`.
     pub(crate) fn new(api: Api, view: View, on_error: fn(&str)) -> Self {
-        Self { api, view, seen: Seen::default(), failures: 0, pause: false, on_error }
+        Self { api, view, seen: Seen::default(), failures: 0, should_sleep: false, on_error }
     }
 
     /// Waits for a result that differs from the last one delivered.
     pub(crate) async fn next(&mut self) -> Shown {
         loop {
-            if std::mem::take(&mut self.pause) {
+            if std::mem::take(&mut self.should_sleep) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let looked = match self.view.look(&self.api, self.seen.index).await {
@@ -51,15 +51,15 @@ impl Follower {
                 Err(error) => {
                     self.failures = self.failures.saturating_add(1);
                     let squared = self.failures.saturating_mul(self.failures);
-                    let pause = RETRY_STEP.saturating_mul(squared).min(RETRY_MAX);
-                    (self.on_error)(&format!("Watch ({}) errored: {error}, retry in {pause:?}", self.view.kind));
+                    let backoff = RETRY_STEP.saturating_mul(squared).min(RETRY_MAX);
+                    (self.on_error)(&format!("Watch ({}) errored: {error}, retry in {backoff:?}", self.view.kind));
                     self.seen.index = 0;
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(backoff).await;
                     continue;
                 }
             };
             self.failures = 0;
-            self.pause = looked.index == 0;
+            self.should_sleep = looked.index == 0;
             if let Some(json) = self.seen.take(&self.view, looked) {
                 return Shown { json, index: self.seen.shown_index };
             }

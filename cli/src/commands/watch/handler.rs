@@ -53,15 +53,15 @@ pub(super) fn run_quietly(
     let start_error = |error: io::Error| failed(format!("{name}: {error}"));
     let mut child = programs.start(&mut command).map_err(start_error)?;
     let (output, errors) = (child.stdout.take().map(OwnedFd::from), child.stderr.take().map(OwnedFd::from));
-    let mut said = [OutputCapture::by(output), OutputCapture::by(errors)];
+    let mut captured = [OutputCapture::by(output), OutputCapture::by(errors)];
     let fed = feed(child.stdin.take(), shown.json);
     // Kill the handler immediately if it cannot be given its input.
     let limit = if fed.is_ok() { limit } else { Duration::ZERO };
-    let ended = wait(&mut child, limit, &mut said);
-    let said = said.map(|said| String::from_utf8_lossy(&said.beginning).into_owned()).concat();
+    let ended = wait(&mut child, limit, &mut captured);
+    let captured = captured.map(|captured| String::from_utf8_lossy(&captured.beginning).into_owned()).concat();
     match fed.and(ended).map_err(start_error).and_then(check_status) {
-        Ok(()) => Ok(said),
-        Err(failure) => Err(Failure::new(format!("{failure}: {}", said.trim()))),
+        Ok(()) => Ok(captured),
+        Err(failure) => Err(Failure::new(format!("{failure}: {}", captured.trim()))),
     }
 }
 
@@ -108,11 +108,11 @@ impl OutputCapture {
     }
 }
 
-fn wait(child: &mut process::Child, limit: Duration, said: &mut [OutputCapture]) -> io::Result<ExitStatus> {
+fn wait(child: &mut process::Child, limit: Duration, captured: &mut [OutputCapture]) -> io::Result<ExitStatus> {
     let mut left = limit;
     loop {
         let ended = child.try_wait()?;
-        said.iter_mut().for_each(OutputCapture::listen);
+        captured.iter_mut().for_each(OutputCapture::listen);
         if let Some(status) = ended {
             return Ok(status);
         }
@@ -121,9 +121,9 @@ fn wait(child: &mut process::Child, limit: Duration, said: &mut [OutputCapture])
             lictor_config::process::end(child)?;
             return child.wait();
         }
-        let pause = left.min(POLL_INTERVAL);
-        std::thread::sleep(pause);
-        left -= pause;
+        let delay = left.min(POLL_INTERVAL);
+        std::thread::sleep(delay);
+        left -= delay;
     }
 }
 
@@ -149,8 +149,8 @@ mod tests {
 
     #[test]
     fn agent_handler_output_is_captured_and_timeout_kills_it() {
-        let said = quietly("cat; echo $CONSUL_INDEX; echo odd >&2", Duration::from_secs(30)).unwrap();
-        assert_eq!(said, "[1]\n7\nodd\n");
+        let captured = quietly("cat; echo $CONSUL_INDEX; echo odd >&2", Duration::from_secs(30)).unwrap();
+        assert_eq!(captured, "[1]\n7\nodd\n");
         let failed = quietly("echo why; exit 3", Duration::from_secs(30)).unwrap_err();
         assert_eq!(failed, "Error executing handler: exit status: 3: why");
         let late = quietly("exec sleep 600", Duration::from_millis(100)).unwrap_err();

@@ -91,9 +91,9 @@ impl View {
 
 /// Unwraps the one-element list that the KV API returns for a single key.
 fn first(list: &RawValue) -> Result<String, ClientError> {
-    let rows: Vec<Box<RawValue>> = serde_json::from_str(list.get())
+    let items: Vec<Box<RawValue>> = serde_json::from_str(list.get())
         .map_err(|error| ClientError::Reply { path: "/v1/kv".into(), reason: error.to_string() })?;
-    Ok(rows.first().map_or_else(|| "null".to_owned(), |row| json_format::compact(row)))
+    Ok(items.first().map_or_else(|| "null".to_owned(), |item| json_format::compact(item)))
 }
 
 fn passing_only(flags: &WatchFlags) -> Result<bool, Failure> {

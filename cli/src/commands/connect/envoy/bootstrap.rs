@@ -103,8 +103,11 @@ impl<'a> Settings<'a> {
             (Some(path), _) => pipe(path),
             (_, Some(Ok(address))) => socket(address),
             _ => {
-                let wanted = "expected udp://IP:PORT, unix:///PATH, or $NAME of an environment variable set to either";
-                return Err(Failure::new(format!("{key} in the proxy's configuration resolves to {url:?}: {wanted}")));
+                let expected =
+                    "expected udp://IP:PORT, unix:///PATH, or $NAME of an environment variable set to either";
+                return Err(Failure::new(format!(
+                    "{key} in the proxy's configuration resolves to {url:?}: {expected}"
+                )));
             }
         };
         Ok(Some(json!({ "name": name, "typed_config": typed(kind, json!({ "address": address })) })))

@@ -27,10 +27,10 @@ pub(super) struct GatewayFlags {
     service: Option<String>,
     /// LAN address to register. An ingress gateway serves only its readiness check there; its listeners have their own
     /// ports.
-    #[arg(long, value_name = "IP:PORT", default_value = ":8443", value_parser = place)]
+    #[arg(long, value_name = "IP:PORT", default_value = ":8443", value_parser = host_port)]
     address: SocketAddr,
     /// WAN address to register, for other datacenters.
-    #[arg(long, value_name = "IP:PORT", value_parser = place)]
+    #[arg(long, value_name = "IP:PORT", value_parser = host_port)]
     wan_address: Option<SocketAddr>,
     /// Address to bind instead of the registered one. Used with -register. May be specified multiple times.
     #[arg(long, value_name = "NAME=IP:PORT", value_parser = parse_named_address)]
@@ -46,19 +46,19 @@ pub(super) struct GatewayFlags {
     expose_servers: bool,
 }
 
-fn place(text: &str) -> Result<SocketAddr, String> {
+fn host_port(text: &str) -> Result<SocketAddr, String> {
     text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, USUAL_PORT)).or_else(|_| listened(text))
 }
 
 fn parse_named_address(text: &str) -> Result<(String, SocketAddr), String> {
     let (name, at) = text.split_once('=').ok_or("expected NAME=IP:PORT")?;
-    Ok((name.to_owned(), place(at)?))
+    Ok((name.to_owned(), host_port(at)?))
 }
 
 /// Formats an address for a registration. A wildcard IP is left empty, so that the node's address applies.
-fn service_address(place: SocketAddr) -> Value {
-    let ip = if place.ip().is_unspecified() { String::new() } else { place.ip().to_string() };
-    json!({ "Address": ip, "Port": place.port() })
+fn service_address(host_port: SocketAddr) -> Value {
+    let ip = if host_port.ip().is_unspecified() { String::new() } else { host_port.ip().to_string() };
+    json!({ "Address": ip, "Port": host_port.port() })
 }
 
 /// Whether the IP is assigned to this host.
@@ -171,7 +171,7 @@ mod tests {
 
     #[tokio::test]
     async fn gateway_registers_with_check_on_readiness_address() {
-        let fake = Fake::answering(&[(REGISTER, 200, "")]).await;
+        let fake = Fake::responding(&[(REGISTER, 200, "")]).await;
         let given = flags("-gateway=ingress -register -service=edge -address=127.0.0.1:8888").gateway;
         let kind = given.kind().unwrap().unwrap();
         assert_eq!(given.id(kind, &fake.api(), None).await.unwrap(), "edge");
@@ -201,7 +201,7 @@ mod tests {
         let given = flags("-gateway=ingress").gateway;
         assert_eq!(given.ready(), None);
         for (listed, expected) in [(ONE, "edge"), (TWO, "-proxy-id"), ("{}", "-register")] {
-            let fake = Fake::answering(&[(LIST, 200, listed)]).await;
+            let fake = Fake::responding(&[(LIST, 200, listed)]).await;
             let found = given.id(KIND_INGRESS_GATEWAY, &fake.api(), None).await;
             let found = found.unwrap_or_else(|failure| failure.to_string());
             assert!(found.contains(expected), "{listed}: {found}");

@@ -101,14 +101,14 @@ mod tests {
             ("consul.destination.full_target", "api.default.dc2.internal.1-2"),
         ]);
         check("cluster.api.default.dc2.internal.1-2.consul.upstream_rq", "cluster.upstream_rq", &plain);
-        let mut whole = always.to_vec();
-        whole.extend([
+        let mut all = always.to_vec();
+        all.extend([
             ("consul.destination.custom_hash", "f8"),
             ("consul.destination.service_subset", "v2"),
             ("consul.destination.target", "f8~v2.api.default.dc2"),
             ("consul.destination.full_target", "f8~v2.api.default.dc2.internal.1-2"),
         ]);
-        check("cluster.f8~v2.api.default.dc2.internal.1-2.consul.upstream_rq", "cluster.upstream_rq", &whole);
+        check("cluster.f8~v2.api.default.dc2.internal.1-2.consul.upstream_rq", "cluster.upstream_rq", &all);
         check("cluster.local_app.upstream_rq", "", &[]);
     }
 

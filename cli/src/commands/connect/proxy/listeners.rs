@@ -49,12 +49,12 @@ impl ProxyListeners {
     /// # Errors
     /// Returns the first listener's failure to start. The others are still started.
     pub(super) async fn change(&mut self, settings: &ProxySettings) -> Result<(), StartError> {
-        let wanted = parts(settings);
-        while let Some(at) = self.parts.iter().position(|(part, _)| !wanted.contains(part)) {
+        let desired = parts(settings);
+        while let Some(at) = self.parts.iter().position(|(part, _)| !desired.contains(part)) {
             self.parts.remove(at).1.stop(STOP_LIMIT).await;
         }
         let mut outcome = Ok(());
-        for part in wanted {
+        for part in desired {
             if self.parts.iter().any(|(carried, _)| *carried == part) {
                 continue;
             }
@@ -115,8 +115,8 @@ fn parts(settings: &ProxySettings) -> Vec<ProxySettings> {
 /// Fetches the registration and its hash, blocking until the hash differs from `seen` or the wait time elapses.
 async fn registered(agent: &Client, path: &str, seen: &str) -> Result<(String, ProxySettings, NodeService), String> {
     let waiting = [("hash", seen), WAIT];
-    let wanted: &[(&str, &str)] = if seen.is_empty() { &[] } else { &waiting };
-    let (response, _) = agent.get_json::<Value>(path, wanted).await.map_err(|error| error.to_string())?;
+    let params: &[(&str, &str)] = if seen.is_empty() { &[] } else { &waiting };
+    let (response, _) = agent.get_json::<Value>(path, params).await.map_err(|error| error.to_string())?;
     let hash = response["ContentHash"].as_str().unwrap_or_default().to_owned();
     let service: NodeService = serde_json::from_value(response).map_err(|error| error.to_string())?;
     Ok((hash, of_registration(&service).map_err(|error| error.to_string())?, service))
@@ -153,10 +153,10 @@ mod tests {
     fn credentials() -> Credentials {
         let domain: TrustDomain = "11111111-2222-3333-4444-555555555555.consul".parse().unwrap();
         let (id, now) = (SpiffeId::service(&domain, "dc1", "web").unwrap(), SystemClock.now());
-        let authority = MeshCa::create(domain, "dc1", now, &SystemRng).unwrap();
+        let ca = MeshCa::create(domain, "dc1", now, &SystemRng).unwrap();
         let request = SigningRequest::create(&id).unwrap();
-        let leaf = authority.sign_leaf(&request.csr_pem, &id, Duration::from_secs(3600), now, &SystemRng).unwrap();
-        let credential = Credential::from_pem(&leaf.chain_pem, &request.key_pem, authority.root_pem(), now).unwrap();
+        let leaf = ca.sign_leaf(&request.csr_pem, &id, Duration::from_secs(3600), now, &SystemRng).unwrap();
+        let credential = Credential::from_pem(&leaf.chain_pem, &request.key_pem, ca.root_pem(), now).unwrap();
         let (publisher, credentials) = Credentials::closed();
         publisher.publish(credential);
         credentials
@@ -165,7 +165,7 @@ mod tests {
     #[tokio::test]
     async fn registration_change_is_applied_without_restart() {
         let [before, after] = free_addresses().await;
-        let fake = Fake::answering(&[
+        let fake = Fake::responding(&[
             ("GET /v1/agent/service/p", 200, registration_json("1", before)),
             ("GET /v1/agent/service/p?hash=1&wait=30s", 200, registration_json("2", after)),
             ("GET /v1/agent/service/p?hash=2&wait=30s", 200, registration_json("2", after)),
@@ -177,7 +177,7 @@ mod tests {
         let mut carried = ProxyListeners::new(AgentApi(agent.clone()), None, credentials(), deps, Workers::default());
         // The proxy blocks on the second hash only after applying that registration.
         let is_taken_up = async {
-            while !fake.asked().iter().any(|request| request.contains("hash=2")) {
+            while !fake.requests().iter().any(|request| request.contains("hash=2")) {
                 tokio::task::yield_now().await;
             }
         };

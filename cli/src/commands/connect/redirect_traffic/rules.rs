@@ -80,15 +80,15 @@ impl Redirection {
     fn rules(&self, family: Family) -> Vec<String> {
         let mut rules = Vec::new();
         if let Some((address, port)) = self.dns.filter(|(address, _)| family.has(*address)) {
-            let (asked, answering) = match port {
+            let (to_address, resolver) = match port {
                 Some(port) => (format!(" -d {address}"), SocketAddr::new(address, port).to_string()),
                 None => (String::new(), address.to_string()),
             };
             for protocol in ["udp", "tcp"] {
-                let question = format!("-p {protocol}{asked} --dport {DNS_PORT}");
-                rules.push(format!("{DNS} {question} -j DNAT --to-destination {answering}"));
+                let matcher = format!("-p {protocol}{to_address} --dport {DNS_PORT}");
+                rules.push(format!("{DNS} {matcher} -j DNAT --to-destination {resolver}"));
                 // Must precede the catch-all TCP rule.
-                rules.push(format!("OUTPUT {question} -j {DNS}"));
+                rules.push(format!("OUTPUT {matcher} -j {DNS}"));
             }
         }
         rules.push(format!("OUTPUT -p tcp -j {OUTPUT}"));
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn dns_is_redirected_only_in_matching_family() {
-        let asking = |dns: &str, port| {
+        let rules_for = |dns: &str, port| {
             let redirection = Redirection { dns: Some((dns.parse().unwrap(), port)), ..plain() };
             [Family::Ipv4, Family::Ipv6].map(|family| {
                 let rules = changes(&redirection, family, "");
@@ -196,8 +196,8 @@ mod tests {
             "-A CONSUL_DNS_REDIRECT -p tcp --dport 53 -j DNAT --to-destination 10.0.34.16",
             "-A OUTPUT -p tcp --dport 53 -j CONSUL_DNS_REDIRECT",
         ];
-        assert_eq!(asking("10.0.34.16", None), [of_all.map(str::to_owned).to_vec(), Vec::new()]);
-        let [ipv4, ipv6] = asking("::1", Some(8600));
+        assert_eq!(rules_for("10.0.34.16", None), [of_all.map(str::to_owned).to_vec(), Vec::new()]);
+        let [ipv4, ipv6] = rules_for("::1", Some(8600));
         assert_eq!((ipv4.len(), ipv6.len()), (0, 4));
         assert_eq!(ipv6[0], "-A CONSUL_DNS_REDIRECT -p udp -d ::1 --dport 53 -j DNAT --to-destination [::1]:8600");
         assert_eq!(ipv6[1], "-A OUTPUT -p udp -d ::1 --dport 53 -j CONSUL_DNS_REDIRECT");
