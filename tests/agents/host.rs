@@ -110,7 +110,7 @@ impl Drop for AgentHost {
 
 async fn start(held: Arc<Held>, offset: usize) -> RunningAgent {
     let (number, own) = held.agents[offset].clone();
-    let node = world::name(number);
+    let node = simulation::name(number);
     let flags = Flags {
         data_dir: Some(held.directory.join(&node).display().to_string()),
         node: Some(node),

@@ -7,8 +7,8 @@ mod pool;
 #[path = "../../crates/gossip/tests/pool/scheduler.rs"]
 mod scheduler;
 #[allow(dead_code, reason = "its faults are for the tests of gossip")]
-#[path = "../../crates/gossip/tests/pool/world.rs"]
-mod world;
+#[path = "../../crates/gossip/tests/pool/simulation.rs"]
+mod simulation;
 
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;

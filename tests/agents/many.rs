@@ -37,7 +37,7 @@ fn count() -> usize {
 }
 
 fn address(number: usize) -> String {
-    world::address(number).ip().to_string()
+    simulation::address(number).ip().to_string()
 }
 
 /// Starts `count` agents, some hundred in each of several processes, and waits until all run.

@@ -24,7 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::host::node_id;
-use crate::world::{self, Simulation};
+use crate::simulation::{self, Simulation};
 
 /// Simulated time between socket polls.
 const STEP: Duration = Duration::from_millis(10);
@@ -103,7 +103,7 @@ fn formed(count: usize) -> Simulation {
     let (node, bind, data_dir) = (Some("any".into()), Some("127.0.0.1".into()), Some("/data".into()));
     let client = Config::load(&Flags { node, bind, data_dir, ..Flags::default() }, &Host::default()).expect("a client");
     Simulation::formed(1, count, Timing::lan(), move |member| {
-        let identity = AgentIdentity::new(&client, node_id(world::number(member.address)));
+        let identity = AgentIdentity::new(&client, node_id(simulation::number(member.address)));
         member.tags = identity.member().tags.into_iter().collect();
     })
 }
@@ -112,8 +112,8 @@ fn formed(count: usize) -> Simulation {
 async fn run(mut world: Simulation, handle: PoolHandle, mut waiting: mpsc::Receiver<Work>, behind: &Mutex<Duration>) {
     let (mut tasks, mut sockets) = (JoinSet::new(), Vec::new());
     for member in 0..world.cores.len() {
-        let packets = Arc::new(UdpSocket::bind(world::address(member)).await.expect("a port for packets"));
-        let streams = TcpListener::bind(world::address(member)).await.expect("a port for streams");
+        let packets = Arc::new(UdpSocket::bind(simulation::address(member)).await.expect("a port for packets"));
+        let streams = TcpListener::bind(simulation::address(member)).await.expect("a port for streams");
         tasks.spawn(take_packets(member, Arc::clone(&packets), handle.clone()));
         tasks.spawn(take_streams(member, streams, handle.clone()));
         sockets.push(packets);

@@ -8,7 +8,7 @@ use lictor_gossip::{Change, Core, Event, Status, Timing, push_pull_interval};
 use lictor_runtime::Rng;
 
 use crate::large::{large, members, serialize};
-use crate::world::{RecordedEvent, Simulation, address, name, old_alive};
+use crate::simulation::{RecordedEvent, Simulation, address, name, old_alive};
 use crate::{SECOND, from_environment, seed, status};
 
 #[test]
@@ -183,7 +183,7 @@ fn missed_refutation_arrives_through_third_member() {
     let before = sim.now;
     sim.inject(deaf, &lie(kind::DEAD, 1));
     sim.run(SECOND);
-    let is_fooled = |events: &&crate::world::RecordedEvent| {
+    let is_fooled = |events: &&crate::simulation::RecordedEvent| {
         events.by == deaf && events.at >= before && events.changed(Change::Failed).as_deref() == Some(node.as_str())
     };
     assert_eq!(sim.events.iter().filter(is_fooled).count(), 0, "it does not know that this was refuted");

@@ -5,7 +5,7 @@ use lictor_gossip::wire::swim::Accusation;
 use lictor_gossip::{KeyOperation, Keyring, Status, Timing};
 use lictor_runtime::Bug;
 
-use crate::world::{Simulation, name, old_alive};
+use crate::simulation::{Simulation, name, old_alive};
 use crate::{SECOND, seed, status};
 
 /// Members of each pool.

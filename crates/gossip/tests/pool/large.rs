@@ -7,7 +7,7 @@ use std::time::Duration;
 use lictor_gossip::{Change, Core, Event, KeyOperation, Keyring, Status, Timing, suspicion_timeout};
 use lictor_runtime::Rng;
 
-use crate::world::{Simulation, name};
+use crate::simulation::{Simulation, name};
 use crate::{SECOND, from_environment, processor_time, seed, sized};
 
 /// How many members the pools here have.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lictor_gossip::{Change, Timing};
 use lictor_runtime::Rng;
 
-use crate::world::Simulation;
+use crate::simulation::Simulation;
 use crate::{SECOND, from_environment, processor_time, seed, sized};
 
 const MEMBERS: usize = 100;

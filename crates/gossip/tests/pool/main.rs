@@ -14,13 +14,13 @@ mod long;
 mod names;
 mod reachability;
 mod scheduler;
-mod world;
+mod simulation;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use lictor_gossip::{GossipMetrics, Status, Timing};
-use world::{Simulation, name};
+use simulation::{Simulation, name};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -70,7 +70,7 @@ fn metrics_count_traffic_and_member_changes() {
     let end = sim.now + 60 * SECOND;
     assert!(sim.run_until(end, |sim| status(sim, 3, 0) == Some(Status::Failed)));
     sim.restart(3);
-    sim.with(3, |core, now| core.join(now, &[world::address(0)], false));
+    sim.with(3, |core, now| core.join(now, &[simulation::address(0)], false));
     sim.run(20 * SECOND);
     let seen = metrics(&sim, 0);
     assert_eq!((seen.dead, seen.flaps), (1, 1), "{seen:?}");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lictor_gossip::wire::serf::encode_conflict_response;
 use lictor_gossip::{Core, Event, QueryOptions, Status, Timing};
 
-use crate::world::{Simulation, address, name};
+use crate::simulation::{Simulation, address, name};
 use crate::{SECOND, seed, status};
 
 /// Another process takes the name of member 3, and joins by member 0.

@@ -2,7 +2,7 @@
 
 use lictor_gossip::{Config, Core, Event, QueryOptions, RecordPool, Status, Timing};
 
-use crate::world::{Simulation, address, name, number};
+use crate::simulation::{Simulation, address, name, number};
 use crate::{SECOND, seed, status};
 
 /// Members of each pool.

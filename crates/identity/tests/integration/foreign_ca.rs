@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use crate::world::{shake, tls_at};
+use crate::fixture::{shake, tls_at};
 use lictor_identity::{KeyedChain, Roots, RpcTrust, ServerCa, ServerCertificateRequest};
 use lictor_runtime::PeerIdentity;
 use lictor_runtime::transport::ALPN_RAFT;

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod fixture;
 mod foreign_ca;
 mod mesh_handshakes;
 mod old_certificates;
 mod rpc_handshakes;
 mod transport;
-mod world;

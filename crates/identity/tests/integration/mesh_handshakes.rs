@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::world::*;
+use crate::fixture::*;
 use lictor_identity::{Credential, KeyedChain, SpiffeId, SpokenTls, mesh_server_name, peer_spiffe_id};
 use lictor_runtime::Bug;
 use rustls::pki_types::ServerName;

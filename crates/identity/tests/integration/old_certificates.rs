@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use lictor_identity::{KeyedChain, MaterialError, SpokenTls, insecure};
 
-use crate::world::{shake, tls_at};
+use crate::fixture::{shake, tls_at};
 
 const CERTIFICATE: &str = include_str!("../data/version-1.pem");
 const KEY: &str = include_str!("../data/version-1-key.pem");

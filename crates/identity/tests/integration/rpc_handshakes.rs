@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::world::*;
+use crate::fixture::*;
 use lictor_identity::{KeyedChain, PeerError, RpcTrust, ServerCa, SpiffeId};
 use lictor_runtime::PeerIdentity;
 use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, ALPN_RPC};

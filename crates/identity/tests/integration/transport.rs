@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::world::*;
+use crate::fixture::*;
 
 async fn listening(material: &Arc<RpcMaterial>, tasks: &Tasks) -> (TlsTransport, String) {
     let any = "127.0.0.1:0".parse().unwrap();
