@@ -183,8 +183,10 @@ fn missed_refutation_arrives_through_third_member() {
     let before = sim.now;
     sim.inject(deaf, &lie(kind::DEAD, 1));
     sim.run(SECOND);
-    let is_fooled = |events: &&crate::simulation::RecordedEvent| {
-        events.by == deaf && events.at >= before && events.changed(Change::Failed).as_deref() == Some(node.as_str())
+    let is_fooled = |recorded: &&crate::simulation::RecordedEvent| {
+        recorded.by == deaf
+            && recorded.at >= before
+            && recorded.changed(Change::Failed).as_deref() == Some(node.as_str())
     };
     assert_eq!(sim.events.iter().filter(is_fooled).count(), 0, "it does not know that this was refuted");
 }
