@@ -59,9 +59,9 @@ fn no_resurrection(count: usize) {
     }
     sim.run((300 * SECOND).max(2 * push_pull_interval(Timing::lan().push_pull_interval, count)));
     let names: HashSet<String> = leavers.iter().map(|it| name(*it)).collect();
-    for events in sim.events.iter().filter(|it| it.at > healed) {
-        if let Some(raised) = events.changed(Change::Joined) {
-            assert!(!names.contains(&raised), "{raised} was resurrected at {} by a stale message", events.by);
+    for recorded in sim.events.iter().filter(|it| it.at > healed) {
+        if let Some(raised) = recorded.changed(Change::Joined) {
+            assert!(!names.contains(&raised), "{raised} was resurrected at {} by a stale message", recorded.by);
         }
     }
     for by in sim.living() {
@@ -158,7 +158,7 @@ fn stalled_member_that_missed_refutation_declares_no_death() {
     sim.inject(deaf, &packet);
     sim.stalled[deaf] = sim.now + 60 * SECOND;
     sim.run(70 * SECOND);
-    let is_death = |events: &&RecordedEvent| events.changed(Change::Failed) == Some(name(victim));
+    let is_death = |recorded: &&RecordedEvent| recorded.changed(Change::Failed) == Some(name(victim));
     assert_eq!(sim.events.iter().filter(is_death).count(), 0);
 }
 

@@ -88,9 +88,9 @@ fn failures_are_detected_in_time_without_false_positives() {
     let took = processor_time() - began;
 
     let mut known: HashMap<String, Vec<Duration>> = HashMap::new();
-    for events in &sim.events {
-        if let Some(name) = events.changed(Change::Failed) {
-            known.entry(name).or_default().push(events.at - killed);
+    for recorded in &sim.events {
+        if let Some(name) = recorded.changed(Change::Failed) {
+            known.entry(name).or_default().push(recorded.at - killed);
         }
     }
     let dead: HashSet<String> = victims.iter().map(|it| name(*it)).collect();
