@@ -124,21 +124,21 @@ impl Subject<'_> {
     }
 
     /// The healthy instances of a service, shuffled. NXDOMAIN if there are none.
-    pub(crate) fn service(&self, service: &str, rows: &[CheckServiceNode], rng: &dyn Rng) -> Sections {
-        let mut rows = self.usable(rows);
-        shuffle(&mut rows, rng);
-        self.found(service, rows, None)
+    pub(crate) fn service(&self, service: &str, instances: &[CheckServiceNode], rng: &dyn Rng) -> Sections {
+        let mut instances = self.usable(instances);
+        shuffle(&mut instances, rng);
+        self.instance_records(service, instances, None)
     }
 
     /// All healthy instances in catalog order, rotated by a random offset. The caller shuffles them later and takes
     /// [`Subject::most`]. If several instances have hostnames, the first becomes the CNAME.
-    pub(crate) fn whole_service(&self, service: &str, rows: &[CheckServiceNode], rng: &dyn Rng) -> Sections {
-        let mut rows = self.usable(rows);
-        if !rows.is_empty() {
-            let first = rng.below(rows.len() as u64) as usize;
-            rows.rotate_left(first);
+    pub(crate) fn complete_service(&self, service: &str, instances: &[CheckServiceNode], rng: &dyn Rng) -> Sections {
+        let mut instances = self.usable(instances);
+        if !instances.is_empty() {
+            let first = rng.below(instances.len() as u64) as usize;
+            instances.rotate_left(first);
         }
-        self.recorded(service, &rows, None)
+        self.recorded(service, &instances, None)
     }
 
     /// Maximum answer records for a service, on any transport.
@@ -151,34 +151,41 @@ impl Subject<'_> {
     }
 
     /// The instances that may be returned: passing, or warning unless `only_passing` is set.
-    pub(crate) fn usable<'r>(&self, rows: &'r [CheckServiceNode]) -> Vec<&'r CheckServiceNode> {
-        let is_usable = |row: &&CheckServiceNode| match worst(row) {
+    pub(crate) fn usable<'r>(&self, instances: &'r [CheckServiceNode]) -> Vec<&'r CheckServiceNode> {
+        let is_usable = |instance: &&CheckServiceNode| match worst(instance) {
             CheckStatus::Passing => true,
             CheckStatus::Warning => !self.settings.only_passing,
             CheckStatus::Critical => false,
         };
-        rows.iter().filter(is_usable).collect()
+        instances.iter().filter(is_usable).collect()
     }
 
     /// Records for instances that are already selected and ordered. NXDOMAIN if there are none.
-    pub(crate) fn found(&self, service: &str, mut rows: Vec<&CheckServiceNode>, ttl: Option<Duration>) -> Sections {
-        rows.truncate(if self.kind == RecordType::SRV { LOCATIONS_MAX } else { INSTANCES_MAX });
-        let mut sections = self.recorded(service, &rows, ttl);
+    pub(crate) fn instance_records(
+        &self,
+        service: &str,
+        mut instances: Vec<&CheckServiceNode>,
+        ttl: Option<Duration>,
+    ) -> Sections {
+        instances.truncate(if self.kind == RecordType::SRV { LOCATIONS_MAX } else { INSTANCES_MAX });
+        let mut sections = self.recorded(service, &instances, ttl);
         sections.answers.truncate(self.most());
         sections
     }
 
-    fn recorded(&self, service: &str, rows: &[&CheckServiceNode], ttl: Option<Duration>) -> Sections {
-        if rows.is_empty() {
+    fn recorded(&self, service: &str, instances: &[&CheckServiceNode], ttl: Option<Duration>) -> Sections {
+        if instances.is_empty() {
             return self.absent();
         }
         let ttl = ttl.map_or_else(|| self.service_ttl(service), seconds);
         let mut sections = Sections::default();
         if self.kind == RecordType::SRV {
             let mut seen = BTreeSet::new();
-            rows.iter().for_each(|row| self.service_location(row, worst(row), ttl, &mut seen, &mut sections));
+            instances
+                .iter()
+                .for_each(|instance| self.service_location(instance, worst(instance), ttl, &mut seen, &mut sections));
         } else {
-            sections.answers = self.service_addresses(rows, ttl);
+            sections.answers = self.service_addresses(instances, ttl);
         }
         if sections.answers.is_empty() {
             return self.no_data();
@@ -188,9 +195,11 @@ impl Subject<'_> {
 
     /// Address records for instances. A CNAME cannot coexist with other records, so a hostname is returned only if no
     /// instance has an IP address.
-    fn service_addresses(&self, rows: &[&CheckServiceNode], ttl: u32) -> Vec<Record> {
+    fn service_addresses(&self, instances: &[&CheckServiceNode], ttl: u32) -> Vec<Record> {
         let (mut seen, mut records, mut alias) = (BTreeSet::new(), Vec::new(), None);
-        for address in rows.iter().map(|row| self.effective_address(row)).filter(|address| seen.insert(*address)) {
+        for address in
+            instances.iter().map(|instance| self.effective_address(instance)).filter(|address| seen.insert(*address))
+        {
             if let Ok(ip) = address.parse::<IpAddr>() {
                 let record = address_record(self.name.clone(), ip, ttl);
                 // Like Consul, answer a TXT query for a service with its addresses.
@@ -210,18 +219,18 @@ impl Subject<'_> {
 
     fn service_location(
         &self,
-        row: &CheckServiceNode,
+        instance: &CheckServiceNode,
         worst: CheckStatus,
         ttl: u32,
         seen: &mut BTreeSet<String>,
         sections: &mut Sections,
     ) {
-        let Some((target, address)) = self.location(row) else { return };
-        let port = row.service.port;
+        let Some((target, address)) = self.location(instance) else { return };
+        let port = instance.service.port;
         if !seen.insert(format!("{target} {port}")) {
             return;
         }
-        let weights = row.service.weights;
+        let weights = instance.service.weights;
         let weight = if worst == CheckStatus::Passing { weights.passing } else { weights.warning };
         let weight = u16::try_from(weight).unwrap_or(u16::MAX);
         let location = SRV::new(1, weight, port, target.clone());
@@ -234,16 +243,16 @@ impl Subject<'_> {
     }
 
     /// Whether `address` is the query name itself, which would be a CNAME loop.
-    fn is_asked(&self, address: &str) -> bool {
+    fn is_query_name(&self, address: &str) -> bool {
         address.parse::<IpAddr>().is_err() && absolute(address).is_ok_and(|name| name == *self.name)
     }
 
     /// The address of an instance: its own, else its node's.
-    fn effective_address<'r>(&self, row: &'r CheckServiceNode) -> &'r str {
-        let (service, node) = (&row.service, &row.node);
+    fn effective_address<'r>(&self, instance: &'r CheckServiceNode) -> &'r str {
+        let (service, node) = (&instance.service, &instance.node);
         let own = self
             .of_family(&service.address, |tag| service.tagged_addresses.get(tag).map(|tagged| tagged.address.as_str()));
-        if own.is_empty() || self.is_asked(own) {
+        if own.is_empty() || self.is_query_name(own) {
             self.of_family(&node.address, |tag| node.tagged_addresses.get(tag).map(String::as_str))
         } else {
             own
@@ -264,9 +273,9 @@ impl Subject<'_> {
 
     /// PTR records for an address: its nodes, or else its services.
     pub(crate) fn pointers(&self, names: &AddressNames) -> Sections {
-        let named = |name: &str, word: &str| {
+        let named = |name: &str, label: &str| {
             let mut labels: Vec<&str> = name.split('.').collect();
-            labels.extend([word, self.datacenter]);
+            labels.extend([label, self.datacenter]);
             self.within(&labels)
         };
         let nodes = names.nodes.iter().filter_map(|name| named(name.as_str(), "node"));
@@ -280,10 +289,10 @@ impl Subject<'_> {
     }
 
     /// An instance's SRV target, and its IP address if known.
-    fn location(&self, row: &CheckServiceNode) -> Option<(Name, Option<IpAddr>)> {
-        let own = row.service.address.as_str();
-        let is_own = !own.is_empty() && !self.is_asked(own);
-        let text = if is_own { own } else { row.node.address.as_str() };
+    fn location(&self, instance: &CheckServiceNode) -> Option<(Name, Option<IpAddr>)> {
+        let own = instance.service.address.as_str();
+        let is_own = !own.is_empty() && !self.is_query_name(own);
+        let text = if is_own { own } else { instance.node.address.as_str() };
         match text.parse::<IpAddr>() {
             Ok(address) if is_own => {
                 let hex = match address {
@@ -293,7 +302,7 @@ impl Subject<'_> {
                 Some((self.within(&[&hex, "addr", self.datacenter])?, Some(address)))
             }
             Ok(address) => {
-                let mut labels: Vec<&str> = row.node.name.as_str().split('.').collect();
+                let mut labels: Vec<&str> = instance.node.name.as_str().split('.').collect();
                 labels.extend(["node", self.datacenter]);
                 Some((self.within(&labels)?, Some(address)))
             }
@@ -358,8 +367,8 @@ impl Subject<'_> {
 }
 
 /// The worst check status of the instance and its node.
-fn worst(row: &CheckServiceNode) -> CheckStatus {
-    row.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing)
+fn worst(instance: &CheckServiceNode) -> CheckStatus {
+    instance.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing)
 }
 
 fn address_record(name: Name, address: IpAddr, ttl: u32) -> Record {

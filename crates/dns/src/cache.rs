@@ -27,7 +27,7 @@ const BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Size of one generation of negative responses.
 const NOTHING_BYTES_MAX: usize = 512 * 1024;
 /// Approximate overhead per entry, in addition to its key and response.
-const PLACE_BYTES: usize = 128;
+const ENTRY_OVERHEAD_BYTES: usize = 128;
 
 /// The conditions under which an entry is valid.
 #[derive(Clone)]
@@ -56,7 +56,7 @@ impl CacheValidity {
 pub(crate) struct CacheEntry {
     pub(crate) prepared: EncodedResponse,
     /// Identifies the source rows of a service lookup.
-    pub(crate) rows: Option<Source>,
+    pub(crate) source: Option<Source>,
     /// The state version at which the entry is known to be correct.
     version: AtomicU64,
     /// Whether a hit has been reported to the prefetcher.
@@ -64,15 +64,15 @@ pub(crate) struct CacheEntry {
 }
 
 impl CacheEntry {
-    pub(crate) fn new(prepared: EncodedResponse, rows: Option<Source>, version: u64) -> Self {
-        Self { prepared, rows, version: version.into(), is_used: false.into() }
+    pub(crate) fn new(prepared: EncodedResponse, source: Option<Source>, version: u64) -> Self {
+        Self { prepared, source, version: version.into(), is_used: false.into() }
     }
 
     /// Records a hit. Returns true on the first hit of an entry worth prefetching, that is, one with instances
     /// of a service that is not large.
     pub(crate) fn note_use(&self) -> bool {
         // Write only once: every thread reads this flag.
-        self.rows.as_ref().is_some_and(|source| !source.is_large())
+        self.source.as_ref().is_some_and(|source| !source.is_large())
             && !self.prepared.is_empty()
             && !self.is_used.load(Ordering::Relaxed)
             && !self.is_used.swap(true, Ordering::Relaxed)
@@ -100,14 +100,19 @@ struct CacheState {
 }
 
 impl ResponseCache {
-    /// Calls `with` on the entry for `key`, if it is valid under `terms`.
-    pub(crate) fn get<T>(&self, key: &[u8], terms: &CacheValidity, with: impl FnOnce(&CacheEntry) -> T) -> Option<T> {
+    /// Calls `with` on the entry for `key`, if it is valid under `validity`.
+    pub(crate) fn get<T>(
+        &self,
+        key: &[u8],
+        validity: &CacheValidity,
+        with: impl FnOnce(&CacheEntry) -> T,
+    ) -> Option<T> {
         let state = self.state.read();
-        if !terms.are_of(&state) {
+        if !validity.are_of(&state) {
             return None;
         }
         let answer = state.something.get(key).or_else(|| state.nothing.get(key))?;
-        (answer.version() == terms.version).then(|| with(answer))
+        (answer.version() == validity.version).then(|| with(answer))
     }
 
     /// Makes the next hit on `key` count as a first hit again.
@@ -119,10 +124,10 @@ impl ResponseCache {
 
     /// The entry for `key` at any state version, for revalidation. Never returns NXDOMAIN: resolvers would trust it if
     /// it were served during an outage.
-    pub(crate) fn older(&self, key: &[u8], terms: &CacheValidity) -> Option<Arc<CacheEntry>> {
+    pub(crate) fn older(&self, key: &[u8], validity: &CacheValidity) -> Option<Arc<CacheEntry>> {
         let state = self.state.read();
         let of_another_type = || state.nothing.get(key).filter(|answer| answer.prepared.name_exists());
-        terms.are_of(&state).then(|| state.something.get(key).or_else(of_another_type).cloned())?
+        validity.are_of(&state).then(|| state.something.get(key).or_else(of_another_type).cloned())?
     }
 
     /// Removes the entry for `key`.
@@ -137,23 +142,23 @@ impl ResponseCache {
         let state = self.state.read();
         let all = [&state.something.young, &state.something.old, &state.nothing.young, &state.nothing.old];
         let size = |generation: &HashMap<Box<[u8]>, Arc<CacheEntry>>| -> usize {
-            generation.iter().map(|(key, answer)| PLACE_BYTES + key.len() + answer.prepared.size()).sum()
+            generation.iter().map(|(key, answer)| ENTRY_OVERHEAD_BYTES + key.len() + answer.prepared.size()).sum()
         };
         all.into_iter().map(size).sum()
     }
 
-    /// Stores the entry for `key`, built under `terms`.
-    pub(crate) fn keep(&self, key: &[u8], terms: &CacheValidity, answer: Arc<CacheEntry>) {
+    /// Stores the entry for `key`, built under `validity`.
+    pub(crate) fn insert(&self, key: &[u8], validity: &CacheValidity, answer: Arc<CacheEntry>) {
         let mut state = self.state.write();
-        if !terms.are_of(&state) {
+        if !validity.are_of(&state) {
             *state = CacheState {
-                config: Some(terms.config.clone()),
-                token: terms.token.clone(),
-                removals: terms.removals,
+                config: Some(validity.config.clone()),
+                token: validity.token.clone(),
+                removals: validity.removals,
                 ..CacheState::default()
             };
         }
-        answer.version.store(terms.version, Ordering::Release);
+        answer.version.store(validity.version, Ordering::Release);
         if answer.prepared.is_empty() {
             state.something.remove(key);
             state.nothing.insert(key, answer, NOTHING_BYTES_MAX);
@@ -179,7 +184,7 @@ impl Generations {
     }
 
     fn insert(&mut self, key: &[u8], answer: Arc<CacheEntry>, bytes_max: usize) {
-        let size = |answer: &CacheEntry| PLACE_BYTES + key.len() + answer.prepared.size();
+        let size = |answer: &CacheEntry| ENTRY_OVERHEAD_BYTES + key.len() + answer.prepared.size();
         let bytes = size(&answer);
         if bytes > bytes_max {
             return;
@@ -198,7 +203,7 @@ impl Generations {
     fn remove(&mut self, key: &[u8]) {
         self.old.remove(key);
         if let Some(before) = self.young.remove(key) {
-            self.young_bytes -= PLACE_BYTES + key.len() + before.prepared.size();
+            self.young_bytes -= ENTRY_OVERHEAD_BYTES + key.len() + before.prepared.size();
         }
     }
 }

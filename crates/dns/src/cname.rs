@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use hickory_proto::op::Query as Asked;
+use hickory_proto::op::Query as DnsQuery;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use lictor_types::ApiError;
 
@@ -27,11 +27,11 @@ const RECURSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether `sections` has a CNAME, or an SRV target without an address that this agent or a recursor could resolve.
 pub(crate) fn has_targets(ctx: &QueryContext<'_>, zones: &Zones, sections: &Sections) -> bool {
-    let known: BTreeSet<&Name> = sections.additionals.iter().map(|record| &record.name).collect();
-    let can_be_known = |target| !ctx.settings().recursors.is_empty() || zones.holding(target).is_some();
+    let present: BTreeSet<&Name> = sections.additionals.iter().map(|record| &record.name).collect();
+    let is_resolvable = |target| !ctx.settings().recursors.is_empty() || zones.holding(target).is_some();
     sections.answers.iter().any(|record| match &record.data {
         RData::CNAME(_) => true,
-        RData::SRV(location) => !known.contains(&location.target) && can_be_known(&location.target),
+        RData::SRV(location) => !present.contains(&location.target) && is_resolvable(&location.target),
         _ => false,
     })
 }
@@ -58,11 +58,11 @@ pub(crate) async fn follow(
         if !seen.insert(target.to_lowercase()) {
             return Ok(());
         }
-        let found = target_of(ctx, handler, &target, kind).await?;
-        if found.is_empty() {
+        let resolved = target_of(ctx, handler, &target, kind).await?;
+        if resolved.is_empty() {
             return Ok(());
         }
-        sections.answers.extend(found);
+        sections.answers.extend(resolved);
     }
     Ok(())
 }
@@ -74,10 +74,10 @@ async fn target_of(
     kind: RecordType,
 ) -> Result<Vec<Record>, ApiError> {
     let Some(domain) = handler.zones.holding(target) else {
-        let found = recurse::lookup(ctx.settings(), &*ctx.agent.rng, target, kind, &handler.passed_on);
-        return Ok(tokio::time::timeout(RECURSOR_TIMEOUT, found).await.unwrap_or_default());
+        let records = recurse::lookup(ctx.settings(), &*ctx.agent.rng, target, kind, &handler.passed_on);
+        return Ok(tokio::time::timeout(RECURSOR_TIMEOUT, records).await.unwrap_or_default());
     };
-    let query = Asked::query(target.clone(), kind);
+    let query = DnsQuery::query(target.clone(), kind);
     Ok(resolved(ctx, &ctx.subject(&query, domain)).await?.answers)
 }
 
@@ -87,17 +87,17 @@ async fn follow_locations(
     handler: &DnsHandler,
     sections: &mut Sections,
 ) -> Result<(), ApiError> {
-    let known: BTreeSet<&Name> = sections.additionals.iter().map(|record| &record.name).collect();
+    let present: BTreeSet<&Name> = sections.additionals.iter().map(|record| &record.name).collect();
     let targets: BTreeSet<Name> = sections
         .answers
         .iter()
         .filter_map(|record| match &record.data {
-            RData::SRV(location) if !known.contains(&location.target) => Some(location.target.clone()),
+            RData::SRV(location) if !present.contains(&location.target) => Some(location.target.clone()),
             _ => None,
         })
         .take(TARGETS_MAX)
         .collect();
-    let found = try_join_all(targets.iter().map(|target| target_of(ctx, handler, target, RecordType::A))).await?;
-    sections.additionals.extend(found.into_iter().flatten());
+    let resolved = try_join_all(targets.iter().map(|target| target_of(ctx, handler, target, RecordType::A))).await?;
+    sections.additionals.extend(resolved.into_iter().flatten());
     Ok(())
 }

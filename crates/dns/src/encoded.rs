@@ -20,7 +20,7 @@ use hickory_proto::serialize::binary::{BinEncodable, BinEncoder, NameEncoding};
 use lictor_runtime::Rng;
 
 use crate::answer::Sections;
-use crate::packet::{Asked, EDNS_BYTES, HEADER_BYTES, TRUNCATED, write_edns};
+use crate::packet::{EDNS_BYTES, HEADER_BYTES, ParsedQuery, TRUNCATED, write_edns};
 use crate::truncate::{Room, Style};
 
 /// The bits that mark a compression pointer.
@@ -199,10 +199,10 @@ impl EncodedResponse {
         Ok(begin..self.bytes.len())
     }
 
-    /// Overwrites `out` with the response to `asked`. `serial` is the zone's current serial number.
+    /// Overwrites `out` with the response to `query`. `serial` is the zone's current serial number.
     pub(crate) fn write(
         &self,
-        asked: &Asked<'_>,
+        query: &ParsedQuery<'_>,
         room: Room,
         serial: u32,
         rng: &dyn Rng,
@@ -210,14 +210,14 @@ impl EncodedResponse {
         out: &mut Vec<u8>,
     ) {
         out.clear();
-        out.extend_from_slice(&asked.id);
+        out.extend_from_slice(&query.id);
         out.extend_from_slice(&[0; HEADER_BYTES - 2]);
-        out.extend_from_slice(asked.question);
-        let edns = asked.payload.map_or(0, |_| EDNS_BYTES);
+        out.extend_from_slice(query.question);
+        let edns = query.payload.map_or(0, |_| EDNS_BYTES);
         let budget = room.bytes.saturating_sub(edns);
-        let (answers, mut additional) = self.write_answers(asked, budget, room.answers, rng, scratch, out);
+        let (answers, mut additional) = self.write_answers(query, budget, room.answers, rng, scratch, out);
         let mut authorities = 0;
-        let name = &asked.question[..asked.question.len() - 4];
+        let name = &query.question[..query.question.len() - 4];
         if let Some(soa) = &self.soa {
             let before = out.len();
             self.write_soa(soa, name, serial, out);
@@ -239,14 +239,14 @@ impl EncodedResponse {
                 additional -= self.along.len();
             }
         }
-        if let Some(payload) = asked.payload {
+        if let Some(payload) = query.payload {
             write_edns(payload, out);
             additional += 1;
         }
         // Answers beyond `most` do not count as truncation: TCP would not return them either.
         let cut = self.style.announce && answers < self.answers.len().min(self.most);
-        out[2] = ANSWER | AUTHORITATIVE | asked.flags | if cut { TRUNCATED } else { 0 };
-        out[3] = self.code | asked.more_flags | if self.recursion_available { RECURSION_AVAILABLE } else { 0 };
+        out[2] = ANSWER | AUTHORITATIVE | query.flags | if cut { TRUNCATED } else { 0 };
+        out[3] = self.code | query.more_flags | if self.recursion_available { RECURSION_AVAILABLE } else { 0 };
         for (at, count) in [(4, 1), (6, answers), (8, authorities), (10, additional)] {
             // The record count of a 64 KiB message fits in 16 bits.
             out[at..at + 2].copy_from_slice(&(count as u16).to_be_bytes());
@@ -256,23 +256,24 @@ impl EncodedResponse {
     /// Writes as many answers as fit, then their additional records. Returns both counts.
     fn write_answers(
         &self,
-        asked: &Asked<'_>,
+        query: &ParsedQuery<'_>,
         budget: usize,
         answers_max: usize,
         rng: &dyn Rng,
         scratch: &mut Scratch,
         out: &mut Vec<u8>,
     ) -> (usize, usize) {
-        let name = &asked.question[..asked.question.len() - 4];
-        let wanted = self.answers.len().min(self.most).min(answers_max);
+        let name = &query.question[..query.question.len() - 4];
+        let selected = self.answers.len().min(self.most).min(answers_max);
         if self.shuffled && self.answers.len() > 1 {
-            scratch.shuffle(self.answers.len(), wanted, rng);
+            scratch.shuffle(self.answers.len(), selected, rng);
         }
         scratch.owners.clear();
         scratch.owners.resize(self.companions.len(), 0);
         let (mut answers, mut beside) = (0, 0);
-        for turn in 0..wanted {
-            let chosen = if self.shuffled && self.answers.len() > 1 { scratch.order[turn] as usize } else { turn };
+        for position in 0..selected {
+            let chosen =
+                if self.shuffled && self.answers.len() > 1 { scratch.order[position] as usize } else { position };
             let Piece { at, companion } = &self.answers[chosen];
             let target = out.len() + self.owner_bytes(name) + FIXED_BYTES + LOCATION_BYTES;
             let new = companion.filter(|companion| scratch.owners[*companion] == 0);
@@ -309,9 +310,9 @@ impl EncodedResponse {
         (answers, additional)
     }
 
-    /// The size of a pointer to the name at `place`, if compression can be used.
-    fn pointer_bytes(&self, place: usize) -> Option<usize> {
-        (self.style.compress && place < POINTED_END).then_some(POINTER_BYTES)
+    /// The size of a pointer to the name at `offset`, if compression can be used.
+    fn pointer_bytes(&self, offset: usize) -> Option<usize> {
+        (self.style.compress && offset < POINTED_END).then_some(POINTER_BYTES)
     }
 
     fn owner_bytes(&self, name: &[u8]) -> usize {
@@ -323,9 +324,9 @@ impl EncodedResponse {
         self.write_name(HEADER_BYTES, name, out);
     }
 
-    fn write_name(&self, place: usize, name: &[u8], out: &mut Vec<u8>) {
+    fn write_name(&self, offset: usize, name: &[u8], out: &mut Vec<u8>) {
         if self.style.compress {
-            out.extend_from_slice(&(POINTER | place as u16).to_be_bytes());
+            out.extend_from_slice(&(POINTER | offset as u16).to_be_bytes());
         } else {
             out.extend_from_slice(name);
         }
@@ -333,8 +334,8 @@ impl EncodedResponse {
 
     fn write_soa(&self, soa: &Soa, name: &[u8], serial: u32, out: &mut Vec<u8>) {
         const TYPE_AND_CLASS: [u8; 4] = [0, 6, 0, 1];
-        let (place, domain) = (HEADER_BYTES + soa.before, &name[soa.before..]);
-        self.write_name(place, domain, out);
+        let (offset, domain) = (HEADER_BYTES + soa.before, &name[soa.before..]);
+        self.write_name(offset, domain, out);
         out.extend_from_slice(&TYPE_AND_CLASS);
         out.extend_from_slice(&soa.time_to_live.to_be_bytes());
         let length_at = out.len();
@@ -342,7 +343,7 @@ impl EncodedResponse {
         for label in ["ns", "hostmaster"] {
             out.push(label.len() as u8);
             out.extend_from_slice(label.as_bytes());
-            self.write_name(place, domain, out);
+            self.write_name(offset, domain, out);
         }
         out.extend_from_slice(&serial.to_be_bytes());
         out.extend_from_slice(&soa.numbers[4..]);
@@ -352,8 +353,8 @@ impl EncodedResponse {
 }
 
 impl Scratch {
-    /// Partial Fisher-Yates shuffle: moves `wanted` uniformly chosen indexes below `count` to the front.
-    fn shuffle(&mut self, count: usize, wanted: usize, rng: &dyn Rng) {
+    /// Partial Fisher-Yates shuffle: moves `selected` uniformly chosen indexes below `count` to the front.
+    fn shuffle(&mut self, count: usize, selected: usize, rng: &dyn Rng) {
         // Any initial permutation works, so reuse the previous one.
         if self.order.len() != count {
             self.order.clear();
@@ -361,8 +362,8 @@ impl Scratch {
         }
         // One random number serves several draws; each consumes only the bits that its range needs.
         let (mut random, mut bits) = (0, 0);
-        for place in 0..wanted.min(count.saturating_sub(1)) {
-            let choices = (count - place) as u64;
+        for index in 0..selected.min(count.saturating_sub(1)) {
+            let choices = (count - index) as u64;
             let taken = u64::BITS - choices.leading_zeros();
             if bits < taken + SPARE_BITS {
                 (random, bits) = (rng.next_u64(), u64::BITS);
@@ -370,7 +371,7 @@ impl Scratch {
             let product = u128::from(random) * u128::from(choices);
             random = product as u64;
             bits -= taken;
-            self.order.swap(place, place + (product >> u64::BITS) as usize);
+            self.order.swap(index, index + (product >> u64::BITS) as usize);
         }
     }
 }

@@ -13,7 +13,7 @@ use lictor_rpc::testing::{FakeDatacenter, at};
 use lictor_types::{Answer, CheckStatus};
 
 use crate::handler::DnsHandler;
-use crate::limit::answer_bytes;
+use crate::limit::response_bytes_max;
 use crate::resolve::{Transport, reply};
 use crate::tests::row;
 
@@ -51,7 +51,7 @@ fn seeds() -> Vec<Vec<u8>> {
 /// Maximum ratio of UDP response size to query size, for a spoofable source.
 const AMPLIFICATION_MAX: u32 = 10;
 
-const WORDS: &[&[u8]] = &[
+const DICTIONARY: &[&[u8]] = &[
     b"\x03web",
     b"\x07service",
     b"\x06consul\0",
@@ -73,21 +73,21 @@ const WORDS: &[&[u8]] = &[
 ];
 
 #[test]
-fn fuzz_questions() {
+fn fuzz_queries() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _inside = runtime.enter();
     let rows = (1..=60).map(|n| row(&format!("n{n}"), &format!("10.0.0.{n}"), "", CheckStatus::Passing));
     let fake = FakeDatacenter::answering(at(5, Answer::CheckServiceNodes(rows.collect::<Vec<_>>().into())));
     let agent = agent(&fake, "");
     let handler = DnsHandler::of(&agent, "search ns.svc.cluster.local");
-    let target = Target { name: "dns-questions", seeds: seeds(), words: WORDS, cases: 10_000 };
+    let target = Target { name: "dns-questions", seeds: seeds(), words: DICTIONARY, cases: 10_000 };
     target.run(|packet| {
-        let mut said = Vec::new();
-        let bounded = Transport::Udp(answer_bytes(Some([8, 8, 8, 8].into()), packet.len(), AMPLIFICATION_MAX));
+        let mut responses = Vec::new();
+        let bounded = Transport::Udp(response_bytes_max(Some([8, 8, 8, 8].into()), packet.len(), AMPLIFICATION_MAX));
         let of_all = [(false, Transport::UDP), (true, Transport::UDP), (true, Transport::Tcp)];
         for (is_here, transport) in of_all.into_iter().chain([(false, bounded), (true, bounded)]) {
-            let standing = StateVersion { version: 2, last_contact: Duration::ZERO };
-            *fake.standing.lock() = is_here.then_some(standing);
+            let version = StateVersion { version: 2, last_contact: Duration::ZERO };
+            *fake.standing.lock() = is_here.then_some(version);
             fake.asked.lock().reads.clear();
             let mut reply = std::pin::pin!(reply(&handler, packet, transport, Some([10, 1, 1, 1].into())));
             // The fake responds immediately.
@@ -95,7 +95,7 @@ fn fuzz_questions() {
                 panic!("not answered at once")
             };
             let Some(bytes) = bytes else {
-                said.push((0, 0, 0, 0));
+                responses.push((0, 0, 0, 0));
                 continue;
             };
             let answer = Message::from_vec(&bytes).expect("the response must be decodable");
@@ -106,10 +106,10 @@ fn fuzz_questions() {
             assert!(bytes.len() <= room.max(512), "{} bytes in room for {room}", bytes.len());
             let times = AMPLIFICATION_MAX as usize;
             assert!(transport != bounded || bytes.len() <= times * packet.len(), "{} bytes: an amplifier", bytes.len());
-            assert!(bytes[2] & 0x80 != 0 && bytes[..2] == packet[..2], "no answer to what was asked");
+            assert!(bytes[2] & 0x80 != 0 && bytes[..2] == packet[..2], "not a response to the query");
             let codes = (u16::from(answer.metadata.response_code), answer.answers.len().min(4));
-            said.push((codes.0, codes.1, answer.authorities.len(), answer.additionals.len().min(2)));
+            responses.push((codes.0, codes.1, answer.authorities.len(), answer.additionals.len().min(2)));
         }
-        outcome(said)
+        outcome(responses)
     });
 }

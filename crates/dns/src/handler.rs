@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use hickory_proto::op::{Query as Asked, ResponseCode};
+use hickory_proto::op::{Query as DnsQuery, ResponseCode};
 use hickory_proto::rr::{Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use lictor_agent_core::Agent;
@@ -34,10 +34,10 @@ use crate::name::QueryTarget;
 use crate::prefetch::Prefetcher;
 use crate::recurse::UnderWay;
 use crate::resolve::{
-    QUESTION_LIMIT, QueryContext, STALE_AFTER, Transport, Zones, instances, resolved, wanted, with_limit,
+    QUERY_TIMEOUT, QueryContext, STALE_AFTER, Transport, Zones, instances, local_target, resolved, with_limit,
 };
 use crate::sample::Source;
-use crate::serve::QUESTIONS_MAX;
+use crate::serve::QUERIES_MAX;
 use crate::singleflight::Singleflight;
 use crate::truncate::Style;
 use crate::{cname, packet};
@@ -46,7 +46,7 @@ use crate::{cname, packet};
 pub(crate) const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum queries waiting on servers after a failed read. Further queries immediately get the last response, or
 /// SERVFAIL.
-pub(crate) const OUTAGE_WAITERS_MAX: usize = QUESTIONS_MAX / 4;
+pub(crate) const OUTAGE_WAITERS_MAX: usize = QUERIES_MAX / 4;
 
 /// State shared by all of an agent's DNS sockets.
 pub struct DnsHandler {
@@ -106,41 +106,42 @@ impl DnsHandler {
     }
 
     /// The conditions that a cached response must meet now, or `None` if the cache must be bypassed.
-    pub(crate) fn terms(&self) -> Option<CacheValidity> {
+    pub(crate) fn validity(&self) -> Option<CacheValidity> {
         let config = self.agent.config.load_full();
         if !config.dns.allow_stale {
             return None;
         }
         let token = self.agent.tokens.dns();
-        let standing = self.agent.datacenter.standing(&token)?;
-        let (version, is_stale) = (standing.version, standing.last_contact > STALE_AFTER);
-        let is_right = standing.last_contact <= config.dns.max_stale;
+        let state = self.agent.datacenter.standing(&token)?;
+        let (version, is_stale) = (state.version, state.last_contact > STALE_AFTER);
+        let is_right = state.last_contact <= config.dns.max_stale;
         is_right.then_some(CacheValidity { config, token, version, removals: 0, is_stale })
     }
 
-    /// Writes the cached response to `asked` if it is valid under `terms`, which must be read after the query arrived.
-    pub(crate) fn at_once(
+    /// Writes the cached response to `query` if it is valid under `validity`, which must be read after the query
+    /// arrived.
+    pub(crate) fn write_cached(
         self: &Arc<Self>,
-        asked: &packet::Asked<'_>,
-        terms: &CacheValidity,
+        query: &packet::ParsedQuery<'_>,
+        validity: &CacheValidity,
         transport: Transport,
         scratch: &mut Scratch,
         out: &mut Vec<u8>,
     ) -> bool {
-        let room = transport.room(asked.payload, &terms.config.dns);
+        let room = transport.room(query.payload, &validity.config.dns);
         let write = |answer: &CacheEntry| {
-            answer.prepared.write(asked, room, self.serial(), &*self.agent.rng, scratch, out);
+            answer.prepared.write(query, room, self.serial(), &*self.agent.rng, scratch, out);
             answer.note_use()
         };
-        let key = asked.key();
-        let Some(is_news) = self.cache.get(key.bytes(), terms, write) else { return false };
+        let key = query.key();
+        let Some(is_news) = self.cache.get(key.bytes(), validity, write) else { return false };
         if is_news {
             self.follow(key.bytes());
         }
-        if terms.is_stale {
+        if validity.is_stale {
             self.agent.figures.dns_stale.increment();
         }
-        transport.bound(Some(asked), out);
+        transport.bound(Some(query), out);
         true
     }
 
@@ -155,32 +156,37 @@ impl DnsHandler {
         (self.agent.clock.unix_millis() / 1000) as u32
     }
 
-    /// Answers `asked` if its response can be shared: a lookup of a local node or service.
-    pub(crate) async fn shared(self: &Arc<Self>, asked: &packet::Asked<'_>, transport: Transport) -> Option<Shared> {
+    /// Answers `query` if its response can be shared: a lookup of a local node or service.
+    pub(crate) async fn shared(
+        self: &Arc<Self>,
+        query: &packet::ParsedQuery<'_>,
+        transport: Transport,
+    ) -> Option<Shared> {
         let mut out = Vec::new();
-        let terms = self.terms();
-        if let Some(terms) = &terms
-            && self.at_once(asked, terms, transport, &mut Scratch::default(), &mut out)
+        let validity = self.validity();
+        if let Some(validity) = &validity
+            && self.write_cached(query, validity, transport, &mut Scratch::default(), &mut out)
         {
             return Some(Shared::Written(out));
         }
-        let key = asked.key();
-        let lookup = self.about_rows(key.bytes())?;
-        if let Some(terms) = terms.as_ref().filter(|_| transport != Transport::Tcp)
-            && let Some(older) = self.cache.older(key.bytes(), terms)
-            && let Some(source) = &older.rows
+        let key = query.key();
+        let lookup = self.decode_local_lookup(key.bytes())?;
+        if let Some(validity) = validity.as_ref().filter(|_| transport != Transport::Tcp)
+            && let Some(older) = self.cache.older(key.bytes(), validity)
+            && let Some(source) = &older.source
         {
-            let room = transport.room(asked.payload, &terms.config.dns);
-            if let Some(sample) = self.sampled(&QueryContext::under(&self.agent, terms), &lookup, source, room).await {
-                sample.write(asked, room, self.serial(), &*self.agent.rng, &mut Scratch::default(), &mut out);
+            let room = transport.room(query.payload, &validity.config.dns);
+            if let Some(sample) = self.sampled(&QueryContext::under(&self.agent, validity), &lookup, source, room).await
+            {
+                sample.write(query, room, self.serial(), &*self.agent.rng, &mut Scratch::default(), &mut out);
                 return Some(Shared::Written(out));
             }
         }
         let (question, domain, _) = lookup;
         let name = question.name.clone();
-        let made = match terms {
-            Some(terms) => {
-                let made = self.make_for_all(key.bytes(), &question, &domain, &terms).await;
+        let made = match validity {
+            Some(validity) => {
+                let made = self.make_for_all(key.bytes(), &question, &domain, &validity).await;
                 if matches!(&made, SharedResponse::Prepared(answer) if answer.note_use()) {
                     self.follow(key.bytes());
                 }
@@ -191,33 +197,33 @@ impl DnsHandler {
         Some(match made {
             SharedResponse::Prepared(answer) => {
                 let settings = &self.agent.config.load_full().dns;
-                let room = transport.room(asked.payload, settings);
+                let room = transport.room(query.payload, settings);
                 let rng = &*self.agent.rng;
-                answer.prepared.write(asked, room, self.serial(), rng, &mut Scratch::default(), &mut out);
+                answer.prepared.write(query, room, self.serial(), rng, &mut Scratch::default(), &mut out);
                 Shared::Written(out)
             }
-            SharedResponse::Records(sections) => Shared::Sections(self.for_client(asked, &name, &sections)),
+            SharedResponse::Records(sections) => Shared::Sections(self.for_client(query, &name, &sections)),
             SharedResponse::Failed(code) => Shared::Sections(Sections { code: Some(code), ..Sections::default() }),
         })
     }
 
     /// Decodes `key` into its question, domain and target, if it is a lookup of a local node or service.
-    pub(crate) fn about_rows(&self, key: &[u8]) -> Option<(Asked, Name, QueryTarget)> {
-        let question = Asked::read(&mut BinDecoder::new(key)).ok()?;
+    pub(crate) fn decode_local_lookup(&self, key: &[u8]) -> Option<(DnsQuery, Name, QueryTarget)> {
+        let question = DnsQuery::read(&mut BinDecoder::new(key)).ok()?;
         let domain = self.zones.holding(&question.name)?.clone();
-        let wanted = wanted(&QueryContext::of(&self.agent).subject(&question, &domain))?;
+        let target = local_target(&QueryContext::of(&self.agent).subject(&question, &domain))?;
         let is_of_the_zone =
             matches!(question.query_type, RecordType::SOA | RecordType::NS | RecordType::AXFR | RecordType::IXFR);
-        let is_about_rows = !is_of_the_zone && !matches!(wanted, QueryTarget::Address(_) | QueryTarget::Query(_));
-        is_about_rows.then_some((question, domain, wanted))
+        let is_local_lookup = !is_of_the_zone && !matches!(target, QueryTarget::Address(_) | QueryTarget::Query(_));
+        is_local_lookup.then_some((question, domain, target))
     }
 
     /// Prefetches the response for the current state. Returns `None` if it cannot be cached.
-    pub(crate) async fn prepare(&self, key: &[u8], question: &Asked, domain: &Name) -> Option<()> {
-        let terms = self.terms()?;
+    pub(crate) async fn prepare(&self, key: &[u8], question: &DnsQuery, domain: &Name) -> Option<()> {
+        let validity = self.validity()?;
         // A query may have built it already.
-        if self.cache.get(key, &terms, |_| ()).is_none() {
-            let SharedResponse::Prepared(_) = self.make_for_all(key, question, domain, &terms).await else {
+        if self.cache.get(key, &validity, |_| ()).is_none() {
+            let SharedResponse::Prepared(_) = self.make_for_all(key, question, domain, &validity).await else {
                 return None;
             };
             self.agent.figures.dns_prepared.increment();
@@ -226,12 +232,18 @@ impl DnsHandler {
     }
 
     /// Builds and caches the response.
-    async fn make_for_all(&self, key: &[u8], question: &Asked, domain: &Name, terms: &CacheValidity) -> SharedResponse {
-        let ctx = QueryContext::under(&self.agent, terms);
-        let older = self.cache.older(key, terms);
-        match with_limit(&question.name, self.make(&ctx, question, domain, terms.version, older)).await {
+    async fn make_for_all(
+        &self,
+        key: &[u8],
+        question: &DnsQuery,
+        domain: &Name,
+        validity: &CacheValidity,
+    ) -> SharedResponse {
+        let ctx = QueryContext::under(&self.agent, validity);
+        let older = self.cache.older(key, validity);
+        match with_limit(&question.name, self.make(&ctx, question, domain, validity.version, older)).await {
             Ok(SharedResponse::Prepared(answer)) => {
-                self.cache.keep(key, terms, Arc::clone(&answer));
+                self.cache.insert(key, validity, Arc::clone(&answer));
                 SharedResponse::Prepared(answer)
             }
             Ok(made) => made,
@@ -241,40 +253,40 @@ impl DnsHandler {
 
     /// Reads the response from a server. Uses the last response if it is within `cache_max_age`, or if no server
     /// responds in time.
-    async fn read_for_all(self: &Arc<Self>, key: &[u8], question: Asked, domain: Name) -> SharedResponse {
-        let last = self.last_answer(key);
+    async fn read_for_all(self: &Arc<Self>, key: &[u8], question: DnsQuery, domain: Name) -> SharedResponse {
+        let last = self.last_response(key);
         if let Some((last, age)) = &last
             && *age < self.agent.config.load().dns.cache_max_age
         {
             return SharedResponse::Prepared(Arc::clone(last));
         }
-        let limit = if last.is_some() { SERVER_TIMEOUT } else { QUESTION_LIMIT };
+        let limit = if last.is_some() { SERVER_TIMEOUT } else { QUERY_TIMEOUT };
         let without_servers =
             last.map_or(SharedResponse::Failed(ResponseCode::ServFail), |(last, _)| SharedResponse::Prepared(last));
-        let place = self.is_outage.load(Ordering::Relaxed).then(|| self.waiting.try_acquire());
-        if let Some(Err(_)) = place {
+        let permit = self.is_outage.load(Ordering::Relaxed).then(|| self.waiting.try_acquire());
+        if let Some(Err(_)) = permit {
             return without_servers;
         }
-        let (handler, kept_under) = (Arc::clone(self), Box::<[u8]>::from(key));
-        let read = || async move { handler.make_once(&kept_under, question, domain).await }.boxed();
-        let flight = self.flights.join(key, read);
+        let (handler, cache_key) = (Arc::clone(self), Box::<[u8]>::from(key));
+        let read = || async move { handler.make_once(&cache_key, question, domain).await }.boxed();
+        let shared_read = self.flights.join(key, read);
         // Each waiter has its own timeout: the shared read may have started for another query.
-        let answered = tokio::time::timeout(limit, flight).await.ok();
-        let answered = answered.filter(|made| !matches!(made, SharedResponse::Failed(ResponseCode::ServFail)));
-        self.is_outage.store(answered.is_none(), Ordering::Relaxed);
-        answered.unwrap_or(without_servers)
+        let response = tokio::time::timeout(limit, shared_read).await.ok();
+        let response = response.filter(|made| !matches!(made, SharedResponse::Failed(ResponseCode::ServFail)));
+        self.is_outage.store(response.is_none(), Ordering::Relaxed);
+        response.unwrap_or(without_servers)
     }
 
     /// The last response from a server and its age, if it is within `max_stale`.
-    fn last_answer(&self, key: &[u8]) -> Option<(Arc<CacheEntry>, Duration)> {
-        let terms = self.terms_of_now()?;
-        let last = self.last.older(key, &terms)?;
-        let age = Duration::from_millis(terms.version.saturating_sub(last.version()));
-        (age <= terms.config.dns.max_stale).then_some((last, age))
+    fn last_response(&self, key: &[u8]) -> Option<(Arc<CacheEntry>, Duration)> {
+        let validity = self.remote_validity()?;
+        let last = self.last.older(key, &validity)?;
+        let age = Duration::from_millis(validity.version.saturating_sub(last.version()));
+        (age <= validity.config.dns.max_stale).then_some((last, age))
     }
 
     /// The validity tag for a server's response, with the time as its version. `None` if stale reads are disabled.
-    fn terms_of_now(&self) -> Option<CacheValidity> {
+    fn remote_validity(&self) -> Option<CacheValidity> {
         let config = self.agent.config.load_full();
         let version = self.begun.elapsed().as_millis() as u64;
         let (token, removals) = (self.agent.tokens.dns(), self.agent.datacenter.removals());
@@ -282,15 +294,15 @@ impl DnsHandler {
     }
 
     /// Builds the response for one singleflight call.
-    async fn make_once(&self, key: &[u8], question: Asked, domain: Name) -> SharedResponse {
+    async fn make_once(&self, key: &[u8], question: DnsQuery, domain: Name) -> SharedResponse {
         let ctx = QueryContext::of(&self.agent);
         // Capture before the read: the result reflects the token and configuration at that time, and may contain
         // instances that are deregistered meanwhile.
-        let terms = self.terms_of_now();
+        let validity = self.remote_validity();
         match with_limit(&question.name, self.make(&ctx, &question, &domain, 0, None)).await {
             Ok(SharedResponse::Prepared(answer)) => {
-                if let Some(terms) = terms {
-                    self.last.keep(key, &terms, Arc::clone(&answer));
+                if let Some(validity) = validity {
+                    self.last.insert(key, &validity, Arc::clone(&answer));
                 }
                 SharedResponse::Prepared(answer)
             }
@@ -306,17 +318,17 @@ impl DnsHandler {
     async fn make(
         &self,
         ctx: &QueryContext<'_>,
-        question: &Asked,
+        question: &DnsQuery,
         domain: &Name,
         version: u64,
         older: Option<Arc<CacheEntry>>,
     ) -> Result<SharedResponse, ApiError> {
         let subject = ctx.subject(question, domain);
-        let (mut sections, rows) = match records(ctx, &subject, older.as_deref()).await {
+        let (mut sections, source) = match records(ctx, &subject, older.as_deref()).await {
             Ok(CatalogLookup::Same) => {
                 return Ok(older.map_or(SharedResponse::Failed(ResponseCode::ServFail), SharedResponse::Prepared));
             }
-            Ok(CatalogLookup::Other(sections, rows)) => (sections, rows),
+            Ok(CatalogLookup::Other(sections, source)) => (sections, source),
             // An ACL denial looks like NXDOMAIN.
             Err(error) if error.kind == ErrorKind::Forbidden => (subject.absent(), None),
             Err(error) => return Err(error),
@@ -325,8 +337,8 @@ impl DnsHandler {
             cname::follow(ctx, self, question.query_type, &mut sections).await?;
             return Ok(SharedResponse::Records(Arc::new(sections)));
         }
-        match EncodedResponse::of(&sections, &question.name, domain, encode_options(ctx, &subject, rows.is_some())) {
-            Ok(Some(prepared)) => Ok(SharedResponse::Prepared(Arc::new(CacheEntry::new(prepared, rows, version)))),
+        match EncodedResponse::of(&sections, &question.name, domain, encode_options(ctx, &subject, source.is_some())) {
+            Ok(Some(prepared)) => Ok(SharedResponse::Prepared(Arc::new(CacheEntry::new(prepared, source, version)))),
             Ok(None) => Ok(SharedResponse::Records(Arc::new(sections))),
             Err(error) => {
                 tracing::warn!(%error, name = %question.name, "failed to encode DNS response");
@@ -336,8 +348,8 @@ impl DnsHandler {
     }
 
     /// Adapts shared `sections` to one client: its spelling of `name`, and its own order of SRV records.
-    fn for_client(&self, asked: &packet::Asked<'_>, name: &Name, sections: &Sections) -> Sections {
-        let own = Asked::read(&mut BinDecoder::new(asked.question)).map_or_else(|_| name.clone(), |own| own.name);
+    fn for_client(&self, query: &packet::ParsedQuery<'_>, name: &Name, sections: &Sections) -> Sections {
+        let own = DnsQuery::read(&mut BinDecoder::new(query.question)).map_or_else(|_| name.clone(), |own| own.name);
         let spelled = |records: &[Record]| -> Vec<Record> {
             let spelled = |record: &Record| {
                 let mut record = record.clone();
@@ -349,7 +361,7 @@ impl DnsHandler {
             records.iter().map(spelled).collect()
         };
         let mut answers = spelled(&sections.answers);
-        if asked.kind == u16::from(RecordType::SRV) {
+        if query.kind == u16::from(RecordType::SRV) {
             lictor_runtime::shuffle(&mut answers, &*self.agent.rng);
         }
         Sections {
@@ -381,17 +393,17 @@ async fn records(
     subject: &Subject<'_>,
     older: Option<&CacheEntry>,
 ) -> Result<CatalogLookup, ApiError> {
-    let Some(wanted @ (QueryTarget::Service(_) | QueryTarget::Ingress(_))) = wanted(subject) else {
+    let Some(target @ (QueryTarget::Service(_) | QueryTarget::Ingress(_))) = local_target(subject) else {
         return Ok(CatalogLookup::Other(resolved(ctx, subject).await?, None));
     };
-    let Some((service, rows, index)) = instances(ctx, &wanted).await? else {
+    let Some((service, nodes, index)) = instances(ctx, &target).await? else {
         return Ok(CatalogLookup::Other(subject.absent(), None));
     };
-    if older.and_then(|older| older.rows.as_ref()).is_some_and(|source| rows.has(&source.mark)) {
+    if older.and_then(|older| older.source.as_ref()).is_some_and(|source| nodes.has(&source.mark)) {
         return Ok(CatalogLookup::Same);
     }
     Ok(CatalogLookup::Other(
-        subject.whole_service(service.as_str(), &rows, &*ctx.agent.rng),
-        Some(Source::new(&rows, index)),
+        subject.complete_service(service.as_str(), &nodes, &*ctx.agent.rng),
+        Some(Source::new(&nodes, index)),
     ))
 }

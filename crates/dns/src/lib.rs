@@ -6,9 +6,8 @@
 //!
 //! Most queries take the fast path: `mmsg` receives a batch of packets, `packet` parses each in place, [`handler`]
 //! finds the response in `cache`, and `encoded` writes it. A cache miss either shares a read through `singleflight` or
-//! goes through [`resolve`] alone. `prefetch` rebuilds responses in use when the catalog changes, and `sample` stands in
-//! for it with large services. The gRPC crate serves
-//! forwarded queries with the same handler.
+//! goes through [`resolve`] alone. `prefetch` rebuilds responses in use when the catalog changes, and `sample`
+//! answers for a large service that has just changed. The gRPC crate serves forwarded queries with the same handler.
 //!
 //! Invariants
 //! - A malformed packet gets at most a header in response, and never causes a panic.

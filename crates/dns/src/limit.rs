@@ -15,7 +15,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 
 /// Maximum size of the UDP response to a `question`-byte query from `source`: `most` times the query, or unlimited if
 /// `most` is 0. Private sources are exempt, because spoofing one cannot target an outside host.
-pub(crate) fn answer_bytes(source: Option<IpAddr>, question: usize, most: u32) -> usize {
+pub(crate) fn response_bytes_max(source: Option<IpAddr>, question: usize, most: u32) -> usize {
     if most == 0 || source.is_none_or(is_near) {
         return usize::MAX;
     }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn amplification_is_limited_for_public_sources() {
-        let bytes = |source: &str| answer_bytes(Some(source.parse().unwrap()), 40, 10);
+        let bytes = |source: &str| response_bytes_max(Some(source.parse().unwrap()), 40, 10);
         for far in ["8.8.8.8", "100.128.0.1", "172.32.0.1", "2001:db8::1", "::ffff:8.8.8.8"] {
             assert_eq!(bytes(far), 400, "{far}");
         }
@@ -82,7 +82,7 @@ mod tests {
         }
         assert_eq!(bytes("fe80::1"), usize::MAX);
         assert_eq!(bytes("::ffff:10.0.0.1"), usize::MAX);
-        assert_eq!(answer_bytes(Some([8, 8, 8, 8].into()), 40, 0), usize::MAX, "no limit");
+        assert_eq!(response_bytes_max(Some([8, 8, 8, 8].into()), 40, 0), usize::MAX, "no limit");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,7 +1,7 @@
 //! Batched UDP I/O with `recvmmsg` and `sendmmsg`.
 //!
 //! Invariants
-//! - One call receives at most [`PACKETS_MAX`] packets of up to [`QUESTION_BYTES_MAX`] bytes. Longer packets are
+//! - One call receives at most [`PACKETS_MAX`] packets of up to [`QUERY_BYTES_MAX`] bytes. Longer packets are
 //!   dropped.
 //! - A packet that fails to send does not block the others.
 //! - On a wildcard socket, a response is sent from the address that was queried: clients reject any other source.
@@ -23,9 +23,9 @@ use tokio::net::UdpSocket;
 /// Packets in one call.
 pub(crate) const PACKETS_MAX: usize = 32;
 /// Bytes of the largest question over UDP.
-pub(crate) const QUESTION_BYTES_MAX: usize = 4096;
+pub(crate) const QUERY_BYTES_MAX: usize = 4096;
 /// Capacity that a send buffer retains between batches.
-const KEPT_BYTES_MAX: usize = 4096;
+const RETAINED_BYTES_MAX: usize = 4096;
 
 /// Enables packet info on a wildcard socket, so that the kernel reports each packet's destination address.
 pub(crate) fn enable_packet_info(socket: &Socket, bound: IpAddr) -> io::Result<()> {
@@ -42,7 +42,7 @@ pub(crate) fn enable_packet_info(socket: &Socket, bound: IpAddr) -> io::Result<(
 pub(crate) struct ClientAddr {
     address: SockaddrStorage,
     /// The local address that the packet was sent to. `None` unless the socket is bound to a wildcard.
-    asked_at: Option<IpAddr>,
+    local_ip: Option<IpAddr>,
 }
 
 impl ClientAddr {
@@ -54,14 +54,14 @@ impl ClientAddr {
 }
 
 /// A batch of received packets.
-pub(crate) struct Questions {
+pub(crate) struct ReceiveBatch {
     buffer: Vec<u8>,
     packets: Vec<(usize, usize, ClientAddr)>,
 }
 
-impl Questions {
+impl ReceiveBatch {
     pub(crate) fn new() -> Self {
-        Self { buffer: vec![0; PACKETS_MAX * QUESTION_BYTES_MAX], packets: Vec::with_capacity(PACKETS_MAX) }
+        Self { buffer: vec![0; PACKETS_MAX * QUERY_BYTES_MAX], packets: Vec::with_capacity(PACKETS_MAX) }
     }
 
     /// Waits for packets and receives one batch.
@@ -78,16 +78,16 @@ impl Questions {
     fn take(&mut self, socket: &UdpSocket) -> io::Result<()> {
         self.packets.clear();
         let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(PACKETS_MAX, Some(cmsg_space!(in6_pktinfo)));
-        let places = self.buffer.chunks_exact_mut(QUESTION_BYTES_MAX).map(|place| [IoSliceMut::new(place)]);
-        let mut places: Vec<[IoSliceMut<'_>; 1]> = places.collect();
+        let buffers = self.buffer.chunks_exact_mut(QUERY_BYTES_MAX).map(|buffer| [IoSliceMut::new(buffer)]);
+        let mut buffers: Vec<[IoSliceMut<'_>; 1]> = buffers.collect();
         let flags = MsgFlags::MSG_DONTWAIT;
-        let came = recvmmsg(socket.as_raw_fd(), &mut headers, places.iter_mut(), flags, None)?;
-        for (place, packet) in came.enumerate() {
+        let came = recvmmsg(socket.as_raw_fd(), &mut headers, buffers.iter_mut(), flags, None)?;
+        for (buffer, packet) in came.enumerate() {
             if let Some(address) = packet.address
                 && !packet.flags.contains(MsgFlags::MSG_TRUNC)
             {
-                let client_addr = ClientAddr { address, asked_at: packet.cmsgs()?.find_map(address_in) };
-                self.packets.push((place * QUESTION_BYTES_MAX, packet.bytes, client_addr));
+                let client_addr = ClientAddr { address, local_ip: packet.cmsgs()?.find_map(address_in) };
+                self.packets.push((buffer * QUERY_BYTES_MAX, packet.bytes, client_addr));
             }
         }
         Ok(())
@@ -99,8 +99,8 @@ impl Questions {
     }
 }
 
-fn address_in(told: ControlMessageOwned) -> Option<IpAddr> {
-    match told {
+fn address_in(message: ControlMessageOwned) -> Option<IpAddr> {
+    match message {
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(IpAddr::from(info.ipi_spec_dst.s_addr.to_ne_bytes())),
         ControlMessageOwned::Ipv6PacketInfo(info) => Some(IpAddr::from(info.ipi6_addr.s6_addr)),
         _ => None,
@@ -109,28 +109,28 @@ fn address_in(told: ControlMessageOwned) -> Option<IpAddr> {
 
 /// A batch of packets to send.
 #[derive(Default)]
-pub(crate) struct Answers {
+pub(crate) struct SendBatch {
     /// Send buffers. The first `addresses.len()` are in use.
-    places: Vec<Vec<u8>>,
+    buffers: Vec<Vec<u8>>,
     addresses: Vec<Option<SockaddrStorage>>,
     /// The local source address of each packet.
     sources: Vec<Option<IpAddr>>,
 }
 
-impl Answers {
-    /// The buffer for the next packet. [`Answers::add`] commits it.
-    pub(crate) fn place(&mut self) -> &mut Vec<u8> {
+impl SendBatch {
+    /// The buffer for the next packet. [`SendBatch::add`] commits it.
+    pub(crate) fn next_buffer(&mut self) -> &mut Vec<u8> {
         let next = self.addresses.len();
-        if self.places.len() == next {
-            self.places.push(Vec::new());
+        if self.buffers.len() == next {
+            self.buffers.push(Vec::new());
         }
-        &mut self.places[next]
+        &mut self.buffers[next]
     }
 
     /// Commits the current buffer as a packet to `client_addr`.
     pub(crate) fn add(&mut self, client_addr: ClientAddr) {
         self.addresses.push(Some(client_addr.address));
-        self.sources.push(client_addr.asked_at);
+        self.sources.push(client_addr.local_ip);
     }
 
     /// The number of queued packets.
@@ -140,7 +140,7 @@ impl Answers {
 
     /// Queues a packet.
     pub(crate) fn push(&mut self, bytes: Vec<u8>, client_addr: ClientAddr) {
-        *self.place() = bytes;
+        *self.next_buffer() = bytes;
         self.add(client_addr);
     }
 
@@ -164,10 +164,10 @@ impl Answers {
         }
         self.addresses.clear();
         self.sources.clear();
-        self.places.truncate(PACKETS_MAX);
-        self.places.iter_mut().for_each(|place| {
-            place.clear();
-            place.shrink_to(KEPT_BYTES_MAX);
+        self.buffers.truncate(PACKETS_MAX);
+        self.buffers.iter_mut().for_each(|buffer| {
+            buffer.clear();
+            buffer.shrink_to(RETAINED_BYTES_MAX);
         });
     }
 
@@ -177,7 +177,7 @@ impl Answers {
         let alike = self.sources[from..].iter().take(PACKETS_MAX).take_while(|it| **it == source).count();
         let chosen = from..from + alike;
         let packets: Vec<[IoSlice<'_>; 1]> =
-            self.places[chosen.clone()].iter().map(|place| [IoSlice::new(place)]).collect();
+            self.buffers[chosen.clone()].iter().map(|buffer| [IoSlice::new(buffer)]).collect();
         let send = |beside: &[ControlMessage<'_>], room: Option<Vec<u8>>| {
             let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(alike, room);
             let (addresses, flags) = (&self.addresses[chosen], MsgFlags::MSG_DONTWAIT);
@@ -212,25 +212,25 @@ mod tests {
     #[tokio::test]
     async fn batches_preserve_client_addresses() {
         let (client, server) = pair().await;
-        let mut questions = Questions::new();
-        let mut answers = Answers::default();
+        let mut queries = ReceiveBatch::new();
+        let mut responses = SendBatch::default();
         for round in 0..3_u8 {
             for number in 0..PACKETS_MAX as u8 {
                 client.send(&[round, number, 7]).await.unwrap();
             }
             let mut came = 0;
             while came < PACKETS_MAX {
-                questions.receive(&server).await.unwrap();
-                for (packet, from) in questions.packets() {
+                queries.receive(&server).await.unwrap();
+                for (packet, from) in queries.packets() {
                     assert_eq!(from.ip(), Some([127, 0, 0, 1].into()));
-                    answers.place().extend_from_slice(packet);
-                    answers.add(from);
+                    responses.next_buffer().extend_from_slice(packet);
+                    responses.add(from);
                     came += 1;
                 }
             }
             let address = "127.0.0.1:9".parse::<std::net::SocketAddrV4>().unwrap().into();
-            answers.push(b"one more".to_vec(), ClientAddr { address, asked_at: None });
-            answers.send(&server).await;
+            responses.push(b"one more".to_vec(), ClientAddr { address, local_ip: None });
+            responses.send(&server).await;
             let mut buffer = [0; 16];
             for number in 0..PACKETS_MAX as u8 {
                 let length = client.recv(&mut buffer).await.unwrap();
@@ -241,7 +241,7 @@ mod tests {
 
     #[tokio::test]
     async fn response_comes_from_queried_address() {
-        for (bound, asked, client_addr) in [
+        for (bound, destination, client_addr) in [
             ("0.0.0.0:0", "127.0.0.2", "127.0.0.1:0"),
             ("[::]:0", "::1", "[::1]:0"),
             ("[::]:0", "127.0.0.3", "127.0.0.1:0"),
@@ -254,36 +254,39 @@ mod tests {
             let server = UdpSocket::from_std(socket.into()).unwrap();
             let Ok(client) = UdpSocket::bind(client_addr).await else { continue };
             // A connected socket drops packets from any other address.
-            client.connect((asked.parse::<IpAddr>().unwrap(), server.local_addr().unwrap().port())).await.unwrap();
+            client
+                .connect((destination.parse::<IpAddr>().unwrap(), server.local_addr().unwrap().port()))
+                .await
+                .unwrap();
             client.send(b"x").await.unwrap();
-            let (mut questions, mut answers) = (Questions::new(), Answers::default());
-            questions.receive(&server).await.unwrap();
-            questions.packets().for_each(|(packet, from)| answers.push(packet.to_vec(), from));
-            answers.send(&server).await;
+            let (mut queries, mut responses) = (ReceiveBatch::new(), SendBatch::default());
+            queries.receive(&server).await.unwrap();
+            queries.packets().for_each(|(packet, from)| responses.push(packet.to_vec(), from));
+            responses.send(&server).await;
             let mut buffer = [0; 16];
-            let heard = tokio::time::timeout(std::time::Duration::from_secs(5), client.recv(&mut buffer)).await;
-            assert_eq!(heard.expect(asked).unwrap(), 1);
+            let received = tokio::time::timeout(std::time::Duration::from_secs(5), client.recv(&mut buffer)).await;
+            assert_eq!(received.expect(destination).unwrap(), 1);
         }
     }
 
     #[tokio::test]
     async fn oversized_packet_is_dropped_and_send_failure_is_skipped() {
         let (client, server) = pair().await;
-        client.send(&[1; QUESTION_BYTES_MAX + 1]).await.unwrap();
-        client.send(&[2; QUESTION_BYTES_MAX]).await.unwrap();
-        let (mut questions, mut lengths) = (Questions::new(), Vec::new());
-        let mut answers = Answers::default();
+        client.send(&[1; QUERY_BYTES_MAX + 1]).await.unwrap();
+        client.send(&[2; QUERY_BYTES_MAX]).await.unwrap();
+        let (mut queries, mut lengths) = (ReceiveBatch::new(), Vec::new());
+        let mut responses = SendBatch::default();
         while lengths.is_empty() {
-            questions.receive(&server).await.unwrap();
-            for (packet, from) in questions.packets() {
+            queries.receive(&server).await.unwrap();
+            for (packet, from) in queries.packets() {
                 lengths.push(packet.len());
                 // Longer than any packet can be.
-                answers.push(vec![0; 70_000], from);
-                answers.push(vec![3], from);
+                responses.push(vec![0; 70_000], from);
+                responses.push(vec![3], from);
             }
         }
-        assert_eq!(lengths, [QUESTION_BYTES_MAX]);
-        answers.send(&server).await;
+        assert_eq!(lengths, [QUERY_BYTES_MAX]);
+        responses.send(&server).await;
         let mut buffer = [0; 16];
         assert_eq!(client.recv(&mut buffer).await.unwrap(), 1);
     }

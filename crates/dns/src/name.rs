@@ -12,7 +12,7 @@ pub(crate) enum QueryTarget {
     /// `<node>.node`.
     Node(String),
     /// `[<tag>.]<service>.service`, `_<service>._<tag>`, `<service>.connect`.
-    Service(WantedService),
+    Service(ServiceLookup),
     /// `<hex>.addr`.
     Address(IpAddr),
     /// `<service>.virtual`: the service's virtual IP in the mesh.
@@ -30,11 +30,11 @@ pub(crate) enum QueryTarget {
 impl QueryTarget {
     /// The service name and the query for its instances. `None` if this is not a lookup of a valid service name.
     pub(crate) fn instances(&self) -> Option<(ServiceName, Query)> {
-        let (Self::Service(WantedService { name, .. }) | Self::Ingress(name)) = self else { return None };
+        let (Self::Service(ServiceLookup { name, .. }) | Self::Ingress(name)) = self else { return None };
         let service: ServiceName = name.parse().ok()?;
         let all = ServiceQuery::all(service.clone());
         let query = match self {
-            Self::Service(WantedService { tag, connect, .. }) => {
+            Self::Service(ServiceLookup { tag, connect, .. }) => {
                 Query::HealthService(ServiceQuery { tags: tag.iter().cloned().collect(), connect: *connect, ..all })
             }
             _ => Query::HealthIngress(all),
@@ -45,7 +45,7 @@ impl QueryTarget {
 
 /// Instances of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct WantedService {
+pub(crate) struct ServiceLookup {
     /// Its name in lower case.
     pub(crate) name: String,
     /// Only instances with this tag.
@@ -57,8 +57,8 @@ pub(crate) struct WantedService {
 /// Parses an `in-addr.arpa` or `ip6.arpa` name.
 pub(crate) fn pointer(name: &Name) -> Option<IpAddr> {
     let labels: Vec<String> = name.iter().map(label).collect::<Option<_>>()?;
-    let words: Vec<&str> = labels.iter().map(String::as_str).collect();
-    match words.as_slice() {
+    let segments: Vec<&str> = labels.iter().map(String::as_str).collect();
+    match segments.as_slice() {
         [parts @ .., "in-addr", "arpa"] if parts.len() == 4 => {
             let number = |at: usize| parts[at].parse::<u8>().ok();
             Some([number(3)?, number(2)?, number(1)?, number(0)?].into())
@@ -76,13 +76,13 @@ pub(crate) fn pointer(name: &Name) -> Option<IpAddr> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Question {
     /// The lookup target, or `None` if the name has no valid form.
-    pub(crate) wanted: Option<QueryTarget>,
+    pub(crate) target: Option<QueryTarget>,
     /// The datacenter it names.
     pub(crate) datacenter: Option<String>,
 }
 
 impl Question {
-    const NOTHING: Self = Self { wanted: None, datacenter: None };
+    const NOTHING: Self = Self { target: None, datacenter: None };
 
     /// Reads `name`, which is inside `domain`.
     pub(crate) fn parse(name: &Name, domain: &Name, kind: RecordType) -> Self {
@@ -95,46 +95,46 @@ impl Question {
     /// Whether `labels` would be a valid lookup if followed by one of our domains.
     pub(crate) fn can_be(labels: &[&[u8]], kind: RecordType) -> bool {
         let labels: Option<Vec<String>> = labels.iter().map(|bytes| label(bytes)).collect();
-        labels.is_some_and(|labels| Self::of(&labels, kind).wanted.is_some())
+        labels.is_some_and(|labels| Self::of(&labels, kind).target.is_some())
     }
 
     fn of(labels: &[String], kind: RecordType) -> Self {
-        for (at, word) in labels.iter().enumerate().rev() {
+        for (at, label) in labels.iter().enumerate().rev() {
             let (before, after) = (&labels[..at], &labels[at + 1..]);
-            let wanted = match word.as_str() {
+            let target = match label.as_str() {
                 "service" => service(before),
                 "connect" => before.last().map(|name| plain(name, None, true)),
                 "node" => (!before.is_empty()).then(|| QueryTarget::Node(before.join("."))),
                 // An address is the same in every datacenter, so the remaining labels are ignored.
-                "addr" => return Self { wanted: address(before), datacenter: None },
+                "addr" => return Self { target: address(before), datacenter: None },
                 "query" => query(before),
                 "virtual" => before.last().map(|name| QueryTarget::Virtual(name.clone())),
                 "ingress" => before.last().map(|name| QueryTarget::Ingress(name.clone())),
                 // In a question for SRV the word `service` may be left out after `_web._tcp`.
-                _ if kind == RecordType::SRV && word.starts_with('_') => service(&labels[..=at]),
+                _ if kind == RecordType::SRV && label.starts_with('_') => service(&labels[..=at]),
                 _ => continue,
             };
-            return wanted.zip(Locality::of(after)).map_or(Self::NOTHING, |(wanted, at)| Self::at(wanted, at));
+            return target.zip(Locality::of(after)).map_or(Self::NOTHING, |(target, at)| Self::at(target, at));
         }
         Self::NOTHING
     }
 
     /// Applies a locality. Consul's rules differ by lookup kind.
-    fn at(wanted: QueryTarget, locality: Locality) -> Self {
-        let here = |wanted| Self { wanted: Some(wanted), datacenter: None };
-        match (wanted, locality) {
+    fn at(target: QueryTarget, locality: Locality) -> Self {
+        let here = |target| Self { target: Some(target), datacenter: None };
+        match (target, locality) {
             (QueryTarget::Virtual(_), Locality::Bare(_) | Locality::Peer) => here(QueryTarget::VirtualOfPeer),
             // Each datacenter has virtual addresses of its own, which mean nothing in another.
-            (wanted @ QueryTarget::Virtual(_), _) | (wanted, Locality::Here) => here(wanted),
-            (wanted, Locality::Bare(name) | Locality::Datacenter(name)) => {
-                Self { wanted: Some(wanted), datacenter: Some(name) }
+            (target @ QueryTarget::Virtual(_), _) | (target, Locality::Here) => here(target),
+            (target, Locality::Bare(name) | Locality::Datacenter(name)) => {
+                Self { target: Some(target), datacenter: Some(name) }
             }
             (QueryTarget::Query(_), Locality::Peer) => Self::NOTHING,
             // Proxies and gateways are always local, so the peer labels are ignored.
             (
-                wanted @ (QueryTarget::Ingress(_) | QueryTarget::Service(WantedService { connect: true, .. })),
+                target @ (QueryTarget::Ingress(_) | QueryTarget::Service(ServiceLookup { connect: true, .. })),
                 Locality::Peer,
-            ) => here(wanted),
+            ) => here(target),
             (_, Locality::Peer) => here(QueryTarget::OfPeer),
         }
     }
@@ -145,7 +145,7 @@ fn label(bytes: &[u8]) -> Option<String> {
 }
 
 fn plain(name: &str, tag: Option<String>, connect: bool) -> QueryTarget {
-    QueryTarget::Service(WantedService { name: name.to_owned(), tag, connect })
+    QueryTarget::Service(ServiceLookup { name: name.to_owned(), tag, connect })
 }
 
 fn service(before: &[String]) -> Option<QueryTarget> {
@@ -198,8 +198,8 @@ enum Locality {
 impl Locality {
     /// `None` for unsupported labels: namespaces, partitions, or a datacenter combined with a peer.
     fn of(after: &[String]) -> Option<Self> {
-        let words: Vec<&str> = after.iter().map(String::as_str).collect();
-        match words[..] {
+        let parts: Vec<&str> = after.iter().map(String::as_str).collect();
+        match parts[..] {
             [] => Some(Self::Here),
             [name] => Some(Self::Bare(name.to_owned())),
             [name, "dc"] | [_, "dc", name, "dc"] => Some(Self::Datacenter(name.to_owned())),
@@ -225,7 +225,7 @@ mod tests {
     #[test]
     fn name_is_parsed_from_the_right() {
         let node = |name: &str| Some(QueryTarget::Node(name.into()));
-        for (name, wanted, datacenter) in [
+        for (name, target, datacenter) in [
             ("web.service.consul.", named("web", None, false), None),
             ("WEB.Service.Consul.", named("web", None, false), None),
             ("v2.web.service.dc2.consul.", named("web", Some("v2"), false), Some("dc2")),
@@ -246,7 +246,7 @@ mod tests {
                 None,
             ),
         ] {
-            let expected = Question { wanted, datacenter: datacenter.map(Into::into) };
+            let expected = Question { target, datacenter: datacenter.map(Into::into) };
             assert_eq!(parse(name, RecordType::A), expected, "{name}");
         }
     }
@@ -262,15 +262,15 @@ mod tests {
             ("_web.query.consul.", "_web"),
             ("service.query.consul.", "service"),
         ] {
-            assert_eq!(parse(name, RecordType::SRV).wanted, Some(QueryTarget::Query(query.into())), "{name}");
+            assert_eq!(parse(name, RecordType::SRV).target, Some(QueryTarget::Query(query.into())), "{name}");
         }
     }
 
     #[test]
     fn service_label_is_optional_for_srv_only() {
-        assert_eq!(parse("_web._tcp.consul.", RecordType::SRV).wanted, named("web", None, false));
-        assert_eq!(parse("_web._v2.dc1.consul.", RecordType::SRV).wanted, named("web", Some("v2"), false));
-        assert_eq!(parse("_web._tcp.consul.", RecordType::A).wanted, None);
+        assert_eq!(parse("_web._tcp.consul.", RecordType::SRV).target, named("web", None, false));
+        assert_eq!(parse("_web._v2.dc1.consul.", RecordType::SRV).target, named("web", Some("v2"), false));
+        assert_eq!(parse("_web._tcp.consul.", RecordType::A).target, None);
     }
 
     #[test]
@@ -300,10 +300,10 @@ mod tests {
             "virtual.consul.",
             "web.virtual.default.ns.consul.",
         ] {
-            assert_eq!(parse(name, RecordType::A).wanted, None, "{name}");
+            assert_eq!(parse(name, RecordType::A).target, None, "{name}");
         }
         let domain = Name::from_ascii("consul.").unwrap();
         let binary = Name::from_labels([&b"\xff\xfe"[..], b"node", b"consul"]).unwrap();
-        assert_eq!(Question::parse(&binary, &domain, RecordType::A).wanted, None);
+        assert_eq!(Question::parse(&binary, &domain, RecordType::A).target, None);
     }
 }

@@ -32,7 +32,7 @@ const CHECKING_DISABLED: u8 = 0b1_0000;
 
 /// A query, borrowed from its packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Asked<'p> {
+pub(crate) struct ParsedQuery<'p> {
     /// The message ID.
     pub(crate) id: [u8; 2],
     /// Bits of header byte 2 to echo.
@@ -59,7 +59,7 @@ impl Key {
     }
 }
 
-impl Asked<'_> {
+impl ParsedQuery<'_> {
     /// The query's cache key.
     pub(crate) fn key(&self) -> Key {
         let mut bytes = [0; NAME_BYTES_MAX + KIND_BYTES];
@@ -77,7 +77,7 @@ fn number(bytes: &[u8], at: usize) -> Option<u16> {
 }
 
 /// Parses `packet` if it is an ordinary query.
-pub(crate) fn read(packet: &[u8]) -> Option<Asked<'_>> {
+pub(crate) fn read(packet: &[u8]) -> Option<ParsedQuery<'_>> {
     let head = packet.get(..HEADER_BYTES)?;
     let additional = number(head, 10)?;
     let is_usual = head[2] & UNUSUAL == 0
@@ -99,7 +99,7 @@ pub(crate) fn read(packet: &[u8]) -> Option<Asked<'_>> {
         (1, rest) => Some(payload(rest)?),
         _ => return None,
     };
-    Some(Asked {
+    Some(ParsedQuery {
         id: [head[0], head[1]],
         flags: head[2] & RECURSION_DESIRED,
         more_flags: head[3] & CHECKING_DISABLED,
@@ -154,15 +154,15 @@ pub(crate) fn write_edns(payload: u16, out: &mut Vec<u8>) {
 
 /// Reduces a response to its header and question, and sets TC. The question is omitted too if this parser did not read
 /// it.
-pub(crate) fn leave_the_question(asked: Option<&Asked<'_>>, answer: &mut Vec<u8>) {
+pub(crate) fn truncate_to_question(query: Option<&ParsedQuery<'_>>, answer: &mut Vec<u8>) {
     let Some(head) = answer.get_mut(..HEADER_BYTES) else { return };
     head[2] |= TRUNCATED;
     head[4..].fill(0);
-    head[5] = u8::from(asked.is_some());
+    head[5] = u8::from(query.is_some());
     answer.truncate(HEADER_BYTES);
-    let Some(asked) = asked else { return };
-    answer.extend_from_slice(asked.question);
-    if let Some(payload) = asked.payload {
+    let Some(query) = query else { return };
+    answer.extend_from_slice(query.question);
+    if let Some(payload) = query.payload {
         answer[11] = 1;
         write_edns(payload, answer);
     }
@@ -191,18 +191,18 @@ mod tests {
     fn ordinary_query_is_parsed_in_place() {
         let mut request = request("Web.Service.consul.");
         let packet = request.to_vec().unwrap();
-        let asked = read(&packet).unwrap();
-        assert_eq!((asked.id, asked.flags, asked.more_flags, asked.payload), ([0x12, 0x34], 1, 0, None));
-        assert_eq!((asked.kind, asked.question), (33, &packet[12..]));
-        assert_eq!(asked.key().bytes(), b"\x03web\x07service\x06consul\0\0\x21\0\x01");
+        let query = read(&packet).unwrap();
+        assert_eq!((query.id, query.flags, query.more_flags, query.payload), ([0x12, 0x34], 1, 0, None));
+        assert_eq!((query.kind, query.question), (33, &packet[12..]));
+        assert_eq!(query.key().bytes(), b"\x03web\x07service\x06consul\0\0\x21\0\x01");
         let mut edns = Edns::new();
         edns.set_max_payload(1232);
         edns.options_mut().insert(EdnsOption::Unknown(10, vec![1, 2, 3, 4, 5, 6, 7, 8]));
         request.set_edns(edns.clone());
         request.metadata.checking_disabled = true;
         let packet = request.to_vec().unwrap();
-        let asked = read(&packet).unwrap();
-        assert_eq!((asked.payload, asked.more_flags), (Some(1232), 0b1_0000));
+        let query = read(&packet).unwrap();
+        assert_eq!((query.payload, query.more_flags), (Some(1232), 0b1_0000));
         edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new([198, 51, 100, 0].into(), 24, 0)));
         request.set_edns(edns);
         assert_eq!(read(&request.to_vec().unwrap()), None, "a subnet");
@@ -250,16 +250,16 @@ mod tests {
                 let at = rng.below(packet.len() as u64) as usize;
                 packet[at] = rng.next_u64() as u8;
             }
-            let Some(asked) = read(&packet) else { return };
+            let Some(parsed) = read(&packet) else { return };
             both += 1;
             let Ok(message) = Message::from_vec(&packet) else { panic!("read here only: {packet:?}") };
             let query = &message.queries[0];
-            assert_eq!((message.queries.len(), u16::from(query.query_type)), (1, asked.kind), "{packet:?}");
-            assert_eq!(message.edns.as_ref().map(Edns::max_payload), asked.payload, "{packet:?}");
-            assert_eq!(message.metadata.id.to_be_bytes(), asked.id);
-            assert_eq!(message.metadata.recursion_desired, asked.flags == 1);
+            assert_eq!((message.queries.len(), u16::from(query.query_type)), (1, parsed.kind), "{packet:?}");
+            assert_eq!(message.edns.as_ref().map(Edns::max_payload), parsed.payload, "{packet:?}");
+            assert_eq!(message.metadata.id.to_be_bytes(), parsed.id);
+            assert_eq!(message.metadata.recursion_desired, parsed.flags == 1);
             let name: Vec<u8> = query.name.iter().flat_map(|label| [&[label.len() as u8], label].concat()).collect();
-            assert_eq!(name, asked.question[..asked.question.len() - 5], "{packet:?}");
+            assert_eq!(name, parsed.question[..parsed.question.len() - 5], "{packet:?}");
         });
         assert!(both > 2_000, "only {both} were read");
     }

@@ -30,7 +30,7 @@ const NAMES_MAX: usize = 1024;
 /// Interval between usage checks. A question with no hit in one interval is no longer watched.
 const IN_USE: Duration = Duration::from_secs(60);
 /// Delay per row after a rebuild. It caps prefetching at 10,000 rows/s, at a few microseconds of work each.
-const REST_PER_ROW: Duration = Duration::from_micros(100);
+const DELAY_PER_INSTANCE: Duration = Duration::from_micros(100);
 /// Minimum delay, which caps prefetching at 100 responses/s.
 const REST_MIN: Duration = Duration::from_millis(10);
 /// How long one read waits for a change.
@@ -42,15 +42,15 @@ pub(crate) struct Prefetcher {
     /// Whether each question had a hit since the last usage check.
     followed: Mutex<HashMap<Box<[u8]>, bool>>,
     /// Held during a rebuild and the delay after it.
-    turn: tokio::sync::Mutex<()>,
+    rebuild_lock: tokio::sync::Mutex<()>,
 }
 
 impl DnsHandler {
     /// Marks `key` as in use, and starts watching it unless the limit is reached.
     pub(crate) fn follow(self: &Arc<Self>, key: &[u8]) {
         let mut followed = self.prefetcher.followed.lock();
-        if let Some(is_asked) = followed.get_mut(key) {
-            *is_asked = true;
+        if let Some(was_hit) = followed.get_mut(key) {
+            *was_hit = true;
         } else if followed.len() < NAMES_MAX {
             followed.insert(key.into(), true);
             let (handler, key) = (Arc::clone(self), Box::<[u8]>::from(key));
@@ -79,8 +79,8 @@ impl DnsHandler {
     /// Rebuilds the response to `key` whenever its instances change. Returns on failure without retrying: the query
     /// that builds the next response restarts the watch.
     async fn prepare_changes(&self, key: &[u8]) -> Option<()> {
-        let (question, domain, wanted) = self.about_rows(key)?;
-        let (_, query) = wanted.instances()?;
+        let (question, domain, target) = self.decode_local_lookup(key)?;
+        let (_, query) = target.instances()?;
         let mut seen: Option<Index> = None;
         loop {
             let block = seen.map(|after| Block { after, wait_millis: WAIT.as_millis() as u64 });
@@ -94,11 +94,11 @@ impl DnsHandler {
             if rows > LARGE {
                 return None;
             }
-            let _turn = self.prefetcher.turn.lock().await;
+            let _guard = self.prefetcher.rebuild_lock.lock().await;
             if seen.replace(index) != Some(index) {
                 self.prepare(key, &question, &domain).await?;
             }
-            sleep(REST_MIN.max(REST_PER_ROW * rows as u32)).await;
+            sleep(REST_MIN.max(DELAY_PER_INSTANCE * rows as u32)).await;
         }
     }
 }
@@ -133,7 +133,7 @@ mod tests {
         version: Mutex<Option<u64>>,
         refuses_to_wait: Mutex<bool>,
         reads: AtomicUsize,
-        rows_read: AtomicUsize,
+        instances_read: AtomicUsize,
     }
 
     impl Datacenter for State {
@@ -162,7 +162,7 @@ mod tests {
                     Query::HealthSample(sample) => rows[..rows.len().min(sample.size as usize)].to_vec().into(),
                     _ => rows,
                 };
-                self.rows_read.fetch_add(rows.len(), Ordering::SeqCst);
+                self.instances_read.fetch_add(rows.len(), Ordering::SeqCst);
                 at(index, Answer::CheckServiceNodes(rows))
             })
         }
@@ -203,18 +203,18 @@ mod tests {
         }
 
         /// Returns the number of answers and the number of reads that the query caused.
-        async fn ask(&self, name: &str) -> (usize, usize) {
+        async fn lookup(&self, name: &str) -> (usize, usize) {
             let before = self.reads();
             let bytes = reply(&self.handler, &question(name), Transport::Tcp, None).await.unwrap();
             (Message::from_vec(&bytes).unwrap().answers.len(), self.reads() - before)
         }
 
-        /// Like `ask`, for the first query shortly after a change.
+        /// Like `lookup`, for the first query shortly after a change.
         async fn after_a_change_to(&self, instances: usize) -> (usize, usize) {
             sleep(MOMENT).await;
             self.has(instances);
             sleep(MOMENT).await;
-            self.ask(WEB).await
+            self.lookup(WEB).await
         }
 
         fn reads(&self) -> usize {
@@ -229,12 +229,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn query_after_change_hits_prefetch_or_builds_response() {
         let setting = Setting::new(5);
-        assert_eq!(setting.ask(WEB).await, (5, 1));
+        assert_eq!(setting.lookup(WEB).await, (5, 1));
         for instances in [4, 0, 6] {
             assert_eq!(setting.after_a_change_to(instances).await, (instances, 0));
         }
         setting.has(3);
-        assert_eq!(setting.ask(WEB).await, (3, 1), "who is quicker gets nothing old");
+        assert_eq!(setting.lookup(WEB).await, (3, 1), "who is quicker gets nothing old");
         sleep(MOMENT).await;
         assert_eq!(setting.handler.agent.figures.dns_prepared.total(), 3, "what a question has made is not made again");
     }
@@ -242,28 +242,31 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_service_is_sampled_after_a_change_until_rebuilding_pays() {
         let setting = Setting::new(700);
-        let ask = async || {
-            let before = setting.state.rows_read.load(Ordering::SeqCst);
+        let lookup = async || {
+            let before = setting.state.instances_read.load(Ordering::SeqCst);
             let bytes = reply(&setting.handler, &question(WEB), Transport::UDP, None).await.unwrap();
             sleep(MOMENT).await;
-            (Message::from_vec(&bytes).unwrap().answers.len(), setting.state.rows_read.load(Ordering::SeqCst) - before)
+            (
+                Message::from_vec(&bytes).unwrap().answers.len(),
+                setting.state.instances_read.load(Ordering::SeqCst) - before,
+            )
         };
-        assert_eq!(ask().await, (3, 700));
+        assert_eq!(lookup().await, (3, 700));
         setting.has(700);
         for _ in 0..700 / 14 {
-            assert_eq!(ask().await, (3, 14));
+            assert_eq!(lookup().await, (3, 14));
         }
-        assert_eq!((ask().await, ask().await), ((3, 700), (3, 0)));
+        assert_eq!((lookup().await, lookup().await), ((3, 700), (3, 0)));
         setting.has(600);
-        assert_eq!(setting.ask(WEB).await, (600, 1), "TCP gets every instance");
+        assert_eq!(setting.lookup(WEB).await, (600, 1), "TCP gets every instance");
         setting.has(2);
-        assert_eq!(ask().await.0, 2, "a service that shrank is answered in full");
+        assert_eq!(lookup().await.0, 2, "a service that shrank is answered in full");
     }
 
     #[tokio::test(start_paused = true)]
     async fn unrelated_writes_are_free_and_unused_names_expire() {
         let setting = Setting::new(5);
-        setting.ask(WEB).await;
+        setting.lookup(WEB).await;
         sleep(MOMENT).await;
         let before = setting.reads();
         for _ in 0..100 {
@@ -272,25 +275,25 @@ mod tests {
         }
         assert_eq!(setting.reads(), before);
         for look in 0..10 {
-            setting.ask(WEB).await;
+            setting.lookup(WEB).await;
             sleep(IN_USE - MOMENT).await;
             assert_eq!(setting.waiting(), 1, "look {look}");
         }
         sleep(IN_USE + MOMENT * 2).await;
         assert_eq!(setting.waiting(), 0);
-        assert_eq!(setting.ask(WEB).await, (5, 0), "the state is still the same");
+        assert_eq!(setting.lookup(WEB).await, (5, 0), "the state is still the same");
         assert_eq!(setting.after_a_change_to(4).await, (4, 0), "it is in use again");
     }
 
     #[tokio::test(start_paused = true)]
     async fn watches_are_limited_and_skip_missing_names() {
         let setting = Setting::new(0);
-        setting.ask(WEB).await;
+        setting.lookup(WEB).await;
         sleep(MOMENT).await;
         assert_eq!(setting.waiting(), 0);
         setting.has(1);
         for number in 0..NAMES_MAX + 10 {
-            setting.ask(&format!("web-{number}.service.consul.")).await;
+            setting.lookup(&format!("web-{number}.service.consul.")).await;
         }
         sleep(IN_USE).await;
         assert_eq!(setting.waiting(), NAMES_MAX);
@@ -301,7 +304,7 @@ mod tests {
         for (instances, in_a_second) in [(1, 100), (500, 20)] {
             let setting = Setting::new(instances);
             for name in [WEB, "db.service.consul.", "web.connect.consul."] {
-                setting.ask(name).await;
+                setting.lookup(name).await;
             }
             for _ in 0..200 {
                 setting.has(instances);
@@ -317,7 +320,7 @@ mod tests {
         let setting = Setting::new(5);
         *setting.state.refuses_to_wait.lock() = true;
         for _ in 0..10 {
-            setting.ask(WEB).await;
+            setting.lookup(WEB).await;
             sleep(MOMENT).await;
         }
         assert_eq!(setting.reads(), 3, "for the question, for the index, and the one that was to wait");
@@ -330,7 +333,7 @@ mod tests {
     async fn client_agent_does_not_prefetch() {
         let setting = Setting::new(5);
         *setting.state.version.lock() = None;
-        setting.ask(WEB).await;
+        setting.lookup(WEB).await;
         assert_eq!(setting.after_a_change_to(4).await, (4, 1));
         assert_eq!((setting.reads(), setting.waiting()), (2, 0));
     }

@@ -23,33 +23,33 @@ use tokio::net::{TcpStream, UdpSocket};
 use crate::resolve::Transport;
 
 /// Bytes of the largest answer over UDP.
-const ANSWER_BYTES_MAX: usize = 65_535;
+const RESPONSE_BYTES_MAX: usize = 65_535;
 /// The EDNS payload size of the agent's own lookups.
 const PAYLOAD_BYTES: u16 = 1232;
 
 /// Maximum queries in flight to recursors; further ones fail. Half of one socket's in-flight limit.
-const PASSED_ON_MAX: usize = crate::serve::QUESTIONS_MAX / 2;
+const PASSED_ON_MAX: usize = crate::serve::QUERIES_MAX / 2;
 
 /// The queries in flight to recursors.
 #[derive(Default)]
 pub(crate) struct UnderWay(Mutex<HashSet<(u16, Vec<Query>)>>);
 
 /// Registers one in-flight query until dropped.
-struct Asked<'a> {
+struct InFlightQuery<'a> {
     under_way: &'a UnderWay,
     key: (u16, Vec<Query>),
 }
 
 impl UnderWay {
     /// Returns `None` at the limit.
-    fn ask(&self, id: u16, queries: &[Query]) -> Option<Asked<'_>> {
+    fn register(&self, id: u16, queries: &[Query]) -> Option<InFlightQuery<'_>> {
         let (key, mut all) = ((id, queries.to_vec()), self.0.lock());
         if all.len() >= PASSED_ON_MAX {
             tracing::warn!(at_most = PASSED_ON_MAX, "too many queries in flight to recursors; not forwarding");
             return None;
         }
         all.insert(key.clone());
-        Some(Asked { under_way: self, key })
+        Some(InFlightQuery { under_way: self, key })
     }
 
     /// Whether `request` is a forwarded query that looped back. An identical concurrent query is a false positive once
@@ -59,7 +59,7 @@ impl UnderWay {
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for InFlightQuery<'_> {
     fn drop(&mut self) {
         self.under_way.0.lock().remove(&self.key);
     }
@@ -84,8 +84,8 @@ pub(crate) async fn forward(
     }
     for recursor in recursors {
         let id = rng.next_u64() as u16;
-        let _asked = under_way.ask(id, &request.queries)?;
-        match ask(recursor, id, request, transport, settings.recursor_timeout).await {
+        let _in_flight = under_way.register(id, &request.queries)?;
+        match exchange(recursor, id, request, transport, settings.recursor_timeout).await {
             Ok(mut answer) => {
                 let code = answer.metadata.response_code;
                 if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
@@ -118,19 +118,19 @@ pub(crate) async fn lookup(
     let mut edns = Edns::new();
     edns.set_max_payload(PAYLOAD_BYTES);
     request.set_edns(edns);
-    let ask = async |transport| forward(settings, rng, &request, transport, under_way).await;
-    let mut answer = ask(Transport::UDP).await;
+    let query_over = async |transport| forward(settings, rng, &request, transport, under_way).await;
+    let mut answer = query_over(Transport::UDP).await;
     if answer.as_ref().is_some_and(|cut| cut.metadata.truncation) {
-        answer = ask(Transport::Tcp).await.or(answer);
+        answer = query_over(Transport::Tcp).await.or(answer);
     }
-    let wanted = |record: &Record| {
+    let is_relevant = |record: &Record| {
         matches!(record.record_type(), RecordType::A | RecordType::AAAA | RecordType::CNAME)
             || record.record_type() == kind
     };
-    answer.map(|answer| answer.answers.into_iter().filter(wanted).collect()).unwrap_or_default()
+    answer.map(|answer| answer.answers.into_iter().filter(is_relevant).collect()).unwrap_or_default()
 }
 
-async fn ask(
+async fn exchange(
     recursor: SocketAddr,
     id: u16,
     request: &Message,
@@ -155,7 +155,7 @@ async fn over_udp(recursor: SocketAddr, bytes: &[u8], question: &Message) -> io:
     // Once connected, the kernel drops packets from other addresses.
     socket.connect(recursor).await?;
     socket.send(bytes).await?;
-    let mut buffer = vec![0; ANSWER_BYTES_MAX];
+    let mut buffer = vec![0; RESPONSE_BYTES_MAX];
     loop {
         let length = socket.recv(&mut buffer).await?;
         // A mismatched response may be spoofed; keep waiting for the real one.
@@ -195,7 +195,11 @@ mod tests {
     use super::*;
 
     /// A recursor that sends a spoofed response, then one with `code`. Records each query's ID and source port.
-    pub(crate) async fn recursor(code: ResponseCode, heard: Arc<Mutex<Vec<(u16, u16)>>>, tasks: &Tasks) -> SocketAddr {
+    pub(crate) async fn recursor(
+        code: ResponseCode,
+        received: Arc<Mutex<Vec<(u16, u16)>>>,
+        tasks: &Tasks,
+    ) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         tasks.spawn(async move {
@@ -203,7 +207,7 @@ mod tests {
             loop {
                 let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
                 let request = Message::from_vec(&buffer[..length]).unwrap();
-                heard.lock().push((request.metadata.id, from.port()));
+                received.lock().push((request.metadata.id, from.port()));
                 let mut answer = Message::response(request.metadata.id, OpCode::Query);
                 answer.metadata.response_code = code;
                 answer.queries.clone_from(&request.queries);
@@ -274,9 +278,9 @@ mod tests {
             let (mut stream, _) = tcp.accept().await.unwrap();
             let length = usize::from(stream.read_u16().await.unwrap());
             stream.read_exact(&mut buffer[..length]).await.unwrap();
-            let whole = answer(&buffer[..length], 40);
-            stream.write_u16(whole.len() as u16).await.unwrap();
-            stream.write_all(&whole).await.unwrap();
+            let complete = answer(&buffer[..length], 40);
+            stream.write_u16(complete.len() as u16).await.unwrap();
+            stream.write_all(&complete).await.unwrap();
         });
         let name = Name::from_ascii("www.example.com.").unwrap();
         assert_eq!(lookup(&settings, &rng, &name, RecordType::A, &UnderWay::default()).await.len(), 40);
@@ -286,18 +290,18 @@ mod tests {
     #[tokio::test]
     async fn looped_query_is_not_forwarded_again() {
         let (tasks, rng, under_way) = (Tasks::new(), SeededRng::new(3), UnderWay::default());
-        let heard = Arc::<Mutex<Vec<(u16, u16)>>>::default();
+        let received = Arc::<Mutex<Vec<(u16, u16)>>>::default();
         let settings =
-            settings(vec![recursor(ResponseCode::NoError, Arc::clone(&heard), &tasks).await], Strategy::Sequential);
+            settings(vec![recursor(ResponseCode::NoError, Arc::clone(&received), &tasks).await], Strategy::Sequential);
         let mut request = Message::new(7, MessageType::Query, OpCode::Query);
         request.add_query(Query::query(Name::from_ascii("www.example.com.").unwrap(), RecordType::A));
         let pass_on = async || forward(&settings, &rng, &request, Transport::UDP, &under_way).await.is_some();
         {
-            let _asked = under_way.ask(7, &request.queries);
+            let _in_flight = under_way.register(7, &request.queries);
             assert!(!pass_on().await, "it went round");
         }
-        assert!(heard.lock().is_empty());
-        assert!(pass_on().await, "a question of somebody else");
+        assert!(received.lock().is_empty());
+        assert!(pass_on().await, "another client's query");
         assert!(under_way.0.lock().is_empty());
         tasks.cancel();
     }

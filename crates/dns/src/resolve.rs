@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Asked, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as DnsQuery, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
 use lictor_agent_core::Agent;
@@ -30,7 +30,7 @@ use crate::truncate::{Room, Style, encode, fit};
 use crate::{cname, recurse};
 
 /// Query timeout. Resolvers wait 5 s (resolv.conf(5)), so an earlier failure lets them try the next name server.
-pub(crate) const QUESTION_LIMIT: Duration = Duration::from_secs(4);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Responses count as stale once the server has had no leader contact for this long.
 pub(crate) const STALE_AFTER: Duration = Duration::from_secs(5);
 /// Name servers in an answer.
@@ -60,8 +60,8 @@ impl Zones {
         let first = own.first().cloned();
         own.sort_by_key(|zone| std::cmp::Reverse(zone.num_labels()));
         let searched = resolv_conf.lines().filter_map(|line| {
-            let mut words = line.split_whitespace();
-            matches!(words.next(), Some("search" | "domain")).then_some(words)
+            let mut fields = line.split_whitespace();
+            matches!(fields.next(), Some("search" | "domain")).then_some(fields)
         });
         Self { own, first, searched: absolute(searched.flatten()) }
     }
@@ -72,7 +72,7 @@ impl Zones {
 
     /// Whether `name` is one of ours with a search domain appended. Because of `ndots`, a pod tries each of our names
     /// in all of its search domains first. A foreign name that merely contains our domain's label does not match.
-    fn is_searched(&self, Asked { name, query_type, .. }: &Asked, anywhere: bool) -> bool {
+    fn is_searched(&self, DnsQuery { name, query_type, .. }: &DnsQuery, anywhere: bool) -> bool {
         let appended = |labels: usize| {
             let rest = name.trim_to(usize::from(name.num_labels()).saturating_sub(labels));
             // A pod in another namespace appends its own namespace first.
@@ -119,11 +119,11 @@ impl Transport {
 
     /// Strips a response that still exceeds the cap, which can happen because truncation always keeps one answer. Only
     /// the question remains, and TC makes the client retry over TCP.
-    pub(crate) fn bound(self, asked: Option<&packet::Asked<'_>>, bytes: &mut Vec<u8>) {
+    pub(crate) fn bound(self, parsed: Option<&packet::ParsedQuery<'_>>, bytes: &mut Vec<u8>) {
         if let Self::Udp(most) = self
             && bytes.len() > most
         {
-            packet::leave_the_question(asked, bytes);
+            packet::truncate_to_question(parsed, bytes);
         }
     }
 
@@ -145,7 +145,7 @@ pub(crate) struct QueryContext<'a> {
     config: Arc<Config>,
     token: Credential,
     /// The target datacenter, if it is not the local one.
-    elsewhere: Option<SharedDatacenter>,
+    remote: Option<SharedDatacenter>,
     /// The client's address, for answers that depend on it.
     client: Option<IpAddr>,
 }
@@ -153,12 +153,12 @@ pub(crate) struct QueryContext<'a> {
 impl<'a> QueryContext<'a> {
     /// Uses the current configuration and token.
     pub(crate) fn of(agent: &'a Agent) -> Self {
-        Self { agent, config: agent.config.load_full(), token: agent.tokens.dns(), elsewhere: None, client: None }
+        Self { agent, config: agent.config.load_full(), token: agent.tokens.dns(), remote: None, client: None }
     }
 
-    /// Uses the configuration and token of `terms`.
-    pub(crate) fn under(agent: &'a Agent, terms: &CacheValidity) -> Self {
-        Self { agent, config: terms.config.clone(), token: terms.token.clone(), elsewhere: None, client: None }
+    /// Uses the configuration and token of `validity`.
+    pub(crate) fn under(agent: &'a Agent, validity: &CacheValidity) -> Self {
+        Self { agent, config: validity.config.clone(), token: validity.token.clone(), remote: None, client: None }
     }
 
     pub(crate) fn settings(&self) -> &DnsConfig {
@@ -166,7 +166,7 @@ impl<'a> QueryContext<'a> {
     }
 
     /// The subject for answering `query`.
-    pub(crate) fn subject<'s>(&'s self, query: &'s Asked, domain: &'s Name) -> Subject<'s> {
+    pub(crate) fn subject<'s>(&'s self, query: &'s DnsQuery, domain: &'s Name) -> Subject<'s> {
         Subject {
             name: &query.name,
             domain,
@@ -184,19 +184,19 @@ impl<'a> QueryContext<'a> {
         Subject { datacenter, at_wan_addresses: self.config.translate_wan_addresses && !is_own, ..*subject }
     }
 
-    /// The same context, targeting a remote datacenter.
-    fn elsewhere(&self, datacenter: &str) -> Result<Self, ApiError> {
-        let elsewhere = self.agent.datacenter_named(datacenter)?;
-        Ok(Self { config: Arc::clone(&self.config), token: self.token.clone(), elsewhere: Some(elsewhere), ..*self })
+    /// This context, targeting a remote datacenter.
+    fn in_datacenter(&self, datacenter: &str) -> Result<Self, ApiError> {
+        let remote = self.agent.datacenter_named(datacenter)?;
+        Ok(Self { config: Arc::clone(&self.config), token: self.token.clone(), remote: Some(remote), ..*self })
     }
 
-    pub(crate) async fn ask(&self, query: Query) -> Result<Answer, ApiError> {
+    pub(crate) async fn query(&self, query: Query) -> Result<Answer, ApiError> {
         Ok(self.read(query).await?.answer)
     }
 
     async fn read(&self, query: Query) -> Result<Read, ApiError> {
-        let datacenter = self.elsewhere.as_ref().unwrap_or(&self.agent.datacenter);
-        let asked = |consistency, query| {
+        let datacenter = self.remote.as_ref().unwrap_or(&self.agent.datacenter);
+        let read_at = |consistency, query| {
             let read = datacenter.read(&self.token, query, QueryOptions { consistency, block: None });
             read.inspect_ok(|read| {
                 if read.filtered_by_acls {
@@ -205,9 +205,9 @@ impl<'a> QueryContext<'a> {
             })
         };
         if !self.settings().allow_stale {
-            return asked(Consistency::Default, query).await;
+            return read_at(Consistency::Default, query).await;
         }
-        let read = asked(Consistency::Stale, query.clone()).await?;
+        let read = read_at(Consistency::Stale, query.clone()).await?;
         let last_contact = Duration::from_millis(read.last_contact_millis);
         if last_contact <= self.settings().max_stale {
             if last_contact > STALE_AFTER {
@@ -215,7 +215,7 @@ impl<'a> QueryContext<'a> {
             }
             return Ok(read);
         }
-        asked(Consistency::Default, query).await
+        read_at(Consistency::Default, query).await
     }
 }
 
@@ -254,7 +254,7 @@ async fn reply_of_any_size(
     let agent = &*handler.agent;
     let shared = match packet::read(packet) {
         // Shared responses are built with the agent's token.
-        Some(asked) if token.is_none() => handler.shared(&asked, transport).await,
+        Some(parsed) if token.is_none() => handler.shared(&parsed, transport).await,
         _ => None,
     };
     let shared = match shared {
@@ -296,13 +296,13 @@ async fn reply_of_any_size(
         (_, Some(code)) => Sections { code: Some(code), ..Sections::default() },
         (None, None) => match sections(&ctx, handler, &request, transport, &mut response.metadata).await {
             Resolution::Ours(sections) => sections,
-            Resolution::Elsewhere(answer) => return encode(&answer, true).ok(),
+            Resolution::Recursed(answer) => return encode(&answer, true).ok(),
         },
     };
     if let (Some(subnet), Some(edns)) = (subnet, &mut response.edns) {
         let scope = if sections.for_client { subnet.source_prefix() } else { 0 };
-        let told = ClientSubnet::new(subnet.addr(), subnet.source_prefix(), scope);
-        edns.options_mut().insert(EdnsOption::Subnet(told));
+        let scoped_subnet = ClientSubnet::new(subnet.addr(), subnet.source_prefix(), scope);
+        edns.options_mut().insert(EdnsOption::Subnet(scoped_subnet));
     }
     response.metadata.response_code = sections.code.unwrap_or(ResponseCode::NoError);
     response.answers = sections.answers;
@@ -343,7 +343,7 @@ enum Resolution {
     /// Resolved locally.
     Ours(Sections),
     /// A recursor's complete response.
-    Elsewhere(Box<Message>),
+    Recursed(Box<Message>),
 }
 
 /// FORMERR for a query with a readable header. Anything else is dropped, so that two servers cannot respond to each
@@ -380,13 +380,13 @@ async fn sections(
     let only = |code| Sections { code: Some(code), ..Sections::default() };
     let Some(query) = request.queries.first() else { return Resolution::Ours(only(ResponseCode::FormErr)) };
     let Some(domain) = handler.zones.holding(&query.name) else {
-        return elsewhere(ctx, handler, request, transport, metadata).await;
+        return resolve_external(ctx, handler, request, transport, metadata).await;
     };
     Resolution::Ours(within(ctx, handler, query, domain, metadata).await)
 }
 
 /// Resolves a name outside our domains.
-async fn elsewhere(
+async fn resolve_external(
     ctx: &QueryContext<'_>,
     handler: &DnsHandler,
     request: &Message,
@@ -400,13 +400,13 @@ async fn elsewhere(
     if query.query_type == RecordType::PTR
         && let (Some(address), Some(domain)) = (pointer(&query.name), zones.first.as_ref())
     {
-        let found = with_limit(&query.name, pointers(ctx, query, domain, address));
+        let lookup = with_limit(&query.name, pointers(ctx, query, domain, address));
         // Reverse lookups of external addresses must keep working while the servers are down.
-        let limit = if recursors { SERVER_TIMEOUT } else { QUESTION_LIMIT };
-        match tokio::time::timeout(limit, found).await.unwrap_or(Err(ResponseCode::ServFail)) {
-            Ok(found) if found.code.is_none() || !recursors => {
+        let limit = if recursors { SERVER_TIMEOUT } else { QUERY_TIMEOUT };
+        match tokio::time::timeout(limit, lookup).await.unwrap_or(Err(ResponseCode::ServFail)) {
+            Ok(sections) if sections.code.is_none() || !recursors => {
                 metadata.authoritative = true;
-                return Resolution::Ours(found);
+                return Resolution::Ours(sections);
             }
             Err(failed) if !recursors => return code(failed),
             Ok(_) | Err(_) => {}
@@ -419,15 +419,20 @@ async fn elsewhere(
         return code(ResponseCode::Refused);
     }
     match recurse::forward(ctx.settings(), &*ctx.agent.rng, request, transport, &handler.passed_on).await {
-        Some(answer) => Resolution::Elsewhere(Box::new(answer)),
+        Some(answer) => Resolution::Recursed(Box::new(answer)),
         None => code(ResponseCode::ServFail),
     }
 }
 
 /// A reverse lookup in the catalog.
-async fn pointers(ctx: &QueryContext<'_>, query: &Asked, domain: &Name, address: IpAddr) -> Result<Sections, ApiError> {
+async fn pointers(
+    ctx: &QueryContext<'_>,
+    query: &DnsQuery,
+    domain: &Name,
+    address: IpAddr,
+) -> Result<Sections, ApiError> {
     let subject = ctx.subject(query, domain);
-    match ctx.ask(Query::AddressNames(address.to_string())).await? {
+    match ctx.query(Query::AddressNames(address.to_string())).await? {
         Answer::AddressNames(names) => Ok(subject.pointers(&names)),
         _ => Err(unexpected_answer()),
     }
@@ -436,10 +441,10 @@ async fn pointers(ctx: &QueryContext<'_>, query: &Asked, domain: &Name, address:
 /// Runs a lookup with the query timeout and maps its errors to response codes.
 pub(crate) async fn with_limit<T>(
     name: &Name,
-    found: impl Future<Output = Result<T, ApiError>>,
+    lookup: impl Future<Output = Result<T, ApiError>>,
 ) -> Result<T, ResponseCode> {
-    match tokio::time::timeout(QUESTION_LIMIT, found).await {
-        Ok(Ok(found)) => Ok(found),
+    match tokio::time::timeout(QUERY_TIMEOUT, lookup).await {
+        Ok(Ok(value)) => Ok(value),
         // An ACL denial looks like NXDOMAIN.
         Ok(Err(error)) if error.kind == ErrorKind::Forbidden => Err(ResponseCode::NXDomain),
         Ok(Err(error)) => {
@@ -447,7 +452,7 @@ pub(crate) async fn with_limit<T>(
             Err(ResponseCode::ServFail)
         }
         Err(_) => {
-            tracing::warn!(%name, timeout = ?QUESTION_LIMIT, "DNS query timed out");
+            tracing::warn!(%name, timeout = ?QUERY_TIMEOUT, "DNS query timed out");
             Err(ResponseCode::ServFail)
         }
     }
@@ -457,18 +462,18 @@ pub(crate) async fn with_limit<T>(
 async fn within(
     ctx: &QueryContext<'_>,
     handler: &DnsHandler,
-    query: &Asked,
+    query: &DnsQuery,
     domain: &Name,
     metadata: &mut Metadata,
 ) -> Sections {
     metadata.authoritative = true;
     let subject = ctx.subject(query, domain);
-    let found = async {
+    let lookup = async {
         let mut sections = resolved(ctx, &subject).await?;
         cname::follow(ctx, handler, query.query_type, &mut sections).await?;
         Ok(sections)
     };
-    match with_limit(&query.name, found).await {
+    match with_limit(&query.name, lookup).await {
         Ok(sections) => sections,
         Err(ResponseCode::NXDomain) => subject.absent(),
         Err(code) => Sections { code: Some(code), ..Sections::default() },
@@ -480,33 +485,37 @@ pub(crate) async fn resolved(ctx: &QueryContext<'_>, subject: &Subject<'_>) -> R
     match subject.kind {
         RecordType::SOA => {
             // The SOA record can be served even while the servers are down.
-            let found = tokio::time::timeout(SERVER_TIMEOUT, name_servers(ctx, subject)).await;
-            return Ok(subject.zone(&found.ok().and_then(Result::ok).unwrap_or_default()));
+            let servers = tokio::time::timeout(SERVER_TIMEOUT, name_servers(ctx, subject)).await;
+            return Ok(subject.zone(&servers.ok().and_then(Result::ok).unwrap_or_default()));
         }
         RecordType::NS => return Ok(subject.zone(&name_servers(ctx, subject).await?)),
         _ => {}
     }
-    let Question { wanted, datacenter } = Question::parse(subject.name, subject.domain, subject.kind);
-    let Some(wanted) = wanted else { return Ok(subject.absent()) };
+    let Question { target, datacenter } = Question::parse(subject.name, subject.domain, subject.kind);
+    let Some(target) = target else { return Ok(subject.absent()) };
     let Some(named) = datacenter.filter(|named| !named.eq_ignore_ascii_case(subject.datacenter)) else {
-        return found(ctx, subject, wanted).await;
+        return catalog_records(ctx, subject, target).await;
     };
-    let found = match ctx.elsewhere(&named) {
-        Ok(ctx) => found(&ctx, &ctx.subject_in(&named, subject), wanted).await,
+    let result = match ctx.in_datacenter(&named) {
+        Ok(ctx) => catalog_records(&ctx, &ctx.subject_in(&named, subject), target).await,
         Err(error) => Err(error),
     };
-    match found {
+    match result {
         Err(error) if is_no_path(&error) => Ok(subject.absent()),
-        found => found,
+        result => result,
     }
 }
 
-/// Looks up `wanted` in the target datacenter's catalog.
-async fn found(ctx: &QueryContext<'_>, subject: &Subject<'_>, wanted: QueryTarget) -> Result<Sections, ApiError> {
-    match wanted {
+/// Looks up `target` in the target datacenter's catalog.
+async fn catalog_records(
+    ctx: &QueryContext<'_>,
+    subject: &Subject<'_>,
+    target: QueryTarget,
+) -> Result<Sections, ApiError> {
+    match target {
         QueryTarget::Address(address) => Ok(subject.address(address)),
         QueryTarget::Query(name) => query(ctx, subject, name).await,
-        QueryTarget::Service(_) | QueryTarget::Ingress(_) => match instances(ctx, &wanted).await? {
+        QueryTarget::Service(_) | QueryTarget::Ingress(_) => match instances(ctx, &target).await? {
             Some((service, rows, _)) => Ok(subject.service(service.as_str(), &rows, &*ctx.agent.rng)),
             None => Ok(subject.absent()),
         },
@@ -518,18 +527,18 @@ async fn found(ctx: &QueryContext<'_>, subject: &Subject<'_>, wanted: QueryTarge
 }
 
 /// The lookup target of a name, if it refers to the local datacenter.
-pub(crate) fn wanted(subject: &Subject<'_>) -> Option<QueryTarget> {
-    let Question { wanted, datacenter } = Question::parse(subject.name, subject.domain, subject.kind);
+pub(crate) fn local_target(subject: &Subject<'_>) -> Option<QueryTarget> {
+    let Question { target, datacenter } = Question::parse(subject.name, subject.domain, subject.kind);
     let is_here = datacenter.is_none_or(|datacenter| datacenter.eq_ignore_ascii_case(subject.datacenter));
-    wanted.filter(|_| is_here)
+    target.filter(|_| is_here)
 }
 
 /// Reads a service's instances and their index. `None` if the service name is invalid.
 pub(crate) async fn instances(
     ctx: &QueryContext<'_>,
-    wanted: &QueryTarget,
+    target: &QueryTarget,
 ) -> Result<Option<(ServiceName, Rows<CheckServiceNode>, Index)>, ApiError> {
-    let Some((service, query)) = wanted.instances() else { return Ok(None) };
+    let Some((service, query)) = target.instances() else { return Ok(None) };
     match ctx.read(query).await? {
         Read { answer: Answer::CheckServiceNodes(rows), index, .. } => Ok(Some((service, rows, index))),
         _ => Err(unexpected_answer()),
@@ -538,7 +547,7 @@ pub(crate) async fn instances(
 
 async fn node(ctx: &QueryContext<'_>, subject: &Subject<'_>, name: String) -> Result<Sections, ApiError> {
     let Ok(name) = NodeName::try_from(name) else { return Ok(subject.absent()) };
-    match ctx.ask(Query::Node(name)).await? {
+    match ctx.query(Query::Node(name)).await? {
         Answer::Node(Some(node)) => Ok(subject.node(&node)),
         Answer::Node(None) => Ok(subject.absent()),
         _ => Err(unexpected_answer()),
@@ -547,7 +556,7 @@ async fn node(ctx: &QueryContext<'_>, subject: &Subject<'_>, name: String) -> Re
 
 async fn virtual_address(ctx: &QueryContext<'_>, subject: &Subject<'_>, name: String) -> Result<Sections, ApiError> {
     let Ok(service) = ServiceName::try_from(name) else { return Ok(subject.absent()) };
-    match ctx.ask(Query::VirtualAddress(service)).await? {
+    match ctx.query(Query::VirtualAddress(service)).await? {
         Answer::VirtualAddress(Some(row)) if matches!(subject.kind, RecordType::A | RecordType::ANY) => {
             Ok(subject.address(row.address().into()))
         }
@@ -562,12 +571,15 @@ async fn query(ctx: &QueryContext<'_>, subject: &Subject<'_>, name: String) -> R
     let own = ctx.agent.identity.node_name.to_string();
     let client = ctx.client.map(|address| address.to_string());
     let execute = PreparedQueryExecute { agent: Some(own), client, ..PreparedQueryExecute::of(name) };
-    match ctx.ask(Query::PreparedQueryExecute(execute)).await {
-        Ok(Answer::PreparedQueryFound(mut found)) => {
-            let datacenter = finish(ctx.agent, subject.datacenter, &mut found, 0);
-            let ttl = duration::parse(&found.dns.ttl).ok().filter(|_| !found.dns.ttl.is_empty());
-            let sections =
-                ctx.subject_in(&datacenter, subject).found(&found.service.service, found.rows.iter().collect(), ttl);
+    match ctx.query(Query::PreparedQueryExecute(execute)).await {
+        Ok(Answer::PreparedQueryFound(mut result)) => {
+            let datacenter = finish(ctx.agent, subject.datacenter, &mut result, 0);
+            let ttl = duration::parse(&result.dns.ttl).ok().filter(|_| !result.dns.ttl.is_empty());
+            let sections = ctx.subject_in(&datacenter, subject).instance_records(
+                &result.service.service,
+                result.rows.iter().collect(),
+                ttl,
+            );
             Ok(Sections { for_client: true, ..sections })
         }
         Ok(_) => Err(unexpected_answer()),
@@ -580,7 +592,7 @@ async fn query(ctx: &QueryContext<'_>, subject: &Subject<'_>, name: String) -> R
 async fn name_servers(ctx: &QueryContext<'_>, subject: &Subject<'_>) -> Result<Vec<(String, IpAddr)>, ApiError> {
     let Ok(service) = SERVERS.parse::<ServiceName>() else { return Ok(Vec::new()) };
     let query = Query::HealthService(ServiceQuery::all(service));
-    let Answer::CheckServiceNodes(rows) = ctx.ask(query).await? else {
+    let Answer::CheckServiceNodes(rows) = ctx.query(query).await? else {
         return Err(unexpected_answer());
     };
     let mut servers: Vec<_> = subject

@@ -9,7 +9,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use hickory_proto::op::Query as Asked;
+use hickory_proto::op::Query as DnsQuery;
 use hickory_proto::rr::{Name, RecordType};
 use lictor_types::query::SampleQuery;
 use lictor_types::{Answer, CheckServiceNode, Index, Query, Rows, RowsMark};
@@ -50,7 +50,7 @@ impl DnsHandler {
     pub(crate) async fn sampled(
         &self,
         ctx: &QueryContext<'_>,
-        (question, domain, target): &(Asked, Name, QueryTarget),
+        (question, domain, target): &(DnsQuery, Name, QueryTarget),
         source: &Source,
         room: Room,
     ) -> Option<EncodedResponse> {
@@ -63,10 +63,10 @@ impl DnsHandler {
         let (service, Query::HealthService(of)) = target.instances()? else { return None };
         let offset = self.agent.rng.below(u64::MAX);
         let query = SampleQuery { of, size: size.try_into().ok()?, offset, unless_at: source.index };
-        let Answer::CheckServiceNodes(rows) = ctx.ask(Query::HealthSample(query)).await.ok()? else { return None };
+        let Answer::CheckServiceNodes(rows) = ctx.query(Query::HealthSample(query)).await.ok()? else { return None };
         source.sampled.fetch_add(rows.len(), Ordering::Relaxed);
         let subject = ctx.subject(question, domain);
-        let sections = subject.whole_service(service.as_str(), &rows, &*self.agent.rng);
+        let sections = subject.complete_service(service.as_str(), &rows, &*self.agent.rng);
         let has_hostnames =
             question.query_type == RecordType::SRV && crate::cname::has_targets(ctx, &self.zones, &sections);
         if sections.answers.len() <= fits || has_hostnames {

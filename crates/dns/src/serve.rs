@@ -1,7 +1,7 @@
 //! The DNS listeners, UDP and TCP.
 //!
 //! Invariants
-//! - A UDP worker stops receiving while [`QUESTIONS_MAX`] queries are in flight. Further packets wait in the kernel's
+//! - A UDP worker stops receiving while [`QUERIES_MAX`] queries are in flight. Further packets wait in the kernel's
 //!   buffer or are dropped there.
 //! - UDP queries are rate-limited per source, except from loopback.
 //! - A UDP response to a public source is at most a configured multiple of the query's size: docs/decisions/0024.
@@ -25,13 +25,13 @@ use tokio::time::Instant;
 
 use crate::encoded::Scratch;
 use crate::handler::DnsHandler;
-use crate::limit::{Sources, answer_bytes};
-use crate::mmsg::{Answers, ClientAddr, PACKETS_MAX, Questions, enable_packet_info};
+use crate::limit::{Sources, response_bytes_max};
+use crate::mmsg::{ClientAddr, PACKETS_MAX, ReceiveBatch, SendBatch, enable_packet_info};
 use crate::packet;
 use crate::resolve::{Transport, reply};
 
 /// Maximum in-flight queries per UDP worker.
-pub(crate) const QUESTIONS_MAX: usize = 512;
+pub(crate) const QUERIES_MAX: usize = 512;
 /// Open TCP connections of one listener.
 const CONNECTIONS_MAX: usize = 256;
 /// Maximum TCP connections per source. Resolvers use TCP only to retry truncated responses.
@@ -39,7 +39,7 @@ const CONNECTIONS_PER_SOURCE: usize = 32;
 /// How long a TCP connection may be idle, or take for one message.
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
 /// Backoff after a socket error.
-const ERROR_PAUSE: Duration = Duration::from_millis(100);
+const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 /// How often to look for a port that is free for both UDP and TCP.
 const PORT_TRIES: usize = 16;
 
@@ -114,45 +114,45 @@ pub fn serve(listeners: Vec<DnsListener>, handler: &Arc<DnsHandler>, tasks: &Tas
 type UnderWay = BoxFuture<'static, (Option<Vec<u8>>, ClientAddr)>;
 
 async fn udp_worker(socket: UdpSocket, handler: Arc<DnsHandler>, sources: Arc<Sources>) {
-    let mut questions = Questions::new();
-    let mut answers = Answers::default();
+    let mut queries = ReceiveBatch::new();
+    let mut responses = SendBatch::default();
     let mut scratch = Scratch::default();
     let mut under_way = FuturesUnordered::<UnderWay>::new();
     loop {
         tokio::select! {
-            Some(done) = under_way.next(), if !under_way.is_empty() => add(done, &mut answers),
-            received = questions.receive(&socket), if under_way.len() < QUESTIONS_MAX => match received {
-                Ok(()) => turn(&handler, &sources, &questions, &mut scratch, &mut answers, &under_way),
+            Some(done) = under_way.next(), if !under_way.is_empty() => add(done, &mut responses),
+            received = queries.receive(&socket), if under_way.len() < QUERIES_MAX => match received {
+                Ok(()) => handle_batch(&handler, &sources, &queries, &mut scratch, &mut responses, &under_way),
                 Err(error) => {
                     tracing::debug!(%error, "failed to receive DNS packets");
-                    tokio::time::sleep(ERROR_PAUSE).await;
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                 }
             },
         }
         // Add responses that have completed meanwhile to the same batch.
-        while answers.len() < PACKETS_MAX
+        while responses.len() < PACKETS_MAX
             && let Some(Some(done)) = under_way.next().now_or_never()
         {
-            add(done, &mut answers);
+            add(done, &mut responses);
         }
-        answers.send(&socket).await;
+        responses.send(&socket).await;
     }
 }
 
-fn add((bytes, to): (Option<Vec<u8>>, ClientAddr), answers: &mut Answers) {
+fn add((bytes, to): (Option<Vec<u8>>, ClientAddr), responses: &mut SendBatch) {
     if let Some(bytes) = bytes {
-        answers.push(bytes, to);
+        responses.push(bytes, to);
     }
 }
 
 /// Handles one batch. Queries that hit the cache or resolve without waiting are answered now; the rest go to
 /// `under_way`.
-fn turn(
+fn handle_batch(
     handler: &Arc<DnsHandler>,
     sources: &Sources,
-    questions: &Questions,
+    queries: &ReceiveBatch,
     scratch: &mut Scratch,
-    answers: &mut Answers,
+    responses: &mut SendBatch,
     under_way: &FuturesUnordered<UnderWay>,
 ) {
     let begin = Instant::now();
@@ -161,17 +161,17 @@ fn turn(
         (config.dns.max_queries_per_client, config.dns.max_amplification)
     };
     // Read after the queries arrived, so that no response is older than its query.
-    let terms = handler.terms();
-    let mut at_once = 0;
-    for (packet, from) in questions.packets() {
+    let validity = handler.validity();
+    let mut cache_hits = 0;
+    for (packet, from) in queries.packets() {
         // Drop rate-limited queries silently: the source may be a spoofed victim.
         let Some(source) = from.ip().filter(|source| sources.admit(*source, limit, begin)) else { continue };
-        let transport = Transport::Udp(answer_bytes(Some(source), packet.len(), most));
-        if let (Some(terms), Some(asked)) = (&terms, packet::read(packet))
-            && handler.at_once(&asked, terms, transport, scratch, answers.place())
+        let transport = Transport::Udp(response_bytes_max(Some(source), packet.len(), most));
+        if let (Some(validity), Some(query)) = (&validity, packet::read(packet))
+            && handler.write_cached(&query, validity, transport, scratch, responses.next_buffer())
         {
-            answers.add(from);
-            at_once += 1;
+            responses.add(from);
+            cache_hits += 1;
             continue;
         }
         let (handler, packet) = (Arc::clone(handler), packet.to_vec());
@@ -179,25 +179,25 @@ fn turn(
             async move { (reply(&handler, &packet, transport, Some(source)).await, from) }.boxed();
         // With local state the future completes immediately.
         match (&mut reply).now_or_never() {
-            Some(done) => add(done, answers),
+            Some(done) => add(done, responses),
             None => under_way.push(reply),
         }
     }
-    handler.agent.figures.dns.took_each(begin.elapsed(), at_once);
+    handler.agent.figures.dns.took_each(begin.elapsed(), cache_hits);
 }
 
 async fn accept(listener: TcpListener, handler: Arc<DnsHandler>, connections: Arc<ConnLimit>, tasks: Tasks) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut failures = AcceptFailures::new("a DNS connection");
     loop {
-        let Ok(place) = places.clone().acquire_owned().await else { return };
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, from)) => {
                 // Close an excess connection immediately. The client can still get a truncated response over UDP.
                 let Some(own) = connections.take(from.ip(), CONNECTIONS_PER_SOURCE) else { continue };
                 let handler = Arc::clone(&handler);
                 tasks.spawn(async move {
-                    let _places = (place, own);
+                    let _permits = (permit, own);
                     if let Err(error) = connection(stream, &handler).await {
                         tracing::debug!(%error, "DNS connection closed with an error");
                     }

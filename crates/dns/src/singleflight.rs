@@ -87,7 +87,7 @@ mod tests {
             Self { begun: Arc::default(), gate: Arc::new(Semaphore::new(0)), flights: Singleflight::default() }
         }
 
-        fn ask(&self, key: &str) -> Shared<Read<u64>> {
+        fn get(&self, key: &str) -> Shared<Read<u64>> {
             self.flights.join(key.as_bytes(), || {
                 let (begun, gate) = (self.begun.clone(), self.gate.clone());
                 async move {
@@ -103,11 +103,11 @@ mod tests {
     #[tokio::test]
     async fn queries_during_read_share_next_read() {
         let reads = Reads::new();
-        let mut first = reads.ask("a");
-        let together = reads.ask("a");
+        let mut first = reads.get("a");
+        let together = reads.get("a");
         assert!((&mut first).now_or_never().is_none());
         assert_eq!(reads.begun.load(Ordering::SeqCst), 1);
-        let late = [reads.ask("a"), reads.ask("a"), reads.ask("a")];
+        let late = [reads.get("a"), reads.get("a"), reads.get("a")];
         for mut late in late.clone() {
             assert!((&mut late).now_or_never().is_none());
         }
@@ -119,30 +119,30 @@ mod tests {
         }
         assert_eq!(reads.begun.load(Ordering::SeqCst), 2);
         reads.gate.add_permits(1);
-        assert_eq!(reads.ask("a").await, 3, "an answer that was there before the question");
+        assert_eq!(reads.get("a").await, 3, "an answer that was there before the question");
     }
 
     #[tokio::test]
     async fn other_keys_and_cancelled_reads_do_not_block() {
         let reads = Reads::new();
-        let mut given_up = reads.ask("a");
+        let mut given_up = reads.get("a");
         assert!((&mut given_up).now_or_never().is_none());
-        let mut waiting = reads.ask("a");
+        let mut waiting = reads.get("a");
         drop(given_up);
         assert!((&mut waiting).now_or_never().is_none());
-        let mut other = reads.ask("b");
+        let mut other = reads.get("b");
         assert!((&mut other).now_or_never().is_none());
         assert_eq!(reads.begun.load(Ordering::SeqCst), 2);
         reads.gate.add_permits(3);
         assert_eq!(waiting.await, 3);
         assert_eq!(other.await, 2);
-        let mut alone = reads.ask("c");
+        let mut alone = reads.get("c");
         assert!((&mut alone).now_or_never().is_none());
         drop(alone);
         reads.gate.add_permits(1);
-        assert_eq!(reads.ask("c").await, 5, "a read that nobody waited for was still there");
+        assert_eq!(reads.get("c").await, 5, "a read without waiters was not dropped");
         for number in 0..3 * FLIGHTS_MAX {
-            drop(reads.ask(&number.to_string()));
+            drop(reads.get(&number.to_string()));
         }
         assert!(reads.flights.flights.lock().len() <= FLIGHTS_MAX);
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query as Asked, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query as DnsQuery, ResponseCode};
 use hickory_proto::rr::rdata::opt::{ClientSubnet, EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use lictor_agent_core::testing::agent;
@@ -44,7 +44,7 @@ impl TestDns {
         Message::from_vec(&bytes).unwrap()
     }
 
-    pub(crate) async fn ask(&self, name: &str, kind: RecordType) -> Message {
+    pub(crate) async fn lookup(&self, name: &str, kind: RecordType) -> Message {
         self.send(&question(name, kind), Transport::UDP).await
     }
 }
@@ -52,7 +52,7 @@ impl TestDns {
 pub(crate) fn question(name: &str, kind: RecordType) -> Message {
     let mut request = Message::new(77, MessageType::Query, OpCode::Query);
     request.metadata.recursion_desired = true;
-    request.add_query(Asked::query(Name::from_ascii(name).unwrap(), kind));
+    request.add_query(DnsQuery::query(Name::from_ascii(name).unwrap(), kind));
     request
 }
 
@@ -72,16 +72,16 @@ async fn critical_instances_are_omitted() {
         row("c", "10.0.0.3", "", CheckStatus::Critical),
         row("d", "10.0.0.4", "10.0.0.1", CheckStatus::Passing),
     ]);
-    let got = dns.ask("Web.service.consul.", RecordType::A).await;
+    let got = dns.lookup("Web.service.consul.", RecordType::A).await;
     assert_eq!(texts(&got.answers), ["Web.service.consul. A 10.0.0.1", "Web.service.consul. A 10.9.0.2"]);
     assert!(got.metadata.authoritative && got.metadata.recursion_desired && !got.metadata.recursion_available);
     assert_eq!((got.metadata.id, got.answers[0].ttl), (77, 0));
     let strict =
         TestDns { fragment: "dns_config {\n only_passing = true\n service_ttl = { \"w*\" = \"9s\" }\n}\n", ..dns };
-    let got = strict.ask("web.service.consul.", RecordType::A).await;
+    let got = strict.lookup("web.service.consul.", RecordType::A).await;
     assert_eq!((texts(&got.answers).len(), got.answers[0].ttl), (1, 9));
-    let Query::HealthService(asked) = &strict.fake.asked.lock().reads[0].1 else { panic!("not a service query") };
-    assert_eq!(asked.service.as_str(), "web");
+    let Query::HealthService(query) = &strict.fake.asked.lock().reads[0].1 else { panic!("not a service query") };
+    assert_eq!(query.service.as_str(), "web");
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn srv_targets_include_address_records() {
         row("b", "10.0.0.2", "10.9.0.2", CheckStatus::Warning),
         row("c", "10.0.0.3", "db.example.com", CheckStatus::Passing),
     ]);
-    let got = dns.ask("_web._tcp.service.consul.", RecordType::SRV).await;
+    let got = dns.lookup("_web._tcp.service.consul.", RecordType::SRV).await;
     assert_eq!(
         texts(&got.answers),
         [
@@ -101,26 +101,26 @@ async fn srv_targets_include_address_records() {
         ]
     );
     assert_eq!(texts(&got.additionals), ["0a090002.addr.dc1.consul. A 10.9.0.2", "a.b.node.dc1.consul. A 10.0.0.1"]);
-    let got = dns.ask("v1.web.service.consul.", RecordType::A).await;
+    let got = dns.lookup("v1.web.service.consul.", RecordType::A).await;
     assert!(got.answers.len() >= 2, "{got:?}");
-    let Query::HealthService(asked) = dns.fake.asked.lock().reads.pop().unwrap().1 else { panic!("another query") };
-    assert_eq!(asked.tags, ["v1"]);
+    let Query::HealthService(query) = dns.fake.asked.lock().reads.pop().unwrap().1 else { panic!("another query") };
+    assert_eq!(query.tags, ["v1"]);
 }
 
 #[tokio::test]
 async fn nxdomain_and_nodata_differ() {
-    let nobody = TestDns::of_instances(vec![row("c", "10.0.0.3", "", CheckStatus::Critical)]);
+    let all_critical = TestDns::of_instances(vec![row("c", "10.0.0.3", "", CheckStatus::Critical)]);
     for name in ["web.service.consul.", "web.service.dc9.consul.", "consul.", "x.y.consul."] {
-        let got = nobody.ask(name, RecordType::A).await;
+        let got = all_critical.lookup(name, RecordType::A).await;
         assert_eq!(got.metadata.response_code, ResponseCode::NXDomain, "{name}");
         assert!(got.answers.is_empty() && got.authorities[0].record_type() == RecordType::SOA, "{name}");
     }
     let dns = TestDns::of_instances(vec![row("a", "10.0.0.1", "", CheckStatus::Passing)]);
-    let got = dns.ask("web.service.consul.", RecordType::AAAA).await;
+    let got = dns.lookup("web.service.consul.", RecordType::AAAA).await;
     assert_eq!((got.metadata.response_code, got.answers.len()), (ResponseCode::NoError, 0));
     assert_eq!(got.authorities[0].record_type(), RecordType::SOA);
-    assert_eq!(dns.ask("web.example.com.", RecordType::A).await.metadata.response_code, ResponseCode::Refused);
-    assert_eq!(dns.ask("web.service.consul.", RecordType::AXFR).await.metadata.response_code, ResponseCode::NotImp);
+    assert_eq!(dns.lookup("web.example.com.", RecordType::A).await.metadata.response_code, ResponseCode::Refused);
+    assert_eq!(dns.lookup("web.service.consul.", RecordType::AXFR).await.metadata.response_code, ResponseCode::NotImp);
 }
 
 #[tokio::test]
@@ -143,12 +143,12 @@ async fn peer_lookups_match_consul_for_unknown_peer() {
         ("0a000001.addr.other.peer.consul.", RecordType::A, (NoError, 1, 0, 0)),
         ("web.service.other.peer.consul.svc.cluster.local.", RecordType::A, (NXDomain, 0, 0, 0)),
     ] {
-        let got = dns.ask(name, kind).await;
+        let got = dns.lookup(name, kind).await;
         let reads = std::mem::take(&mut dns.fake.asked.lock().reads).len();
         assert_eq!((got.metadata.response_code, got.answers.len(), got.authorities.len(), reads), expected, "{name}");
     }
     let here = TestDns::with(Answer::VirtualAddress(None));
-    let got = here.ask("web.virtual.dc9.dc.consul.", RecordType::A).await;
+    let got = here.lookup("web.virtual.dc9.dc.consul.", RecordType::A).await;
     assert_eq!((got.metadata.response_code, got.authorities.len()), (NoError, 0), "as for an unknown peer");
     assert_eq!(here.fake.asked.lock().reads.len(), 1, "a virtual address is always of this datacenter");
 }
@@ -158,9 +158,12 @@ async fn response_uses_queried_domain() {
     let instances = vec![row("a", "10.0.0.1", "", CheckStatus::Passing)];
     let dns = TestDns { fragment: "alt_domain = \"mesh.consul\"\n", ..TestDns::of_instances(instances) };
     for domain in ["consul.", "mesh.consul."] {
-        let got = dns.ask(&format!("web.service.{domain}"), RecordType::SRV).await;
+        let got = dns.lookup(&format!("web.service.{domain}"), RecordType::SRV).await;
         assert_eq!(texts(&got.answers), [format!("web.service.{domain} SRV 1 3 80 a.node.dc1.{domain}")]);
-        assert_eq!(dns.ask(&format!("nothing.{domain}"), RecordType::A).await.authorities[0].name.to_string(), domain);
+        assert_eq!(
+            dns.lookup(&format!("nothing.{domain}"), RecordType::A).await.authorities[0].name.to_string(),
+            domain
+        );
     }
 }
 
@@ -168,13 +171,13 @@ async fn response_uses_queried_domain() {
 async fn ip_addresses_are_preferred_over_cname() {
     let passing = |node, own| row(node, "10.0.0.1", own, CheckStatus::Passing);
     let dns = TestDns::of_instances(vec![passing("a", "one.example.com"), passing("b", "10.0.0.2")]);
-    let got = dns.ask("web.service.consul.", RecordType::A).await;
+    let got = dns.lookup("web.service.consul.", RecordType::A).await;
     assert_eq!(texts(&got.answers), ["web.service.consul. A 10.0.0.2"]);
     let dns = TestDns::of_instances(vec![passing("a", "one.example.com"), passing("b", "two.example.com")]);
-    let asked = question("web.service.consul.", RecordType::A).to_vec().unwrap();
+    let query = question("web.service.consul.", RecordType::A).to_vec().unwrap();
     let (one, mut seen) = (DnsHandler::of(&agent(&dns.fake, ""), ""), BTreeSet::new());
     for _ in 0..64 {
-        let got = Message::from_vec(&reply(&one, &asked, Transport::UDP, None).await.unwrap()).unwrap();
+        let got = Message::from_vec(&reply(&one, &query, Transport::UDP, None).await.unwrap()).unwrap();
         assert_eq!(got.answers.len(), 1, "a name has one alias: {got:?}");
         seen.extend(texts(&got.answers));
     }
@@ -185,44 +188,44 @@ async fn ip_addresses_are_preferred_over_cname() {
 #[tokio::test]
 async fn self_referential_address_falls_back_to_node() {
     let dns = TestDns::of_instances(vec![row("a", "10.0.0.1", "Web.service.consul", CheckStatus::Passing)]);
-    let got = dns.ask("web.service.consul.", RecordType::A).await;
+    let got = dns.lookup("web.service.consul.", RecordType::A).await;
     assert_eq!(texts(&got.answers), ["web.service.consul. A 10.0.0.1"]);
-    let got = dns.ask("web.service.consul.", RecordType::SRV).await;
+    let got = dns.lookup("web.service.consul.", RecordType::SRV).await;
     assert_eq!(texts(&got.answers), ["web.service.consul. SRV 1 3 80 a.node.dc1.consul."]);
 }
 
 #[tokio::test]
 async fn user_meta_precedes_agent_meta() {
-    let mut told = node("a", "10.0.0.1");
+    let mut with_meta = node("a", "10.0.0.1");
     for key in ["consul-version", "consul-network-segment", "lictor-version", "zone"] {
-        told.meta.insert(key.into(), "1".into());
+        with_meta.meta.insert(key.into(), "1".into());
     }
-    let got = TestDns::with(Answer::Node(Some(told))).ask("a.node.consul.", RecordType::TXT).await;
-    let said = ["consul-network-segment=1", "rack=r=1", "zone=1"];
-    assert_eq!(texts(&got.answers), said.map(|text| format!("a.node.consul. TXT {text}")), "three fit");
+    let got = TestDns::with(Answer::Node(Some(with_meta))).lookup("a.node.consul.", RecordType::TXT).await;
+    let expected = ["consul-network-segment=1", "rack=r=1", "zone=1"];
+    assert_eq!(texts(&got.answers), expected.map(|text| format!("a.node.consul. TXT {text}")), "three fit");
 }
 
 #[tokio::test]
 async fn node_lookup_includes_meta() {
     let dns = TestDns::with(Answer::Node(Some(node("a", "10.0.0.1"))));
-    let got = dns.ask("a.node.consul.", RecordType::A).await;
+    let got = dns.lookup("a.node.consul.", RecordType::A).await;
     assert_eq!(texts(&got.answers), ["a.node.consul. A 10.0.0.1"]);
     assert_eq!(texts(&got.additionals), ["a.node.consul. TXT rack=r=1"]);
-    let text = dns.ask("a.node.dc1.consul.", RecordType::TXT).await;
+    let text = dns.lookup("a.node.dc1.consul.", RecordType::TXT).await;
     assert_eq!(texts(&text.answers), ["a.node.dc1.consul. TXT rack=r=1"]);
-    let none = dns.ask("a.node.consul.", RecordType::AAAA).await;
+    let none = dns.lookup("a.node.consul.", RecordType::AAAA).await;
     assert_eq!(
         (none.metadata.response_code, none.answers.len(), none.authorities.len()),
         (ResponseCode::NoError, 0, 0)
     );
-    let all = dns.ask("a.node.consul.", RecordType::ANY).await;
+    let all = dns.lookup("a.node.consul.", RecordType::ANY).await;
     assert_eq!(all.answers.len(), 2);
     let alias = TestDns::with(Answer::Node(Some(node("a", "host.example.com"))));
-    let got = alias.ask("a.node.consul.", RecordType::A).await;
+    let got = alias.lookup("a.node.consul.", RecordType::A).await;
     assert_eq!(texts(&got.answers), ["a.node.consul. CNAME host.example.com."]);
-    let absent = TestDns::with(Answer::Node(None)).ask("zz.node.consul.", RecordType::A).await;
+    let absent = TestDns::with(Answer::Node(None)).lookup("zz.node.consul.", RecordType::A).await;
     assert_eq!(absent.metadata.response_code, ResponseCode::NXDomain);
-    let hex = dns.ask("0a000001.addr.dc1.consul.", RecordType::A).await;
+    let hex = dns.lookup("0a000001.addr.dc1.consul.", RecordType::A).await;
     assert_eq!(texts(&hex.answers), ["0a000001.addr.dc1.consul. A 10.0.0.1"]);
 }
 
@@ -230,12 +233,12 @@ async fn node_lookup_includes_meta() {
 async fn soa_and_ns_list_healthy_servers() {
     let dead = row("s2", "10.0.0.2", "", CheckStatus::Critical);
     let dns = TestDns::of_instances(vec![row("s1", "10.0.0.1", "", CheckStatus::Passing), dead]);
-    let got = dns.ask("anything.consul.", RecordType::SOA).await;
+    let got = dns.lookup("anything.consul.", RecordType::SOA).await;
     let RData::SOA(soa) = &got.answers[0].data else { panic!("{got:?}") };
     assert_eq!((soa.mname.to_string().as_str(), soa.refresh, soa.minimum), ("ns.consul.", 3600, 0));
     assert_eq!(texts(&got.authorities), ["consul. NS s1.node.dc1.consul."]);
     assert_eq!(texts(&got.additionals), ["s1.node.dc1.consul. A 10.0.0.1"]);
-    let got = dns.ask("consul.", RecordType::NS).await;
+    let got = dns.lookup("consul.", RecordType::NS).await;
     assert_eq!(texts(&got.answers), ["consul. NS s1.node.dc1.consul."]);
 }
 
@@ -243,7 +246,7 @@ async fn soa_and_ns_list_healthy_servers() {
 async fn plain_udp_is_truncated_but_edns_and_tcp_are_not() {
     let rows = (1..=20).map(|n| row(&format!("n{n}"), &format!("10.0.0.{n}"), "", CheckStatus::Passing)).collect();
     let dns = TestDns { fragment: "dns_config {\n enable_truncate = true\n}\n", ..TestDns::of_instances(rows) };
-    let plain = dns.ask("web.service.consul.", RecordType::A).await;
+    let plain = dns.lookup("web.service.consul.", RecordType::A).await;
     assert_eq!((plain.answers.len(), plain.metadata.truncation), (3, true));
     let mut wide = question("web.service.consul.", RecordType::A);
     let mut edns = Edns::new();
@@ -259,20 +262,20 @@ async fn plain_udp_is_truncated_but_edns_and_tcp_are_not() {
 async fn errors_map_to_response_codes() {
     let dns = TestDns { fake: FakeDatacenter::answering(Err(ApiError::no_leader())), fragment: "" };
     let code = |message: Message| message.metadata.response_code;
-    assert_eq!(code(dns.ask("web.service.consul.", RecordType::A).await), ResponseCode::ServFail);
+    assert_eq!(code(dns.lookup("web.service.consul.", RecordType::A).await), ResponseCode::ServFail);
     *dns.fake.reads.lock() = vec![Err(ApiError::acl_not_found())];
-    assert_eq!(code(dns.ask("web.service.consul.", RecordType::A).await), ResponseCode::NXDomain);
+    assert_eq!(code(dns.lookup("web.service.consul.", RecordType::A).await), ResponseCode::NXDomain);
     let agent = agent(&dns.fake, "");
     let one = DnsHandler::of(&agent, "");
     let mut cut = question("web.service.consul.", RecordType::A).to_vec().unwrap();
     cut.truncate(20);
-    let answered = reply(&one, &cut, Transport::UDP, None).await.unwrap();
-    assert_eq!(code(Message::from_vec(&answered).unwrap()), ResponseCode::FormErr);
+    let bytes = reply(&one, &cut, Transport::UDP, None).await.unwrap();
+    assert_eq!(code(Message::from_vec(&bytes).unwrap()), ResponseCode::FormErr);
     assert_eq!(reply(&one, &cut[..11], Transport::UDP, None).await, None);
     let response = Message::response(1, OpCode::Query).to_vec().unwrap();
     assert_eq!(reply(&one, &response, Transport::UDP, None).await, None);
     let mut two = question("a.node.consul.", RecordType::A);
-    two.add_query(Asked::query(Name::from_ascii("b.node.consul.").unwrap(), RecordType::A));
+    two.add_query(DnsQuery::query(Name::from_ascii("b.node.consul.").unwrap(), RecordType::A));
     assert_eq!(code(dns.send(&two, Transport::UDP).await), ResponseCode::FormErr);
 }
 
@@ -315,8 +318,8 @@ async fn udp_and_tcp_share_one_port() {
 }
 
 /// A nearly valid query: known and unknown labels, a random type and flags, then a few corrupted bytes.
-fn nearly_a_question(rng: &dyn Rng) -> Vec<u8> {
-    const WORDS: [&[u8]; 14] = [
+fn mutated_query(rng: &dyn Rng) -> Vec<u8> {
+    const DICTIONARY: [&[u8]; 14] = [
         b"web",
         b"service",
         b"consul",
@@ -337,9 +340,9 @@ fn nearly_a_question(rng: &dyn Rng) -> Vec<u8> {
     bytes[2] &= 0b0000_0001;
     bytes.extend_from_slice(&[0, 1, 0, 0, 0, 0, 0, rng.below(2) as u8]);
     for _ in 0..rng.below(8) {
-        let word = one_of(rng, &WORDS);
-        bytes.push(word.len() as u8);
-        bytes.extend_from_slice(word);
+        let label = one_of(rng, &DICTIONARY);
+        bytes.push(label.len() as u8);
+        bytes.extend_from_slice(label);
     }
     if rng.below(4) > 0 {
         bytes.extend_from_slice(b"\x06consul");
@@ -366,9 +369,9 @@ fn no_packet_causes_oversized_response_or_panic() {
     runtime.block_on(async {
         let agent = agent(&dns.fake, "");
         let one = DnsHandler::of(&agent, "search ns.svc.cluster.local");
-        let mut answered = 0;
+        let mut responses = 0;
         random_cases(5_000, |rng| {
-            let packet = if rng.below(5) == 0 { random_bytes(rng, 600) } else { nearly_a_question(rng) };
+            let packet = if rng.below(5) == 0 { random_bytes(rng, 600) } else { mutated_query(rng) };
             let waker = std::task::Waker::noop();
             let mut reply = std::pin::pin!(reply(&one, &packet, Transport::UDP, None));
             // The fake responds immediately.
@@ -376,20 +379,20 @@ fn no_packet_causes_oversized_response_or_panic() {
                 panic!("{packet:?} is not answered at once")
             };
             let Some(reply) = reply else { return };
-            answered += 1;
+            responses += 1;
             let room = match Message::from_vec(&packet) {
                 Ok(request) => usize::from(request.edns.map_or(512, |edns| edns.max_payload().max(512))),
                 Err(_) => 512,
             };
             assert!(reply.len() <= room, "{} bytes in room for {room}", reply.len());
-            assert!(reply[2] & 0b1000_0000 != 0 && reply[..2] == packet[..2], "no answer to what was asked");
+            assert!(reply[2] & 0b1000_0000 != 0 && reply[..2] == packet[..2], "not a response to the query");
         });
-        assert!(answered > 1000, "only {answered} were answered");
+        assert!(responses > 1000, "only {responses} were answered");
     });
 }
 
 /// Queries with client subnet 198.51.100.0/24 and returns the response's subnet option.
-async fn ask_for_client(dns: &TestDns, name: &str) -> ClientSubnet {
+async fn lookup_with_subnet(dns: &TestDns, name: &str) -> ClientSubnet {
     let mut request = question(name, RecordType::A);
     let mut edns = Edns::new();
     edns.options_mut().insert(EdnsOption::Subnet(ClientSubnet::new([198, 51, 100, 0].into(), 24, 0)));
@@ -404,7 +407,7 @@ async fn ask_for_client(dns: &TestDns, name: &str) -> ClientSubnet {
 #[tokio::test]
 async fn shared_response_has_zero_subnet_scope() {
     let dns = TestDns::of_instances(vec![row("a", "10.0.0.1", "", CheckStatus::Passing)]);
-    let subnet = ask_for_client(&dns, "web.service.consul.").await;
+    let subnet = lookup_with_subnet(&dns, "web.service.consul.").await;
     assert_eq!((subnet.source_prefix(), subnet.scope_prefix()), (24, 0));
 }
 
@@ -441,10 +444,10 @@ async fn search_domain_suffix_gets_immediate_nxdomain() {
 async fn srv_target_in_own_domain_is_resolved_locally() {
     for fragment in ["", RECURSOR] {
         let instance = row("a", "10.0.0.1", "Db.node.consul", CheckStatus::Passing);
-        let found = at(5, Answer::CheckServiceNodes(vec![instance].into()));
-        let fake = FakeDatacenter::answering(found.clone());
-        *fake.reads.lock() = vec![found, at(5, Answer::Node(Some(node("db", "10.0.0.9"))))];
-        let got = TestDns { fake, fragment }.ask("web.service.consul.", RecordType::SRV).await;
+        let read = at(5, Answer::CheckServiceNodes(vec![instance].into()));
+        let fake = FakeDatacenter::answering(read.clone());
+        *fake.reads.lock() = vec![read, at(5, Answer::Node(Some(node("db", "10.0.0.9"))))];
+        let got = TestDns { fake, fragment }.lookup("web.service.consul.", RecordType::SRV).await;
         assert_eq!(texts(&got.answers), ["web.service.consul. SRV 1 3 80 Db.node.consul."]);
         assert_eq!(texts(&got.additionals), ["Db.node.consul. A 10.0.0.9"], "with {fragment:?}");
     }
@@ -461,7 +464,7 @@ async fn read_beyond_max_stale_is_retried_on_leader() {
     let fake = FakeDatacenter::answering(read(6000, "old"));
     *fake.reads.lock() = vec![read(6000, "old"), read(0, "new")];
     let dns = TestDns { fake, fragment: "dns_config {\n max_stale = \"5s\"\n}\n" };
-    assert_eq!(dns.ask("a.node.consul.", RecordType::A).await.answers.len(), 1);
+    assert_eq!(dns.lookup("a.node.consul.", RecordType::A).await.answers.len(), 1);
     let consistencies: Vec<_> = dns.fake.asked.lock().reads.iter().map(|read| read.2.consistency).collect();
     assert_eq!(consistencies, [lictor_types::Consistency::Stale, lictor_types::Consistency::Default]);
 }
@@ -473,10 +476,13 @@ async fn tagged_address_matches_query_family() {
     both.service.tagged_addresses.insert("lan_ipv6".into(), six);
     let dns = TestDns::of_instances(vec![both]);
     assert_eq!(
-        texts(&dns.ask("web.service.consul.", RecordType::AAAA).await.answers),
+        texts(&dns.lookup("web.service.consul.", RecordType::AAAA).await.answers),
         ["web.service.consul. AAAA fd00::1"]
     );
-    assert_eq!(texts(&dns.ask("web.service.consul.", RecordType::A).await.answers), ["web.service.consul. A 10.9.0.1"]);
+    assert_eq!(
+        texts(&dns.lookup("web.service.consul.", RecordType::A).await.answers),
+        ["web.service.consul. A 10.9.0.1"]
+    );
 }
 
 #[tokio::test]
@@ -488,25 +494,25 @@ async fn ptr_returns_node_or_service_names() {
         })
     };
     let dns = TestDns::with(names(&["a.b"], &["web"]));
-    let got = dns.ask("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
+    let got = dns.lookup("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(texts(&got.answers), ["1.0.0.10.in-addr.arpa. PTR a.b.node.dc1.consul."]);
     assert_eq!(dns.fake.asked.lock().reads.remove(0).1, Query::AddressNames("10.0.0.1".into()));
-    let services = TestDns::with(names(&[], &["web", "db"])).ask("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
+    let services = TestDns::with(names(&[], &["web", "db"])).lookup("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(
         texts(&services.answers),
         ["1.0.0.10.in-addr.arpa. PTR db.service.dc1.consul.", "1.0.0.10.in-addr.arpa. PTR web.service.dc1.consul.",]
     );
     let two = TestDns { fragment: "alt_domain = \"c\"\n", ..TestDns::with(names(&["a"], &[])) };
-    let got = two.ask("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
+    let got = two.lookup("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(texts(&got.answers), ["1.0.0.10.in-addr.arpa. PTR a.node.dc1.consul."]);
-    let none = TestDns::with(names(&[], &[])).ask("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
+    let none = TestDns::with(names(&[], &[])).lookup("1.0.0.10.in-addr.arpa.", RecordType::PTR).await;
     assert_eq!(none.metadata.response_code, ResponseCode::NXDomain);
 }
 
 #[tokio::test]
 async fn prepared_query_response_is_scoped_to_client_subnet() {
     use lictor_types::prepared_query::{PreparedQueryFound, PreparedService, QueryDns};
-    let found = PreparedQueryFound {
+    let result = PreparedQueryFound {
         service: PreparedService { service: "web".into(), ..PreparedService::default() },
         dns: QueryDns { ttl: "3s".into() },
         rows: vec![row("a", "10.0.0.1", "", CheckStatus::Passing)],
@@ -514,8 +520,8 @@ async fn prepared_query_response_is_scoped_to_client_subnet() {
         distances: None,
         failover: None,
     };
-    let dns = TestDns::with(Answer::PreparedQueryFound(Box::new(found)));
-    let subnet = ask_for_client(&dns, "geo.query.consul.").await;
+    let dns = TestDns::with(Answer::PreparedQueryFound(Box::new(result)));
+    let subnet = lookup_with_subnet(&dns, "geo.query.consul.").await;
     assert_eq!((subnet.source_prefix(), subnet.scope_prefix()), (24, 24));
     let client = |dns: &TestDns| match dns.fake.asked.lock().reads.pop().unwrap().1 {
         Query::PreparedQueryExecute(execute) => execute.client,

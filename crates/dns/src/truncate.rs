@@ -75,17 +75,17 @@ pub(crate) fn encode(message: &Message, compress: bool) -> Result<Vec<u8>, Proto
 pub(crate) fn fit(mut message: Message, room: Room, style: Style) -> Result<Vec<u8>, ProtoError> {
     let Style { announce, compress } = style;
     let all = message.answers.len();
-    keep_answers(&mut message, room.answers);
+    retain_answers(&mut message, room.answers);
     message.metadata.truncation = announce && message.answers.len() < all;
     let bytes = encode(&message, compress)?;
     if bytes.len() <= room.bytes {
         return Ok(bytes);
     }
     message.authorities.clear();
-    let fits = |kept: usize| -> Result<Option<Vec<u8>>, ProtoError> {
+    let fits = |count: usize| -> Result<Option<Vec<u8>>, ProtoError> {
         let mut message = message.clone();
-        keep_answers(&mut message, kept);
-        message.metadata.truncation = announce && kept < all;
+        retain_answers(&mut message, count);
+        message.metadata.truncation = announce && count < all;
         let bytes = encode(&message, compress)?;
         Ok((bytes.len() <= room.bytes).then_some(bytes))
     };
@@ -110,11 +110,11 @@ pub(crate) fn fit(mut message: Message, room: Room, style: Style) -> Result<Vec<
     encode(&message, compress)
 }
 
-fn keep_answers(message: &mut Message, kept: usize) {
-    if message.answers.len() <= kept {
+fn retain_answers(message: &mut Message, count: usize) {
+    if message.answers.len() <= count {
         return;
     }
-    message.answers.truncate(kept);
+    message.answers.truncate(count);
     let targets: BTreeSet<&Name> = message
         .answers
         .iter()

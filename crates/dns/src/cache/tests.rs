@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Message, MessageType, OpCode, Query as Asked, ResponseCode};
+use hickory_proto::op::{Message, MessageType, OpCode, Query as DnsQuery, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use lictor_agent_core::Agent;
 use lictor_agent_core::testing::agent;
@@ -46,7 +46,7 @@ impl Setting {
         *self.fake.reads.lock() = vec![at(5, Answer::CheckServiceNodes(rows.into()))];
     }
 
-    async fn ask(&self) -> Vec<String> {
+    async fn lookup(&self) -> Vec<String> {
         let bytes = reply(&self.handler, &question("web.service.consul."), Transport::UDP, None).await.unwrap();
         let message = Message::from_vec(&bytes).unwrap();
         assert!(matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain));
@@ -57,9 +57,9 @@ impl Setting {
 
     fn is_there(&self) -> bool {
         let packet = question("WEB.service.consul.");
-        let asked = packet::read(&packet).unwrap();
-        let Some(terms) = self.handler.terms() else { return false };
-        self.handler.at_once(&asked, &terms, Transport::UDP, &mut Scratch::default(), &mut Vec::new())
+        let query = packet::read(&packet).unwrap();
+        let Some(validity) = self.handler.validity() else { return false };
+        self.handler.write_cached(&query, &validity, Transport::UDP, &mut Scratch::default(), &mut Vec::new())
     }
 
     fn reads(&self) -> usize {
@@ -69,7 +69,7 @@ impl Setting {
 
 pub(crate) fn question(name: &str) -> Vec<u8> {
     let mut request = Message::new(7, MessageType::Query, OpCode::Query);
-    request.add_query(Asked::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    request.add_query(DnsQuery::query(Name::from_ascii(name).unwrap(), RecordType::A));
     request.to_vec().unwrap()
 }
 
@@ -79,7 +79,7 @@ async fn response_is_read_once_per_state_version() {
     setting.has(&["10.0.0.1", "10.0.0.2"]);
     assert!(!setting.is_there());
     for _ in 0..5 {
-        assert_eq!(setting.ask().await, ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(setting.lookup().await, ["10.0.0.1", "10.0.0.2"]);
     }
     assert_eq!(setting.reads(), 1);
     assert!(setting.is_there());
@@ -95,21 +95,21 @@ async fn outdated_response_is_never_served() {
         version += 2;
         setting.stands(version, Duration::ZERO);
         assert!(!setting.is_there());
-        assert_eq!(setting.ask().await, addresses);
-        assert_eq!(setting.ask().await, addresses);
+        assert_eq!(setting.lookup().await, addresses);
+        assert_eq!(setting.lookup().await, addresses);
         assert_eq!(setting.reads(), now + 1);
     }
 }
 
 #[tokio::test]
-async fn unchanged_rows_are_revalidated_at_new_version() {
+async fn unchanged_instances_are_revalidated_at_new_version() {
     let setting = Setting::new("");
     setting.has(&["10.0.0.1"]);
-    setting.ask().await;
+    setting.lookup().await;
     // The fake returns the same shared rows again, as the state store does.
     setting.stands(4, Duration::ZERO);
     assert!(!setting.is_there());
-    setting.ask().await;
+    setting.lookup().await;
     assert!(setting.is_there());
     // The entry is valid for one version only.
     setting.stands(2, Duration::ZERO);
@@ -120,20 +120,20 @@ async fn unchanged_rows_are_revalidated_at_new_version() {
 async fn token_or_config_change_invalidates_cache() {
     let setting = Setting::new("dns_config {\n max_stale = \"5s\"\n}\n");
     setting.has(&["10.0.0.1"]);
-    setting.ask().await;
+    setting.lookup().await;
     assert!(setting.is_there());
     setting.agent.tokens.replace(TokenKind::Dns, Credential::new("another"));
     assert!(!setting.is_there());
-    setting.ask().await;
+    setting.lookup().await;
     assert!(setting.is_there());
     let mut config = lictor_config::Config::clone(&setting.agent.config.load());
     config.dns.only_passing = true;
     setting.agent.config.store(Arc::new(config));
     assert!(!setting.is_there());
-    setting.ask().await;
+    setting.lookup().await;
     assert!(setting.is_there());
     setting.stands(2, Duration::from_secs(6));
-    assert!(!setting.is_there(), "the leader was not heard of for longer than an answer may be old");
+    assert!(!setting.is_there(), "the last contact with the leader is older than max_stale");
     // The token may have expired, in which case its entries must not be served.
     *setting.fake.standing.lock() = None;
     assert!(!setting.is_there());
@@ -143,9 +143,9 @@ async fn token_or_config_change_invalidates_cache() {
 async fn nothing_is_cached_without_allow_stale() {
     let setting = Setting::new("dns_config {\n allow_stale = false\n}\n");
     setting.has(&["10.0.0.1"]);
-    for turn in 1..4 {
-        setting.ask().await;
-        assert_eq!(setting.reads(), turn);
+    for round in 1..4 {
+        setting.lookup().await;
+        assert_eq!(setting.reads(), round);
         assert!(!setting.is_there());
     }
 }
@@ -155,17 +155,17 @@ async fn last_response_is_served_during_outage() {
     let setting = Setting::new("");
     *setting.fake.standing.lock() = None;
     setting.has(&["10.0.0.1"]);
-    assert_eq!(setting.ask().await, ["10.0.0.1"]);
+    assert_eq!(setting.lookup().await, ["10.0.0.1"]);
     setting.has(&["10.0.0.2"]);
-    assert_eq!(setting.ask().await, ["10.0.0.2"], "a server that answers has the last word");
+    assert_eq!(setting.lookup().await, ["10.0.0.2"], "a server that answers has the last word");
     *setting.fake.reads.lock() = vec![Err(ApiError::no_leader())];
-    assert_eq!(setting.ask().await, ["10.0.0.2"]);
+    assert_eq!(setting.lookup().await, ["10.0.0.2"]);
     let other = reply(&setting.handler, &question("other.service.consul."), Transport::UDP, None).await.unwrap();
     assert_eq!(Message::from_vec(&other).unwrap().metadata.response_code, ResponseCode::ServFail);
     let fresh = Setting::new("dns_config { allow_stale = false }");
     *fresh.fake.standing.lock() = None;
     fresh.has(&["10.0.0.1"]);
-    assert_eq!(fresh.ask().await, ["10.0.0.1"]);
+    assert_eq!(fresh.lookup().await, ["10.0.0.1"]);
     *fresh.fake.reads.lock() = vec![Err(ApiError::no_leader())];
     let stale = reply(&fresh.handler, &question("web.service.consul."), Transport::UDP, None).await.unwrap();
     assert_eq!(Message::from_vec(&stale).unwrap().metadata.response_code, ResponseCode::ServFail);
@@ -197,16 +197,16 @@ async fn waiting_queries_are_limited_only_during_outage() {
     let setting = Setting::new("");
     *setting.fake.standing.lock() = None;
     setting.has(&["10.0.0.1"]);
-    let answered_at_once = async |slowness| {
+    let count_cached = async |slowness| {
         *setting.fake.read_time.lock() = slowness;
         let begun = tokio::time::Instant::now();
-        let ask = async || setting.ask().await == ["10.0.0.1"] && begun.elapsed().is_zero();
-        let all = futures_util::future::join_all((0..OUTAGE_WAITERS_MAX + MORE).map(|_| ask())).await;
-        all.into_iter().filter(|at_once| *at_once).count()
+        let lookup = async || setting.lookup().await == ["10.0.0.1"] && begun.elapsed().is_zero();
+        let all = futures_util::future::join_all((0..OUTAGE_WAITERS_MAX + MORE).map(|_| lookup())).await;
+        all.into_iter().filter(|cached| *cached).count()
     };
     let (quick, silent) = (Duration::from_millis(1), Duration::from_secs(3600));
-    for (slowness, at_once) in [(quick, 0), (silent, 0), (silent, MORE), (quick, MORE), (quick, 0)] {
-        assert_eq!(answered_at_once(slowness).await, at_once, "{slowness:?}");
+    for (slowness, cached) in [(quick, 0), (silent, 0), (silent, MORE), (quick, MORE), (quick, 0)] {
+        assert_eq!(count_cached(slowness).await, cached, "{slowness:?}");
     }
 }
 
@@ -220,9 +220,9 @@ async fn server_response_is_reused_within_cache_max_age() {
         let setting = Setting::new(&format!("dns_config {{\n {settings}\n}}\n"));
         *setting.fake.standing.lock() = None;
         setting.has(&["10.0.0.1"]);
-        setting.ask().await;
+        setting.lookup().await;
         setting.has(&["10.0.0.2"]);
-        assert_eq!(setting.ask().await, [if given_again { "10.0.0.1" } else { "10.0.0.2" }], "{settings}");
+        assert_eq!(setting.lookup().await, [if given_again { "10.0.0.1" } else { "10.0.0.2" }], "{settings}");
         assert_eq!(setting.reads(), if given_again { 1 } else { 2 }, "{settings}");
     }
 }
@@ -232,11 +232,11 @@ async fn cache_age_uses_monotonic_clock() {
     let setting = Setting::new("dns_config {\n use_cache = true\n cache_max_age = \"1h\"\n}\n");
     *setting.fake.standing.lock() = None;
     setting.has(&["10.0.0.1"]);
-    setting.ask().await;
+    setting.lookup().await;
     setting.has(&["10.0.0.2"]);
     // The wall clock does not advance, as if it had been set back.
     tokio::time::advance(Duration::from_secs(3601)).await;
-    assert_eq!(setting.ask().await, ["10.0.0.2"]);
+    assert_eq!(setting.lookup().await, ["10.0.0.2"]);
 }
 
 #[tokio::test]
@@ -244,7 +244,7 @@ async fn stale_responses_are_counted() {
     let setting = Setting::new("");
     setting.has(&["10.0.0.1"]);
     let stale = || setting.agent.figures.dns_stale.total();
-    setting.ask().await;
+    setting.lookup().await;
     assert!(setting.is_there());
     assert_eq!(stale(), 0);
     setting.stands(2, Duration::from_secs(6));
@@ -256,7 +256,7 @@ async fn stale_responses_are_counted() {
 async fn nxdomain_flood_evicts_no_positive_entry() {
     let setting = Setting::new("");
     setting.has(&["10.0.0.1"]);
-    setting.ask().await;
+    setting.lookup().await;
     setting.has(&[]);
     for number in 0..10_000 {
         let packet = question(&format!("nobody-{number}.service.consul."));

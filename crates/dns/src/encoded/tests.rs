@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Asked, ResponseCode};
+use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as DnsQuery, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use lictor_config::DnsConfig;
@@ -27,7 +27,7 @@ fn manner(shuffled: bool) -> EncodeOptions {
 fn request(text: &str, kind: RecordType, payload: Option<u16>) -> Message {
     let mut request = Message::new(0xbeef, MessageType::Query, OpCode::Query);
     request.metadata.recursion_desired = true;
-    request.add_query(Asked::query(name(text), kind));
+    request.add_query(DnsQuery::query(name(text), kind));
     if let Some(payload) = payload {
         let mut edns = Edns::new();
         edns.set_max_payload(payload);
@@ -115,10 +115,10 @@ fn encoded_response_matches_codec() {
         if !manner.shuffled || kind == RecordType::A {
             assert!(count >= least && (style.compress || count == least), "{count} answers, not {least}");
         }
-        let known: BTreeSet<String> = sections.answers.iter().map(ToString::to_string).collect();
+        let all_answers: BTreeSet<String> = sections.answers.iter().map(ToString::to_string).collect();
         let chosen: BTreeSet<String> = got.answers.iter().map(ToString::to_string).collect();
         assert_eq!(chosen.len(), got.answers.len(), "one twice");
-        assert!(chosen.iter().all(|it| known.contains(&it.to_string().replace("wEb.Service", "web.service"))));
+        assert!(chosen.iter().all(|it| all_answers.contains(&it.to_string().replace("wEb.Service", "web.service"))));
         let targets: BTreeSet<String> = got.answers.iter().filter_map(target).collect();
         let owners: BTreeSet<String> = got.additionals.iter().map(|record| record.name.to_string()).collect();
         assert_eq!(targets, owners, "each location with its address, and no other");
@@ -183,7 +183,7 @@ fn node_meta_is_included_completely_or_not_at_all() {
         Record::from_rdata(owner.clone(), 0, RData::TXT(TXT::new(vec!["k=".to_owned() + &"v".repeat(length)])))
     };
     let address = Record::from_rdata(owner.clone(), 0, RData::A(A::new(10, 0, 0, 1)));
-    for (length, goes_along) in [(100, true), (240, false)] {
+    for (length, is_included) in [(100, true), (240, false)] {
         let additionals = vec![text(length), text(length)];
         let sections = Sections { answers: vec![address.clone()], additionals, ..Sections::default() };
         let prepared = EncodedResponse::of(&sections, &owner, &name("consul."), manner(false)).unwrap().unwrap();
@@ -191,7 +191,7 @@ fn node_meta_is_included_completely_or_not_at_all() {
         let room = Transport::UDP.room(None, &DnsConfig::default());
         let got = Message::from_vec(&write(&prepared, &request.to_vec().unwrap(), room, &SeededRng::new(1))).unwrap();
         assert_eq!(got.answers, std::slice::from_ref(&address));
-        assert_eq!(got.additionals.len(), if goes_along { 2 } else { 0 });
+        assert_eq!(got.additionals.len(), if is_included { 2 } else { 0 });
         assert!(!got.metadata.truncation);
     }
 }
@@ -208,8 +208,8 @@ fn shuffle_is_uniform() {
     let mut counts = BTreeMap::<(usize, String), u32>::new();
     for _ in 0..TIMES {
         prepared.write(&packet::read(&packet).unwrap(), room, 0, &rng, &mut scratch, &mut out);
-        for (place, record) in Message::from_vec(&out).unwrap().answers.iter().enumerate() {
-            *counts.entry((place, record.data.to_string())).or_default() += 1;
+        for (index, record) in Message::from_vec(&out).unwrap().answers.iter().enumerate() {
+            *counts.entry((index, record.data.to_string())).or_default() += 1;
         }
     }
     assert_eq!(counts.len(), 3 * 20, "three places of a plain answer, twenty instances each");

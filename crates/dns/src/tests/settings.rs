@@ -13,7 +13,7 @@ use tokio::net::UdpSocket;
 use super::{TestDns, node, question, row, texts};
 use crate::DnsListener;
 use crate::resolve::{Transport, reply};
-use crate::serve::QUESTIONS_MAX;
+use crate::serve::QUERIES_MAX;
 
 fn instances(fragment: &'static str) -> TestDns {
     let rows = (1..=9).map(|last| row(&format!("n{last}"), &format!("10.0.0.{last}"), "", CheckStatus::Passing));
@@ -21,8 +21,8 @@ fn instances(fragment: &'static str) -> TestDns {
 }
 
 async fn bytes_of(dns: &TestDns, fragment: &str, kind: RecordType) -> Vec<u8> {
-    let (dns, asked) = (crate::DnsHandler::of(&agent(&dns.fake, fragment), ""), question("web.service.consul.", kind));
-    reply(&dns, &asked.to_vec().unwrap(), Transport::UDP, None).await.unwrap()
+    let (dns, query) = (crate::DnsHandler::of(&agent(&dns.fake, fragment), ""), question("web.service.consul.", kind));
+    reply(&dns, &query.to_vec().unwrap(), Transport::UDP, None).await.unwrap()
 }
 
 #[tokio::test]
@@ -30,7 +30,7 @@ async fn service_ttl_prefers_exact_then_longest_prefix() {
     let dns = instances(r#"dns_config { service_ttl { "*" = "1s" "w*" = "2s" "web*" = "3s" "web" = "4s" } }"#);
     for (service, ttl) in [("db", 1), ("wiki", 2), ("webmail", 3), ("web", 4)] {
         assert_eq!(
-            dns.ask(&format!("{service}.service.consul."), RecordType::A).await.answers[0].ttl,
+            dns.lookup(&format!("{service}.service.consul."), RecordType::A).await.answers[0].ttl,
             ttl,
             "{service}"
         );
@@ -41,7 +41,7 @@ async fn service_ttl_prefers_exact_then_longest_prefix() {
 async fn node_ttl_and_meta_txt_are_configurable() {
     let fragment = r#"dns_config { node_ttl = "7s" enable_additional_node_meta_txt = false }"#;
     let dns = TestDns { fragment, ..TestDns::with(Answer::Node(Some(node("a", "10.0.0.1")))) };
-    let got = dns.ask("a.node.consul.", RecordType::A).await;
+    let got = dns.lookup("a.node.consul.", RecordType::A).await;
     assert_eq!((got.answers[0].ttl, got.additionals.len()), (7, 0));
 }
 
@@ -50,7 +50,7 @@ async fn soa_values_are_configurable() {
     let dns = instances("dns_config { soa { refresh = 1 retry = 2 expire = 3 min_ttl = 4 } }");
     // Both as the answer and as the authority of a negative response.
     for kind in [RecordType::SOA, RecordType::AAAA] {
-        let got = dns.ask("web.service.consul.", kind).await;
+        let got = dns.lookup("web.service.consul.", kind).await;
         let record = got.answers.first().unwrap_or(&got.authorities[0]);
         let RData::SOA(soa) = &record.data else { panic!("{got:?}") };
         assert_eq!((soa.refresh, soa.retry, soa.expire, soa.minimum, record.ttl), (1, 2, 3, 4, 4), "{kind}");
@@ -59,7 +59,7 @@ async fn soa_values_are_configurable() {
 
 #[tokio::test]
 async fn udp_answer_limit_and_compression_are_configurable() {
-    let got = instances("dns_config { udp_answer_limit = 5 }").ask("web.service.consul.", RecordType::A).await;
+    let got = instances("dns_config { udp_answer_limit = 5 }").lookup("web.service.consul.", RecordType::A).await;
     assert_eq!(got.answers.len(), 5);
     for (fragment, names) in [("", 1), ("dns_config { disable_compression = true }", 4)] {
         let bytes = bytes_of(&instances(""), fragment, RecordType::A).await;
@@ -93,7 +93,7 @@ async fn silent_recursor_does_not_starve_local_lookups() {
     socket.connect(listener.local_address().unwrap()).await.unwrap();
     crate::serve(vec![listener], &crate::DnsHandler::of(&agent(&instances("").fake, &fragment), ""), &tasks);
     let mut buffer = [0; 512];
-    for number in 0..=QUESTIONS_MAX {
+    for number in 0..=QUERIES_MAX {
         for name in [format!("host-{number}.example.com."), "web.service.consul.".into()] {
             socket.send(&question(&name, RecordType::A).to_vec().unwrap()).await.unwrap();
         }
@@ -110,9 +110,9 @@ async fn silent_recursor_does_not_starve_local_lookups() {
 
 #[tokio::test]
 async fn any_query_follows_node_cname() {
-    let found = |name, address| at(5, Answer::Node(Some(node(name, address))));
-    let fake = FakeDatacenter::answering(found("a", "b.node.consul"));
-    *fake.reads.lock() = vec![found("a", "b.node.consul"), found("b", "10.0.0.2")];
+    let read = |name, address| at(5, Answer::Node(Some(node(name, address))));
+    let fake = FakeDatacenter::answering(read("a", "b.node.consul"));
+    *fake.reads.lock() = vec![read("a", "b.node.consul"), read("b", "10.0.0.2")];
     let got = texts(
         &TestDns { fake, fragment: "" }
             .send(&question("a.node.consul.", RecordType::ANY), Transport::Tcp)
