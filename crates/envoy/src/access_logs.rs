@@ -30,7 +30,7 @@ pub(crate) struct Logs {
 
 impl Logs {
     pub(crate) fn of(settings: Option<&plan::AccessLog>) -> Self {
-        let written = settings.map(place);
+        let written = settings.map(logger);
         let log = |name: &str, filter| {
             let written = written.clone().map(ConfigType::TypedConfig);
             written.map(|it| AccessLog { name: name.into(), filter, config_type: Some(it) }).into_iter().collect()
@@ -45,7 +45,7 @@ impl Logs {
     }
 
     /// Adds the access logs to `listener`.
-    pub(crate) fn kept(&self, mut listener: Listener) -> Listener {
+    pub(crate) fn add_to(&self, mut listener: Listener) -> Listener {
         listener.access_log.clone_from(&self.of_listeners);
         let chains = listener.filter_chains.iter_mut().chain(&mut listener.default_filter_chain);
         chains.filter_map(|chain| chain.filters.last_mut()).for_each(|filter| self.add(filter));
@@ -54,19 +54,19 @@ impl Logs {
 
     /// Appends to the filter's encoded config: concatenated protobuf messages decode as one.
     fn add(&self, filter: &mut Filter) {
-        let Some(filter::ConfigType::TypedConfig(told)) = &mut filter.config_type else { return };
+        let Some(filter::ConfigType::TypedConfig(config)) = &mut filter.config_type else { return };
         let access_log = self.of_calls.clone();
-        if told.type_url == HttpConnectionManager::type_url() {
+        if config.type_url == HttpConnectionManager::type_url() {
             let more = HttpConnectionManager { access_log, ..HttpConnectionManager::default() };
-            told.value.extend(more.encode_to_vec());
-        } else if told.type_url == TcpProxy::type_url() {
-            told.value.extend(TcpProxy { access_log, ..TcpProxy::default() }.encode_to_vec());
+            config.value.extend(more.encode_to_vec());
+        } else if config.type_url == TcpProxy::type_url() {
+            config.value.extend(TcpProxy { access_log, ..TcpProxy::default() }.encode_to_vec());
         }
     }
 }
 
 /// The log's sink and format.
-fn place(settings: &plan::AccessLog) -> Any {
+fn logger(settings: &plan::AccessLog) -> Any {
     // `log_format` is the first field of a stream's log and the fifth of a file's.
     let (type_url, mut value, log_format) = match &settings.sink {
         LogSink::File(path) => {
@@ -124,19 +124,19 @@ mod tests {
     }
 
     fn of_chain(chain: &FilterChain) -> Vec<AccessLog> {
-        let Some(filter::ConfigType::TypedConfig(told)) = &chain.filters.last().unwrap().config_type else {
-            panic!("nothing is told")
+        let Some(filter::ConfigType::TypedConfig(config)) = &chain.filters.last().unwrap().config_type else {
+            panic!("no typed config")
         };
-        match HttpConnectionManager::type_url() == told.type_url {
-            true => HttpConnectionManager::decode(&*told.value).unwrap().access_log,
-            false => TcpProxy::decode(&*told.value).unwrap().access_log,
+        match HttpConnectionManager::type_url() == config.type_url {
+            true => HttpConnectionManager::decode(&*config.value).unwrap().access_log,
+            false => TcpProxy::decode(&*config.value).unwrap().access_log,
         }
     }
 
     fn opened<T: Name + Default>(logs: &[AccessLog]) -> T {
-        let Some(ConfigType::TypedConfig(told)) = &logs[0].config_type else { panic!("nothing is told") };
-        assert_eq!(told.type_url, T::type_url());
-        T::decode(&*told.value).unwrap()
+        let Some(ConfigType::TypedConfig(config)) = &logs[0].config_type else { panic!("no typed config") };
+        assert_eq!(config.type_url, T::type_url());
+        T::decode(&*config.value).unwrap()
     }
 
     #[test]
@@ -157,8 +157,8 @@ mod tests {
 
     #[test]
     fn sink_and_format_follow_settings() {
-        let told = |logs: &Value| of_calls(&logged(snapshot(), logs)[0]);
-        let usual: stream::v3::StdoutAccessLog = opened(&told(&json!({"Enabled": true})));
+        let log_of = |logs: &Value| of_calls(&logged(snapshot(), logs)[0]);
+        let usual: stream::v3::StdoutAccessLog = opened(&log_of(&json!({"Enabled": true})));
         let Some(stream::v3::stdout_access_log::AccessLogFormat::LogFormat(usual)) = usual.access_log_format else {
             panic!("no format")
         };
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!((fields.len(), &fields["method"]), (DEFAULT_LOG_FIELDS.len(), &text("%REQ(:METHOD)%")));
 
         let own = json!({"enabled": true, "type": "stderr", "json_format": r#"{"a": {"b": "%PROTOCOL%", "c": [1]}}"#});
-        let own: stream::v3::StderrAccessLog = opened(&told(&own));
+        let own: stream::v3::StderrAccessLog = opened(&log_of(&own));
         let Some(stream::v3::stderr_access_log::AccessLogFormat::LogFormat(own)) = own.access_log_format else {
             panic!("no format")
         };
@@ -176,7 +176,7 @@ mod tests {
         assert_eq!(within.fields["b"], text("%PROTOCOL%"));
 
         let lines = json!({"Enabled": true, "Type": "file", "Path": "/var/log/calls", "TextFormat": "%PROTOCOL%"});
-        let lines: file::v3::FileAccessLog = opened(&told(&lines));
+        let lines: file::v3::FileAccessLog = opened(&log_of(&lines));
         let Some(file::v3::file_access_log::AccessLogFormat::LogFormat(format)) = lines.access_log_format else {
             panic!("no format")
         };

@@ -39,17 +39,17 @@ const GATEWAY_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All clusters of a proxy. Upstreams with the same target share one cluster, with the first upstream's settings.
 pub(crate) fn clusters(snapshot: &ProxySnapshot) -> Vec<Cluster> {
-    let mut known = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     let called = snapshot.upstreams.iter().flat_map(|upstream| of_upstream(snapshot, upstream));
     let own = (snapshot.proxy.kind == KIND_CONNECT_PROXY).then(|| local_app(snapshot));
     let linked = snapshot.linked.iter().map(|linked| outside(snapshot, linked));
     let passed_on = snapshot.passed_on.iter().map(|it| {
         let instances = it.instances.as_deref().unwrap_or_default();
-        found(snapshot, names::passed_on(snapshot, it), instances)
+        destination_cluster(snapshot, names::passed_on(snapshot, it), instances)
     });
     let own = own.into_iter().chain(exposed::clusters(snapshot));
     let clusters = own.chain(linked).chain(passed_on).chain(called).chain(transparent::clusters(snapshot));
-    clusters.filter(|it| known.insert(it.name.clone())).collect()
+    clusters.filter(|it| seen.insert(it.name.clone())).collect()
 }
 
 /// The clusters of one resolver node.
@@ -180,12 +180,12 @@ fn outside(
     Cluster {
         typed_extension_protocol_options: protocol_options(&sidecar.protocol()),
         transport_socket: tls::outside(link),
-        ..found(snapshot, names::service(snapshot, &link.service), instances)
+        ..destination_cluster(snapshot, names::service(snapshot, &link.service), instances)
     }
 }
 
 /// A gateway's destination cluster. Envoy resolves hostnames through DNS.
-fn found(snapshot: &ProxySnapshot, name: String, instances: &[CheckServiceNode]) -> Cluster {
+fn destination_cluster(snapshot: &ProxySnapshot, name: String, instances: &[CheckServiceNode]) -> Cluster {
     let timeout = Settings::of(&snapshot.proxy.proxy.config).milliseconds("connect_timeout_ms");
     let cluster = Cluster {
         connect_timeout: Some(protobuf::duration(timeout.unwrap_or(GATEWAY_CONNECT_TIMEOUT))),
@@ -342,12 +342,12 @@ mod tests {
         let [mail, shop] = &clusters(&snapshot)[..] else { panic!("one cluster for each is expected") };
         assert_eq!((mail.name.clone(), kind(mail)), (names::service(&snapshot, "mail"), DiscoveryType::Eds));
         assert_eq!((&mail.load_assignment, &mail.transport_socket), (&None, &None));
-        let told = endpoints::endpoints(&snapshot);
-        assert_eq!(told.iter().map(|it| &it.cluster_name).collect::<Vec<_>>(), [&mail.name]);
+        let assignments = endpoints::endpoints(&snapshot);
+        assert_eq!(assignments.iter().map(|it| &it.cluster_name).collect::<Vec<_>>(), [&mail.name]);
         assert_eq!(kind(shop), DiscoveryType::StrictDns);
-        let found = &shop.load_assignment.as_ref().unwrap().endpoints[0].lb_endpoints[0];
+        let endpoint = &shop.load_assignment.as_ref().unwrap().endpoints[0].lb_endpoints[0];
         let expected = endpoints::at(endpoints::address("shop.example.com", 443));
-        assert_eq!(found.host_identifier, expected.host_identifier);
+        assert_eq!(endpoint.host_identifier, expected.host_identifier);
         assert_eq!(shop.transport_socket, tls::outside(&snapshot.linked[1].link));
         assert!(shop.transport_socket.is_some());
         assert_eq!(shop.typed_extension_protocol_options.len(), 1);
@@ -436,7 +436,7 @@ mod tests {
                 ..LeastRequestLbConfig::default()
             }))
         };
-        for (said, policy, config) in [
+        for (configured, policy, config) in [
             (json!({}), LbPolicy::RoundRobin, None),
             (json!({"Policy": "round_robin"}), LbPolicy::RoundRobin, None),
             (json!({"Policy": "random"}), LbPolicy::Random, None),
@@ -456,9 +456,9 @@ mod tests {
         ] {
             let mut snapshot = with_upstream("api", "http");
             let node = snapshot.upstreams[0].chain.nodes.values_mut().next().unwrap();
-            node.load_balancer = Some(settings(&said));
+            node.load_balancer = Some(settings(&configured));
             let cluster = named(&snapshot, &api());
-            assert_eq!((cluster.lb_policy(), cluster.lb_config), (policy, config), "{said}");
+            assert_eq!((cluster.lb_policy(), cluster.lb_config), (policy, config), "{configured}");
         }
     }
 
@@ -490,12 +490,12 @@ mod tests {
     fn every_eds_cluster_has_endpoints() {
         let mut snapshot = with_failover();
         snapshot.upstreams.push(upstream("db", "tcp"));
-        let asking = clusters(&snapshot).into_iter().filter(|cluster| cluster.eds_cluster_config.is_some());
-        let mut asking: Vec<String> = asking.map(|cluster| cluster.name).collect();
-        asking.sort();
-        assert_eq!(asking.len(), 3);
-        let told: Vec<String> = endpoints::endpoints(&snapshot).into_iter().map(|it| it.cluster_name).collect();
-        assert_eq!(asking, told);
+        let eds_clusters = clusters(&snapshot).into_iter().filter(|cluster| cluster.eds_cluster_config.is_some());
+        let mut eds_clusters: Vec<String> = eds_clusters.map(|cluster| cluster.name).collect();
+        eds_clusters.sort();
+        assert_eq!(eds_clusters.len(), 3);
+        let assigned: Vec<String> = endpoints::endpoints(&snapshot).into_iter().map(|it| it.cluster_name).collect();
+        assert_eq!(eds_clusters, assigned);
     }
 
     #[test]

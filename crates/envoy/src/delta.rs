@@ -116,8 +116,8 @@ impl DeltaStream {
             // Envoy is reconnecting, to this or another agent. Endpoints are always resent: a recently changed cluster
             // is waiting for them even though Envoy reports having them.
             let versions = request.initial_resource_versions.into_iter();
-            let wanted: Vec<_> = versions.filter(|(name, _)| subscription.wants(name)).collect();
-            subscription.has.extend(wanted);
+            let subscribed: Vec<_> = versions.filter(|(name, _)| subscription.wants(name)).collect();
+            subscription.has.extend(subscribed);
         }
         // `has` also holds unsubscribed names whose removal is still to be sent.
         let names = subscription.names.len().max(subscription.has.len());
@@ -232,13 +232,13 @@ impl Subscription {
         }
     }
 
-    fn answered(&mut self, nonce: &str) -> Option<BTreeMap<String, String>> {
+    fn take_unacknowledged(&mut self, nonce: &str) -> Option<BTreeMap<String, String>> {
         self.unacknowledged.take_if(|sent| sent.nonce == nonce).map(|sent| sent.versions)
     }
 
     /// Handles the ACK of `nonce`.
     fn takes(&mut self, nonce: &str) {
-        for (name, version) in self.answered(nonce).unwrap_or_default() {
+        for (name, version) in self.take_unacknowledged(nonce).unwrap_or_default() {
             self.alone.remove(&name);
             if version == ABSENT {
                 self.has.remove(&name);
@@ -250,7 +250,7 @@ impl Subscription {
 
     /// Handles the NACK of `nonce` and returns the names that it covered.
     fn refuses(&mut self, nonce: &str) -> Option<Vec<String>> {
-        let versions = self.answered(nonce)?;
+        let versions = self.take_unacknowledged(nonce)?;
         let names = versions.keys().cloned().collect();
         let is_one = versions.len() == 1;
         for (name, version) in versions {
@@ -318,12 +318,12 @@ mod tests {
         fn begun(all: &[(Kind, &[(&str, &str)])]) -> Self {
             let mut stream = Self::default();
             stream.tell(resources(all));
-            stream.asks(Kind::Cluster, &[]);
-            stream.asks(Kind::Listener, &[]);
+            stream.subscribe_to(Kind::Cluster, &[]);
+            stream.subscribe_to(Kind::Listener, &[]);
             stream
         }
 
-        fn asks(&mut self, kind: Kind, subscribe: &[&str]) {
+        fn subscribe_to(&mut self, kind: Kind, subscribe: &[&str]) {
             let wishes = DeltaDiscoveryRequest { resource_names_subscribe: names(subscribe), ..request(kind) };
             assert_eq!(self.hear(wishes), Ok(None));
         }
@@ -346,12 +346,12 @@ mod tests {
         fn says(&mut self) -> String {
             let Some(response) = self.next_response() else { return String::new() };
             let kind = Kind::ALL.into_iter().find(|kind| kind.type_url() == response.type_url).unwrap();
-            let mut said = format!("{} {kind:?}", response.nonce);
+            let mut summary = format!("{} {kind:?}", response.nonce);
             for Resource { name, resource, .. } in response.resources {
-                said += &format!(" {name}={}", String::from_utf8(resource.unwrap().value).unwrap());
+                summary += &format!(" {name}={}", String::from_utf8(resource.unwrap().value).unwrap());
             }
-            response.removed_resources.iter().for_each(|name| said += &format!(" -{name}"));
-            said
+            response.removed_resources.iter().for_each(|name| summary += &format!(" -{name}"));
+            summary
         }
 
         /// All responses, ACKing each.
@@ -379,8 +379,8 @@ mod tests {
     #[test]
     fn no_response_before_first_snapshot_then_empty_response() {
         let mut stream = DeltaStream::default();
-        stream.asks(Kind::Cluster, &[]);
-        stream.asks(Kind::Endpoint, &["api"]);
+        stream.subscribe_to(Kind::Cluster, &[]);
+        stream.subscribe_to(Kind::Endpoint, &["api"]);
         assert_eq!(stream.says(), "");
         stream.tell(resources(&[]));
         assert_eq!(stream.says(), "1 Cluster");
@@ -403,12 +403,12 @@ mod tests {
         let mut stream = DeltaStream::begun(&WEB);
         assert_eq!(stream.says(), "1 Cluster api=1 db=1");
         assert_eq!(stream.says(), "", "listeners wait for the clusters");
-        stream.asks(Kind::Secret, &["leaf"]);
-        stream.asks(Kind::Endpoint, &["api"]);
+        stream.subscribe_to(Kind::Secret, &["leaf"]);
+        stream.subscribe_to(Kind::Endpoint, &["api"]);
         // Envoy takes the clusters when it has these.
         assert_eq!(stream.says(), "2 Secret leaf=1");
         assert_eq!(stream.says(), "3 Endpoint api=1");
-        stream.asks(Kind::Endpoint, &["db"]);
+        stream.subscribe_to(Kind::Endpoint, &["db"]);
         assert_eq!(stream.says(), "", "Envoy has not answered");
         stream.takes(Kind::Endpoint, "2");
         assert_eq!(stream.says(), "", "that is another nonce");
@@ -420,7 +420,7 @@ mod tests {
         }
         stream.takes(Kind::Cluster, "1");
         assert_eq!(stream.says(), "5 Listener in=1 out=1");
-        stream.asks(Kind::Route, &["out"]);
+        stream.subscribe_to(Kind::Route, &["out"]);
         assert_eq!(stream.says(), "6 Route out=1");
     }
 
@@ -428,7 +428,7 @@ mod tests {
     fn updates_precede_removals() {
         let mut stream = DeltaStream::begun(&WEB);
         for (kind, name) in [(Kind::Secret, "leaf"), (Kind::Endpoint, "db"), (Kind::Route, "out")] {
-            stream.asks(kind, &[name]);
+            stream.subscribe_to(kind, &[name]);
         }
         assert_eq!(stream.says_all().len(), 5);
         stream.tell(resources(&WEB));
@@ -447,12 +447,13 @@ mod tests {
     #[test]
     fn reconnect_gets_diff_and_all_endpoints() {
         let mut before = DeltaStream::begun(&WEB);
-        let known = before.next_response().unwrap().resources;
-        let mut versions: std::collections::HashMap<_, _> = known.into_iter().map(|it| (it.name, it.version)).collect();
+        let initial = before.next_response().unwrap().resources;
+        let mut versions: std::collections::HashMap<_, _> =
+            initial.into_iter().map(|it| (it.name, it.version)).collect();
         versions.insert("leaf".into(), versions["api"].clone());
         versions.insert("gone".into(), "old".into());
         versions.insert("db".into(), "old".into());
-        for (asked, kind, expected) in [
+        for (subscribed, kind, expected) in [
             (vec![], Kind::Cluster, &["Cluster db", "Cluster -gone -leaf"][..]),
             (names(&["leaf", "gone"]), Kind::Secret, &["Secret -gone"]),
             // Clusters may wait for them although Envoy has them.
@@ -460,7 +461,7 @@ mod tests {
         ] {
             let mut stream = DeltaStream::default();
             let again = DeltaDiscoveryRequest {
-                resource_names_subscribe: asked,
+                resource_names_subscribe: subscribed,
                 initial_resource_versions: versions.clone(),
                 ..request(kind)
             };
@@ -474,9 +475,9 @@ mod tests {
     fn resubscribe_resends_and_unsubscribe_stops_updates() {
         let mut stream = DeltaStream::default();
         stream.tell(resources(&WEB));
-        stream.asks(Kind::Endpoint, &["api", "db"]);
+        stream.subscribe_to(Kind::Endpoint, &["api", "db"]);
         assert_eq!(stream.says_all(), ["Endpoint api db"]);
-        stream.asks(Kind::Endpoint, &["db"]);
+        stream.subscribe_to(Kind::Endpoint, &["db"]);
         assert_eq!(stream.says_all(), ["Endpoint db"]);
         let without = DeltaDiscoveryRequest { resource_names_unsubscribe: names(&["db"]), ..request(Kind::Endpoint) };
         assert_eq!(stream.hear(without), Ok(None));
@@ -488,7 +489,7 @@ mod tests {
     fn wildcard_can_be_subscribed_and_unsubscribed() {
         let mut stream = DeltaStream::default();
         stream.tell(resources(&WEB));
-        stream.asks(Kind::Cluster, &["*", "db"]);
+        stream.subscribe_to(Kind::Cluster, &["*", "db"]);
         assert_eq!(stream.says_all(), ["Cluster api db"]);
         let unsubscribe =
             |name| DeltaDiscoveryRequest { resource_names_unsubscribe: names(&[name]), ..request(Kind::Cluster) };
@@ -502,7 +503,7 @@ mod tests {
     #[test]
     fn changed_cluster_gets_endpoints_again() {
         let mut stream = DeltaStream::begun(&WEB);
-        stream.asks(Kind::Endpoint, &["api", "db"]);
+        stream.subscribe_to(Kind::Endpoint, &["api", "db"]);
         assert_eq!(stream.says_all(), ["Cluster api db", "Endpoint api db", "Listener in out"]);
         let changed = |cluster| {
             let endpoints: &[_] = &[("api", "2"), ("db", "1")];

@@ -120,18 +120,20 @@ mod tests {
     use crate::testing::{instance, resolver, settings, target, upstream, with_upstream};
 
     /// The endpoints of `api`: address, health and weight.
-    fn told(snapshot: &ProxySnapshot) -> Vec<(String, HealthStatus, u32)> {
+    fn summary(snapshot: &ProxySnapshot) -> Vec<(String, HealthStatus, u32)> {
         let assignments = endpoints(snapshot);
         assert_eq!(assignments.len(), 1);
         assignments[0].endpoints[0].lb_endpoints.iter().map(shown).collect()
     }
 
     fn shown(endpoint: &LbEndpoint) -> (String, HealthStatus, u32) {
-        let Some(HostIdentifier::Endpoint(place)) = &endpoint.host_identifier else { panic!("no address") };
-        let Some(Address::SocketAddress(place)) = &place.address.as_ref().unwrap().address else { panic!("no host") };
-        let Some(PortSpecifier::PortValue(port)) = place.port_specifier else { panic!("no port") };
+        let Some(HostIdentifier::Endpoint(address)) = &endpoint.host_identifier else { panic!("no address") };
+        let Some(Address::SocketAddress(address)) = &address.address.as_ref().unwrap().address else {
+            panic!("no host")
+        };
+        let Some(PortSpecifier::PortValue(port)) = address.port_specifier else { panic!("no port") };
         let weight = endpoint.load_balancing_weight.unwrap().value;
-        (format!("{} {port}", place.address), endpoint.health_status(), weight)
+        (format!("{} {port}", address.address), endpoint.health_status(), weight)
     }
 
     /// The sidecar of `web`, with these instances of `api`.
@@ -153,16 +155,16 @@ mod tests {
             ("10.0.0.9 20000".into(), HealthStatus::Healthy, 128),
             ("::1 20000".into(), HealthStatus::Unhealthy, 3),
         ];
-        assert_eq!(told(&calling(instances.to_vec())), expected);
+        assert_eq!(summary(&calling(instances.to_vec())), expected);
         instances.reverse();
-        assert_eq!(told(&calling(instances.to_vec())), expected);
+        assert_eq!(summary(&calling(instances.to_vec())), expected);
     }
 
     #[test]
     fn zero_weight_is_unhealthy() {
         let mut idle = instance("10.0.0.2", 20000, CheckStatus::Warning);
         idle.service.weights = Weights { passing: 1, warning: 0 };
-        assert_eq!(told(&calling(vec![idle])), [("10.0.0.2 20000".into(), HealthStatus::Unhealthy, 1)]);
+        assert_eq!(summary(&calling(vec![idle])), [("10.0.0.2 20000".into(), HealthStatus::Unhealthy, 1)]);
     }
 
     #[test]
@@ -170,7 +172,7 @@ mod tests {
         let mut snapshot = calling(vec![instance("10.0.0.2", 20000, CheckStatus::Warning)]);
         let target = snapshot.upstreams[0].chain.targets.values_mut().next().unwrap();
         target.subset = settings(&json!({"OnlyPassing": true}));
-        assert_eq!(told(&snapshot)[0].1, HealthStatus::Unhealthy);
+        assert_eq!(summary(&snapshot)[0].1, HealthStatus::Unhealthy);
     }
 
     #[test]
@@ -178,14 +180,14 @@ mod tests {
         let (old, new) = (CheckStatus::Critical, CheckStatus::Passing);
         for statuses in [[old, new], [new, old]] {
             let snapshot = calling(statuses.map(|status| instance("10.0.0.2", 20000, status)).to_vec());
-            assert_eq!(told(&snapshot), [("10.0.0.2 20000".into(), HealthStatus::Healthy, 1)]);
+            assert_eq!(summary(&snapshot), [("10.0.0.2 20000".into(), HealthStatus::Healthy, 1)]);
         }
     }
 
     #[test]
     fn hostname_instance_is_skipped() {
         let instances = ["api.example.com", "10.0.0.2"].map(|address| instance(address, 20000, CheckStatus::Passing));
-        assert_eq!(told(&calling(instances.to_vec())).len(), 1);
+        assert_eq!(summary(&calling(instances.to_vec())).len(), 1);
     }
 
     #[test]
@@ -194,18 +196,18 @@ mod tests {
         far.node.tagged_addresses.insert("wan".into(), "198.51.100.7".into());
         let wan = ServiceAddress { address: "198.51.100.2".into(), port: 443 };
         far.service.tagged_addresses.insert("wan".into(), wan);
-        assert_eq!(told(&calling(vec![far.clone()]))[0].0, "10.0.0.2 20000");
+        assert_eq!(summary(&calling(vec![far.clone()]))[0].0, "10.0.0.2 20000");
         far.node.datacenter = "dc2".into();
-        assert_eq!(told(&calling(vec![far.clone()]))[0].0, "198.51.100.2 443");
+        assert_eq!(summary(&calling(vec![far.clone()]))[0].0, "198.51.100.2 443");
         far.service.tagged_addresses.clear();
-        assert_eq!(told(&calling(vec![far.clone()]))[0].0, "10.0.0.2 20000");
+        assert_eq!(summary(&calling(vec![far.clone()]))[0].0, "10.0.0.2 20000");
         far.service.address.clear();
-        assert_eq!(told(&calling(vec![far]))[0].0, "198.51.100.7 20000");
+        assert_eq!(summary(&calling(vec![far]))[0].0, "198.51.100.7 20000");
     }
 
     #[test]
     fn unknown_instances_are_omitted_except_for_failover() {
-        assert_eq!(told(&calling(Vec::new())), []);
+        assert_eq!(summary(&calling(Vec::new())), []);
         let mut snapshot = calling(Vec::new());
         snapshot.upstreams[0].instances.clear();
         assert_eq!(endpoints(&snapshot), []);
@@ -213,9 +215,9 @@ mod tests {
         let chain = &mut snapshot.upstreams[0].chain;
         chain.nodes = BTreeMap::from([resolver(&here.id, &[&there.id])]);
         chain.targets.insert(there.id.clone(), there);
-        let told = endpoints(&snapshot);
-        assert_eq!(told.len(), 2);
-        assert!(told.iter().all(|it| it.endpoints[0].lb_endpoints.is_empty()), "{told:?}");
+        let assignments = endpoints(&snapshot);
+        assert_eq!(assignments.len(), 2);
+        assert!(assignments.iter().all(|it| it.endpoints[0].lb_endpoints.is_empty()), "{assignments:?}");
     }
 
     #[test]
@@ -224,15 +226,15 @@ mod tests {
         let (here, there) = (target("api", "dc1"), target("api", "dc2"));
         let UpstreamSnapshot { chain, instances, .. } = &mut snapshot.upstreams[0];
         chain.nodes = BTreeMap::from([resolver(&here.id, &[&there.id])]);
-        let elsewhere = instance("10.2.0.2", 20000, CheckStatus::Passing);
-        instances.insert(there.id.clone(), vec![elsewhere]);
+        let remote = instance("10.2.0.2", 20000, CheckStatus::Passing);
+        instances.insert(there.id.clone(), vec![remote]);
         chain.targets.insert(there.id.clone(), there);
-        let told = endpoints(&snapshot);
-        let names = told.iter().map(|it| it.cluster_name.clone()).collect::<Vec<_>>();
+        let assignments = endpoints(&snapshot);
+        let names = assignments.iter().map(|it| it.cluster_name.clone()).collect::<Vec<_>>();
         assert_eq!(names, [format!("failover-target~0~{}", here.name), format!("failover-target~1~{}", here.name)]);
-        let hosts = told.iter().map(|it| shown(&it.endpoints[0].lb_endpoints[0]).0).collect::<Vec<_>>();
+        let hosts = assignments.iter().map(|it| shown(&it.endpoints[0].lb_endpoints[0]).0).collect::<Vec<_>>();
         assert_eq!(hosts, ["10.0.0.2 20000", "10.2.0.2 20000"]);
-        for assignment in told {
+        for assignment in assignments {
             assert_eq!(assignment.policy.unwrap().overprovisioning_factor, Some(protobuf::number(OVERPROVISIONING)));
         }
     }
@@ -241,6 +243,6 @@ mod tests {
     fn upstreams_with_same_target_share_endpoints() {
         let mut snapshot = with_upstream("api", "tcp");
         snapshot.upstreams.push(upstream("api", "tcp"));
-        assert_eq!(told(&snapshot).len(), 1);
+        assert_eq!(summary(&snapshot).len(), 1);
     }
 }

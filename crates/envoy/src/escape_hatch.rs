@@ -124,8 +124,8 @@ fn guarded(snapshot: &ProxySnapshot, mut written: Map<String, Value>) -> Result<
     let first = FilterChain { filters: listeners::guards(&snapshot), ..FilterChain::default() }.encode_to_vec();
     let last = FilterChain { transport_socket: Some(tls::for_callers(&snapshot)), ..FilterChain::default() };
     let last = last.encode_to_vec();
-    let way = |place: String, way: &Value| {
-        let way = json::message(&FilterChain::full_name(), way).map_err(|wrong| wrong.within(&place).to_string())?;
+    let way = |path: String, way: &Value| {
+        let way = json::message(&FilterChain::full_name(), way).map_err(|wrong| wrong.within(&path).to_string())?;
         Ok::<_, String>([&first[..], &way, &last].concat())
     };
     let mut ways = Vec::new();
@@ -202,9 +202,9 @@ mod tests {
         let is_static = Some(ClusterDiscoveryType::Type(DiscoveryType::Static.into()));
         assert_eq!(cluster(&local, names::LOCAL_APP).cluster_discovery_type, is_static);
         let api = target("api", "dc1");
-        let found = cluster(&of_upstream(&json!({"envoy_cluster_json": own.to_string()})).unwrap(), &api.name);
-        assert_eq!((found.name, found.cluster_discovery_type), (api.name.clone(), is_static));
-        assert_eq!(found.transport_socket, Some(tls::toward(&snapshot(), &api)));
+        let overridden = cluster(&of_upstream(&json!({"envoy_cluster_json": own.to_string()})).unwrap(), &api.name);
+        assert_eq!((overridden.name, overridden.cluster_discovery_type), (api.name.clone(), is_static));
+        assert_eq!(overridden.transport_socket, Some(tls::toward(&snapshot(), &api)));
     }
 
     #[test]

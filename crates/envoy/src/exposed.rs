@@ -24,11 +24,11 @@ use lictor_proxy_config::ExposedPath;
 struct Exposed {
     path: String,
     protocol: String,
-    /// The cluster behind it.
+    /// The cluster that serves the path.
     cluster: String,
     /// The application port, if it differs from the one that mesh traffic uses.
     other_port: Option<u16>,
-    /// It is there for a check.
+    /// Whether the path is exposed for a health check.
     is_check: bool,
 }
 
@@ -64,9 +64,9 @@ fn agent(snapshot: &ProxySnapshot) -> Vec<FilterChainMatch> {
     let source_type = ConnectionSourceType::SameIpOrLoopback.into();
     let here = FilterChainMatch { source_type, ..FilterChainMatch::default() };
     let address = snapshot.agent.parse().ok().map(transparent::exactly);
-    let elsewhere =
+    let other_sources =
         address.map(|it| FilterChainMatch { source_prefix_ranges: vec![it], ..FilterChainMatch::default() });
-    [here].into_iter().chain(elsewhere).collect()
+    [here].into_iter().chain(other_sources).collect()
 }
 
 /// The listeners for exposed paths.
@@ -136,14 +136,14 @@ mod tests {
         {
             let chain = &listener.filter_chains[0];
             assert_eq!(chain.transport_socket, None);
-            let Some(filter::ConfigType::TypedConfig(told)) = &chain.filters[0].config_type else {
+            let Some(filter::ConfigType::TypedConfig(config)) = &chain.filters[0].config_type else {
                 panic!("{chain:?}")
             };
-            let told = HttpConnectionManager::decode(&*told.value).unwrap();
-            let Some(RouteSpecifier::RouteConfig(routes)) = told.route_specifier else { panic!("{chain:?}") };
+            let config = HttpConnectionManager::decode(&*config.value).unwrap();
+            let Some(RouteSpecifier::RouteConfig(routes)) = config.route_specifier else { panic!("{chain:?}") };
             let [route] = &routes.virtual_hosts[0].routes[..] else { panic!("{routes:?}") };
-            let asked = route.r#match.as_ref().unwrap().path_specifier.clone();
-            assert_eq!(asked, Some(PathSpecifier::Path(path.into())));
+            let specifier = route.r#match.as_ref().unwrap().path_specifier.clone();
+            assert_eq!(specifier, Some(PathSpecifier::Path(path.into())));
             assert_eq!(route.action, routes::rest(routes::to(cluster.into())).action);
         }
         let names: Vec<_> = clusters::clusters(&snapshot).into_iter().map(|it| it.name).collect();
@@ -171,12 +171,12 @@ mod tests {
         assert_eq!(names, expected);
         assert_eq!(all[0].filter_chains[0].filter_chain_match, None);
         for listener in &all[1..] {
-            let [here, elsewhere] = &listener.filter_chains[..] else { panic!("{listener:?}") };
+            let [here, remote] = &listener.filter_chains[..] else { panic!("{listener:?}") };
             let matched = |chain: &FilterChain| chain.filter_chain_match.clone().unwrap();
             assert_eq!(matched(here).source_type, i32::from(ConnectionSourceType::SameIpOrLoopback));
             let agent = transparent::exactly("10.0.0.100".parse().unwrap());
-            assert_eq!(matched(elsewhere).source_prefix_ranges, [agent]);
-            assert_eq!(here.filters, elsewhere.filters);
+            assert_eq!(matched(remote).source_prefix_ranges, [agent]);
+            assert_eq!(here.filters, remote.filters);
         }
         let clusters: Vec<_> = clusters(&snapshot).collect();
         let [grpc] = &clusters[..] else { panic!("{clusters:?}") };

@@ -74,15 +74,15 @@ pub(crate) fn extended(snapshot: &ProxySnapshot, direction: Direction, mut liste
     }
     let chains = listener.filter_chains.iter_mut().chain(&mut listener.default_filter_chain);
     for filter in chains.filter_map(|chain| chain.filters.last_mut()) {
-        let Some(filter::ConfigType::TypedConfig(told)) = &mut filter.config_type else { continue };
-        if told.type_url != HttpConnectionManager::type_url() {
+        let Some(filter::ConfigType::TypedConfig(config)) = &mut filter.config_type else { continue };
+        if config.type_url != HttpConnectionManager::type_url() {
             continue;
         }
         // This crate just encoded it.
-        let Ok(mut manager) = HttpConnectionManager::decode(&*told.value) else { continue };
+        let Ok(mut manager) = HttpConnectionManager::decode(&*config.value) else { continue };
         let router = manager.http_filters.len().saturating_sub(1);
         drop(manager.http_filters.splice(router..router, programs.iter().cloned()));
-        *told = pack_any(manager);
+        *config = pack_any(manager);
     }
     listener
 }
@@ -110,12 +110,12 @@ mod tests {
 
     /// The filters that requests pass.
     fn filters(listener: &Listener) -> String {
-        let Some(filter::ConfigType::TypedConfig(told)) =
+        let Some(filter::ConfigType::TypedConfig(config)) =
             &listener.filter_chains[0].filters.last().unwrap().config_type
         else {
-            panic!("nothing is told")
+            panic!("no typed config")
         };
-        let manager = HttpConnectionManager::decode(&*told.value).unwrap();
+        let manager = HttpConnectionManager::decode(&*config.value).unwrap();
         let names: Vec<String> = manager.http_filters.into_iter().map(|it| it.name).collect();
         names.join(" ").replace("envoy.filters.http.", "")
     }

@@ -57,14 +57,14 @@ pub(crate) fn listeners(snapshot: &ProxySnapshot) -> Vec<Listener> {
         }
     };
     let logs = Logs::of(AccessLog::of(&snapshot.proxy).as_ref());
-    listeners.into_iter().map(|listener| logs.kept(listener)).collect()
+    listeners.into_iter().map(|listener| logs.add_to(listener)).collect()
 }
 
 /// The public listener's bind address.
 pub(crate) fn host(snapshot: &ProxySnapshot) -> &str {
     let proxy = &snapshot.proxy;
-    let said = [Settings::of(&proxy.proxy.config).text("bind_address"), &proxy.address];
-    said.into_iter().find(|it| !it.is_empty()).unwrap_or("0.0.0.0")
+    let configured = [Settings::of(&proxy.proxy.config).text("bind_address"), &proxy.address];
+    configured.into_iter().find(|it| !it.is_empty()).unwrap_or("0.0.0.0")
 }
 
 /// Whether a protocol is HTTP-based.
@@ -156,7 +156,7 @@ fn manager_for_callers(snapshot: &ProxySnapshot, stat_prefix: &str, cluster: &st
     if !settings.forwards_client_cert {
         return manager;
     }
-    let told = SetCurrentClientCertDetails {
+    let details = SetCurrentClientCertDetails {
         subject: Some(protobuf::truth(true)),
         cert: true,
         chain: true,
@@ -166,7 +166,7 @@ fn manager_for_callers(snapshot: &ProxySnapshot, stat_prefix: &str, cluster: &st
     };
     HttpConnectionManager {
         forward_client_cert_details: ForwardClientCertDetails::AppendForward.into(),
-        set_current_client_cert_details: Some(told),
+        set_current_client_cert_details: Some(details),
         ..manager
     }
 }
@@ -236,9 +236,9 @@ pub(crate) fn at(name: &str, host: &str, port: u16) -> Listener {
 }
 
 /// Connection balancing across Envoy's worker threads.
-fn balance(said: &str) -> Option<ConnectionBalanceConfig> {
+fn balance(configured: &str) -> Option<ConnectionBalanceConfig> {
     let balance_type = Some(BalanceType::ExactBalance(ExactBalance {}));
-    (said == "exact_balance").then_some(ConnectionBalanceConfig { balance_type })
+    (configured == "exact_balance").then_some(ConnectionBalanceConfig { balance_type })
 }
 
 /// A TCP proxy filter to one cluster.
@@ -311,12 +311,12 @@ mod tests {
 
     /// The config of a listener's last filter.
     fn last<T: Message + Default>(listener: &Listener) -> T {
-        let Some(filter::ConfigType::TypedConfig(told)) =
+        let Some(filter::ConfigType::TypedConfig(config)) =
             &listener.filter_chains[0].filters.last().unwrap().config_type
         else {
-            panic!("nothing is told")
+            panic!("no typed config")
         };
-        T::decode(&*told.value).unwrap()
+        T::decode(&*config.value).unwrap()
     }
 
     fn dialed(upstream: &UpstreamSnapshot) -> (String, address::Address) {
@@ -391,10 +391,10 @@ mod tests {
 
     #[test]
     fn header_limit_is_clamped() {
-        for (said, expected) in [(96, Some(96)), (0, None), (10_000, Some(8192))] {
-            let config = json!({"protocol": "http", "max_request_headers_kb": said});
+        for (kilobytes, expected) in [(96, Some(96)), (0, None), (10_000, Some(8192))] {
+            let config = json!({"protocol": "http", "max_request_headers_kb": kilobytes});
             let manager: HttpConnectionManager = last(&for_callers(&configured(&config)));
-            assert_eq!(manager.max_request_headers_kb, expected.map(protobuf::number), "{said}");
+            assert_eq!(manager.max_request_headers_kb, expected.map(protobuf::number), "{kilobytes}");
         }
     }
 
@@ -430,7 +430,9 @@ mod tests {
         for protocol in ["http", "http2", "grpc"] {
             let snapshot = with_upstream("api", protocol);
             let manager: HttpConnectionManager = last(&listeners(&snapshot)[1]);
-            let Some(RouteSpecifier::Rds(routes)) = manager.route_specifier else { panic!("no routes are asked for") };
+            let Some(RouteSpecifier::Rds(routes)) = manager.route_specifier else {
+                panic!("the routes do not come from RDS")
+            };
             assert_eq!(routes.route_config_name, routes::routes(&snapshot)[0].name);
         }
     }

@@ -24,9 +24,9 @@ pub(crate) fn text(pattern: MatchPattern) -> StringMatcher {
 }
 
 /// A header matcher. As in Consul, a missing header matches only an inverted `Present`.
-pub(crate) fn header(said: &HeaderPermission) -> HeaderMatcher {
+pub(crate) fn header(permission: &HeaderPermission) -> HeaderMatcher {
     let HeaderPermission { name, present: _, exact, prefix, suffix, contains, regex: pattern, invert, ignore_case } =
-        said;
+        permission;
     let ways = [
         (exact, MatchPattern::Exact as fn(String) -> MatchPattern),
         (prefix, MatchPattern::Prefix),
@@ -34,9 +34,12 @@ pub(crate) fn header(said: &HeaderPermission) -> HeaderMatcher {
         (contains, MatchPattern::Contains),
         (pattern, |pattern| MatchPattern::SafeRegex(regex(&pattern))),
     ];
-    let way = ways.into_iter().find(|(said, _)| !said.is_empty());
-    let specifier = way.map_or(HeaderMatchSpecifier::PresentMatch(true), |(said, pattern)| {
-        HeaderMatchSpecifier::StringMatch(StringMatcher { ignore_case: *ignore_case, ..text(pattern(said.clone())) })
+    let way = ways.into_iter().find(|(permission, _)| !permission.is_empty());
+    let specifier = way.map_or(HeaderMatchSpecifier::PresentMatch(true), |(permission, pattern)| {
+        HeaderMatchSpecifier::StringMatch(StringMatcher {
+            ignore_case: *ignore_case,
+            ..text(pattern(permission.clone()))
+        })
     });
     HeaderMatcher {
         name: name.clone(),
@@ -49,6 +52,6 @@ pub(crate) fn header(said: &HeaderPermission) -> HeaderMatcher {
 /// Matches any of `methods`. `None` if the list is empty.
 pub(crate) fn methods(methods: &[String]) -> Option<HeaderMatcher> {
     let any_of = methods.iter().map(|method| literal(method)).collect::<Vec<_>>().join("|");
-    let said = HeaderPermission { name: ":method".into(), regex: any_of, ..HeaderPermission::default() };
-    (!methods.is_empty()).then(|| header(&said))
+    let permission = HeaderPermission { name: ":method".into(), regex: any_of, ..HeaderPermission::default() };
+    (!methods.is_empty()).then(|| header(&permission))
 }

@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// The same by the type itself.
+    /// Converts `value` through the generated protobuf type, as the reference.
     fn typed(value: &Value) -> Dynamic {
         let kind = match value {
             Value::Object(it) => {

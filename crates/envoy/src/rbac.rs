@@ -221,7 +221,7 @@ mod tests {
                     self.says(it, request.path)
                 }
                 Identifier::Header(it) => self.has(it, request),
-                other => panic!("nothing is said of {other:?}"),
+                other => panic!("the evaluator does not support {other:?}"),
             }
         }
 
@@ -231,7 +231,7 @@ mod tests {
                 (HeaderMatchSpecifier::PresentMatch(true), value) => value.is_some() != header.invert_match,
                 (HeaderMatchSpecifier::StringMatch(_), None) => false,
                 (HeaderMatchSpecifier::StringMatch(it), Some(value)) => self.says(it, value) != header.invert_match,
-                (other, _) => panic!("nothing is said of {other:?}"),
+                (other, _) => panic!("the evaluator does not support {other:?}"),
             }
         }
 
@@ -244,14 +244,14 @@ mod tests {
                 MatchPattern::Suffix(it) => text.ends_with(&lower(it)),
                 MatchPattern::Contains(it) => text.contains(&lower(it)),
                 MatchPattern::SafeRegex(it) => self.fits(&it.regex, &text),
-                MatchPattern::Custom(_) => panic!("nothing is said of extensions"),
+                MatchPattern::Custom(_) => panic!("the evaluator does not support extensions"),
             }
         }
 
         fn fits(&self, regex: &str, text: &str) -> bool {
-            let mut known = self.0.borrow_mut();
+            let mut cache = self.0.borrow_mut();
             let compiled = || Regex::new(&format!("^(?:{regex})$")).unwrap();
-            known.entry(regex.to_owned()).or_insert_with(compiled).is_match(text)
+            cache.entry(regex.to_owned()).or_insert_with(compiled).is_match(text)
         }
     }
 
@@ -284,13 +284,13 @@ mod tests {
         let says = |header: &HeaderPermission| {
             let Some(role) = request.role else { return header.present && header.invert };
             let role = if header.ignore_case { role.to_lowercase() } else { role.to_owned() };
-            let said = header.present
+            let matches = header.present
                 || role == header.exact
                 || (!header.prefix.is_empty() && role.starts_with(&header.prefix))
                 || (!header.suffix.is_empty() && role.ends_with(&header.suffix))
                 || (!header.contains.is_empty() && role.contains(&header.contains))
                 || (header.regex == "ad.*" && role.starts_with("ad"));
-            said != header.invert
+            matches != header.invert
         };
         let method = http.methods.is_empty() || http.methods.iter().any(|it| it == request.method);
         path && method && http.header.iter().all(says)

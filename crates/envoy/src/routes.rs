@@ -151,16 +151,16 @@ fn route(chain: &CompiledChain, route: plan::Route) -> Route {
     }
 }
 
-fn matched(said: &Match) -> RouteMatch {
-    let path = match (said.path_exact.as_str(), said.path_prefix.as_str(), said.path_regex.as_str()) {
+fn matched(rule: &Match) -> RouteMatch {
+    let path = match (rule.path_exact.as_str(), rule.path_prefix.as_str(), rule.path_regex.as_str()) {
         ("", "", "") => PathSpecifier::Prefix("/".into()),
         ("", "", regex) => PathSpecifier::SafeRegex(matchers::regex(regex)),
         ("", prefix, _) => PathSpecifier::Prefix(prefix.into()),
         (path, ..) => PathSpecifier::Path(path.into()),
     };
-    let parameter = |said: &plan::Parameter| QueryParameterMatcher {
-        name: said.name.clone(),
-        query_parameter_match_specifier: Some(match (said.exact.as_str(), said.regex.as_str()) {
+    let parameter = |rule: &plan::Parameter| QueryParameterMatcher {
+        name: rule.name.clone(),
+        query_parameter_match_specifier: Some(match (rule.exact.as_str(), rule.regex.as_str()) {
             ("", "") => QueryParameterMatchSpecifier::PresentMatch(true),
             ("", regex) => {
                 let regex = MatchPattern::SafeRegex(matchers::regex(regex));
@@ -171,9 +171,9 @@ fn matched(said: &Match) -> RouteMatch {
     };
     RouteMatch {
         path_specifier: Some(path),
-        case_sensitive: said.case_insensitive.then(|| protobuf::truth(false)),
-        headers: said.header.iter().map(matchers::header).chain(matchers::methods(&said.methods)).collect(),
-        query_parameters: said.query_param.iter().map(parameter).collect(),
+        case_sensitive: rule.case_insensitive.then(|| protobuf::truth(false)),
+        headers: rule.header.iter().map(matchers::header).chain(matchers::methods(&rule.methods)).collect(),
+        query_parameters: rule.query_param.iter().map(parameter).collect(),
         ..RouteMatch::default()
     }
 }
@@ -235,7 +235,7 @@ mod tests {
         format!("resolver:{service}.default.default.dc1")
     }
 
-    /// The one route that a route of a router becomes, and what it does.
+    /// The Envoy route and action that one route of a service router becomes.
     fn routed(definition: &Value) -> (Route, RouteAction) {
         let route = ChainRoute { definition: settings(definition), next_node: node("db") };
         let route = of(&chain(ChainStep::Router(vec![route]))).remove(0);
@@ -270,17 +270,17 @@ mod tests {
     fn ingress_port_routes_by_host() {
         let mut snapshot = ingress(&[("api", "http", 8080), ("web", "http", 8080), ("db", "tcp", 5432)]);
         let hosts = ["api.example.com:8080", "api.example.com"];
-        let said = json!({"Hosts": hosts, "RequestHeaders": {"Set": {"x-from": "edge"}}});
-        snapshot.upstreams[0].upstream.config = settings(&said);
+        let service_settings = json!({"Hosts": hosts, "RequestHeaders": {"Set": {"x-from": "edge"}}});
+        snapshot.upstreams[0].upstream.config = settings(&service_settings);
         let routes = routes(&snapshot);
         let [RouteConfiguration { name, virtual_hosts, ignore_port_in_host_matching: true, .. }] = &routes[..] else {
             panic!("{routes:?}")
         };
         assert_eq!(name, "8080");
-        let told = virtual_hosts.iter().map(|it| (it.name.as_str(), it.domains.concat(), it.routes.clone()));
+        let actual = virtual_hosts.iter().map(|it| (it.name.as_str(), it.domains.concat(), it.routes.clone()));
         let expected = [("api", "api.example.com"), ("web", "web.ingress.*")];
         let expected = expected.map(|(name, host)| (name, host.to_owned(), vec![rest(to(target(name, "dc1").name))]));
-        assert_eq!(told.collect::<Vec<_>>(), expected);
+        assert_eq!(actual.collect::<Vec<_>>(), expected);
         let set = ("x-from", "edge", HeaderAppendAction::OverwriteIfExistsOrAdd);
         assert_eq!(headers(&virtual_hosts[0].request_headers_to_add), [set]);
     }
@@ -356,8 +356,8 @@ mod tests {
         let rewrite = routed(&definition).1.regex_rewrite.unwrap();
         let pattern = regex::Regex::new(&rewrite.pattern.unwrap().regex).unwrap();
         let substitution = rewrite.substitution.replace(r"\1", "$1");
-        for (asked, expected) in [("/v1.0/users", "/users"), ("/v1.0", "/"), ("/v1.0/", "/"), ("/v1.0a", "/a")] {
-            assert_eq!(pattern.replace(asked, &substitution), expected);
+        for (path, expected) in [("/v1.0/users", "/users"), ("/v1.0", "/"), ("/v1.0/", "/"), ("/v1.0a", "/a")] {
+            assert_eq!(pattern.replace(path, &substitution), expected);
         }
     }
 
@@ -389,8 +389,8 @@ mod tests {
         else {
             panic!("nothing is shared")
         };
-        let told: Vec<_> = shares.clusters.iter().map(|it| (it.name.clone(), it.weight.unwrap().value)).collect();
-        assert_eq!(told, [(target("api", "dc1").name, 9_950), (target("db", "dc1").name, 50)]);
+        let weights: Vec<_> = shares.clusters.iter().map(|it| (it.name.clone(), it.weight.unwrap().value)).collect();
+        assert_eq!(weights, [(target("api", "dc1").name, 9_950), (target("db", "dc1").name, 50)]);
         let expected = [("x-split", "db", HeaderAppendAction::OverwriteIfExistsOrAdd)];
         assert_eq!(headers(&shares.clusters[1].request_headers_to_add), expected);
     }
@@ -422,9 +422,9 @@ mod tests {
             (PolicySpecifier::QueryParameter(QueryParameter { name: "user".into() }), false),
             (PolicySpecifier::ConnectionProperties(ConnectionProperties { source_ip: true }), false),
         ];
-        let told: Vec<_> =
+        let actual: Vec<_> =
             action.hash_policy.into_iter().map(|it| (it.policy_specifier.unwrap(), it.terminal)).collect();
-        assert_eq!(told, expected);
+        assert_eq!(actual, expected);
     }
 
     #[test]

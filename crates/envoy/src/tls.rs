@@ -129,11 +129,11 @@ fn named(san_type: SanType, name: MatchPattern) -> SubjectAltNameMatcher {
 /// The TLS parameters for a direction, `Incoming` or `Outgoing`, of the `mesh` entry.
 fn versions(snapshot: &ProxySnapshot, direction: &str) -> TlsParameters {
     let settings = Settings::of(&snapshot.mesh_tls).within(direction).unwrap_or_default();
-    let said =
+    let configured =
         |name| TlsProtocol::from_str_name(settings.text(name)).filter(|version| *version != TlsProtocol::TlsAuto);
     // Envoy's default outbound maximum is TLS 1.2, but the built-in sidecars require 1.3.
-    let most = said("TLSMaxVersion").unwrap_or(TlsProtocol::TlSv13);
-    let least = said("TLSMinVersion").unwrap_or_else(|| TlsProtocol::TlSv12.min(most));
+    let most = configured("TLSMaxVersion").unwrap_or(TlsProtocol::TlSv13);
+    let least = configured("TLSMinVersion").unwrap_or_else(|| TlsProtocol::TlSv12.min(most));
     let suites = settings.texts("CipherSuites");
     let suites = suites.filter_map(|suite| CIPHER_SUITES.iter().find(|(name, _)| *name == suite));
     TlsParameters {
@@ -221,14 +221,14 @@ mod tests {
         let snapshot = ProxySnapshot { mesh_tls, ..snapshot() };
         let inward: DownstreamTlsContext = opened(for_callers(&snapshot));
         let outward: UpstreamTlsContext = opened(toward(&snapshot, &target("api", "dc1")));
-        for (told, least, most, suites) in [
+        for (configured, least, most, suites) in [
             (inward.common_tls_context, TlsProtocol::TlSv13, TlsProtocol::TlSv13, &[][..]),
             (outward.common_tls_context, TlsProtocol::TlSv11, TlsProtocol::TlSv11, &["AES128-SHA"]),
         ] {
-            let told = told.unwrap().tls_params.unwrap();
-            let versions = (told.tls_minimum_protocol_version(), told.tls_maximum_protocol_version());
+            let configured = configured.unwrap().tls_params.unwrap();
+            let versions = (configured.tls_minimum_protocol_version(), configured.tls_maximum_protocol_version());
             assert_eq!(
-                (versions, &told.cipher_suites[..]),
+                (versions, &configured.cipher_suites[..]),
                 ((least, most), &suites.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>()[..])
             );
         }
@@ -242,11 +242,11 @@ mod tests {
         link.ca_file = "/etc/ca.pem".into();
         link.sni = "shop.example.com".into();
         let context = |link: &GatewayService| -> UpstreamTlsContext { opened(outside(link).unwrap()) };
-        let told = context(link);
-        let common = told.common_tls_context.unwrap();
-        assert_eq!((told.sni.as_str(), common.tls_certificates.len()), ("shop.example.com", 0));
+        let tls = context(link);
+        let common = tls.common_tls_context.unwrap();
+        assert_eq!((tls.sni.as_str(), common.tls_certificates.len()), ("shop.example.com", 0));
         let Some(ValidationContextType::ValidationContext(expected)) = common.validation_context_type else {
-            panic!("nobody is expected")
+            panic!("no peer identity is expected")
         };
         assert_eq!(expected.trusted_ca.unwrap().specifier, Some(Specifier::Filename("/etc/ca.pem".into())));
         let name = named(SanType::Dns, MatchPattern::Exact("shop.example.com".into()));

@@ -170,15 +170,15 @@ mod tests {
     /// The cluster that connections of a filter chain go to.
     fn cluster(chain: &FilterChain) -> String {
         use envoy_types::pb::envoy::config::listener::v3::filter::ConfigType::TypedConfig;
-        let Some(TypedConfig(told)) = &chain.filters[0].config_type else { panic!("nothing is told") };
-        match TcpProxy::decode(&*told.value).unwrap().cluster_specifier {
+        let Some(TypedConfig(config)) = &chain.filters[0].config_type else { panic!("no typed config") };
+        match TcpProxy::decode(&*config.value).unwrap().cluster_specifier {
             Some(ClusterSpecifier::Cluster(cluster)) => cluster,
             other => panic!("{other:?}"),
         }
     }
 
     /// Which addresses go to which cluster.
-    fn told(listener: &Listener) -> Vec<(Vec<String>, String)> {
+    fn chains_of(listener: &Listener) -> Vec<(Vec<String>, String)> {
         let addresses = |chain: &FilterChain| {
             let ranges = &chain.filter_chain_match.as_ref().unwrap().prefix_ranges;
             ranges.iter().map(|it| format!("{}/{}", it.address_prefix, it.prefix_len.unwrap().value)).collect()
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!(listener.name, "outbound_listener:127.0.0.1:15001");
         assert_eq!(listener.listener_filters[0].name, "envoy.filters.listener.original_dst");
         let [api, db] = ["api", "db"].map(|name| target(name, "dc1").name);
-        assert_eq!(told(&listener), [expected(&["240.0.0.1/32"], api), expected(&["240.0.0.2/32"], db)]);
+        assert_eq!(chains_of(&listener), [expected(&["240.0.0.1/32"], api), expected(&["240.0.0.2/32"], db)]);
         assert_eq!(cluster(&listener.default_filter_chain.unwrap()), OUTSIDE);
         assert_eq!(clusters(&transparent())[0].name, OUTSIDE);
     }
@@ -260,7 +260,7 @@ mod tests {
         instances.insert(db.id.clone(), other);
         chain.targets.insert(db.id.clone(), db);
         let addresses = ["10.1.0.1/32", "240.0.0.1/32", "fd00::1/128"];
-        assert_eq!(told(&listener(&snapshot).unwrap()), [expected(&addresses, target("api", "dc1").name)]);
+        assert_eq!(chains_of(&listener(&snapshot).unwrap()), [expected(&addresses, target("api", "dc1").name)]);
     }
 
     #[test]
@@ -269,7 +269,7 @@ mod tests {
         snapshot.upstreams.truncate(1);
         snapshot.upstreams[0].chain.targets.values_mut().for_each(|target| target.dialed_directly = true);
         let (api, name) = (target("api", "dc1"), format!("passthrough~{}", target("api", "dc1").name));
-        assert_eq!(told(&listener(&snapshot).unwrap())[1], expected(&["10.0.0.2/32"], name.clone()));
+        assert_eq!(chains_of(&listener(&snapshot).unwrap())[1], expected(&["10.0.0.2/32"], name.clone()));
         let cluster = clusters(&snapshot).pop().unwrap();
         assert_eq!((cluster.name, cluster.transport_socket), (name, Some(tls::toward(&snapshot, &api))));
     }

@@ -65,7 +65,7 @@ struct Watch<A, S> {
     shown: S,
     /// The index of the last answer.
     after: Option<Index>,
-    told: Option<A>,
+    last_sent: Option<A>,
 }
 
 /// Streams the result of `query`, mapped through `shown`, whenever it changes. The stream ends on the first error.
@@ -80,7 +80,7 @@ where
     S: Fn(Arc<Agent>, Read) -> F + Send + 'static,
     F: Future<Output = Result<A, Status>> + Send + 'static,
 {
-    try_unfold(Watch { agent, credential, query, shown, after: None, told: None }, Watch::next)
+    try_unfold(Watch { agent, credential, query, shown, after: None, last_sent: None }, Watch::next)
 }
 
 impl<A, S, F> Watch<A, S>
@@ -99,8 +99,8 @@ where
             let read = read.await.map_err(crate::refused)?;
             self.after = Some(read.index);
             let shown = (self.shown)(Arc::clone(&self.agent), read).await?;
-            if self.told.as_ref() != Some(&shown) {
-                self.told = Some(shown.clone());
+            if self.last_sent.as_ref() != Some(&shown) {
+                self.last_sent = Some(shown.clone());
                 return Ok(Some((shown, self)));
             }
         }

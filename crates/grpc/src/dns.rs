@@ -10,7 +10,7 @@ use lictor_dns::handler::DnsHandler;
 use lictor_dns::resolve::{Transport, reply_with};
 use tonic::{Request, Status};
 
-/// The one method.
+/// The path of the service's only method.
 const METHOD: &str = "/hashicorp.consul.dns.DNSService/Query";
 /// `PROTOCOL_TCP`: the transport on which the forwarder received the query.
 const TCP: i32 = 1;
@@ -38,10 +38,10 @@ struct QueryResponse {
 
 /// The route that resolves queries with `handler`.
 pub(crate) fn routes(handler: &Arc<DnsHandler>) -> Router {
-    Router::new().route(METHOD, crate::unary(handler, answer))
+    Router::new().route(METHOD, crate::unary(handler, handle_query))
 }
 
-async fn answer(handler: Arc<DnsHandler>, request: Request<QueryRequest>) -> Result<QueryResponse, Status> {
+async fn handle_query(handler: Arc<DnsHandler>, request: Request<QueryRequest>) -> Result<QueryResponse, Status> {
     let from = request.extensions().get::<ClientAddress>().map(|it| it.0);
     let token = crate::credential(request.metadata());
     let QueryRequest { msg, protocol } = request.into_inner();
@@ -53,8 +53,8 @@ async fn answer(handler: Arc<DnsHandler>, request: Request<QueryRequest>) -> Res
             return Err(Status::invalid_argument(text));
         }
     };
-    let answer = reply_with(&handler, &msg, transport, from, token).await;
-    let msg = answer.ok_or_else(|| Status::invalid_argument("msg is not a DNS query"))?;
+    let response = reply_with(&handler, &msg, transport, from, token).await;
+    let msg = response.ok_or_else(|| Status::invalid_argument("msg is not a DNS query"))?;
     Ok(QueryResponse { msg })
 }
 
@@ -62,7 +62,7 @@ async fn answer(handler: Arc<DnsHandler>, request: Request<QueryRequest>) -> Res
 mod tests {
     use std::time::Duration;
 
-    use hickory_proto::op::{Message, MessageType, OpCode, Query as Asked, ResponseCode};
+    use hickory_proto::op::{Message, MessageType, OpCode, Query as DnsQuery, ResponseCode};
     use hickory_proto::rr::{Name, RecordType};
     use lictor_agent_core::testing::agent;
     use lictor_config::Config;
@@ -78,12 +78,12 @@ mod tests {
     use super::*;
     use crate::client::{call, channel, connect};
 
-    async fn ask(channel: &Channel, method: &'static str, protocol: i32, token: &str) -> Result<Message, Status> {
-        let mut question = Message::new(77, MessageType::Query, OpCode::Query);
-        question.add_query(Asked::query(Name::from_ascii("web.service.consul.").unwrap(), RecordType::A));
-        let question = QueryRequest { msg: question.to_vec().unwrap(), protocol };
-        let answer: QueryResponse = call(channel, method, token, question).await?;
-        Ok(Message::from_vec(&answer.msg).unwrap())
+    async fn query(channel: &Channel, method: &'static str, protocol: i32, token: &str) -> Result<Message, Status> {
+        let mut request = Message::new(77, MessageType::Query, OpCode::Query);
+        request.add_query(DnsQuery::query(Name::from_ascii("web.service.consul.").unwrap(), RecordType::A));
+        let request = QueryRequest { msg: request.to_vec().unwrap(), protocol };
+        let response: QueryResponse = call(channel, method, token, request).await?;
+        Ok(Message::from_vec(&response.msg).unwrap())
     }
 
     #[tokio::test]
@@ -95,16 +95,16 @@ mod tests {
         let tasks = Tasks::new();
         let agent = agent(&fake, "acl {\n tokens {\n dns = \"of-the-agent\"\n}\n}\n");
         let channel = connect(&agent, &tasks).await;
-        for (token, asked_with) in [("", "of-the-agent"), ("of-the-pod", "of-the-pod")] {
-            let answer = ask(&channel, METHOD, UDP, token).await.unwrap();
-            assert_eq!((answer.metadata.id, answer.metadata.response_code), (77, ResponseCode::NoError));
-            assert_eq!(answer.answers[0].data.to_string(), "10.0.0.1");
-            let asked = fake.asked.lock().reads.pop().unwrap().0;
-            assert_eq!(asked.secret, asked_with);
+        for (token, expected) in [("", "of-the-agent"), ("of-the-pod", "of-the-pod")] {
+            let response = query(&channel, METHOD, UDP, token).await.unwrap();
+            assert_eq!((response.metadata.id, response.metadata.response_code), (77, ResponseCode::NoError));
+            assert_eq!(response.answers[0].data.to_string(), "10.0.0.1");
+            let credential = fake.asked.lock().reads.pop().unwrap().0;
+            assert_eq!(credential.secret, expected);
         }
-        let unclear = ask(&channel, METHOD, 0, "").await.unwrap_err();
+        let unclear = query(&channel, METHOD, 0, "").await.unwrap_err();
         assert_eq!((unclear.code(), unclear.message().contains("1 for TCP")), (Code::InvalidArgument, true));
-        let unknown = ask(&channel, "/envoy.service.discovery.v3.AggregatedDiscoveryService/Get", UDP, "").await;
+        let unknown = query(&channel, "/envoy.service.discovery.v3.AggregatedDiscoveryService/Get", UDP, "").await;
         assert_eq!(unknown.unwrap_err().code(), Code::Unimplemented);
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }
@@ -112,8 +112,8 @@ mod tests {
     #[tokio::test]
     async fn tls_works_on_tcp_and_unix_listeners() {
         let (directory, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
-        let signed = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
+        let signed = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
         let [cert, key, socket] = ["cert", "key", "socket"].map(|name| directory.path().join(name));
         std::fs::write(&cert, &signed.chain_pem).unwrap();
         std::fs::write(&key, signed.key_pem.as_bytes()).unwrap();
@@ -134,15 +134,15 @@ mod tests {
         let mut tls = rustls::ClientConfig::builder_with_provider(lictor_identity::material::provider())
             .with_safe_default_protocol_versions()
             .unwrap()
-            .with_root_certificates(lictor_agent_core::http_client::roots_of(authority.certificate_pem()).unwrap())
+            .with_root_certificates(lictor_agent_core::http_client::roots_of(ca.certificate_pem()).unwrap())
             .with_no_client_auth();
         tls.alpn_protocols = vec![b"h2".to_vec()];
         let tls = TlsConnector::from(Arc::new(tls));
         let by_port: Stream = Box::new(TcpStream::connect(listeners.grpc_tls[0]).await.unwrap());
         for stream in [by_port, Box::new(UnixStream::connect(&socket).await.unwrap())] {
             let secured = tls.connect("server.dc1.consul".try_into().unwrap(), stream).await.unwrap();
-            let answer = ask(&channel(Box::new(secured)).await, METHOD, UDP, "").await.unwrap();
-            assert_eq!(answer.answers[0].data.to_string(), "10.0.0.1");
+            let response = query(&channel(Box::new(secured)).await, METHOD, UDP, "").await.unwrap();
+            assert_eq!(response.answers[0].data.to_string(), "10.0.0.1");
         }
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }

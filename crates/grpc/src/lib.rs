@@ -39,8 +39,8 @@ pub(crate) fn credential(metadata: &MetadataMap) -> Option<Credential> {
     token.filter(|token| !token.is_empty()).map(Credential::new)
 }
 
-/// A unary method, handled by `answer` with the shared state `with`.
-pub(crate) fn unary<W, Q, A, F>(with: &Arc<W>, answer: fn(Arc<W>, tonic::Request<Q>) -> F) -> MethodRouter
+/// A unary method, handled by `handler` with the shared state `with`.
+pub(crate) fn unary<W, Q, A, F>(with: &Arc<W>, handler: fn(Arc<W>, tonic::Request<Q>) -> F) -> MethodRouter
 where
     W: Send + Sync + 'static,
     Q: Message + Default + 'static,
@@ -50,15 +50,15 @@ where
     let with = Arc::clone(with);
     post(move |request: Request| async move {
         let method = tower::service_fn(move |request| {
-            let answered = answer(Arc::clone(&with), request);
-            async move { answered.await.map(tonic::Response::new) }
+            let response = handler(Arc::clone(&with), request);
+            async move { response.await.map(tonic::Response::new) }
         });
         served().unary(method, request).await
     })
 }
 
 /// A server-streaming method.
-pub(crate) fn streaming<W, Q, A, S>(with: &Arc<W>, answer: fn(Arc<W>, tonic::Request<Q>) -> S) -> MethodRouter
+pub(crate) fn streaming<W, Q, A, S>(with: &Arc<W>, handler: fn(Arc<W>, tonic::Request<Q>) -> S) -> MethodRouter
 where
     W: Send + Sync + 'static,
     Q: Message + Default + 'static,
@@ -68,8 +68,8 @@ where
     let with = Arc::clone(with);
     post(move |request: Request| async move {
         let method = tower::service_fn(move |request| {
-            let answers = answer(Arc::clone(&with), request);
-            async move { Ok::<_, Status>(tonic::Response::new(answers)) }
+            let responses = handler(Arc::clone(&with), request);
+            async move { Ok::<_, Status>(tonic::Response::new(responses)) }
         });
         served().server_streaming(method, request).await
     })
@@ -101,7 +101,7 @@ pub(crate) fn refused(error: ApiError) -> Status {
 }
 
 /// As [`datacenter::unexpected_answer`].
-pub(crate) fn unexpected_answer() -> Status {
+pub(crate) fn unexpected_response() -> Status {
     refused(datacenter::unexpected_answer())
 }
 
@@ -161,8 +161,8 @@ pub(crate) mod client {
         let mut client = Grpc::new(channel.clone());
         client.ready().await.unwrap();
         let path = PathAndQuery::from_static(method);
-        let answer = client.unary(with_token(token, message), path, ProstCodec::<Q, A>::default()).await?;
-        Ok(answer.into_inner())
+        let response = client.unary(with_token(token, message), path, ProstCodec::<Q, A>::default()).await?;
+        Ok(response.into_inner())
     }
 
     /// Calls a streaming `method` with `token`.

@@ -26,28 +26,28 @@ const TYPE: &str = "@type";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Wrong {
     /// The field path, like `filter_chains[0].name`; empty for the root.
-    place: String,
+    path: String,
     what: String,
 }
 
 impl Wrong {
     /// Prefixes the path with `name`.
     pub(super) fn within(self, name: &str) -> Self {
-        let separator = if self.place.is_empty() || self.place.starts_with('[') { "" } else { "." };
-        Self { place: format!("{name}{separator}{}", self.place), ..self }
+        let separator = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
+        Self { path: format!("{name}{separator}{}", self.path), ..self }
     }
 }
 
 impl From<String> for Wrong {
     fn from(what: String) -> Self {
-        Self { place: String::new(), what }
+        Self { path: String::new(), what }
     }
 }
 
 impl fmt::Display for Wrong {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.place.is_empty() { "" } else { ": " };
-        write!(f, "{}{separator}{}", self.place, self.what)
+        let separator = if self.path.is_empty() { "" } else { ": " };
+        write!(f, "{}{separator}{}", self.path, self.what)
     }
 }
 
@@ -103,9 +103,9 @@ pub(super) fn message(kind: &str, value: &Value) -> Result<Vec<u8>, Wrong> {
 
 /// `connectTimeout` for `connect_timeout`. Both spellings are valid.
 fn camel(name: &str) -> String {
-    let mut words = name.split('_');
-    let first = words.next().unwrap_or_default().to_owned();
-    words.fold(first, |name, word| name + &word[..1.min(word.len())].to_ascii_uppercase() + word.get(1..).unwrap_or(""))
+    let mut parts = name.split('_');
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |name, part| name + &part[..1.min(part.len())].to_ascii_uppercase() + part.get(1..).unwrap_or(""))
 }
 
 fn object(value: &Value) -> Result<&Map<String, Value>, String> {
@@ -166,10 +166,10 @@ fn one(number: &str, of: &str, value: &Value) -> Result<Vec<u8>, Wrong> {
             field(number, &bytes)
         }
         "bool" => varint(value.as_bool().ok_or_else(|| format!("{value} must be true or false"))?.into()),
-        "uint32" => varint(whole(value, 0..=u32::MAX.into())?),
-        "uint64" => varint(whole(value, 0..=u64::MAX.into())?),
-        "int32" => varint(whole(value, i32::MIN.into()..=i32::MAX.into())?),
-        "int64" => varint(whole(value, i64::MIN.into()..=i64::MAX.into())?),
+        "uint32" => varint(integer(value, 0..=u32::MAX.into())?),
+        "uint64" => varint(integer(value, 0..=u64::MAX.into())?),
+        "int32" => varint(integer(value, i32::MIN.into()..=i32::MAX.into())?),
+        "int64" => varint(integer(value, i64::MIN.into()..=i64::MAX.into())?),
         "double" => {
             let mut written = Vec::new();
             encode_key(number, WireType::SixtyFourBit, &mut written);
@@ -177,14 +177,14 @@ fn one(number: &str, of: &str, value: &Value) -> Result<Vec<u8>, Wrong> {
             written
         }
         _ => match entries("enum", of) {
-            Some(words) => varint(word(&words, value)?),
+            Some(variants) => varint(enum_number(&variants, value)?),
             None => field(number, &message(of, value)?),
         },
     })
 }
 
 /// Parses an integer. Strings are accepted, since some values are too large for JSON numbers.
-fn whole(value: &Value, range: RangeInclusive<i128>) -> Result<i128, String> {
+fn integer(value: &Value, range: RangeInclusive<i128>) -> Result<i128, String> {
     let written = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     // HCL yields integers as `N.0`.
     let number = written.strip_suffix(".0").unwrap_or(&written).parse().ok().filter(|it| range.contains(it));
@@ -192,11 +192,11 @@ fn whole(value: &Value, range: RangeInclusive<i128>) -> Result<i128, String> {
 }
 
 /// Parses an enum value, given by name or number.
-fn word(words: &[Entry], value: &Value) -> Result<i128, String> {
+fn enum_number(variants: &[Entry], value: &Value) -> Result<i128, String> {
     let written = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let found = words.iter().find(|word| [word.name, word.number].contains(&written.as_str()));
-    found.and_then(|word| word.number.parse().ok()).ok_or_else(|| {
-        let names: Vec<&str> = words.iter().map(|word| word.name).collect();
+    let matching = variants.iter().find(|variant| [variant.name, variant.number].contains(&written.as_str()));
+    matching.and_then(|variant| variant.number.parse().ok()).ok_or_else(|| {
+        let names: Vec<&str> = variants.iter().map(|variant| variant.name).collect();
         format!("{value} must be one of {}", names.join(", "))
     })
 }
@@ -224,22 +224,25 @@ mod tests {
 
     #[test]
     fn json_converts_to_protobuf() {
-        let told = cluster(&json!({
+        let decoded = cluster(&json!({
             "name": "a", "type": "STRICT_DNS", "connectTimeout": "0.25s", "per_connection_buffer_limit_bytes": 7,
             "common_lb_config": {"healthy_panic_threshold": {"value": 0.5}}, "dns_refresh_rate": null,
             "circuit_breakers": {"thresholds": [{"priority": "HIGH", "max_connections": "9"}, {"track_remaining": true}]},
             "metadata": {"filter_metadata": {"b": {"x": [1, "y"]}}},
             "load_assignment": {"cluster_name": "a", "endpoints": [{"priority": 1.0}]},
         }));
-        assert_eq!(told.cluster_discovery_type, Some(ClusterDiscoveryType::Type(DiscoveryType::StrictDns.into())));
-        assert_eq!(told.connect_timeout, Some(protobuf::duration(std::time::Duration::from_millis(250))));
-        assert_eq!(told.per_connection_buffer_limit_bytes, Some(protobuf::number(7)));
-        assert_eq!(told.common_lb_config.unwrap().healthy_panic_threshold.unwrap().value.to_bits(), 0.5_f64.to_bits());
-        let thresholds = told.circuit_breakers.unwrap().thresholds;
+        assert_eq!(decoded.cluster_discovery_type, Some(ClusterDiscoveryType::Type(DiscoveryType::StrictDns.into())));
+        assert_eq!(decoded.connect_timeout, Some(protobuf::duration(std::time::Duration::from_millis(250))));
+        assert_eq!(decoded.per_connection_buffer_limit_bytes, Some(protobuf::number(7)));
+        assert_eq!(
+            decoded.common_lb_config.unwrap().healthy_panic_threshold.unwrap().value.to_bits(),
+            0.5_f64.to_bits()
+        );
+        let thresholds = decoded.circuit_breakers.unwrap().thresholds;
         assert_eq!((thresholds[0].priority, thresholds[0].max_connections), (1, Some(protobuf::number(9))));
         assert!(thresholds[1].track_remaining);
-        assert!(told.metadata.unwrap().filter_metadata["b"].fields.contains_key("x"));
-        assert_eq!(told.load_assignment.unwrap().endpoints[0].priority, 1);
+        assert!(decoded.metadata.unwrap().filter_metadata["b"].fields.contains_key("x"));
+        assert_eq!(decoded.load_assignment.unwrap().endpoints[0].priority, 1);
     }
 
     #[test]
@@ -248,10 +251,10 @@ mod tests {
         let address = json!({"socket_address": {"address": "::1", "port_value": 80}});
         let filters = json!([{"name": "echo", "typed_config": log}]);
         let written = json!({"name": "a", "address": address, "filter_chains": [{"filters": filters}]});
-        let told = Listener::decode(&*message(LISTENER, &written).unwrap()).unwrap();
-        let Some(Address { address: Some(SocketAddress(address)) }) = told.address else { panic!("no address") };
+        let decoded = Listener::decode(&*message(LISTENER, &written).unwrap()).unwrap();
+        let Some(Address { address: Some(SocketAddress(address)) }) = decoded.address else { panic!("no address") };
         assert_eq!(endpoints::address("::1", 80), SocketAddress(address));
-        let Some(ConfigType::TypedConfig(echo)) = &told.filter_chains[0].filters[0].config_type else {
+        let Some(ConfigType::TypedConfig(echo)) = &decoded.filter_chains[0].filters[0].config_type else {
             panic!("nothing")
         };
         assert_eq!(echo.type_url, TYPED_STRUCT);
@@ -287,8 +290,8 @@ mod tests {
     #[test]
     fn every_referenced_type_is_defined() {
         for line in API.lines() {
-            let mut words = line.split(' ');
-            let (sort, kind) = (words.next().unwrap(), words.next().unwrap());
+            let mut columns = line.split(' ');
+            let (sort, kind) = (columns.next().unwrap(), columns.next().unwrap());
             for Entry { name, number, of } in entries(sort, kind).unwrap() {
                 tag(number.trim_end_matches(['[', ']', '{', '}']))
                     .unwrap_or_else(|error| panic!("{kind} {name}: {error}"));

@@ -15,7 +15,7 @@ use super::{along, at, connections, inbound_chain, is_http, outbound, stat_prefi
 use crate::{LinkedServiceSnapshot, PassthroughSnapshot, ProxySnapshot, names};
 
 /// A nonexistent cluster. Connections routed to it are closed.
-const NOBODY: &str = "nobody";
+const BLACKHOLE_CLUSTER: &str = "nobody";
 
 /// A gateway's bind addresses: its registered address, unless settings replace or extend it. A duplicate keeps its
 /// first name.
@@ -26,14 +26,15 @@ fn addresses(snapshot: &ProxySnapshot) -> Vec<(String, ServiceAddress)> {
     let own = (!is_set("envoy_gateway_no_default_bind")).then_some(own);
     let tagged = gateway.tagged_addresses.iter().filter(|_| is_set("envoy_gateway_bind_tagged_addresses"));
     let tagged = tagged.map(|(name, address)| (name.clone(), address.clone()));
-    let told = config.get("envoy_gateway_bind_addresses").and_then(Value::as_object).into_iter().flatten();
-    let told = told.filter_map(|(name, address)| Some((name.clone(), serde_json::from_value(address.clone()).ok()?)));
+    let configured = config.get("envoy_gateway_bind_addresses").and_then(Value::as_object).into_iter().flatten();
+    let configured =
+        configured.filter_map(|(name, address)| Some((name.clone(), serde_json::from_value(address.clone()).ok()?)));
     let mut addresses: Vec<(String, ServiceAddress)> = Vec::new();
-    for (name, mut at) in own.into_iter().chain(tagged).chain(told) {
+    for (name, mut at) in own.into_iter().chain(tagged).chain(configured) {
         if at.address.is_empty() {
             at.address = "0.0.0.0".into();
         }
-        if !addresses.iter().any(|(_, known)| *known == at) {
+        if !addresses.iter().any(|(_, existing)| *existing == at) {
             addresses.push((name, at));
         }
     }
@@ -74,12 +75,12 @@ pub(super) fn terminating(snapshot: &ProxySnapshot) -> Vec<Listener> {
 pub(super) fn mesh(snapshot: &ProxySnapshot) -> Vec<Listener> {
     let way = |it: &PassthroughSnapshot| {
         let cluster = names::passed_on(snapshot, it);
-        let (asked, stat_prefix) = match it.service {
+        let (server_name, stat_prefix) = match it.service {
             Some(_) => (cluster.clone(), "mesh_gateway_local"),
             None => (format!("*.{cluster}"), "mesh_gateway_remote"),
         };
         let filters = vec![connections(&format!("{stat_prefix}.{cluster}"), cluster)];
-        (asked, FilterChain { filters, ..FilterChain::default() })
+        (server_name, FilterChain { filters, ..FilterChain::default() })
     };
     by_name(snapshot, "mesh_gateway", snapshot.passed_on.iter().map(way))
 }
@@ -96,11 +97,12 @@ fn by_name(
     // Deduplicate names that differ only in case: Envoy rejects duplicate matches.
     let ways: BTreeMap<String, FilterChain> = ways.collect();
     let way = |(name, way)| {
-        let asked = FilterChainMatch { server_names: vec![name], ..FilterChainMatch::default() };
-        FilterChain { filter_chain_match: Some(asked), ..way }
+        let by_sni = FilterChainMatch { server_names: vec![name], ..FilterChainMatch::default() };
+        FilterChain { filter_chain_match: Some(by_sni), ..way }
     };
     // Envoy rejects a listener without filter chains, and health checks need it to listen.
-    let rest = FilterChain { filters: vec![connections(stat_prefix, NOBODY.into())], ..FilterChain::default() };
+    let rest =
+        FilterChain { filters: vec![connections(stat_prefix, BLACKHOLE_CLUSTER.into())], ..FilterChain::default() };
     let ways: Vec<FilterChain> = ways.into_iter().map(way).chain([rest]).collect();
     let listener = |(name, ServiceAddress { address, port }): (String, ServiceAddress)| Listener {
         traffic_direction: TrafficDirection::Inbound.into(),
@@ -161,9 +163,9 @@ mod tests {
         assert_eq!(names(&listeners), ["default:10.0.0.1:8443"]);
         let [mail, shop, rest] = &listeners[0].filter_chains[..] else { panic!("{listeners:?}") };
         for (way, linked) in [mail, shop].into_iter().zip(&snapshot.linked) {
-            let asked = &way.filter_chain_match.as_ref().unwrap().server_names;
+            let server_names = &way.filter_chain_match.as_ref().unwrap().server_names;
             let cluster = format!("{}.default.dc1.internal.{TRUST_DOMAIN}", linked.link.service.to_lowercase());
-            assert_eq!(*asked, [cluster]);
+            assert_eq!(*server_names, [cluster]);
             assert_eq!(way.transport_socket, Some(tls::for_callers(&linked.sidecar)));
         }
         assert_ne!(mail.transport_socket, shop.transport_socket);
@@ -171,7 +173,7 @@ mod tests {
         assert_eq!((rest.filter_chain_match.as_ref(), rest.transport_socket.as_ref()), (None, None));
         assert_eq!(rest.filters, [connections("terminating_gateway", "nobody".into())]);
         let clusters: Vec<String> = clusters::clusters(&snapshot).into_iter().map(|it| it.name).collect();
-        assert!(!clusters.contains(&NOBODY.to_owned()), "{clusters:?}");
+        assert!(!clusters.contains(&BLACKHOLE_CLUSTER.to_owned()), "{clusters:?}");
     }
 
     #[test]
@@ -186,21 +188,21 @@ mod tests {
         snapshot.passed_on = vec![passed_on(None, "dc2"), passed_on(Some("v1.web"), "dc1")];
         let listeners = super::super::listeners(&snapshot);
         assert_eq!(names(&listeners), ["default:10.0.0.1:8443"]);
-        let asked = ["*.dc2", "v1.web.default.dc1"].map(|name| format!("{name}.internal.{TRUST_DOMAIN}"));
+        let server_names = ["*.dc2", "v1.web.default.dc1"].map(|name| format!("{name}.internal.{TRUST_DOMAIN}"));
         let clusters: Vec<String> = clusters::clusters(&snapshot).into_iter().map(|it| it.name).collect();
-        assert_eq!(clusters.join(" "), asked.join(" ").replace("*.", ""));
+        assert_eq!(clusters.join(" "), server_names.join(" ").replace("*.", ""));
         let ways = &listeners[0].filter_chains;
         assert_eq!(ways.len(), 3);
-        for ((way, asked), cluster) in ways.iter().zip(&asked).zip(&clusters) {
-            assert_eq!(way.filter_chain_match.as_ref().unwrap().server_names, [asked.as_str()]);
+        for ((way, server_names), cluster) in ways.iter().zip(&server_names).zip(&clusters) {
+            assert_eq!(way.filter_chain_match.as_ref().unwrap().server_names, [server_names.as_str()]);
             assert_eq!(way.transport_socket, None);
-            let Some(filter::ConfigType::TypedConfig(told)) = &way.filters[0].config_type else { panic!("{way:?}") };
-            let proxy = TcpProxy::decode(&*told.value).unwrap();
+            let Some(filter::ConfigType::TypedConfig(config)) = &way.filters[0].config_type else { panic!("{way:?}") };
+            let proxy = TcpProxy::decode(&*config.value).unwrap();
             assert_eq!(proxy.cluster_specifier, Some(ClusterSpecifier::Cluster(cluster.clone())));
         }
-        let mut told: Vec<String> = endpoints::endpoints(&snapshot).into_iter().map(|it| it.cluster_name).collect();
-        told.sort_by_key(|name| clusters.iter().position(|it| it == name));
-        assert_eq!(told, clusters);
+        let mut config: Vec<String> = endpoints::endpoints(&snapshot).into_iter().map(|it| it.cluster_name).collect();
+        config.sort_by_key(|name| clusters.iter().position(|it| it == name));
+        assert_eq!(config, clusters);
     }
 
     #[test]

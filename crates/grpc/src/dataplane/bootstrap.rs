@@ -111,7 +111,7 @@ async fn bootstrap_params(agent: Arc<Agent>, request: Request<ParamsRequest>) ->
     let (node, service) = registered(&agent, &credential, node, &proxy).await?;
     let service = match read(&agent, &credential, Query::Completed(Box::new(service))).await?.answer {
         Answer::Completed(service) => *service,
-        _ => return Err(crate::unexpected_answer()),
+        _ => return Err(crate::unexpected_response()),
     };
     let identity = match service.kind.as_str() {
         KIND_CONNECT_PROXY => service.proxy.destination_service_name.clone(),
@@ -136,9 +136,10 @@ async fn registered(
     proxy: &str,
 ) -> Result<(NodeName, NodeService), Status> {
     let read = read(agent, credential, Query::NodeServices(node.clone())).await?;
-    let Answer::NodeServices(found) = read.answer else { return Err(crate::unexpected_answer()) };
-    let found = found.and_then(|mut found| Some((found.node.name, found.services.remove(proxy)?)));
-    found.ok_or_else(|| match read.filtered_by_acls {
+    let Answer::NodeServices(node_services) = read.answer else { return Err(crate::unexpected_response()) };
+    let node_services = node_services
+        .and_then(|mut node_services| Some((node_services.node.name, node_services.services.remove(proxy)?)));
+    node_services.ok_or_else(|| match read.filtered_by_acls {
         true => Status::permission_denied(format!(
             "Permission denied: this token cannot see a service {proxy:?} on node {node}; 'node:read' and \
              'service:read' are needed"
@@ -193,8 +194,8 @@ mod tests {
     fn registered() -> Result<Read, ApiError> {
         let node = json!({ "ID": "", "Node": "n1", "Address": "10.0.0.1", "Datacenter": "dc1" });
         let services = BTreeMap::from([("web-1-proxy".to_owned(), proxy(&json!({})))]);
-        let found = NodeServices { node: serde_json::from_value(node).unwrap(), services };
-        at(5, Answer::NodeServices(Some(found)))
+        let node_services = NodeServices { node: serde_json::from_value(node).unwrap(), services };
+        at(5, Answer::NodeServices(Some(node_services)))
     }
 
     fn request(proxy_id: &str) -> ParamsRequest {
@@ -208,7 +209,7 @@ mod tests {
         fake.reads.lock().push(at(5, Answer::Completed(Box::new(proxy(&config)))));
         let tasks = Tasks::new();
         let channel = connect(&agent(&fake, ""), &tasks).await;
-        let told: ParamsResponse = call(&channel, BOOTSTRAP_PARAMS, "", request("web-1-proxy")).await.unwrap();
+        let response: ParamsResponse = call(&channel, BOOTSTRAP_PARAMS, "", request("web-1-proxy")).await.unwrap();
         let Json::Object(config) = config else { unreachable!() };
         let expected = ParamsResponse {
             service: "web".into(),
@@ -219,8 +220,8 @@ mod tests {
             node_name: "n1".into(),
             identity: "web".into(),
         };
-        assert_eq!(told, expected);
-        let fields = told.config.unwrap().fields;
+        assert_eq!(response, expected);
+        let fields = response.config.unwrap().fields;
         assert_eq!(fields["protocol"].kind, Some(Kind::StringValue("http".into())));
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }
@@ -249,8 +250,8 @@ mod tests {
         let fake = FakeDatacenter::answering(registered());
         let tasks = Tasks::new();
         let channel = connect(&agent(&fake, ACLS), &tasks).await;
-        let told: FeaturesResponse = call(&channel, SUPPORTED_FEATURES, "t", FeaturesRequest {}).await.unwrap();
-        let served: Vec<i32> = told.features.iter().filter(|it| it.supported).map(|it| it.name).collect();
+        let response: FeaturesResponse = call(&channel, SUPPORTED_FEATURES, "t", FeaturesRequest {}).await.unwrap();
+        let served: Vec<i32> = response.features.iter().filter(|it| it.supported).map(|it| it.name).collect();
         assert_eq!(served, [1, 2, 3]);
         *fake.refusal.lock() = Some(ApiError::acl_not_found());
         for token in ["", "unknown"] {

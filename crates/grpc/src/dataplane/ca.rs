@@ -95,7 +95,7 @@ fn watch_roots(
 }
 
 fn shown(read: Read) -> Result<WatchRootsResponse, Status> {
-    let Answer::CaRoots(roots) = read.answer else { return Err(crate::unexpected_answer()) };
+    let Answer::CaRoots(roots) = read.answer else { return Err(crate::unexpected_response()) };
     let absent = || Status::failed_precondition("the mesh CA does not exist yet: no leader has initialized it");
     let roots = roots.ok_or_else(absent)?;
     Ok(WatchRootsResponse {
@@ -117,7 +117,7 @@ async fn sign(agent: Arc<Agent>, request: Request<SignRequest>) -> Result<SignRe
     let operation = Operation::SignLeaf(SignLeaf { service, csr: csr.into_bytes() });
     match agent.datacenter.operate(&credential, operation).await.map_err(crate::refused)? {
         Report::Leaf(leaf) => Ok(SignResponse { cert_pem: leaf.chain_pem }),
-        _ => Err(crate::unexpected_answer()),
+        _ => Err(crate::unexpected_response()),
     }
 }
 
@@ -155,9 +155,9 @@ mod tests {
         let channel = connect(&agent(&fake, ""), &tasks).await;
         let mut stream = listen::<_, WatchRootsResponse>(&channel, WATCH_ROOTS, "", WatchRootsRequest {}).await;
         for active in ["a", "ab"] {
-            let told = stream.message().await.unwrap().unwrap();
-            assert_eq!((told.active_root_id.as_str(), told.trust_domain.as_str()), (active, "c.consul"));
-            assert_eq!((told.roots[0].root_cert.as_str(), told.roots[0].serial_number), ("PEM", 7));
+            let response = stream.message().await.unwrap().unwrap();
+            assert_eq!((response.active_root_id.as_str(), response.trust_domain.as_str()), (active, "c.consul"));
+            assert_eq!((response.roots[0].root_cert.as_str(), response.roots[0].serial_number), ("PEM", 7));
         }
         *fake.reads.lock() = vec![at(1, Answer::CaRoots(None))];
         let mut too_early = listen::<_, WatchRootsResponse>(&channel, WATCH_ROOTS, "", WatchRootsRequest {}).await;
@@ -176,13 +176,13 @@ mod tests {
         let of_web = request(SpiffeId::service(&domain, "dc1", "web").unwrap());
         let signed: SignResponse = call(&channel, SIGN, "t", of_web.clone()).await.unwrap();
         assert_eq!(signed.cert_pem, "chain");
-        let asked = Operation::SignLeaf(SignLeaf { service: "web".parse().unwrap(), csr: of_web.csr.into_bytes() });
-        assert_eq!(fake.asked.lock().operations.pop(), Some((lictor_types::Credential::new("t"), asked)));
+        let operation = Operation::SignLeaf(SignLeaf { service: "web".parse().unwrap(), csr: of_web.csr.into_bytes() });
+        assert_eq!(fake.asked.lock().operations.pop(), Some((lictor_types::Credential::new("t"), operation)));
         let of_a_node = request(SpiffeId::client(&domain, "dc1", "n1").unwrap());
-        for (request, words) in [(of_a_node, "only services"), (SignRequest::default(), "csr: ")] {
+        for (request, message) in [(of_a_node, "only services"), (SignRequest::default(), "csr: ")] {
             let refused = call::<_, SignResponse>(&channel, SIGN, "t", request).await.unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-            assert!(refused.message().contains(words), "{refused}");
+            assert!(refused.message().contains(message), "{refused}");
         }
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }

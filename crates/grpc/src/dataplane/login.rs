@@ -76,14 +76,14 @@ pub(super) fn routes(agent: &Arc<Agent>) -> Router {
 async fn login(agent: Arc<Agent>, request: Request<LoginRequest>) -> Result<LoginResponse, Status> {
     let LoginRequest { auth_method, bearer_token, meta, namespace, partition, datacenter } = request.into_inner();
     super::require_default(&namespace, &partition)?;
-    let asked = datacenter_of_tokens(&agent, &datacenter)?;
+    let target = datacenter_of_tokens(&agent, &datacenter)?;
     let login = Operation::AclLogin(AclLogin { auth_method, bearer_token, meta });
-    match asked.operate(&Credential::anonymous(), login).await {
+    match target.operate(&Credential::anonymous(), login).await {
         Ok(Report::Token(token)) => {
             let (accessor_id, secret_id) = (token.accessor_id.clone(), token.secret.clone());
             Ok(LoginResponse { token: Some(LoginToken { accessor_id, secret_id }) })
         }
-        Ok(_) => Err(crate::unexpected_answer()),
+        Ok(_) => Err(crate::unexpected_response()),
         // A rejected login is `Unauthenticated`, not `PermissionDenied`.
         Err(error) if error.kind == ErrorKind::Forbidden => Err(Status::unauthenticated(error.text)),
         Err(error) => Err(crate::refused(error)),
@@ -92,13 +92,13 @@ async fn login(agent: Arc<Agent>, request: Request<LoginRequest>) -> Result<Logi
 
 async fn logout(agent: Arc<Agent>, request: Request<LogoutRequest>) -> Result<LogoutResponse, Status> {
     let LogoutRequest { token, datacenter } = request.into_inner();
-    let asked = datacenter_of_tokens(&agent, &datacenter)?;
+    let target = datacenter_of_tokens(&agent, &datacenter)?;
     if token.is_empty() {
         return Err(Status::invalid_argument("token is empty: pass the secret ID returned by Login"));
     }
-    match asked.operate(&Credential::new(token), Operation::AclLogout).await {
+    match target.operate(&Credential::new(token), Operation::AclLogout).await {
         Ok(Report::Done) => Ok(LogoutResponse {}),
-        Ok(_) => Err(crate::unexpected_answer()),
+        Ok(_) => Err(crate::unexpected_response()),
         // Logout is idempotent: the response to an earlier attempt may have been lost.
         Err(error) if error == ApiError::acl_not_found() => Ok(LogoutResponse {}),
         Err(error) => Err(crate::refused(error)),
@@ -154,15 +154,15 @@ mod tests {
         let tasks = Tasks::new();
         let channel = connect(&agent(&fake, ACLS), &tasks).await;
         let without_tokens = connect(&agent(&fake, ""), &tasks).await;
-        let elsewhere = LoginRequest { namespace: "team".into(), ..request() };
-        for (channel, request, code, words) in [
+        let other_namespace = LoginRequest { namespace: "team".into(), ..request() };
+        for (channel, request, code, message) in [
             (&channel, request(), Code::Unauthenticated, "this is no JWT"),
-            (&channel, elsewhere, Code::InvalidArgument, "namespace \"team\" does not exist"),
+            (&channel, other_namespace, Code::InvalidArgument, "namespace \"team\" does not exist"),
             (&without_tokens, request(), Code::FailedPrecondition, "ACL support disabled"),
         ] {
             let refused = call::<_, LoginResponse>(channel, LOGIN, "", request).await.unwrap_err();
             assert_eq!(refused.code(), code, "{refused}");
-            assert!(refused.message().contains(words), "{refused}");
+            assert!(refused.message().contains(message), "{refused}");
         }
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }

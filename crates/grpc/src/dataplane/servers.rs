@@ -12,7 +12,7 @@ use tonic::{Request, Status};
 
 use super::{credential, watch};
 
-/// The one method.
+/// The path of the service's only method.
 const WATCH_SERVERS: &str = "/hashicorp.consul.serverdiscovery.ServerDiscoveryService/WatchServers";
 
 /// `WatchServersRequest` of Consul's `serverdiscovery.proto`.
@@ -46,13 +46,13 @@ struct Server {
 }
 
 impl Server {
-    fn of_catalog(row: &CheckServiceNode, wan: bool) -> Self {
-        let node = &row.node;
+    fn of_catalog(instance: &CheckServiceNode, wan: bool) -> Self {
+        let node = &instance.node;
         let far = node.tagged_addresses.get("wan").filter(|_| wan);
         Self {
             id: node.id.clone(),
             address: far.unwrap_or(&node.address).clone(),
-            version: row.service.meta.get("version").cloned().unwrap_or_default(),
+            version: instance.service.meta.get("version").cloned().unwrap_or_default(),
         }
     }
 
@@ -80,12 +80,12 @@ fn watch_servers(
 /// The healthy servers in the catalog. Any valid token may list all servers, so this falls back to the Raft peers if
 /// the token cannot read the catalog.
 async fn shown(agent: Arc<Agent>, wan: bool, read: Read) -> Result<WatchServersResponse, Status> {
-    let Answer::CheckServiceNodes(rows) = &read.answer else { return Err(crate::unexpected_answer()) };
-    let mut servers: Vec<Server> = rows.iter().map(|row| Server::of_catalog(row, wan)).collect();
+    let Answer::CheckServiceNodes(instances) = &read.answer else { return Err(crate::unexpected_response()) };
+    let mut servers: Vec<Server> = instances.iter().map(|instance| Server::of_catalog(instance, wan)).collect();
     if servers.is_empty() || read.filtered_by_acls {
         let status = agent.datacenter.operate(&Credential::anonymous(), Operation::Status).await;
         let Report::Status(status) = status.map_err(crate::refused)? else {
-            return Err(crate::unexpected_answer());
+            return Err(crate::unexpected_response());
         };
         servers = status.servers.into_iter().map(Server::of_raft).collect();
     }
@@ -129,8 +129,8 @@ mod tests {
     }
 
     async fn addresses(stream: &mut Streaming<WatchServersResponse>) -> Vec<String> {
-        let told = stream.message().await.unwrap().unwrap();
-        told.servers.into_iter().map(|server| server.address).collect()
+        let response = stream.message().await.unwrap().unwrap();
+        response.servers.into_iter().map(|server| server.address).collect()
     }
 
     #[tokio::test]
@@ -164,13 +164,13 @@ mod tests {
     async fn missing_or_unknown_token_is_unauthenticated() {
         let fake = FakeDatacenter::answering(Err(ApiError::acl_not_found()));
         let (agent, tasks) = (agent(&fake, ACLS), Tasks::new());
-        for (token, words, asked) in
+        for (token, message, reads) in
             [("", "x-consul-token", 0), ("anonymous", "x-consul-token", 0), ("x", "ACL not found", 1)]
         {
             let refused = watched(&agent, false, token, &tasks).await.message().await.unwrap_err();
             assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
-            assert!(refused.message().contains(words), "{refused}");
-            assert_eq!(fake.asked.lock().reads.len(), asked);
+            assert!(refused.message().contains(message), "{refused}");
+            assert_eq!(fake.asked.lock().reads.len(), reads);
         }
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }

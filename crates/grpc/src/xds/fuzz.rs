@@ -34,21 +34,21 @@ const SEEDS: [&str; 2] = [
 
 /// A state store and its registered proxies and gateways.
 #[derive(Default)]
-struct World {
+struct Fixture {
     store: Store,
     proxies: Vec<NodeService>,
-    refusals: Vec<ApiError>,
+    errors: Vec<ApiError>,
 }
 
-impl World {
+impl Fixture {
     fn of(text: &str) -> Self {
-        let mut world = Self::default();
-        world.apply(&Command::AuthorityInitialize(Box::new(authority()))).expect("the first one counts");
+        let mut fixture = Self::default();
+        fixture.apply(&Command::AuthorityInitialize(Box::new(ca_record()))).expect("the first one counts");
         for line in text.lines().take(LINES_MAX) {
-            let applied = command(line).and_then(|command| world.apply(&command));
-            world.refusals.extend(applied.err());
+            let applied = command(line).and_then(|command| fixture.apply(&command));
+            fixture.errors.extend(applied.err());
         }
-        world
+        fixture
     }
 
     fn apply(&mut self, command: &Command) -> Result<(), ApiError> {
@@ -75,7 +75,7 @@ fn command(line: &str) -> Result<Command, ApiError> {
 }
 
 /// A placeholder CA. Its certificates are never parsed.
-fn authority() -> CaRecord {
+fn ca_record() -> CaRecord {
     CaRecord {
         trust_domain: "11111111-2222-3333-4444-555555555555.consul".into(),
         root: CaRoot {
@@ -110,16 +110,16 @@ fn name_in(kind: Kind, resource: &Any) -> Result<String, prost::DecodeError> {
 }
 
 /// Validates a proxy's resources and returns their count per kind.
-fn judge(told: &Resources) -> Vec<usize> {
+fn check_resources(generated: &Resources) -> Vec<usize> {
     let mut bytes = 0;
-    for (kind, named) in told {
+    for (kind, named) in generated {
         for (name, resource) in named {
             assert_eq!(name_in(*kind, resource).as_ref(), Ok(name), "a {kind:?} cannot be read again");
             bytes += resource.value.len();
         }
     }
-    assert!(bytes <= BYTES_MAX, "a proxy is told {bytes} bytes");
-    told.values().map(|named| named.len()).collect()
+    assert!(bytes <= BYTES_MAX, "a proxy is sent {bytes} bytes");
+    generated.values().map(|named| named.len()).collect()
 }
 
 /// Checks that the built-in proxy's plans survive their way from the agent to `connect proxy`.
@@ -135,20 +135,20 @@ fn check_plans(snapshot: &ProxySnapshot) {
 }
 
 /// For every proxy, the resource count per kind and the number of skipped upstreams. Empty if conversion fails.
-fn tell_all(world: &World) -> Vec<Vec<usize>> {
+fn check_all_proxies(fixture: &Fixture) -> Vec<Vec<usize>> {
     let mut counts = Vec::new();
-    for (proxy, default_allow) in world.proxies.iter().flat_map(|proxy| [(proxy, false), (proxy, true)]) {
-        let answer = |query| world.store.answer(&Authorized::system(LeaderTask::Reconcile, query)).answer;
-        let Some((snapshot, left_out)) = settled(proxy, default_allow, &answer) else { continue };
+    for (proxy, default_allow) in fixture.proxies.iter().flat_map(|proxy| [(proxy, false), (proxy, true)]) {
+        let read = |query| fixture.store.answer(&Authorized::system(LeaderTask::Reconcile, query)).answer;
+        let Some((snapshot, left_out)) = settled(proxy, default_allow, &read) else { continue };
         check_plans(&snapshot);
-        let told = resources(&snapshot);
-        assert!(told == resources(&snapshot), "the same snapshot gives other bytes");
+        let generated = resources(&snapshot);
+        assert!(generated == resources(&snapshot), "the same snapshot gives other bytes");
         // An escape hatch may be invalid, in which case nothing is sent.
-        let Ok(told) = told else {
+        let Ok(generated) = generated else {
             counts.push(Vec::new());
             continue;
         };
-        counts.push([judge(&told), vec![left_out]].concat());
+        counts.push([check_resources(&generated), vec![left_out]].concat());
     }
     counts
 }
@@ -156,11 +156,14 @@ fn tell_all(world: &World) -> Vec<Vec<usize>> {
 #[test]
 fn fuzz_envoy_configurations() {
     for seed in SEEDS {
-        let world = World::of(seed);
-        assert_eq!(world.refusals, Vec::<ApiError>::new(), "a seed leads nowhere");
-        assert_eq!(tell_all(&world).iter().filter(|counts| !counts.is_empty()).count(), 2 * world.proxies.len());
+        let fixture = Fixture::of(seed);
+        assert_eq!(fixture.errors, Vec::<ApiError>::new(), "a seed leads nowhere");
+        assert_eq!(
+            check_all_proxies(&fixture).iter().filter(|counts| !counts.is_empty()).count(),
+            2 * fixture.proxies.len()
+        );
     }
-    let words: &[&[u8]] = &[
+    let dictionary: &[&[u8]] = &[
         b"\n",
         b",",
         b"{",
@@ -196,14 +199,14 @@ fn fuzz_envoy_configurations() {
         "\u{fc}".as_bytes(),
     ];
     // The seeds are in the corpus.
-    let target = Target { name: "envoy-configurations", seeds: Vec::new(), words, cases: 600 };
+    let target = Target { name: "envoy-configurations", seeds: Vec::new(), words: dictionary, cases: 600 };
     target.run(|bytes| {
-        let world = World::of(&String::from_utf8_lossy(bytes));
-        let counts = tell_all(&world);
+        let fixture = Fixture::of(&String::from_utf8_lossy(bytes));
+        let counts = check_all_proxies(&fixture);
         // An error's prefix identifies its kind; the rest names the rejected object.
         let letters =
             |error: &ApiError| error.text.chars().filter(char::is_ascii_alphabetic).take(30).collect::<String>();
-        let refusals: BTreeSet<String> = world.refusals.iter().map(letters).collect();
-        outcome((counts, refusals))
+        let errors: BTreeSet<String> = fixture.errors.iter().map(letters).collect();
+        outcome((counts, errors))
     });
 }

@@ -64,12 +64,12 @@ pub(crate) fn routes(agent: &Arc<Agent>) -> Router {
         watches: Arc::new(WatchContext::new(agent)),
         streams: BlockingLimit::new(STREAMS_MAX, exceeded),
     });
-    let whole = async || {
+    let collect = async || {
         let text =
             "only incremental xDS is served: set api_type to DELTA_GRPC in ads_config, as `connect envoy` writes it";
         Status::unimplemented(text).into_http::<tonic::body::Body>()
     };
-    Router::new().route(INCREMENTAL, post(move |request| serve(xds, request))).route(STATE_OF_THE_WORLD, post(whole))
+    Router::new().route(INCREMENTAL, post(move |request| serve(xds, request))).route(STATE_OF_THE_WORLD, post(collect))
 }
 
 async fn serve(xds: Arc<XdsService>, request: Request) -> Response<tonic::body::Body> {
@@ -85,7 +85,7 @@ async fn begin(
     xds: Arc<XdsService>,
     request: tonic::Request<Streaming<DeltaDiscoveryRequest>>,
 ) -> Result<impl Stream<Item = Result<DeltaDiscoveryResponse, Status>> + Send + 'static, Status> {
-    let place = xds.streams.park().map_err(crate::refused)?;
+    let permit = xds.streams.park().map_err(crate::refused)?;
     let credential = crate::credential(request.metadata()).unwrap_or_default();
     let mut requests = request.into_inner();
     let silent = |_| Status::deadline_exceeded(format!("no request came within {} s", FIRST_LIMIT.as_secs()));
@@ -93,22 +93,22 @@ async fn begin(
     let mut first = first.ok_or_else(|| Status::invalid_argument("the stream ended before its first request"))?;
     let node = first.node.take().unwrap_or_default();
     let unnamed = |error| Status::invalid_argument(format!("node.id must be the id of a proxy: {error}"));
-    let wanted = WatchRequest {
+    let watch = WatchRequest {
         id: node.id.parse().map_err(unnamed)?,
         node: node_name(&node)?.unwrap_or_else(|| xds.agent.identity.node_name.clone()),
         credential,
     };
-    tracing::info!(proxy = %wanted.id, node = %wanted.node, "xDS stream started");
-    let watcher = ProxyWatcher::new(Arc::clone(&xds.watches), wanted);
-    let mut served = Served { proxy: node.id, requests, delta: DeltaStream::default(), watcher, xds, _place: place };
-    served.hear(first)?;
+    tracing::info!(proxy = %watch.id, node = %watch.node, "xDS stream started");
+    let watcher = ProxyWatcher::new(Arc::clone(&xds.watches), watch);
+    let mut served = Served { proxy: node.id, requests, delta: DeltaStream::default(), watcher, xds, _permit: permit };
+    served.handle_request(first)?;
     Ok(try_unfold(served, Served::next))
 }
 
 /// The name of the proxy's node, if it says one.
 fn node_name(node: &Node) -> Result<Option<NodeName>, Status> {
-    let said = node.metadata.as_ref().and_then(|metadata| metadata.fields.get(NODE_NAME)?.kind.as_ref());
-    match said {
+    let node_name = node.metadata.as_ref().and_then(|metadata| metadata.fields.get(NODE_NAME)?.kind.as_ref());
+    match node_name {
         Some(Kind::StringValue(name)) if !name.is_empty() => match name.parse() {
             Ok(name) => Ok(Some(name)),
             Err(error) => Err(Status::invalid_argument(format!("node.metadata.{NODE_NAME}: {error}"))),
@@ -124,11 +124,11 @@ struct Served {
     requests: Streaming<DeltaDiscoveryRequest>,
     delta: DeltaStream,
     watcher: ProxyWatcher,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Served {
-    fn hear(&mut self, request: DeltaDiscoveryRequest) -> Result<(), Status> {
+    fn handle_request(&mut self, request: DeltaDiscoveryRequest) -> Result<(), Status> {
         if let Some(Refused { kind, names, error }) = self.delta.hear(request).map_err(Status::resource_exhausted)? {
             tracing::warn!(proxy = self.proxy, ?kind, ?names, error, "Envoy rejected xDS resources");
         }
@@ -143,12 +143,12 @@ impl Served {
             }
             tokio::select! {
                 request = self.requests.message() => match request? {
-                    Some(request) => self.hear(request)?,
+                    Some(request) => self.handle_request(request)?,
                     None => return Ok(None),
                 },
                 snapshot = self.watcher.next() => {
                     let snapshot = snapshot.map_err(|error| self.ended(error))?;
-                    self.tell(&snapshot);
+                    self.update(&snapshot);
                 }
                 () = self.xds.agent.tasks.stopping() => {
                     return Err(Status::unavailable("the agent is shutting down; reconnect to this or another agent"));
@@ -157,7 +157,7 @@ impl Served {
         }
     }
 
-    fn tell(&mut self, snapshot: &ProxySnapshot) {
+    fn update(&mut self, snapshot: &ProxySnapshot) {
         match lictor_envoy::resources(snapshot) {
             Ok(resources) => self.delta.tell(resources),
             Err(problem) => tracing::error!(

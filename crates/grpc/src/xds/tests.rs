@@ -34,7 +34,7 @@ use crate::client::{call, connect};
 const PROXY: &str = "web-sidecar-proxy";
 
 /// The fake servers' state.
-struct World {
+struct Fixture {
     index: u64,
     intentions: Vec<Intention>,
     /// The services that the ingress gateway `edge` lets others call.
@@ -43,7 +43,7 @@ struct World {
     are_chains_away: bool,
 }
 
-impl World {
+impl Fixture {
     fn answer(&self, query: &Query) -> Result<Read, ApiError> {
         let roots = CaRoots {
             active_root_id: "r1".into(),
@@ -55,17 +55,17 @@ impl World {
             Query::CaRoots => Answer::CaRoots(Some(roots)),
             Query::IntentionMatch(_) => Answer::Intentions(self.intentions.clone()),
             Query::NodeServices(_) => Answer::NodeServices(None),
-            Query::ConfigEntry(asked) if asked.kind == ConfigKind::Mesh => Answer::ConfigEntry(None),
+            Query::ConfigEntry(entry) if entry.kind == ConfigKind::Mesh => Answer::ConfigEntry(None),
             Query::ConfigEntry(_) => Answer::ConfigEntry(Some(Box::new(edge(&self.exposed).0))),
             Query::GatewayServices(_) => Answer::GatewayServices(edge(&self.exposed).1),
             Query::DiscoveryChain(_) if self.are_chains_away => return Err(ApiError::no_leader()),
-            Query::DiscoveryChain(asked) => {
-                let mut chain = CompiledChain { protocol: asked.protocol.clone(), ..chain() };
-                chain.targets.values_mut().for_each(|target| target.datacenter.clone_from(&asked.datacenter));
+            Query::DiscoveryChain(entry) => {
+                let mut chain = CompiledChain { protocol: entry.protocol.clone(), ..chain() };
+                chain.targets.values_mut().for_each(|target| target.datacenter.clone_from(&entry.datacenter));
                 Answer::DiscoveryChain(Some(ChainAnswer::Compiled(Box::new(chain))))
             }
             Query::Selected(_) => Answer::CheckServiceNodes(Vec::new().into()),
-            other => panic!("{other:?} is asked"),
+            other => panic!("unexpected query {other:?}"),
         };
         at(self.index, answer)
     }
@@ -87,7 +87,7 @@ fn allow(source: &str) -> Intention {
 /// An agent, its servers, and a connection to it.
 struct Tested {
     fake: Arc<FakeDatacenter>,
-    world: Arc<Mutex<World>>,
+    fixture: Arc<Mutex<Fixture>>,
     agent: Arc<Agent>,
     channel: Channel,
     tasks: Tasks,
@@ -95,18 +95,18 @@ struct Tested {
 
 impl Tested {
     async fn new() -> Self {
-        let world = Arc::new(Mutex::new(World {
+        let fixture = Arc::new(Mutex::new(Fixture {
             index: 5,
             intentions: Vec::new(),
             exposed: vec!["db"],
             are_chains_away: false,
         }));
         let fake = FakeDatacenter::answering(Err(ApiError::no_leader()));
-        let told = Arc::clone(&world);
-        *fake.told.lock() = Some(Box::new(move |query| told.lock().answer(query)));
+        let shared = Arc::clone(&fixture);
+        *fake.told.lock() = Some(Box::new(move |query| shared.lock().answer(query)));
         let (agent, tasks) = (agent(&fake, ACLS), Tasks::new());
         let channel = connect(&agent, &tasks).await;
-        Self { fake, world, agent, channel, tasks }
+        Self { fake, fixture, agent, channel, tasks }
     }
 
     async fn register(&self, written: Value) {
@@ -126,7 +126,7 @@ impl Tested {
         self.envoy_with("of-web", proxy).await
     }
 
-    /// The same with another token, or with none.
+    /// Connects a fake Envoy with `token`, which may be empty.
     async fn envoy_with(&self, token: &str, proxy: &str) -> Envoy {
         let (requests, received) = mpsc::channel(8);
         let node = Node { id: proxy.into(), ..Node::default() };
@@ -184,9 +184,9 @@ async fn intention_change_updates_listener() {
     envoy.requests.send(about(Kind::Listener)).await.unwrap();
     let before = envoy.takes(Kind::Listener).await;
     {
-        let mut world = tested.world.lock();
-        world.intentions.push(allow("api"));
-        world.index += 1;
+        let mut fixture = tested.fixture.lock();
+        fixture.intentions.push(allow("api"));
+        fixture.index += 1;
     }
     let after = envoy.takes(Kind::Listener).await;
     assert_eq!((before.len(), after.len()), (1, 1));
@@ -228,16 +228,16 @@ async fn reconfigured_upstream_stays_while_chain_is_unavailable() {
     envoy.takes(Kind::Cluster).await;
     envoy.requests.send(about(Kind::Listener)).await.unwrap();
     assert_eq!(envoy.takes(Kind::Listener).await.len(), 2);
-    tested.world.lock().are_chains_away = true;
+    tested.fixture.lock().are_chains_away = true;
     register(500).await;
     {
-        let mut world = tested.world.lock();
-        world.intentions.push(allow("api"));
-        world.index += 1;
+        let mut fixture = tested.fixture.lock();
+        fixture.intentions.push(allow("api"));
+        fixture.index += 1;
     }
     // A removal of the upstream would have been sent first.
-    let told = envoy.takes(Kind::Listener).await;
-    assert!(told.len() == 1 && told[0].name.starts_with("public_listener"), "{told:?}");
+    let listeners = envoy.takes(Kind::Listener).await;
+    assert!(listeners.len() == 1 && listeners[0].name.starts_with("public_listener"), "{listeners:?}");
     tested.stop().await;
 }
 
@@ -264,8 +264,8 @@ async fn exposed_checks_get_listeners() {
     register(&["one", "two"]).await;
     let names = envoy.takes(Kind::Listener).await.into_iter().map(|it| it.name).collect::<Vec<_>>();
     assert_eq!(names, ["exposed_path_two:0.0.0.0:21501"]);
-    let told = ["one", "two"].map(|id| tested.agent.local.check(&id.parse().unwrap()).unwrap().exposed_port);
-    assert_eq!(told, [21500, 21501]);
+    let ports = ["one", "two"].map(|id| tested.agent.local.check(&id.parse().unwrap()).unwrap().exposed_port);
+    assert_eq!(ports, [21500, 21501]);
     tested.stop().await;
 }
 
@@ -278,13 +278,13 @@ async fn ingress_routes_follow_config_entry() {
     envoy.requests.send(about(Kind::Listener)).await.unwrap();
     let names = envoy.takes(Kind::Listener).await.into_iter().map(|it| it.name).collect::<Vec<_>>();
     assert_eq!(names, ["http:127.0.0.1:8080"]);
-    let wanted = DeltaDiscoveryRequest { resource_names_subscribe: vec!["8080".into()], ..about(Kind::Route) };
-    envoy.requests.send(wanted).await.unwrap();
+    let request = DeltaDiscoveryRequest { resource_names_subscribe: vec!["8080".into()], ..about(Kind::Route) };
+    envoy.requests.send(request).await.unwrap();
     let before = envoy.takes(Kind::Route).await;
     {
-        let mut world = tested.world.lock();
-        world.exposed.push("api");
-        world.index += 1;
+        let mut fixture = tested.fixture.lock();
+        fixture.exposed.push("api");
+        fixture.index += 1;
     }
     let after = envoy.takes(Kind::Route).await;
     assert!(before[0].name == after[0].name && before[0].version != after[0].version, "{before:?} {after:?}");
@@ -309,10 +309,15 @@ async fn stream_without_token_is_anonymous() {
     tested.agent.tokens.replace(TokenKind::Default, Credential::new("of-the-agent"));
     tested.envoy_with("", PROXY).await.takes(Kind::Cluster).await;
     {
-        let asked = tested.fake.asked.lock();
-        assert!(!asked.reads.is_empty() && asked.reads.iter().all(|(it, ..)| it.is_anonymous()), "{:?}", asked.reads);
-        let is_judged = |it: &(Credential, Operation)| matches!(it.1, Operation::Authorize(_)) && it.0.is_anonymous();
-        assert!(asked.operations.iter().any(is_judged), "{:?}", asked.operations);
+        let requests = tested.fake.asked.lock();
+        assert!(
+            !requests.reads.is_empty() && requests.reads.iter().all(|(it, ..)| it.is_anonymous()),
+            "{:?}",
+            requests.reads
+        );
+        let is_anonymous_authorization =
+            |it: &(Credential, Operation)| matches!(it.1, Operation::Authorize(_)) && it.0.is_anonymous();
+        assert!(requests.operations.iter().any(is_anonymous_authorization), "{:?}", requests.operations);
     }
     tested.stop().await;
 }
@@ -338,9 +343,9 @@ async fn late_registration_is_awaited_and_unknown_proxy_is_named() {
 #[tokio::test]
 async fn state_of_the_world_xds_is_unimplemented() {
     let tested = Tested::new().await;
-    let answer: Result<DeltaDiscoveryResponse, _> =
+    let response: Result<DeltaDiscoveryResponse, _> =
         call(&tested.channel, STATE_OF_THE_WORLD, "", about(Kind::Cluster)).await;
-    let status = answer.unwrap_err();
+    let status = response.unwrap_err();
     assert_eq!((status.code(), status.message().contains("DELTA_GRPC")), (Code::Unimplemented, true));
     tested.stop().await;
 }
