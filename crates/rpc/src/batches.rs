@@ -42,14 +42,14 @@ pub async fn send_in_batches<T, F>(
     // The first item of the next batch, and the earliest time at which that batch may overlap others.
     let (mut first, mut beside) = (None, Instant::now());
     loop {
-        let has_place = in_flight.len() < limits.in_flight;
-        let is_free = in_flight.is_empty() || has_place && Instant::now() >= beside;
+        let has_capacity = in_flight.len() < limits.in_flight;
+        let is_free = in_flight.is_empty() || has_capacity && Instant::now() >= beside;
         let Some(begin) = first.take_if(|_| is_free) else {
             tokio::select! {
                 biased;
                 _ = in_flight.next(), if !in_flight.is_empty() => {}
-                () = sleep_until(beside), if has_place && first.is_some() => {}
-                piece = waiting.recv(), if has_place && first.is_none() => match piece {
+                () = sleep_until(beside), if has_capacity && first.is_some() => {}
+                piece = waiting.recv(), if has_capacity && first.is_none() => match piece {
                     Some(piece) => first = Some(piece),
                     None => break,
                 },

@@ -22,7 +22,7 @@ const FIRST_LIMIT: Duration = Duration::from_secs(15);
 /// Backoff between attempts.
 const RETRY: Backoff = Backoff { shortest: Duration::from_millis(200), longest: Duration::from_secs(10) };
 /// Delay after an early response with an unchanged index, so that spurious wake-ups cannot cause a busy loop.
-const SPURIOUS_PAUSE: Duration = Duration::from_millis(100);
+const SPURIOUS_WAKE_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns the backoff before attempt `failures + 1`.
 pub fn retry_pause(failures: u32, rng: &dyn Rng) -> Duration {
@@ -66,7 +66,7 @@ impl QueryWatcher {
         let mut failures = 0;
         loop {
             let block = (seen > Index(0)).then_some(Block { after: seen, wait_millis: WAIT.as_millis() as u64 });
-            let asked = tokio::time::Instant::now();
+            let started = tokio::time::Instant::now();
             match self.read_with_timeout(query.clone(), QueryOptions { consistency, block }).await {
                 Ok(read) => {
                     if failures > 0 {
@@ -83,8 +83,8 @@ impl QueryWatcher {
                     if may_be_new {
                         observe(read);
                     }
-                    if unchanged && asked.elapsed() < SPURIOUS_PAUSE {
-                        tokio::time::sleep(SPURIOUS_PAUSE).await;
+                    if unchanged && started.elapsed() < SPURIOUS_WAKE_DELAY {
+                        tokio::time::sleep(SPURIOUS_WAKE_DELAY).await;
                     }
                 }
                 Err(error) => self.back_off(what, &error, &mut failures).await,
@@ -126,7 +126,7 @@ impl QueryWatcher {
         let limit = freshness.block.map_or(FIRST_LIMIT, |block| block.wait() + OVERDUE);
         let token = self.token();
         match tokio::time::timeout(limit, self.datacenter.read(&token, query, freshness)).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => Err(ApiError::failed(format!("query timed out after {} s", limit.as_secs()))),
         }
     }
@@ -148,10 +148,10 @@ mod tests {
         datacenter.reads.lock().push(all);
         let token = Arc::new(ArcSwap::from_pointee(Credential::anonymous()));
         let watcher = QueryWatcher { datacenter, token, rng: Arc::new(SeededRng::new(1)) };
-        let mut told = Vec::new();
-        let observe = |read: Read| told.push(read.filtered_by_acls);
+        let mut indexes = Vec::new();
+        let observe = |read: Read| indexes.push(read.filtered_by_acls);
         let following = watcher.follow("intentions", Query::Intentions, Consistency::Default, observe);
         assert!(tokio::time::timeout(WAIT * 4, following).await.is_err(), "the watch never returns");
-        assert_eq!(told, [true, false], "each once");
+        assert_eq!(indexes, [true, false], "each once");
     }
 }

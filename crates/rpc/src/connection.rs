@@ -183,15 +183,15 @@ impl RpcConnection {
             client.ready().await.map_err(|error| RpcError::Dial { address: address(), reason: innermost(&error) })?;
             let codec = CborCodec::<R>::default();
             let path = PathAndQuery::from_static(method);
-            let answered = client.unary(tonic::Request::new(bytes), path, codec).await;
-            let response = answered.map_err(|status| self.failure(&status))?;
+            let result = client.unary(tonic::Request::new(bytes), path, codec).await;
+            let response = result.map_err(|status| self.failure(&status))?;
             if let Some(via) = response.metadata().get(relay::HEADER).and_then(|via| via.to_str().ok()) {
                 relay::mark(via.into());
             }
             Ok(response.into_inner())
         };
         match tokio::time::timeout(limit, exchange).await {
-            Ok(answered) => answered,
+            Ok(result) => result,
             Err(_) => Err(RpcError::Deadline { address: address(), limit }),
         }
     }
@@ -242,7 +242,7 @@ pub async fn serve_connection<H: Handler>(
     let source = Source::default();
     let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (handler, peer, source) = (Arc::clone(&handler), peer.clone(), source.clone());
-        async move { Ok::<_, Infallible>(source.works(answer(handler, peer, request)).await) }
+        async move { Ok::<_, Infallible>(source.works(respond(handler, peer, request)).await) }
     });
     let connection = hyper::server::conn::http2::Builder::new(tasks.executor_to_end())
         .timer(TokioTimer::new())
@@ -274,13 +274,13 @@ pub async fn serve_connection<H: Handler>(
     }
 }
 
-async fn answer<H: Handler>(
+async fn respond<H: Handler>(
     handler: Arc<H>,
     peer: PeerIdentity,
     request: http::Request<hyper::body::Incoming>,
 ) -> http::Response<tonic::body::Body> {
     if request.uri().path() == relay::METHOD {
-        return Box::pin(answer_relay(handler, peer, request)).await;
+        return Box::pin(respond_to_relay(handler, peer, request)).await;
     }
     if request.uri().path() != METHOD {
         return Status::unimplemented(format!("unknown method; requests use {METHOD}")).into_http();
@@ -306,7 +306,7 @@ async fn receive(body: hyper::body::Incoming) -> Result<Request, Status> {
     Ok(request)
 }
 
-async fn answer_relay<H: Handler>(
+async fn respond_to_relay<H: Handler>(
     handler: Arc<H>,
     peer: PeerIdentity,
     request: http::Request<hyper::body::Incoming>,

@@ -27,13 +27,13 @@ use crate::datacenter::SharedDatacenter;
 use crate::login::{self, LoginError};
 
 /// Maximum size of a login credential. A ServiceAccount token is 1 to 2 KB.
-const PROOF_BYTES_MAX: u64 = 64 * 1024;
+const CREDENTIAL_BYTES_MAX: u64 = 64 * 1024;
 /// Maximum sleep before the wall clock is read again, because machines suspend and clocks are adjusted.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
 /// Backoff between rounds over all servers.
 const RETRY: Backoff = Backoff { shortest: Duration::from_millis(100), longest: Duration::from_secs(15) };
 /// Poll interval while no server is known.
-const NOBODY_PAUSE: Duration = Duration::from_millis(250);
+const NO_SERVER_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout of a certificate signing request.
 const SIGN_LIMIT: Duration = Duration::from_secs(15);
 
@@ -82,7 +82,7 @@ impl AttemptError {
     fn is_final(&self) -> bool {
         match self {
             Self::Proof { .. } => true,
-            Self::Login(LoginError::Refused { refusal, .. }) => !refusal.may_retry(),
+            Self::Login(LoginError::Refused { refusal: error, .. }) => !error.may_retry(),
             _ => false,
         }
     }
@@ -145,7 +145,7 @@ impl Session {
                 Ok(granted) => return granted.chain,
                 Err(error) => error.is_some_and(|error| error.is_final()),
             };
-            if is_refused && let Some(chain) = self.kept_certificate() {
+            if is_refused && let Some(chain) = self.persisted_certificate() {
                 tracing::info!(node = %self.node, not_after = %shown(&chain),
                     "login credential is unusable; using the persisted certificate");
                 self.material.set_own(chain.clone());
@@ -158,7 +158,7 @@ impl Session {
     async fn try_next(&self, failures: &mut u32) -> Result<Granted, Option<AttemptError>> {
         let servers = (self.servers)();
         let Some(server) = servers.get(*failures as usize % servers.len().max(1)) else {
-            tokio::time::sleep(NOBODY_PAUSE).await;
+            tokio::time::sleep(NO_SERVER_INTERVAL).await;
             return Err(None);
         };
         match self.attempt(server).await {
@@ -178,7 +178,7 @@ impl Session {
     }
 
     /// Returns the persisted certificate if it belongs to this node and is still valid.
-    fn kept_certificate(&self) -> Option<KeyedChain> {
+    fn persisted_certificate(&self) -> Option<KeyedChain> {
         let path = self.kept.as_deref()?;
         let chain = read_keyed_chain(path, path, self.clock.now());
         let chain = chain.inspect_err(|error| tracing::debug!(%error, "no usable persisted certificate")).ok()?;
@@ -208,9 +208,9 @@ impl Session {
     }
 
     async fn attempt(&self, server: &str) -> Result<Granted, AttemptError> {
-        let proof = read_proof(&self.proof)?;
+        let proof = read_login_credential(&self.proof)?;
         let mut key_pem = None;
-        let ask = |hello: &LoginHello| {
+        let build_request = |hello: &LoginHello| {
             let id = self.agent_id(&hello.trust_domain, &hello.datacenter)?;
             let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
             key_pem = Some(request.key_pem);
@@ -218,7 +218,7 @@ impl Session {
             let node_id = Some(self.node_id.clone());
             Ok(Login { proof, node, services, csr: request.csr_pem.into_bytes(), node_id })
         };
-        let grant = login::login(&*self.transport, server, ask).await?;
+        let grant = login::login(&*self.transport, server, build_request).await?;
         let key_pem =
             key_pem.ok_or_else(|| LoginError::Request("the server granted a login that was not requested".into()))?;
         let chain = self.take(&grant.chain_pem, &key_pem).await?;
@@ -310,15 +310,15 @@ impl Session {
         let id = peer_spiffe_id(present.certificates()).map_err(|error| error.to_string())?;
         let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
         let operation = Operation::SignAgent(request.csr_pem.into_bytes());
-        let answer = tokio::time::timeout(SIGN_LIMIT, datacenter.operate(credential, operation))
+        let response = tokio::time::timeout(SIGN_LIMIT, datacenter.operate(credential, operation))
             .await
             .map_err(|_| format!("certificate signing timed out after {SIGN_LIMIT:?}"))?;
-        match answer {
+        match response {
             Ok(Report::Leaf(signed)) => {
                 self.take(&signed.chain_pem, &request.key_pem).await.map_err(|error| error.to_string())
             }
             Ok(_) => Err("unexpected response to the certificate signing request".into()),
-            Err(refusal) => Err(refusal.to_string()),
+            Err(rejection) => Err(rejection.to_string()),
         }
     }
 }
@@ -334,9 +334,9 @@ enum Due {
 
 /// Whether the servers report this token as not found. A timeout does not count.
 async fn is_lost(datacenter: &SharedDatacenter, credential: &Credential) -> bool {
-    let asked = datacenter.operate(credential, Operation::Authorize(Vec::new()));
-    match tokio::time::timeout(SIGN_LIMIT, asked).await {
-        Ok(Err(refusal)) => is_not_found(&refusal.text),
+    let authorization = datacenter.operate(credential, Operation::Authorize(Vec::new()));
+    match tokio::time::timeout(SIGN_LIMIT, authorization).await {
+        Ok(Err(error)) => is_not_found(&error.text),
         Ok(Ok(_)) | Err(_) => false,
     }
 }
@@ -350,16 +350,16 @@ fn shown(chain: &KeyedChain) -> String {
     Timestamp::from(chain.not_after()).to_rfc3339()
 }
 
-fn read_proof(proof: &Proof) -> Result<String, AttemptError> {
+fn read_login_credential(proof: &Proof) -> Result<String, AttemptError> {
     let path = match proof {
         Proof::Secret(secret) => return Ok(secret.clone()),
         Proof::File(path) => path,
     };
     let wrong = |source: io::Error| AttemptError::Proof { path: path.display().to_string(), source };
     let length = std::fs::metadata(path).map_err(wrong)?.len();
-    if length > PROOF_BYTES_MAX {
+    if length > CREDENTIAL_BYTES_MAX {
         return Err(wrong(io::Error::other(format!(
-            "file size of {length} bytes exceeds the limit of {PROOF_BYTES_MAX}"
+            "file size of {length} bytes exceeds the limit of {CREDENTIAL_BYTES_MAX}"
         ))));
     }
     let proof = lictor_runtime::text::read(path).map_err(wrong)?.trim().to_owned();

@@ -66,12 +66,12 @@ pub struct Forwarder {
     request_ids: RequestIds,
     hold: Duration,
     /// Timeout of a non-blocking call.
-    answer_limit: Mutex<Duration>,
+    call_timeout: Mutex<Duration>,
     tasks: Tasks,
     reconnections: watch::Sender<u64>,
     members: watch::Sender<usize>,
     /// Whether the last keepalive was acknowledged. Initially true.
-    is_heard: watch::Sender<bool>,
+    is_reachable: watch::Sender<bool>,
     leaving: AtomicBool,
     own: DatacenterRoute,
     others: Others,
@@ -82,7 +82,7 @@ pub struct Forwarder {
     failed: Counter,
     exceeded: Counter,
     rate: TokenBucket,
-    parked: BlockingLimit,
+    blocking_queries: BlockingLimit,
     /// Batches eligible writes, once enabled.
     relay: OnceLock<WriteBatcher>,
     /// The datacenter through which the server relayed the last batch. Batches run outside their writers' tasks.
@@ -108,7 +108,7 @@ impl Forwarder {
             failed: metrics.counter("client.rpc.failed", &[]),
             exceeded: metrics.counter("client.rpc.exceeded", &[]),
             rate: TokenBucket::default(),
-            parked: BlockingLimit::new(
+            blocking_queries: BlockingLimit::new(
                 BLOCKING_QUERIES_MAX,
                 metrics.counter("rpc.rate_limit.exceeded", &[("limit_type", "parked")]),
             ),
@@ -118,11 +118,11 @@ impl Forwarder {
             rng,
             request_ids: RequestIds::default(),
             hold,
-            answer_limit: Mutex::new(hold + CALL_SLACK),
+            call_timeout: Mutex::new(hold + CALL_SLACK),
             tasks,
             reconnections: watch::channel(0).0,
             members: watch::channel(0).0,
-            is_heard: watch::channel(true).0,
+            is_reachable: watch::channel(true).0,
             leaving: AtomicBool::new(false),
             own: DatacenterRoute::default(),
             others: Others::default(),
@@ -138,12 +138,13 @@ impl Forwarder {
             let forwarder = Arc::clone(self);
             self.tasks.spawn(async move {
                 // Each write carries its own credential.
-                let nobody = Credential::anonymous();
+                let anonymous = Credential::anonymous();
                 let pass_on = |writes: RequestBody, _| {
                     let forwarder = &forwarder;
-                    let nobody = &nobody;
+                    let anonymous = &anonymous;
                     async move {
-                        let sent = forwarder.ask(&forwarder.own, nobody, Duration::ZERO, |_| writes.clone());
+                        let sent =
+                            forwarder.call_with_retries(&forwarder.own, anonymous, Duration::ZERO, |_| writes.clone());
                         let (response, via) = crate::relay::observe(sent).await;
                         *forwarder.batch_relayed_via.lock() = via;
                         response
@@ -166,7 +167,7 @@ impl Forwarder {
 
     /// Sets the call timeout. `None` selects the hold timeout plus a margin.
     pub fn limit_answers(&self, limit: Option<Duration>) {
-        *self.answer_limit.lock() = limit.unwrap_or(self.hold + CALL_SLACK);
+        *self.call_timeout.lock() = limit.unwrap_or(self.hold + CALL_SLACK);
     }
 
     /// Returns a counter that increments whenever the agent connects, reconnects or switches to another server.
@@ -185,8 +186,8 @@ impl Forwarder {
     }
 
     /// Updates the servers from gossip. With `rebalance`, also picks a new preferred server.
-    pub fn found(&self, found: &[FoundServer], rebalance: bool) {
-        self.servers.lock().found(found, rebalance, &*self.rng);
+    pub fn found(&self, servers: &[FoundServer], rebalance: bool) {
+        self.servers.lock().found(servers, rebalance, &*self.rng);
     }
 
     fn jitter(&self, around: Duration) -> Duration {
@@ -203,12 +204,12 @@ impl Forwarder {
     ) -> Result<Response, RpcError> {
         let mut call = std::pin::pin!(call);
         loop {
-            if let Ok(answered) = tokio::time::timeout(silence, &mut call).await {
-                return answered;
+            if let Ok(result) = tokio::time::timeout(silence, &mut call).await {
+                return result;
             }
             tokio::select! {
                 biased;
-                answered = &mut call => return answered,
+                result = &mut call => return result,
                 is_alive = self.pool.is_alive(address) => if !is_alive {
                     return Err(RpcError::Silent { address: address.to_owned() });
                 },
@@ -222,13 +223,13 @@ impl Forwarder {
     /// The request was rejected, or no server was reachable within the hold timeout.
     pub async fn pass_on(&self, credential: &Credential, body: RequestBody) -> Result<Response, ApiError> {
         let wait = body.wait();
-        let _place = if wait.is_zero() { None } else { Some(self.parked.park()?) };
-        self.ask(&self.own, credential, wait, |elapsed| body.clone().after(elapsed)).await
+        let _permit = if wait.is_zero() { None } else { Some(self.blocking_queries.park()?) };
+        self.call_with_retries(&self.own, credential, wait, |elapsed| body.clone().after(elapsed)).await
     }
 
     /// Tries each server in order until one responds for `datacenter` or the hold timeout expires. `wait` is how long
     /// the request may block; `body` builds the request from the time already elapsed.
-    async fn ask(
+    async fn call_with_retries(
         &self,
         datacenter: &DatacenterRoute,
         credential: &Credential,
@@ -261,11 +262,11 @@ impl Forwarder {
             {
                 return Err(error);
             }
-            let limit = wait.saturating_sub(elapsed) + *self.answer_limit.lock();
+            let limit = wait.saturating_sub(elapsed) + *self.call_timeout.lock();
             self.calls.increment();
             let call = self.pool.call(&address, request, limit);
-            let answered = if wait.is_zero() { self.watched(&address, SILENCE, call).await } else { call.await };
-            let (error, from_server) = match answered {
+            let result = if wait.is_zero() { self.watched(&address, SILENCE, call).await } else { call.await };
+            let (error, from_server) = match result {
                 Ok(Response::Refused(error)) if error.may_retry() => (prefixed(error), true),
                 Ok(Response::Refused(error)) => return Err(prefixed(error)),
                 Ok(response) => {
@@ -287,12 +288,12 @@ impl Forwarder {
                 doubt = Some(error.clone());
             }
             tried += 1;
-            let known = {
+            let server_count = {
                 let mut servers = self.servers.lock();
                 servers.failed(&address);
                 servers.len()
             };
-            let all_tried = tried >= known;
+            let all_tried = tried >= server_count;
             let now = Instant::now();
             let over = now >= *give_up.get_or_insert(now + self.hold);
             // A connection that broke late says nothing about the other servers, so try each of them once.
@@ -301,22 +302,22 @@ impl Forwarder {
             }
             tracing::debug!(server = address, %error, "RPC failed; trying the next server");
             if all_tried {
-                self.pause_between_tries().await;
+                self.back_off().await;
             }
         }
     }
 
     /// Backs off between rounds. While keepalives fail, all other agents are retrying too, so the backoff is longer,
     /// but it stops as soon as a keepalive succeeds.
-    async fn pause_between_tries(&self) {
+    async fn back_off(&self) {
         tokio::time::sleep(self.jitter(self.hold / 16)).await;
         let spread = self.jitter(retry_spread(*self.members.borrow()).min(self.hold / 2));
-        self.is_heard_within(spread).await;
+        self.is_reachable_within(spread).await;
     }
 
-    async fn is_heard_within(&self, limit: Duration) -> bool {
-        let mut is_heard = self.is_heard.subscribe();
-        tokio::time::timeout(limit, is_heard.wait_for(|is_heard| *is_heard)).await.is_ok()
+    async fn is_reachable_within(&self, limit: Duration) -> bool {
+        let mut is_reachable = self.is_reachable.subscribe();
+        tokio::time::timeout(limit, is_reachable.wait_for(|is_reachable| *is_reachable)).await.is_ok()
     }
 
     async fn write_to(
@@ -347,7 +348,7 @@ impl Forwarder {
         write: WriteRequest,
     ) -> Result<Outcome, ApiError> {
         let body = |_| RequestBody::Write(Box::new(write.clone()));
-        match self.ask(datacenter, credential, Duration::ZERO, body).await? {
+        match self.call_with_retries(datacenter, credential, Duration::ZERO, body).await? {
             Response::Written(outcome) => Ok(outcome),
             other => Err(prefixed(other.unexpected())),
         }
@@ -360,7 +361,7 @@ impl Forwarder {
         write: WriteRequest,
     ) -> Result<Outcome, ApiError> {
         let begun = Instant::now();
-        let deadline = begun + self.hold + *self.answer_limit.lock();
+        let deadline = begun + self.hold + *self.call_timeout.lock();
         let write = RelayedWrite { credential: credential.clone(), write };
         match relay.write(&write, write_batcher::PLACES, deadline).await {
             // The server rejected only this write of the batch; another server may accept it.
@@ -384,21 +385,22 @@ impl Forwarder {
         freshness: QueryOptions,
     ) -> Result<Read, ApiError> {
         let wait = freshness.block.map(|block| block.wait()).unwrap_or_default();
-        let _place = if wait.is_zero() { None } else { Some(self.parked.park()?) };
+        let _permit = if wait.is_zero() { None } else { Some(self.blocking_queries.park()?) };
         let seen = Index(datacenter.acknowledged.load(Ordering::Acquire));
         let at_least = (freshness.consistency == Consistency::Stale && seen.0 > 0).then_some(seen);
         let body = |elapsed: Duration, at_least| {
             RequestBody::Read(ReadRequest { query: query.clone(), freshness, at_least }).after(elapsed)
         };
-        let answered = match self.ask(datacenter, credential, wait, |elapsed| body(elapsed, at_least)).await {
+        let result = match self.call_with_retries(datacenter, credential, wait, |elapsed| body(elapsed, at_least)).await
+        {
             // No server can reach the minimum index because none has a leader. An older stale result is better than an
             // error.
             Err(error) if at_least.is_some() && freshness.block.is_none() && error.may_retry() => {
-                self.ask(datacenter, credential, Duration::ZERO, |elapsed| body(elapsed, None)).await?
+                self.call_with_retries(datacenter, credential, Duration::ZERO, |elapsed| body(elapsed, None)).await?
             }
-            answered => answered?,
+            result => result?,
         };
-        match answered {
+        match result {
             Response::Read(read) => Ok(read),
             other => Err(prefixed(other.unexpected())),
         }
@@ -411,10 +413,10 @@ impl Forwarder {
         operation: Operation,
     ) -> Result<Report, ApiError> {
         let wait = operation.wait();
-        if needs_live_server(&operation) && !self.is_heard_within(wait).await {
+        if needs_live_server(&operation) && !self.is_reachable_within(wait).await {
             return Err(ApiError::no_leader());
         }
-        match self.ask(datacenter, credential, wait, |_| RequestBody::Operate(operation.clone())).await? {
+        match self.call_with_retries(datacenter, credential, wait, |_| RequestBody::Operate(operation.clone())).await? {
             Response::Report(report) => Ok(report),
             other => Err(prefixed(other.unexpected())),
         }
@@ -440,8 +442,8 @@ impl Datacenter for Forwarder {
     }
 
     fn elsewhere(self: Arc<Self>, datacenter: &str) -> Result<SharedDatacenter, ApiError> {
-        let known = self.others.get(datacenter);
-        Ok(Arc::new(RemoteDatacenter { forwarder: self, known }))
+        let route = self.others.get(datacenter);
+        Ok(Arc::new(RemoteDatacenter { forwarder: self, route }))
     }
 
     fn removals(&self) -> u64 {

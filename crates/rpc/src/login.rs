@@ -49,12 +49,12 @@ pub enum LoginError {
     },
 }
 
-/// Logs in at the server at `address`. `ask` builds the request, whose CSR must name the trust domain from the server's
-/// hello.
+/// Logs in at the server at `address`. The CSR in the result of `build_request` must name the trust domain from the
+/// server's hello.
 ///
 /// # Errors
 /// The server was not reached in time, has no cluster yet, or rejected the login.
-pub async fn login<A>(transport: &dyn Transport, address: &str, ask: A) -> Result<LoginGrant, LoginError>
+pub async fn login<A>(transport: &dyn Transport, address: &str, build_request: A) -> Result<LoginGrant, LoginError>
 where
     A: FnOnce(&LoginHello) -> Result<Login, String> + Send,
 {
@@ -65,11 +65,11 @@ where
         if hello.trust_domain.is_empty() {
             return Err(LoginError::NotReady { address: address.into() });
         }
-        let request = ask(&hello).map_err(LoginError::Request)?;
+        let request = build_request(&hello).map_err(LoginError::Request)?;
         write_frame(&mut stream, &request).await.map_err(broken)?;
         match read_frame(&mut stream).await.map_err(broken)? {
             LoginReply::Granted(grant) => Ok(grant),
-            LoginReply::Refused(refusal) => Err(LoginError::Refused { address: address.into(), refusal }),
+            LoginReply::Refused(error) => Err(LoginError::Refused { address: address.into(), refusal: error }),
         }
     };
     tokio::time::timeout(LOGIN_LIMIT, exchange).await.unwrap_or_else(|_| {
@@ -150,8 +150,8 @@ mod tests {
                     LoginHello { trust_domain: trust_domain.into(), datacenter: "dc1".into(), cluster_id: None };
                 write_frame(&mut stream, &hello).await.unwrap();
                 if let Ok(request) = read_frame::<Login, _>(&mut stream).await {
-                    let refusal = ApiError::permission_denied(format!("no {}", request.node));
-                    write_frame(&mut stream, &LoginReply::Refused(refusal)).await.unwrap();
+                    let error = ApiError::permission_denied(format!("no {}", request.node));
+                    write_frame(&mut stream, &LoginReply::Refused(error)).await.unwrap();
                 }
             });
         };
@@ -163,14 +163,14 @@ mod tests {
     async fn request_is_built_from_hello_and_rejection_is_returned() {
         let tasks = Tasks::new();
         let network = network("t.consul", &tasks);
-        let mut heard = String::new();
-        let ask = |hello: &LoginHello| {
-            heard.clone_from(&hello.trust_domain);
+        let mut received = String::new();
+        let build_request = |hello: &LoginHello| {
+            received.clone_from(&hello.trust_domain);
             Ok(request())
         };
-        let error = login(&network, "server:1", ask).await.err().unwrap();
+        let error = login(&network, "server:1", build_request).await.err().unwrap();
         assert_eq!(error.to_string(), "server:1 rejected the login: Permission denied: no n1");
-        assert_eq!(heard, "t.consul");
+        assert_eq!(received, "t.consul");
     }
 
     #[tokio::test(start_paused = true)]

@@ -43,11 +43,11 @@ impl Datacenter for AtWanAddresses {
 
 fn translate(answer: &mut Answer) {
     match answer {
-        Answer::Node(Some(found)) => node(found),
+        Answer::Node(Some(entry)) => node(entry),
         Answer::Nodes(nodes) => nodes.iter_mut().for_each(node),
-        Answer::NodeServices(Some(found)) => {
-            node(&mut found.node);
-            found.services.values_mut().for_each(service);
+        Answer::NodeServices(Some(entry)) => {
+            node(&mut entry.node);
+            entry.services.values_mut().for_each(service);
         }
         Answer::ServiceNodes(rows) => rows.iter_mut().for_each(|row| {
             node(&mut row.node);

@@ -60,14 +60,14 @@ impl WriteBatcher {
         if PLACES - self.0.capacity() >= limit {
             return full();
         }
-        let (reply, answered) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let write = ByteVec::from(encoding::encode(write));
         match self.0.try_send(Waiting { write, deadline, reply }) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(_)) => return full(),
             Err(mpsc::error::TrySendError::Closed(_)) => return Err(ApiError::no_leader()),
         }
-        match timeout_at(deadline, answered).await {
+        match timeout_at(deadline, receiver).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) => Err(uncertain("this agent is stopping")),
             Err(_) => Err(uncertain(TOO_LATE)),
@@ -84,21 +84,21 @@ where
     send_in_batches(queue, LIMITS, size, |batch| {
         let now = Instant::now();
         let (batch, late): (Vec<_>, Vec<_>) = batch.into_iter().partition(|waiting| waiting.deadline > now);
-        answer(late.into_iter().map(|it| it.reply).collect(), Err(uncertain(TOO_LATE)));
+        complete(late.into_iter().map(|it| it.reply).collect(), Err(uncertain(TOO_LATE)));
         let deadline = batch.iter().map(|waiting| waiting.deadline).max();
         let (writes, replies): (Vec<_>, Vec<_>) = batch.into_iter().map(|it| (it.write, it.reply)).unzip();
-        let answered = deadline.map(|deadline| call(RequestBody::Relay(writes), deadline));
+        let result = deadline.map(|deadline| call(RequestBody::Relay(writes), deadline));
         async move {
-            if let Some(answered) = answered {
-                answer(replies, answered.await);
+            if let Some(result) = result {
+                complete(replies, result.await);
             }
         }
     })
     .await;
 }
 
-fn answer(replies: Vec<oneshot::Sender<Result<Outcome, ApiError>>>, answered: Result<Response, ApiError>) {
-    let error = match answered {
+fn complete(replies: Vec<oneshot::Sender<Result<Outcome, ApiError>>>, result: Result<Response, ApiError>) {
+    let error = match result {
         Ok(Response::Relayed(outcomes)) if outcomes.len() == replies.len() => {
             for (reply, outcome) in replies.into_iter().zip(outcomes) {
                 // The caller may be gone.

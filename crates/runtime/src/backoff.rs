@@ -46,9 +46,9 @@ mod tests {
     #[test]
     fn jittered_delay_grows_within_bounds() {
         let (shortest, longest) = (Duration::from_millis(200), Duration::from_secs(10));
-        let (pause, rng) = (Backoff { shortest, longest }, SeededRng::new(7));
-        let pauses: Vec<Duration> = (0..40).map(|failures| pause.after(failures, &rng)).collect();
-        assert!(pauses.iter().all(|pause| *pause >= shortest / 2 && *pause <= longest), "{pauses:?}");
+        let (backoff, rng) = (Backoff { shortest, longest }, SeededRng::new(7));
+        let pauses: Vec<Duration> = (0..40).map(|failures| backoff.after(failures, &rng)).collect();
+        assert!(pauses.iter().all(|backoff| *backoff >= shortest / 2 && *backoff <= longest), "{pauses:?}");
         assert!(pauses[39] >= longest / 2);
     }
 }

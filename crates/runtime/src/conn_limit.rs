@@ -61,6 +61,6 @@ mod tests {
         let taken =
             |source: IpAddr, limit| (0..5).filter_map(|_| limiter.take(source, limit)).collect::<Vec<_>>().len();
         assert_eq!((taken([127, 0, 0, 1].into(), 3), taken(one, 0)), (5, 5), "this machine, and no limit");
-        assert!(limiter.taken.lock().is_empty(), "nobody who is gone is remembered");
+        assert!(limiter.taken.lock().is_empty(), "clients without connections are forgotten");
     }
 }

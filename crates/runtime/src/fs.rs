@@ -346,12 +346,12 @@ mod tests {
         RealFs.note(&name, None).unwrap();
         assert_eq!(RealFs.noted(&name).unwrap_err().kind(), io::ErrorKind::NotFound);
 
-        let (elsewhere, path) = (format!("{name}-elsewhere"), Path::new(MEMORY).join(&name));
-        RealFs.note(&elsewhere, Some(b"mine")).unwrap();
-        std::os::unix::fs::symlink(Path::new(MEMORY).join(&elsewhere), &path).unwrap();
+        let (target, path) = (format!("{name}-elsewhere"), Path::new(MEMORY).join(&name));
+        RealFs.note(&target, Some(b"mine")).unwrap();
+        std::os::unix::fs::symlink(Path::new(MEMORY).join(&target), &path).unwrap();
         assert!(RealFs.note(&name, Some(b"x")).is_err() && RealFs.noted(&name).is_err());
-        assert_eq!(RealFs.noted(&elsewhere).unwrap(), b"mine");
+        assert_eq!(RealFs.noted(&target).unwrap(), b"mine");
         RealFs.note(&name, None).unwrap();
-        RealFs.note(&elsewhere, None).unwrap();
+        RealFs.note(&target, None).unwrap();
     }
 }

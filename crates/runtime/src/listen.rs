@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// after whole seconds. `net.core.somaxconn` (4096 by default) also caps it.
 const BACKLOG: u32 = 4_096;
 /// Backoff after an accept error, usually file descriptor exhaustion. Without it the loop would spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Minimum interval between logged accept errors.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -49,7 +49,7 @@ impl AcceptFailures {
         } else {
             self.suppressed += 1;
         }
-        tokio::time::sleep(ACCEPT_PAUSE).await;
+        tokio::time::sleep(ACCEPT_BACKOFF).await;
     }
 }
 

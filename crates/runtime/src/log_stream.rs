@@ -21,7 +21,7 @@ pub const LISTENERS_MAX: usize = 32;
 /// A log line.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// Its level.
+    /// The line's level.
     pub level: tracing::Level,
     /// The module that logged it.
     pub target: &'static str,
@@ -31,13 +31,13 @@ pub struct Line {
 
 struct Hub {
     lines: broadcast::Sender<Line>,
-    wanted: Mutex<Vec<LevelFilter>>,
+    levels: Mutex<Vec<LevelFilter>>,
     most: AtomicU8,
 }
 
 static HUB: LazyLock<Hub> = LazyLock::new(|| Hub {
     lines: broadcast::Sender::new(LINES_MAX),
-    wanted: Mutex::default(),
+    levels: Mutex::default(),
     most: AtomicU8::new(0),
 });
 
@@ -78,12 +78,12 @@ impl Listener {
     /// Subscribes to `level` and above. Returns `None` at the subscriber limit.
     pub fn new(level: LevelFilter) -> Option<Self> {
         let lines = {
-            let mut wanted = HUB.wanted.lock();
-            if wanted.len() >= LISTENERS_MAX {
+            let mut levels = HUB.levels.lock();
+            if levels.len() >= LISTENERS_MAX {
                 return None;
             }
-            wanted.push(level);
-            update(&wanted);
+            levels.push(level);
+            update(&levels);
             HUB.lines.subscribe()
         };
         tracing::callsite::rebuild_interest_cache();
@@ -110,18 +110,18 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         {
-            let mut wanted = HUB.wanted.lock();
-            if let Some(place) = wanted.iter().position(|level| *level == self.level) {
-                wanted.swap_remove(place);
+            let mut levels = HUB.levels.lock();
+            if let Some(index) = levels.iter().position(|level| *level == self.level) {
+                levels.swap_remove(index);
             }
-            update(&wanted);
+            update(&levels);
         }
         tracing::callsite::rebuild_interest_cache();
     }
 }
 
-fn update(wanted: &[LevelFilter]) {
-    let most = wanted.iter().max().copied().unwrap_or(LevelFilter::OFF);
+fn update(levels: &[LevelFilter]) {
+    let most = levels.iter().max().copied().unwrap_or(LevelFilter::OFF);
     let number = LEVELS.iter().position(|level| *level == most).unwrap_or(0);
     HUB.most.store(number as u8, Ordering::Relaxed);
 }
@@ -143,8 +143,8 @@ mod tests {
         drop(detailed);
         assert_eq!(wanted(), LevelFilter::INFO);
         tell(line(tracing::Level::DEBUG, "too much"));
-        tell(line(tracing::Level::WARN, "heard"));
-        assert_eq!(&*listener.next().await.unwrap().message, "heard");
+        tell(line(tracing::Level::WARN, "delivered"));
+        assert_eq!(&*listener.next().await.unwrap().message, "delivered");
         (0..LINES_MAX + 5).for_each(|number| tell(line(tracing::Level::INFO, &number.to_string())));
         assert_eq!(listener.next().await.unwrap_err(), Missed(5));
         assert_eq!(&*listener.next().await.unwrap().message, "5");

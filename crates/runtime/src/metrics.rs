@@ -110,11 +110,11 @@ impl Window {
         if self.count == 0 {
             return f64::NAN;
         }
-        let wanted = (part * self.count as f64).ceil() as u64;
+        let rank = (part * self.count as f64).ceil() as u64;
         let mut seen = 0;
         for (bucket, count) in self.buckets.iter().enumerate() {
             seen += u64::from(*count);
-            if seen >= wanted.max(1) {
+            if seen >= rank.max(1) {
                 return (upper_bound(bucket) as f64 / 1000.0).clamp(self.least, self.most);
             }
         }
@@ -174,7 +174,7 @@ impl Sample {
         }
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let mut shard = self.0[shard()].lock();
-        shard.turn(Instant::now());
+        shard.rotate(Instant::now());
         shard.now.take(micros, times);
         if let Some(unflushed) = &mut shard.unflushed {
             unflushed.take(micros, times);
@@ -202,7 +202,7 @@ impl Sample {
         let (mut window, mut count, mut sum) = (Window::new(now), 0, 0.0);
         for shard in &*self.0 {
             let mut shard = shard.lock();
-            shard.turn(now);
+            shard.rotate(now);
             window.merge(&shard.now);
             shard.before.iter().for_each(|before| window.merge(before));
             count += shard.count;
@@ -213,7 +213,7 @@ impl Sample {
 }
 
 impl Shard {
-    fn turn(&mut self, now: Instant) {
+    fn rotate(&mut self, now: Instant) {
         let age = now.saturating_duration_since(self.now.begin);
         if age >= INTERVAL {
             let full = std::mem::replace(&mut self.now, Window::new(now));
@@ -232,7 +232,7 @@ type Series = (&'static str, Labels);
 pub struct Gauge {
     /// Consul's name, without the prefix.
     pub name: &'static str,
-    /// Its value.
+    /// The gauge's value.
     pub value: f64,
 }
 
@@ -407,8 +407,8 @@ fn series<T: Clone + Default>(
 ) -> T {
     let mut all = all.write();
     let key = (name, labels.to_vec());
-    if let Some(known) = all.get(&key) {
-        return known.clone();
+    if let Some(existing) = all.get(&key) {
+        return existing.clone();
     }
     let new = T::default();
     if all.len() < SERIES_MAX {

@@ -182,10 +182,10 @@ impl Resolver {
         let (query, port) = address.rsplit_once(':').ok_or_else(|| wrong("there is no port"))?;
         let port = port.parse().map_err(|_| wrong("the port must be a number from 0 to 65535"))?;
         let provider = self.provider.as_ref().ok_or_else(|| wrong("auto-join queries are not supported here"))?;
-        let found = tokio::time::timeout(RESOLVE_LIMIT, provider.find(query)).await;
-        let found =
-            found.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{query}: lookup timed out")))??;
-        Ok(found.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+        let resolved = tokio::time::timeout(RESOLVE_LIMIT, provider.find(query)).await;
+        let resolved =
+            resolved.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{query}: lookup timed out")))??;
+        Ok(resolved.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
     }
 
     /// The addresses of a host name or an address literal, never empty.
@@ -211,8 +211,8 @@ impl Resolver {
                 format!("resolving {host:?} took longer than {} s", RESOLVE_LIMIT.as_secs()),
             )
         })?;
-        let found = lookup.map_err(|error| io::Error::new(io::ErrorKind::NotFound, unknown(host, &error)))?;
-        let addresses: Vec<IpAddr> = found.iter().collect();
+        let resolved = lookup.map_err(|error| io::Error::new(io::ErrorKind::NotFound, unknown(host, &error)))?;
+        let addresses: Vec<IpAddr> = resolved.iter().collect();
         if addresses.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, format!("{host:?} has no addresses")));
         }
@@ -272,7 +272,7 @@ mod tests {
     #[tokio::test]
     async fn invalid_host_port_error_names_cause() {
         let resolver = without_files();
-        for (address, complaint) in [
+        for (address, expected) in [
             ("server-0", "there is no port"),
             ("server-0:http", "must be a number"),
             (":8300", "there is no host"),
@@ -282,7 +282,7 @@ mod tests {
         ] {
             let error = resolver.resolve(address).await.unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "{address}");
-            assert!(error.to_string().contains(complaint), "{address}: {error}");
+            assert!(error.to_string().contains(expected), "{address}: {error}");
         }
     }
 
@@ -298,20 +298,20 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let [resolv_conf, hosts] = ["resolv.conf", "hosts"].map(|name| directory.path().join(name));
         let resolver = Resolver::of(&resolv_conf, &hosts);
-        // With the dot and in both families, so that no name server is asked.
-        let known = async || resolver.resolve_host("db.").await.map(|found| found[0].to_string());
-        assert!(known().await.is_err(), "there is no network yet");
+        // With the dot and in both families, so that no name server is queried.
+        let lookup = async || resolver.resolve_host("db.").await.map(|resolved| resolved[0].to_string());
+        assert!(lookup().await.is_err(), "there is no network yet");
         fs::write(&resolv_conf, "nameserver 127.0.0.1\n").unwrap();
         fs::write(&hosts, "10.0.0.1 db\nfd00::1 db\n").unwrap();
-        assert!(known().await.is_err(), "files are not looked at for each name");
+        assert!(lookup().await.is_err(), "files are not looked at for each name");
         tokio::time::advance(LOOK_INTERVAL).await;
-        assert_eq!(known().await.unwrap(), "10.0.0.1");
+        assert_eq!(lookup().await.unwrap(), "10.0.0.1");
         fs::write(&hosts, "10.0.0.22 db\nfd00::1 db\n").unwrap();
         tokio::time::advance(LOOK_INTERVAL).await;
-        assert_eq!(known().await.unwrap(), "10.0.0.22");
+        assert_eq!(lookup().await.unwrap(), "10.0.0.22");
         fs::write(&resolv_conf, "").unwrap();
         tokio::time::advance(LOOK_INTERVAL).await;
-        assert_eq!(known().await.unwrap(), "10.0.0.22", "it is just being written");
+        assert_eq!(lookup().await.unwrap(), "10.0.0.22", "it is just being written");
     }
 
     /// Tools that replace a file often preserve its mtime.
@@ -323,8 +323,8 @@ mod tests {
         fs::write(&hosts, "10.0.0.1 db\nfd00::1 db\n").unwrap();
         let before = fs::metadata(&hosts).unwrap();
         let resolver = Resolver::of(&resolv_conf, &hosts);
-        let known = async || resolver.resolve_host("db.").await.map(|found| found[0].to_string());
-        assert_eq!(known().await.unwrap(), "10.0.0.1");
+        let lookup = async || resolver.resolve_host("db.").await.map(|resolved| resolved[0].to_string());
+        assert_eq!(lookup().await.unwrap(), "10.0.0.1");
         let changed = |file: &fs::Metadata| (file.ctime(), file.ctime_nsec());
         // A file system's clock moves every few milliseconds.
         while changed(&fs::metadata(&hosts).unwrap()) == changed(&before) {
@@ -333,20 +333,20 @@ mod tests {
             fs::rename(&next, &hosts).unwrap();
         }
         tokio::time::advance(LOOK_INTERVAL).await;
-        assert_eq!(known().await.unwrap(), "10.0.0.2");
+        assert_eq!(lookup().await.unwrap(), "10.0.0.2");
     }
 
     #[tokio::test]
     async fn names_of_the_hosts_file_resolve() {
         let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-        let known = hosts.lines().filter(|line| !line.trim_start().starts_with('#')).find_map(|line| {
-            let mut words = line.split_whitespace();
-            let ip: std::net::Ipv4Addr = words.next()?.parse().ok()?;
-            let name = words.next()?;
+        let entry = hosts.lines().filter(|line| !line.trim_start().starts_with('#')).find_map(|line| {
+            let mut fields = line.split_whitespace();
+            let ip: std::net::Ipv4Addr = fields.next()?.parse().ok()?;
+            let name = fields.next()?;
             (name != "localhost").then(|| (IpAddr::from(ip), name.to_owned()))
         });
         let resolver = Resolver::from_system();
-        if let (Some((ip, name)), Some(_)) = (known, resolver.names.lookup()) {
+        if let (Some((ip, name)), Some(_)) = (entry, resolver.names.lookup()) {
             assert!(resolver.resolve_host(&name).await.unwrap().contains(&ip), "{name}");
         }
     }

@@ -53,9 +53,9 @@ async fn connected(network: &Network, tasks: &Tasks) -> RpcConnection {
 async fn peer_identity_comes_from_connection() {
     let (network, tasks) = (Network::default(), Tasks::new());
     let connection = connected(&network, &tasks).await;
-    let answer = connection.call(operation(Operation::Probe), Duration::from_secs(1)).await.unwrap();
-    let Response::Refused(refusal) = answer else { panic!("{answer:?}") };
-    assert_eq!(refusal.text, "Client { node: \"n1\" }");
+    let response = connection.call(operation(Operation::Probe), Duration::from_secs(1)).await.unwrap();
+    let Response::Refused(error) = response else { panic!("{response:?}") };
+    assert_eq!(error.text, "Client { node: \"n1\" }");
 }
 
 #[tokio::test(start_paused = true)]
@@ -139,8 +139,8 @@ async fn oversized_message_is_rejected_and_connection_survives() {
     let request = Request::new(Credential::anonymous(), body);
     let error = connection.call(request, Duration::from_secs(5)).await.unwrap_err();
     assert!(matches!(error, RpcError::Message { .. }), "{error:?}");
-    let answer = connection.call(operation(Operation::Status), Duration::from_secs(1)).await;
-    assert_eq!(answer, Ok(Response::Report(Report::Done)));
+    let response = connection.call(operation(Operation::Status), Duration::from_secs(1)).await;
+    assert_eq!(response, Ok(Response::Report(Report::Done)));
 }
 
 #[tokio::test(start_paused = true)]

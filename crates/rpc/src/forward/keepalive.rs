@@ -58,7 +58,7 @@ impl Forwarder {
             self.operate(credential, Operation::Leave(node)).await
         };
         match tokio::time::timeout(LEAVE_LIMIT, graceful_leave).await {
-            Ok(answered) => answered.map(|_| ()),
+            Ok(result) => result.map(|_| ()),
             Err(_) => Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it")),
         }
     }
@@ -72,7 +72,7 @@ impl Forwarder {
                 Some(address) => relay::observe(self.send_keepalive(address, &credential, &member)).await,
                 None => (false, None),
             };
-            self.is_heard.send_replace(reached);
+            self.is_reachable.send_replace(reached);
             if !reached {
                 last = None;
                 failures = failures.saturating_add(1);
@@ -112,9 +112,9 @@ impl Forwarder {
     /// the backoff grows per round. After a failed round all other agents are retrying too, so it also scales with
     /// cluster size.
     pub(super) fn keepalive_pause(&self, failures: u32) -> Duration {
-        let known = self.servers.lock().len().max(1) as u32;
-        let rounds = if failures.is_multiple_of(known) { failures / known - 1 } else { 0 };
-        let spread = retry_spread(if failures < known { 0 } else { *self.members.borrow() });
+        let server_count = self.servers.lock().len().max(1) as u32;
+        let rounds = if failures.is_multiple_of(server_count) { failures / server_count - 1 } else { 0 };
+        let spread = retry_spread(if failures < server_count { 0 } else { *self.members.borrow() });
         let Backoff { shortest, longest } = KEEPALIVE_RETRY;
         Backoff { shortest: shortest.max(spread), longest: longest.max(spread) }.after(rounds, &*self.rng)
     }
@@ -127,16 +127,15 @@ impl Forwarder {
         let body = RequestBody::Operate(Operation::Keepalive(member.clone()));
         let request = Request::new(credential.clone(), body);
         let begun = Instant::now();
-        let answered =
-            self.watched(address, KEEPALIVE_SILENCE, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
-        if matches!(answered, Ok(Response::Report(_))) {
+        let result = self.watched(address, KEEPALIVE_SILENCE, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
+        if matches!(result, Ok(Response::Report(_))) {
             self.pool.set_pace(address, begun.elapsed());
         }
-        let problem = match answered {
+        let problem = match result {
             Ok(Response::Report(Report::Servers(servers, members))) => {
                 if let Some(members) = members {
                     let members = members as usize;
-                    self.members.send_if_modified(|known| std::mem::replace(known, members) != members);
+                    self.members.send_if_modified(|current| std::mem::replace(current, members) != members);
                 }
                 self.servers.lock().learn(servers.into_iter().map(|server| server.address).collect(), &*self.rng);
                 return true;

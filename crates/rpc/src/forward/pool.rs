@@ -61,7 +61,7 @@ struct Connection {
     /// Time and result of the last liveness probe.
     presence: Option<(Instant, bool)>,
     /// The liveness probe in flight, shared by all concurrent callers.
-    asking: Option<watch::Receiver<Option<bool>>>,
+    probe: Option<watch::Receiver<Option<bool>>>,
 }
 
 impl RpcPool {
@@ -119,14 +119,14 @@ impl RpcPool {
             let reason = format!("dial {address}: timed out after {} ms", dial_wait.as_millis());
             Err(RpcError::Dial { address: address.into(), reason })
         })?;
-        let answered = call(connection, limit.saturating_sub(start.elapsed())).await;
-        if answered.as_ref().is_err_and(RpcError::breaks_connection) {
+        let result = call(connection, limit.saturating_sub(start.elapsed())).await;
+        if result.as_ref().is_err_and(RpcError::breaks_connection) {
             let mut slot = slot.lock();
             if slot.generation == generation {
                 slot.open = None;
             }
         }
-        answered
+        result
     }
 
     /// Probes whether the server at `address` responds on the existing connection within its usual latency. A failed
@@ -136,24 +136,24 @@ impl RpcPool {
         Box::pin(async move {
             let now = Instant::now();
             let slot = self.slot(address, now);
-            let mut asking = {
-                let mut known = slot.lock();
+            let mut probe = {
+                let mut state = slot.lock();
                 let is_new = |at: Instant| now.duration_since(at) < PRESENCE_AGE_MAX;
-                if let Some((_, is_alive)) = known.presence.filter(|(at, _)| is_new(*at)) {
+                if let Some((_, is_alive)) = state.presence.filter(|(at, _)| is_new(*at)) {
                     return is_alive;
                 }
-                let Some(connection) = known.open.clone() else { return true };
+                let Some(connection) = state.open.clone() else { return true };
                 // Share the probe in flight, as with dials.
-                let under_way = known.asking.clone().filter(|asking| asking.has_changed().is_ok());
+                let under_way = state.probe.clone().filter(|probe| probe.has_changed().is_ok());
                 under_way.unwrap_or_else(|| {
-                    let (done, asking) = watch::channel(None);
-                    known.asking = Some(asking.clone());
-                    self.probe_liveness(connection, known.pace, Arc::clone(&slot), done);
-                    asking
+                    let (done, probe) = watch::channel(None);
+                    state.probe = Some(probe.clone());
+                    self.probe_liveness(connection, state.pace, Arc::clone(&slot), done);
+                    probe
                 })
             };
-            let told = asking.wait_for(Option::is_some).await.ok().and_then(|told| *told);
-            told.unwrap_or(true)
+            let result = probe.wait_for(Option::is_some).await.ok().and_then(|result| *result);
+            result.unwrap_or(true)
         })
     }
 
@@ -168,13 +168,13 @@ impl RpcPool {
         self.tasks.spawn(async move {
             let limit = (pace * PRESENCE_PACES).clamp(PRESENCE_LIMIT, PRESENCE_LIMIT_LONGEST);
             let request = Request::new(Credential::anonymous(), RequestBody::Operate(Operation::Status));
-            let asked = Instant::now();
+            let started = Instant::now();
             let is_alive = connection.call(request, limit).await.is_ok();
             {
                 let mut slot = slot.lock();
-                slot.pace = asked.elapsed();
+                slot.pace = started.elapsed();
                 slot.presence = Some((Instant::now(), is_alive));
-                slot.asking = None;
+                slot.probe = None;
             }
             done.send_replace(Some(is_alive));
         });
@@ -209,15 +209,15 @@ impl RpcPool {
     /// time out and redial would keep a slow server from completing any handshake.
     async fn open(&self, address: &str, slot: &Arc<Mutex<Connection>>) -> Dialled {
         let mut dialling = {
-            let mut known = slot.lock();
-            if let Some(connection) = &known.open {
-                return Ok((connection.clone(), known.generation));
+            let mut state = slot.lock();
+            if let Some(connection) = &state.open {
+                return Ok((connection.clone(), state.generation));
             }
             // A closed channel means that the dial task was cancelled.
-            let under_way = known.dialling.clone().filter(|dialling| dialling.has_changed().is_ok());
+            let under_way = state.dialling.clone().filter(|dialling| dialling.has_changed().is_ok());
             under_way.unwrap_or_else(|| {
                 let (done, dialling) = watch::channel(None);
-                known.dialling = Some(dialling.clone());
+                state.dialling = Some(dialling.clone());
                 self.dial(address.to_owned(), Arc::clone(slot), done);
                 dialling
             })

@@ -13,7 +13,7 @@ use super::Forwarder;
 use crate::datacenter::Datacenter;
 
 /// Maximum datacenters whose acknowledged indexes are tracked. Bounded because callers supply the names.
-const KNOWN_MAX: usize = 64;
+const DATACENTERS_MAX: usize = 64;
 
 /// The target datacenter of a request, and the indexes that it has acknowledged.
 #[derive(Default)]
@@ -34,26 +34,26 @@ impl Others {
     pub(super) fn get(&self, name: &str) -> Arc<DatacenterRoute> {
         let name = name.to_ascii_lowercase();
         let mut others = self.0.lock();
-        if let Some(known) = others.get(&name) {
-            return Arc::clone(known);
+        if let Some(route) = others.get(&name) {
+            return Arc::clone(route);
         }
-        let known = Arc::new(DatacenterRoute { name: Some(name.clone()), ..DatacenterRoute::default() });
-        if others.len() < KNOWN_MAX {
-            others.insert(name, Arc::clone(&known));
+        let route = Arc::new(DatacenterRoute { name: Some(name.clone()), ..DatacenterRoute::default() });
+        if others.len() < DATACENTERS_MAX {
+            others.insert(name, Arc::clone(&route));
         }
-        known
+        route
     }
 }
 
 /// A remote datacenter.
 pub(super) struct RemoteDatacenter {
     pub(super) forwarder: Arc<Forwarder>,
-    pub(super) known: Arc<DatacenterRoute>,
+    pub(super) route: Arc<DatacenterRoute>,
 }
 
 impl Datacenter for RemoteDatacenter {
     fn write<'a>(&'a self, credential: &'a Credential, command: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
-        Box::pin(self.forwarder.write_to(&self.known, credential, command))
+        Box::pin(self.forwarder.write_to(&self.route, credential, command))
     }
 
     fn read<'a>(
@@ -62,10 +62,10 @@ impl Datacenter for RemoteDatacenter {
         query: Query,
         freshness: QueryOptions,
     ) -> Boxed<'a, Result<Read, ApiError>> {
-        Box::pin(self.forwarder.read_of(&self.known, credential, query, freshness))
+        Box::pin(self.forwarder.read_of(&self.route, credential, query, freshness))
     }
 
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
-        Box::pin(self.forwarder.operate_in(&self.known, credential, operation))
+        Box::pin(self.forwarder.operate_in(&self.route, credential, operation))
     }
 }

@@ -22,7 +22,7 @@ pub struct FoundServer {
     pub address: String,
     /// Whether gossip considers it alive.
     pub answers: bool,
-    /// Whether it left gracefully.
+    /// Whether the server left gracefully.
     pub has_left: bool,
     /// Round-trip time estimated from network coordinates; `None` until it has acknowledged a probe.
     pub round_trip: Option<Duration>,
@@ -82,7 +82,7 @@ impl Servers {
 
     /// Moves `address` to the front, if it is known.
     pub(super) fn prefer(&mut self, address: &str) {
-        if let Some(at) = self.order.iter().position(|known| known == address) {
+        if let Some(at) = self.order.iter().position(|existing| existing == address) {
             self.order.rotate_left(at);
         }
     }
@@ -98,27 +98,29 @@ impl Servers {
     /// only demotes failed and distant servers. Servers known only to gossip go last, because all servers may have
     /// restarted with new addresses. With `rebalance`, a new preferred server is picked among the nearest, which
     /// spreads agents over recovered servers.
-    pub(super) fn found(&mut self, found: &[FoundServer], rebalance: bool, rng: &dyn Rng) {
+    pub(super) fn found(&mut self, discovered: &[FoundServer], rebalance: bool, rng: &dyn Rng) {
         if !self.has_server_list {
-            self.take(found.iter().filter(|it| it.answers).map(|it| it.address.clone()).collect(), rng);
+            self.take(discovered.iter().filter(|it| it.answers).map(|it| it.address.clone()).collect(), rng);
         }
-        let known = |address: &String| found.iter().find(|it| it.address == *address);
-        let nearest = found.iter().filter(|it| it.answers).filter_map(|it| it.round_trip).min().unwrap_or_default();
+        let discovery_of = |address: &String| discovered.iter().find(|it| it.address == *address);
+        let nearest =
+            discovered.iter().filter(|it| it.answers).filter_map(|it| it.round_trip).min().unwrap_or_default();
         // 0 for near servers and those unknown to gossip, 1 for distant servers, 2 for failed ones.
-        let rank = |address: &String| match known(address) {
+        let rank = |address: &String| match discovery_of(address) {
             Some(server) if !server.answers => 2,
             Some(server) if server.round_trip > Some(nearest + EQUALLY_NEAR) => 1,
             _ => 0,
         };
         let mut order: Vec<String> = if rebalance {
             // Configured addresses may be aliases of servers that are already listed, so they stay last.
-            let (known, others): (Vec<_>, Vec<_>) = self.all().into_iter().partition(|it| known(it).is_some());
-            shuffled(known, rng).into_iter().chain(others).collect()
+            let (discovery_of, others): (Vec<_>, Vec<_>) =
+                self.all().into_iter().partition(|it| discovery_of(it).is_some());
+            shuffled(discovery_of, rng).into_iter().chain(others).collect()
         } else {
             self.all()
         };
         order.sort_by_key(rank);
-        for server in found.iter().filter(|it| it.answers) {
+        for server in discovered.iter().filter(|it| it.answers) {
             if !order.contains(&server.address) && order.len() < SERVERS_MAX {
                 order.push(server.address.clone());
             }
@@ -131,8 +133,8 @@ impl Servers {
             return;
         }
         let first = self.first();
-        let known = |address: &String| learned.contains(address) || self.configured.contains(address);
-        let mut order: VecDeque<String> = first.filter(|first| known(first)).into_iter().collect();
+        let is_listed = |address: &String| learned.contains(address) || self.configured.contains(address);
+        let mut order: VecDeque<String> = first.filter(|first| is_listed(first)).into_iter().collect();
         let configured = self.configured.iter().filter(|address| !learned.contains(address)).cloned().collect();
         for address in shuffled(learned, rng).into_iter().chain(shuffled(configured, rng)) {
             if !order.contains(&address) && order.len() < SERVERS_MAX {

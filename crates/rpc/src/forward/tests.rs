@@ -115,7 +115,7 @@ impl Handler for Server {
     }
 }
 
-struct World {
+struct Fixture {
     network: Network,
     tasks: Tasks,
     servers: Vec<Arc<Server>>,
@@ -123,7 +123,7 @@ struct World {
 }
 
 /// Starts servers `a:1` and `b:1`. The forwarder prefers the one with the `first` behaviour.
-fn world(first: Behaviour, second: Behaviour) -> World {
+fn fixture(first: Behaviour, second: Behaviour) -> Fixture {
     let (network, tasks) = (Network::default(), Tasks::new());
     let addresses = vec!["a:1".to_owned(), "b:1".to_owned()];
     let forwarder = Forwarder::new(network.transport(), addresses, HOLD, Arc::new(SeededRng::new(1)), &tasks);
@@ -132,7 +132,7 @@ fn world(first: Behaviour, second: Behaviour) -> World {
     for (address, server) in forwarder.servers().iter().zip(&servers) {
         network.serve(address, PeerIdentity::Client { node: "n1".into() }, Arc::clone(server), &tasks);
     }
-    World { network, tasks, servers, forwarder }
+    Fixture { network, tasks, servers, forwarder }
 }
 
 fn applied() -> Outcome {
@@ -158,27 +158,27 @@ fn member() -> Member {
 
 #[tokio::test(start_paused = true)]
 async fn write_fails_over_with_same_request_id() {
-    let world = world(Behaviour::HasNoLeader, Behaviour::Serves);
-    let outcome = world.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
+    let fixture = fixture(Behaviour::HasNoLeader, Behaviour::Serves);
+    let outcome = fixture.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
     assert_eq!(outcome.index, Index(5));
-    let (first, second) = (world.servers[0].writes.lock().clone(), world.servers[1].writes.lock().clone());
+    let (first, second) = (fixture.servers[0].writes.lock().clone(), fixture.servers[1].writes.lock().clone());
     assert_eq!(first, second);
     assert_eq!(first.len(), 1);
-    world.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
-    assert_ne!(world.servers[1].writes.lock()[1], first[0], "another write has another id");
-    assert_eq!(world.servers[0].writes.lock().len(), 1, "the server that served is asked first from then on");
+    fixture.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
+    assert_ne!(fixture.servers[1].writes.lock()[1], first[0], "another write has another id");
+    assert_eq!(fixture.servers[0].writes.lock().len(), 1, "the server that served is tried first from then on");
 }
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_is_read_from_server_that_took_it() {
-    let world = world(Behaviour::Serves, Behaviour::Denies);
-    let (forwarder, nobody) = (&world.forwarder, Credential::anonymous());
+    let fixture = fixture(Behaviour::Serves, Behaviour::Denies);
+    let (forwarder, anonymous) = (&fixture.forwarder, Credential::anonymous());
     let open = SnapshotOpen { id: [7; 16], stale: true };
-    forwarder.operate(&nobody, Operation::SnapshotOpen(open)).await.unwrap();
+    forwarder.operate(&anonymous, Operation::SnapshotOpen(open)).await.unwrap();
     // Without a leader, every keepalive rotates the servers like this.
     let first = forwarder.servers()[0].clone();
     forwarder.servers.lock().failed(&first);
-    let read = |id| forwarder.operate(&nobody, Operation::SnapshotRead(SnapshotRead { id: [id; 16], piece: 0 }));
+    let read = |id| forwarder.operate(&anonymous, Operation::SnapshotRead(SnapshotRead { id: [id; 16], piece: 0 }));
     assert!(read(7).await.is_ok());
     assert!(read(8).await.is_err(), "all else goes to the next server");
 }
@@ -186,28 +186,28 @@ async fn snapshot_is_read_from_server_that_took_it() {
 #[tokio::test(start_paused = true)]
 async fn queued_writes_share_a_call_and_keep_their_ids() {
     const WRITES: usize = 64;
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    let nobody = Credential::anonymous();
-    let puts = (0..WRITES).map(|_| world.forwarder.write(&nobody, put()));
-    for answered in futures_util::future::join_all(puts).await {
-        answered.unwrap();
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
+    let puts = (0..WRITES).map(|_| fixture.forwarder.write(&anonymous, put()));
+    for result in futures_util::future::join_all(puts).await {
+        result.unwrap();
     }
-    let ids: std::collections::BTreeSet<RequestId> = world.servers[0].writes.lock().iter().copied().collect();
+    let ids: std::collections::BTreeSet<RequestId> = fixture.servers[0].writes.lock().iter().copied().collect();
     assert_eq!(ids.len(), WRITES);
-    assert!(world.forwarder.calls.total() <= 4, "{} calls", world.forwarder.calls.total());
+    assert!(fixture.forwarder.calls.total() <= 4, "{} calls", fixture.forwarder.calls.total());
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_server_fails_over_within_a_second_without_losing_writes() {
-    let world = world(Behaviour::Hangs, Behaviour::Serves);
+    let fixture = fixture(Behaviour::Hangs, Behaviour::Serves);
     let start = Instant::now();
-    let nobody = Credential::anonymous();
-    let puts = (0..64).map(|_| world.forwarder.write(&nobody, put()));
-    for answered in futures_util::future::join_all(puts).await {
-        answered.unwrap();
+    let anonymous = Credential::anonymous();
+    let puts = (0..64).map(|_| fixture.forwarder.write(&anonymous, put()));
+    for result in futures_util::future::join_all(puts).await {
+        result.unwrap();
     }
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
-    let (mut first, mut second) = (world.servers[0].writes.lock().clone(), world.servers[1].writes.lock().clone());
+    let (mut first, mut second) = (fixture.servers[0].writes.lock().clone(), fixture.servers[1].writes.lock().clone());
     first.sort();
     second.sort();
     assert_eq!(first, second);
@@ -215,141 +215,141 @@ async fn unresponsive_server_fails_over_within_a_second_without_losing_writes() 
 
 #[tokio::test(start_paused = true)]
 async fn slow_but_live_server_gets_full_timeout() {
-    let world = world(Behaviour::Ponders, Behaviour::Serves);
+    let fixture = fixture(Behaviour::Ponders, Behaviour::Serves);
     let start = Instant::now();
-    world.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
+    fixture.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
     assert!(start.elapsed() >= HOLD, "{:?}", start.elapsed());
-    assert_eq!(*world.servers[0].writes.lock(), *world.servers[1].writes.lock());
+    assert_eq!(*fixture.servers[0].writes.lock(), *fixture.servers[1].writes.lock());
 }
 
 /// By then the servers have forgotten the request id, and other clients have written.
 #[tokio::test(start_paused = true)]
 async fn uncertain_write_is_not_retried_after_long_suspension() {
-    let world = world(Behaviour::Ponders, Behaviour::Serves);
-    let nobody = Credential::anonymous();
+    let fixture = fixture(Behaviour::Ponders, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
     let stands_still = async {
-        while world.servers[0].writes.lock().is_empty() {
+        while fixture.servers[0].writes.lock().is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::advance(Duration::from_secs(700)).await;
     };
-    let (written, ()) = tokio::join!(world.forwarder.write(&nobody, put()), stands_still);
+    let (written, ()) = tokio::join!(fixture.forwarder.write(&anonymous, put()), stands_still);
     assert_eq!(written.unwrap_err().kind, ErrorKind::Uncertain);
     // A forwarded write keeps running after its caller is gone.
     tokio::time::sleep(HOLD * 3).await;
-    assert!(world.servers[1].writes.lock().is_empty());
+    assert!(fixture.servers[1].writes.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_handshake_is_shared_by_all_callers() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    world.network.dials_take(Duration::from_secs(2));
-    let nobody = Credential::anonymous();
-    let puts = (0..64).map(|_| world.forwarder.write(&nobody, put()));
-    for answered in futures_util::future::join_all(puts).await {
-        answered.unwrap();
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    fixture.network.dials_take(Duration::from_secs(2));
+    let anonymous = Credential::anonymous();
+    let puts = (0..64).map(|_| fixture.forwarder.write(&anonymous, put()));
+    for result in futures_util::future::join_all(puts).await {
+        result.unwrap();
     }
-    assert_eq!(world.network.dials(), 1, "a dial was abandoned and restarted");
-    assert_eq!(world.servers[1].writes.lock().len(), 0);
+    assert_eq!(fixture.network.dials(), 1, "a dial was abandoned and restarted");
+    assert_eq!(fixture.servers[1].writes.lock().len(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn dial_that_outlives_its_callers_is_reused() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    world.network.dials_take(Duration::from_secs(4));
-    world.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
-    assert_eq!(world.network.dials(), 2, "each server was dialled once");
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    fixture.network.dials_take(Duration::from_secs(4));
+    fixture.forwarder.write(&Credential::anonymous(), put()).await.unwrap();
+    assert_eq!(fixture.network.dials(), 2, "each server was dialled once");
 }
 
 /// The xDS watcher runs many queries in one task and does not poll them while it awaits something else. Such an
 /// unpolled query once held the only server connection, which stalled a restarted agent for minutes.
 #[tokio::test(start_paused = true)]
 async fn unpolled_call_does_not_block_others() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    world.network.dials_take(Duration::from_secs(1));
-    let nobody = Credential::anonymous();
-    let mut forgotten = world.forwarder.operate(&nobody, Operation::Status);
-    let mut other = world.forwarder.operate(&nobody, Operation::Status);
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    fixture.network.dials_take(Duration::from_secs(1));
+    let anonymous = Credential::anonymous();
+    let mut forgotten = fixture.forwarder.operate(&anonymous, Operation::Status);
+    let mut other = fixture.forwarder.operate(&anonymous, Operation::Status);
     // Both wait for the connection; the unpolled one is second.
     assert!(futures_util::poll!(&mut other).is_pending());
     assert!(futures_util::poll!(&mut forgotten).is_pending());
     let begun = Instant::now();
     other.await.unwrap();
-    world.forwarder.operate(&nobody, Operation::Status).await.unwrap();
+    fixture.forwarder.operate(&anonymous, Operation::Status).await.unwrap();
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
-    assert_eq!(world.network.dials(), 1);
+    assert_eq!(fixture.network.dials(), 1);
     forgotten.await.unwrap();
 }
 
-/// The same for a liveness probe: other calls must still detect the dead server.
+/// When the call that started a liveness probe is no longer polled, other calls must still detect the dead server.
 #[tokio::test(start_paused = true)]
 async fn unpolled_call_does_not_hide_dead_server() {
-    let world = world(Behaviour::Hangs, Behaviour::Serves);
-    let nobody = Credential::anonymous();
-    let mut forgotten = world.forwarder.operate(&nobody, Operation::Members);
+    let fixture = fixture(Behaviour::Hangs, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
+    let mut forgotten = fixture.forwarder.operate(&anonymous, Operation::Members);
     assert!(tokio::time::timeout(SILENCE * 3 / 2, &mut forgotten).await.is_err());
     let begun = Instant::now();
-    world.forwarder.operate(&nobody, Operation::Members).await.unwrap();
+    fixture.forwarder.operate(&anonymous, Operation::Members).await.unwrap();
     assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
     forgotten.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn denial_is_not_retried_and_has_rpc_prefix() {
-    let world = world(Behaviour::Denies, Behaviour::Serves);
-    let refusal = world.forwarder.write(&Credential::anonymous(), put()).await.unwrap_err();
-    assert_eq!(refusal.status(), 403);
-    assert_eq!(refusal.text, "rpc error making call: Permission denied: no");
-    assert!(world.servers[1].writes.lock().is_empty());
+    let fixture = fixture(Behaviour::Denies, Behaviour::Serves);
+    let error = fixture.forwarder.write(&Credential::anonymous(), put()).await.unwrap_err();
+    assert_eq!(error.status(), 403);
+    assert_eq!(error.text, "rpc error making call: Permission denied: no");
+    assert!(fixture.servers[1].writes.lock().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn request_fails_after_hold_timeout_without_leader() {
-    let world = world(Behaviour::HasNoLeader, Behaviour::HasNoLeader);
+    let fixture = fixture(Behaviour::HasNoLeader, Behaviour::HasNoLeader);
     let start = Instant::now();
-    let refusal = world.forwarder.write(&Credential::anonymous(), put()).await.unwrap_err();
-    assert_eq!(refusal.text, "rpc error making call: No cluster leader");
+    let error = fixture.forwarder.write(&Credential::anonymous(), put()).await.unwrap_err();
+    assert_eq!(error.text, "rpc error making call: No cluster leader");
     let waited = start.elapsed();
     assert!(waited >= HOLD && waited < HOLD + Duration::from_secs(2), "{waited:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn event_watch_waits_for_keepalive_instead_of_failing_over() {
-    let (world, nobody) = (world(Behaviour::HasNoLeader, Behaviour::HasNoLeader), Credential::anonymous());
-    let question = Operation::FollowEvents(FollowEvents { ring: String::new(), after: 0, wait_millis: 60_000 });
-    let order = world.forwarder.servers();
-    world.forwarder.operate(&nobody, question.clone()).await.unwrap_err();
-    assert_eq!((world.network.dials(), world.forwarder.servers()), (1, order));
-    world.forwarder.keep_alive(nobody.clone(), member());
+    let (fixture, anonymous) = (fixture(Behaviour::HasNoLeader, Behaviour::HasNoLeader), Credential::anonymous());
+    let operation = Operation::FollowEvents(FollowEvents { ring: String::new(), after: 0, wait_millis: 60_000 });
+    let order = fixture.forwarder.servers();
+    fixture.forwarder.operate(&anonymous, operation.clone()).await.unwrap_err();
+    assert_eq!((fixture.network.dials(), fixture.forwarder.servers()), (1, order));
+    fixture.forwarder.keep_alive(anonymous.clone(), member());
     tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-    let mut follows = world.forwarder.operate(&nobody, question);
+    let mut follows = fixture.forwarder.operate(&anonymous, operation);
     assert!(tokio::time::timeout(KEEPALIVE_INTERVAL, &mut follows).await.is_err());
-    *world.servers[1].mood.lock() = Behaviour::Serves;
+    *fixture.servers[1].mood.lock() = Behaviour::Serves;
     follows.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn keepalive_backoff_scales_with_cluster_size_after_first_round() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
     let seconds = |members: usize, failures| {
-        world.forwarder.members.send_replace(members);
-        world.forwarder.keepalive_pause(failures).as_secs_f64()
+        fixture.forwarder.members.send_replace(members);
+        fixture.forwarder.keepalive_pause(failures).as_secs_f64()
     };
     for (members, failures, longest) in [(7, 3, 1.0), (7, 20, 5.0), (5_000, 1, 1.0), (2_000, 3, 4.0), (50_000, 2, 10.0)]
     {
-        let pause = seconds(members, failures);
-        assert!((longest / 2.0..=longest).contains(&pause), "{pause} s of {members} after {failures}");
+        let interval = seconds(members, failures);
+        assert!((longest / 2.0..=longest).contains(&interval), "{interval} s of {members} after {failures}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn disconnected_agent_in_large_cluster_retries_rarely() {
-    for (is_heard, tries) in [(true, 20..60), (false, 3..12)] {
-        let world = world(Behaviour::HasNoLeader, Behaviour::HasNoLeader);
-        world.forwarder.members.send_replace(5_000);
-        world.forwarder.is_heard.send_replace(is_heard);
-        world.forwarder.operate(&Credential::anonymous(), Operation::Members).await.unwrap_err();
-        assert!(tries.contains(&world.forwarder.calls.total()), "{} tries", world.forwarder.calls.total());
+    for (is_reachable, tries) in [(true, 20..60), (false, 3..12)] {
+        let fixture = fixture(Behaviour::HasNoLeader, Behaviour::HasNoLeader);
+        fixture.forwarder.members.send_replace(5_000);
+        fixture.forwarder.is_reachable.send_replace(is_reachable);
+        fixture.forwarder.operate(&Credential::anonymous(), Operation::Members).await.unwrap_err();
+        assert!(tries.contains(&fixture.forwarder.calls.total()), "{} tries", fixture.forwarder.calls.total());
     }
 }
 
@@ -358,112 +358,111 @@ async fn request_fails_immediately_without_servers() {
     let (network, tasks) = (Network::default(), Tasks::new());
     let rng = Arc::new(SeededRng::new(1));
     let forwarder = Forwarder::new(network.transport(), Vec::new(), HOLD, rng, &tasks);
-    let refusal = forwarder.operate(&Credential::anonymous(), Operation::Members).await.unwrap_err();
-    assert_eq!((refusal.status(), refusal.text.as_str()), (500, "No known Consul servers"));
+    let error = forwarder.operate(&Credential::anonymous(), Operation::Members).await.unwrap_err();
+    assert_eq!((error.status(), error.text.as_str()), (500, "No known Consul servers"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn blocking_query_waits_only_remaining_time_after_failover() {
-    let world = world(Behaviour::Hangs, Behaviour::Serves);
+    let fixture = fixture(Behaviour::Hangs, Behaviour::Serves);
     let block = Some(Block { after: Index(5), wait_millis: 60_000 });
     let freshness = QueryOptions { consistency: Consistency::Default, block };
-    world.forwarder.read(&Credential::anonymous(), Query::KvGet("k".into()), freshness).await.unwrap();
-    assert_eq!(*world.servers[0].waits.lock(), [60_000]);
-    assert_eq!(*world.servers[1].waits.lock(), [0]);
+    fixture.forwarder.read(&Credential::anonymous(), Query::KvGet("k".into()), freshness).await.unwrap();
+    assert_eq!(*fixture.servers[0].waits.lock(), [60_000]);
+    assert_eq!(*fixture.servers[1].waits.lock(), [0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn blocking_query_limit_leaves_room_for_other_calls() {
-    let world = world(Behaviour::Ponders, Behaviour::Ponders);
+    let fixture = fixture(Behaviour::Ponders, Behaviour::Ponders);
     let block = Some(Block { after: Index(5), wait_millis: 600_000 });
     let freshness = QueryOptions { consistency: Consistency::Default, block };
     for _ in 0..BLOCKING_QUERIES_MAX {
-        let forwarder = Arc::clone(&world.forwarder);
-        world.tasks.spawn(async move {
-            let _ends_with_the_test =
-                forwarder.read(&Credential::anonymous(), Query::KvGet("k".into()), freshness).await;
+        let forwarder = Arc::clone(&fixture.forwarder);
+        fixture.tasks.spawn(async move {
+            let _background = forwarder.read(&Credential::anonymous(), Query::KvGet("k".into()), freshness).await;
         });
     }
-    while world.servers[0].waits.lock().len() < BLOCKING_QUERIES_MAX {
+    while fixture.servers[0].waits.lock().len() < BLOCKING_QUERIES_MAX {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let nobody = Credential::anonymous();
-    let refusal = world.forwarder.read(&nobody, Query::KvGet("k".into()), freshness).await.unwrap_err();
-    assert!(refusal.status() == 429 && refusal.text.contains("concurrent blocking queries"), "{refusal}");
-    let asked = Instant::now();
-    world.forwarder.operate(&nobody, Operation::Status).await.unwrap();
-    assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+    let anonymous = Credential::anonymous();
+    let error = fixture.forwarder.read(&anonymous, Query::KvGet("k".into()), freshness).await.unwrap_err();
+    assert!(error.status() == 429 && error.text.contains("concurrent blocking queries"), "{error}");
+    let started = Instant::now();
+    fixture.forwarder.operate(&anonymous, Operation::Status).await.unwrap();
+    assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn stale_read_requires_last_acknowledged_index() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    let nobody = Credential::anonymous();
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
     let read = async |consistency| {
         let freshness = QueryOptions { consistency, block: None };
-        world.forwarder.read(&nobody, Query::KvGet("k".into()), freshness).await.unwrap();
+        fixture.forwarder.read(&anonymous, Query::KvGet("k".into()), freshness).await.unwrap();
     };
     read(Consistency::Stale).await;
-    world.forwarder.write(&nobody, put()).await.unwrap();
-    assert_eq!(world.forwarder.removals(), 0, "nothing was removed");
+    fixture.forwarder.write(&anonymous, put()).await.unwrap();
+    assert_eq!(fixture.forwarder.removals(), 0, "nothing was removed");
     read(Consistency::Stale).await;
     read(Consistency::Default).await;
-    *world.servers[0].mood.lock() = Behaviour::HasNoLeader;
+    *fixture.servers[0].mood.lock() = Behaviour::HasNoLeader;
     read(Consistency::Stale).await;
-    assert_eq!(*world.servers[0].least.lock(), [None, Some(Index(5)), None, Some(Index(5))]);
-    assert_eq!(*world.servers[1].least.lock(), [Some(Index(5))], "the next server gets the index too");
+    assert_eq!(*fixture.servers[0].least.lock(), [None, Some(Index(5)), None, Some(Index(5))]);
+    assert_eq!(*fixture.servers[1].least.lock(), [Some(Index(5))], "the next server gets the index too");
     let gone =
         Deregistration { node: "n1".parse().unwrap(), service_id: None, check_id: None, authorized_service: None };
-    world.forwarder.write(&nobody, Command::Deregister(gone)).await.unwrap();
-    assert_eq!(world.forwarder.removals(), 5);
+    fixture.forwarder.write(&anonymous, Command::Deregister(gone)).await.unwrap();
+    assert_eq!(fixture.forwarder.removals(), 5);
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_for_primary_datacenter_does_not_delay_other_writes() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    let nobody = Credential::anonymous();
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
     let may_go_there = Command::IntentionsDelete(IntentionsDelete { name: "web".into(), cas: None });
     for command in [may_go_there, put()] {
-        world.forwarder.write(&nobody, command).await.unwrap();
+        fixture.forwarder.write(&anonymous, command).await.unwrap();
     }
-    let server = &world.servers[0];
+    let server = &fixture.servers[0];
     assert_eq!((server.writes.lock().len(), *server.alone.lock()), (2, 1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn keepalives_fail_over_and_stop_after_leave() {
-    let world = world(Behaviour::Serves, Behaviour::Serves);
-    let mut reconnections = world.forwarder.reconnections();
-    world.forwarder.keep_alive(Credential::anonymous(), member());
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let mut reconnections = fixture.forwarder.reconnections();
+    fixture.forwarder.keep_alive(Credential::anonymous(), member());
     reconnections.changed().await.unwrap();
-    assert_eq!(*world.servers[0].keepalives.lock(), 1);
-    *world.servers[0].mood.lock() = Behaviour::Hangs;
+    assert_eq!(*fixture.servers[0].keepalives.lock(), 1);
+    *fixture.servers[0].mood.lock() = Behaviour::Hangs;
     reconnections.changed().await.unwrap();
-    assert_eq!(*world.servers[1].keepalives.lock(), 1);
-    world.forwarder.leave(&Credential::anonymous(), "n1".parse().unwrap()).await.unwrap();
-    let so_far = *world.servers[1].keepalives.lock();
+    assert_eq!(*fixture.servers[1].keepalives.lock(), 1);
+    fixture.forwarder.leave(&Credential::anonymous(), "n1".parse().unwrap()).await.unwrap();
+    let so_far = *fixture.servers[1].keepalives.lock();
     tokio::time::sleep(KEEPALIVE_INTERVAL * 3).await;
-    assert_eq!(*world.servers[1].keepalives.lock(), so_far);
-    assert!(world.tasks.stop(Duration::from_secs(1)).await);
-    drop(world.network);
+    assert_eq!(*fixture.servers[1].keepalives.lock(), so_far);
+    assert!(fixture.tasks.stop(Duration::from_secs(1)).await);
+    drop(fixture.network);
 }
 
 #[tokio::test(start_paused = true)]
 async fn keepalives_stay_with_busy_server() {
-    let world = world(Behaviour::IsBusy, Behaviour::Serves);
-    world.forwarder.keep_alive(Credential::anonymous(), member());
+    let fixture = fixture(Behaviour::IsBusy, Behaviour::Serves);
+    fixture.forwarder.keep_alive(Credential::anonymous(), member());
     tokio::time::sleep(KEEPALIVE_INTERVAL * 3).await;
-    assert_eq!([0, 1].map(|place| *world.servers[place].keepalives.lock()), [3, 0]);
+    assert_eq!([0, 1].map(|index| *fixture.servers[index].keepalives.lock()), [3, 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn leave_waits_for_in_flight_keepalive() {
-    let world = world(Behaviour::Dawdles, Behaviour::Dawdles);
-    world.forwarder.keep_alive(Credential::anonymous(), member());
+    let fixture = fixture(Behaviour::Dawdles, Behaviour::Dawdles);
+    fixture.forwarder.keep_alive(Credential::anonymous(), member());
     // A keepalive is now in flight.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    world.forwarder.leave(&Credential::anonymous(), "n1".parse().unwrap()).await.unwrap();
+    fixture.forwarder.leave(&Credential::anonymous(), "n1".parse().unwrap()).await.unwrap();
     tokio::time::sleep(KEEPALIVE_INTERVAL).await;
-    let server = &world.servers[0];
+    let server = &fixture.servers[0];
     assert_eq!((*server.keepalives.lock(), *server.before_leave.lock()), (1, Some(1)));
 }

@@ -12,7 +12,7 @@ pub const ELSEWHERE: &str = "rate limit exceeded, try again later or against a d
 
 /// A fixed number of permits for blocking queries.
 pub struct BlockingLimit {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     most: usize,
     exceeded: Counter,
 }
@@ -20,7 +20,7 @@ pub struct BlockingLimit {
 impl BlockingLimit {
     /// Allows `most` concurrent queries; `exceeded` counts the rejected ones.
     pub fn new(most: usize, exceeded: Counter) -> Self {
-        Self { places: Arc::new(Semaphore::new(most)), most, exceeded }
+        Self { permits: Arc::new(Semaphore::new(most)), most, exceeded }
     }
 
     /// Acquires a permit for a blocking query.
@@ -28,7 +28,7 @@ impl BlockingLimit {
     /// # Errors
     /// 429: no permit is available.
     pub fn park(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        Arc::clone(&self.places).try_acquire_owned().map_err(|_| {
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| {
             self.exceeded.increment();
             ApiError::new(
                 ErrorKind::TooMany,
@@ -47,13 +47,13 @@ mod tests {
     #[test]
     fn excess_blocking_query_is_rejected_and_permits_are_released() {
         let parking = BlockingLimit::new(3, Metrics::default().counter("exceeded", &[]));
-        let parked: Vec<_> = (0..3).map(|_| parking.park().unwrap()).collect();
-        let refusal = parking.park().unwrap_err();
+        let held: Vec<_> = (0..3).map(|_| parking.park().unwrap()).collect();
+        let error = parking.park().unwrap_err();
         assert!(
-            refusal.status() == 429 && refusal.text.ends_with(": reached the limit of 3 concurrent blocking queries"),
-            "{refusal}"
+            error.status() == 429 && error.text.ends_with(": reached the limit of 3 concurrent blocking queries"),
+            "{error}"
         );
-        drop(parked);
+        drop(held);
         assert!(parking.park().is_ok());
     }
 }

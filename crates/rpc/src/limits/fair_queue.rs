@@ -51,7 +51,7 @@ tokio::task_local! {
 pub struct Source(Arc<Inner>);
 
 struct Inner {
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     waiting: AtomicUsize,
     /// Bytes of buffered requests and responses.
     held: AtomicUsize,
@@ -64,22 +64,22 @@ struct Inner {
 /// The request that the current task is processing.
 struct UnderWay {
     source: Source,
-    turn: RefCell<Option<OwnedSemaphorePermit>>,
+    permit: RefCell<Option<OwnedSemaphorePermit>>,
     /// Memory reserved for the request's body.
     held: RefCell<Vec<Reservation>>,
 }
 
 impl Default for Source {
     fn default() -> Self {
-        let turns = Arc::new(Semaphore::new(TURNS));
-        Self(Arc::new(Inner { turns, waiting: 0.into(), held: 0.into(), parks: 0.into(), streak: 0.into() }))
+        let permits = Arc::new(Semaphore::new(TURNS));
+        Self(Arc::new(Inner { permits, waiting: 0.into(), held: 0.into(), parks: 0.into(), streak: 0.into() }))
     }
 }
 
 impl Source {
     /// Runs `request` on behalf of this source, and releases its permit and memory when it completes.
     pub fn works<F: Future>(self, request: F) -> impl Future<Output = F::Output> {
-        let under_way = UnderWay { source: self, turn: RefCell::default(), held: RefCell::default() };
+        let under_way = UnderWay { source: self, permit: RefCell::default(), held: RefCell::default() };
         UNDER_WAY.scope(under_way, request)
     }
 
@@ -96,17 +96,17 @@ impl Source {
     }
 
     /// Acquires a permit, and returns whether the request had to queue for it.
-    async fn turn(&self, is_new: bool) -> Result<(OwnedSemaphorePermit, bool), ApiError> {
-        let turns = &self.0.turns;
-        if let Ok(turn) = Arc::clone(turns).try_acquire_owned() {
-            return Ok((turn, false));
+    async fn acquire(&self, is_new: bool) -> Result<(OwnedSemaphorePermit, bool), ApiError> {
+        let permits = &self.0.permits;
+        if let Ok(permit) = Arc::clone(permits).try_acquire_owned() {
+            return Ok((permit, false));
         }
         let waiting = is_new.then(|| Waiting::begin(&self.0.waiting));
         if waiting.as_ref().is_some_and(|waiting| waiting.others >= WAITING_MAX) {
             return Err(refused(&format!("this client already has {WAITING_MAX} queued requests")));
         }
-        match tokio::time::timeout(WAIT_MAX, Arc::clone(turns).acquire_owned()).await {
-            Ok(Ok(turn)) => Ok((turn, true)),
+        match tokio::time::timeout(WAIT_MAX, Arc::clone(permits).acquire_owned()).await {
+            Ok(Ok(permit)) => Ok((permit, true)),
             // The semaphore is never closed.
             Ok(Err(closed)) => Err(refused(&closed.to_string())),
             Err(_) => {
@@ -157,10 +157,10 @@ pub async fn resume() -> Result<(), ApiError> {
 }
 
 async fn acquire(is_new: bool) -> Result<(), ApiError> {
-    let wanted = |it: &UnderWay| it.turn.borrow().is_none().then(|| it.source.clone());
-    let Ok(Some(source)) = UNDER_WAY.try_with(wanted) else { return Ok(()) };
-    let (turn, waited) = source.turn(is_new).await?;
-    UNDER_WAY.with(|it| *it.turn.borrow_mut() = Some(turn));
+    let without_permit = |it: &UnderWay| it.permit.borrow().is_none().then(|| it.source.clone());
+    let Ok(Some(source)) = UNDER_WAY.try_with(without_permit) else { return Ok(()) };
+    let (permit, waited) = source.acquire(is_new).await?;
+    UNDER_WAY.with(|it| *it.permit.borrow_mut() = Some(permit));
     // A queued request is woken by its predecessor and would run before requests arriving from the network.
     if waited || source.saturates_runtime() {
         tokio::task::yield_now().await;
@@ -171,7 +171,7 @@ async fn acquire(is_new: bool) -> Result<(), ApiError> {
 /// Releases the permit, if any, before the request waits for something else.
 pub fn give_back() {
     // There is no permit outside a request.
-    UNDER_WAY.try_with(|it| drop(it.turn.borrow_mut().take())).unwrap_or_default();
+    UNDER_WAY.try_with(|it| drop(it.permit.borrow_mut().take())).unwrap_or_default();
 }
 
 #[cfg(test)]
@@ -184,10 +184,10 @@ mod tests {
     /// Concurrent requests in the flood.
     const FLOOD: usize = 200;
 
-    async fn request(source: Option<Source>, answered: &AtomicUsize) {
+    async fn request(source: Option<Source>, completed: &AtomicUsize) {
         let work = async {
             take().await.unwrap();
-            answered.fetch_add(1, Ordering::Relaxed);
+            completed.fetch_add(1, Ordering::Relaxed);
         };
         match source {
             Some(source) => source.works(work).await,
@@ -197,35 +197,35 @@ mod tests {
 
     /// Returns the most flood requests served during one request of another client, which also arrives over the
     /// network.
-    async fn answers_before_mine(flood: Option<&Source>, mine: Option<&Source>) -> usize {
+    async fn responses_before_mine(flood: Option<&Source>, mine: Option<&Source>) -> usize {
         let tasks = Tasks::new();
-        let answered = Arc::new(AtomicUsize::new(0));
+        let completed = Arc::new(AtomicUsize::new(0));
         for _ in 0..FLOOD {
-            let (answered, flood) = (Arc::clone(&answered), flood.cloned());
+            let (completed, flood) = (Arc::clone(&completed), flood.cloned());
             tasks.spawn(async move {
                 loop {
-                    request(flood.clone(), &answered).await;
+                    request(flood.clone(), &completed).await;
                     yield_now().await;
                 }
             });
         }
-        let (tell, told) = tokio::sync::oneshot::channel();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         let mine = mine.cloned();
         // `block_on` is polled before the runtime's tasks, so run this as a task.
         tasks.spawn(async move {
             let mut most = 0;
             for round in 0..50 {
-                let before = answered.load(Ordering::Relaxed);
+                let before = completed.load(Ordering::Relaxed);
                 yield_now().await;
                 request(mine.clone(), &AtomicUsize::new(0)).await;
                 // Skip the first rounds, in which all requests arrive at once.
                 if round > 5 {
-                    most = most.max(answered.load(Ordering::Relaxed) - before);
+                    most = most.max(completed.load(Ordering::Relaxed) - before);
                 }
             }
-            tell.send(most).unwrap();
+            sender.send(most).unwrap();
         });
-        let most = told.await.unwrap();
+        let most = receiver.await.unwrap();
         assert!(tasks.stop(Duration::from_secs(5)).await);
         most
     }
@@ -233,15 +233,15 @@ mod tests {
     #[tokio::test]
     async fn flood_delays_another_source_only_by_its_permits() {
         let (flood, mine) = (Source::default(), Source::default());
-        assert!(answers_before_mine(None, None).await >= FLOOD / 2, "the flood has no effect");
-        let most = answers_before_mine(Some(&flood), Some(&mine)).await;
+        assert!(responses_before_mine(None, None).await >= FLOOD / 2, "the flood has no effect");
+        let most = responses_before_mine(Some(&flood), Some(&mine)).await;
         assert!(most <= 4 * TURNS, "{most} requests of the flood were answered before one of mine");
     }
 
     #[tokio::test]
     async fn permit_is_released_on_completion_and_give_back() {
         let source = Source::default();
-        let held = |source: &Source| TURNS - source.0.turns.available_permits();
+        let held = |source: &Source| TURNS - source.0.permits.available_permits();
         source
             .clone()
             .works(async {
@@ -261,12 +261,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn queue_timeout_and_overflow_return_429() {
         let source = Source::default();
-        let all: Vec<_> = (0..TURNS).map(|_| Arc::clone(&source.0.turns).try_acquire_owned().unwrap()).collect();
-        let refusal = source.clone().works(take()).await.unwrap_err();
-        assert!(refusal.status() == 429 && refusal.text.contains("10 s"), "{refusal}");
+        let all: Vec<_> = (0..TURNS).map(|_| Arc::clone(&source.0.permits).try_acquire_owned().unwrap()).collect();
+        let error = source.clone().works(take()).await.unwrap_err();
+        assert!(error.status() == 429 && error.text.contains("10 s"), "{error}");
         source.0.waiting.store(WAITING_MAX, Ordering::Relaxed);
-        let refusal = source.clone().works(take()).await.unwrap_err();
-        assert!(refusal.text.contains(&WAITING_MAX.to_string()), "{refusal}");
+        let error = source.clone().works(take()).await.unwrap_err();
+        assert!(error.text.contains(&WAITING_MAX.to_string()), "{error}");
         assert_eq!(source.0.waiting.load(Ordering::Relaxed), WAITING_MAX, "a rejected request leaves the queue");
         let (resumed, ()) = tokio::join!(biased; source.clone().works(resume()), async { drop(all) });
         assert_eq!(resumed, Ok(()), "a full queue does not reject a blocking query that wakes");

@@ -109,10 +109,10 @@ impl Datacenter for FakeDatacenter {
         query: Query,
         freshness: QueryOptions,
     ) -> Boxed<'a, Result<Read, ApiError>> {
-        let told = self.told.lock().as_ref().map(|told| told(&query));
+        let responder = self.told.lock().as_ref().map(|responder| responder(&query));
         self.asked.lock().reads.push((credential.clone(), query, freshness));
         let mut reads = self.reads.lock();
-        let read = told.unwrap_or_else(|| if reads.len() > 1 { reads.remove(0) } else { reads[0].clone() });
+        let read = responder.unwrap_or_else(|| if reads.len() > 1 { reads.remove(0) } else { reads[0].clone() });
         let time = *self.read_time.lock();
         Box::pin(async move {
             if !time.is_zero() {
@@ -161,7 +161,7 @@ impl Datacenter for FakeDatacenter {
                 roots_index: Index(5),
             }),
             Operation::Replication => Report::Replication(Replication::default()),
-            Operation::Keyring(asked) => Report::Keyring(self.keyring(&asked)),
+            Operation::Keyring(request) => Report::Keyring(self.keyring(&request)),
             Operation::AclLogin(_) => Report::Token(Box::new(Token {
                 accessor_id: "accessor".into(),
                 secret: "secret".into(),
@@ -182,7 +182,7 @@ impl Datacenter for FakeDatacenter {
             _ => Report::Done,
         };
         let (silent, slowness) = (*self.silent.lock(), *self.slowness.lock());
-        let refusal = self.refusal.lock().clone();
+        let error = self.refusal.lock().clone();
         Box::pin(async move {
             if silent {
                 tokio::time::sleep(HOLD).await;
@@ -191,7 +191,7 @@ impl Datacenter for FakeDatacenter {
             if !slowness.is_zero() {
                 tokio::time::sleep(slowness).await;
             }
-            refusal.map_or(Ok(report), Err)
+            error.map_or(Ok(report), Err)
         })
     }
 
@@ -202,10 +202,10 @@ impl Datacenter for FakeDatacenter {
 
 impl FakeDatacenter {
     /// Responds like a server without keys, or like one with the key `K` in both pools.
-    fn keyring(&self, asked: &KeyringRequest) -> Vec<KeyringAnswer> {
+    fn keyring(&self, request: &KeyringRequest) -> Vec<KeyringAnswer> {
         let encrypted = *self.encrypted.lock();
         let held: BTreeMap<String, u32> = encrypted.then(|| ("K".to_owned(), 1)).into_iter().collect();
-        let error = match (encrypted, asked.operation) {
+        let error = match (encrypted, request.operation) {
             (true, KeyringOperation::Remove) => "1/2 nodes reported success",
             (true, _) => "",
             (false, KeyringOperation::List) => "Keyring is empty (encryption not enabled)",

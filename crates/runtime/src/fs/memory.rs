@@ -145,12 +145,12 @@ impl MemoryFs {
     pub fn crash(&self, crash: Crash<'_>) {
         let mut disk = self.0.lock();
         let disk = &mut *disk;
-        let kept_names = match crash {
+        let surviving_names = match crash {
             Crash::DropUnsynced => 0,
             Crash::KeepUnsynced | Crash::KeepPrefix(_) => disk.pending_names.len(),
             Crash::Random(rng) => rng.below(disk.pending_names.len() as u64 + 1) as usize,
         };
-        for change in disk.pending_names.drain(..).take(kept_names) {
+        for change in disk.pending_names.drain(..).take(surviving_names) {
             change.apply(&mut disk.durable);
         }
         disk.seen = disk.durable.clone();
@@ -253,9 +253,9 @@ fn keep_part(durable: &mut Vec<u8>, change: &Change, crash: Crash<'_>, left: &mu
         (Crash::KeepUnsynced | Crash::KeepPrefix(_), Change::Resize(len)) => durable.resize(*len as usize, 0),
         (Crash::KeepUnsynced, Change::Write(offset, bytes)) => put(durable, *offset, bytes),
         (Crash::KeepPrefix(_), Change::Write(offset, bytes)) => {
-            let kept = (*left).min(bytes.len() as u64);
-            *left -= kept;
-            put(durable, *offset, &bytes[..kept as usize]);
+            let accepted = (*left).min(bytes.len() as u64);
+            *left -= accepted;
+            put(durable, *offset, &bytes[..accepted as usize]);
         }
         (Crash::Random(rng), Change::Resize(len)) => {
             if rng.below(2) == 0 {
@@ -341,8 +341,8 @@ impl Fs for MemoryFs {
 
     fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn File>> {
         let mut disk = self.0.lock();
-        let found = disk.seen.get(path).copied();
-        let id = match (found, how) {
+        let existing = disk.seen.get(path).copied();
+        let id = match (existing, how) {
             (Some(id), Open::Existing | Open::OrCreate) => id,
             (Some(id), Open::Empty) => {
                 disk.step(Step::Create(path.to_path_buf()))?;

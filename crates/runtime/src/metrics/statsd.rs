@@ -148,7 +148,7 @@ mod tests {
         );
         let filter = PrefixFilter::new(vec![("consul.n".into(), false)], true);
         let taken = changes.take(&metrics);
-        assert_eq!(taken.len(), 1, "what did not happen again is not told again: {taken:?}");
+        assert_eq!(taken.len(), 1, "an unchanged metric is not sent again: {taken:?}");
         assert!(Dialect::Statsd.packets(&taken, &Naming { filter, ..naming }).is_empty());
     }
 

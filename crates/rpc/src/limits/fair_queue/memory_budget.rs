@@ -91,13 +91,13 @@ pub fn hold(bytes: usize) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// As [`hold`].
-pub fn hold_until_written(answer: Bytes) -> Result<Bytes, ApiError> {
-    if answer.len() <= SMALL_BYTES || !answer.is_unique() {
-        return Ok(answer);
+pub fn hold_until_written(response: Bytes) -> Result<Bytes, ApiError> {
+    if response.len() <= SMALL_BYTES || !response.is_unique() {
+        return Ok(response);
     }
-    match UNDER_WAY.try_with(|it| it.source.hold(&ALL, answer.len())) {
-        Ok(held) => Ok(Bytes::from_owner(Answer { bytes: answer, _held: held? })),
-        Err(_) => Ok(answer),
+    match UNDER_WAY.try_with(|it| it.source.hold(&ALL, response.len())) {
+        Ok(held) => Ok(Bytes::from_owner(Answer { bytes: response, _held: held? })),
+        Err(_) => Ok(response),
     }
 }
 
@@ -115,13 +115,13 @@ mod tests {
         static TOGETHER: AtomicUsize = AtomicUsize::new(0);
         let sources: Vec<Source> = (0..5).map(|_| Source::default()).collect();
         let large = sources[0].hold(&TOGETHER, 2 * SOURCE_BYTES).unwrap();
-        let refusal = sources[0].hold(&TOGETHER, 1).err().unwrap();
-        assert!(refusal.status() == 429 && refusal.text.contains("128 MiB"), "{refusal}");
+        let error = sources[0].hold(&TOGETHER, 1).err().unwrap();
+        assert!(error.status() == 429 && error.text.contains("128 MiB"), "{error}");
         let mut others: Vec<Reservation> =
             sources[1..3].iter().map(|source| source.hold(&TOGETHER, SOURCE_BYTES).unwrap()).collect();
         others.push(sources[4].hold(&TOGETHER, 1).expect("a source that holds nothing is rejected last"));
-        let refusal = sources[4].hold(&TOGETHER, 1).err().unwrap();
-        assert!(refusal.status() == 503 && refusal.text.contains("512 MiB"), "{refusal}");
+        let error = sources[4].hold(&TOGETHER, 1).err().unwrap();
+        assert!(error.status() == 503 && error.text.contains("512 MiB"), "{error}");
         assert_eq!(held(&sources[4]), 1, "a rejected reservation is released");
         drop(large);
         others.push(sources[4].hold(&TOGETHER, 1).unwrap());
@@ -138,11 +138,11 @@ mod tests {
             assert_eq!(held(&source), 30);
             hold_until_written(vec![0_u8; 10_000].into()).unwrap()
         };
-        let mut answer = source.clone().works(work).await;
+        let mut response = source.clone().works(work).await;
         assert_eq!(held(&source), 10_000);
-        drop(answer.split_to(9_999));
+        drop(response.split_to(9_999));
         assert_eq!(held(&source), 10_000);
-        drop(answer);
+        drop(response);
         assert_eq!(held(&source), 0);
     }
 
@@ -150,8 +150,8 @@ mod tests {
     async fn small_shared_and_sourceless_responses_are_not_counted() {
         let (source, shared) = (Source::default(), Bytes::from(vec![0_u8; 10_000]));
         let work = async { [shared.clone(), vec![0_u8; SMALL_BYTES].into()].map(|it| hold_until_written(it).unwrap()) };
-        let answers = source.clone().works(work).await;
-        assert_eq!((held(&source), answers[0].len()), (0, 10_000));
+        let responses = source.clone().works(work).await;
+        assert_eq!((held(&source), responses[0].len()), (0, 10_000));
         hold(1).unwrap();
         assert_eq!(hold_until_written(vec![0_u8; 10_000].into()).unwrap().len(), 10_000);
     }

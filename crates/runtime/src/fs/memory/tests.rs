@@ -56,8 +56,8 @@ fn sector_persists_with_all_earlier_writes() {
         file.write_all_at(b"a", 0).unwrap();
         file.write_all_at(b"b", 1).unwrap();
         fs.crash(Crash::Random(&crate::SeededRng::new(seed)));
-        let found = content(&fs, &path);
-        assert!([b"\0\0", b"a\0", b"ab"].contains(&&[found[0], found[1]]), "{found:?}");
+        let actual = content(&fs, &path);
+        assert!([b"\0\0", b"a\0", b"ab"].contains(&&[actual[0], actual[1]]), "{actual:?}");
     }
 }
 
