@@ -47,9 +47,9 @@ pub struct Agent {
     pub rng: Arc<dyn Rng>,
     /// The active configuration; [`crate::reload`] replaces it.
     pub config: ArcSwap<Config>,
-    /// The gossip pools it is in.
+    /// The agent's gossip pools.
     pub pools: Arc<Pools>,
-    /// Its metrics.
+    /// The agent's metrics.
     pub figures: AgentMetrics,
     /// The channel for leave and reload requests.
     pub orders: ControlChannel,
@@ -66,9 +66,9 @@ impl Agent {
         if datacenter.eq_ignore_ascii_case(&self.identity.datacenter) {
             return Ok(Arc::clone(&self.datacenter));
         }
-        let found = Arc::clone(&self.datacenter).elsewhere(datacenter)?;
+        let remote = Arc::clone(&self.datacenter).elsewhere(datacenter)?;
         let translated = self.config.load().translate_wan_addresses;
-        Ok(if translated { Arc::new(AtWanAddresses(found)) } else { found })
+        Ok(if translated { Arc::new(AtWanAddresses(remote)) } else { remote })
     }
 }
 
@@ -77,11 +77,11 @@ impl Agent {
 pub struct AgentIdentity {
     /// Its name in the catalog.
     pub node_name: NodeName,
-    /// Its node id, a UUID. On a server this is also the Raft node id.
+    /// The agent's node id, a UUID. On a server this is also the Raft node id.
     pub node_id: String,
-    /// The datacenter it is in.
+    /// The agent's datacenter.
     pub datacenter: String,
-    /// It runs as a server.
+    /// Whether the agent runs as a server.
     pub server: bool,
     /// Number of servers needed to bootstrap the cluster; 0 on a client.
     pub bootstrap_expect: u32,
@@ -101,7 +101,7 @@ pub struct AgentIdentity {
     pub acl_enabled: bool,
     /// Whether requests that match no ACL rule are allowed.
     pub default_allow: bool,
-    /// It is the single in-memory agent of `-dev`.
+    /// Whether this is the single in-memory agent of `-dev`.
     pub dev: bool,
     /// The port of plain HTTP, if it is on.
     pub http_port: Option<u16>,
@@ -109,9 +109,9 @@ pub struct AgentIdentity {
     pub https_port: Option<u16>,
     /// The port of DNS, if it is on.
     pub dns_port: Option<u16>,
-    /// How long other members retain it after it fails, overriding their own setting.
+    /// How long other members retain the agent after it fails, overriding their own setting.
     pub reconnect_timeout: Option<Duration>,
-    /// It is a server that never votes.
+    /// Whether the agent is a server that never votes.
     pub read_replica: bool,
     /// Node meta at startup, including the version. A reload may change what is synced to the catalog.
     pub meta: BTreeMap<String, String>,
@@ -159,8 +159,8 @@ impl AgentIdentity {
         ]
         .map(|(key, value)| (key.to_owned(), value))
         .into();
-        let kept = self.reconnect_timeout.map(lictor_types::duration::format);
-        tags.extend(kept.map(|kept| (RECONNECT_TIMEOUT_TAG.to_owned(), kept)));
+        let reconnect_timeout = self.reconnect_timeout.map(lictor_types::duration::format);
+        tags.extend(reconnect_timeout.map(|reconnect_timeout| (RECONNECT_TIMEOUT_TAG.to_owned(), reconnect_timeout)));
         if self.server {
             tags.insert("port".into(), self.server_port.to_string());
             tags.extend(self.serf_wan_port.map(|port| ("wan_join_port".into(), port.to_string())));
@@ -214,7 +214,7 @@ pub fn node_id(config: &Config, fs: &dyn Fs, rng: &dyn Rng) -> io::Result<String
         return Ok(id.clone());
     }
     let Some(directory) = &config.data_dir else { return Ok(rng.uuid()) };
-    kept_or(directory, fs, || config.host_node_id.clone().unwrap_or_else(|| rng.uuid()))
+    persisted_node_id_or(directory, fs, || config.host_node_id.clone().unwrap_or_else(|| rng.uuid()))
 }
 
 /// Returns the node id persisted in `directory`, generating and persisting a random one if there is none.
@@ -222,10 +222,10 @@ pub fn node_id(config: &Config, fs: &dyn Fs, rng: &dyn Rng) -> io::Result<String
 /// # Errors
 /// The file cannot be read or written, or does not hold a UUID.
 pub fn kept_node_id(directory: &Path, fs: &dyn Fs, rng: &dyn Rng) -> io::Result<String> {
-    kept_or(directory, fs, || rng.uuid())
+    persisted_node_id_or(directory, fs, || rng.uuid())
 }
 
-fn kept_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> String) -> io::Result<String> {
+fn persisted_node_id_or(directory: &Path, fs: &dyn Fs, first: impl FnOnce() -> String) -> io::Result<String> {
     fs.create_dir_all(directory)?;
     let path = directory.join(NODE_ID_FILE);
     match fs.open(&path, Open::Existing) {
@@ -265,10 +265,10 @@ mod tests {
             let config = Config::load(&Flags { fragments, ..Flags::default() }, &host).unwrap();
             node_id(&config, &fs, &rng).unwrap()
         };
-        let (random, wanted) = (id("", "/a"), "disable_host_node_id = false");
+        let (random, from_host) = (id("", "/a"), "disable_host_node_id = false");
         let derived = derived_node_id("m", "dc1", &"web-1".parse().unwrap());
         assert_ne!(random, derived);
-        assert_eq!((id(wanted, "/a"), id(wanted, "/b")), (random, derived));
+        assert_eq!((id(from_host, "/a"), id(from_host, "/b")), (random, derived));
     }
 
     #[test]

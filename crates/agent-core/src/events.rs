@@ -47,7 +47,7 @@ const NAME_BYTES_MAX: usize = 256;
 /// A ring buffer of recent events that supports long polling.
 pub struct Ring {
     id: String,
-    kept: Mutex<RingState>,
+    state: Mutex<RingState>,
     last: watch::Sender<u64>,
 }
 
@@ -58,47 +58,47 @@ struct RingState {
     /// Ids of these events and of some evicted ones.
     ids: VecDeque<String>,
     /// Sequence number of the latest event.
-    place: u64,
+    sequence: u64,
     clock: u64,
 }
 
 impl Ring {
     /// Creates an empty ring. `id` must be unique across rings and process restarts.
     pub fn new(id: String) -> Self {
-        Self { id, kept: Mutex::default(), last: watch::channel(0).0 }
+        Self { id, state: Mutex::default(), last: watch::channel(0).0 }
     }
 
     /// Adds an event that already has a Lamport time. Returns whether it was new.
     pub fn push(&self, event: UserEvent) -> bool {
-        let mut kept = self.kept.lock();
-        if kept.ids.contains(&event.id) {
+        let mut state = self.state.lock();
+        if state.ids.contains(&event.id) {
             return false;
         }
-        kept.ids.push_back(event.id.clone());
-        if kept.ids.len() > IDS_MAX {
-            kept.ids.pop_front();
+        state.ids.push_back(event.id.clone());
+        if state.ids.len() > IDS_MAX {
+            state.ids.pop_front();
         }
-        kept.clock = kept.clock.max(event.lamport_time);
-        kept.place += 1;
-        let place = kept.place;
-        kept.events.push_back((place, event));
-        if kept.events.len() > EVENTS_MAX {
-            kept.events.pop_front();
+        state.clock = state.clock.max(event.lamport_time);
+        state.sequence += 1;
+        let sequence = state.sequence;
+        state.events.push_back((sequence, event));
+        if state.events.len() > EVENTS_MAX {
+            state.events.pop_front();
         }
-        drop(kept);
-        self.last.send_replace(place);
+        drop(state);
+        self.last.send_replace(sequence);
         true
     }
 
     /// Adds a locally fired event, assigning the next Lamport time.
     pub fn fire(&self, event: UserEvent) {
-        let lamport_time = self.kept.lock().clock + 1;
+        let lamport_time = self.state.lock().clock + 1;
         self.push(UserEvent { lamport_time, ..event });
     }
 
     /// Returns the buffered events, oldest first.
     pub fn events(&self) -> Vec<UserEvent> {
-        self.kept.lock().events.iter().map(|(_, event)| event.clone()).collect()
+        self.state.lock().events.iter().map(|(_, event)| event.clone()).collect()
     }
 
     /// Returns a channel that changes with every new event.
@@ -107,28 +107,29 @@ impl Ring {
     }
 
     /// Returns the events after the requested position, waiting for one if there are none.
-    pub async fn follow(&self, asked: &FollowEvents) -> EventBatch {
+    pub async fn follow(&self, request: &FollowEvents) -> EventBatch {
         let mut changes = self.changes();
         changes.borrow_and_update();
-        let batch = self.after(asked);
-        if asked.ring != self.id || !batch.events.is_empty() {
+        let batch = self.after(request);
+        if request.ring != self.id || !batch.events.is_empty() {
             return batch;
         }
-        let wait = Duration::from_millis(asked.wait_millis).min(FOLLOW_WAIT);
+        let wait = Duration::from_millis(request.wait_millis).min(FOLLOW_WAIT);
         // On a change or a timeout, return whatever is buffered.
         let _ = tokio::time::timeout(wait, changes.changed()).await;
-        self.after(asked)
+        self.after(request)
     }
 
-    fn after(&self, asked: &FollowEvents) -> EventBatch {
-        let kept = self.kept.lock();
-        let from = match asked.ring.as_str() {
-            "" => kept.place,
-            ring if ring == self.id => asked.after,
+    fn after(&self, request: &FollowEvents) -> EventBatch {
+        let state = self.state.lock();
+        let from = match request.ring.as_str() {
+            "" => state.sequence,
+            ring if ring == self.id => request.after,
             _ => 0,
         };
-        let events = kept.events.iter().filter(|(place, _)| *place > from).map(|(_, event)| event.clone()).collect();
-        EventBatch { ring: self.id.clone(), next: kept.place, clock: kept.clock, events }
+        let events =
+            state.events.iter().filter(|(sequence, _)| *sequence > from).map(|(_, event)| event.clone()).collect();
+        EventBatch { ring: self.id.clone(), next: state.sequence, clock: state.clock, events }
     }
 }
 
@@ -177,8 +178,8 @@ pub async fn follow(agent: Arc<Agent>) {
             tokio::time::sleep(FOLLOW_WAIT).await;
             continue;
         }
-        let question = Operation::FollowEvents(cursor.question());
-        match agent.datacenter.operate(&Credential::anonymous(), question).await {
+        let request = Operation::FollowEvents(cursor.question());
+        match agent.datacenter.operate(&Credential::anonymous(), request).await {
             Ok(Report::Events(batch)) => {
                 failures = 0;
                 for event in cursor.take(batch) {
@@ -262,16 +263,16 @@ fn passes(event: &UserEvent, node: &str, services: &[(&str, &[String])]) -> bool
         tracing::warn!(version = event.version, name = event.name, "ignoring user event with an unsupported version");
         return false;
     }
-    let found = |filter: &str, text: &str| expression(filter).is_ok_and(|expression| expression.is_match(text));
-    if !event.node_filter.is_empty() && !found(&event.node_filter, node) {
+    let matches = |filter: &str, text: &str| expression(filter).is_ok_and(|expression| expression.is_match(text));
+    if !event.node_filter.is_empty() && !matches(&event.node_filter, node) {
         return false;
     }
     if event.service_filter.is_empty() {
         return true;
     }
     services.iter().any(|(id, tags)| {
-        found(&event.service_filter, id)
-            && (event.tag_filter.is_empty() || tags.iter().any(|tag| found(&event.tag_filter, tag)))
+        matches(&event.service_filter, id)
+            && (event.tag_filter.is_empty() || tags.iter().any(|tag| matches(&event.tag_filter, tag)))
     })
 }
 
@@ -318,8 +319,8 @@ mod tests {
         assert!(cursor.take(ring.follow(&cursor.question()).await).is_empty());
         ring.fire(event(2));
         assert_eq!(ids(&cursor.take(ring.follow(&cursor.question()).await)), [2]);
-        let question = cursor.question();
-        let (batch, ()) = tokio::join!(ring.follow(&question), async { ring.fire(event(3)) });
+        let request = cursor.question();
+        let (batch, ()) = tokio::join!(ring.follow(&request), async { ring.fire(event(3)) });
         assert_eq!(ids(&cursor.take(batch)), [3]);
         // No event is fired, so the poll times out.
         assert!(cursor.take(ring.follow(&cursor.question()).await).is_empty());

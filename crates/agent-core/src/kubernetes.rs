@@ -22,12 +22,12 @@ const ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Maximum size of a token or CA file.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// How long a pod list is cached. Every dial resolves it, and there are many at startup.
-const FOUND_FOR: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// The API server's address and the credentials for it.
 #[derive(Clone, Debug)]
 pub struct ApiServer {
-    /// Its URL.
+    /// The API server's URL.
     pub url: String,
     /// The CA that signed its certificate.
     pub ca_file: PathBuf,
@@ -77,8 +77,8 @@ impl ApiServer {
             bearer: bearer.trim(),
             body,
         };
-        let asked = http_client::ask(resolver, roots, request).await;
-        asked.map_err(|error| format!("request to the Kubernetes API server failed: {error}"))
+        let response = http_client::ask(resolver, roots, request).await;
+        response.map_err(|error| format!("request to the Kubernetes API server failed: {error}"))
     }
 }
 
@@ -130,17 +130,17 @@ type PodCache = HashMap<String, (Instant, Result<Vec<IpAddr>, String>)>;
 pub struct Pods {
     resolver: Resolver,
     /// Locked during a lookup, so that concurrent callers share one request.
-    found: tokio::sync::Mutex<PodCache>,
+    cache: tokio::sync::Mutex<PodCache>,
 }
 
 impl Pods {
     /// Creates a provider with an empty cache.
     #[allow(clippy::new_without_default, reason = "it reads the machine's resolv.conf")]
     pub fn new() -> Self {
-        Self { resolver: Resolver::from_system(), found: tokio::sync::Mutex::default() }
+        Self { resolver: Resolver::from_system(), cache: tokio::sync::Mutex::default() }
     }
 
-    async fn ask(&self, entry: &str) -> Result<Vec<IpAddr>, String> {
+    async fn list_pod_addresses(&self, entry: &str) -> Result<Vec<IpAddr>, String> {
         let query = PodQuery::parse(entry)?;
         let server = ApiServer::of_this_pod(|name| std::env::var(name).ok())?;
         let (status, reply) = server.ask(&self.resolver, Method::GET, &query.path(), String::new()).await?;
@@ -152,8 +152,8 @@ impl Pods {
             ));
         }
         if status != 200 {
-            let words = String::from_utf8_lossy(&reply[..reply.len().min(300)]).into_owned();
-            return Err(format!("failed to list pods: the Kubernetes API server returned {status}: {words}"));
+            let excerpt = String::from_utf8_lossy(&reply[..reply.len().min(300)]).into_owned();
+            return Err(format!("failed to list pods: the Kubernetes API server returned {status}: {excerpt}"));
         }
         addresses(&query, &reply)
     }
@@ -162,17 +162,17 @@ impl Pods {
 impl Provider for Pods {
     fn find<'a>(&'a self, query: &'a str) -> Boxed<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async move {
-            let mut found = self.found.lock().await;
-            found.retain(|_, (when, _)| when.elapsed() < FOUND_FOR);
-            let answer = match found.get(query) {
-                Some((_, answer)) => answer.clone(),
+            let mut cache = self.cache.lock().await;
+            cache.retain(|_, (when, _)| when.elapsed() < CACHE_TTL);
+            let result = match cache.get(query) {
+                Some((_, result)) => result.clone(),
                 None => {
-                    let answer = self.ask(query).await;
-                    found.insert(query.to_owned(), (Instant::now(), answer.clone()));
-                    answer
+                    let result = self.list_pod_addresses(query).await;
+                    cache.insert(query.to_owned(), (Instant::now(), result.clone()));
+                    result
                 }
             };
-            match answer {
+            match result {
                 Ok(addresses) if !addresses.is_empty() => Ok(addresses),
                 Ok(_) => Err(io::Error::new(io::ErrorKind::NotFound, format!("{query}: no running pod matches"))),
                 Err(problem) => Err(io::Error::other(problem)),
@@ -194,10 +194,10 @@ mod tests {
     #[tokio::test]
     async fn response_is_returned_when_connection_closes_with_it() {
         let now = SystemClock.now();
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
         let request = ServerCertificateRequest::new("dc1", "consul");
         let request = ServerCertificateRequest { ip_addresses: vec![[127, 0, 0, 1].into()], ..request };
-        let signed = authority.sign_server(&request, now).unwrap();
+        let signed = ca.sign_server(&request, now).unwrap();
         let chain = KeyedChain::from_pem(&signed.chain_pem, &signed.key_pem).unwrap();
         let tls = Tls::new(Arc::new(SystemClock)).https_server(&chain, None, &SpokenTls::default()).unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -207,7 +207,7 @@ mod tests {
             ca_file: directory.path().join("ca.crt"),
             token_file: directory.path().join("token"),
         };
-        std::fs::write(&server.ca_file, authority.certificate_pem()).unwrap();
+        std::fs::write(&server.ca_file, ca.certificate_pem()).unwrap();
         std::fs::write(&server.token_file, "secret\n").unwrap();
         let tasks = Tasks::new();
         tasks.spawn(async move {
@@ -215,18 +215,19 @@ mod tests {
                 let mut stream = tokio_rustls::TlsAcceptor::from(Arc::clone(&tls)).accept(stream).await.unwrap();
                 let mut head = [0; 4096];
                 let count = stream.read(&mut head).await.unwrap();
-                let is_known = String::from_utf8_lossy(&head[..count]).contains("authorization: Bearer secret\r\n");
-                let status = if is_known { "200 OK" } else { "401 Unauthorized" };
-                let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{{}}");
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                let is_authorized =
+                    String::from_utf8_lossy(&head[..count]).contains("authorization: Bearer secret\r\n");
+                let status = if is_authorized { "200 OK" } else { "401 Unauthorized" };
+                let response = format!("HTTP/1.1 {status}\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{{}}");
+                stream.write_all(response.as_bytes()).await.unwrap();
                 stream.shutdown().await.unwrap();
             }
         });
         let resolver = Resolver::from_system();
         // Repeat, because the close races with the response.
         for _ in 0..20 {
-            let answered = server.ask(&resolver, Method::GET, "/api", String::new()).await;
-            assert_eq!(answered, Ok((200, Bytes::from_static(b"{}"))));
+            let result = server.ask(&resolver, Method::GET, "/api", String::new()).await;
+            assert_eq!(result, Ok((200, Bytes::from_static(b"{}"))));
         }
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - The private key is generated on this agent and never sent to a server.
-//! - At most `LEAVES_MAX` certificates are cached, each for one token and one service.
+//! - At most `CERTIFICATES_MAX` certificates are cached, each for one token and one service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::agent::Agent;
 
 /// Maximum cached leaf certificates. Each takes about 4 kB: two certificates and a key.
-const LEAVES_MAX: usize = 1024;
+const CERTIFICATES_MAX: usize = 1024;
 
 /// A leaf certificate and its private key.
 pub struct Leaf {
@@ -27,11 +27,11 @@ pub struct Leaf {
     pub key_pem: String,
     /// The index for blocking queries. It increases with every renewal.
     pub index: Index,
-    /// The root it chains to.
+    /// The root that the certificate chains to.
     pub root_id: String,
-    /// When it was issued.
+    /// When the certificate was issued.
     pub made_at: Timestamp,
-    /// When it is due for renewal.
+    /// When the certificate is due for renewal.
     pub renew_at: Timestamp,
 }
 
@@ -55,11 +55,11 @@ impl LeafCerts {
         if let Some(slot) = slots.get(&key) {
             return Ok(slot.clone());
         }
-        if slots.len() >= LEAVES_MAX {
+        if slots.len() >= CERTIFICATES_MAX {
             // An entry is idle if only this map references it.
             let idle = slots.iter().find(|(_, slot)| Arc::strong_count(slot) == 1).map(|(key, _)| key.clone());
             let too_many = || {
-                let text = format!("the leaf certificate cache is full: all {LEAVES_MAX} entries are in use");
+                let text = format!("the leaf certificate cache is full: all {CERTIFICATES_MAX} entries are in use");
                 ApiError::new(ErrorKind::TooMany, text)
             };
             slots.remove(&idle.ok_or_else(too_many)?);
@@ -72,7 +72,7 @@ impl LeafCerts {
 pub struct Current {
     /// The certificate and its key.
     pub leaf: Arc<Leaf>,
-    /// Whether it came from the cache.
+    /// Whether the certificate came from the cache.
     pub kept: bool,
     /// The index at which the CA roots were just read.
     pub roots_index: Index,
@@ -142,15 +142,15 @@ mod tests {
 
     #[test]
     fn full_cache_evicts_only_idle_entries() {
-        let leaves = LeafCerts::default();
+        let certificates = LeafCerts::default();
         let slot = |number: usize| {
             let service = ServiceName::try_from(format!("web-{number}")).unwrap();
-            leaves.slot(&service, &Credential::anonymous())
+            certificates.slot(&service, &Credential::anonymous())
         };
         let mut waited_on: Vec<Slot> = (0..1024).map(|number| slot(number).unwrap()).collect();
-        assert_eq!(slot(1024).err().map(|refusal| refusal.status()), Some(429));
+        assert_eq!(slot(1024).err().map(|error| error.status()), Some(429));
         waited_on.pop();
         assert!(slot(1024).is_ok());
-        assert_eq!(leaves.slots.lock().len(), 1024);
+        assert_eq!(certificates.slots.lock().len(), 1024);
     }
 }

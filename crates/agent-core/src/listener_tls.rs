@@ -82,15 +82,15 @@ impl TlsListener {
             move || self.look(&agent.config.load(), own.as_deref())
         });
         let make = move || self.make(&agent.config.load(), own.as_deref(), &agent.clock);
-        let in_force = Arc::new(ArcSwap::new(make()?));
-        let kept = Arc::clone(&in_force);
+        let active = Arc::new(ArcSwap::new(make()?));
+        let shared = Arc::clone(&active);
         tasks.spawn(async move {
             loop {
                 followed.changed(LOOK_INTERVAL).await;
                 match make() {
                     Ok(tls) => {
                         tracing::info!(what = self.name, "reloaded listener TLS configuration");
-                        kept.store(tls);
+                        shared.store(tls);
                     }
                     Err(error) => tracing::error!(
                         what = self.name,
@@ -100,7 +100,7 @@ impl TlsListener {
                 }
             }
         });
-        Ok(Some(in_force))
+        Ok(Some(active))
     }
 
     /// Captures all inputs of the TLS configuration, for change detection.
@@ -187,26 +187,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn server_certificate_is_fallback_and_follows_renewal() {
         let now = SystemClock.now();
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
         let chain = || {
-            let signed = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+            let signed = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
             KeyedChain::from_pem(&signed.chain_pem, &signed.key_pem).unwrap()
         };
-        let trust = RpcTrust::new(Roots::from_pem(authority.certificate_pem()).unwrap(), "dc1", "consul").unwrap();
+        let trust = RpcTrust::new(Roots::from_pem(ca.certificate_pem()).unwrap(), "dc1", "consul").unwrap();
         let (first, second) = (chain(), chain());
         let material = RpcMaterial::new(Tls::new(Arc::new(SystemClock)), Arc::new(trust), Some(first.clone()));
         let shown = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&shown);
-        let told = move |listener, chain: &KeyedChain| seen.lock().push((listener, chain.certificates()[0].clone()));
-        let own = Arc::new(OwnCertificate { material: Arc::clone(&material), told: Box::new(told) });
+        let on_change =
+            move |listener, chain: &KeyedChain| seen.lock().push((listener, chain.certificates()[0].clone()));
+        let own = Arc::new(OwnCertificate { material: Arc::clone(&material), told: Box::new(on_change) });
         let agent = agent(&FakeDatacenter::answering(at(1, Answer::Keys(Vec::new()))), "server = true");
         let tasks = Tasks::new();
         assert!(HTTPS.in_force(&agent, Some(&own), &tasks).unwrap().is_none(), "it is off");
-        let in_force = GRPC.in_force(&agent, Some(&own), &tasks).unwrap().unwrap();
-        let before = in_force.load_full();
+        let active = GRPC.in_force(&agent, Some(&own), &tasks).unwrap().unwrap();
+        let before = active.load_full();
         material.set_own(second.clone());
         tokio::time::sleep(LOOK_INTERVAL * 4).await;
-        assert!(!Arc::ptr_eq(&before, &in_force.load_full()));
+        assert!(!Arc::ptr_eq(&before, &active.load_full()));
         let expected = [first, second].map(|chain| ("gRPC over TLS", chain.certificates()[0].clone()));
         assert_eq!(*shown.lock(), expected);
         assert!(tasks.stop(Duration::from_secs(5)).await);

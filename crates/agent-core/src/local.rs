@@ -116,7 +116,7 @@ pub struct Local {
     replacing_token: tokio::sync::Mutex<()>,
     /// Definitions from configuration files.
     files: Mutex<Files>,
-    rows: Mutex<LocalState>,
+    state: Mutex<LocalState>,
     running: Mutex<BTreeMap<CheckId, Running>>,
     expiries: Mutex<Expiries>,
     /// The catalog, once anti-entropy has started.
@@ -124,7 +124,7 @@ pub struct Local {
     /// Counts changes.
     changed: watch::Sender<u64>,
     /// The latest change that the catalog has accepted or rejected.
-    told: watch::Sender<u64>,
+    synced: watch::Sender<u64>,
     /// Since when no server has been reachable for writes; `None` while one is.
     alone_since: Mutex<Option<Instant>>,
     syncing: AtomicBool,
@@ -133,12 +133,12 @@ pub struct Local {
 impl Local {
     /// Waits until the catalog is available.
     async fn datacenter(&self) -> SharedDatacenter {
-        let mut known = self.datacenter.subscribe();
+        let mut current = self.datacenter.subscribe();
         loop {
-            if let Some(datacenter) = known.borrow_and_update().clone() {
+            if let Some(datacenter) = current.borrow_and_update().clone() {
                 return datacenter;
             }
-            if known.changed().await.is_err() {
+            if current.changed().await.is_err() {
                 // Unreachable, because `self` owns the sender.
                 std::future::pending::<()>().await;
             }
@@ -153,22 +153,22 @@ impl Local {
 
     /// Every instance by id.
     pub fn services(&self) -> BTreeMap<ServiceId, NodeService> {
-        self.rows.lock().services.iter().map(|(id, row)| (id.clone(), row.service.clone())).collect()
+        self.state.lock().services.iter().map(|(id, entry)| (id.clone(), entry.service.clone())).collect()
     }
 
     /// One instance.
     pub fn service(&self, id: &ServiceId) -> Option<NodeService> {
-        self.rows.lock().services.get(id).map(|row| row.service.clone())
+        self.state.lock().services.get(id).map(|entry| entry.service.clone())
     }
 
     /// Every check by id.
     pub fn checks(&self) -> BTreeMap<CheckId, HealthCheck> {
-        self.rows.lock().checks.iter().map(|(id, row)| (id.clone(), row.check.clone())).collect()
+        self.state.lock().checks.iter().map(|(id, entry)| (id.clone(), entry.check.clone())).collect()
     }
 
     /// One check.
     pub fn check(&self, id: &CheckId) -> Option<HealthCheck> {
-        self.rows.lock().checks.get(id).map(|row| row.check.clone())
+        self.state.lock().checks.get(id).map(|entry| entry.check.clone())
     }
 
     /// Returns a counter that increments on every change to a service or check.
@@ -191,10 +191,10 @@ impl Local {
             return Ok(());
         };
         let _replacing = self.replacing_token.lock().await;
-        let mut kept = self.tokens.kept();
-        kept.insert(kind.name().to_owned(), token.secret.clone());
-        let written = tokio::task::spawn_blocking(move || store.keep_tokens(&kept)).await;
-        batch::not_kept(written.unwrap_or_else(|error| Err(io::Error::other(error))))?;
+        let mut persisted = self.tokens.persisted();
+        persisted.insert(kind.name().to_owned(), token.secret.clone());
+        let written = tokio::task::spawn_blocking(move || store.keep_tokens(&persisted)).await;
+        batch::persist_result(written.unwrap_or_else(|error| Err(io::Error::other(error))))?;
         self.tokens.keep(kind, token);
         Ok(())
     }
@@ -212,7 +212,7 @@ impl Local {
     pub fn set_node(&self, facts: NodeFacts) {
         let is_same = std::mem::replace(&mut *self.node.lock(), facts.clone()) == facts;
         if !is_same {
-            self.rows.lock().node_changed();
+            self.state.lock().node_changed();
             self.note_change();
         }
     }
@@ -242,10 +242,10 @@ impl Local {
             return;
         }
         let change = *self.changed.borrow();
-        let mut told = self.told.subscribe();
+        let mut synced = self.synced.subscribe();
         let alone = self.alone_since.lock().map(|since| since.elapsed()).unwrap_or_default();
         let limit = SETTLE_LIMIT.saturating_sub(alone).max(SETTLE_LIMIT_ALONE);
         // A timeout loses nothing: anti-entropy keeps retrying the change.
-        let _ = tokio::time::timeout(limit, told.wait_for(|told| *told >= change)).await;
+        let _ = tokio::time::timeout(limit, synced.wait_for(|synced| *synced >= change)).await;
     }
 }

@@ -80,13 +80,13 @@ pub async fn tell(agent: Arc<Agent>) {
     loop {
         let (changed, naming) = (changes.take(&agent.figures.metrics), naming(&agent.config.load()));
         for ((address, dialect), is_failing) in listeners.iter().zip(&mut are_failing) {
-            let told = send(address, &dialect.packets(&changed, &naming), &resolver).await;
-            if let Err(error) = &told
+            let sent = send(address, &dialect.packets(&changed, &naming), &resolver).await;
+            if let Err(error) = &sent
                 && !*is_failing
             {
                 tracing::warn!(address, %error, "failed to send metrics to the telemetry sink");
             }
-            *is_failing = told.is_err();
+            *is_failing = sent.is_err();
         }
         tokio::time::sleep(FLUSH_INTERVAL).await;
     }
@@ -94,8 +94,8 @@ pub async fn tell(agent: Arc<Agent>) {
 
 async fn send(address: &str, packets: &[String], resolver: &Resolver) -> io::Result<()> {
     // Resolve on every flush, because a restarted sink may have a new address.
-    let found = resolver.resolve(address).await?;
-    let to = found.first().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no addresses"))?;
+    let addresses = resolver.resolve(address).await?;
+    let to = addresses.first().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the name has no addresses"))?;
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(to).await?;
@@ -120,9 +120,9 @@ fn of_the_process(gauges: &mut Vec<Gauge>) {
     const PAGE_BYTES: f64 = 4096.0;
     if let Ok(text) = std::fs::read_to_string("/proc/self/statm") {
         let pages: Vec<f64> = text.split(' ').filter_map(|pages| pages.trim().parse().ok()).collect();
-        if let [whole, resident, ..] = pages[..] {
+        if let [total, resident, ..] = pages[..] {
             gauges.push(Gauge { name: "runtime.alloc_bytes", value: resident * PAGE_BYTES });
-            gauges.push(Gauge { name: "runtime.sys_bytes", value: whole * PAGE_BYTES });
+            gauges.push(Gauge { name: "runtime.sys_bytes", value: total * PAGE_BYTES });
         }
     }
     if let Ok(runtime) = tokio::runtime::Handle::try_current() {

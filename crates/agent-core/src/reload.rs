@@ -237,20 +237,20 @@ mod tests {
         let agent = running("");
         let new = "raft_snapshot_threshold = 100\nraft_snapshot_interval = \"20s\"\nraft_trailing_logs = 7";
         let new = read(new).unwrap();
-        let told = new.raft;
+        let raft = new.raft;
         assert!(agent.take(new).await.unwrap().need_restart.is_empty());
-        assert_eq!((agent.config.load().raft, told.trailing_logs), (told, 7));
+        assert_eq!((agent.config.load().raft, raft.trailing_logs), (raft, 7));
     }
 
     #[tokio::test]
     async fn metric_prefix_and_filter_are_reloaded() {
         let agent = running("");
         agent.figures.metrics.counter("dns.stale_queries", &[]).increment();
-        let told = || agent.figures.metrics.prometheus(&crate::metrics::naming(&agent.config.load()));
-        assert!(told().contains("consul_dns_stale_queries"), "{}", told());
+        let scrape = || agent.figures.metrics.prometheus(&crate::metrics::naming(&agent.config.load()));
+        assert!(scrape().contains("consul_dns_stale_queries"), "{}", scrape());
         let filter = "telemetry { metrics_prefix = \"own\" prefix_filter = [\"-own.dns\"] }";
         assert!(agent.take(read(filter).unwrap()).await.unwrap().need_restart.is_empty());
-        assert!(!told().contains("dns_stale_queries") && told().contains("own_runtime"), "{}", told());
+        assert!(!scrape().contains("dns_stale_queries") && scrape().contains("own_runtime"), "{}", scrape());
     }
 
     #[tokio::test]
@@ -258,16 +258,16 @@ mod tests {
         let ttl = "checks { id = \"c\" name = \"c\" ttl = \"1h\" }\n";
         let agent = running(ttl);
         let id = "c".parse().unwrap();
-        let told = async |output: &str| {
+        let update = async |output: &str| {
             agent.local.set_ttl(&id, CheckStatus::Passing, output).await.unwrap();
             agent.local.check(&id).unwrap().output
         };
-        assert_eq!(told("one").await, "one");
+        assert_eq!(update("one").await, "one");
         let new = "check_output_max_size = 2\nleave_on_terminate = false\nskip_leave_on_interrupt = true\n\
                    performance { leave_drain_time = \"1s\" }\nprograms { user = \"12:13\" }\ncheck_update_interval = \"0s\"";
         let reloaded = agent.take(read(&format!("{ttl}{new}")).unwrap()).await.unwrap();
         assert!(reloaded.need_restart.is_empty(), "{:?}", reloaded.need_restart);
-        assert_eq!(told("three").await, "th ... (captured 2 of 5 bytes)");
+        assert_eq!(update("three").await, "th ... (captured 2 of 5 bytes)");
         let config = agent.config.load_full();
         assert!(!config.leave_on_terminate && config.skip_leave_on_interrupt);
         assert_eq!(config.check_settings.programs.user, Some((12, 13)));
@@ -275,14 +275,14 @@ mod tests {
         let new = format!("{ttl}discard_check_output = true\nenable_local_script_checks = true");
         let reloaded = agent.take(read(&new).unwrap()).await.unwrap();
         assert_eq!(reloaded.need_restart, ["enable_script_checks or enable_local_script_checks"]);
-        assert_eq!(told("four").await, "");
+        assert_eq!(update("four").await, "");
         assert!(!agent.config.load().check_settings.scripts_of_files, "enabling scripts needs a restart");
     }
 
     #[tokio::test(start_paused = true)]
     async fn listener_certificate_is_reloaded_if_valid() {
         let (directory, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
         let named = |name: &str| {
             let [cert, key] = ["crt", "key"].map(|kind| directory.path().join(format!("{name}.{kind}")));
             let fragment =
@@ -290,30 +290,30 @@ mod tests {
             (cert, key, fragment)
         };
         for name in ["one", "two"] {
-            let signed = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+            let signed = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
             let (cert, key, _) = named(name);
             std::fs::write(cert, &signed.chain_pem).unwrap();
             std::fs::write(key, signed.key_pem.as_bytes()).unwrap();
         }
         let (agent, tasks) = (running(&named("one").2), Tasks::new());
-        let in_force = listener_tls::GRPC.in_force(&agent, None, &tasks).unwrap().unwrap();
-        let before = in_force.load_full();
-        let refusal = agent.take(read(&named("none").2).unwrap()).await.unwrap_err();
-        assert!(refusal.text.contains("none.crt"), "{refusal}");
+        let active = listener_tls::GRPC.in_force(&agent, None, &tasks).unwrap().unwrap();
+        let before = active.load_full();
+        let error = agent.take(read(&named("none").2).unwrap()).await.unwrap_err();
+        assert!(error.text.contains("none.crt"), "{error}");
         tokio::time::sleep(LOOK_INTERVAL * 4).await;
-        assert!(Arc::ptr_eq(&before, &in_force.load_full()));
+        assert!(Arc::ptr_eq(&before, &active.load_full()));
         let reloaded = agent.take(read(&named("two").2).unwrap()).await.unwrap();
         assert!(reloaded.need_restart.is_empty(), "{:?}", reloaded.need_restart);
         tokio::time::sleep(LOOK_INTERVAL * 4).await;
-        assert!(!Arc::ptr_eq(&before, &in_force.load_full()));
+        assert!(!Arc::ptr_eq(&before, &active.load_full()));
         assert!(tasks.stop(Duration::from_secs(5)).await);
     }
 
     #[tokio::test]
     async fn rpc_tls_files_are_reloaded_if_valid() {
         let (directory, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
-        let signed = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+        let server_ca = ServerCa::create("dc1", "consul", now).unwrap();
+        let signed = server_ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
         let named = |name: &str| {
             let [ca, cert, key] = ["ca", "crt", "key"].map(|kind| directory.path().join(format!("{name}.{kind}")));
             let fragment =
@@ -322,13 +322,13 @@ mod tests {
         };
         for name in ["one", "two"] {
             let (ca, cert, key, _) = named(name);
-            std::fs::write(ca, authority.certificate_pem()).unwrap();
+            std::fs::write(ca, server_ca.certificate_pem()).unwrap();
             std::fs::write(cert, &signed.chain_pem).unwrap();
             std::fs::write(key, signed.key_pem.as_bytes()).unwrap();
         }
         let agent = running(&named("one").3);
-        let refusal = agent.take(read(&named("none").3).unwrap()).await.unwrap_err();
-        assert!(refusal.text.contains("none.ca"), "{refusal}");
+        let error = agent.take(read(&named("none").3).unwrap()).await.unwrap_err();
+        assert!(error.text.contains("none.ca"), "{error}");
         let reloaded = agent.take(read(&named("two").3).unwrap()).await.unwrap();
         assert!(reloaded.need_restart.is_empty(), "{:?}", reloaded.need_restart);
         let (ca, ..) = named("two");
@@ -356,12 +356,12 @@ mod tests {
         let agent = running("services { name = \"web\" port = 80 }");
         let flags = Flags { fragments: vec![BASE.into(), "no_such_key = 1".into()], ..Flags::default() };
         let host = Host { name: "n1".into(), ..Host::default() };
-        let refusal = reload(&agent, flags, host).await.unwrap_err();
-        assert!(refusal.text.contains("no_such_key"), "{refusal}");
+        let error = reload(&agent, flags, host).await.unwrap_err();
+        assert!(error.text.contains("no_such_key"), "{error}");
         let lost = "acl { tokens { default = \"two\" } }\n\
                     checks { name = \"c\" ttl = \"10s\" service_id = \"gone\" }\nservices { name = \"api\" }";
-        let refusal = agent.take(read(lost).unwrap()).await.unwrap_err();
-        assert_eq!(refusal.text, "ServiceID \"gone\" does not exist");
+        let error = agent.take(read(lost).unwrap()).await.unwrap_err();
+        assert_eq!(error.text, "ServiceID \"gone\" does not exist");
         assert!(agent.tokens.default().is_anonymous());
         let names: Vec<String> = agent.local.services().into_keys().map(|id| id.to_string()).collect();
         assert_eq!(names, ["web"]);

@@ -17,8 +17,8 @@ use crate::local::{Local, LocalSettings};
 /// Enables ACLs, so that local endpoints authorize requests.
 pub const ACLS: &str = "acl {\n enabled = true\n default_policy = \"deny\"\n}\n";
 
-/// Builds a loopback agent in front of the fake datacenter `double`, with this extra HCL fragment.
-pub fn agent(double: &Arc<FakeDatacenter>, fragment: &str) -> Arc<Agent> {
+/// Builds a loopback agent in front of the fake datacenter `fake`, with this extra HCL fragment.
+pub fn agent(fake: &Arc<FakeDatacenter>, fragment: &str) -> Arc<Agent> {
     let base = "bind_addr = \"127.0.0.1\"\ndata_dir = \"/data\"\nnode_name = \"n1\"\n";
     let flags = Flags { fragments: vec![base.into(), fragment.into()], ..Flags::default() };
     let host = Host { name: "n1".into(), ..Host::default() };
@@ -32,7 +32,7 @@ pub fn agent(double: &Arc<FakeDatacenter>, fragment: &str) -> Arc<Agent> {
     let local = Local::start(settings).unwrap();
     Arc::new(Agent {
         identity,
-        datacenter: double.clone(),
+        datacenter: fake.clone(),
         local: Arc::clone(&local),
         tokens: local.tokens(),
         events: Arc::new(Ring::new("ring".into())),

@@ -24,13 +24,13 @@ pub const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// The files of one `tls` section in the active configuration.
 pub type FilesInForce = ArcSwap<TlsFiles>;
 
-/// Passes the certificate to `put_in_force` whenever its files or their configured paths change. Runs until dropped.
+/// Passes the certificate to `apply` whenever its files or their configured paths change. Runs until dropped.
 pub async fn follow_certificate(
     files: Arc<FilesInForce>,
     what: &'static str,
     clock: Arc<dyn Clock>,
     interval: Duration,
-    put_in_force: impl Fn(KeyedChain) + Send,
+    apply: impl Fn(KeyedChain) + Send,
 ) {
     let named = || {
         let files = files.load();
@@ -42,20 +42,20 @@ pub async fn follow_certificate(
         match read_keyed_chain(&certificate, &key, clock.now()) {
             Ok(chain) => {
                 tracing::info!(what, file = %certificate.display(), "reloaded TLS certificate");
-                put_in_force(chain);
+                apply(chain);
             }
-            Err(error) => kept(what, &error),
+            Err(error) => log_reload_failure(what, &error),
         }
     })
     .await;
 }
 
-/// Passes the CAs in a file or directory to `put_in_force` whenever they change. Runs until dropped.
+/// Passes the CAs in a file or directory to `apply` whenever they change. Runs until dropped.
 pub async fn follow_authorities(
     files: Arc<FilesInForce>,
     what: &'static str,
     interval: Duration,
-    put_in_force: impl Fn(Roots) + Send,
+    apply: impl Fn(Roots) + Send,
 ) {
     let named = || files.load().ca.clone();
     // Watch each file of a directory, or the path itself if it is unreadable.
@@ -65,15 +65,15 @@ pub async fn follow_authorities(
         match read_roots(&ca) {
             Ok(roots) => {
                 tracing::info!(what, file = %ca.display(), "reloaded CA certificates");
-                put_in_force(roots);
+                apply(roots);
             }
-            Err(error) => kept(what, &error),
+            Err(error) => log_reload_failure(what, &error),
         }
     })
     .await;
 }
 
-fn kept(what: &'static str, error: &FileError) {
+fn log_reload_failure(what: &'static str, error: &FileError) {
     tracing::error!(what, %error, "failed to reload TLS file; keeping the current one until it changes again");
 }
 
@@ -83,8 +83,8 @@ pub type Stamp = Option<(u64, u64, i64, i64)>;
 /// Returns the current stamps of `files`.
 pub fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
     let stamp = |path: &PathBuf| {
-        let found = fs::metadata(path).ok()?;
-        Some((found.ino(), found.size(), found.mtime(), found.mtime_nsec()))
+        let metadata = fs::metadata(path).ok()?;
+        Some((metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))
     };
     files.iter().map(stamp).collect()
 }
@@ -92,15 +92,15 @@ pub fn stamps(files: &[PathBuf]) -> Vec<Stamp> {
 /// A polled value with debounced change detection, typically the [`stamps`] of files.
 pub struct Followed<F, S> {
     look: F,
-    known: S,
+    applied: S,
     seen: S,
 }
 
 impl<S: Clone + PartialEq, F: Fn() -> S> Followed<F, S> {
     /// Starts polling `look`, with its current value as the baseline.
     pub fn new(look: F) -> Self {
-        let known = look();
-        Self { look, seen: known.clone(), known }
+        let applied = look();
+        Self { look, seen: applied.clone(), applied }
     }
 
     /// Returns once the value has changed and stayed stable for one interval. Cancel safe.
@@ -110,8 +110,8 @@ impl<S: Clone + PartialEq, F: Fn() -> S> Followed<F, S> {
             let now = (self.look)();
             let settled = now == self.seen;
             self.seen.clone_from(&now);
-            if now != self.known && settled {
-                self.known = now;
+            if now != self.applied && settled {
+                self.applied = now;
                 return;
             }
         }
@@ -158,8 +158,8 @@ mod tests {
     async fn new_ca_is_loaded_and_broken_file_keeps_old_one() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("ca.pem");
-        let authority = || ServerCa::create("dc1", "consul", SystemClock.now()).unwrap();
-        fs::write(&file, authority().certificate_pem()).unwrap();
+        let ca = || ServerCa::create("dc1", "consul", SystemClock.now()).unwrap();
+        fs::write(&file, ca().certificate_pem()).unwrap();
         let put = Arc::new(AtomicUsize::new(0));
         let (seen, tasks) = (Arc::clone(&put), Tasks::new());
         tasks.spawn(follow_authorities(authorities_in(file.clone()), "test", LOOK, move |_| {
@@ -169,7 +169,7 @@ mod tests {
         fs::write(&file, "no authority").unwrap();
         tokio::time::sleep(LOOK * 6).await;
         assert_eq!(put.load(Ordering::SeqCst), 0, "a file without a CA was loaded");
-        fs::write(&file, authority().certificate_pem()).unwrap();
+        fs::write(&file, ca().certificate_pem()).unwrap();
         tokio::time::sleep(LOOK * 6).await;
         assert_eq!(put.load(Ordering::SeqCst), 1);
         assert!(tasks.stop(Duration::from_secs(5)).await);
@@ -179,18 +179,18 @@ mod tests {
     async fn ca_directory_is_watched_per_file() {
         let directory = tempfile::tempdir().unwrap();
         let (one, two) = (directory.path().join("one.pem"), directory.path().join("two.pem"));
-        let authority = || ServerCa::create("dc1", "consul", SystemClock.now()).unwrap();
-        fs::write(&one, authority().certificate_pem()).unwrap();
+        let ca = || ServerCa::create("dc1", "consul", SystemClock.now()).unwrap();
+        fs::write(&one, ca().certificate_pem()).unwrap();
         let put = Arc::new(AtomicUsize::new(0));
         let (seen, tasks) = (Arc::clone(&put), Tasks::new());
         tasks.spawn(follow_authorities(authorities_in(directory.path().to_owned()), "test", LOOK, move |_| {
             seen.fetch_add(1, Ordering::SeqCst);
         }));
         tokio::time::sleep(LOOK * 3).await;
-        fs::write(&two, authority().certificate_pem()).unwrap();
+        fs::write(&two, ca().certificate_pem()).unwrap();
         tokio::time::sleep(LOOK * 6).await;
         assert_eq!(put.load(Ordering::SeqCst), 1, "a file was added");
-        fs::write(&one, format!("{}\n", authority().certificate_pem())).unwrap();
+        fs::write(&one, format!("{}\n", ca().certificate_pem())).unwrap();
         tokio::time::sleep(LOOK * 6).await;
         assert_eq!(put.load(Ordering::SeqCst), 2, "a file was rewritten in place");
         assert!(tasks.stop(Duration::from_secs(5)).await);
@@ -205,15 +205,15 @@ mod tests {
         };
         let files = named("tls");
         let now = SystemClock.now();
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
-        let issue = || authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
+        let issue = || ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
         let (first, second) = (issue(), issue());
         write(&files, &first.chain_pem, &first.key_pem);
         let put = Arc::new((Mutex::new(None), AtomicUsize::new(0)));
         let tasks = Tasks::new();
         let seen = Arc::clone(&put);
-        let in_force = Arc::new(FilesInForce::from_pointee(files.clone()));
-        tasks.spawn(follow_certificate(Arc::clone(&in_force), "test", Arc::new(SystemClock), LOOK, move |chain| {
+        let active = Arc::new(FilesInForce::from_pointee(files.clone()));
+        tasks.spawn(follow_certificate(Arc::clone(&active), "test", Arc::new(SystemClock), LOOK, move |chain| {
             *seen.0.lock() = Some(chain.certificates()[0].clone());
             seen.1.fetch_add(1, Ordering::SeqCst);
         }));
@@ -230,7 +230,7 @@ mod tests {
         // A reload may change the paths.
         let others = named("other");
         write(&others, &first.chain_pem, &first.key_pem);
-        in_force.store(Arc::new(others));
+        active.store(Arc::new(others));
         eventually("the pair at the new paths is loaded", Duration::from_secs(20), || has_loaded(2)).await;
         let expected = KeyedChain::from_pem(&first.chain_pem, &first.key_pem).unwrap();
         assert_eq!(put.0.lock().clone().unwrap(), expected.certificates()[0]);

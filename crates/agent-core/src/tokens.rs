@@ -19,9 +19,9 @@ const DNS_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Debug, Default)]
 pub struct AgentTokens {
     /// The active tokens, indexed by [`TokenKind`].
-    in_force: [ArcSwap<Credential>; 6],
+    active: [ArcSwap<Credential>; 6],
     /// Tokens set through the API and persisted. They override any later configuration reload.
-    kept: Mutex<BTreeMap<TokenKind, Credential>>,
+    persisted: Mutex<BTreeMap<TokenKind, Credential>>,
     replaced: watch::Sender<()>,
     /// When the agent last warned that ACLs hide DNS results.
     dns_warned_at: Mutex<Option<Instant>>,
@@ -88,26 +88,26 @@ impl AgentTokens {
         self.replace(TokenKind::Registration, acl.registration_token.clone());
         self.replace(TokenKind::Recovery, acl.recovery_token.clone());
         self.replace(TokenKind::Replication, acl.replication_token.clone());
-        for (kind, token) in self.kept.lock().iter() {
+        for (kind, token) in self.persisted.lock().iter() {
             self.replace(*kind, token.clone());
         }
     }
 
     /// Sets a token that later configuration reloads do not override.
     pub fn keep(&self, kind: TokenKind, token: Credential) {
-        self.kept.lock().insert(kind, token.clone());
+        self.persisted.lock().insert(kind, token.clone());
         self.replace(kind, token);
     }
 
     /// Returns the persisted tokens by name.
-    pub(crate) fn kept(&self) -> BTreeMap<String, String> {
-        self.kept.lock().iter().map(|(kind, token)| (kind.name().to_owned(), token.secret.clone())).collect()
+    pub(crate) fn persisted(&self) -> BTreeMap<String, String> {
+        self.persisted.lock().iter().map(|(kind, token)| (kind.name().to_owned(), token.secret.clone())).collect()
     }
 
     /// Replaces a token until the next reload.
     pub fn replace(&self, kind: TokenKind, token: Credential) {
         let token = Arc::new(token);
-        if self.in_force[kind as usize].swap(Arc::clone(&token)) != token {
+        if self.active[kind as usize].swap(Arc::clone(&token)) != token {
             self.replaced.send_replace(());
         }
     }
@@ -176,7 +176,7 @@ impl AgentTokens {
     }
 
     fn of_kind(&self, kind: TokenKind) -> Credential {
-        Credential::clone(&self.in_force[kind as usize].load())
+        Credential::clone(&self.active[kind as usize].load())
     }
 
     fn or_default(&self, kind: TokenKind) -> Credential {
@@ -206,7 +206,7 @@ mod tests {
         tokens.set(&config);
         let secrets = [tokens.default(), tokens.agent(), tokens.dns()].map(|token| token.secret);
         assert_eq!(secrets, ["kept"; 3], "unset tokens follow the current default token");
-        assert_eq!(tokens.kept(), BTreeMap::from([("default".to_owned(), "kept".to_owned())]));
+        assert_eq!(tokens.persisted(), BTreeMap::from([("default".to_owned(), "kept".to_owned())]));
         assert_eq!(TokenKind::named("acl_agent_token"), Some(TokenKind::Agent));
         assert_eq!(TokenKind::named("other"), None);
     }

@@ -94,7 +94,7 @@ pub enum ClientError {
 pub struct ClientAgent {
     /// The state that its handlers share.
     pub agent: Arc<Agent>,
-    /// Its listeners.
+    /// The agent's listeners.
     pub doors: Listeners,
     forwarder: Arc<Forwarder>,
     /// The active TLS files for RPC to the servers.
@@ -165,11 +165,11 @@ pub fn configured_identity(
     if let Some(file) = &config.login_token_file {
         return Ok((roots, Some(ClientIdentity::Login(Proof::File(file.clone())))));
     }
-    let (Some(cert), Some(key), Some(known)) = (&tls.cert_file, &tls.key_file, roots.clone()) else {
+    let (Some(cert), Some(key), Some(initial_roots)) = (&tls.cert_file, &tls.key_file, roots.clone()) else {
         return Ok((roots, None));
     };
     let chain = files::read_keyed_chain(cert, key, clock.now())?;
-    let trust = RpcTrust::new(known, &config.datacenter, config.dns.domain.trim_end_matches('.'))?;
+    let trust = RpcTrust::new(initial_roots, &config.datacenter, config.dns.domain.trim_end_matches('.'))?;
     // The clients' CA is unknown until a server reports it, so rely on the certificate's SPIFFE ID.
     let is_client = matches!(peer_spiffe_id(chain.certificates()), Ok(SpiffeId::Client { .. }));
     let speaks_rpc =
@@ -189,13 +189,13 @@ fn follow_files(
 ) {
     const WHAT: &str = "internal RPC";
     if files.load().ca.is_some() {
-        let put_in_force = move |roots| trust.set_server_roots(roots);
-        tasks.spawn(follow_authorities(Arc::clone(files), WHAT, LOOK_INTERVAL, put_in_force));
+        let apply = move |roots| trust.set_server_roots(roots);
+        tasks.spawn(follow_authorities(Arc::clone(files), WHAT, LOOK_INTERVAL, apply));
     }
     if signed {
         let material = Arc::clone(material);
-        let put_in_force = move |chain| material.set_own(chain);
-        tasks.spawn(follow_certificate(Arc::clone(files), WHAT, Arc::clone(clock), LOOK_INTERVAL, put_in_force));
+        let apply = move |chain| material.set_own(chain);
+        tasks.spawn(follow_certificate(Arc::clone(files), WHAT, Arc::clone(clock), LOOK_INTERVAL, apply));
     }
 }
 
@@ -287,14 +287,14 @@ async fn start(
     let fs: Arc<dyn Fs> = Arc::new(RealFs);
     let domain = config.dns.domain.trim_end_matches('.');
     let trust = Arc::new(RpcTrust::new(roots, &config.datacenter, domain)?);
-    let (own, proof) = match identity {
+    let (own, login_credential) = match identity {
         ClientIdentity::Signed(chain) => (Some(chain), None),
-        ClientIdentity::Login(proof) => (None, Some(proof)),
+        ClientIdentity::Login(login_credential) => (None, Some(login_credential)),
     };
     let material = RpcMaterial::new(Tls::new(Arc::clone(&clock)), Arc::clone(&trust), own);
     let rpc_files = Arc::new(FilesInForce::from_pointee(config.rpc_tls.clone()));
-    let kept = config.data_dir.as_ref().map(|directory| directory.join(CERTIFICATE_FILE));
-    follow_files(&rpc_files, proof.is_none(), trust, &material, &clock, tasks);
+    let certificate_path = config.data_dir.as_ref().map(|directory| directory.join(CERTIFICATE_FILE));
+    follow_files(&rpc_files, login_credential.is_none(), trust, &material, &clock, tasks);
     let transport = TlsTransport::dialling(Arc::clone(&material), resolver.clone()).with_source(config.addresses.bind);
     let transport: SharedTransport = Arc::new(transport);
     let identity = AgentIdentity::new(&config, node_id(&config, &*fs, &*rng)?);
@@ -310,9 +310,9 @@ async fn start(
         let (agent, forwarder) = (Arc::clone(&agent), Arc::clone(&forwarder));
         move || enter(&agent, &forwarder)
     };
-    match proof {
+    match login_credential {
         None => begin(),
-        Some(proof) => {
+        Some(login_credential) => {
             let session = Session {
                 transport,
                 material,
@@ -321,8 +321,8 @@ async fn start(
                     move || forwarder.servers()
                 }),
                 // The credential shared by loopback agents is reusable, so their certificate is not persisted.
-                kept: kept.filter(|_| matches!(proof, Proof::File(_))),
-                proof,
+                kept: certificate_path.filter(|_| matches!(login_credential, Proof::File(_))),
+                proof: login_credential,
                 node: agent.identity.node_name.clone(),
                 node_id: agent.identity.node_id.clone(),
                 // A plain client uses its configured ACL tokens, not the token from its login.
@@ -359,9 +359,9 @@ mod tests {
     fn https_certificate_does_not_replace_login() {
         let (directory, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
         let path = |name: &str| directory.path().join(name);
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
         let identity = |issued: IssuedCertificate, more: &str| {
-            std::fs::write(path("ca"), authority.certificate_pem()).unwrap();
+            std::fs::write(path("ca"), ca.certificate_pem()).unwrap();
             std::fs::write(path("cert"), &issued.chain_pem).unwrap();
             std::fs::write(path("key"), issued.key_pem.as_bytes()).unwrap();
             let files = format!(
@@ -376,8 +376,8 @@ mod tests {
             configured_identity(&config, &SystemClock).unwrap().1
         };
         let request = ServerCertificateRequest::new("dc1", "consul");
-        let https = || authority.sign_https(HttpsCertificate::Client, &request, now).unwrap();
-        let server = || authority.sign_server(&request, now).unwrap();
+        let https = || ca.sign_https(HttpsCertificate::Client, &request, now).unwrap();
+        let server = || ca.sign_server(&request, now).unwrap();
         assert!(identity(https(), "").is_none());
         assert!(matches!(identity(server(), ""), Some(ClientIdentity::Signed(_))));
         let token = "login_token_file = \"/token\"";

@@ -57,7 +57,7 @@ pub async fn open(agent: &Arc<Agent>, own: Option<OwnCertificate>, tasks: &Tasks
         bound.dns.push(listener.local_address()?);
         resolvers.push(listener);
     }
-    let answers = lictor_http_api::api(Arc::clone(agent));
+    let routes = lictor_http_api::api(Arc::clone(agent));
     let limited = Arc::clone(agent);
     let limits: ActiveLimits = Arc::new(move || {
         let config = limited.config.load();
@@ -67,8 +67,8 @@ pub async fn open(agent: &Arc<Agent>, own: Option<OwnCertificate>, tasks: &Tasks
             handshake: config.limits.https_handshake_timeout,
         }
     });
-    bound.within = lictor_http_api::serve_within(&answers, &limits, tasks);
-    api.serve(&answers, &limits, tasks);
+    bound.within = lictor_http_api::serve_within(&routes, &limits, tasks);
+    api.serve(&routes, &limits, tasks);
     // Without the file there are no search domains.
     let dns_handler =
         lictor_dns::DnsHandler::of(agent, &std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
@@ -114,8 +114,8 @@ impl Listening {
         Ok(open)
     }
 
-    fn serve(self, answers: &Answers, limits: &ActiveLimits, tasks: &Tasks) {
-        lictor_http_api::serve(self.ports, answers, Arc::clone(limits), tasks);
-        lictor_http_api::serve_unix(self.sockets, answers, limits, tasks);
+    fn serve(self, api: &Answers, limits: &ActiveLimits, tasks: &Tasks) {
+        lictor_http_api::serve(self.ports, api, Arc::clone(limits), tasks);
+        lictor_http_api::serve_unix(self.sockets, api, limits, tasks);
     }
 }

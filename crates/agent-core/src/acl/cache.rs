@@ -29,14 +29,14 @@ type Decisions = HashMap<(String, Requirement), Option<ApiError>>;
 
 /// The cached decisions.
 pub(crate) struct AclCache {
-    said: Mutex<Generations>,
+    generations: Mutex<Generations>,
     /// Permits for background authorization RPCs.
     late: Arc<Semaphore>,
 }
 
 impl Default for AclCache {
     fn default() -> Self {
-        Self { said: Mutex::default(), late: Arc::new(Semaphore::new(LATE_MAX)) }
+        Self { generations: Mutex::default(), late: Arc::new(Semaphore::new(LATE_MAX)) }
     }
 }
 
@@ -50,27 +50,27 @@ struct Generations {
 impl AclCache {
     /// Returns the cached decisions, if there is one for every requirement.
     pub(crate) fn last(&self, of: &Credential, requirements: &[Requirement]) -> Option<Verdict> {
-        let kept = self.said.lock();
-        let said = |requirement: &Requirement| {
+        let generations = self.generations.lock();
+        let decision = |requirement: &Requirement| {
             let key = (of.secret.clone(), requirement.clone());
-            kept.young.get(&key).or_else(|| kept.old.get(&key)).cloned()
+            generations.young.get(&key).or_else(|| generations.old.get(&key)).cloned()
         };
-        requirements.iter().map(said).collect()
+        requirements.iter().map(decision).collect()
     }
 
     /// Acquires a permit for a background RPC, or `None` if too many are in flight.
-    pub(crate) fn place(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.late).try_acquire_owned().ok()
     }
 
     /// Stores a server's decisions.
-    pub(crate) fn said(&self, of: &Credential, requirements: &[Requirement], verdict: &Verdict) {
-        let mut kept = self.said.lock();
+    pub(crate) fn insert(&self, of: &Credential, requirements: &[Requirement], verdict: &Verdict) {
+        let mut generations = self.generations.lock();
         for (requirement, denial) in requirements.iter().zip(verdict) {
-            if kept.young.len() >= VERDICTS_MAX {
-                kept.old = std::mem::take(&mut kept.young);
+            if generations.young.len() >= VERDICTS_MAX {
+                generations.old = std::mem::take(&mut generations.young);
             }
-            kept.young.insert((of.secret.clone(), requirement.clone()), denial.clone());
+            generations.young.insert((of.secret.clone(), requirement.clone()), denial.clone());
         }
     }
 }
@@ -92,20 +92,20 @@ mod tests {
         let last = |of: &Credential, names: &[&str]| {
             verdicts.last(of, &names.iter().map(|name| needed(name)).collect::<Vec<_>>())
         };
-        verdicts.said(&one, &[needed("web"), needed("db")], &vec![None, None]);
+        verdicts.insert(&one, &[needed("web"), needed("db")], &vec![None, None]);
         assert_eq!(last(&one, &["web"]), Some(vec![None]));
         assert_eq!(last(&one, &["db", "web"]), Some(vec![None, None]), "the same requirements in another list");
         assert_eq!(last(&two, &["web"]), None, "another token");
         assert_eq!(last(&one, &["web", "api"]), None, "one requirement is not cached");
         let denied = Some(ApiError::permission_denied("no"));
-        verdicts.said(&one, &[needed("web")], &vec![denied.clone()]);
+        verdicts.insert(&one, &[needed("web")], &vec![denied.clone()]);
         assert_eq!(last(&one, &["web", "db"]), Some(vec![denied, None]), "the permission was revoked");
         for number in 0..2 * VERDICTS_MAX {
-            verdicts.said(&two, &[needed(&number.to_string())], &vec![None]);
+            verdicts.insert(&two, &[needed(&number.to_string())], &vec![None]);
         }
         assert_eq!(last(&one, &["web"]), None);
         assert_eq!(last(&two, &[&(2 * VERDICTS_MAX - 1).to_string()]), Some(vec![None]));
-        let kept = verdicts.said.lock();
-        assert!(kept.young.len() + kept.old.len() <= 2 * VERDICTS_MAX);
+        let generations = verdicts.generations.lock();
+        assert!(generations.young.len() + generations.old.len() <= 2 * VERDICTS_MAX);
     }
 }

@@ -35,8 +35,8 @@ impl AclResolver {
         requirements: Vec<Requirement>,
     ) -> Result<Verdict, ApiError> {
         // An unknown token is rejected even if there are no requirements.
-        let nothing_is_asked = requirements.is_empty() && credential.is_anonymous();
-        if nothing_is_asked || !self.agent.identity.acl_enabled {
+        let has_nothing_to_check = requirements.is_empty() && credential.is_anonymous();
+        if has_nothing_to_check || !self.agent.identity.acl_enabled {
             return Ok(vec![None; requirements.len()]);
         }
         if self.agent.tokens.is_recovery(credential) {
@@ -50,25 +50,25 @@ impl AclResolver {
         let metrics = &self.agent.figures;
         if last.is_some() { &metrics.rights_known } else { &metrics.rights_unknown }.increment();
         let all_allowed = vec![None; requirements.len()];
-        let mut asked = Box::pin(Arc::clone(self).ask(credential.clone(), requirements));
+        let mut call = Box::pin(Arc::clone(self).request_verdict(credential.clone(), requirements));
         let Some(last) = last else {
-            return match asked.await {
+            return match call.await {
                 Err(error) if error.may_retry() && down_policy == DownPolicy::Allow => Ok(all_allowed),
-                answered => answered,
+                result => result,
             };
         };
-        match tokio::time::timeout(SERVER_TIMEOUT, &mut asked).await {
+        match tokio::time::timeout(SERVER_TIMEOUT, &mut call).await {
             Ok(Err(error)) if !error.may_retry() => Err(error),
             Ok(Ok(_)) if Bug::TakenRightCounts.is_injected() => Ok(last),
             Ok(Ok(verdict)) => Ok(verdict),
             Ok(Err(_)) => Ok(last),
             Err(_) => {
                 // Finish the call in the background, so that a slow server's response is cached for later requests.
-                if let Some(place) = self.verdicts.place() {
+                if let Some(permit) = self.verdicts.background_permit() {
                     self.agent.tasks.spawn(async move {
-                        let _place = place;
+                        let _permit = permit;
                         // Success updates the cache; failure leaves it unchanged.
-                        let _ = asked.await;
+                        let _ = call.await;
                     });
                 }
                 Ok(last)
@@ -83,9 +83,9 @@ impl AclResolver {
             Resource::Node => need.access == Access::Read,
             _ => false,
         };
-        let words =
+        let message =
             || format!("{need} is required, but the agent recovery token is valid only for the agent's own endpoints");
-        (!may).then(|| ApiError::permission_denied(words()))
+        (!may).then(|| ApiError::permission_denied(message()))
     }
 
     /// Fails unless `credential` meets the requirement.
@@ -94,16 +94,20 @@ impl AclResolver {
     }
 
     /// Has the servers authorize the requirements, and caches the result.
-    async fn ask(self: Arc<Self>, credential: Credential, requirements: Vec<Requirement>) -> Result<Verdict, ApiError> {
+    async fn request_verdict(
+        self: Arc<Self>,
+        credential: Credential,
+        requirements: Vec<Requirement>,
+    ) -> Result<Verdict, ApiError> {
         let operation = Operation::Authorize(requirements.clone());
         let begin = Instant::now();
-        let answered = self.agent.datacenter.operate(&credential, operation).await;
+        let result = self.agent.datacenter.operate(&credential, operation).await;
         self.agent.figures.rights.took(begin.elapsed());
-        let verdict = match answered? {
+        let verdict = match result? {
             Report::Authorized(denials) if denials.len() == requirements.len() => denials,
             _ => return Err(unexpected_answer()),
         };
-        self.verdicts.said(&credential, &requirements, &verdict);
+        self.verdicts.insert(&credential, &requirements, &verdict);
         Ok(verdict)
     }
 }

@@ -22,7 +22,7 @@ const SETTLE: Duration = Duration::from_millis(50);
 /// Wait time of each blocking query.
 const WAIT: Duration = Duration::from_secs(60);
 /// Minimum interval between catalog queries.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum output copied from the target, so that a cycle of aliases cannot grow it without bound.
 const OUTPUT_BYTES_MAX: usize = 1024;
 /// The check type.
@@ -63,9 +63,9 @@ async fn follow_here(local: Arc<Local>, id: CheckId, service: &str) {
     loop {
         changed.borrow_and_update();
         let (status, output) = {
-            let rows = local.rows.lock();
-            let exists = service.is_empty() || rows.services.keys().any(|it| it.as_str() == service);
-            let others = rows.checks.iter().filter(|(other, _)| **other != id).map(|(_, row)| &row.check);
+            let state = local.state.lock();
+            let exists = service.is_empty() || state.services.keys().any(|it| it.as_str() == service);
+            let others = state.checks.iter().filter(|(other, _)| **other != id).map(|(_, entry)| &entry.check);
             health_of(others, service, exists, node)
         };
         local.observe(&id, status, &output).await;
@@ -83,7 +83,7 @@ async fn follow_there(local: Arc<Local>, id: CheckId, node: &NodeName, alias: &A
             Ok((index, (status, output))) => {
                 (after, retry) = (index, RETRY.shortest);
                 local.observe(&id, status, &output).await;
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(error) => {
                 // Tolerate one failure: it says nothing about the target, and a critical check invalidates sessions.
@@ -111,7 +111,9 @@ async fn look(local: &Local, node: &NodeName, alias: &Alias, after: Index) -> Re
     let exists = alias.service.is_empty() || has_checks || {
         let now = QueryOptions { block: None, ..freshness };
         match datacenter.read(&token, Query::NodeServices(node.clone()), now).await?.answer {
-            Answer::NodeServices(found) => found.is_some_and(|found| found.services.contains_key(&alias.service)),
+            Answer::NodeServices(node_services) => {
+                node_services.is_some_and(|node_services| node_services.services.contains_key(&alias.service))
+            }
             _ => return Err(unexpected_answer()),
         }
     };
@@ -128,16 +130,16 @@ fn health_of<'a>(checks: impl Iterator<Item = &'a HealthCheck>, service: &str, e
         "" => check.kind != ALIAS,
         id => id == service,
     });
-    let mut found = (CheckStatus::Passing, "No checks found.".to_owned());
+    let mut result = (CheckStatus::Passing, "No checks found.".to_owned());
     for check in about {
-        if check.status > found.0 {
+        if check.status > result.0 {
             let output = cut(&check.output, OUTPUT_BYTES_MAX);
-            found = (check.status, format!("Aliased check {:?} failing: {output}", check.name));
-        } else if found.0 == CheckStatus::Passing {
-            "All checks passing.".clone_into(&mut found.1);
+            result = (check.status, format!("Aliased check {:?} failing: {output}", check.name));
+        } else if result.0 == CheckStatus::Passing {
+            "All checks passing.".clone_into(&mut result.1);
         }
     }
-    found
+    result
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::diff::{Remote, difference};
-use super::state::{CheckRow, Job};
+use super::state::{CheckEntry, Job};
 use super::{Local, NodeFacts};
 
 /// Backoff between failed syncs.
@@ -113,7 +113,7 @@ impl Driver {
             let round = self.round(compares.then_some(&mut next_full), denied == DENIED.shortest).await;
             if round.is_ok() {
                 *local.alone_since.lock() = None;
-                local.told.send_replace(change);
+                local.synced.send_replace(change);
             }
             let retry_at = match round {
                 Ok(Round::Done) => {
@@ -144,7 +144,7 @@ impl Driver {
                     Some(at)
                 }
             };
-            let deferred = local.rows.lock().next_deferred();
+            let deferred = local.state.lock().next_deferred();
             let timer = [retry_at, deferred.filter(|_| retry_at.is_none())]
                 .into_iter()
                 .flatten()
@@ -179,7 +179,7 @@ impl Driver {
             // Leave the last sixth of the interval for the sync itself.
             *next_full = Instant::now() + interval / 2 + self.jitter(interval / 3);
         }
-        let jobs = self.local.rows.lock().pending(Instant::now());
+        let jobs = self.local.state.lock().pending(Instant::now());
         let mut round = Round::Done;
         for jobs in jobs.chunk_by(|one, other| one.stage() == other.stage()) {
             if self.sync_all(jobs, first).await? == Round::Denied {
@@ -225,22 +225,22 @@ impl Driver {
         let node = &self.local.identity.node_name;
         let token = self.token(&self.local.tokens.agent());
         let services = self.datacenter.read(&token, Query::NodeServices(node.clone()), QueryOptions::default()).await?;
-        let (node_row, services) = match services.answer {
-            Answer::NodeServices(Some(found)) => {
+        let (catalog_node, services) = match services.answer {
+            Answer::NodeServices(Some(node_services)) => {
                 let with_id = |(id, service): (String, NodeService)| NodeService { id: id.parse().ok(), ..service };
-                (Some(found.node), found.services.into_iter().map(with_id).collect())
+                (Some(node_services.node), node_services.services.into_iter().map(with_id).collect())
             }
             Answer::NodeServices(None) => (None, Vec::new()),
             _ => return Err(unexpected_answer()),
         };
         let checks = self.datacenter.read(&token, Query::HealthNode(node.clone()), QueryOptions::default()).await?;
         let Answer::Checks(checks) = checks.answer else { return Err(unexpected_answer()) };
-        let remote = Remote { node: node_row, services, checks };
-        let mut rows = self.local.rows.lock();
+        let remote = Remote { node: catalog_node, services, checks };
+        let mut state = self.local.state.lock();
         let own = self.local.own_node();
-        let difference = difference(&own, &rows, &remote);
+        let difference = difference(&own, &state, &remote);
         tracing::debug!(?difference, "compared local state with the catalog");
-        rows.apply(difference);
+        state.apply(difference);
         Ok(())
     }
 
@@ -257,7 +257,7 @@ impl Driver {
         }
         let Err(error) = written else {
             tracing::info!("Synced {job}");
-            self.local.rows.lock().told(job);
+            self.local.state.lock().mark_synced(job);
             return Ok(Round::Done);
         };
         match error.kind {
@@ -265,7 +265,7 @@ impl Driver {
             ErrorKind::TooMany | ErrorKind::Overloaded => Err(error),
             // It is already deregistered.
             ErrorKind::NotFound if matches!(job, Job::ServiceGone(_) | Job::CheckGone(_)) => {
-                self.local.rows.lock().told(job);
+                self.local.state.lock().mark_synced(job);
                 Ok(Round::Done)
             }
             _ => {
@@ -274,7 +274,7 @@ impl Driver {
                 } else {
                     tracing::warn!(%job, %error, "catalog rejected the sync");
                 }
-                self.local.rows.lock().refused(job);
+                self.local.state.lock().refused(job);
                 Ok(Round::Denied)
             }
         }
@@ -302,7 +302,7 @@ impl Driver {
 
     /// Returns a job's command and token, or `None` if the entry has been removed meanwhile.
     fn command(&self, job: &Job) -> Option<(Credential, Command)> {
-        let rows = self.local.rows.lock();
+        let state = self.local.state.lock();
         let agent_token = &self.local.tokens.agent();
         let register = |service, checks, skip_node_update| {
             let own = self.local.own_node();
@@ -323,26 +323,26 @@ impl Driver {
         match job {
             Job::Node(_) => Some((self.token(agent_token), register(None, Vec::new(), false))),
             Job::Service(id, _, checks) => {
-                let row = rows.services.get(id)?;
-                let checks = checks.iter().filter_map(|(check, _)| Some(rows.checks.get(check)?.check.clone()));
+                let entry = state.services.get(id)?;
+                let checks = checks.iter().filter_map(|(check, _)| Some(state.checks.get(check)?.check.clone()));
                 let of_file = self.local.files.lock().services.contains_key(id);
                 Some((
-                    self.local.tokens.to_register(&row.token, of_file),
-                    register(Some(row.service.clone()), checks.collect(), true),
+                    self.local.tokens.to_register(&entry.token, of_file),
+                    register(Some(entry.service.clone()), checks.collect(), true),
                 ))
             }
             Job::Checks(checks) => {
-                let there: Vec<&CheckRow> = checks.iter().filter_map(|(id, _)| rows.checks.get(id)).collect();
-                let token = rows.token_of_check(there.first()?);
-                let checks = there.iter().map(|row| row.check.clone()).collect();
+                let there: Vec<&CheckEntry> = checks.iter().filter_map(|(id, _)| state.checks.get(id)).collect();
+                let token = state.token_of_check(there.first()?);
+                let checks = there.iter().map(|entry| entry.check.clone()).collect();
                 Some((
-                    self.local.tokens.to_register(token, there.iter().all(|row| !row.kept)),
+                    self.local.tokens.to_register(token, there.iter().all(|entry| !entry.is_persisted)),
                     register(None, checks, true),
                 ))
             }
             Job::ServiceGone(_) | Job::CheckGone(_) => {
                 // A locally removed entry is deregistered with its own token, an unknown one with the agent token.
-                let own = rows.token_of_gone(job);
+                let own = state.token_of_gone(job);
                 let token = if own.is_anonymous() { self.token(agent_token) } else { own };
                 Some((token, self.deregistration(job)?))
             }

@@ -108,20 +108,20 @@ impl Local {
         concerns: impl IntoIterator<Item = Concern>,
         plan: impl FnOnce(&Arc<Self>) -> Result<Plan, ApiError> + Send + 'static,
     ) -> Result<(), ApiError> {
-        let (done, answer) = oneshot::channel();
+        let (done, result) = oneshot::channel();
         let change = Change { concerns: concerns.into_iter().collect(), plan: Box::new(plan), done };
         let stopping = || ApiError::new(ErrorKind::Unavailable, "the agent is stopping");
         self.changes.send(change).await.map_err(|_| stopping())?;
-        answer.await.unwrap_or_else(|_| Err(stopping()))
+        result.await.unwrap_or_else(|_| Err(stopping()))
     }
 
     /// Adds the instance that currently owns each check in `concerns`.
     fn concerned(&self, concerns: &BTreeSet<Concern>) -> BTreeSet<Concern> {
-        let rows = self.rows.lock();
+        let state = self.state.lock();
         let owner = |concern: &Concern| match concern {
             Concern::Check(id) => {
-                let row = rows.checks.get(&id.parse::<CheckId>().ok()?)?;
-                (!row.check.service_id.is_empty()).then(|| Concern::Service(row.check.service_id.clone()))
+                let entry = state.checks.get(&id.parse::<CheckId>().ok()?)?;
+                (!entry.check.service_id.is_empty()).then(|| Concern::Service(entry.check.service_id.clone()))
             }
             Concern::Service(_) | Concern::ProxyPorts | Concern::Everything => None,
         };
@@ -155,12 +155,12 @@ impl Local {
     async fn write_down(&self, records: Vec<Record>) -> Result<(), ApiError> {
         let Some(store) = self.store.clone().filter(|_| !records.is_empty()) else { return Ok(()) };
         let written = tokio::task::spawn_blocking(move || store.append(&records)).await;
-        not_kept(written.unwrap_or_else(|error| Err(io::Error::other(error))))
+        persist_result(written.unwrap_or_else(|error| Err(io::Error::other(error))))
     }
 }
 
 /// Converts a failed write to the data directory into an API error.
-pub(super) fn not_kept(written: io::Result<()>) -> Result<(), ApiError> {
+pub(super) fn persist_result(written: io::Result<()>) -> Result<(), ApiError> {
     written.map_err(|error| ApiError::failed(format!("failed to persist the change in the data directory: {error}")))
 }
 

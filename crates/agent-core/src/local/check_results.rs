@@ -20,9 +20,9 @@ impl Local {
     /// 404 for an unknown id, 500 for a check of another kind.
     pub async fn set_ttl(self: &Arc<Self>, id: &CheckId, status: CheckStatus, output: &str) -> Result<(), ApiError> {
         let limit = {
-            let rows = self.rows.lock();
+            let state = self.state.lock();
             probe::output_limit(
-                &rows.checks.get(id).ok_or_else(|| unknown_check(id.as_str()))?.definition,
+                &state.checks.get(id).ok_or_else(|| unknown_check(id.as_str()))?.definition,
                 self.settings().output_max_size,
             )
         };
@@ -46,7 +46,7 @@ impl Local {
         let interval = settings.update_interval;
         let defer = interval / 2 + Duration::from_millis(self.rng.below(interval.as_millis() as u64));
         let defer = if interval.is_zero() { Duration::ZERO } else { defer };
-        let (changed, status_changed) = self.rows.lock().observe(id, status, output, Instant::now(), defer);
+        let (changed, status_changed) = self.state.lock().observe(id, status, output, Instant::now(), defer);
         if changed {
             self.note_change();
         }
@@ -65,8 +65,8 @@ impl Local {
         let (check, output) = (id.clone(), output.to_owned());
         let plan = move |local: &Arc<Self>| {
             // The check may have been removed while this change was queued.
-            let found = local.rows.lock().checks.get(&check).map(|row| (row.kept, row.definition.clone()));
-            let record = match found {
+            let entry = local.state.lock().checks.get(&check).map(|it| (it.is_persisted, it.definition.clone()));
+            let record = match entry {
                 Some((true, definition)) => Record::Check(Box::new(PersistedCheck { definition, status, output })),
                 Some((false, definition)) if definition.kind() == "ttl" => {
                     Record::Status(PersistedStatus { check: check.to_string(), status, output })
@@ -88,8 +88,8 @@ impl Local {
     /// Returns the grace period of an expired TTL check if it is part of a mass expiry. `held` means that it already
     /// had one.
     pub(super) async fn grace(&self, id: &CheckId, ttl: Duration, held: bool) -> Option<Duration> {
-        let (service, now) = (self.rows.lock().checks.get(id)?.check.service_name.clone(), Instant::now());
-        if let Verdict::Held { grace, .. } = self.judge_expiry(&service, ttl, held, now) {
+        let (service, now) = (self.state.lock().checks.get(id)?.check.service_name.clone(), Instant::now());
+        if let Verdict::Held { grace, .. } = self.evaluate_expiry(&service, ttl, held, now) {
             return Some(grace);
         }
         if held || !self.is_held_by_leader(id).await? {
@@ -102,19 +102,23 @@ impl Local {
     /// Queries the leader, which sees the expiries of all agents. `None` on timeout or if there is nothing to defer.
     async fn is_held_by_leader(&self, id: &CheckId) -> Option<bool> {
         let (service, token) = {
-            let rows = self.rows.lock();
-            let row = rows.checks.get(id).filter(|row| row.check.status != CheckStatus::Critical)?;
-            (row.check.service_name.parse().ok()?, self.tokens.to_register(rows.token_of_check(row), !row.kept))
+            let state = self.state.lock();
+            let entry = state.checks.get(id).filter(|entry| entry.check.status != CheckStatus::Critical)?;
+            (
+                entry.check.service_name.parse().ok()?,
+                self.tokens.to_register(state.token_of_check(entry), !entry.is_persisted),
+            )
         };
         let datacenter = self.datacenter.borrow().clone()?;
-        let asked = datacenter.operate(&token, Operation::JudgeExpiry(service));
-        Some(timeout(SERVER_TIMEOUT, asked).await.ok()?.ok()? == Report::HeldBack(true))
+        let call = datacenter.operate(&token, Operation::JudgeExpiry(service));
+        Some(timeout(SERVER_TIMEOUT, call).await.ok()?.ok()? == Report::HeldBack(true))
     }
 
     /// Decides from this agent's own checks whether an expiry in `service` is part of a mass expiry.
-    fn judge_expiry(&self, service: &str, ttl: Duration, held: bool, now: Instant) -> Verdict {
-        let of_it = |row: &&state::CheckRow| row.check.service_name == service && row.definition.kind() == "ttl";
-        let checks = self.rows.lock().checks.values().filter(of_it).count();
+    fn evaluate_expiry(&self, service: &str, ttl: Duration, held: bool, now: Instant) -> Verdict {
+        let of_it =
+            |entry: &&state::CheckEntry| entry.check.service_name == service && entry.definition.kind() == "ttl";
+        let checks = self.state.lock().checks.values().filter(of_it).count();
         let verdict = self.expiries.lock().judge(&[(service.to_owned(), checks)], ttl, held, now);
         if let Verdict::Held { grace, first: true } = verdict {
             tracing::warn!(
@@ -133,10 +137,10 @@ pub(super) async fn reap(local: Arc<Local>) {
     loop {
         let interval = local.settings().reap_interval;
         tokio::time::sleep(interval).await;
-        let overdue = local.rows.lock().to_reap(Instant::now());
+        let overdue = local.state.lock().to_reap(Instant::now());
         for id in overdue {
             // Check again, because earlier deregistrations may have waited for servers.
-            if !local.rows.lock().to_reap(Instant::now()).contains(&id) {
+            if !local.state.lock().to_reap(Instant::now()).contains(&id) {
                 continue;
             }
             tracing::info!(service = %id, "deregistering service that exceeded DeregisterCriticalServiceAfter");

@@ -50,14 +50,14 @@ impl Trust {
     /// # Errors
     /// The system has no trusted CAs, or one of the agent's files is unusable.
     pub(super) fn config(&self, skip_verify: bool, http2: bool) -> Result<Arc<ClientConfig>, String> {
-        let place = usize::from(skip_verify) + 2 * usize::from(http2);
+        let index = usize::from(skip_verify) + 2 * usize::from(http2);
         let Some(agent) = &self.0 else {
             static MADE: [OnceLock<Result<Arc<ClientConfig>, String>>; 4] = [const { OnceLock::new() }; 4];
             let of_machine = || build(&TlsFiles::default(), skip_verify).map(|it| with_protocol(it, http2));
-            return MADE[place].get_or_init(of_machine).clone();
+            return MADE[index].get_or_init(of_machine).clone();
         };
         let AgentTls { files, made } = &mut *agent.lock();
-        let made = &mut made[place];
+        let made = &mut made[index];
         if let Some((_, config)) = made.as_ref().filter(|(when, _)| when.elapsed() < FILES_AGE_MAX) {
             return Ok(Arc::clone(config));
         }

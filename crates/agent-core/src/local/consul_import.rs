@@ -196,18 +196,19 @@ mod tests {
         }
         let store = JournalStore::open(Arc::new(disk), data, "id").unwrap();
         store.inherit(now * 1000).unwrap();
-        let kept = store.load().unwrap();
-        (store, kept)
+        let persisted = store.load().unwrap();
+        (store, persisted)
     }
 
     #[test]
     fn consul_registrations_are_imported() {
-        let (_, kept) = taken_over(NOW);
-        let services: Vec<&ServiceDefinition> = kept.services.iter().map(|it| &it.definition).collect();
+        let (_, persisted) = taken_over(NOW);
+        let services: Vec<&ServiceDefinition> = persisted.services.iter().map(|it| &it.definition).collect();
         assert_eq!(services.iter().map(|it| it.id_text()).collect::<Vec<_>>(), ["api/1", "api/1-sidecar-proxy"]);
         assert_eq!((services[0].name.as_str(), services[0].port, &*services[0].token.secret), ("api", 99, "secret"));
         assert!(services[1].locally_registered_as_sidecar && services[1].proxy.upstreams.len() == 1);
-        let checks: Vec<_> = kept.checks.iter().map(|it| (it.definition.id_text(), it.status, &*it.output)).collect();
+        let checks: Vec<_> =
+            persisted.checks.iter().map(|it| (it.definition.id_text(), it.status, &*it.output)).collect();
         let critical = CheckStatus::Critical;
         let expected = [
             ("_node_maintenance", critical, ""),
@@ -215,14 +216,17 @@ mod tests {
             ("service:api/1:2", critical, ""),
         ];
         assert_eq!(checks, expected);
-        assert_eq!((kept.checks[2].definition.kind(), &*kept.checks[2].definition.service_id), ("http", "api/1"));
-        assert_eq!(kept.alive, Some(NOW * 1000));
+        assert_eq!(
+            (persisted.checks[2].definition.kind(), &*persisted.checks[2].definition.service_id),
+            ("http", "api/1")
+        );
+        assert_eq!(persisted.alive, Some(NOW * 1000));
     }
 
     #[test]
     fn expired_ttl_is_imported_as_critical() {
-        let (_, kept) = taken_over(1_798_088_345);
-        assert!(kept.checks.iter().all(|it| it.status == CheckStatus::Critical));
+        let (_, persisted) = taken_over(1_798_088_345);
+        assert!(persisted.checks.iter().all(|it| it.status == CheckStatus::Critical));
     }
 
     #[test]

@@ -17,9 +17,9 @@ const POD_READY_CHECK: &str = "kubernetes-pod-ready";
 pub(super) struct Remote {
     /// The node, if it is there.
     pub(super) node: Option<Node>,
-    /// Its instances.
+    /// The node's instances.
     pub(super) services: Vec<NodeService>,
-    /// Its checks.
+    /// The node's checks.
     pub(super) checks: Vec<HealthCheck>,
 }
 
@@ -40,19 +40,19 @@ pub(super) struct Difference {
     pub(super) tags: Vec<(ServiceId, Vec<String>)>,
 }
 
-/// Compares `rows` and the node `own` with the catalog.
-pub(super) fn difference(own: &Node, rows: &LocalState, remote: &Remote) -> Difference {
+/// Compares `state` and the node `own` with the catalog.
+pub(super) fn difference(own: &Node, state: &LocalState, remote: &Remote) -> Difference {
     let mut difference =
         Difference { node: remote.node.as_ref().is_none_or(|node| !same_node(own, node)), ..Difference::default() };
     // Index by id: there may be thousands, and check updates are blocked meanwhile.
     let services: BTreeMap<_, _> = remote.services.iter().map(|service| (service.id_text(), service)).collect();
     let checks: BTreeMap<_, _> = remote.checks.iter().map(|check| (check.check_id.as_ref(), check)).collect();
-    for (id, row) in &rows.services {
+    for (id, entry) in &state.services {
         let Some(there) = services.get(id.as_str()) else {
             difference.services.push(id.clone());
             continue;
         };
-        let mut ours = row.service.clone();
+        let mut ours = entry.service.clone();
         if ours.enable_tag_override && ours.tags != there.tags {
             ours.tags.clone_from(&there.tags);
             difference.tags.push((id.clone(), there.tags.clone()));
@@ -61,17 +61,18 @@ pub(super) fn difference(own: &Node, rows: &LocalState, remote: &Remote) -> Diff
             difference.services.push(id.clone());
         }
     }
-    for (id, row) in &rows.checks {
+    for (id, entry) in &state.checks {
         let there = checks.get(&Some(id));
         // A deferred output update is not a difference.
-        let ignore_output = row.deferred_until.is_some();
-        if there.is_none_or(|there| !same_check(&row.check, there, ignore_output)) {
+        let ignore_output = entry.deferred_until.is_some();
+        if there.is_none_or(|there| !same_check(&entry.check, there, ignore_output)) {
             difference.checks.push(id.clone());
         }
     }
     let is_the_leaders = |id: &ServiceId| id.as_str() == CONSUL_SERVICE && !Bug::LeadersRowRemoved.is_injected();
     let unknown = remote.services.iter().filter_map(|service| service.id.clone());
-    difference.unknown_services = unknown.filter(|id| !is_the_leaders(id) && !rows.services.contains_key(id)).collect();
+    difference.unknown_services =
+        unknown.filter(|id| !is_the_leaders(id) && !state.services.contains_key(id)).collect();
     let unknown = remote.checks.iter().filter(|check| {
         // The checks of a deregistered instance are removed with it.
         !difference.unknown_services.iter().any(|id| id.as_str() == check.service_id)
@@ -79,7 +80,7 @@ pub(super) fn difference(own: &Node, rows: &LocalState, remote: &Remote) -> Diff
     });
     difference.unknown_checks = unknown
         .filter_map(|check| check.check_id.clone())
-        .filter(|id| ![SERF_HEALTH, POD_READY_CHECK].contains(&id.as_str()) && !rows.checks.contains_key(id))
+        .filter(|id| ![SERF_HEALTH, POD_READY_CHECK].contains(&id.as_str()) && !state.checks.contains_key(id))
         .collect();
     difference
 }
@@ -141,65 +142,65 @@ mod tests {
         }
     }
 
-    fn rows() -> LocalState {
-        let mut rows = LocalState::default();
+    fn state() -> LocalState {
+        let mut state = LocalState::default();
         for name in ["web", "tagged"] {
             let written = json!({"Name": name, "EnableTagOverride": name == "tagged", "Check": {"TTL": "10s"}});
             let service = ServiceDefinition::from_json(&written).unwrap();
             let check = service.all_checks().remove(0);
             let health = check.to_health_check(check.id.parse().unwrap());
             let id = name.parse().unwrap();
-            rows.put_service(id, service.to_node_service().unwrap(), Credential::default());
-            rows.put_check(&"n1".parse().unwrap(), health, check, Credential::default(), true);
+            state.put_service(id, service.to_node_service().unwrap(), Credential::default());
+            state.put_check(&"n1".parse().unwrap(), health, check, Credential::default(), true);
         }
-        rows
+        state
     }
 
-    fn mirror(rows: &LocalState) -> Remote {
+    fn mirror(state: &LocalState) -> Remote {
         Remote {
             node: Some(Node { create_index: Index(3), modify_index: Index(9), ..own() }),
-            services: rows
+            services: state
                 .services
                 .values()
-                .map(|row| NodeService { modify_index: Index(7), ..row.service.clone() })
+                .map(|entry| NodeService { modify_index: Index(7), ..entry.service.clone() })
                 .collect(),
-            checks: rows
+            checks: state
                 .checks
                 .values()
-                .map(|row| HealthCheck { modify_index: Index(7), ..row.check.clone() })
+                .map(|entry| HealthCheck { modify_index: Index(7), ..entry.check.clone() })
                 .collect(),
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn matching_catalog_has_no_difference() {
-        let rows = rows();
-        assert_eq!(difference(&own(), &rows, &mirror(&rows)), Difference::default());
+        let state = state();
+        assert_eq!(difference(&own(), &state, &mirror(&state)), Difference::default());
     }
 
     #[tokio::test(start_paused = true)]
     async fn server_assigned_virtual_ip_is_no_difference() {
-        let rows = rows();
-        let mut remote = mirror(&rows);
+        let state = state();
+        let mut remote = mirror(&state);
         let address = ServiceAddress { address: "240.0.0.1".into(), port: 80 };
         remote.services[0].tagged_addresses.insert(VIRTUAL_TAG.into(), address.clone());
-        assert_eq!(difference(&own(), &rows, &remote), Difference::default());
+        assert_eq!(difference(&own(), &state, &remote), Difference::default());
         remote.services[0].tagged_addresses.insert("lan".into(), address);
-        assert_eq!(difference(&own(), &rows, &remote).services.len(), 1);
+        assert_eq!(difference(&own(), &state, &remote).services.len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_empty_catalog_needs_everything() {
-        let rows = rows();
-        let found = difference(&own(), &rows, &Remote { node: None, services: Vec::new(), checks: Vec::new() });
-        assert!(found.node);
-        assert_eq!((found.services.len(), found.checks.len()), (2, 2));
+        let state = state();
+        let diff = difference(&own(), &state, &Remote { node: None, services: Vec::new(), checks: Vec::new() });
+        assert!(diff.node);
+        assert_eq!((diff.services.len(), diff.checks.len()), (2, 2));
     }
 
     #[tokio::test(start_paused = true)]
     async fn unknown_entries_are_removed_except_the_leaders() {
-        let rows = rows();
-        let mut remote = mirror(&rows);
+        let state = state();
+        let mut remote = mirror(&state);
         let stray = |name: &str| NodeService { id: Some(name.parse().unwrap()), ..remote.services[0].clone() };
         let (old, consul) = (stray("old"), stray("consul"));
         remote.services.extend([old, consul]);
@@ -209,33 +210,33 @@ mod tests {
         };
         remote.checks.extend([check("serfHealth", ""), check("service:old", "old"), check("disk", "")]);
         remote.checks.push(check("kubernetes-pod-ready", ""));
-        let found = difference(&own(), &rows, &remote);
-        assert_eq!(found.unknown_services, ["old".parse().unwrap()]);
-        assert_eq!(found.unknown_checks, ["disk".parse().unwrap()]);
+        let diff = difference(&own(), &state, &remote);
+        assert_eq!(diff.unknown_services, ["old".parse().unwrap()]);
+        assert_eq!(diff.unknown_checks, ["disk".parse().unwrap()]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn catalog_tags_win_with_tag_override() {
-        let rows = rows();
-        let mut remote = mirror(&rows);
+        let state = state();
+        let mut remote = mirror(&state);
         for service in &mut remote.services {
             service.tags = vec!["theirs".into()];
         }
-        let found = difference(&own(), &rows, &remote);
-        assert_eq!(found.services, ["web".parse().unwrap()]);
-        assert_eq!(found.tags, [("tagged".parse().unwrap(), vec!["theirs".to_owned()])]);
+        let diff = difference(&own(), &state, &remote);
+        assert_eq!(diff.services, ["web".parse().unwrap()]);
+        assert_eq!(diff.tags, [("tagged".parse().unwrap(), vec!["theirs".to_owned()])]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn deferred_output_is_no_difference() {
-        let mut rows = rows();
-        let remote = mirror(&rows);
+        let mut state = state();
+        let remote = mirror(&state);
         let id: CheckId = "service:web".parse().unwrap();
-        rows.checks.get_mut(&id).unwrap().in_sync = true;
-        rows.observe(&id, CheckStatus::Critical, "new", Instant::now(), std::time::Duration::from_secs(1));
-        assert_eq!(difference(&own(), &rows, &remote).checks, []);
-        rows.checks.get_mut(&id).unwrap().deferred_until = None;
-        assert_eq!(difference(&own(), &rows, &remote).checks, [id]);
+        state.checks.get_mut(&id).unwrap().in_sync = true;
+        state.observe(&id, CheckStatus::Critical, "new", Instant::now(), std::time::Duration::from_secs(1));
+        assert_eq!(difference(&own(), &state, &remote).checks, []);
+        state.checks.get_mut(&id).unwrap().deferred_until = None;
+        assert_eq!(difference(&own(), &state, &remote).checks, [id]);
     }
 
     #[test]

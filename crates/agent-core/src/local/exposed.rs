@@ -22,7 +22,7 @@ use super::Local;
 use super::batch::{Concern, Plan};
 use super::journal::Record;
 use super::probe::{HEALTH_PATH, ProxyPort};
-use super::state::{CheckRow, LocalState};
+use super::state::{CheckEntry, LocalState};
 
 /// A proxy's `Expose` settings.
 struct ExposeRequest {
@@ -37,23 +37,23 @@ impl ExposeRequest {
         let expose = &proxy.proxy.expose;
         let paths = expose.get("Paths").and_then(Value::as_array).into_iter().flatten();
         Self {
-            exposes: expose.get("Checks").is_some_and(|said| *said == true),
+            exposes: expose.get("Checks").is_some_and(|value| *value == true),
             paths: paths.filter_map(|path| path["ListenerPort"].as_u64()?.try_into().ok()).collect(),
         }
     }
 
     /// Returns the port that the check retains, 0 if it is not exposed, or `None` if it needs a new one.
-    fn kept(&self, row: &CheckRow) -> Option<u16> {
-        if !self.exposes || exposed(row).is_none() {
+    fn retained_port(&self, entry: &CheckEntry) -> Option<u16> {
+        if !self.exposes || exposed(entry).is_none() {
             return Some(0);
         }
-        Some(row.check.exposed_port).filter(|port| *port != 0 && !self.paths.contains(port))
+        Some(entry.check.exposed_port).filter(|port| *port != 0 && !self.paths.contains(port))
     }
 }
 
 /// Describes a check for Envoy. `None` if Envoy cannot carry it, as with TLS, whose names and keys only the agent has.
-fn exposed(row: &CheckRow) -> Option<ExposedCheck> {
-    let definition = &row.definition;
+fn exposed(entry: &CheckEntry) -> Option<ExposedCheck> {
+    let definition = &entry.definition;
     let (path, is_grpc, service_port) = match definition.kind() {
         "http" => {
             let target = HttpTarget::parse(&definition.http).ok().filter(|target| !target.tls)?;
@@ -65,7 +65,7 @@ fn exposed(row: &CheckRow) -> Option<ExposedCheck> {
         }
         _ => return None,
     };
-    Some(ExposedCheck { path, is_grpc, service_port, port: row.check.exposed_port })
+    Some(ExposedCheck { path, is_grpc, service_port, port: entry.check.exposed_port })
 }
 
 impl LocalState {
@@ -78,15 +78,15 @@ impl LocalState {
             let is_its = proxy.destination_service_name.eq_ignore_ascii_case(name);
             service.kind == KIND_CONNECT_PROXY && proxy.destination_service_id == instance && is_its
         };
-        self.services.values().map(|row| &row.service).find(is_before)
+        self.services.values().map(|entry| &entry.service).find(is_before)
     }
 
     /// Returns the checks that `proxy` can expose.
-    pub(super) fn checks_behind(&self, proxy: &ServiceId) -> impl Iterator<Item = (&CheckId, &CheckRow)> {
-        let instance = self.services.get(proxy).map(|row| row.service.proxy.destination_service_id.as_str());
+    pub(super) fn checks_behind(&self, proxy: &ServiceId) -> impl Iterator<Item = (&CheckId, &CheckEntry)> {
+        let instance = self.services.get(proxy).map(|entry| entry.service.proxy.destination_service_id.as_str());
         let instance =
             instance.filter(|it| self.proxy_before(it).is_some_and(|first| first.id.as_ref() == Some(proxy)));
-        self.checks.iter().filter(move |(_, row)| instance == Some(row.check.service_id.as_str()))
+        self.checks.iter().filter(move |(_, entry)| instance == Some(entry.check.service_id.as_str()))
     }
 }
 
@@ -97,8 +97,8 @@ impl Local {
         let (id, wish) = (proxy.id.clone()?, ExposeRequest::of(proxy));
         let exposes = wish.exposes;
         let is_done = {
-            let rows = self.rows.lock();
-            rows.checks_behind(&id).all(|(_, row)| wish.kept(row) == Some(row.check.exposed_port))
+            let state = self.state.lock();
+            state.checks_behind(&id).all(|(_, entry)| wish.retained_port(entry) == Some(entry.check.exposed_port))
         };
         if !is_done {
             let instance = proxy.proxy.destination_service_id.clone();
@@ -113,22 +113,23 @@ impl Local {
 
     /// Returns the checks that a proxy can expose, each with its assigned port.
     pub fn exposed_checks(&self, proxy: &ServiceId) -> Vec<ExposedCheck> {
-        self.rows.lock().checks_behind(proxy).filter_map(|(_, row)| exposed(row)).collect()
+        self.state.lock().checks_behind(proxy).filter_map(|(_, entry)| exposed(entry)).collect()
     }
 
     /// Assigns ports to checks that need one, while free ports last, and releases the others.
     fn plan_ports(&self, proxy: &ServiceId, wish: &ExposeRequest) -> Plan {
-        let rows = self.rows.lock();
-        let open = rows.checks.iter().filter(|(_, row)| row.check.exposed_port != 0);
-        let mut ports: BTreeMap<CheckId, u16> = open.map(|(id, row)| (id.clone(), row.check.exposed_port)).collect();
-        let mut taken: BTreeSet<u16> = rows.services.values().map(|row| row.service.port).collect();
+        let state = self.state.lock();
+        let open = state.checks.iter().filter(|(_, entry)| entry.check.exposed_port != 0);
+        let mut ports: BTreeMap<CheckId, u16> =
+            open.map(|(id, entry)| (id.clone(), entry.check.exposed_port)).collect();
+        let mut taken: BTreeSet<u16> = state.services.values().map(|entry| entry.service.port).collect();
         taken.extend(ports.values().chain(&wish.paths));
         let range = self.exposed_ports.into_iter().flat_map(|(first, last)| first..=last);
         let mut free = range.filter(|port| !taken.contains(port));
         let mut chosen = BTreeMap::new();
-        for (id, row) in rows.checks_behind(proxy) {
-            let port = wish.kept(row).or_else(|| free.next()).unwrap_or_default();
-            if port != row.check.exposed_port {
+        for (id, entry) in state.checks_behind(proxy) {
+            let port = wish.retained_port(entry).or_else(|| free.next()).unwrap_or_default();
+            if port != entry.check.exposed_port {
                 chosen.insert(id.clone(), port);
             }
         }
@@ -138,7 +139,7 @@ impl Local {
         ports.extend(chosen.clone());
         ports.retain(|_, port| *port != 0);
         Plan::new(vec![Record::Exposed(ports)], move |local| {
-            local.rows.lock().set_exposed_ports(&chosen);
+            local.state.lock().set_exposed_ports(&chosen);
             local.note_change();
             Ok(())
         })
@@ -146,22 +147,22 @@ impl Local {
 
     /// Restores the persisted ports whose proxy still exists.
     pub(super) fn restore_ports(&self, ports: BTreeMap<CheckId, u16>) {
-        let mut rows = self.rows.lock();
+        let mut state = self.state.lock();
         let is_there = |(id, port): &(CheckId, u16)| {
-            let check = rows.checks.get(id).filter(|row| rows.proxy_before(&row.check.service_id).is_some());
+            let check = state.checks.get(id).filter(|entry| state.proxy_before(&entry.check.service_id).is_some());
             check.is_some() && self.exposed_ports.is_some_and(|(first, last)| (first..=last).contains(port))
         };
         let ports: BTreeMap<CheckId, u16> = ports.into_iter().filter(is_there).collect();
-        rows.set_exposed_ports(&ports);
+        state.set_exposed_ports(&ports);
     }
 
     /// Returns the proxy address for an exposed check.
     pub(super) fn proxy_port(&self, check: &CheckId) -> Option<ProxyPort> {
-        let rows = self.rows.lock();
-        let row = rows.checks.get(check).filter(|row| row.check.exposed_port != 0)?;
+        let state = self.state.lock();
+        let entry = state.checks.get(check).filter(|entry| entry.check.exposed_port != 0)?;
         // The check may have switched to TLS before its proxy was updated.
-        let port = exposed(row)?.port;
-        let proxy = rows.proxy_before(&row.check.service_id)?;
+        let port = exposed(entry)?.port;
+        let proxy = state.proxy_before(&entry.check.service_id)?;
         // A proxy without an address listens on all interfaces.
         let host = if proxy.address.is_empty() { Ipv4Addr::LOCALHOST.to_string() } else { proxy.address.clone() };
         Some((host, port))
@@ -262,8 +263,9 @@ mod tests {
         let (local, _tasks) = start(None, &[]);
         let checks = [check("a", "HTTP", "http://127.0.0.1:80/")];
         register(&local, &checks, json!({})).await;
-        let said = json!({"DestinationServiceName": "mine", "DestinationServiceID": "web", "Expose": {"Checks": true}});
-        let written = json!({"Name": "another", "Kind": "connect-proxy", "Port": 1, "Proxy": said});
+        let settings =
+            json!({"DestinationServiceName": "mine", "DestinationServiceID": "web", "Expose": {"Checks": true}});
+        let written = json!({"Name": "another", "Kind": "connect-proxy", "Port": 1, "Proxy": settings});
         let definition = ServiceDefinition::from_json(&written).unwrap();
         local.register_service(definition, false, Credential::anonymous()).await.unwrap();
         let another = local.service(&"another".parse().unwrap()).unwrap();

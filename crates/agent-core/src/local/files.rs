@@ -85,12 +85,12 @@ impl Local {
 
     /// Drops API registrations that files now define. They would otherwise reappear once the file is removed.
     fn taken_from_the_api(&self, old: &Files, new: &Files) -> Vec<Record> {
-        let rows = self.rows.lock();
+        let state = self.state.lock();
         let services = new.services.keys().filter(|id| !old.services.contains_key(*id));
-        let services = services.filter(|id| rows.services.contains_key(*id));
-        let checks = rows.checks.iter().filter(|(id, row)| row.kept && new.checks.contains_key(*id));
-        let checks = checks.flat_map(|(id, row)| {
-            let (check, status, output) = (id.to_string(), row.check.status, row.check.output.clone());
+        let services = services.filter(|id| state.services.contains_key(*id));
+        let checks = state.checks.iter().filter(|(id, entry)| entry.is_persisted && new.checks.contains_key(*id));
+        let checks = checks.flat_map(|(id, entry)| {
+            let (check, status, output) = (id.to_string(), entry.check.status, entry.check.output.clone());
             check_taken(&PersistedStatus { check, status, output })
         });
         services.map(|id| Record::ServiceGone(id.to_string())).chain(checks).collect()
@@ -98,7 +98,7 @@ impl Local {
 
     fn put_files(self: &Arc<Self>, old: Files, new: Files, gone: &[ServiceId]) -> Result<(), ApiError> {
         for id in gone {
-            let removed = self.rows.lock().remove_service(id).unwrap_or_default();
+            let removed = self.state.lock().remove_service(id).unwrap_or_default();
             self.sidecars.lost(id);
             self.running.lock().retain(|check, _| !removed.contains(check));
         }

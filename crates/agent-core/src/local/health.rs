@@ -27,17 +27,17 @@ impl Local {
         self.health_of(|service| service.name.as_str().eq_ignore_ascii_case(name))
     }
 
-    fn health_of(&self, wanted: impl Fn(&NodeService) -> bool) -> Vec<ServiceHealth> {
-        let rows = self.rows.lock();
+    fn health_of(&self, is_selected: impl Fn(&NodeService) -> bool) -> Vec<ServiceHealth> {
+        let state = self.state.lock();
         let health = |service: &NodeService| {
-            let of_it = rows.checks.values().map(|row| &row.check);
+            let of_it = state.checks.values().map(|entry| &entry.check);
             let checks: Vec<HealthCheck> = of_it
                 .filter(|check| check.service_id.is_empty() || check.service_id == service.id_text())
                 .cloned()
                 .collect();
             ServiceHealth { status: worst(&checks), service: service.clone(), checks }
         };
-        rows.services.values().map(|row| &row.service).filter(|service| wanted(service)).map(health).collect()
+        state.services.values().map(|entry| &entry.service).filter(|service| is_selected(service)).map(health).collect()
     }
 }
 

@@ -102,7 +102,7 @@ impl Record {
         }
     }
 
-    fn is_kept(&self) -> bool {
+    fn is_retained(&self) -> bool {
         matches!(self, Self::Service(_) | Self::Check(_) | Self::Status(_) | Self::Exposed(_))
     }
 
@@ -219,11 +219,11 @@ impl JournalStore {
 
     /// Replays the first `length` bytes of the journal and returns the live records by key.
     fn lines(&self, length: u64) -> io::Result<BTreeMap<(RecordKind, String), Record>> {
-        let mut kept = BTreeMap::new();
+        let mut retained = BTreeMap::new();
         let path = self.path();
         let file = match self.fs.open(&path, Open::Existing) {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(kept),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(retained),
             Err(error) => return Err(error),
         };
         let there = file.len()?;
@@ -240,12 +240,12 @@ impl JournalStore {
                     let (kind, id) = record.key();
                     let key = (kind, id.to_owned());
                     if let Record::CheckGone(id) = &record {
-                        kept.remove(&(RecordKind::Status, id.clone()));
+                        retained.remove(&(RecordKind::Status, id.clone()));
                     }
-                    if record.is_kept() {
-                        kept.insert(key, record);
+                    if record.is_retained() {
+                        retained.insert(key, record);
                     } else {
-                        kept.remove(&key);
+                        retained.remove(&key);
                     }
                 }
                 // A torn write from a crash. It was never acknowledged.
@@ -255,7 +255,7 @@ impl JournalStore {
                 }
             }
         }
-        Ok(kept)
+        Ok(retained)
     }
 
     /// Imports a Consul agent's registrations from the same directory, unless a journal already exists.
@@ -282,18 +282,18 @@ impl JournalStore {
     /// # Errors
     /// An I/O error.
     pub(super) fn load(&self) -> io::Result<PersistedState> {
-        let mut kept = PersistedState { alive: self.last_alive()?, ..PersistedState::default() };
+        let mut persisted = PersistedState { alive: self.last_alive()?, ..PersistedState::default() };
         for record in self.lines(u64::MAX)?.into_values() {
             match record {
-                Record::Service(service) => kept.services.push(*service),
-                Record::Check(check) => kept.checks.push(*check),
-                Record::Status(status) => kept.statuses.push(status),
-                Record::Exposed(ports) => kept.exposed = ports,
+                Record::Service(service) => persisted.services.push(*service),
+                Record::Check(check) => persisted.checks.push(*check),
+                Record::Status(status) => persisted.statuses.push(status),
+                Record::Exposed(ports) => persisted.exposed = ports,
                 Record::ServiceGone(_) | Record::CheckGone(_) | Record::StatusGone(_) => {}
             }
         }
         self.journal.lock().length = u64::MAX;
-        Ok(kept)
+        Ok(persisted)
     }
 
     /// Records a heartbeat in the host's memory, without touching the disk.
@@ -357,12 +357,12 @@ mod tests {
 
     fn open(fs: &MemoryFs) -> (JournalStore, PersistedState) {
         let store = JournalStore::open(Arc::new(fs.clone()), Path::new("/data"), "id").unwrap();
-        let kept = store.load().unwrap();
-        (store, kept)
+        let persisted = store.load().unwrap();
+        (store, persisted)
     }
 
-    fn outputs(kept: &PersistedState) -> Vec<&str> {
-        kept.checks.iter().map(|check| check.output.as_str()).collect()
+    fn outputs(persisted: &PersistedState) -> Vec<&str> {
+        persisted.checks.iter().map(|check| check.output.as_str()).collect()
     }
 
     #[test]
@@ -372,8 +372,8 @@ mod tests {
         store.append(&[check("a", "one"), check("b", "other")]).unwrap();
         store.append(&[check("a", "two"), Record::CheckGone("b".into())]).unwrap();
         fs.crash(Crash::DropUnsynced);
-        let (store, kept) = open(&fs);
-        assert_eq!(outputs(&kept), ["two"]);
+        let (store, persisted) = open(&fs);
+        assert_eq!(outputs(&persisted), ["two"]);
         store.append(&[check("c", "three")]).unwrap();
         fs.crash(Crash::DropUnsynced);
         assert_eq!(outputs(&open(&fs).1), ["two", "three"]);
@@ -391,8 +391,8 @@ mod tests {
         let line = file.len().unwrap() / 3;
         fs.flip(path, line + 30, 1);
         file.write_all_at(b"0123", line * 3).unwrap();
-        let (store, kept) = open(&fs);
-        assert_eq!(outputs(&kept), ["a", "c"]);
+        let (store, persisted) = open(&fs);
+        assert_eq!(outputs(&persisted), ["a", "c"]);
         store.append(&[check("d", "d")]).unwrap();
         assert_eq!(outputs(&open(&fs).1), ["a", "c", "d"]);
     }

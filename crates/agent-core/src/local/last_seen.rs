@@ -33,7 +33,7 @@ pub(super) fn outlasts(away: Duration, check: &CheckDefinition) -> bool {
 /// Records heartbeats until the agent stops, then persists the stop time.
 pub(super) async fn note(local: Arc<Local>, store: JournalStore, clock: Arc<dyn Clock>) {
     let mut changes = local.changed();
-    let has_checks = || !local.rows.lock().checks.is_empty();
+    let has_checks = || !local.state.lock().checks.is_empty();
     while !local.tasks.is_stopping() {
         let is_watched = has_checks();
         if is_watched && let Err(error) = store.note_alive(clock.unix_millis()) {

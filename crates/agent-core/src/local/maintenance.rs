@@ -74,7 +74,7 @@ impl Local {
         let plan = move |local: &Arc<Self>| match definition {
             Some(definition) => {
                 local.must_have_service(&definition.service_id)?;
-                let records = vec![Record::Check(Box::new(local.kept_check(&definition)))];
+                let records = vec![Record::Check(Box::new(local.persisted_check(&definition)))];
                 Ok(Plan::new(records, move |local| local.take_check(definition, true)))
             }
             None if local.check(&id).is_some() => {

@@ -100,9 +100,9 @@ impl Expiries {
     /// does expire.
     pub(super) fn take_back(&mut self, service: &str, at: Instant) {
         if let Some(recent) = self.services.get_mut(service)
-            && let Some(place) = recent.expired.iter().rposition(|expired| *expired == at)
+            && let Some(index) = recent.expired.iter().rposition(|expired| *expired == at)
         {
-            recent.expired.remove(place);
+            recent.expired.remove(index);
         }
     }
 }

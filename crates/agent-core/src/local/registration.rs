@@ -64,7 +64,7 @@ impl Local {
         checks.iter().try_for_each(|check| self.may_run(check, true))?;
         let superseded = if replace { self.other_checks(definition.id_text(), &checks) } else { Vec::new() };
         let mut records = vec![Record::Service(Box::new(PersistedService { definition: definition.clone() }))];
-        records.extend(checks.iter().map(|check| Record::Check(Box::new(self.kept_check(check)))));
+        records.extend(checks.iter().map(|check| Record::Check(Box::new(self.persisted_check(check)))));
         records.extend(superseded.iter().map(|check| Record::CheckGone(check.to_string())));
         Ok(Plan::new(records, move |local| {
             local.no_longer_of_files(Some(definition.id_text()), &checks);
@@ -100,7 +100,7 @@ impl Local {
         let mut records: Vec<Record> = checks.iter().map(|check| Record::CheckGone(check.to_string())).collect();
         records.push(Record::ServiceGone(id.to_string()));
         Plan::new(records, move |local| {
-            let checks = local.rows.lock().remove_service(&id).ok_or_else(|| unknown_service(id.as_str()))?;
+            let checks = local.state.lock().remove_service(&id).ok_or_else(|| unknown_service(id.as_str()))?;
             local.sidecars.lost(&id);
             // If a file defines the instance, the next reload restores it.
             local.files.lock().services.remove(&id);
@@ -129,7 +129,7 @@ impl Local {
         let plan = move |local: &Arc<Self>| {
             local.must_have_service(&definition.service_id)?;
             local.has_room("", std::slice::from_ref(&definition))?;
-            let records = vec![Record::Check(Box::new(local.kept_check(&definition)))];
+            let records = vec![Record::Check(Box::new(local.persisted_check(&definition)))];
             Ok(Plan::new(records, move |local| {
                 local.no_longer_of_files(None, std::slice::from_ref(&definition));
                 local.take_check(definition, true)
@@ -168,13 +168,13 @@ impl Local {
 
     /// Reserves capacity for an instance (none if empty) and these checks, on top of what the batch already adds.
     fn has_room(&self, service: &str, checks: &[CheckDefinition]) -> Result<(), ApiError> {
-        let rows = self.rows.lock();
+        let state = self.state.lock();
         let mut added = self.added.lock();
-        let known = |id: &str| rows.checks.keys().any(|check| check.as_str() == id);
-        let services =
-            added.services + usize::from(!service.is_empty() && !rows.services.keys().any(|id| id.as_str() == service));
-        let checks = added.checks + checks.iter().filter(|check| !known(check.id_text())).count();
-        if rows.services.len() + services > SERVICES_MAX || rows.checks.len() + checks > CHECKS_MAX {
+        let exists = |id: &str| state.checks.keys().any(|check| check.as_str() == id);
+        let services = added.services
+            + usize::from(!service.is_empty() && !state.services.keys().any(|id| id.as_str() == service));
+        let checks = added.checks + checks.iter().filter(|check| !exists(check.id_text())).count();
+        if state.services.len() + services > SERVICES_MAX || state.checks.len() + checks > CHECKS_MAX {
             let text = format!("an agent is limited to {SERVICES_MAX} services and {CHECKS_MAX} checks");
             return Err(ApiError::new(ErrorKind::TooMany, text));
         }
@@ -183,8 +183,8 @@ impl Local {
     }
 
     pub(super) fn other_checks_of(&self, service: &str) -> Vec<CheckId> {
-        let rows = self.rows.lock();
-        rows.checks.iter().filter(|(_, row)| row.check.service_id == service).map(|(id, _)| id.clone()).collect()
+        let state = self.state.lock();
+        state.checks.iter().filter(|(_, entry)| entry.check.service_id == service).map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns an instance's checks that are not in `these`, excluding its maintenance check.
@@ -196,7 +196,7 @@ impl Local {
         others
     }
 
-    pub(super) fn kept_check(&self, definition: &CheckDefinition) -> PersistedCheck {
+    pub(super) fn persisted_check(&self, definition: &CheckDefinition) -> PersistedCheck {
         let before = definition.id_text().parse().ok().and_then(|id| self.check(&id));
         let (status, output) = before.map_or((definition.status.parse().unwrap_or_default(), String::new()), |check| {
             (check.status, check.output)
@@ -224,13 +224,17 @@ impl Local {
         self.sidecars.took(definition);
         if let Some(id) = service.id.clone() {
             let token = definition.token.clone();
-            self.rows.lock().put_service(id, service, token);
+            self.state.lock().put_service(id, service, token);
             self.note_change();
         }
         Ok(())
     }
 
-    pub(super) fn take_check(self: &Arc<Self>, definition: CheckDefinition, kept: bool) -> Result<(), ApiError> {
+    pub(super) fn take_check(
+        self: &Arc<Self>,
+        definition: CheckDefinition,
+        is_persisted: bool,
+    ) -> Result<(), ApiError> {
         let id: CheckId = definition.id_text().parse().map_err(|error| ApiError::bad_request(format!("{error}")))?;
         let mut check = definition.to_health_check(id.clone());
         warnings::of_check(&definition);
@@ -240,7 +244,7 @@ impl Local {
         }
         let token = definition.token.clone();
         self.running.lock().remove(&id);
-        self.rows.lock().put_check(&self.identity.node_name, check, definition.clone(), token, kept);
+        self.state.lock().put_check(&self.identity.node_name, check, definition.clone(), token, is_persisted);
         if !is_maintenance {
             let running = Running::start(self, id.clone(), &definition);
             self.running.lock().insert(id, running);
@@ -251,7 +255,7 @@ impl Local {
 
     pub(super) fn drop_check(&self, id: &CheckId) {
         self.running.lock().remove(id);
-        self.rows.lock().remove_check(id);
+        self.state.lock().remove_check(id);
         self.note_change();
     }
 }

@@ -69,10 +69,10 @@ async fn run(local: Arc<Local>, id: CheckId, mut probe: Probe, definition: Check
     loop {
         // Read the settings for each run, because a reload may change them.
         let settings = local.settings();
-        let kept = output_limit(&definition, settings.output_max_size);
+        let output_max = output_limit(&definition, settings.output_max_size);
         probe.set_proxy(local.proxy_port(&id));
         // Boxed to keep the task small, because thousands of checks are idle between runs.
-        let run = Box::pin(probe.run(&local.dialler, limit, settings.programs, kept));
+        let run = Box::pin(probe.run(&local.dialler, limit, settings.programs, output_max));
         let (status, output) = run.await;
         if let Some(status) = thresholds.count(status) {
             local.observe(&id, status, &output).await;

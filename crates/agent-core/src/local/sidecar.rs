@@ -67,7 +67,7 @@ fn with_port(
 
 impl Local {
     fn ports_taken(&self) -> BTreeSet<u16> {
-        self.rows.lock().services.values().map(|row| row.service.port).collect()
+        self.state.lock().services.values().map(|entry| entry.service.port).collect()
     }
 
     fn port_of(&self, sidecar: &ServiceDefinition) -> Option<u16> {
@@ -150,14 +150,14 @@ mod tests {
             ("web-sidecar-proxy", "connect-proxy", 21000)
         );
         assert_eq!((proxy.tags.len(), proxy.meta["a"].as_str()), (1, "b"));
-        let told = &proxy.proxy;
-        assert_eq!((told.destination_service_name.as_str(), told.destination_service_id.as_str()), ("web", "web1"));
-        assert_eq!((told.local_service_address.as_str(), told.local_service_port), ("127.0.0.1", 80));
+        let config = &proxy.proxy;
+        assert_eq!((config.destination_service_name.as_str(), config.destination_service_id.as_str()), ("web", "web1"));
+        assert_eq!((config.local_service_address.as_str(), config.local_service_port), ("127.0.0.1", 80));
         let checks = local.checks();
         let named = |id: &str| checks[&id.parse().unwrap()].name.clone();
         assert_eq!(named("service:web1-sidecar-proxy:1"), "Connect Sidecar Listening");
-        let asked = local.rows.lock().checks[&"service:web1-sidecar-proxy:1".parse().unwrap()].definition.tcp.clone();
-        assert_eq!(asked, "127.0.0.1:21000");
+        let target = local.state.lock().checks[&"service:web1-sidecar-proxy:1".parse().unwrap()].definition.tcp.clone();
+        assert_eq!(target, "127.0.0.1:21000");
         assert_eq!(named("service:web1-sidecar-proxy:2"), "Connect Sidecar Aliasing web1");
         // A second sidecar gets a different port, and a re-registered one keeps its own.
         register(&local, json!({"Name": "api", "Port": 81, "Connect": {"SidecarService": {}}})).await.unwrap();
@@ -195,22 +195,22 @@ mod tests {
         let web = json!({"Name": "web", "Port": 80, "Connect": {"SidecarService": {}}});
         // The caller goes away before the response.
         {
-            let mut asked = std::pin::pin!(register(&local, web.clone()));
-            assert!(futures_util::poll!(&mut asked).is_pending());
+            let mut registration = std::pin::pin!(register(&local, web.clone()));
+            assert!(futures_util::poll!(&mut registration).is_pending());
         }
         register(&local, json!({"Name": "last"})).await.unwrap();
         assert_eq!(ports(&local).len(), 3, "{:?}", ports(&local));
         {
             let id = "web".parse().unwrap();
-            let mut asked = std::pin::pin!(local.deregister_service(&id));
-            assert!(futures_util::poll!(&mut asked).is_pending());
+            let mut registration = std::pin::pin!(local.deregister_service(&id));
+            assert!(futures_util::poll!(&mut registration).is_pending());
         }
         local.deregister_service(&"last".parse().unwrap()).await.unwrap();
         assert_eq!(ports(&local), []);
         let program = json!({"Args": ["/bin/true"], "Interval": "10s"});
         let refused = json!({"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Check": program}}});
-        let refusal = register(&local, refused).await.unwrap_err();
-        assert!(refusal.text.starts_with("Scripts are disabled on this agent"), "{refusal}");
+        let error = register(&local, refused).await.unwrap_err();
+        assert!(error.text.starts_with("Scripts are disabled on this agent"), "{error}");
         assert_eq!(ports(&local), []);
         // Concurrent registrations each get their own port.
         let many = (0..20).map(|number| {
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn invalid_sidecar_is_rejected_with_consul_messages() {
-        let refusal = |sidecar: Value| {
+        let error = |sidecar: Value| {
             let written = json!({"Name": "web", "Connect": {"SidecarService": sidecar}});
             ServiceDefinition::parse(&written).unwrap().validate().unwrap_err().text
         };
@@ -252,7 +252,7 @@ mod tests {
             (json!({"Connect": {"SidecarService": {}}}), "A SidecarService cannot have a nested SidecarService"),
             (json!({"Meta": {"consul-x": "1"}}), "Invalid Service Meta"),
         ] {
-            let refused = refusal(sidecar);
+            let refused = error(sidecar);
             assert!(refused.starts_with("Invalid SidecarService: ") && refused.contains(text), "{refused}");
         }
         let sidecar = || definition(&json!({"Name": "web", "Connect": {"SidecarService": {}}})).sidecar().unwrap();

@@ -118,27 +118,27 @@ impl Local {
             added: Mutex::default(),
             replacing_token: tokio::sync::Mutex::new(()),
             files: Mutex::default(),
-            rows: Mutex::new(LocalState::default()),
+            state: Mutex::new(LocalState::default()),
             running: Mutex::new(BTreeMap::new()),
             expiries: Mutex::default(),
             datacenter: watch::channel(None).0,
             changed: watch::channel(0).0,
-            told: watch::channel(0).0,
+            synced: watch::channel(0).0,
             alone_since: Mutex::default(),
             syncing: AtomicBool::new(false),
         });
         local.load_tokens()?;
         let now = settings.clock.unix_millis();
         local.store.as_ref().map_or(Ok(()), |store| store.inherit(now))?;
-        let kept = local.store.as_ref().map(JournalStore::load).transpose()?.unwrap_or_default();
-        for service in &kept.services {
+        let persisted = local.store.as_ref().map(JournalStore::load).transpose()?.unwrap_or_default();
+        for service in &persisted.services {
             if let Err(error) = local.take_service(&service.definition) {
                 tracing::error!(%error, "failed to restore a persisted service");
             }
         }
         local.load_files(settings.services, settings.checks).map_err(|error| io::Error::other(error.text))?;
-        let away = last_seen::away(kept.alive, now);
-        local.load_kept_checks(kept, away)?;
+        let away = last_seen::away(persisted.alive, now);
+        local.load_persisted_checks(persisted, away)?;
         if let Some(store) = local.store.clone() {
             // Not cancelled on shutdown, and awaited with the agent, because it persists the stop time last.
             settings.tasks.spawn_to_end(last_seen::note(Arc::clone(&local), store, settings.clock));
@@ -150,16 +150,16 @@ impl Local {
 
     /// Restores persisted checks. A definition in a file wins, and the persisted one is dropped. The status is restored
     /// unless the downtime `away` has made it stale.
-    fn load_kept_checks(self: &Arc<Self>, mut kept: PersistedState, away: Duration) -> io::Result<()> {
-        let services = kept.services.iter().map(|service| service.definition.id_text());
+    fn load_persisted_checks(self: &Arc<Self>, mut persisted: PersistedState, away: Duration) -> io::Result<()> {
+        let services = persisted.services.iter().map(|service| service.definition.id_text());
         let of_a_file = |id: &&str| id.parse().is_ok_and(|id: ServiceId| self.files.lock().services.contains_key(&id));
         let mut lost: Vec<Record> = services.filter(of_a_file).map(|id| Record::ServiceGone(id.into())).collect();
-        for mut check in kept.checks {
+        for mut check in persisted.checks {
             let Ok(id) = check.definition.id_text().parse::<CheckId>() else { continue };
             if self.files.lock().checks.contains_key(&id) {
                 let status = PersistedStatus { check: id.to_string(), status: check.status, output: check.output };
                 lost.extend(check_taken(&status));
-                kept.statuses.push(status);
+                persisted.statuses.push(status);
                 continue;
             }
             if check.status != CheckStatus::Critical && last_seen::outlasts(away, &check.definition) {
@@ -182,18 +182,18 @@ impl Local {
                 lost.push(Record::CheckGone(id.to_string()));
                 continue;
             }
-            self.rows.lock().restore(&id, status, &output, Instant::now());
+            self.state.lock().restore(&id, status, &output, Instant::now());
         }
-        for PersistedStatus { check, status, output } in kept.statuses {
+        for PersistedStatus { check, status, output } in persisted.statuses {
             let Ok(id) = check.parse::<CheckId>() else { continue };
             let counts = |check: &CheckDefinition| check.kind() == "ttl" && !last_seen::outlasts(away, check);
             if self.files.lock().checks.get(&id).is_some_and(counts) {
-                self.rows.lock().restore(&id, status, &output, Instant::now());
+                self.state.lock().restore(&id, status, &output, Instant::now());
             } else {
                 lost.push(Record::StatusGone(check));
             }
         }
-        self.restore_ports(kept.exposed);
+        self.restore_ports(persisted.exposed);
         self.store.as_ref().map_or(Ok(()), |store| store.append(&lost))
     }
 

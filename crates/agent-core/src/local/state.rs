@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::diff::Difference;
 
 /// A local instance.
-pub(super) struct ServiceRow {
+pub(super) struct ServiceEntry {
     pub(super) service: NodeService,
     pub(super) token: Credential,
     pub(super) in_sync: bool,
@@ -23,17 +23,17 @@ pub(super) struct ServiceRow {
 }
 
 /// A local check.
-pub(super) struct CheckRow {
+pub(super) struct CheckEntry {
     pub(super) check: HealthCheck,
     pub(super) definition: CheckDefinition,
     pub(super) token: Credential,
-    /// Whether it was registered through the API and is therefore persisted.
-    pub(super) kept: bool,
+    /// Whether the check was registered through the API and is therefore persisted.
+    pub(super) is_persisted: bool,
     pub(super) in_sync: bool,
     pub(super) revision: u64,
     /// When an output-only change is due to be synced.
     pub(super) deferred_until: Option<Instant>,
-    /// Since when it has been critical. `None` until it has a result, whatever its initial status.
+    /// Since when the check has been critical. `None` until it has a result, whatever its initial status.
     pub(super) critical_since: Option<Instant>,
 }
 
@@ -114,8 +114,8 @@ impl Job {
 pub(super) struct LocalState {
     pub(super) node_in_sync: bool,
     node_revision: u64,
-    pub(super) services: BTreeMap<ServiceId, ServiceRow>,
-    pub(super) checks: BTreeMap<CheckId, CheckRow>,
+    pub(super) services: BTreeMap<ServiceId, ServiceEntry>,
+    pub(super) checks: BTreeMap<CheckId, CheckEntry>,
     gone_services: BTreeMap<ServiceId, Gone>,
     gone_checks: BTreeMap<CheckId, Gone>,
     revisions: u64,
@@ -141,11 +141,11 @@ impl LocalState {
             self.gone_checks.extend(checks.map(|check| (check, Gone::with(gone.token.clone()))));
         }
         let revision = self.revision();
-        for row in self.checks.values_mut().filter(|row| row.check.service_id == id.as_str()) {
-            service.name.as_str().clone_into(&mut row.check.service_name);
-            row.check.service_tags.clone_from(&service.tags);
+        for entry in self.checks.values_mut().filter(|entry| entry.check.service_id == id.as_str()) {
+            service.name.as_str().clone_into(&mut entry.check.service_name);
+            entry.check.service_tags.clone_from(&service.tags);
         }
-        self.services.insert(id, ServiceRow { service, token, in_sync: false, revision });
+        self.services.insert(id, ServiceEntry { service, token, in_sync: false, revision });
     }
 
     /// Adds or replaces a check. As in Consul, an existing check keeps its status and output; the definition's status
@@ -156,7 +156,7 @@ impl LocalState {
         mut check: HealthCheck,
         definition: CheckDefinition,
         token: Credential,
-        kept: bool,
+        is_persisted: bool,
     ) {
         let Some(id) = check.check_id.clone() else { return };
         self.gone_checks.remove(&id);
@@ -175,46 +175,47 @@ impl LocalState {
         }
         let revision = self.revision();
         let (in_sync, deferred_until, critical_since) = (false, None, None);
-        let row = CheckRow { check, definition, token, kept, in_sync, revision, deferred_until, critical_since };
-        self.checks.insert(id, row);
+        let entry =
+            CheckEntry { check, definition, token, is_persisted, in_sync, revision, deferred_until, critical_since };
+        self.checks.insert(id, entry);
     }
 
     /// Sets the exposed ports of these checks; 0 means not exposed.
     pub(super) fn set_exposed_ports(&mut self, ports: &BTreeMap<CheckId, u16>) {
         let revision = self.revision();
         for (id, port) in ports {
-            if let Some(row) = self.checks.get_mut(id) {
-                row.check.exposed_port = *port;
-                (row.in_sync, row.revision) = (false, revision);
+            if let Some(entry) = self.checks.get_mut(id) {
+                entry.check.exposed_port = *port;
+                (entry.in_sync, entry.revision) = (false, revision);
             }
         }
     }
 
-    fn service_of(&self, check: &HealthCheck) -> Option<&ServiceRow> {
+    fn service_of(&self, check: &HealthCheck) -> Option<&ServiceEntry> {
         self.services.get(&check.service_id.parse::<ServiceId>().ok()?)
     }
 
     /// Removes an instance and its checks, and returns the checks' ids.
     pub(super) fn remove_service(&mut self, id: &ServiceId) -> Option<Vec<CheckId>> {
         // If it is a proxy, its checks are no longer exposed.
-        let open = self.checks_behind(id).filter(|(_, row)| row.check.exposed_port != 0);
+        let open = self.checks_behind(id).filter(|(_, entry)| entry.check.exposed_port != 0);
         let closed: BTreeMap<CheckId, u16> = open.map(|(check, _)| (check.clone(), 0)).collect();
         self.set_exposed_ports(&closed);
-        let row = self.services.remove(id)?;
-        let of_it = self.checks.iter().filter(|(_, row)| row.check.service_id == id.as_str());
+        let entry = self.services.remove(id)?;
+        let of_it = self.checks.iter().filter(|(_, entry)| entry.check.service_id == id.as_str());
         let checks: Vec<CheckId> = of_it.map(|(check, _)| check.clone()).collect();
         for check in &checks {
             // The catalog removes them with the instance.
             self.checks.remove(check);
         }
-        self.gone_services.insert(id.clone(), Gone { checks: checks.clone(), ..Gone::with(row.token) });
+        self.gone_services.insert(id.clone(), Gone { checks: checks.clone(), ..Gone::with(entry.token) });
         Some(checks)
     }
 
     /// Removes a check and returns whether it existed.
     pub(super) fn remove_check(&mut self, id: &CheckId) -> bool {
-        let Some(row) = self.checks.remove(id) else { return false };
-        self.gone_checks.insert(id.clone(), Gone::with(row.token));
+        let Some(entry) = self.checks.remove(id) else { return false };
+        self.gone_checks.insert(id.clone(), Gone::with(entry.token));
         true
     }
 
@@ -229,20 +230,20 @@ impl LocalState {
         defer: Duration,
     ) -> (bool, bool) {
         let revision = self.revision();
-        let Some(row) = self.checks.get_mut(id) else { return (false, false) };
-        row.critical_since = (status == CheckStatus::Critical).then(|| row.critical_since.unwrap_or(now));
-        let status_changed = row.check.status != status;
-        if !status_changed && row.check.output == output {
+        let Some(entry) = self.checks.get_mut(id) else { return (false, false) };
+        entry.critical_since = (status == CheckStatus::Critical).then(|| entry.critical_since.unwrap_or(now));
+        let status_changed = entry.check.status != status;
+        if !status_changed && entry.check.output == output {
             return (false, false);
         }
-        row.check.status = status;
-        output.clone_into(&mut row.check.output);
-        row.revision = revision;
+        entry.check.status = status;
+        output.clone_into(&mut entry.check.output);
+        entry.revision = revision;
         if status_changed || defer.is_zero() {
-            row.in_sync = false;
-            row.deferred_until = None;
-        } else if row.in_sync && row.deferred_until.is_none() {
-            row.deferred_until = Some(now + defer);
+            entry.in_sync = false;
+            entry.deferred_until = None;
+        } else if entry.in_sync && entry.deferred_until.is_none() {
+            entry.deferred_until = Some(now + defer);
         }
         (true, status_changed)
     }
@@ -251,8 +252,8 @@ impl LocalState {
     /// healthy service has not had time to report yet.
     pub(super) fn restore(&mut self, id: &CheckId, status: CheckStatus, output: &str, now: Instant) {
         self.observe(id, status, output, now, Duration::ZERO);
-        if let Some(row) = self.checks.get_mut(id) {
-            row.critical_since = None;
+        if let Some(entry) = self.checks.get_mut(id) {
+            entry.critical_since = None;
         }
     }
 
@@ -262,23 +263,23 @@ impl LocalState {
         if !self.node_in_sync {
             jobs.push(Job::Node(self.node_revision));
         }
-        let due = |row: &CheckRow| !row.in_sync || row.deferred_until.is_some_and(|at| at <= now);
+        let due = |entry: &CheckEntry| !entry.in_sync || entry.deferred_until.is_some_and(|at| at <= now);
         let mut with_service = Vec::new();
-        for (id, row) in self.services.iter().filter(|(_, row)| !row.in_sync) {
+        for (id, entry) in self.services.iter().filter(|(_, entry)| !entry.in_sync) {
             let checks = self
                 .checks
                 .iter()
-                .filter(|(_, check)| due(check) && check.check.service_id == id.as_str() && check.token == row.token);
-            let checks: Vec<(CheckId, u64)> = checks.map(|(check, row)| (check.clone(), row.revision)).collect();
+                .filter(|(_, check)| due(check) && check.check.service_id == id.as_str() && check.token == entry.token);
+            let checks: Vec<(CheckId, u64)> = checks.map(|(check, entry)| (check.clone(), entry.revision)).collect();
             with_service.extend(checks.iter().map(|(check, _)| check.clone()));
-            jobs.push(Job::Service(id.clone(), row.revision, checks));
+            jobs.push(Job::Service(id.clone(), entry.revision, checks));
         }
-        jobs.extend(to_tell(&self.gone_services).map(Job::ServiceGone));
-        jobs.extend(to_tell(&self.gone_checks).map(Job::CheckGone));
+        jobs.extend(pending_removals(&self.gone_services).map(Job::ServiceGone));
+        jobs.extend(pending_removals(&self.gone_checks).map(Job::CheckGone));
         let with_service: BTreeSet<CheckId> = with_service.into_iter().collect();
         let mut by_token: BTreeMap<&str, Vec<(CheckId, u64)>> = BTreeMap::new();
-        for (id, row) in self.checks.iter().filter(|(id, row)| due(row) && !with_service.contains(id)) {
-            by_token.entry(&self.token_of_check(row).secret).or_default().push((id.clone(), row.revision));
+        for (id, entry) in self.checks.iter().filter(|(id, entry)| due(entry) && !with_service.contains(id)) {
+            by_token.entry(&self.token_of_check(entry).secret).or_default().push((id.clone(), entry.revision));
         }
         let batches =
             by_token.into_values().flat_map(|checks| checks.chunks(BATCH_MAX).map(<[_]>::to_vec).collect::<Vec<_>>());
@@ -287,16 +288,16 @@ impl LocalState {
     }
 
     /// Returns the token that syncs a check: its own, else its instance's.
-    pub(super) fn token_of_check<'r>(&'r self, row: &'r CheckRow) -> &'r Credential {
-        match self.service_of(&row.check) {
-            Some(service) if row.token.is_anonymous() => &service.token,
-            _ => &row.token,
+    pub(super) fn token_of_check<'r>(&'r self, entry: &'r CheckEntry) -> &'r Credential {
+        match self.service_of(&entry.check) {
+            Some(service) if entry.token.is_anonymous() => &service.token,
+            _ => &entry.token,
         }
     }
 
     /// When the next deferred output is due.
     pub(super) fn next_deferred(&self) -> Option<Instant> {
-        self.checks.values().filter_map(|row| row.deferred_until).min()
+        self.checks.values().filter_map(|entry| entry.deferred_until).min()
     }
 
     /// Returns the token of a removed row; anonymous if it had none.
@@ -315,7 +316,7 @@ impl LocalState {
         let gone = match job {
             Job::ServiceGone(id) => self.gone_services.get_mut(id),
             Job::CheckGone(id) => self.gone_checks.get_mut(id),
-            Job::Node(_) | Job::Service(..) | Job::Checks(_) => return self.told(job),
+            Job::Node(_) | Job::Service(..) | Job::Checks(_) => return self.mark_synced(job),
         };
         if let Some(gone) = gone {
             gone.refused = true;
@@ -323,18 +324,18 @@ impl LocalState {
     }
 
     /// Records that `job` was synced.
-    pub(super) fn told(&mut self, job: &Job) {
+    pub(super) fn mark_synced(&mut self, job: &Job) {
         match job {
             Job::Node(revision) => self.node_in_sync |= self.node_revision == *revision,
             Job::Service(id, revision, checks) => {
-                if let Some(row) = self.services.get_mut(id).filter(|row| row.revision == *revision) {
-                    row.in_sync = true;
+                if let Some(entry) = self.services.get_mut(id).filter(|entry| entry.revision == *revision) {
+                    entry.in_sync = true;
                 }
                 for (check, revision) in checks {
-                    self.check_told(check, *revision);
+                    self.mark_check_synced(check, *revision);
                 }
             }
-            Job::Checks(checks) => checks.iter().for_each(|(check, revision)| self.check_told(check, *revision)),
+            Job::Checks(checks) => checks.iter().for_each(|(check, revision)| self.mark_check_synced(check, *revision)),
             Job::ServiceGone(id) => {
                 self.gone_services.remove(id);
             }
@@ -344,10 +345,10 @@ impl LocalState {
         }
     }
 
-    fn check_told(&mut self, id: &CheckId, revision: u64) {
-        if let Some(row) = self.checks.get_mut(id).filter(|row| row.revision == revision) {
-            row.in_sync = true;
-            row.deferred_until = None;
+    fn mark_check_synced(&mut self, id: &CheckId, revision: u64) {
+        if let Some(entry) = self.checks.get_mut(id).filter(|entry| entry.revision == revision) {
+            entry.in_sync = true;
+            entry.deferred_until = None;
         }
     }
 
@@ -356,30 +357,30 @@ impl LocalState {
         self.node_in_sync = !difference.node;
         let revision = self.revision();
         for (id, tags) in difference.tags {
-            if let Some(row) = self.services.get_mut(&id) {
-                row.service.tags = tags;
-                row.revision = revision;
+            if let Some(entry) = self.services.get_mut(&id) {
+                entry.service.tags = tags;
+                entry.revision = revision;
             }
         }
-        for (id, row) in &mut self.services {
-            row.in_sync = !difference.services.contains(id);
+        for (id, entry) in &mut self.services {
+            entry.in_sync = !difference.services.contains(id);
         }
-        for (id, row) in &mut self.checks {
-            row.in_sync = !difference.checks.contains(id);
+        for (id, entry) in &mut self.checks {
+            entry.in_sync = !difference.checks.contains(id);
         }
         let unknown = difference.unknown_services.into_iter().filter(|id| !self.services.contains_key(id));
-        found_again(&mut self.gone_services, unknown);
+        reconcile_tombstones(&mut self.gone_services, unknown);
         let unknown = difference.unknown_checks.into_iter().filter(|id| !self.checks.contains_key(id));
-        found_again(&mut self.gone_checks, unknown);
+        reconcile_tombstones(&mut self.gone_checks, unknown);
     }
 
     /// The instances whose check has been critical longer than its definition allows.
     pub(super) fn to_reap(&self, now: Instant) -> Vec<ServiceId> {
-        let overdue = |row: &CheckRow| {
-            let limit = row.definition.deregister_critical_service_after.filter(|limit| !limit.is_zero())?;
+        let overdue = |entry: &CheckEntry| {
+            let limit = entry.definition.deregister_critical_service_after.filter(|limit| !limit.is_zero())?;
             let limit = limit.max(REAP_AFTER_MIN);
-            let overdue = now.duration_since(row.critical_since?) >= limit;
-            if overdue { row.check.service_id.parse().ok() } else { None }
+            let overdue = now.duration_since(entry.critical_since?) >= limit;
+            if overdue { entry.check.service_id.parse().ok() } else { None }
         };
         let mut ids: Vec<ServiceId> = self.checks.values().filter_map(overdue).collect();
         ids.dedup();
@@ -388,13 +389,13 @@ impl LocalState {
     }
 }
 
-fn to_tell<Id: Clone>(gone: &BTreeMap<Id, Gone>) -> impl Iterator<Item = Id> {
+fn pending_removals<Id: Clone>(gone: &BTreeMap<Id, Gone>) -> impl Iterator<Item = Id> {
     gone.iter().filter(|(_, gone)| !gone.refused).map(|(id, _)| id.clone())
 }
 
 /// Adds or re-arms tombstones for entries that exist only in the catalog, and drops rejected tombstones whose entry is
 /// gone.
-fn found_again<Id: Ord>(gone: &mut BTreeMap<Id, Gone>, unknown: impl Iterator<Item = Id>) {
+fn reconcile_tombstones<Id: Ord>(gone: &mut BTreeMap<Id, Gone>, unknown: impl Iterator<Item = Id>) {
     for id in unknown {
         gone.entry(id).or_default().refused = false;
     }
@@ -413,25 +414,25 @@ mod tests {
 
     const DEFER: Duration = Duration::from_secs(150);
 
-    fn rows() -> LocalState {
+    fn state() -> LocalState {
         removed_after("90s")
     }
 
     fn removed_after(limit: &str) -> LocalState {
-        let mut rows = LocalState { node_in_sync: true, ..LocalState::default() };
+        let mut state = LocalState { node_in_sync: true, ..LocalState::default() };
         let written = json!({"Name": "web", "Check": {"TTL": "10s", "DeregisterCriticalServiceAfter": limit}});
         let service = ServiceDefinition::from_json(&written).unwrap();
         let check = service.all_checks().remove(0);
         let node = "n1".parse().unwrap();
-        rows.put_service("web".parse().unwrap(), service.to_node_service().unwrap(), Credential::default());
+        state.put_service("web".parse().unwrap(), service.to_node_service().unwrap(), Credential::default());
         let health = check.to_health_check("service:web".parse().unwrap());
-        rows.put_check(&node, health, check, Credential::default(), true);
-        rows
+        state.put_check(&node, health, check, Credential::default(), true);
+        state
     }
 
-    fn tell_all(rows: &mut LocalState, now: Instant) {
-        for job in rows.pending(now) {
-            rows.told(&job);
+    fn sync_all(state: &mut LocalState, now: Instant) {
+        for job in state.pending(now) {
+            state.mark_synced(&job);
         }
     }
 
@@ -447,89 +448,89 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn instance_is_synced_once_with_its_checks() {
         let now = Instant::now();
-        let mut rows = rows();
-        let jobs = rows.pending(now);
+        let mut state = state();
+        let jobs = state.pending(now);
         assert!(
             matches!(&jobs[..], [Job::Service(id, _, checks)] if id.as_str() == "web" && checks.len() == 1),
             "{jobs:?}"
         );
-        tell_all(&mut rows, now);
-        assert_eq!(rows.pending(now), []);
+        sync_all(&mut state, now);
+        assert_eq!(state.pending(now), []);
     }
 
     #[tokio::test(start_paused = true)]
     async fn change_during_sync_is_synced_again() {
         let now = Instant::now();
-        let mut rows = rows();
-        let jobs = rows.pending(now);
-        rows.observe(&"service:web".parse().unwrap(), CheckStatus::Passing, "ok", now, DEFER);
-        rows.told(&jobs[0]);
-        let again = rows.pending(now);
+        let mut state = state();
+        let jobs = state.pending(now);
+        state.observe(&"service:web".parse().unwrap(), CheckStatus::Passing, "ok", now, DEFER);
+        state.mark_synced(&jobs[0]);
+        let again = state.pending(now);
         assert!(matches!(&again[..], [Job::Checks(_)]), "{again:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn checks_are_batched_by_token_and_can_be_split() {
         let now = Instant::now();
-        let mut rows = rows();
+        let mut state = state();
         for number in 0..100 {
             let token = Credential::new(if number < 70 { "one" } else { "two" });
             let written = json!({"Name": format!("c{number}"), "TTL": "10s"});
             let check = CheckDefinition::from_json(&written).unwrap();
             let health = check.to_health_check(check.name.parse().unwrap());
-            rows.put_check(&"n1".parse().unwrap(), health, check, token, true);
+            state.put_check(&"n1".parse().unwrap(), health, check, token, true);
         }
         let sizes = |jobs: &[Job]| -> Vec<usize> {
             jobs.iter()
                 .filter_map(|job| if let Job::Checks(checks) = job { Some(checks.len()) } else { None })
                 .collect()
         };
-        let jobs = rows.pending(now);
+        let jobs = state.pending(now);
         assert_eq!(sizes(&jobs), [64, 6, 30]);
         assert_eq!(jobs[2].pieces().len(), 6);
-        tell_all(&mut rows, now);
-        assert_eq!(rows.pending(now), []);
+        sync_all(&mut state, now);
+        assert_eq!(state.pending(now), []);
     }
 
     #[tokio::test(start_paused = true)]
     async fn output_change_is_deferred_and_status_change_is_not() {
         let now = Instant::now();
         let id: CheckId = "service:web".parse().unwrap();
-        let mut rows = rows();
-        tell_all(&mut rows, now);
-        assert_eq!(rows.observe(&id, CheckStatus::Critical, "one", now, DEFER), (true, false));
-        assert_eq!(rows.pending(now), []);
-        assert_eq!(rows.next_deferred(), Some(now + DEFER));
-        assert_eq!(rows.pending(now + DEFER).len(), 1);
-        assert_eq!(rows.observe(&id, CheckStatus::Passing, "two", now, DEFER), (true, true));
-        assert_eq!(rows.pending(now).len(), 1);
+        let mut state = state();
+        sync_all(&mut state, now);
+        assert_eq!(state.observe(&id, CheckStatus::Critical, "one", now, DEFER), (true, false));
+        assert_eq!(state.pending(now), []);
+        assert_eq!(state.next_deferred(), Some(now + DEFER));
+        assert_eq!(state.pending(now + DEFER).len(), 1);
+        assert_eq!(state.observe(&id, CheckStatus::Passing, "two", now, DEFER), (true, true));
+        assert_eq!(state.pending(now).len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn tombstone_remains_until_synced() {
         let now = Instant::now();
-        let mut rows = rows();
-        tell_all(&mut rows, now);
-        rows.remove_service(&"web".parse().unwrap()).unwrap();
-        assert_eq!(rows.pending(now), [Job::ServiceGone("web".parse().unwrap())]);
-        tell_all(&mut rows, now);
-        assert_eq!(rows.pending(now), []);
+        let mut state = state();
+        sync_all(&mut state, now);
+        state.remove_service(&"web".parse().unwrap()).unwrap();
+        assert_eq!(state.pending(now), [Job::ServiceGone("web".parse().unwrap())]);
+        sync_all(&mut state, now);
+        assert_eq!(state.pending(now), []);
     }
 
     #[tokio::test(start_paused = true)]
     async fn reregistered_instance_leaves_no_old_check_in_catalog() {
         let now = Instant::now();
         let (web, id): (ServiceId, CheckId) = ("web".parse().unwrap(), "service:web".parse().unwrap());
-        let mut rows = rows();
-        tell_all(&mut rows, now);
-        let service = rows.services[&web].service.clone();
-        let (check, definition) = (rows.checks[&id].check.clone(), rows.checks[&id].definition.clone());
-        rows.remove_service(&web).unwrap();
-        rows.put_service(web, service, Credential::default());
+        let mut state = state();
+        sync_all(&mut state, now);
+        let service = state.services[&web].service.clone();
+        let (check, definition) = (state.checks[&id].check.clone(), state.checks[&id].definition.clone());
+        state.remove_service(&web).unwrap();
+        state.put_service(web, service, Credential::default());
         let gone = Job::CheckGone(id);
-        assert!(rows.pending(now).contains(&gone), "{:?}", rows.pending(now));
-        rows.put_check(&"n1".parse().unwrap(), check, definition, Credential::default(), true);
-        assert!(!rows.pending(now).contains(&gone), "it is back too");
+        assert!(state.pending(now).contains(&gone), "{:?}", state.pending(now));
+        state.put_check(&"n1".parse().unwrap(), check, definition, Credential::default(), true);
+        assert!(!state.pending(now).contains(&gone), "it is back too");
     }
 
     #[tokio::test(start_paused = true)]
@@ -537,15 +538,15 @@ mod tests {
         let begin = Instant::now();
         let later = |seconds| begin + Duration::from_secs(seconds);
         let id = "service:web".parse().unwrap();
-        let (mut rows, mut kept) = (rows(), removed_after("0s"));
-        assert_eq!(rows.to_reap(later(3600)), [], "its check has no result yet");
+        let (mut state, mut retained) = (state(), removed_after("0s"));
+        assert_eq!(state.to_reap(later(3600)), [], "its check has no result yet");
         for at in [100, 150] {
             // The result equals the initial status and output.
-            rows.observe(&id, CheckStatus::Critical, "", later(at), DEFER);
-            kept.observe(&id, CheckStatus::Critical, "", later(at), DEFER);
+            state.observe(&id, CheckStatus::Critical, "", later(at), DEFER);
+            retained.observe(&id, CheckStatus::Critical, "", later(at), DEFER);
         }
-        assert_eq!(rows.to_reap(later(189)), []);
-        assert_eq!(rows.to_reap(later(190)), ["web".parse().unwrap()]);
-        assert_eq!(kept.to_reap(later(3600)), [], "zero disables reaping");
+        assert_eq!(state.to_reap(later(189)), []);
+        assert_eq!(state.to_reap(later(190)), ["web".parse().unwrap()]);
+        assert_eq!(retained.to_reap(later(3600)), [], "zero disables reaping");
     }
 }

@@ -34,16 +34,16 @@ pub(super) struct Catalog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Silence {
     /// Requests.
-    Asks,
+    Requests,
     /// Responses.
-    Answers,
+    Responses,
 }
 
 /// How long a forwarder waits for unresponsive servers: the hold timeout.
 const SILENT_FOR: Duration = Duration::from_secs(7);
 
 /// Returns the forwarder's error after no server has responded.
-async fn nothing_heard() -> ApiError {
+async fn no_response() -> ApiError {
     tokio::time::sleep(SILENT_FOR).await;
     ApiError::new(ErrorKind::Uncertain, "no server answers")
 }
@@ -55,9 +55,9 @@ pub(super) struct Held {
     pub(super) checks: BTreeMap<String, HealthCheck>,
     writes: usize,
     reads: usize,
-    pub(super) refusal: Option<ApiError>,
+    pub(super) error: Option<ApiError>,
     /// Number of writes to apply whose responses are then lost.
-    pub(super) loses_answers: usize,
+    pub(super) responses_to_lose: usize,
     denied_service: Option<String>,
     /// Tokens that are rejected as unknown on deregistration.
     ended_tokens: Vec<&'static str>,
@@ -76,12 +76,12 @@ impl Datacenter for Catalog {
                 tokio::time::sleep(slowness).await;
             }
             let silence = self.held.lock().silence;
-            if silence == Some(Silence::Asks) {
-                return Err(nothing_heard().await);
+            if silence == Some(Silence::Requests) {
+                return Err(no_response().await);
             }
             let done = self.done(credential, command);
-            if silence == Some(Silence::Answers) {
-                return Err(nothing_heard().await);
+            if silence == Some(Silence::Responses) {
+                return Err(no_response().await);
             }
             done
         })
@@ -90,12 +90,12 @@ impl Datacenter for Catalog {
     fn read<'a>(&'a self, _: &'a Credential, query: Query, _: QueryOptions) -> Boxed<'a, Result<Read, ApiError>> {
         Box::pin(async move {
             if self.held.lock().silence.is_some() {
-                return Err(nothing_heard().await);
+                return Err(no_response().await);
             }
             let mut held = self.held.lock();
             held.reads += 1;
-            if let Some(refusal) = &held.refusal {
-                return Err(refusal.clone());
+            if let Some(error) = &held.error {
+                return Err(error.clone());
             }
             let answer = match query {
                 Query::NodeServices(_) => Answer::NodeServices(
@@ -111,7 +111,7 @@ impl Datacenter for Catalog {
     fn operate<'a>(&'a self, _: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(async move {
             match operation {
-                Operation::JudgeExpiry(service) if service.as_str() == "unjudged" => Err(nothing_heard().await),
+                Operation::JudgeExpiry(service) if service.as_str() == "unjudged" => Err(no_response().await),
                 Operation::JudgeExpiry(service) => {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     Ok(Report::HeldBack(service.as_str() == "mass"))
@@ -126,8 +126,8 @@ impl Catalog {
     fn done(&self, credential: &Credential, command: Command) -> Result<Outcome, ApiError> {
         let mut held = self.held.lock();
         held.writes += 1;
-        if let Some(refusal) = &held.refusal {
-            return Err(refusal.clone());
+        if let Some(error) = &held.error {
+            return Err(error.clone());
         }
         held.tokens.push(credential.secret.clone());
         match command {
@@ -170,8 +170,8 @@ impl Catalog {
             }
             other => panic!("{other:?}"),
         }
-        if held.loses_answers > 0 {
-            held.loses_answers -= 1;
+        if held.responses_to_lose > 0 {
+            held.responses_to_lose -= 1;
             return Err(ApiError::new(ErrorKind::Uncertain, "the answer is lost"));
         }
         Ok(Outcome { index: Index(2), effect: Effect::Applied })

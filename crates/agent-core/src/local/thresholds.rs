@@ -64,9 +64,9 @@ mod tests {
         assert_eq!(Thresholds::of(&definition).count(Critical), Some(Critical), "the first run counts");
         let mut thresholds = Thresholds::of(&definition);
         assert_eq!(thresholds.count(Passing), Some(Passing), "the first run counts");
-        let found =
-            [Critical, Critical, Critical, Passing, Critical, Passing, Passing].map(|found| thresholds.count(found));
-        assert_eq!(found, [None, Some(Warning), Some(Critical), None, None, None, Some(Passing)]);
+        let results = [Critical, Critical, Critical, Passing, Critical, Passing, Passing]
+            .map(|results| thresholds.count(results));
+        assert_eq!(results, [None, Some(Warning), Some(Critical), None, None, None, Some(Passing)]);
     }
 
     #[test]
@@ -78,7 +78,7 @@ mod tests {
         };
         let mut thresholds = Thresholds::of(&definition);
         assert_eq!(
-            [Passing, Critical, Critical].map(|found| thresholds.count(found)),
+            [Passing, Critical, Critical].map(|result| thresholds.count(result)),
             [Some(Passing), None, Some(Critical)]
         );
     }

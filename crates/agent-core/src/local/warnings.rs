@@ -58,8 +58,9 @@ mod tests {
             "HTTP": "http://127.0.0.1/", "Interval": "10ms", "DeregisterCriticalServiceAfter": "5s"
         }}));
         let service = service.unwrap();
-        let found: Vec<(&str, &str)> = undiscoverable(&service).into_iter().map(|(what, it, _)| (what, it)).collect();
-        assert_eq!(found, [("name", "a_b"), ("tag", "v1.2")]);
+        let warnings: Vec<(&str, &str)> =
+            undiscoverable(&service).into_iter().map(|(what, it, _)| (what, it)).collect();
+        assert_eq!(warnings, [("name", "a_b"), ("tag", "v1.2")]);
         let check = service.all_checks().remove(0);
         assert_eq!(raised(&check), [("interval", INTERVAL_MIN), ("deregister interval", REAP_AFTER_MIN)]);
         let fine = ServiceDefinition::from_json(&json!({"Name": "a-b", "Check": {"TTL": "1s"}})).unwrap();

@@ -9,7 +9,7 @@ use lictor_types::CheckStatus;
 use super::probe::{Dialler, Probe};
 
 /// Maximum response bytes included in an error.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 
 /// Sends the request of an HTTP check once.
 ///
@@ -18,6 +18,6 @@ const ANSWER_BYTES_MAX: usize = 4096;
 pub async fn ask_url(request: &CheckDefinition, resolver: &Resolver, limit: Duration) -> Result<(), String> {
     let probe = Probe::of(request).ok_or_else(|| format!("{:?} is not a valid HTTP URL", request.http))?;
     let dialler = Dialler::plain(resolver.clone());
-    let (status, output) = probe.run(&dialler, limit, Programs::default(), ANSWER_BYTES_MAX).await;
+    let (status, output) = probe.run(&dialler, limit, Programs::default(), RESPONSE_BYTES_MAX).await;
     if status == CheckStatus::Passing { Ok(()) } else { Err(output) }
 }

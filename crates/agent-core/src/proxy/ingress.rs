@@ -19,21 +19,23 @@ pub(super) fn upstreams(entry: &ConfigEntry, services: &[GatewayService]) -> Vec
 
 fn upstream(entry: &ConfigEntry, service: &GatewayService) -> Option<Upstream> {
     let listener = entry.rows("Listeners").iter().find(|it| it["Port"] == service.port)?;
-    let rows = listener["Services"].as_array()?;
-    let named = |name: &str| rows.iter().find(|it| it["Name"].as_str().is_some_and(|it| it.eq_ignore_ascii_case(name)));
-    let said = named(&service.service).or_else(|| named(WILDCARD))?;
+    let services = listener["Services"].as_array()?;
+    let named =
+        |name: &str| services.iter().find(|it| it["Name"].as_str().is_some_and(|it| it.eq_ignore_ascii_case(name)));
+    let listed = named(&service.service).or_else(|| named(WILDCARD))?;
     let nearest = |name: &str| {
-        let said = [&said[name], &entry.field("Defaults")[name]];
-        said.into_iter().find(|it| !it.is_null() && **it != 0).cloned()
+        let listed = [&listed[name], &entry.field("Defaults")[name]];
+        listed.into_iter().find(|it| !it.is_null() && **it != 0).cloned()
     };
     let limits: Map<_, _> = LIMITS.into_iter().filter_map(|name| Some((name.into(), nearest(name)?))).collect();
     let protocol = listener["Protocol"].as_str().filter(|it| !it.is_empty()).unwrap_or(DEFAULT_PROTOCOL);
     let mut config = Map::from_iter([("protocol".into(), json!(protocol))]);
     config.extend(Some(("limits".into(), limits.into())).filter(|(_, limits): &(_, Value)| *limits != json!({})));
     config.extend(nearest("PassiveHealthCheck").map(|it| ("passive_health_check".into(), it)));
-    config.extend(PASSED_ON.map(|name| (name.into(), said[name].clone())).into_iter().filter(|(_, it)| !it.is_null()));
+    config
+        .extend(PASSED_ON.map(|name| (name.into(), listed[name].clone())).into_iter().filter(|(_, it)| !it.is_null()));
     let is_on = |tls: &Value| tls["Enabled"] == true || tls["SDS"].is_object();
-    if [entry.field(TLS), &listener[TLS], &said[TLS]].into_iter().any(is_on) {
+    if [entry.field(TLS), &listener[TLS], &listed[TLS]].into_iter().any(is_on) {
         config.insert(TLS.into(), true.into());
     }
     Some(Upstream { local_bind_port: service.port, config: config.into(), ..Upstream::new(service.service.clone()) })

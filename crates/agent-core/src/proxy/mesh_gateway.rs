@@ -11,14 +11,14 @@ use lictor_types::query::ServiceQuery;
 use lictor_types::{Answer, CheckServiceNode, CheckStatus, Query, Selection, ServiceName};
 
 use super::state::{ProxyState, connected};
-use super::subscription::{Question, Questions, Subscription};
+use super::subscription::{Subscription, WatchSpec, WatchSpecs};
 
 /// The datacenter whose gateways carry traffic to `target`, or `None` for direct connections.
 fn detour<'a>(target: &'a ChainTarget, here: &'a str) -> Option<&'a str> {
-    let is_elsewhere = target.peer.is_empty() && !target.datacenter.eq_ignore_ascii_case(here);
+    let is_remote = target.peer.is_empty() && !target.datacenter.eq_ignore_ascii_case(here);
     match target.mesh_gateway.as_str() {
-        "local" if is_elsewhere => Some(here),
-        "remote" if is_elsewhere => Some(&target.datacenter),
+        "local" if is_remote => Some(here),
+        "remote" if is_remote => Some(&target.datacenter),
         _ => None,
     }
 }
@@ -30,34 +30,34 @@ fn of_kind(kind: &str) -> Query {
 }
 
 /// The subscriptions that only a mesh gateway needs.
-pub(super) fn about_mesh(here: &str) -> Questions {
-    let read = |query| Question::Read { datacenter: here.to_owned(), query };
-    Questions::from([
+pub(super) fn about_mesh(here: &str) -> WatchSpecs {
+    let read = |query| WatchSpec::Read { datacenter: here.to_owned(), query };
+    WatchSpecs::from([
         (Subscription::Services, read(of_kind(""))),
         (Subscription::Resolvers, read(Query::ConfigEntries(ConfigKind::ServiceResolver))),
-        (Subscription::Datacenters, Question::Datacenters),
+        (Subscription::Datacenters, WatchSpec::Datacenters),
     ])
 }
 
 impl ProxyState {
     fn names(&self, topic: &Subscription) -> Vec<ServiceName> {
-        match self.answers.get(topic).map(|read| &read.answer) {
+        match self.reads.get(topic).map(|read| &read.answer) {
             Some(Answer::Services(names)) => names.keys().filter_map(|name| name.parse().ok()).collect(),
             _ => Vec::new(),
         }
     }
 
     /// The subscriptions that find a datacenter's gateways.
-    fn of_gateways(&self, datacenter: &str) -> Questions {
-        let read = |query| Question::Read { datacenter: datacenter.to_owned(), query };
+    fn of_gateways(&self, datacenter: &str) -> WatchSpecs {
+        let read = |query| WatchSpec::Read { datacenter: datacenter.to_owned(), query };
         let all = Subscription::Gateways(datacenter.to_owned());
         let instances = self.names(&all).into_iter().map(|name| {
             let topic = Subscription::Gateway(datacenter.to_owned(), name.as_str().to_owned());
             (topic, read(Query::HealthService(ServiceQuery::all(name))))
         });
-        let mut questions: Questions = instances.collect();
-        questions.insert(all, read(of_kind(KIND_MESH_GATEWAY)));
-        questions
+        let mut specs: WatchSpecs = instances.collect();
+        specs.insert(all, read(of_kind(KIND_MESH_GATEWAY)));
+        specs
     }
 
     /// The gateways of a datacenter; none while some of them are unknown.
@@ -70,7 +70,7 @@ impl ProxyState {
     }
 
     /// The subscriptions for the gateways on the path to `target`.
-    pub(super) fn of_detour(&self, target: &ChainTarget, here: &str) -> Questions {
+    pub(super) fn of_detour(&self, target: &ChainTarget, here: &str) -> WatchSpecs {
         detour(target, here).map(|datacenter| self.of_gateways(datacenter)).unwrap_or_default()
     }
 
@@ -84,19 +84,18 @@ impl ProxyState {
     }
 
     /// Local services and subsets: the name that callers use, the service, and the subset definition.
-    fn known_here(&self) -> Vec<(String, ServiceName, Opaque)> {
-        let whole = |name: ServiceName| (name.as_str().to_owned(), name, Opaque::default());
-        let mut all: Vec<_> = self.names(&Subscription::Services).into_iter().map(whole).collect();
-        let Some(Answer::ConfigEntries(resolvers)) =
-            self.answers.get(&Subscription::Resolvers).map(|read| &read.answer)
+    fn local_targets(&self) -> Vec<(String, ServiceName, Opaque)> {
+        let without_subset = |name: ServiceName| (name.as_str().to_owned(), name, Opaque::default());
+        let mut all: Vec<_> = self.names(&Subscription::Services).into_iter().map(without_subset).collect();
+        let Some(Answer::ConfigEntries(resolvers)) = self.reads.get(&Subscription::Resolvers).map(|read| &read.answer)
         else {
             return all;
         };
         for resolver in resolvers {
             let subsets = resolver.field("Subsets").as_object().into_iter().flatten();
-            all.extend(subsets.filter_map(|(subset, said)| {
-                let said = said.as_object().cloned().unwrap_or_default().into();
-                Some((format!("{subset}.{}", resolver.name), resolver.name.parse().ok()?, said))
+            all.extend(subsets.filter_map(|(subset, definition)| {
+                let definition = definition.as_object().cloned().unwrap_or_default().into();
+                Some((format!("{subset}.{}", resolver.name), resolver.name.parse().ok()?, definition))
             }));
         }
         all
@@ -107,18 +106,18 @@ impl ProxyState {
     }
 
     /// The subscriptions for a mesh gateway's destinations.
-    pub(super) fn of_passed_on(&self, here: &str) -> Questions {
-        let here_known = self.known_here().into_iter();
-        let mut questions: Questions = here_known
+    pub(super) fn of_passed_on(&self, here: &str) -> WatchSpecs {
+        let local = self.local_targets().into_iter();
+        let mut specs: WatchSpecs = local
             .map(|(name, service, subset)| (Subscription::Instances(name), connected(service, &subset, here)))
             .collect();
-        self.others(here).for_each(|datacenter| questions.extend(self.of_gateways(datacenter)));
-        questions
+        self.others(here).for_each(|datacenter| specs.extend(self.of_gateways(datacenter)));
+        specs
     }
 
     /// A mesh gateway's destinations, omitting those known to have no instances.
     pub(super) fn passed_on(&self, here: &str) -> Vec<PassthroughSnapshot> {
-        let to_services = self.known_here().into_iter().map(|(name, ..)| PassthroughSnapshot {
+        let to_services = self.local_targets().into_iter().map(|(name, ..)| PassthroughSnapshot {
             instances: self.instances(&Subscription::Instances(name.clone())),
             service: Some(name),
             datacenter: here.to_owned(),
@@ -128,8 +127,8 @@ impl ProxyState {
             datacenter: datacenter.clone(),
             instances: self.gateways(datacenter),
         });
-        let is_nobody_there = |it: &PassthroughSnapshot| it.instances.as_ref().is_some_and(Vec::is_empty);
-        to_services.chain(to_others).filter(|it| !is_nobody_there(it)).collect()
+        let has_no_instances = |it: &PassthroughSnapshot| it.instances.as_ref().is_some_and(Vec::is_empty);
+        to_services.chain(to_others).filter(|it| !has_no_instances(it)).collect()
     }
 }
 
@@ -166,72 +165,72 @@ mod tests {
 
     /// A state in which `dc2` has the mesh gateway `gate`.
     fn with_gateway() -> ProxyState {
-        let mut known = ProxyState::default();
+        let mut state = ProxyState::default();
         let gate = instance("gate", KIND_MESH_GATEWAY, CheckStatus::Passing);
         let other = instance("gate", "", CheckStatus::Passing);
-        known.answers.insert(Subscription::Gateways("dc2".into()), read(names(&["gate"])));
+        state.reads.insert(Subscription::Gateways("dc2".into()), read(names(&["gate"])));
         let instances = read(Answer::CheckServiceNodes(vec![gate, other].into()));
-        known.answers.insert(Subscription::Gateway("dc2".into(), "gate".into()), instances);
-        known
+        state.reads.insert(Subscription::Gateway("dc2".into(), "gate".into()), instances);
+        state
     }
 
     #[test]
     fn remote_target_uses_gateways_by_mode_while_healthy() {
         let mut target = chain().targets.into_values().next().unwrap();
-        let mut known = with_gateway();
+        let mut state = with_gateway();
         for (status, through_gateways) in [(CheckStatus::Passing, 1), (CheckStatus::Critical, 0)] {
             let there = instance("db-sidecar-proxy", "connect-proxy", status);
             let instances = read(Answer::CheckServiceNodes(vec![there.clone()].into()));
-            known.answers.insert(Subscription::Instances(target.id.clone()), instances);
+            state.reads.insert(Subscription::Instances(target.id.clone()), instances);
             for (mode, here, expected) in
                 [("none", "dc1", None), ("remote", "dc2", None), ("remote", "dc1", Some("dc2"))]
             {
                 target.mesh_gateway = mode.into();
                 assert_eq!(detour(&target, here), expected);
-                let reached = known.reached(&target, here).unwrap();
+                let reached = state.reached(&target, here).unwrap();
                 if expected.is_none() {
                     assert_eq!(reached, std::slice::from_ref(&there));
-                    assert_eq!(known.of_detour(&target, here), Questions::new());
+                    assert_eq!(state.of_detour(&target, here), WatchSpecs::new());
                 } else {
                     assert_eq!(reached.len(), through_gateways);
                     assert!(reached.iter().all(|it| it.service.kind == KIND_MESH_GATEWAY));
-                    assert_eq!(known.of_detour(&target, here).len(), 2);
+                    assert_eq!(state.of_detour(&target, here).len(), 2);
                 }
             }
         }
         target.mesh_gateway = "local".into();
         assert_eq!(detour(&target, "dc1"), Some("dc1"));
-        known.answers.clear();
-        assert_eq!(known.reached(&target, "dc1"), None, "nobody could tell");
+        state.reads.clear();
+        assert_eq!(state.reached(&target, "dc1"), None, "the result is still unknown");
     }
 
     #[test]
     fn gateway_forwards_to_nonempty_services_subsets_and_datacenters() {
-        let mut known = with_gateway();
+        let mut state = with_gateway();
         let written =
             json!({"Kind": "service-resolver", "Name": "web", "Subsets": {"v1": {"Filter": "Service.Meta.v == 1"}}});
         let resolver = ConfigEntry::parse(ConfigKind::ServiceResolver, &written).unwrap();
-        known.datacenters = Some(["dc1", "dc2", "out of reach"].map(str::to_owned).into());
-        known.answers.insert(Subscription::Services, read(names(&["idle", "web"])));
-        known.answers.insert(Subscription::Resolvers, read(Answer::ConfigEntries(vec![resolver])));
-        let asked = known.of_passed_on("dc1");
+        state.datacenters = Some(["dc1", "dc2", "out of reach"].map(str::to_owned).into());
+        state.reads.insert(Subscription::Services, read(names(&["idle", "web"])));
+        state.reads.insert(Subscription::Resolvers, read(Answer::ConfigEntries(vec![resolver])));
+        let subscribed = state.of_passed_on("dc1");
         let instances = ["idle", "v1.web", "web"].map(|name| Subscription::Instances(name.into()));
         let all_gateways = ["dc2", "out of reach"].map(|datacenter| Subscription::Gateways(datacenter.into()));
         let of_gateways = [&all_gateways[..], &[Subscription::Gateway("dc2".into(), "gate".into())]].concat();
-        assert_eq!(asked.into_keys().collect::<Vec<_>>(), [&instances[..], &of_gateways].concat());
+        assert_eq!(subscribed.into_keys().collect::<Vec<_>>(), [&instances[..], &of_gateways].concat());
         for (topic, count) in instances.iter().zip([0, 1, 1]) {
             let sidecar = instance("web-sidecar-proxy", "connect-proxy", CheckStatus::Passing);
-            known.answers.insert(topic.clone(), read(Answer::CheckServiceNodes(vec![sidecar; count].into())));
+            state.reads.insert(topic.clone(), read(Answer::CheckServiceNodes(vec![sidecar; count].into())));
         }
-        let passed_on = known.passed_on("dc1");
+        let passed_on = state.passed_on("dc1");
         let count = |it: &PassthroughSnapshot| it.instances.as_ref().map(Vec::len);
-        let told = passed_on.iter().map(|it| (it.service.as_deref(), it.datacenter.as_str(), count(it)));
+        let actual = passed_on.iter().map(|it| (it.service.as_deref(), it.datacenter.as_str(), count(it)));
         let expected = [
             (Some("web"), "dc1", Some(1)),
             (Some("v1.web"), "dc1", Some(1)),
             (None, "dc2", Some(1)),
             (None, "out of reach", None),
         ];
-        assert_eq!(told.collect::<Vec<_>>(), expected);
+        assert_eq!(actual.collect::<Vec<_>>(), expected);
     }
 }

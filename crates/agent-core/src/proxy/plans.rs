@@ -22,8 +22,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::state::{ProxyState, about, of_mesh_entry};
-use super::subscription::{Question, Questions, Subscription};
-use super::watcher::keep_answer;
+use super::subscription::{Subscription, WatchSpec, WatchSpecs};
+use super::watcher::watch_query;
 
 /// How long a plan waits for the instances of all its targets. A failover datacenter may be unreachable.
 const TARGETS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,19 +57,19 @@ impl PlanWatcher {
         publish: &mut (dyn FnMut(InboundPlan) + Send),
     ) {
         proxy.proxy.upstreams.clear();
-        let mut questions = about(proxy, service, &self.datacenter);
+        let mut specs = about(proxy, service, &self.datacenter);
         // The built-in proxy has its own key.
-        questions.remove(&Subscription::Leaf);
-        questions.insert(Subscription::Mesh, of_mesh_entry(&self.datacenter));
-        let mut changed = |known: &ProxyState| {
-            let (Some(proxy), Some(mesh_http)) = (known.completed(), known.mesh_section("HTTP")) else { return };
-            match known.intentions(&proxy, &Subscription::Intentions) {
+        specs.remove(&Subscription::Leaf);
+        specs.insert(Subscription::Mesh, of_mesh_entry(&self.datacenter));
+        let mut changed = |state: &ProxyState| {
+            let (Some(proxy), Some(mesh_http)) = (state.completed(), state.mesh_section("HTTP")) else { return };
+            match state.intentions(&proxy, &Subscription::Intentions) {
                 Ok(Some(intentions)) => publish(InboundPlan::of(&proxy, &mesh_http, intentions, self.default_allow)),
                 Ok(None) => {}
                 Err(_) => tracing::error!(%service, "intentions are filtered by ACLs; keeping the previous ones"),
             }
         };
-        self.follow(service.as_str(), &|_| questions.clone(), &mut changed).await;
+        self.follow(service.as_str(), &|_| specs.clone(), &mut changed).await;
     }
 
     /// Publishes the plan for an upstream of `proxy` after every change. Runs until dropped.
@@ -82,59 +82,59 @@ impl PlanWatcher {
         let (here, topic) = (self.datacenter.as_str(), Subscription::Chain(0));
         let (name, is_query) = (upstream.destination_name.clone(), upstream.is_query());
         proxy.proxy.upstreams = vec![upstream];
-        let read = |query| Question::Read { datacenter: here.to_owned(), query };
-        let mut own = Questions::from([(Subscription::Completed, read(Query::Completed(Box::new(proxy))))]);
+        let read = |query| WatchSpec::Read { datacenter: here.to_owned(), query };
+        let mut own = WatchSpecs::from([(Subscription::Completed, read(Query::Completed(Box::new(proxy))))]);
         // A prepared query's server name holds the trust domain.
         own.extend(is_query.then(|| (Subscription::Roots, read(Query::CaRoots))));
-        let questions = |known: &ProxyState| {
-            let mut questions = own.clone();
-            if let Some(upstream) = known.completed().as_ref().and_then(|proxy| proxy.proxy.upstreams.first()) {
-                questions.extend(known.of_upstream(topic.clone(), upstream, here));
+        let specs = |state: &ProxyState| {
+            let mut specs = own.clone();
+            if let Some(upstream) = state.completed().as_ref().and_then(|proxy| proxy.proxy.upstreams.first()) {
+                specs.extend(state.of_upstream(topic.clone(), upstream, here));
             }
-            questions
+            specs
         };
-        let mut changed = |known: &ProxyState| {
-            if let Some(ChainAnswer::Broken(problem)) = known.chain(&topic) {
+        let mut changed = |state: &ProxyState| {
+            if let Some(ChainAnswer::Broken(problem)) = state.chain(&topic) {
                 tracing::warn!(upstream = name, problem, "invalid discovery chain; keeping the previous routes");
             }
             let is_instances = |it: &Subscription| matches!(it, Subscription::Instances(_));
-            if known.answers.iter().any(|(topic, read)| is_instances(topic) && read.filtered_by_acls) {
+            if state.reads.iter().any(|(topic, read)| is_instances(topic) && read.filtered_by_acls) {
                 tracing::warn!(
                     upstream = name,
                     "upstream instances are filtered by ACLs; login tokens are valid only in their own datacenter"
                 );
             }
-            let Some(proxy) = known.completed() else { return };
-            let trust_domain = known.roots().map(|roots| roots.trust_domain.as_str()).unwrap_or_default();
+            let Some(proxy) = state.completed() else { return };
+            let trust_domain = state.roots().map(|roots| roots.trust_domain.as_str()).unwrap_or_default();
             let upstream = proxy.proxy.upstreams.first().cloned();
-            if let Some(snapshot) = upstream.and_then(|it| known.upstream(&topic, it, here, trust_domain)) {
+            if let Some(snapshot) = upstream.and_then(|it| state.upstream(&topic, it, here, trust_domain)) {
                 publish(UpstreamPlan::of(&proxy, here, &snapshot));
             }
         };
-        self.follow(&name, &questions, &mut changed).await;
+        self.follow(&name, &specs, &mut changed).await;
     }
 
-    /// Runs the subscriptions that `questions` derives from the state. Calls `changed` after every change, once all
+    /// Runs the subscriptions that `specs` derives from the state. Calls `changed` after every change, once all
     /// subscriptions have a result or [`TARGETS_TIMEOUT`] has passed.
     async fn follow(
         &self,
         subject: &str,
-        questions: &(dyn Fn(&ProxyState) -> Questions + Sync),
+        specs: &(dyn Fn(&ProxyState) -> WatchSpecs + Sync),
         changed: &mut (dyn FnMut(&ProxyState) + Send),
     ) {
-        let known = watch::Sender::new(ProxyState::default());
-        let mut changes = known.subscribe();
-        let mut running = BTreeMap::<Subscription, (Question, AbortHandle)>::new();
+        let state = watch::Sender::new(ProxyState::default());
+        let mut changes = state.subscribe();
+        let mut running = BTreeMap::<Subscription, (WatchSpec, AbortHandle)>::new();
         let mut queries = FuturesUnordered::new();
         let (mut deadline, mut has_news) = (Instant::now(), false);
         loop {
-            let wanted = questions(&changes.borrow_and_update());
+            let desired = specs(&changes.borrow_and_update());
             let before = running.len();
-            running.retain(|topic, (question, handle)| {
-                let stays = wanted.get(topic) == Some(&*question);
+            running.retain(|topic, (spec, handle)| {
+                let stays = desired.get(topic) == Some(&*spec);
                 if !stays {
                     handle.abort();
-                    known.send_modify(|known| known.forget(topic));
+                    state.send_modify(|state| state.forget(topic));
                 }
                 stays
             });
@@ -142,22 +142,22 @@ impl PlanWatcher {
                 // Other subscriptions may have been derived from what was just forgotten.
                 continue;
             }
-            for (topic, question) in wanted {
+            for (topic, spec) in desired {
                 if let Entry::Vacant(vacant) = running.entry(topic) {
                     let (handle, registration) = AbortHandle::new_pair();
-                    let query = self.keep(subject, vacant.key().clone(), question.clone(), &known);
+                    let query = self.run_subscription(subject, vacant.key().clone(), spec.clone(), &state);
                     queries.push(Abortable::new(Box::pin(query), registration));
-                    vacant.insert((question, handle));
+                    vacant.insert((spec, handle));
                     deadline = Instant::now() + TARGETS_TIMEOUT;
                 }
             }
-            let is_complete = running.keys().all(|topic| known.borrow().has(topic));
+            let is_complete = running.keys().all(|topic| state.borrow().has(topic));
             if has_news && (is_complete || Instant::now() >= deadline) {
-                changed(&known.borrow());
+                changed(&state.borrow());
                 has_news = false;
             }
             tokio::select! {
-                // Cannot fail: `known` is the sender.
+                // Cannot fail: `state` is the sender.
                 _ = changes.changed() => has_news = true,
                 Some(_) = queries.next() => has_news |= changes.has_changed().unwrap_or_default(),
                 () = sleep_until(deadline), if has_news => {}
@@ -166,9 +166,15 @@ impl PlanWatcher {
     }
 
     /// Keeps one subscription's result current.
-    async fn keep(&self, subject: &str, topic: Subscription, question: Question, known: &watch::Sender<ProxyState>) {
+    async fn run_subscription(
+        &self,
+        subject: &str,
+        topic: Subscription,
+        spec: WatchSpec,
+        state: &watch::Sender<ProxyState>,
+    ) {
         // Only Envoy's watcher has other kinds.
-        let Question::Read { datacenter, query } = question else { return };
+        let WatchSpec::Read { datacenter, query } = spec else { return };
         let what = format!("{topic} for {subject}");
         let remote = Some(datacenter.as_str()).filter(|it| !it.eq_ignore_ascii_case(&self.datacenter));
         let mut failures = 0;
@@ -183,6 +189,6 @@ impl PlanWatcher {
             sleep(retry_pause(failures, &*self.queries.rng)).await;
             failures = failures.saturating_add(1);
         };
-        keep_answer(&queries, &what, query, &topic, known).await;
+        watch_query(&queries, &what, query, &topic, state).await;
     }
 }

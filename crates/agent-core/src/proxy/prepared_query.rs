@@ -11,7 +11,7 @@ use lictor_types::prepared_query::{PreparedQueryExecute, PreparedQueryFound};
 use lictor_types::service::Upstream;
 use lictor_types::{Query, ServiceName};
 
-use super::subscription::Question;
+use super::subscription::WatchSpec;
 
 /// Poll interval: prepared queries do not support blocking. Consul polls every 30 seconds.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
@@ -19,32 +19,35 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The datacenter that executes the query.
-fn asked<'a>(upstream: &'a Upstream, here: &'a str) -> &'a str {
+fn queried_datacenter<'a>(upstream: &'a Upstream, here: &'a str) -> &'a str {
     if upstream.datacenter.is_empty() { here } else { &upstream.datacenter }
 }
 
 /// The query for a prepared query upstream.
-pub(super) fn question(upstream: &Upstream, here: &str) -> Question {
+pub(super) fn spec(upstream: &Upstream, here: &str) -> WatchSpec {
     let query = PreparedQueryExecute { connect: true, ..PreparedQueryExecute::of(upstream.destination_name.clone()) };
-    Question::Read { datacenter: asked(upstream, here).to_owned(), query: Query::PreparedQueryExecute(query) }
+    WatchSpec::Read {
+        datacenter: queried_datacenter(upstream, here).to_owned(),
+        query: Query::PreparedQueryExecute(query),
+    }
 }
 
 /// The upstream's snapshot, or `None` if the result has no valid service name.
 pub(super) fn snapshot(
     upstream: Upstream,
-    found: &PreparedQueryFound,
+    result: &PreparedQueryFound,
     here: &str,
     trust_domain: &str,
 ) -> Option<UpstreamSnapshot> {
-    let service: ServiceName = found.service.service.parse().ok()?;
-    let (name, asked) = (&upstream.destination_name, asked(&upstream, here).to_owned());
-    let datacenter = found.failover.as_ref().map_or(&asked, |it| &it.datacenter).clone();
+    let service: ServiceName = result.service.service.parse().ok()?;
+    let (name, queried) = (&upstream.destination_name, queried_datacenter(&upstream, here).to_owned());
+    let datacenter = result.failover.as_ref().map_or(&queried, |it| &it.datacenter).clone();
     let connect_timeout_nanos = CONNECT_TIMEOUT.as_nanos() as u64;
     let target = ChainTarget {
         id: format!("{name}.query"),
         // Instances present the service's certificate, in whichever datacenter they were found.
         sni: format!("{service}.{DEFAULT}.{datacenter}.internal.{trust_domain}"),
-        name: format!("{name}.{DEFAULT}.{asked}.query.{trust_domain}"),
+        name: format!("{name}.{DEFAULT}.{queried}.query.{trust_domain}"),
         service: service.as_str().to_owned(),
         subset_name: String::new(),
         datacenter,
@@ -68,7 +71,7 @@ pub(super) fn snapshot(
     let chain = CompiledChain {
         // The prefix avoids a clash with a service of the same name.
         service: format!("prepared_query_{name}"),
-        datacenter: asked,
+        datacenter: queried,
         customization_hash: String::new(),
         is_default: true,
         protocol: protocol.unwrap_or_else(|| DEFAULT_PROTOCOL.into()),
@@ -83,7 +86,7 @@ pub(super) fn snapshot(
         automatic_addresses: Vec::new(),
         manual_addresses: None,
     };
-    Some(UpstreamSnapshot { upstream, chain, instances: BTreeMap::from([(target.id, found.rows.clone())]) })
+    Some(UpstreamSnapshot { upstream, chain, instances: BTreeMap::from([(target.id, result.rows.clone())]) })
 }
 
 #[cfg(test)]
@@ -95,10 +98,10 @@ mod tests {
     #[test]
     fn target_follows_failover_but_keeps_its_name() {
         let upstream = Upstream { destination_type: "prepared_query".into(), ..Upstream::new("nearest".into()) };
-        let Question::Read { datacenter, query } = question(&upstream, "dc1") else { panic!("nothing is read") };
-        let Query::PreparedQueryExecute(asked) = query else { panic!("{query:?}") };
-        assert_eq!((datacenter.as_str(), asked.name.as_str(), asked.connect), ("dc1", "nearest", true));
-        let mut found = PreparedQueryFound {
+        let WatchSpec::Read { datacenter, query } = spec(&upstream, "dc1") else { panic!("nothing is read") };
+        let Query::PreparedQueryExecute(request) = query else { panic!("{query:?}") };
+        assert_eq!((datacenter.as_str(), request.name.as_str(), request.connect), ("dc1", "nearest", true));
+        let mut result = PreparedQueryFound {
             service: PreparedService { service: "db".into(), ..PreparedService::default() },
             dns: QueryDns::default(),
             rows: Vec::new(),
@@ -107,8 +110,8 @@ mod tests {
             failover: None,
         };
         for (failover, expected) in [(None, "dc1"), (Some("dc2"), "dc2")] {
-            found.failover = failover.map(|it| FailedOver { datacenter: it.into(), asked: 1 });
-            let snapshot = snapshot(upstream.clone(), &found, "dc1", "t.consul").unwrap();
+            result.failover = failover.map(|it| FailedOver { datacenter: it.into(), asked: 1 });
+            let snapshot = snapshot(upstream.clone(), &result, "dc1", "t.consul").unwrap();
             let ChainStep::Resolver(resolver) = &snapshot.chain.nodes[&snapshot.chain.start].step else {
                 panic!("{snapshot:?}")
             };
@@ -117,7 +120,7 @@ mod tests {
             assert_eq!(target.name, "nearest.default.dc1.query.t.consul", "Envoy's metric names must not change");
             assert!(snapshot.instances.contains_key(&target.id));
         }
-        found.service.service.clear();
-        assert_eq!(snapshot(upstream, &found, "dc1", "t.consul"), None);
+        result.service.service.clear();
+        assert_eq!(snapshot(upstream, &result, "dc1", "t.consul"), None);
     }
 }

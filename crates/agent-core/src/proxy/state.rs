@@ -20,15 +20,15 @@ use lictor_types::{
 use serde_json::Value;
 
 use super::mesh_gateway::about_mesh;
-use super::subscription::{Question, Questions, Subscription};
+use super::subscription::{Subscription, WatchSpec, WatchSpecs};
 use super::transparent::{self, IMPLIED_MAX};
 use super::{ingress, prepared_query};
 
 /// The latest result of each subscription.
 #[derive(Default)]
 pub(super) struct ProxyState {
-    pub(super) answers: BTreeMap<Subscription, Read>,
-    pub(super) leaves: BTreeMap<Subscription, Arc<Leaf>>,
+    pub(super) reads: BTreeMap<Subscription, Read>,
+    pub(super) certificates: BTreeMap<Subscription, Arc<Leaf>>,
     pub(super) datacenters: Option<BTreeSet<String>>,
 }
 
@@ -82,9 +82,9 @@ pub(super) fn carried(proxy: &NodeService) -> impl Iterator<Item = (usize, &Upst
 }
 
 /// The discovery chain query for an upstream, with its overrides.
-fn chain_of(upstream: &Upstream, here: &str) -> Option<Question> {
+fn chain_of(upstream: &Upstream, here: &str) -> Option<WatchSpec> {
     if upstream.is_query() {
-        return Some(prepared_query::question(upstream, here));
+        return Some(prepared_query::spec(upstream, here));
     }
     let timeout = upstream.config.get("connect_timeout_ms").and_then(serde_json::Value::as_f64).unwrap_or_default();
     let query = Query::DiscoveryChain(ChainQuery {
@@ -94,17 +94,17 @@ fn chain_of(upstream: &Upstream, here: &str) -> Option<Question> {
         connect_timeout_nanos: timeout as u64 * 1_000_000,
         mesh_gateway: upstream.mesh_gateway.text("Mode").to_owned(),
     });
-    Some(Question::Read { datacenter: here.to_owned(), query })
+    Some(WatchSpec::Read { datacenter: here.to_owned(), query })
 }
 
 /// The query for a target's mesh instances. `None` for peered targets.
-fn instances_of(target: &ChainTarget) -> Option<Question> {
+fn instances_of(target: &ChainTarget) -> Option<WatchSpec> {
     let service = target.service.parse().ok().filter(|_| target.peer.is_empty())?;
     Some(connected(service, &target.subset, &target.datacenter))
 }
 
 /// The query for the mesh instances in a service subset.
-pub(super) fn connected(service: ServiceName, subset: &Opaque, datacenter: &str) -> Question {
+pub(super) fn connected(service: ServiceName, subset: &Opaque, datacenter: &str) -> WatchSpec {
     let passing = subset.get("OnlyPassing").is_some_and(|it| *it == true);
     let all = Query::HealthService(ServiceQuery { connect: true, passing, ..ServiceQuery::all(service) });
     let query = match subset.text("Filter") {
@@ -113,13 +113,13 @@ pub(super) fn connected(service: ServiceName, subset: &Opaque, datacenter: &str)
             Query::Selected(Box::new(Selection { query: all, filter: filter.to_owned(), near: None, merge: None }))
         }
     };
-    Question::Read { datacenter: datacenter.to_owned(), query }
+    WatchSpec::Read { datacenter: datacenter.to_owned(), query }
 }
 
 impl ProxyState {
     /// The proxy `id`, if its node runs it.
     pub(super) fn registered(&self, id: &str) -> Option<NodeService> {
-        match &self.answers.get(&Subscription::Node)?.answer {
+        match &self.reads.get(&Subscription::Node)?.answer {
             Answer::NodeServices(Some(node)) => node.services.get(id).cloned(),
             _ => None,
         }
@@ -128,7 +128,7 @@ impl ProxyState {
     /// The merged registration with all upstreams, once known. An ingress gateway's upstreams come from its config
     /// entry.
     pub(super) fn completed(&self) -> Option<Cow<'_, NodeService>> {
-        let Answer::Completed(proxy) = &self.answers.get(&Subscription::Completed)?.answer else { return None };
+        let Answer::Completed(proxy) = &self.reads.get(&Subscription::Completed)?.answer else { return None };
         if !is_gateway(&proxy.kind) {
             return Some(Cow::Borrowed(proxy));
         }
@@ -136,7 +136,7 @@ impl ProxyState {
         if proxy.kind != KIND_INGRESS_GATEWAY {
             return Some(Cow::Borrowed(proxy));
         }
-        let Answer::ConfigEntry(entry) = &self.answers.get(&Subscription::Entry)?.answer else { return None };
+        let Answer::ConfigEntry(entry) = &self.reads.get(&Subscription::Entry)?.answer else { return None };
         let mut gateway = NodeService::clone(proxy);
         gateway.proxy.upstreams = entry.iter().flat_map(|entry| ingress::upstreams(entry, services)).collect();
         Some(Cow::Owned(gateway))
@@ -144,14 +144,14 @@ impl ProxyState {
 
     /// The services behind a gateway.
     pub(super) fn behind(&self) -> Option<&[GatewayService]> {
-        match &self.answers.get(&Subscription::Behind)?.answer {
+        match &self.reads.get(&Subscription::Behind)?.answer {
             Answer::GatewayServices(services) => Some(services),
             _ => None,
         }
     }
 
     pub(super) fn roots(&self) -> Option<&CaRoots> {
-        match &self.answers.get(&Subscription::Roots)?.answer {
+        match &self.reads.get(&Subscription::Roots)?.answer {
             Answer::CaRoots(roots) => roots.as_ref(),
             _ => None,
         }
@@ -159,7 +159,7 @@ impl ProxyState {
 
     /// What the config entry `mesh` has under `name`, if anything; none while that is not known.
     pub(super) fn of_mesh(&self, name: &str) -> Option<&Value> {
-        match &self.answers.get(&Subscription::Mesh)?.answer {
+        match &self.reads.get(&Subscription::Mesh)?.answer {
             Answer::ConfigEntry(Some(mesh)) => Some(mesh.field(name)),
             _ => Some(&Value::Null),
         }
@@ -179,7 +179,7 @@ impl ProxyState {
         if is_gateway(&proxy.kind) {
             return Ok(Some(Vec::new()));
         }
-        let Some(read) = self.answers.get(topic) else { return Ok(None) };
+        let Some(read) = self.reads.get(topic) else { return Ok(None) };
         if read.filtered_by_acls {
             let service = &proxy.proxy.destination_service_name;
             return Err(ApiError::permission_denied(format!("'intention:read' on {service:?} is needed")));
@@ -191,7 +191,7 @@ impl ProxyState {
     }
 
     pub(super) fn chain(&self, topic: &Subscription) -> Option<&ChainAnswer> {
-        match &self.answers.get(topic)?.answer {
+        match &self.reads.get(topic)?.answer {
             Answer::DiscoveryChain(chain) => chain.as_ref(),
             _ => None,
         }
@@ -215,8 +215,8 @@ impl ProxyState {
 
     /// A subscription's instances, or `None` until the first result.
     pub(super) fn instances(&self, topic: &Subscription) -> Option<Vec<CheckServiceNode>> {
-        match &self.answers.get(topic)?.answer {
-            Answer::CheckServiceNodes(rows) => Some(rows.to_vec()),
+        match &self.reads.get(topic)?.answer {
+            Answer::CheckServiceNodes(instances) => Some(instances.to_vec()),
             _ => None,
         }
     }
@@ -224,27 +224,27 @@ impl ProxyState {
     /// Whether a subscription has a result.
     pub(super) fn has(&self, topic: &Subscription) -> bool {
         let are_datacenters = *topic == Subscription::Datacenters && self.datacenters.is_some();
-        are_datacenters || self.leaves.contains_key(topic) || self.answers.contains_key(topic)
+        are_datacenters || self.certificates.contains_key(topic) || self.reads.contains_key(topic)
     }
 
     /// Drops a subscription's result.
     pub(super) fn forget(&mut self, topic: &Subscription) {
-        self.leaves.remove(topic);
-        self.answers.remove(topic);
+        self.certificates.remove(topic);
+        self.reads.remove(topic);
     }
 
     /// The subscriptions that `proxy`, serving `service` in the datacenter `here`, needs now: its own, and its
     /// upstreams' once those are known. `default_allow` is as in [`ProxySnapshot`].
-    pub(super) fn questions(
+    pub(super) fn specs(
         &self,
         proxy: NodeService,
         service: &ServiceName,
         here: &str,
         default_allow: bool,
-    ) -> (Questions, Option<Questions>) {
-        let read = |query| Question::Read { datacenter: here.to_owned(), query };
+    ) -> (WatchSpecs, Option<WatchSpecs>) {
+        let read = |query| WatchSpec::Read { datacenter: here.to_owned(), query };
         let mut of_itself =
-            Questions::from([(Subscription::Roots, read(Query::CaRoots)), (Subscription::Mesh, of_mesh_entry(here))]);
+            WatchSpecs::from([(Subscription::Roots, read(Query::CaRoots)), (Subscription::Mesh, of_mesh_entry(here))]);
         if is_gateway(&proxy.kind) {
             of_itself.insert(Subscription::Behind, read(Query::GatewayServices(service.clone())));
         }
@@ -257,27 +257,27 @@ impl ProxyState {
         }
         of_itself.extend(about(proxy, service, here));
         let of_upstreams = self.completed().map(|proxy| {
-            let around = transparent::questions(&proxy).into_iter().map(|(topic, query)| (topic, read(query)));
-            let mut questions: Questions = around.collect();
+            let around = transparent::specs(&proxy).into_iter().map(|(topic, query)| (topic, read(query)));
+            let mut specs: WatchSpecs = around.collect();
             for (topic, upstream) in self.upstreams(&proxy, here, default_allow) {
-                questions.extend(self.of_upstream(topic, &upstream, here));
+                specs.extend(self.of_upstream(topic, &upstream, here));
             }
-            questions.extend(self.of_linked(&proxy, here));
-            questions.extend(self.of_passed_on(here));
-            questions
+            specs.extend(self.of_linked(&proxy, here));
+            specs.extend(self.of_passed_on(here));
+            specs
         });
         (of_itself, of_upstreams)
     }
 
     /// The subscriptions of one upstream: `topic` for its chain, and once that is known, those for its targets.
-    pub(super) fn of_upstream(&self, topic: Subscription, upstream: &Upstream, here: &str) -> Questions {
-        let mut questions = Questions::new();
+    pub(super) fn of_upstream(&self, topic: Subscription, upstream: &Upstream, here: &str) -> WatchSpecs {
+        let mut specs = WatchSpecs::new();
         for target in self.compiled(&topic).into_iter().flat_map(|chain| chain.targets.values()) {
-            questions.extend(instances_of(target).map(|it| (Subscription::Instances(target.id.clone()), it)));
-            questions.extend(self.of_detour(target, here));
+            specs.extend(instances_of(target).map(|it| (Subscription::Instances(target.id.clone()), it)));
+            specs.extend(self.of_detour(target, here));
         }
-        questions.extend(chain_of(upstream, here).map(|question| (topic, question)));
-        questions
+        specs.extend(chain_of(upstream, here).map(|spec| (topic, spec)));
+        specs
     }
 
     /// The snapshot of the upstream whose chain is under `topic`; `None` until there is a valid one.
@@ -288,8 +288,8 @@ impl ProxyState {
         here: &str,
         trust_domain: &str,
     ) -> Option<UpstreamSnapshot> {
-        if let Answer::PreparedQueryFound(found) = &self.answers.get(topic)?.answer {
-            return prepared_query::snapshot(upstream, found, here, trust_domain);
+        if let Answer::PreparedQueryFound(result) = &self.reads.get(topic)?.answer {
+            return prepared_query::snapshot(upstream, result, here, trust_domain);
         }
         let chain = self.compiled(topic)?.clone();
         let targets = chain.targets.iter();
@@ -322,7 +322,7 @@ impl ProxyState {
         here: &str,
         default_allow: bool,
     ) -> Result<Option<ProxySnapshot>, ApiError> {
-        let (Some(roots), Some(leaf)) = (self.roots(), self.leaves.get(&of(Subscription::Leaf))) else {
+        let (Some(roots), Some(leaf)) = (self.roots(), self.certificates.get(&of(Subscription::Leaf))) else {
             return Ok(None);
         };
         let Some(intentions) = self.intentions(proxy, &of(Subscription::Intentions))? else { return Ok(None) };
@@ -370,26 +370,26 @@ impl ProxyState {
 }
 
 /// The subscriptions of every proxy for `service`. Gateways need no intentions.
-pub(super) fn about(proxy: NodeService, service: &ServiceName, here: &str) -> Questions {
-    let read = |query| Question::Read { datacenter: here.to_owned(), query };
-    let mut questions = Questions::from([(Subscription::Leaf, Question::Leaf(service.clone()))]);
+pub(super) fn about(proxy: NodeService, service: &ServiceName, here: &str) -> WatchSpecs {
+    let read = |query| WatchSpec::Read { datacenter: here.to_owned(), query };
+    let mut specs = WatchSpecs::from([(Subscription::Leaf, WatchSpec::Leaf(service.clone()))]);
     if !is_gateway(&proxy.kind) {
         let intentions = IntentionMatch { by_source: false, name: service.as_str().to_owned() };
-        questions.insert(Subscription::Intentions, read(Query::IntentionMatch(intentions)));
+        specs.insert(Subscription::Intentions, read(Query::IntentionMatch(intentions)));
     }
-    questions.insert(Subscription::Completed, read(Query::Completed(Box::new(proxy))));
-    questions
+    specs.insert(Subscription::Completed, read(Query::Completed(Box::new(proxy))));
+    specs
 }
 
 /// The query for the `mesh` config entry.
-pub(super) fn of_mesh_entry(here: &str) -> Question {
+pub(super) fn of_mesh_entry(here: &str) -> WatchSpec {
     let mesh = ConfigEntryKey { kind: ConfigKind::Mesh, name: "mesh".into() };
-    Question::Read { datacenter: here.to_owned(), query: Query::ConfigEntry(mesh) }
+    WatchSpec::Read { datacenter: here.to_owned(), query: Query::ConfigEntry(mesh) }
 }
 
 /// The query that finds a proxy on `node`.
-pub(super) fn of_node(node: &NodeName, here: &str) -> Question {
-    Question::Read { datacenter: here.to_owned(), query: Query::NodeServices(node.clone()) }
+pub(super) fn of_node(node: &NodeName, here: &str) -> WatchSpec {
+    WatchSpec::Read { datacenter: here.to_owned(), query: Query::NodeServices(node.clone()) }
 }
 
 #[cfg(test)]
@@ -414,12 +414,12 @@ mod tests {
         };
         let nearest = Upstream { destination_type: "prepared_query".into(), ..upstream("nearest") };
         let of_peer = Upstream { destination_peer: Some("east".into()), ..upstream("far") };
-        let of_query = prepared_query::question(&nearest, "dc1");
+        let of_query = prepared_query::spec(&nearest, "dc1");
         let all = vec![upstream("db"), nearest, of_peer, Upstream::new("unheard".into()), with_settings];
         let proxy = proxy(all);
-        let mut known = ProxyState::default();
-        let asked = |known: &ProxyState| {
-            let (of_itself, of_upstreams) = known.questions(proxy.clone(), &web, "dc1", true);
+        let mut state = ProxyState::default();
+        let subscribed = |state: &ProxyState| {
+            let (of_itself, of_upstreams) = state.specs(proxy.clone(), &web, "dc1", true);
             assert_eq!(
                 of_itself.into_keys().collect::<Vec<_>>(),
                 [
@@ -432,9 +432,9 @@ mod tests {
             );
             of_upstreams
         };
-        assert_eq!(asked(&known), None);
-        known.answers.insert(Subscription::Completed, read(Answer::Completed(Box::new(proxy.clone()))));
-        let of_upstreams = asked(&known).unwrap();
+        assert_eq!(subscribed(&state), None);
+        state.reads.insert(Subscription::Completed, read(Answer::Completed(Box::new(proxy.clone()))));
+        let of_upstreams = subscribed(&state).unwrap();
         let plain = ChainQuery {
             service: "db".parse().unwrap(),
             datacenter: "dc1".into(),
@@ -449,14 +449,14 @@ mod tests {
             connect_timeout_nanos: 250_000_000,
             mesh_gateway: String::new(),
         };
-        let here = |query| Question::Read { datacenter: "dc1".into(), query: Query::DiscoveryChain(query) };
+        let here = |query| WatchSpec::Read { datacenter: "dc1".into(), query: Query::DiscoveryChain(query) };
         let expected = [(0, here(plain)), (1, of_query), (4, here(set))].map(|(at, it)| (Subscription::Chain(at), it));
-        assert_eq!(of_upstreams, Questions::from(expected));
+        assert_eq!(of_upstreams, WatchSpecs::from(expected));
 
         let compiled = ChainAnswer::Compiled(Box::new(chain()));
-        known.answers.insert(Subscription::Chain(0), read(Answer::DiscoveryChain(Some(compiled))));
-        known
-            .answers
+        state.reads.insert(Subscription::Chain(0), read(Answer::DiscoveryChain(Some(compiled))));
+        state
+            .reads
             .insert(Subscription::Chain(4), read(Answer::DiscoveryChain(Some(ChainAnswer::Broken("no way".into())))));
         let service = ServiceQuery { connect: true, passing: true, ..ServiceQuery::all("db".parse().unwrap()) };
         let selection = Selection {
@@ -465,9 +465,9 @@ mod tests {
             near: None,
             merge: None,
         };
-        let instances = Question::Read { datacenter: "dc2".into(), query: Query::Selected(Box::new(selection)) };
-        assert_eq!(asked(&known).unwrap().get(&Subscription::Instances("v1.db".into())), Some(&instances));
-        let left_out = known.left_out("dc1", true);
+        let instances = WatchSpec::Read { datacenter: "dc2".into(), query: Query::Selected(Box::new(selection)) };
+        assert_eq!(subscribed(&state).unwrap().get(&Subscription::Instances("v1.db".into())), Some(&instances));
+        let left_out = state.left_out("dc1", true);
         assert_eq!(left_out.keys().collect::<Vec<_>>(), ["api", "far"]);
         assert_eq!(left_out["api"], "no way");
     }
@@ -478,8 +478,8 @@ mod tests {
         let mut gateway = NodeService::new(edge.clone());
         gateway.kind = KIND_INGRESS_GATEWAY.into();
         assert_eq!(service_of(&gateway), Ok(edge.clone()));
-        let mut known = ProxyState::default();
-        let (of_itself, of_upstreams) = known.questions(gateway.clone(), &edge, "dc1", true);
+        let mut state = ProxyState::default();
+        let (of_itself, of_upstreams) = state.specs(gateway.clone(), &edge, "dc1", true);
         let topics = [
             Subscription::Completed,
             Subscription::Leaf,
@@ -494,22 +494,25 @@ mod tests {
             let listener = json!({"Port": 8080, "Protocol": "http", "Services": services, "TLS": {"Enabled": tls}});
             json!({"Kind": "ingress-gateway", "Name": "edge", "Listeners": [listener]})
         };
-        for (tls, asked) in [(false, 1), (true, 0)] {
+        for (tls, subscriptions) in [(false, 1), (true, 0)] {
             let (entry, services) = edge_of(&written(tls), &["db"]);
-            known.answers = BTreeMap::from([
+            state.reads = BTreeMap::from([
                 (Subscription::Completed, read(Answer::Completed(Box::new(gateway.clone())))),
                 (Subscription::Entry, read(Answer::ConfigEntry(Some(Box::new(entry))))),
                 (Subscription::Behind, read(Answer::GatewayServices(services))),
             ]);
-            let (_, of_upstreams) = known.questions(gateway.clone(), &edge, "dc1", true);
-            assert_eq!((of_upstreams.unwrap().len(), known.left_out("dc1", true).len()), (asked, 1 - asked));
+            let (_, of_upstreams) = state.specs(gateway.clone(), &edge, "dc1", true);
+            assert_eq!(
+                (of_upstreams.unwrap().len(), state.left_out("dc1", true).len()),
+                (subscriptions, 1 - subscriptions)
+            );
         }
     }
 
     #[test]
     fn snapshot_requires_leaf_roots_and_unfiltered_intentions() {
-        let mut known = ProxyState::default();
-        known.leaves.insert(Subscription::Leaf, leaf());
+        let mut state = ProxyState::default();
+        state.certificates.insert(Subscription::Leaf, leaf());
         let roots = CaRoots { active_root_id: "r1".into(), trust_domain: "t".into(), roots: Vec::new() };
         let http = json!({"HTTP": {"SanitizeXForwardedClientCert": true}});
         let mesh = ConfigEntry::parse(ConfigKind::Mesh, &http).unwrap();
@@ -520,24 +523,22 @@ mod tests {
             (Subscription::Mesh, Answer::ConfigEntry(Some(Box::new(mesh)))),
             (Subscription::Intentions, Answer::Intentions(Vec::new())),
         ] {
-            assert_eq!(known.snapshot("dc1", true), Ok(None), "before {topic}");
-            known.answers.insert(topic, read(answer));
+            assert_eq!(state.snapshot("dc1", true), Ok(None), "before {topic}");
+            state.reads.insert(topic, read(answer));
         }
-        let snapshot = known.snapshot("dc1", true).unwrap().unwrap();
+        let snapshot = state.snapshot("dc1", true).unwrap().unwrap();
         assert_eq!((snapshot.leaf.key_pem.as_str(), snapshot.trust_domain.as_str()), ("key", "t"));
         assert_eq!(snapshot.mesh_http.get("SanitizeXForwardedClientCert"), Some(&json!(true)));
         let [db] = &snapshot.upstreams[..] else { panic!("{:?}", snapshot.upstreams) };
         assert_eq!(
             db.instances,
             BTreeMap::new(),
-            "nobody could tell them yet, and of the other upstream no chain is known"
+            "its instances are not loaded yet, nor is the other upstream's chain"
         );
-        known
-            .answers
-            .insert(Subscription::Instances("v1.db".into()), read(Answer::CheckServiceNodes(Vec::new().into())));
-        let snapshot = known.snapshot("dc1", true).unwrap().unwrap();
+        state.reads.insert(Subscription::Instances("v1.db".into()), read(Answer::CheckServiceNodes(Vec::new().into())));
+        let snapshot = state.snapshot("dc1", true).unwrap().unwrap();
         assert_eq!(snapshot.upstreams[0].instances, BTreeMap::from([("v1.db".to_owned(), Vec::new())]));
-        known.answers.get_mut(&Subscription::Intentions).unwrap().filtered_by_acls = true;
-        assert!(known.snapshot("dc1", true).unwrap_err().text.contains("'intention:read' on \"web\""));
+        state.reads.get_mut(&Subscription::Intentions).unwrap().filtered_by_acls = true;
+        assert!(state.snapshot("dc1", true).unwrap_err().text.contains("'intention:read' on \"web\""));
     }
 }

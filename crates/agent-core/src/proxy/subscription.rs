@@ -83,7 +83,7 @@ impl fmt::Display for Subscription {
 
 /// What a subscription fetches.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Question {
+pub(super) enum WatchSpec {
     /// A query in a datacenter.
     Read { datacenter: String, query: Query },
     /// A leaf certificate for this service.
@@ -92,7 +92,7 @@ pub(super) enum Question {
     Datacenters,
 }
 
-impl Question {
+impl WatchSpec {
     /// Whether both query the same service's discovery chain, possibly with different overrides.
     pub(super) fn is_of_same_upstream(&self, other: &Self) -> bool {
         match (self, other) {
@@ -105,4 +105,4 @@ impl Question {
     }
 }
 
-pub(super) type Questions = BTreeMap<Subscription, Question>;
+pub(super) type WatchSpecs = BTreeMap<Subscription, WatchSpec>;

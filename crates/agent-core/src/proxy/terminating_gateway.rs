@@ -7,7 +7,7 @@ use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY};
 use lictor_types::{Answer, ApiError, NodeService, Query, ServiceName};
 
 use super::state::{ProxyState, about};
-use super::subscription::{Question, Questions, Subscription};
+use super::subscription::{Subscription, WatchSpec, WatchSpecs};
 
 /// Scopes a subscription to one linked service.
 fn of(link: &GatewayService) -> impl Fn(Subscription) -> Subscription {
@@ -25,8 +25,8 @@ impl ProxyState {
     }
 
     /// The subscriptions for the services behind `gateway`.
-    pub(super) fn of_linked(&self, gateway: &NodeService, here: &str) -> Questions {
-        let mut questions = Questions::new();
+    pub(super) fn of_linked(&self, gateway: &NodeService, here: &str) -> WatchSpecs {
+        let mut specs = WatchSpecs::new();
         for link in self.links() {
             // Names in the catalog always parse.
             let Ok(service) = link.service.parse::<ServiceName>() else { continue };
@@ -38,16 +38,16 @@ impl ProxyState {
             };
             let mut of_it = about(sidecar, &service, here);
             let query = Query::HealthService(ServiceQuery::all(service));
-            of_it.insert(instances(), Question::Read { datacenter: here.to_owned(), query });
-            questions.extend(of_it.into_iter().map(|(topic, question)| (of(link)(topic), question)));
+            of_it.insert(instances(), WatchSpec::Read { datacenter: here.to_owned(), query });
+            specs.extend(of_it.into_iter().map(|(topic, spec)| (of(link)(topic), spec)));
         }
-        questions
+        specs
     }
 
     /// The services behind a terminating gateway, as far as they are known.
     pub(super) fn linked(&self, here: &str, default_allow: bool) -> Vec<LinkedServiceSnapshot> {
         let snapshot = |link: &GatewayService| {
-            let Answer::Completed(sidecar) = &self.answers.get(&of(link)(Subscription::Completed))?.answer else {
+            let Answer::Completed(sidecar) = &self.reads.get(&of(link)(Subscription::Completed))?.answer else {
                 return None;
             };
             // Fail closed: omit a service whose intentions cannot be read.
@@ -61,7 +61,7 @@ impl ProxyState {
     /// The linked services that were omitted, with reasons.
     pub(super) fn unlinked(&self) -> impl Iterator<Item = (String, String)> {
         self.links().filter_map(|link| {
-            let Answer::Completed(sidecar) = &self.answers.get(&of(link)(Subscription::Completed))?.answer else {
+            let Answer::Completed(sidecar) = &self.reads.get(&of(link)(Subscription::Completed))?.answer else {
                 return None;
             };
             let ApiError { text, .. } = self.intentions(sidecar, &of(link)(Subscription::Intentions)).err()?;
@@ -85,15 +85,16 @@ mod tests {
         let mut services = edge(&entry, &["shop"]).1;
         services[0].gateway_kind = KIND_TERMINATING_GATEWAY.into();
         let of_shop = of(&services[0]);
-        let mut known = ProxyState::default();
-        known.answers.insert(Subscription::Completed, read(Answer::Completed(Box::new(gateway.clone()))));
-        assert_eq!(known.questions(gateway.clone(), &exit, "dc1", true).1, None);
-        known.answers.insert(Subscription::Behind, read(Answer::GatewayServices(services.clone())));
-        let asked = known.questions(gateway, &exit, "dc1", true).1.unwrap();
+        let mut state = ProxyState::default();
+        state.reads.insert(Subscription::Completed, read(Answer::Completed(Box::new(gateway.clone()))));
+        assert_eq!(state.specs(gateway.clone(), &exit, "dc1", true).1, None);
+        state.reads.insert(Subscription::Behind, read(Answer::GatewayServices(services.clone())));
+        let subscribed = state.specs(gateway, &exit, "dc1", true).1.unwrap();
         let topics = [Subscription::Completed, Subscription::Leaf, Subscription::Intentions, instances()];
-        assert_eq!(asked.keys().cloned().collect::<Vec<_>>(), topics.map(&of_shop));
-        let Question::Read { query: Query::Completed(sidecar), .. } = &asked[&of_shop(Subscription::Completed)] else {
-            panic!("{asked:?}")
+        assert_eq!(subscribed.keys().cloned().collect::<Vec<_>>(), topics.map(&of_shop));
+        let WatchSpec::Read { query: Query::Completed(sidecar), .. } = &subscribed[&of_shop(Subscription::Completed)]
+        else {
+            panic!("{subscribed:?}")
         };
         assert_eq!(
             (sidecar.kind.as_str(), sidecar.proxy.destination_service_name.as_str()),
@@ -101,7 +102,7 @@ mod tests {
         );
 
         let roots = CaRoots { active_root_id: "r1".into(), trust_domain: "t".into(), roots: Vec::new() };
-        known.leaves.extend([Subscription::Leaf, of_shop(Subscription::Leaf)].map(|topic| (topic, leaf())));
+        state.certificates.extend([Subscription::Leaf, of_shop(Subscription::Leaf)].map(|topic| (topic, leaf())));
         for (topic, answer) in [
             (Subscription::Roots, Answer::CaRoots(Some(roots))),
             (Subscription::Mesh, Answer::ConfigEntry(None)),
@@ -109,14 +110,14 @@ mod tests {
             (of_shop(instances()), Answer::CheckServiceNodes(Vec::<CheckServiceNode>::new().into())),
             (of_shop(Subscription::Intentions), Answer::Intentions(Vec::new())),
         ] {
-            assert_eq!(known.linked("dc1", true), [], "before {topic}");
-            known.answers.insert(topic, read(answer));
+            assert_eq!(state.linked("dc1", true), [], "before {topic}");
+            state.reads.insert(topic, read(answer));
         }
-        let snapshot = known.snapshot("dc1", true).unwrap().unwrap();
+        let snapshot = state.snapshot("dc1", true).unwrap().unwrap();
         assert_eq!(snapshot.linked[0].sidecar.proxy, **sidecar);
-        assert_eq!(known.left_out("dc1", true).len(), 0);
-        known.answers.get_mut(&of_shop(Subscription::Intentions)).unwrap().filtered_by_acls = true;
-        assert_eq!(known.snapshot("dc1", true).unwrap().unwrap().linked, []);
-        assert!(known.left_out("dc1", true)["shop"].contains("'intention:read'"));
+        assert_eq!(state.left_out("dc1", true).len(), 0);
+        state.reads.get_mut(&of_shop(Subscription::Intentions)).unwrap().filtered_by_acls = true;
+        assert_eq!(state.snapshot("dc1", true).unwrap().unwrap().linked, []);
+        assert!(state.left_out("dc1", true)["shop"].contains("'intention:read'"));
     }
 }

@@ -15,7 +15,7 @@ use lictor_types::{Answer, ConfigEntry, Index, LeafCertificate, NodeService, Que
 use serde_json::{Value, json};
 
 use super::state::{ProxyState, service_of};
-use super::subscription::Question;
+use super::subscription::WatchSpec;
 use crate::leaf_certs::Leaf;
 
 /// Each round of queries depends on the previous one: registration, chains, instances, gateway names, gateways.
@@ -29,25 +29,25 @@ pub fn settled(
     answer: &dyn Fn(Query) -> Answer,
 ) -> Option<(ProxySnapshot, usize)> {
     let service = service_of(proxy).ok()?;
-    let mut known = ProxyState::default();
+    let mut state = ProxyState::default();
     for _ in 0..ROUNDS_MAX {
-        let (mut questions, of_upstreams) = known.questions(proxy.clone(), &service, "dc1", default_allow);
-        questions.extend(of_upstreams.unwrap_or_default());
-        questions.retain(|topic, _| !known.has(topic));
-        if questions.is_empty() {
+        let (mut specs, of_upstreams) = state.specs(proxy.clone(), &service, "dc1", default_allow);
+        specs.extend(of_upstreams.unwrap_or_default());
+        specs.retain(|topic, _| !state.has(topic));
+        if specs.is_empty() {
             break;
         }
-        for (topic, question) in questions {
-            match question {
-                Question::Leaf(_) => drop(known.leaves.insert(topic, leaf())),
-                Question::Datacenters => known.datacenters = Some(["dc1", "dc2"].map(str::to_owned).into()),
-                Question::Read { query, .. } => drop(known.answers.insert(topic, read(answer(query)))),
+        for (topic, spec) in specs {
+            match spec {
+                WatchSpec::Leaf(_) => drop(state.certificates.insert(topic, leaf())),
+                WatchSpec::Datacenters => state.datacenters = Some(["dc1", "dc2"].map(str::to_owned).into()),
+                WatchSpec::Read { query, .. } => drop(state.reads.insert(topic, read(answer(query)))),
             }
         }
     }
-    let snapshot = known.snapshot("dc1", default_allow).unwrap();
+    let snapshot = state.snapshot("dc1", default_allow).unwrap();
     let snapshot = snapshot.unwrap_or_else(|| panic!("{} has no snapshot after all results", proxy.id_text()));
-    Some((snapshot, known.left_out("dc1", default_allow).len()))
+    Some((snapshot, state.left_out("dc1", default_allow).len()))
 }
 
 /// A result.

@@ -13,7 +13,7 @@ use super::subscription::Subscription;
 pub(super) const IMPLIED_MAX: usize = 500;
 
 /// The subscriptions that find the implied upstreams.
-pub(super) fn questions(proxy: &NodeService) -> Vec<(Subscription, Query)> {
+pub(super) fn specs(proxy: &NodeService) -> Vec<(Subscription, Query)> {
     if !proxy.is_transparent() {
         return Vec::new();
     }
@@ -31,7 +31,7 @@ impl ProxyState {
         here: &'a str,
         default_allow: bool,
     ) -> impl Iterator<Item = Upstream> + 'a {
-        let answer = |topic| self.answers.get(&topic).filter(|_| proxy.is_transparent()).map(|read| &read.answer);
+        let answer = |topic| self.reads.get(&topic).filter(|_| proxy.is_transparent()).map(|read| &read.answer);
         let (services, intentions) = match (answer(Subscription::Callable), answer(Subscription::Calls)) {
             (Some(Answer::VirtualAddresses(services)), Some(Answer::Intentions(intentions))) => {
                 (services.as_slice(), intentions.as_slice())
@@ -49,7 +49,7 @@ impl ProxyState {
             let is_it = |it: &Upstream| it.destination_name == service && is_near(it) && !it.is_query();
             carried(proxy).any(|(_, upstream)| is_it(upstream))
         };
-        let names = services.iter().map(|row| row.service.as_str());
+        let names = services.iter().map(|entry| entry.service.as_str());
         let names = names.filter(move |name| !name.eq_ignore_ascii_case(own) && may_call(name) && !is_named(name));
         names.map(|name| configured(proxy, name))
     }
@@ -78,9 +78,9 @@ impl ProxyState {
 /// The upstream with its central config, falling back to the wildcard's.
 fn configured(proxy: &NodeService, service: &str) -> Upstream {
     let of = |name: &str| proxy.proxy.upstreams.iter().find(|it| !is_dialled(it) && it.destination_name == name);
-    let Some(said) = of(service).or_else(|| of(WILDCARD)) else { return Upstream::new(service.into()) };
-    let mut upstream = Upstream { destination_name: service.into(), datacenter: String::new(), ..said.clone() };
-    if said.destination_name == WILDCARD {
+    let Some(configured) = of(service).or_else(|| of(WILDCARD)) else { return Upstream::new(service.into()) };
+    let mut upstream = Upstream { destination_name: service.into(), datacenter: String::new(), ..configured.clone() };
+    if configured.destination_name == WILDCARD {
         // The service's own protocol overrides the global default.
         upstream.config.remove("protocol");
     }
@@ -114,29 +114,29 @@ mod tests {
     }
 
     /// A state with these mesh services and these intentions for source `web`.
-    fn known(services: &[&str], intentions: Vec<Intention>) -> ProxyState {
-        let address = |(service, place): (&&str, u32)| VirtualAddress {
+    fn state(services: &[&str], intentions: Vec<Intention>) -> ProxyState {
+        let address = |(service, index): (&&str, u32)| VirtualAddress {
             service: (*service).into(),
-            place,
+            place: index,
             manual: Vec::new(),
             create_index: Index(1),
             modify_index: Index(1),
         };
-        let mut known = ProxyState::default();
+        let mut state = ProxyState::default();
         let services = services.iter().zip(1..).map(address).collect();
-        known.answers.insert(Subscription::Callable, read(Answer::VirtualAddresses(services)));
-        known.answers.insert(Subscription::Calls, read(Answer::Intentions(intentions)));
-        known
+        state.reads.insert(Subscription::Callable, read(Answer::VirtualAddresses(services)));
+        state.reads.insert(Subscription::Calls, read(Answer::Intentions(intentions)));
+        state
     }
 
-    fn names(known: &ProxyState, proxy: &NodeService, default_allow: bool) -> Vec<String> {
-        known.implied(proxy, "dc1", default_allow).map(|it| it.destination_name).collect()
+    fn names(state: &ProxyState, proxy: &NodeService, default_allow: bool) -> Vec<String> {
+        state.implied(proxy, "dc1", default_allow).map(|it| it.destination_name).collect()
     }
 
     #[test]
     fn implied_upstreams_follow_intentions() {
         let permission = json!([{"Action": "allow", "HTTP": {"PathPrefix": "/open"}}]);
-        let known = known(
+        let state = state(
             &["api", "db", "pay", "web"],
             vec![
                 intention("api", json!({"Name": "web", "Permissions": permission})),
@@ -144,46 +144,46 @@ mod tests {
             ],
         );
         let proxy = transparent(Vec::new());
-        assert_eq!(names(&known, &proxy, true), ["api", "pay"]);
-        assert_eq!(names(&known, &proxy, false), ["api"]);
-        assert!(names(&known, &super::tests::proxy(Vec::new()), true).is_empty(), "of another mode");
+        assert_eq!(names(&state, &proxy, true), ["api", "pay"]);
+        assert_eq!(names(&state, &proxy, false), ["api"]);
+        assert!(names(&state, &super::tests::proxy(Vec::new()), true).is_empty(), "of another mode");
     }
 
     #[test]
     fn explicit_upstream_is_not_also_implied() {
-        let known = known(&["api", "db"], Vec::new());
+        let state = state(&["api", "db"], Vec::new());
         let named = |datacenter: &str| Upstream {
             local_bind_port: 9191,
             datacenter: datacenter.into(),
             ..Upstream::new("api".into())
         };
-        assert_eq!(names(&known, &transparent(vec![named("")]), true), ["db"]);
-        assert_eq!(names(&known, &transparent(vec![named("dc1")]), true), ["db"]);
-        assert_eq!(names(&known, &transparent(vec![named("dc2")]), true), ["api", "db"]);
+        assert_eq!(names(&state, &transparent(vec![named("")]), true), ["db"]);
+        assert_eq!(names(&state, &transparent(vec![named("dc1")]), true), ["db"]);
+        assert_eq!(names(&state, &transparent(vec![named("dc2")]), true), ["api", "db"]);
     }
 
     #[test]
     fn wildcard_config_applies_except_protocol() {
-        let known = known(&["api", "db"], Vec::new());
-        let said = |name: &str, timeout: u32| Upstream {
+        let state = state(&["api", "db"], Vec::new());
+        let configured = |name: &str, timeout: u32| Upstream {
             config: json!({"protocol": "http", "connect_timeout_ms": timeout}).as_object().unwrap().clone().into(),
             ..Upstream::new(name.into())
         };
-        let proxy = transparent(vec![said(WILDCARD, 1), said("db", 2)]);
-        let found: Vec<Upstream> = known.implied(&proxy, "dc1", true).collect();
+        let proxy = transparent(vec![configured(WILDCARD, 1), configured("db", 2)]);
+        let implied: Vec<Upstream> = state.implied(&proxy, "dc1", true).collect();
         let config = json!({"connect_timeout_ms": 1}).as_object().unwrap().clone().into();
-        assert_eq!(found, [Upstream { config, ..Upstream::new("api".into()) }, said("db", 2)]);
+        assert_eq!(implied, [Upstream { config, ..Upstream::new("api".into()) }, configured("db", 2)]);
     }
 
     #[test]
     fn mesh_destinations_only_is_unknown_until_read() {
-        let mut known = ProxyState::default();
-        assert_eq!(known.mesh_destinations_only(), None);
+        let mut state = ProxyState::default();
+        assert_eq!(state.mesh_destinations_only(), None);
         for (only, expected) in [(None, false), (Some(false), false), (Some(true), true)] {
             let written = only.map(|only| json!({"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": only}}));
             let mesh = written.map(|it| Box::new(ConfigEntry::parse(ConfigKind::Mesh, &it).unwrap()));
-            known.answers.insert(Subscription::Mesh, read(Answer::ConfigEntry(mesh)));
-            assert_eq!(known.mesh_destinations_only(), Some(expected));
+            state.reads.insert(Subscription::Mesh, read(Answer::ConfigEntry(mesh)));
+            assert_eq!(state.mesh_destinations_only(), Some(expected));
         }
     }
 
@@ -192,13 +192,13 @@ mod tests {
         let services: Vec<String> = (0..=IMPLIED_MAX).map(|number| format!("s{number:04}")).collect();
         let services: Vec<&str> = services.iter().map(String::as_str).collect();
         for (count, is_too_much) in [(IMPLIED_MAX, false), (IMPLIED_MAX + 1, true)] {
-            let mut known = known(&services[..count], Vec::new());
+            let mut state = state(&services[..count], Vec::new());
             let proxy = Box::new(transparent(Vec::new()));
-            known.answers.insert(Subscription::Completed, read(Answer::Completed(proxy.clone())));
-            let (_, questions) = known.questions(*proxy, &"web".parse().unwrap(), "dc1", true);
-            let chains = questions.unwrap().into_keys().filter(|topic| matches!(topic, Subscription::Implied(_)));
+            state.reads.insert(Subscription::Completed, read(Answer::Completed(proxy.clone())));
+            let (_, specs) = state.specs(*proxy, &"web".parse().unwrap(), "dc1", true);
+            let chains = specs.unwrap().into_keys().filter(|topic| matches!(topic, Subscription::Implied(_)));
             assert_eq!(chains.count(), IMPLIED_MAX);
-            assert_eq!(known.left_out("dc1", true).contains_key(WILDCARD), is_too_much);
+            assert_eq!(state.left_out("dc1", true).contains_key(WILDCARD), is_too_much);
         }
     }
 }

@@ -35,7 +35,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::prepared_query;
 use super::state::{ProxyState, of_node, service_of};
-use super::subscription::{Question, Subscription};
+use super::subscription::{Subscription, WatchSpec};
 use crate::Agent;
 use crate::acl::resolver::AclResolver;
 
@@ -60,13 +60,13 @@ const CLOCK_STEP: Duration = Duration::from_secs(60);
 pub struct WatchContext {
     agent: Arc<Agent>,
     acl: Arc<AclResolver>,
-    leaves: LeafCerts,
+    certificates: LeafCerts,
 }
 
 impl WatchContext {
     /// Creates the context, with empty ACL and leaf certificate caches.
     pub fn new(agent: &Arc<Agent>) -> Self {
-        Self { agent: Arc::clone(agent), acl: AclResolver::new(Arc::clone(agent)), leaves: LeafCerts::default() }
+        Self { agent: Arc::clone(agent), acl: AclResolver::new(Arc::clone(agent)), certificates: LeafCerts::default() }
     }
 }
 
@@ -83,15 +83,15 @@ pub struct WatchRequest {
 /// Maintains one proxy's snapshot.
 pub struct ProxyWatcher {
     context: Arc<WatchContext>,
-    wanted: WatchRequest,
-    known: Arc<watch::Sender<ProxyState>>,
+    request: WatchRequest,
+    state: Arc<watch::Sender<ProxyState>>,
     changed: watch::Receiver<ProxyState>,
     /// This agent's own services.
     local: watch::Receiver<u64>,
-    asked: BTreeMap<Subscription, Asked>,
-    answering: FuturesUnordered<Abortable<Keep>>,
+    subscriptions: BTreeMap<Subscription, RunningSubscription>,
+    tasks: FuturesUnordered<Abortable<SubscriptionTask>>,
     /// When the latest subscription started.
-    asked_at: Instant,
+    subscribed_at: Instant,
     /// When the snapshot is next evaluated.
     due: Instant,
     /// Whether there are unsent changes.
@@ -104,32 +104,32 @@ pub struct ProxyWatcher {
 }
 
 /// Keeps one result current until aborted.
-type Keep = Pin<Box<dyn Future<Output = ()> + Send>>;
+type SubscriptionTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-struct Asked {
-    question: Question,
-    keep: AbortHandle,
+struct RunningSubscription {
+    spec: WatchSpec,
+    abort_handle: AbortHandle,
 }
 
 impl ProxyWatcher {
     /// Creates a watcher. It runs only while [`ProxyWatcher::next`] is awaited.
-    pub fn new(context: Arc<WatchContext>, wanted: WatchRequest) -> Self {
-        let known = Arc::new(watch::Sender::new(ProxyState::default()));
+    pub fn new(context: Arc<WatchContext>, request: WatchRequest) -> Self {
+        let state = Arc::new(watch::Sender::new(ProxyState::default()));
         let now = Instant::now();
         Self {
-            changed: known.subscribe(),
+            changed: state.subscribe(),
             local: context.agent.local.changed(),
-            asked: BTreeMap::new(),
-            answering: FuturesUnordered::new(),
-            asked_at: now,
+            subscriptions: BTreeMap::new(),
+            tasks: FuturesUnordered::new(),
+            subscribed_at: now,
             due: now,
             has_news: true,
             absent_since: None,
             left_out: BTreeMap::new(),
             exposed: None,
             context,
-            wanted,
-            known,
+            request,
+            state,
         }
     }
 
@@ -139,7 +139,7 @@ impl ProxyWatcher {
     /// The proxy does not exist, or the caller may not read its configuration.
     pub async fn next(&mut self) -> Result<ProxySnapshot, ApiError> {
         loop {
-            self.ask();
+            self.reconcile_subscriptions();
             // The watch senders outlive this watcher.
             tokio::select! {
                 _ = self.changed.changed() => self.soon(),
@@ -148,7 +148,7 @@ impl ProxyWatcher {
                         self.soon();
                     }
                 }
-                Some(_) = self.answering.next() => {}
+                Some(_) = self.tasks.next() => {}
                 () = sleep_until(self.due) => {
                     if let Some(snapshot) = self.look().await? {
                         return Ok(snapshot);
@@ -165,86 +165,90 @@ impl ProxyWatcher {
 
     /// The proxy's local registration, which may not have reached the catalog yet.
     fn held_here(&self) -> Option<NodeService> {
-        let is_here = self.wanted.node.key() == self.context.agent.identity.node_name.key();
-        self.context.agent.local.service(&self.wanted.id).filter(|_| is_here)
+        let is_here = self.request.node.key() == self.context.agent.identity.node_name.key();
+        self.context.agent.local.service(&self.request.id).filter(|_| is_here)
     }
 
     fn registration(&self) -> Option<NodeService> {
-        self.held_here().or_else(|| self.known.borrow().registered(self.wanted.id.as_str()))
+        self.held_here().or_else(|| self.state.borrow().registered(self.request.id.as_str()))
     }
 
     /// Reconciles the running subscriptions with those that the current state needs.
-    fn ask(&mut self) {
+    fn reconcile_subscriptions(&mut self) {
         let here = self.context.agent.identity.datacenter.clone();
         let default_allow = self.context.agent.config.load().default_intention_allow;
         let held = self.held_here();
-        let in_catalog = held.is_none().then(|| (Subscription::Node, of_node(&self.wanted.node, &here)));
-        let proxy = held.or_else(|| self.known.borrow().registered(self.wanted.id.as_str()));
+        let in_catalog = held.is_none().then(|| (Subscription::Node, of_node(&self.request.node, &here)));
+        let proxy = held.or_else(|| self.state.borrow().registered(self.request.id.as_str()));
         // Start nothing new for a proxy that is briefly missing or is not a proxy.
-        let found = proxy.and_then(|proxy| service_of(&proxy).ok().map(|service| (proxy, service)));
-        let is_found = found.is_some();
-        let (mut questions, of_upstreams) = found
-            .map(|(proxy, service)| self.known.borrow().questions(proxy, &service, &here, default_allow))
+        let registration = proxy.and_then(|proxy| service_of(&proxy).ok().map(|service| (proxy, service)));
+        let is_registered = registration.is_some();
+        let (mut specs, of_upstreams) = registration
+            .map(|(proxy, service)| self.state.borrow().specs(proxy, &service, &here, default_allow))
             .unwrap_or_default();
-        questions.extend(in_catalog);
-        let are_upstreams_known = of_upstreams.is_some();
+        specs.extend(in_catalog);
+        let are_upstreams_loaded = of_upstreams.is_some();
         let of_upstreams = of_upstreams.unwrap_or_default();
-        let is_known = |topic: &Subscription| !topic.is_of_upstreams() || self.known.borrow().has(topic);
-        let are_chains_known = are_upstreams_known && of_upstreams.keys().all(is_known);
-        questions.extend(of_upstreams);
+        let is_loaded = |topic: &Subscription| !topic.is_of_upstreams() || self.state.borrow().has(topic);
+        let are_chains_loaded = are_upstreams_loaded && of_upstreams.keys().all(is_loaded);
+        specs.extend(of_upstreams);
         // Keep a subscription that is unneeded only because the query it depends on is being re-run.
-        let stays = |topic: &Subscription, asked: &Asked| match (questions.get(topic), topic) {
-            (Some(question), _) => asked.question == *question,
+        let stays = |topic: &Subscription, running: &RunningSubscription| match (specs.get(topic), topic) {
+            (Some(spec), _) => running.spec == *spec,
             (None, Subscription::Instances(_) | Subscription::Gateways(_) | Subscription::Gateway(..)) => {
-                !are_chains_known
+                !are_chains_loaded
             }
-            (None, topic) if topic.is_of_upstreams() => !are_upstreams_known,
-            (None, _) => !is_found,
+            (None, topic) if topic.is_of_upstreams() => !are_upstreams_loaded,
+            (None, _) => !is_registered,
         };
-        let gone: Vec<Subscription> =
-            self.asked.iter().filter(|(topic, asked)| !stays(topic, asked)).map(|(topic, _)| topic.clone()).collect();
+        let gone: Vec<Subscription> = self
+            .subscriptions
+            .iter()
+            .filter(|(topic, running)| !stays(topic, running))
+            .map(|(topic, _)| topic.clone())
+            .collect();
         for topic in gone {
-            let before = self.asked.remove(&topic);
-            if let Some(asked) = &before {
-                asked.keep.abort();
+            let before = self.subscriptions.remove(&topic);
+            if let Some(running) = &before {
+                running.abort_handle.abort();
             }
             // A reconfigured upstream keeps its old chain until the new one arrives, so traffic continues.
-            if let (Some(before), Some(next)) = (&before, questions.get(&topic))
-                && next.is_of_same_upstream(&before.question)
+            if let (Some(before), Some(next)) = (&before, specs.get(&topic))
+                && next.is_of_same_upstream(&before.spec)
             {
                 continue;
             }
-            self.known.send_if_modified(|known| {
-                known.forget(&topic);
+            self.state.send_if_modified(|state| {
+                state.forget(&topic);
                 false
             });
         }
-        for (topic, question) in questions {
-            if !self.asked.contains_key(&topic) {
-                self.begin(topic, question);
+        for (topic, spec) in specs {
+            if !self.subscriptions.contains_key(&topic) {
+                self.begin(topic, spec);
             }
         }
     }
 
-    fn begin(&mut self, topic: Subscription, question: Question) {
-        let (context, known, credential) =
-            (Arc::clone(&self.context), Arc::clone(&self.known), self.wanted.credential.clone());
-        let keep: Keep = match question.clone() {
-            Question::Leaf(service) => Box::pin(keep_leaf(context, credential, service, topic.clone(), known)),
-            Question::Datacenters => Box::pin(keep_datacenters(context, credential, known)),
-            Question::Read { datacenter, query } => {
-                let what = format!("{topic} for Envoy of {}", self.wanted.id);
+    fn begin(&mut self, topic: Subscription, spec: WatchSpec) {
+        let (context, state, credential) =
+            (Arc::clone(&self.context), Arc::clone(&self.state), self.request.credential.clone());
+        let task: SubscriptionTask = match spec.clone() {
+            WatchSpec::Leaf(service) => Box::pin(renew_leaf(context, credential, service, topic.clone(), state)),
+            WatchSpec::Datacenters => Box::pin(poll_datacenters(context, credential, state)),
+            WatchSpec::Read { datacenter, query } => {
+                let what = format!("{topic} for Envoy of {}", self.request.id);
                 let topic = topic.clone();
                 Box::pin(async move {
                     let query_watcher = query_watcher(&context, credential, &datacenter, &what).await;
-                    keep_answer(&query_watcher, &what, query, &topic, &known).await;
+                    watch_query(&query_watcher, &what, query, &topic, &state).await;
                 })
             }
         };
         let (handle, registration) = AbortHandle::new_pair();
-        self.answering.push(Abortable::new(keep, registration));
-        self.asked.insert(topic, Asked { question, keep: handle });
-        self.asked_at = Instant::now();
+        self.tasks.push(Abortable::new(task, registration));
+        self.subscriptions.insert(topic, RunningSubscription { spec, abort_handle: handle });
+        self.subscribed_at = Instant::now();
         self.soon();
     }
 
@@ -261,22 +265,22 @@ impl ProxyWatcher {
             Requirement::write(Resource::Service, service.as_str()),
             Requirement::read(Resource::Intention, service.as_str()),
         ];
-        let judged = {
-            let mut judging = pin!(self.context.acl.denials(&self.wanted.credential, needed));
+        let denials = {
+            let mut authorization = pin!(self.context.acl.denials(&self.request.credential, needed));
             loop {
                 tokio::select! {
-                    judged = &mut judging => break judged,
+                    denials = &mut authorization => break denials,
                     // Keep polling the subscriptions: other tasks may be waiting for something that one holds.
-                    Some(_) = self.answering.next() => {}
+                    Some(_) = self.tasks.next() => {}
                 }
             }
         };
-        match judged {
+        match denials {
             Err(error) if error.may_retry() => {
                 self.due = Instant::now() + AUTHZ_BACKOFF;
                 return Ok(None);
             }
-            judged => judged?.into_iter().flatten().next().map_or(Ok(()), Err)?,
+            denials => denials?.into_iter().flatten().next().map_or(Ok(()), Err)?,
         }
         self.expose_checks().await;
         // Set after the last await, so that a cancelled call is evaluated again immediately.
@@ -286,23 +290,23 @@ impl ProxyWatcher {
         if !self.has_news || is_unread {
             return Ok(None);
         }
-        let known = self.known.borrow();
-        if self.asked_at.elapsed() < UPSTREAM_TIMEOUT && !self.asked.keys().all(|topic| known.has(topic)) {
-            self.due = self.asked_at + UPSTREAM_TIMEOUT;
+        let state = self.state.borrow();
+        if self.subscribed_at.elapsed() < UPSTREAM_TIMEOUT && !self.subscriptions.keys().all(|topic| state.has(topic)) {
+            self.due = self.subscribed_at + UPSTREAM_TIMEOUT;
             return Ok(None);
         }
         let agent = &self.context.agent;
         let (here, default_allow) = (&agent.identity.datacenter, agent.config.load().default_intention_allow);
-        let snapshot = known.snapshot(here, default_allow)?.map(|snapshot| ProxySnapshot {
+        let snapshot = state.snapshot(here, default_allow)?.map(|snapshot| ProxySnapshot {
             checks: self.exposed.clone().unwrap_or_default(),
             agent: agent.identity.address.clone(),
             ..snapshot
         });
-        let left_out = known.left_out(here, default_allow);
+        let left_out = state.left_out(here, default_allow);
         for (upstream, reason) in left_out.iter().filter(|(name, reason)| self.left_out.get(*name) != Some(*reason)) {
-            tracing::warn!(proxy = %self.wanted.id, upstream, reason, "upstream omitted from Envoy configuration");
+            tracing::warn!(proxy = %self.request.id, upstream, reason, "upstream omitted from Envoy configuration");
         }
-        drop(known);
+        drop(state);
         self.left_out = left_out;
         self.has_news = snapshot.is_none();
         Ok(snapshot)
@@ -311,7 +315,7 @@ impl ProxyWatcher {
     /// Routes checks through the proxy if it exposes them. Applies only to local proxies, since this agent runs the
     /// checks.
     async fn expose_checks(&mut self) {
-        let completed = self.known.borrow().completed().map(Cow::into_owned);
+        let completed = self.state.borrow().completed().map(Cow::into_owned);
         let Some(proxy) = completed.filter(|_| self.held_here().is_some()) else { return };
         let exposed = self.context.agent.local.expose_checks(&proxy).await;
         if exposed == self.exposed {
@@ -319,7 +323,7 @@ impl ProxyWatcher {
         }
         for ExposedCheck { path, .. } in exposed.iter().flatten().filter(|check| check.port == 0) {
             tracing::warn!(
-            proxy = %self.wanted.id,
+            proxy = %self.request.id,
             path,
             "no port left to expose a check through Envoy; widen ports.expose_min_port to expose_max_port"
             );
@@ -331,11 +335,11 @@ impl ProxyWatcher {
     /// Whether the set of exposed checks has changed since the last snapshot.
     fn exposes_others(&self) -> bool {
         let local = &self.context.agent.local;
-        self.exposed.as_ref().is_some_and(|exposed| *exposed != local.exposed_checks(&self.wanted.id))
+        self.exposed.as_ref().is_some_and(|exposed| *exposed != local.exposed_checks(&self.request.id))
     }
 
     fn unregistered(&self) -> ApiError {
-        let WatchRequest { node, id, .. } = &self.wanted;
+        let WatchRequest { node, id, .. } = &self.request;
         ApiError::not_found(format!(
             "no proxy {:?} is registered at node {:?}, or the token may not see it: register its service with connect {{ \
              sidecar_service {{}} }}, and name the proxy by its own id",
@@ -365,19 +369,19 @@ async fn query_watcher(context: &WatchContext, credential: Credential, datacente
     }
 }
 
-pub(super) async fn keep_answer(
+pub(super) async fn watch_query(
     query_watcher: &QueryWatcher,
     what: &str,
     query: Query,
     topic: &Subscription,
-    known: &watch::Sender<ProxyState>,
+    state: &watch::Sender<ProxyState>,
 ) {
     let observe = |read: Read| {
-        known.send_if_modified(|known| {
-            let is_news = known.answers.get(topic).is_none_or(|before| {
+        state.send_if_modified(|state| {
+            let is_news = state.reads.get(topic).is_none_or(|before| {
                 (&before.answer, before.filtered_by_acls) != (&read.answer, read.filtered_by_acls)
             });
-            known.answers.insert(topic.clone(), read);
+            state.reads.insert(topic.clone(), read);
             is_news
         });
     };
@@ -389,44 +393,46 @@ pub(super) async fn keep_answer(
 }
 
 /// Polls the list of datacenters, which does not support blocking.
-async fn keep_datacenters(context: Arc<WatchContext>, credential: Credential, known: Arc<watch::Sender<ProxyState>>) {
+async fn poll_datacenters(context: Arc<WatchContext>, credential: Credential, state: Arc<watch::Sender<ProxyState>>) {
     let (agent, mut failures) = (&context.agent, 0_u32);
     loop {
-        let pause = match agent.datacenter.operate(&credential, Operation::Datacenters).await {
+        let delay = match agent.datacenter.operate(&credential, Operation::Datacenters).await {
             Ok(Report::Datacenters(maps)) => {
-                let found = Some(maps.into_iter().map(|map| map.datacenter).collect());
-                known.send_if_modified(|known| std::mem::replace(&mut known.datacenters, found) != known.datacenters);
+                let datacenters = Some(maps.into_iter().map(|map| map.datacenter).collect());
+                state.send_if_modified(|state| {
+                    std::mem::replace(&mut state.datacenters, datacenters) != state.datacenters
+                });
                 failures = 0;
                 DATACENTERS_INTERVAL
             }
-            answered => {
+            result => {
                 if failures == 0 {
-                    let error = answered.err().map(|error| error.text);
+                    let error = result.err().map(|error| error.text);
                     tracing::warn!(error = error.as_deref(), "failed to list datacenters for mesh gateway; retrying");
                 }
                 failures = failures.saturating_add(1);
                 retry_pause(failures, &*agent.rng)
             }
         };
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
 /// Keeps a valid leaf certificate until aborted.
-async fn keep_leaf(
+async fn renew_leaf(
     context: Arc<WatchContext>,
     credential: Credential,
     service: ServiceName,
     topic: Subscription,
-    known: Arc<watch::Sender<ProxyState>>,
+    state: Arc<watch::Sender<ProxyState>>,
 ) {
-    let (agent, mut changes, mut failures) = (&context.agent, known.subscribe(), 0);
+    let (agent, mut changes, mut failures) = (&context.agent, state.subscribe(), 0);
     loop {
-        let roots = known_roots(&mut changes).await;
+        let roots = wait_for_roots(&mut changes).await;
         let root_id = roots.active_root_id.clone();
         let current = async {
             // Hold the slot only during issuance; the watcher keeps its own reference to the leaf.
-            let slot = context.leaves.slot(&service, &credential)?;
+            let slot = context.certificates.slot(&service, &credential)?;
             leaf_certs::current(agent, &credential, &service, &slot, async { Ok((Index(0), roots)) }).await
         };
         let leaf = match current.await {
@@ -440,11 +446,11 @@ async fn keep_leaf(
         };
         failures = 0;
         let left = leaf.renew_at.since(Timestamp::from(agent.clock.now()));
-        known.send_if_modified(|known| {
-            let before = known.leaves.insert(topic.clone(), Arc::clone(&leaf));
+        state.send_if_modified(|state| {
+            let before = state.certificates.insert(topic.clone(), Arc::clone(&leaf));
             before.is_none_or(|before| !Arc::ptr_eq(&before, &leaf))
         });
-        let has_other_root = |known: &ProxyState| known.roots().is_some_and(|roots| roots.active_root_id != root_id);
+        let has_other_root = |state: &ProxyState| state.roots().is_some_and(|roots| roots.active_root_id != root_id);
         let other_root = async { changes.wait_for(has_other_root).await.is_ok() };
         tokio::select! {
             () = sleep(left.min(CLOCK_STEP)) => {}
@@ -454,8 +460,8 @@ async fn keep_leaf(
     }
 }
 
-async fn known_roots(changes: &mut watch::Receiver<ProxyState>) -> CaRoots {
-    let roots = changes.wait_for(|known| known.roots().is_some()).await.ok().and_then(|known| known.roots().cloned());
+async fn wait_for_roots(changes: &mut watch::Receiver<ProxyState>) -> CaRoots {
+    let roots = changes.wait_for(|state| state.roots().is_some()).await.ok().and_then(|state| state.roots().cloned());
     match roots {
         Some(roots) => roots,
         // The sender is gone, so this future is about to be dropped.

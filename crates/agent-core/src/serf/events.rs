@@ -16,12 +16,12 @@ use crate::events;
 /// Delivers user events, and logs and counts membership changes, until the pool closes.
 pub(super) async fn follow(pools: Arc<Pools>, agent: Arc<Agent>) {
     let pool = pools.lan_opened().await;
-    let mut told = pool.events();
+    let mut events = pool.events();
     let counter = |name| agent.figures.metrics.counter(name, &[("network", "lan")]);
     let (joined, left) = (counter("serf.member.join"), counter("serf.member.left"));
     let (failed, updated) = (counter("serf.member.failed"), counter("serf.member.update"));
     loop {
-        match told.recv().await {
+        match events.recv().await {
             // A server's agent gets its events from the server, which also receives gossip.
             Ok(Event::User { time, name, payload, .. }) if !agent.identity.server => {
                 if let Some(event) = as_user_event(time, &name, &payload) {
@@ -72,19 +72,19 @@ impl Pools {
             tag_filter: event.tag_filter.clone(),
             version: event.version,
         };
-        let told = pool.user_event(&carried.serf_name(), &carried.encode(), false).await;
-        if let Err(error) = &told {
+        let sent = pool.user_event(&carried.serf_name(), &carried.encode(), false).await;
+        if let Err(error) = &sent {
             tracing::warn!(name = event.name, %error, "failed to broadcast user event over gossip");
         }
-        told.is_ok()
+        sent.is_ok()
     }
 
     /// Whether an alive server is in the LAN pool, so that events arrive through gossip.
     pub async fn hears_a_server(&self) -> bool {
         let Some(pool) = self.lan() else { return false };
-        let hears =
+        let is_live_server =
             pool.with_core(|core, _| core.members().any(|it| it.status == Status::Alive && is_server(&it.record)));
-        hears.await.unwrap_or_default()
+        is_live_server.await.unwrap_or_default()
     }
 }
 

@@ -20,7 +20,7 @@ use super::{PoolKind, Pools, node_of_wan};
 use crate::agent::Agent;
 
 /// Initial backoff after a failed join.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Without `retry_join`, a client warns after this many failed joins, and then once per [`WARN_EVERY`].
 const WARN_AFTER: u32 = 2;
 const WARN_EVERY: u32 = 20;
@@ -47,13 +47,13 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
         fatal.send_replace(Some(gave_up(&join.retry_join, join_timeout)));
         return;
     };
-    let pause = Backoff { shortest: FIRST_PAUSE, longest: join.retry_interval };
+    let backoff = Backoff { shortest: BACKOFF_MIN, longest: join.retry_interval };
     let begun = Instant::now();
     let (mut failures, mut joined) = (0, false);
     loop {
         // A client whose pool has no server still counts as alone.
-        let is_found = !is_alone(&pool).await && (agent.identity.server || pools.hears_a_server().await);
-        if is_found {
+        let is_joined = !is_alone(&pool).await && (agent.identity.server || pools.hears_a_server().await);
+        if is_joined {
             if failures > 0 || !joined {
                 tracing::info!("joined the LAN gossip pool");
             }
@@ -94,7 +94,7 @@ pub(super) async fn keep_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: wat
                 }
             }
         }
-        tokio::time::sleep(pause.after(failures, &*agent.rng)).await;
+        tokio::time::sleep(backoff.after(failures, &*agent.rng)).await;
         failures = failures.saturating_add(1);
     }
 }
@@ -119,9 +119,9 @@ async fn look_for_others(pools: &Pools, agent: &Agent, join: &Join) -> Result<us
     if joined.is_ok() {
         return joined;
     }
-    let told = reported_addresses(agent).await;
-    if !told.is_empty() {
-        return attempt(pools, &told).await;
+    let reported = reported_addresses(agent).await;
+    if !reported.is_empty() {
+        return attempt(pools, &reported).await;
     }
     if join.retry_join.is_empty() { joined } else { attempted }
 }
@@ -148,7 +148,7 @@ async fn reported_addresses(agent: &Agent) -> Vec<String> {
     // Pick at random, or agents that start together would all sync the full pool from the servers.
     let count = members.len() as u64;
     let chosen = (0..count.min(MEMBERS_PER_ATTEMPT)).map(|_| agent.rng.below(count) as usize);
-    chosen.filter_map(|place| members.get(place)).map(address_of).collect()
+    chosen.filter_map(|index| members.get(index)).map(address_of).collect()
 }
 
 fn address_of(member: &Member) -> String {
@@ -161,7 +161,7 @@ fn address_of(member: &Member) -> String {
 pub(super) async fn keep_wan_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal: watch::Sender<Option<String>>) {
     let wan = pools.wan_opened().await;
     let lan = pools.lan_opened().await;
-    let mut told = lan.events();
+    let mut events = lan.events();
     let config = agent.config.load().gossip.clone();
     let mut joined = config.retry_join_wan.is_empty();
     // After one successful join, later failures are never fatal.
@@ -199,20 +199,20 @@ pub(super) async fn keep_wan_joined(pools: Arc<Pools>, agent: Arc<Agent>, fatal:
             tracing::debug!(%error, "failed to join local servers in the WAN gossip pool");
         }
         // Check again on timeout or when a server joins.
-        let _ = tokio::time::timeout(WAN_LOOK_INTERVAL, until_a_server_came(&mut told)).await;
+        let _ = tokio::time::timeout(WAN_LOOK_INTERVAL, until_a_server_came(&mut events)).await;
     }
 }
 
 /// Whether the WAN pool has an alive server outside the datacenter `own`.
 fn knows_remote_datacenter(core: &Core, own: &str) -> bool {
-    let is_elsewhere = |name: &str| node_of_wan(name).is_some_and(|(_, datacenter)| datacenter != own);
-    core.members().any(|it| it.status == Status::Alive && is_elsewhere(it.record.name()))
+    let is_remote = |name: &str| node_of_wan(name).is_some_and(|(_, datacenter)| datacenter != own);
+    core.members().any(|it| it.status == Status::Alive && is_remote(it.record.name()))
 }
 
 /// Waits for a server to join. Ignores clients, thousands of which may join at once.
-async fn until_a_server_came(told: &mut broadcast::Receiver<Event>) {
+async fn until_a_server_came(events: &mut broadcast::Receiver<Event>) {
     loop {
-        match told.recv().await {
+        match events.recv().await {
             Ok(Event::Member { change: Change::Joined, member }) if is_server(&member.record) => return,
             Err(RecvError::Lagged(_)) => return,
             Ok(_) => {}
@@ -223,13 +223,16 @@ async fn until_a_server_came(told: &mut broadcast::Receiver<Event>) {
 
 /// Returns the WAN addresses of alive LAN servers that are not alive in the WAN pool.
 async fn missing_in_wan(lan: &Gossip, wan: &Gossip, agent: &Agent) -> Vec<String> {
-    let known = wan.with_core(|core, _| {
+    let members = wan.with_core(|core, _| {
         let living = core.members().filter(|it| it.status == Status::Alive);
         living.map(|it| it.record.name().to_owned()).collect::<Vec<_>>()
     });
-    let known = known.await.unwrap_or_default();
+    let members = members.await.unwrap_or_default();
     let here = |name: &str| {
-        known.iter().filter_map(|it| node_of_wan(it)).any(|(node, dc)| node == name && dc == agent.identity.datacenter)
+        members
+            .iter()
+            .filter_map(|it| node_of_wan(it))
+            .any(|(node, dc)| node == name && dc == agent.identity.datacenter)
     };
     let servers = lan.with_core(|core, _| members_that_serve(core).collect::<Vec<_>>()).await.unwrap_or_default();
     servers
@@ -262,20 +265,20 @@ mod tests {
         let pools = Pools::new(&agent.config.load(), &agent.identity, resolver, rng, &tasks);
         let fatal = watch::Sender::new(None);
         let ended = tokio::time::timeout(Duration::from_secs(60), keep_joined(pools, agent, fatal.clone())).await;
-        let told = fatal.borrow().clone().unwrap_or_default();
-        assert!(ended.is_ok() && told.contains("none of 10.0.0.8"), "{told}");
+        let error = fatal.borrow().clone().unwrap_or_default();
+        assert!(ended.is_ok() && error.contains("none of 10.0.0.8"), "{error}");
     }
 
     /// A server once read the tags of all members for every client that joined.
     #[tokio::test]
     async fn only_server_join_triggers_wan_check() {
-        let (events, mut told) = broadcast::channel(2);
+        let (events, mut receiver) = broadcast::channel(2);
         for (role, is_a_reason) in [("node", false), ("consul", true)] {
             let mut config = Config::new("a", "127.0.0.1:1".parse().unwrap());
             config.tags.insert("role".into(), role.into());
             let core = Core::new(config, Arc::new(SystemRng), RecordPool::new(), Duration::ZERO).unwrap();
             events.send(Event::Member { change: Change::Joined, member: core.member("a").unwrap() }).unwrap();
-            assert_eq!(until_a_server_came(&mut told).now_or_never().is_some(), is_a_reason, "{role}");
+            assert_eq!(until_a_server_came(&mut receiver).now_or_never().is_some(), is_a_reason, "{role}");
         }
     }
 

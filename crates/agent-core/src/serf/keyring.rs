@@ -76,14 +76,14 @@ impl Pools {
     /// A keyring file cannot be used.
     pub fn own_keys(&self, derived: Option<&Zeroizing<String>>) -> Result<Option<Keys>, KeysError> {
         let Some(setup) = &self.setup else { return Ok(Some(Keys::default())) };
-        let kept = (setup.persisted_keys(PoolKind::Lan)?, setup.persisted_keys(PoolKind::Wan)?);
+        let persisted = (setup.persisted_keys(PoolKind::Lan)?, setup.persisted_keys(PoolKind::Wan)?);
         let configured = match &setup.config.encryption {
             GossipEncryption::Key(key) => Some(Keys::both(key.clone())),
             GossipEncryption::Off => Some(Keys::default()),
             GossipEncryption::ByDefault if setup.on_loopback() => Some(Keys::default()),
             GossipEncryption::ByDefault => derived.map(|key| Keys::both(GossipKey::new(key.to_string()))),
         };
-        if matches!(kept, (None, None)) {
+        if matches!(persisted, (None, None)) {
             return Ok(configured);
         }
         if matches!(setup.config.encryption, GossipEncryption::Off) {
@@ -91,7 +91,7 @@ impl Pools {
             return Ok(configured);
         }
         // Each pool has its own file, because a key change may have affected only one.
-        let (lan, wan) = kept;
+        let (lan, wan) = persisted;
         let Some(lan) = lan.or_else(|| Some(configured.as_ref()?.lan.clone())) else { return Ok(None) };
         tracing::info!(
             keys = lan.len(),
@@ -121,8 +121,8 @@ impl Pools {
             return;
         }
         let pool = self.lan_opened().await;
-        let is_kept = matches!(setup.persisted_keys(PoolKind::Lan), Ok(Some(_)));
-        if agent.identity.server && !is_kept {
+        let is_persisted = matches!(setup.persisted_keys(PoolKind::Lan), Ok(Some(_)));
+        if agent.identity.server && !is_persisted {
             adopt(&pool, PoolKind::Lan, fetch_keys(&agent).await).await;
         }
         loop {
@@ -145,10 +145,10 @@ impl Pools {
         }
         // New servers that start together are not alone: they share the original key.
         let mut may_be_stale = self.rotated_keys(kind).is_ok_and(|keys| keys.is_empty());
-        let question = Operation::RotatedGossipKeys { wan: kind == PoolKind::Wan };
+        let operation = Operation::RotatedGossipKeys { wan: kind == PoolKind::Wan };
         loop {
             if may_be_stale || is_alone(&pool).await {
-                match agent.datacenter.operate(&agent.tokens.agent(), question.clone()).await {
+                match agent.datacenter.operate(&agent.tokens.agent(), operation.clone()).await {
                     Ok(Report::GossipKeys(keys)) => {
                         may_be_stale = false;
                         adopt(&pool, kind, keys.iter().map(|key| GossipKey::new(key.secret.clone())).collect()).await;
@@ -199,13 +199,13 @@ async fn adopt(pool: &Gossip, kind: PoolKind, theirs: Vec<GossipKey>) {
 async fn fetch_keys(agent: &Agent) -> Vec<GossipKey> {
     let mut failures = 0;
     loop {
-        let question = Operation::GossipKeys(agent.identity.node_name.clone());
-        let problem = match agent.datacenter.operate(&agent.tokens.agent(), question).await {
+        let operation = Operation::GossipKeys(agent.identity.node_name.clone());
+        let problem = match agent.datacenter.operate(&agent.tokens.agent(), operation).await {
             Ok(Report::GossipKeys(keys)) => {
                 return keys.into_iter().map(|key| GossipKey::new(key.secret.clone())).collect();
             }
             Ok(_) => "unexpected response type from the server".into(),
-            Err(refusal) => refusal.text,
+            Err(error) => error.text,
         };
         if failures % 16 == 0 {
             tracing::info!(problem, "failed to fetch the gossip keys from the servers; retrying");
@@ -228,8 +228,8 @@ impl Setup {
     /// Returns a pool's keyring file, or `None` if it is not persisted. A client that fetches its keys does so at every
     /// start.
     pub(super) fn keyring_file(&self, kind: PoolKind) -> Option<PathBuf> {
-        let is_kept = self.config.keyring_file && (self.identity.server || !self.has_no_configured_key());
-        let directory = self.data_dir.as_ref().filter(|_| is_kept)?;
+        let is_persisted = self.config.keyring_file && (self.identity.server || !self.has_no_configured_key());
+        let directory = self.data_dir.as_ref().filter(|_| is_persisted)?;
         Some(directory.join(format!("{}.keyring", kind.file())))
     }
 
@@ -263,28 +263,28 @@ mod tests {
 
     const CONFIGURED: &str = "Y29uZmlndXJlZCAxNmJ5dA==";
     const DERIVED: &str = "ZGVyaXZlZCBrZXkgMTZieQ==";
-    const KEPT: &str = "a2VwdCBrZXkgMTYgYnl0ZQ==";
+    const PERSISTED: &str = "a2VwdCBrZXkgMTYgYnl0ZQ==";
     const SERVER: &str = r#"server = true bind_addr = "10.0.0.7" bootstrap_expect = 1 seal_key_file = "/seal"
         tls { defaults { ca_file = "/ca" cert_file = "/cert" key_file = "/key" } }"#;
     const CLIENT: &str = r#"bind_addr = "10.0.0.7" retry_join = ["10.0.0.8"] login_token_file = "/token"
         tls { defaults { ca_file = "/ca" } }"#;
 
-    /// Returns the initial LAN keys when the keyring file holds `kept`. A server derives [`DERIVED`].
-    fn begins_with(text: &str, kept: Option<&str>) -> Result<Option<Vec<String>>, String> {
-        Ok(begins_with_files(text, kept, None)?.map(|[lan, _]| lan))
+    /// Returns the initial LAN keys when the keyring file holds `persisted`. A server derives [`DERIVED`].
+    fn begins_with(text: &str, persisted: Option<&str>) -> Result<Option<Vec<String>>, String> {
+        Ok(begins_with_files(text, persisted, None)?.map(|[lan, _]| lan))
     }
 
-    /// The same for both pools.
+    /// Returns the initial LAN and WAN keys when the keyring files hold `lan` and `wan`.
     fn begins_with_files(text: &str, lan: Option<&str>, wan: Option<&str>) -> Result<Option<[Vec<String>; 2]>, String> {
         let flags = Flags { fragments: vec![format!("data_dir = \"/data\"\n{text}")], ..Flags::default() };
         let config = Config::load(&flags, &Host { name: "machine".into(), ..Host::default() }).unwrap();
         let identity = AgentIdentity::new(&config, String::new());
         let files = MemoryFs::new();
         files.create_dir_all(Path::new("/data/serf")).unwrap();
-        for (name, kept) in [("local", lan), ("remote", wan)] {
-            let Some(kept) = kept else { continue };
+        for (name, persisted) in [("local", lan), ("remote", wan)] {
+            let Some(persisted) = persisted else { continue };
             let file = files.open(&Path::new("/data/serf").join(format!("{name}.keyring")), Open::Empty).unwrap();
-            file.write_all_at(kept.as_bytes(), 0).unwrap();
+            file.write_all_at(persisted.as_bytes(), 0).unwrap();
         }
         let pools = Pools::new(&config, &identity, Resolver::from_system(), Arc::new(SystemRng), &Tasks::new());
         let mut pools = Arc::into_inner(pools).unwrap();
@@ -309,37 +309,37 @@ mod tests {
 
     #[test]
     fn persisted_keys_override_configured_and_derived_keys() {
-        let kept = format!("[{KEPT:?},{CONFIGURED:?}]");
-        let both = vec![KEPT.to_owned(), CONFIGURED.to_owned()];
+        let persisted = format!("[{PERSISTED:?},{CONFIGURED:?}]");
+        let both = vec![PERSISTED.to_owned(), CONFIGURED.to_owned()];
         for text in [SERVER.to_owned(), with_key(SERVER), with_key(CLIENT)] {
-            assert_eq!(begins_with(&text, Some(&kept)), Ok(Some(both.clone())), "{text}");
+            assert_eq!(begins_with(&text, Some(&persisted)), Ok(Some(both.clone())), "{text}");
             let without = format!("{text}\ndisable_keyring_file = true");
-            assert_ne!(begins_with(&without, Some(&kept)), Ok(Some(both.clone())), "{without}");
+            assert_ne!(begins_with(&without, Some(&persisted)), Ok(Some(both.clone())), "{without}");
         }
-        assert_eq!(begins_with(CLIENT, Some(&kept)), Ok(None), "a client that fetches its keys persists none");
+        assert_eq!(begins_with(CLIENT, Some(&persisted)), Ok(None), "a client that fetches its keys persists none");
     }
 
     #[test]
     fn wan_only_key_change_is_persisted() {
-        let kept = format!("[{KEPT:?}]");
-        let [configured, derived, changed] = [CONFIGURED, DERIVED, KEPT].map(|key| vec![key.to_owned()]);
+        let persisted = format!("[{PERSISTED:?}]");
+        let [configured, derived, changed] = [CONFIGURED, DERIVED, PERSISTED].map(|key| vec![key.to_owned()]);
         for (text, lan) in [(with_key(SERVER), configured), (SERVER.to_owned(), derived)] {
-            assert_eq!(begins_with_files(&text, None, Some(&kept)), Ok(Some([lan, changed.clone()])), "{text}");
+            assert_eq!(begins_with_files(&text, None, Some(&persisted)), Ok(Some([lan, changed.clone()])), "{text}");
         }
     }
 
     #[test]
     fn encryption_that_is_off_stays_off() {
-        let kept = format!("[{KEPT:?}]");
-        assert_eq!(begins_with(&format!("{SERVER}\nencrypt = \"off\""), Some(&kept)), Ok(Some(Vec::new())));
+        let persisted = format!("[{PERSISTED:?}]");
+        assert_eq!(begins_with(&format!("{SERVER}\nencrypt = \"off\""), Some(&persisted)), Ok(Some(Vec::new())));
     }
 
     #[test]
     fn a_broken_keyring_file_is_named_and_its_content_is_not() {
-        for kept in [format!("[{KEPT:?}"), format!("[\"{}\"]", &KEPT[4..])] {
-            let error = begins_with(&with_key(SERVER), Some(&kept)).unwrap_err();
+        for persisted in [format!("[{PERSISTED:?}"), format!("[\"{}\"]", &PERSISTED[4..])] {
+            let error = begins_with(&with_key(SERVER), Some(&persisted)).unwrap_err();
             assert!(error.contains("/data/serf/local.keyring"), "{error}");
-            assert!(!error.contains(&KEPT[4..12]), "{error}");
+            assert!(!error.contains(&PERSISTED[4..12]), "{error}");
         }
     }
 }

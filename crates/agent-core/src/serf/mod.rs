@@ -109,7 +109,7 @@ impl Pools {
             // Not a child task set, because shutdown must wait until the ports are released.
             tasks: tasks.clone(),
         };
-        Arc::new(Self { setup: Some(setup), ..Arc::into_inner(Self::none()).expect("nobody else has it yet") })
+        Arc::new(Self { setup: Some(setup), ..Arc::into_inner(Self::none()).expect("the Arc is not shared yet") })
     }
 
     /// The pool of the datacenter, once it is open.
@@ -127,7 +127,7 @@ impl Pools {
         opened(&self.lan).await
     }
 
-    /// The same for the pool of all servers.
+    /// Like [`Self::lan_opened`], for the WAN pool.
     pub async fn wan_opened(&self) -> Gossip {
         opened(&self.wan).await
     }

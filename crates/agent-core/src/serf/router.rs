@@ -33,7 +33,7 @@ const REBALANCED_PER_SECOND: usize = 16;
 /// Periodically sends this agent's coordinate to the servers. The interval scales with the datacenter's size.
 pub(super) async fn send_coordinates(pools: Arc<Pools>, agent: Arc<Agent>) {
     let pool = pools.lan_opened().await;
-    let mut told: Option<lictor_gossip::Coordinate> = None;
+    let mut reported: Option<lictor_gossip::Coordinate> = None;
     loop {
         let Ok((members, coordinate)) = pool.with_core(|core, _| (core.member_count(), core.coordinate())).await else {
             return;
@@ -42,7 +42,7 @@ pub(super) async fn send_coordinates(pools: Arc<Pools>, agent: Arc<Agent>) {
         let spread = Duration::from_millis(agent.rng.below(interval.as_millis() as u64));
         tokio::time::sleep(interval / 2 + spread).await;
         // Skip the update if the coordinate is unchanged.
-        if told == Some(coordinate) {
+        if reported == Some(coordinate) {
             continue;
         }
         let update = NodeCoordinate {
@@ -51,7 +51,7 @@ pub(super) async fn send_coordinates(pools: Arc<Pools>, agent: Arc<Agent>) {
             coord: as_coordinate(&coordinate),
         };
         match agent.datacenter.operate(&agent.tokens.agent(), Operation::UpdateCoordinate(update)).await {
-            Ok(_) => told = Some(coordinate),
+            Ok(_) => reported = Some(coordinate),
             Err(error) => tracing::debug!(%error, "failed to update the network coordinate"),
         }
     }
@@ -82,15 +82,17 @@ pub type ServersByDatacenter = BTreeMap<String, Vec<FoundServer>>;
 
 /// Reports the servers in `pool` immediately and on every change, and every few minutes with `true` to request a
 /// rebalance. Returns when the pool closes.
-pub async fn follow_servers(pool: &Gossip, rng: &dyn Rng, tell: impl Fn(&ServersByDatacenter, bool)) {
-    let mut told = pool.events();
+pub async fn follow_servers(pool: &Gossip, rng: &dyn Rng, notify: impl Fn(&ServersByDatacenter, bool)) {
+    let mut events = pool.events();
     let mut rebalance = false;
     loop {
-        let Ok((found, members)) = pool.with_core(|core, _| (servers(core), core.member_count())).await else { return };
-        tell(&found, rebalance);
+        let Ok((discovered, members)) = pool.with_core(|core, _| (servers(core), core.member_count())).await else {
+            return;
+        };
+        notify(&discovered, rebalance);
         let interval = REBALANCE_INTERVAL.max(Duration::from_secs((members / REBALANCED_PER_SECOND) as u64));
         let spread = Duration::from_millis(rng.below(interval.as_millis() as u64));
-        let Ok(cause) = tokio::time::timeout(interval + spread, until_a_server_changes(&mut told)).await else {
+        let Ok(cause) = tokio::time::timeout(interval + spread, until_a_server_changes(&mut events)).await else {
             rebalance = true;
             continue;
         };
@@ -100,7 +102,7 @@ pub async fn follow_servers(pool: &Gossip, rng: &dyn Rng, tell: impl Fn(&Servers
         rebalance = false;
         tokio::time::sleep(GATHER).await;
         // Drop the queued events; the next refresh covers them.
-        told = told.resubscribe();
+        events = events.resubscribe();
     }
 }
 
@@ -111,9 +113,9 @@ enum Cause {
     Closed,
 }
 
-async fn until_a_server_changes(told: &mut broadcast::Receiver<Event>) -> Cause {
+async fn until_a_server_changes(events: &mut broadcast::Receiver<Event>) -> Cause {
     loop {
-        match told.recv().await {
+        match events.recv().await {
             // Thousands of clients come and go, so avoid parsing their tags.
             Ok(Event::Member { member, .. }) if may_be_server(&member.record) => return Cause::Changed,
             Err(RecvError::Lagged(_)) => return Cause::Changed,
@@ -141,32 +143,32 @@ pub(super) fn members_that_serve(core: &Core) -> impl Iterator<Item = Member> {
 
 fn servers(core: &Core) -> ServersByDatacenter {
     let here = core.coordinate();
-    let mut found = ServersByDatacenter::new();
+    let mut by_datacenter = ServersByDatacenter::new();
     for server in members_that_serve(core) {
         let port: Option<u16> = server.tags.get("port").and_then(|port| port.parse().ok());
         let (Some(datacenter), Some(port), Ok(ip)) = (server.tags.get("dc"), port, server.address.parse()) else {
             continue;
         };
         let distance = core.coordinate_of(server.name.as_str()).map(|there| here.distance(&there));
-        found.entry(datacenter.clone()).or_default().push(FoundServer {
+        by_datacenter.entry(datacenter.clone()).or_default().push(FoundServer {
             address: std::net::SocketAddr::new(ip, port).to_string(),
             answers: server.status == MemberStatus::Alive,
             has_left: server.status == MemberStatus::Left,
             round_trip: distance.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()),
         });
     }
-    found
+    by_datacenter
 }
 
 impl Pools {
     /// Lists the datacenters in the WAN pool: `own` first, then by median distance to their servers. Without a WAN
     /// pool, lists only `own`.
     pub async fn datacenters(&self, own: &str) -> Vec<DatacenterMap> {
-        let known = match self.wan() {
+        let coordinates = match self.wan() {
             Some(pool) => pool.with_core(|core, _| maps(core)).await.unwrap_or_default(),
             None => Vec::new(),
         };
-        let (mut maps, others): (Vec<_>, Vec<_>) = known.into_iter().partition(|map| map.datacenter == own);
+        let (mut maps, others): (Vec<_>, Vec<_>) = coordinates.into_iter().partition(|map| map.datacenter == own);
         if maps.is_empty() {
             maps.push(DatacenterMap { datacenter: own.to_owned(), area_id: AREA.to_owned(), coordinates: Vec::new() });
         }
@@ -178,22 +180,22 @@ impl Pools {
 /// The datacenters of a pool with servers that have not left, the nearest first.
 fn maps(core: &Core) -> Vec<DatacenterMap> {
     let here = core.coordinate();
-    let mut found = BTreeMap::<String, Vec<(f64, NodeCoordinate)>>::new();
+    let mut by_datacenter = BTreeMap::<String, Vec<(f64, NodeCoordinate)>>::new();
     for server in members_that_serve(core).filter(|it| it.status != MemberStatus::Left) {
         let Some(datacenter) = server.tags.get("dc") else { continue };
         let there = core.coordinate_of(server.name.as_str());
         let distance = there.as_ref().map_or(f64::INFINITY, |there| here.distance(there));
         let coord = there.as_ref().map(as_coordinate).unwrap_or_default();
-        let row = NodeCoordinate { node: server.name.clone(), segment: String::new(), coord };
-        found.entry(datacenter.clone()).or_default().push((distance, row));
+        let entry = NodeCoordinate { node: server.name.clone(), segment: String::new(), coord };
+        by_datacenter.entry(datacenter.clone()).or_default().push((distance, entry));
     }
-    let mut maps: Vec<(f64, DatacenterMap)> = found
+    let mut maps: Vec<(f64, DatacenterMap)> = by_datacenter
         .into_iter()
         .map(|(datacenter, mut servers)| {
             servers.sort_by(|(one, _), (other, _)| one.total_cmp(other));
             let median = servers[servers.len() / 2].0;
             servers.sort_by(|(_, one), (_, other)| one.node.as_str().cmp(other.node.as_str()));
-            let coordinates = servers.into_iter().map(|(_, row)| row).collect();
+            let coordinates = servers.into_iter().map(|(_, entry)| entry).collect();
             (median, DatacenterMap { datacenter, area_id: AREA.to_owned(), coordinates })
         })
         .collect();

@@ -24,8 +24,8 @@ const REFUTE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn follow(pools: Arc<Pools>, datacenter: String) {
     let (wan, lan) = (pools.wan_opened().await, pools.lan_opened().await);
     let mut events = lan.events();
-    let known = lan.members().await.unwrap_or_default();
-    let servers = known.iter().filter(|member| is_server(&member.record));
+    let lan_members = lan.members().await.unwrap_or_default();
+    let servers = lan_members.iter().filter(|member| is_server(&member.record));
     let mut addresses: HashMap<String, IpAddr> =
         servers.map(|server| (server.record.name().to_owned(), server.record.address().ip())).collect();
     loop {

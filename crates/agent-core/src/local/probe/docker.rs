@@ -21,7 +21,7 @@ const SOCKET: &str = "unix:///var/run/docker.sock";
 /// The shell used when the definition names one without an absolute path.
 const SHELL: &str = "/bin/sh";
 /// Maximum size of a JSON response from the daemon.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 /// Size of a frame header in the multiplexed output stream: the stream type and the length.
 const HEAD_BYTES: usize = 8;
 
@@ -70,21 +70,27 @@ pub(super) async fn run(
     container: &str,
     command: &[String],
     dialler: &Dialler,
-    kept: usize,
+    output_max: usize,
 ) -> Result<Finding, String> {
     let variable = |name| std::env::var(name).unwrap_or_default();
     let daemon = Daemon::of(&variable("DOCKER_HOST"), &variable("DOCKER_TLS_VERIFY"), dialler)?;
-    run_at(&daemon, container, command, kept).await
+    run_at(&daemon, container, command, output_max).await
 }
 
-async fn run_at(daemon: &Daemon<'_>, container: &str, command: &[String], kept: usize) -> Result<Finding, String> {
+async fn run_at(
+    daemon: &Daemon<'_>,
+    container: &str,
+    command: &[String],
+    output_max: usize,
+) -> Result<Finding, String> {
     let created = json!({ "AttachStdout": true, "AttachStderr": true, "Cmd": command });
     let path = format!("/containers/{container}/exec");
     let created = json_of(call(daemon, &path, Some(&created), collect).await?)?;
     let exec = created["Id"].as_str().ok_or("Docker returned no exec ID")?.to_owned();
     let start = json!({ "Detach": false, "Tty": false });
     let output =
-        call(daemon, &format!("/exec/{exec}/start"), Some(&start), async |body| outputs(body, kept).await).await?;
+        call(daemon, &format!("/exec/{exec}/start"), Some(&start), async |body| outputs(body, output_max).await)
+            .await?;
     let ended = json_of(call(daemon, &format!("/exec/{exec}/json"), None, collect).await?)?;
     let output = output.text();
     match ended["ExitCode"].as_i64() {
@@ -143,8 +149,8 @@ async fn collect(mut body: Incoming) -> Result<Vec<u8>, String> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| error.to_string())?;
         let Some(data) = frame.data_ref() else { continue };
-        if bytes.len() + data.len() > ANSWER_BYTES_MAX {
-            return Err(format!("the response exceeds {ANSWER_BYTES_MAX} bytes"));
+        if bytes.len() + data.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes"));
         }
         bytes.extend_from_slice(data);
     }
@@ -156,8 +162,8 @@ fn json_of(bytes: Vec<u8>) -> Result<Value, String> {
 }
 
 /// Reads stdout and stderr, interleaved in arrival order.
-async fn outputs(mut body: Incoming, kept: usize) -> Result<Tail, String> {
-    let mut chunks = Chunks { head: Vec::new(), left: 0, output: Tail::new(kept) };
+async fn outputs(mut body: Incoming, output_max: usize) -> Result<Tail, String> {
+    let mut chunks = Chunks { head: Vec::new(), left: 0, output: Tail::new(output_max) };
     while let Some(frame) = body.frame().await {
         if let Some(data) = frame.map_err(|error| error.to_string())?.data_ref() {
             chunks.push(data);
@@ -210,13 +216,13 @@ mod tests {
     use super::*;
 
     /// Starts a fake daemon, on a socket and a port, that returns canned output in Docker's stream format.
-    async fn daemon(directory: &Path, code: i64, asked: Arc<Mutex<Vec<Value>>>, tasks: &Tasks) -> [String; 2] {
+    async fn daemon(directory: &Path, code: i64, requests: Arc<Mutex<Vec<Value>>>, tasks: &Tasks) -> [String; 2] {
         let socket = directory.join("docker.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [format!("unix://{}", socket.display()), format!("tcp://{}", port.local_addr().unwrap())];
         let create = async move |InPath(name): InPath<String>, Json(body): Json<Value>| {
-            asked.lock().push(body);
+            requests.lock().push(body);
             match name.as_str() {
                 "web" => Ok(Json(json!({ "Id": "run1" }))),
                 _ => Err((StatusCode::NOT_FOUND, Json(json!({ "message": "No such container" })))),
@@ -236,26 +242,26 @@ mod tests {
     #[tokio::test]
     async fn container_exit_code_sets_status() {
         let directory = tempfile::tempdir().unwrap();
-        let (tasks, asked) = (Tasks::new(), Arc::new(Mutex::new(Vec::new())));
+        let (tasks, requests) = (Tasks::new(), Arc::new(Mutex::new(Vec::new())));
         let dialler = Dialler::loopback_only();
         let command = command("/bin/bash", &["curl".into(), "-s".into(), "localhost".into()]);
-        for address in daemon(directory.path(), 1, Arc::clone(&asked), &tasks).await {
+        for address in daemon(directory.path(), 1, Arc::clone(&requests), &tasks).await {
             let daemon = Daemon::of(&address, "", &dialler).unwrap();
-            let found = run_at(&daemon, "web", &command, 100).await;
-            assert_eq!(found, Ok((CheckStatus::Warning, "fine!".into())), "{address}");
-            assert_eq!(asked.lock()[0]["Cmd"], json!(["/bin/bash", "-c", "curl -s localhost"]));
+            let finding = run_at(&daemon, "web", &command, 100).await;
+            assert_eq!(finding, Ok((CheckStatus::Warning, "fine!".into())), "{address}");
+            assert_eq!(requests.lock()[0]["Cmd"], json!(["/bin/bash", "-c", "curl -s localhost"]));
             let problem = run_at(&daemon, "other", &command, 100).await.unwrap_err();
             assert!(problem.contains("No such container"), "{problem}");
         }
         tasks.cancel();
-        for (address, words) in [
+        for (address, expected) in [
             (format!("unix://{}/none", directory.path().display()), "/none: No such file"),
             ("tcp://localhost".into(), "must be host:port"),
             ("ssh://somewhere".into(), "must be unix://PATH or tcp://HOST:PORT"),
         ] {
             let daemon = Daemon::of(&address, "", &dialler).unwrap();
             let problem = run_at(&daemon, "web", &command, 100).await.unwrap_err();
-            assert!(problem.contains(words), "{problem}");
+            assert!(problem.contains(expected), "{problem}");
         }
     }
 

@@ -17,7 +17,7 @@ use super::connect::{Dialler, ProxyPort, Tls, reach, reach_proxy};
 /// Path of the gRPC health check method.
 pub(in crate::local) const HEALTH_PATH: &str = "/grpc.health.v1.Health/Check";
 /// Maximum response size, in bytes.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 /// Size of a gRPC frame header: the compression flag and the length.
 const FRAME_HEAD_BYTES: usize = 5;
 /// Protobuf tag of the request's `service` string.
@@ -60,7 +60,7 @@ impl GrpcProbe {
             None => reach(&host, port, self.tls.as_ref(), true, dialler).await.map_err(failed)?,
         };
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let status = over(stream, async |sender| self.ask(sender, scheme).await).await.map_err(failed)?;
+        let status = over(stream, async |sender| self.check_health(sender, scheme).await).await.map_err(failed)?;
         match status {
             SERVING => Ok((CheckStatus::Passing, format!("gRPC check {}: success", self.written))),
             0 => Err(failed("serving status: UNKNOWN".into())),
@@ -70,7 +70,7 @@ impl GrpcProbe {
         }
     }
 
-    async fn ask(&self, mut sender: SendRequest<Bytes>, scheme: &str) -> Result<u64, String> {
+    async fn check_health(&self, mut sender: SendRequest<Bytes>, scheme: &str) -> Result<u64, String> {
         let request = Request::post(format!("{scheme}://{}{HEALTH_PATH}", self.address))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -151,8 +151,8 @@ async fn collect(body: &mut RecvStream) -> Result<Vec<u8>, String> {
     let mut message = Vec::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(|error| error.to_string())?;
-        if message.len() + data.len() > ANSWER_BYTES_MAX {
-            return Err(format!("the response exceeds {ANSWER_BYTES_MAX} bytes"));
+        if message.len() + data.len() > RESPONSE_BYTES_MAX {
+            return Err(format!("the response exceeds {RESPONSE_BYTES_MAX} bytes"));
         }
         message.extend_from_slice(&data);
         body.flow_control().release_capacity(data.len()).map_err(|error| error.to_string())?;
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     /// Starts a health service that returns this message or gRPC status code.
-    async fn server(tasks: &Tasks, answer: Result<&'static [u8], &'static str>) -> String {
+    async fn server(tasks: &Tasks, reply: Result<&'static [u8], &'static str>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tasks.spawn(async move {
@@ -208,7 +208,7 @@ mod tests {
                 let response = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
                 let mut body = respond.send_response(response, false).unwrap();
                 let mut trailers = HeaderMap::new();
-                let code = match answer {
+                let code = match reply {
                     Ok(message) => {
                         body.send_data(Bytes::from_static(message), false).unwrap();
                         "0"
@@ -226,19 +226,19 @@ mod tests {
     #[tokio::test]
     async fn grpc_health_response_sets_status() {
         let (tasks, dialler) = (Tasks::new(), Dialler::loopback_only());
-        for (answer, expected) in [
+        for (response, expected) in [
             (Ok(&[0, 0, 0, 0, 2, 8, 1][..]), Ok("success")),
             (Ok(&[0, 0, 0, 0, 2, 8, 2]), Err("NOT_SERVING")),
             (Ok(&[0, 0, 0, 0, 0]), Err("UNKNOWN")),
             (Ok(&[0, 0, 0, 0, 9, 8, 1]), Err("not a health status")),
             (Err("5"), Err("code 5: unknown service: 100% naïve")),
         ] {
-            let probe = GrpcProbe::of(&format!("{}/web", server(&tasks, answer).await), None);
+            let probe = GrpcProbe::of(&format!("{}/web", server(&tasks, response).await), None);
             match (probe.run(&dialler).await, expected) {
                 (Ok((CheckStatus::Passing, output)), Ok(part)) | (Err(output), Err(part)) => {
                     assert!(output.contains(part), "{output}");
                 }
-                (found, expected) => panic!("{found:?} instead of {expected:?}"),
+                (finding, expected) => panic!("{finding:?} instead of {expected:?}"),
             }
         }
         tasks.cancel();
@@ -247,8 +247,8 @@ mod tests {
     /// Starts a TLS server that serves HTTP/2 to clients that negotiate it.
     async fn secured(tasks: &Tasks) -> String {
         let now = SystemClock.now();
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
-        let signed = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
+        let signed = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
         let chain = KeyedChain::from_pem(&signed.chain_pem, &signed.key_pem).unwrap();
         let tls = lictor_identity::Tls::new(Arc::new(SystemClock));
         let tls = tls.https_server(&chain, None, &SpokenTls::default()).unwrap();
@@ -299,10 +299,10 @@ mod tests {
         assert_eq!(probe.run(&dialler).await, Ok((CheckStatus::Passing, "HTTP2 ping was successful".into())));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let probe = PingProbe { address: listener.local_addr().unwrap().to_string(), tls: None };
-        let (found, ()) = tokio::join!(probe.run(&dialler), async {
+        let (finding, ()) = tokio::join!(probe.run(&dialler), async {
             drop(listener.accept().await.unwrap());
         });
-        assert!(found.unwrap_err().contains("Failed to send ping"));
+        assert!(finding.unwrap_err().contains("Failed to send ping"));
         tasks.cancel();
     }
 

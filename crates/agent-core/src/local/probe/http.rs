@@ -44,7 +44,7 @@ pub(in crate::local) struct HttpProbe {
 }
 
 /// One response.
-struct Heard {
+struct ProbeResponse {
     status: StatusCode,
     location: Option<String>,
     body: String,
@@ -71,48 +71,51 @@ impl HttpProbe {
     }
 
     /// Stops reading an endless body, such as an event stream, before `limit`, because the status is already known.
-    pub(super) async fn run(&self, dialler: &Dialler, limit: Duration, kept: usize) -> Result<Finding, String> {
+    pub(super) async fn run(&self, dialler: &Dialler, limit: Duration, output_max: usize) -> Result<Finding, String> {
         let until = Instant::now() + (limit - limit / 10);
         let failed = |problem: String| format!("{}: {problem}", self.name());
         let (mut target, mut method, mut redirects) = (self.target.clone(), self.method.clone(), 0);
-        let (heard, note) = loop {
-            let heard = self.ask(&target, &method, dialler, kept, until).await.map_err(failed)?;
-            let Some(location) = heard.location.as_ref().filter(|_| heard.status.is_redirection()) else {
-                break (heard, "");
+        let (response, note) = loop {
+            let response = self.send(&target, &method, dialler, output_max, until).await.map_err(failed)?;
+            let Some(location) = response.location.as_ref().filter(|_| response.status.is_redirection()) else {
+                break (response, "");
             };
             if self.disable_redirects == Some(true) {
-                break (heard, " (redirect not followed: DisableRedirects is true)");
+                break (response, " (redirect not followed: DisableRedirects is true)");
             }
             let next = target.redirected(location).map_err(failed)?;
             if self.disable_redirects.is_none() && !next.host.eq_ignore_ascii_case(&self.target.host) {
-                break (heard, " (redirect to another host not followed: set DisableRedirects to false to follow it)");
+                break (
+                    response,
+                    " (redirect to another host not followed: set DisableRedirects to false to follow it)",
+                );
             }
             if redirects == REDIRECTS_MAX {
                 return Err(failed(format!("stopped after {REDIRECTS_MAX} redirects")));
             }
             redirects += 1;
             // As in browsers, only 307 and 308 preserve the method and body.
-            if !matches!(heard.status, StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT)
+            if !matches!(response.status, StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT)
                 && method != Method::HEAD
             {
                 method = Method::GET;
             }
             target = next;
         };
-        let reason = heard.status.canonical_reason().unwrap_or_default();
-        let code = heard.status.as_u16();
-        let output = format!("HTTP {} {}: {code} {reason}{note} Output: {}", self.method, self.url, heard.body);
-        Ok((health_of(heard.status), output))
+        let reason = response.status.canonical_reason().unwrap_or_default();
+        let code = response.status.as_u16();
+        let output = format!("HTTP {} {}: {code} {reason}{note} Output: {}", self.method, self.url, response.body);
+        Ok((health_of(response.status), output))
     }
 
-    async fn ask(
+    async fn send(
         &self,
         target: &HttpTarget,
         method: &Method,
         dialler: &Dialler,
-        kept: usize,
+        output_max: usize,
         until: Instant,
-    ) -> Result<Heard, String> {
+    ) -> Result<ProbeResponse, String> {
         let tls = target.tls.then_some(&self.tls);
         // The proxy exposes only the original target, not a redirect's.
         let proxy = self.proxy.as_ref().filter(|_| *target == self.target);
@@ -137,7 +140,11 @@ impl HttpProbe {
             let status = response.status();
             let location =
                 response.headers().get(LOCATION).map(|value| String::from_utf8_lossy(value.as_bytes()).into());
-            Ok::<_, String>(Heard { status, location, body: read_capped(response.into_body(), kept, until).await })
+            Ok::<_, String>(ProbeResponse {
+                status,
+                location,
+                body: read_capped(response.into_body(), output_max, until).await,
+            })
         };
         let result = connection.drive(exchange).await;
         result.map_err(|failure| failure.connection.map_or(failure.error, |error| innermost(&error)))
@@ -179,16 +186,16 @@ fn health_of(status: StatusCode) -> CheckStatus {
 }
 
 async fn read_capped(mut body: Incoming, limit: usize, until: Instant) -> String {
-    let mut kept = Vec::new();
+    let mut bytes = Vec::new();
     // The status is already known, so a truncated or endless body is not an error.
-    while kept.len() < limit
+    while bytes.len() < limit
         && let Ok(Some(Ok(frame))) = tokio::time::timeout_at(until, body.frame()).await
     {
         if let Some(data) = frame.data_ref() {
-            kept.extend_from_slice(&data[..data.len().min(limit - kept.len())]);
+            bytes.extend_from_slice(&data[..data.len().min(limit - bytes.len())]);
         }
     }
-    String::from_utf8_lossy(&kept).into_owned()
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 #[cfg(test)]
@@ -209,7 +216,7 @@ mod tests {
     }
 
     /// Serves one request and returns it.
-    async fn answer(listener: &TcpListener, response: &str) -> String {
+    async fn respond(listener: &TcpListener, response: &str) -> String {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = Vec::new();
         while !request.ends_with(b"\r\n\r\n") {
@@ -229,7 +236,7 @@ mod tests {
             header: BTreeMap::from([("x-API-key".into(), vec!["a".into(), "b".into()])]),
             ..CheckDefinition::default()
         };
-        tokio::join!(run(&definition), answer(&listener, response))
+        tokio::join!(run(&definition), respond(&listener, response))
     }
 
     #[tokio::test]
@@ -270,9 +277,9 @@ mod tests {
             CheckDefinition { http: format!("http://{address}/a b"), header, ..CheckDefinition::default() };
         let moved = |to: &str| format!("HTTP/1.1 301 Moved Permanently\r\nlocation: {to}\r\ncontent-length: 0\r\n\r\n");
         let far_end = async {
-            answer(&first, &moved("/a b/")).await;
-            let same_port = answer(&first, &moved(&format!("http://127.0.0.1:{port}/"))).await;
-            (same_port, answer(&second, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await)
+            respond(&first, &moved("/a b/")).await;
+            let same_port = respond(&first, &moved(&format!("http://127.0.0.1:{port}/"))).await;
+            (same_port, respond(&second, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await)
         };
         let ((status, output), (same_port, other_port)) = tokio::join!(run(&definition), far_end);
         assert_eq!(status, CheckStatus::Passing, "{output}");
@@ -283,7 +290,7 @@ mod tests {
             (Some(true), "/a b/".to_owned(), "DisableRedirects is true"),
         ] {
             let (definition, response) = (CheckDefinition { disable_redirects, ..definition.clone() }, moved(&to));
-            let ((status, output), _) = tokio::join!(run(&definition), answer(&first, &response));
+            let ((status, output), _) = tokio::join!(run(&definition), respond(&first, &response));
             assert!(status == CheckStatus::Critical && output.contains("301") && output.contains(note), "{output}");
         }
     }
@@ -301,8 +308,8 @@ mod tests {
         };
         let far_end = async {
             let moved = "HTTP/1.1 302 Found\r\nlocation: /new\r\ncontent-length: 0\r\n\r\n";
-            answer(&listener, moved).await;
-            answer(&listener, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nfine").await
+            respond(&listener, moved).await;
+            respond(&listener, "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nfine").await
         };
         let ((status, output), request) = tokio::join!(run(&definition), far_end);
         assert_eq!(status, CheckStatus::Passing);
@@ -310,7 +317,7 @@ mod tests {
         assert!(request.starts_with("GET /new HTTP/1.1\r\n"), "{request}");
         let away = CheckDefinition { method: String::new(), body: String::new(), ..definition };
         let moved = "HTTP/1.1 302 Found\r\nlocation: http://[fe80::9]/\r\ncontent-length: 0\r\n\r\n";
-        let ((status, output), _) = tokio::join!(run(&away), answer(&listener, moved));
+        let ((status, output), _) = tokio::join!(run(&away), respond(&listener, moved));
         assert_eq!(status, CheckStatus::Critical);
         assert!(output.contains("link-local"), "{output}");
     }
@@ -326,11 +333,11 @@ mod tests {
         let (dialler, limit) = (Dialler::loopback_only(), Duration::from_secs(20));
         let run = || probe.run(&dialler, limit, Programs::default(), OUTPUT_BYTES_MAX);
         let fine = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nfine";
-        let ((status, output), request) = tokio::join!(run(), answer(&proxy, fine));
+        let ((status, output), request) = tokio::join!(run(), respond(&proxy, fine));
         assert_eq!(status, CheckStatus::Passing, "{output}");
         assert!(request.to_ascii_lowercase().contains(&format!("host: {written}\r\n")), "{request}");
         drop(proxy);
-        let ((status, output), _) = tokio::join!(run(), answer(&service, fine));
+        let ((status, output), _) = tokio::join!(run(), respond(&service, fine));
         assert_eq!(status, CheckStatus::Passing, "{output}");
     }
 

@@ -104,12 +104,18 @@ impl Probe {
         }
     }
 
-    /// Runs the probe once with the timeout `limit`, retaining at most `kept` bytes of output.
-    pub(super) async fn run(&self, dialler: &Dialler, limit: Duration, programs: Programs, kept: usize) -> Finding {
-        let whole = if matches!(self, Self::Script(_)) { limit + SCRIPT_SLACK } else { limit };
-        let run = tokio::time::timeout(whole, self.unlimited(dialler, limit, programs, kept)).await;
-        let found = run.unwrap_or_else(|_| Err(self.too_slow(limit)));
-        found.unwrap_or_else(|problem| (CheckStatus::Critical, problem))
+    /// Runs the probe once with the timeout `limit`, retaining at most `output_max` bytes of output.
+    pub(super) async fn run(
+        &self,
+        dialler: &Dialler,
+        limit: Duration,
+        programs: Programs,
+        output_max: usize,
+    ) -> Finding {
+        let total = if matches!(self, Self::Script(_)) { limit + SCRIPT_SLACK } else { limit };
+        let run = tokio::time::timeout(total, self.unlimited(dialler, limit, programs, output_max)).await;
+        let finding = run.unwrap_or_else(|_| Err(self.too_slow(limit)));
+        finding.unwrap_or_else(|problem| (CheckStatus::Critical, problem))
     }
 
     async fn unlimited(
@@ -117,16 +123,16 @@ impl Probe {
         dialler: &Dialler,
         limit: Duration,
         programs: Programs,
-        kept: usize,
+        output_max: usize,
     ) -> Result<Finding, String> {
         match self {
-            Self::Http(probe) => probe.run(dialler, limit, kept).await,
+            Self::Http(probe) => probe.run(dialler, limit, output_max).await,
             Self::Tcp { address, tls } => tcp::run(address, tls.as_ref(), dialler).await,
             Self::Udp(address) => udp::run(address, limit, dialler).await,
             Self::Grpc(probe) => probe.run(dialler).await,
             Self::Ping(probe) => probe.run(dialler).await,
-            Self::Script(arguments) => script::run(arguments, limit, programs, kept).await,
-            Self::Docker { container, command } => docker::run(container, command, dialler, kept).await,
+            Self::Script(arguments) => script::run(arguments, limit, programs, output_max).await,
+            Self::Docker { container, command } => docker::run(container, command, dialler, output_max).await,
             Self::Unit(unit) => unit::run(unit).await,
         }
     }

@@ -79,9 +79,9 @@ impl Drop for Running {
     }
 }
 
-/// Runs the command `arguments` with the privileges in `programs`. Stdout and stderr are streamed into `said`, so
+/// Runs the command `arguments` with the privileges in `programs`. Stdout and stderr are streamed into `tail`, so
 /// partial output is available if the run is cancelled.
-pub(super) async fn run(arguments: &[String], programs: Programs, said: &Mutex<Tail>) -> Result<ExitStatus, String> {
+pub(super) async fn run(arguments: &[String], programs: Programs, tail: &Mutex<Tail>) -> Result<ExitStatus, String> {
     ENDING.lock().retain_mut(|child| matches!(child.try_wait(), Ok(None)));
     let program = arguments.first().cloned().unwrap_or_default();
     let failed = |error: io::Error| format!("cannot run {program:?}: {error}");
@@ -104,7 +104,7 @@ pub(super) async fn run(arguments: &[String], programs: Programs, said: &Mutex<T
             biased;
             read = output.read(&mut chunk), if open => match read.map_err(failed)? {
                 0 => open = false,
-                length => said.lock().push(&chunk[..length]),
+                length => tail.lock().push(&chunk[..length]),
             },
             ended = end.readable() => {
                 ended.map_err(failed)?.retain_ready();
@@ -115,7 +115,7 @@ pub(super) async fn run(arguments: &[String], programs: Programs, said: &Mutex<T
     while open {
         match output.try_read(&mut chunk) {
             Ok(0) | Err(_) => open = false,
-            Ok(length) => said.lock().push(&chunk[..length]),
+            Ok(length) => tail.lock().push(&chunk[..length]),
         }
     }
     running.ended().map_err(failed)
@@ -140,8 +140,8 @@ mod tests {
     use super::*;
 
     /// Returns the exit status and the output.
-    async fn run_it(arguments: &[String], kept: usize) -> Result<(ExitStatus, String), String> {
-        let output = Mutex::new(Tail::new(kept));
+    async fn run_it(arguments: &[String], output_max: usize) -> Result<(ExitStatus, String), String> {
+        let output = Mutex::new(Tail::new(output_max));
         let status = run(arguments, Programs::default(), &output).await?;
         Ok((status, output.into_inner().text()))
     }
@@ -221,8 +221,9 @@ mod tests {
             b"\x01\x03\xc3\xa9\xe2\x82\xac\xf0\x9f\x92\xa9".to_vec(),
             b"\x20\x80DISK CRITICAL - free space: / 3326 MB (5%)|/=2643MB;5948;5958;0;5968\r\n\0\x1b[31m".to_vec(),
         ];
-        let words: &[&[u8]] = &[b"\xc3\xa9", b"\xe2\x82\xac", b"\xf0\x9f\x92\xa9", b"\xff", b"\n", b"\0", b"Captured "];
-        let target = Target { name: "check-outputs", seeds, words, cases: 20_000 };
+        let dictionary: &[&[u8]] =
+            &[b"\xc3\xa9", b"\xe2\x82\xac", b"\xf0\x9f\x92\xa9", b"\xff", b"\n", b"\0", b"Captured "];
+        let target = Target { name: "check-outputs", seeds, words: dictionary, cases: 20_000 };
         target.run(|bytes| {
             let [step, limit, output @ ..] = bytes else { return 0 };
             let (step, limit) = (usize::from(*step).max(1), usize::from(*limit));

@@ -14,9 +14,9 @@ pub(super) async fn run(
     arguments: &[String],
     limit: Duration,
     programs: Programs,
-    kept: usize,
+    output_max: usize,
 ) -> Result<Finding, String> {
-    let output = Mutex::new(Tail::new(kept));
+    let output = Mutex::new(Tail::new(output_max));
     let ended = tokio::time::timeout(limit, process::run(arguments, programs, &output)).await;
     let output = output.into_inner().text();
     let Ok(status) = ended else {

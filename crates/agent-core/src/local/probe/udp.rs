@@ -17,15 +17,15 @@ const MARGIN: Duration = Duration::from_millis(50);
 pub(super) async fn run(address: &str, limit: Duration, dialler: &Dialler) -> Result<Finding, String> {
     let until = Instant::now() + limit.saturating_sub(MARGIN.min(limit / 2));
     let (host, port) = split_host_port("UDP", address)?;
-    let found = addresses(&host, port, dialler).await?;
-    let target = found.first().ok_or_else(|| format!("{host} has no addresses"))?;
+    let resolved = addresses(&host, port, dialler).await?;
+    let target = resolved.first().ok_or_else(|| format!("{host} has no addresses"))?;
     let any = if target.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let failed = |error: std::io::Error| format!("dial udp {target}: {error}");
     let socket = UdpSocket::bind((any, 0)).await.map_err(failed)?;
     socket.connect(target).await.map_err(failed)?;
     socket.send(&[]).await.map_err(failed)?;
-    let mut answer = [0; 1];
-    match tokio::time::timeout_at(until, socket.recv(&mut answer)).await {
+    let mut response = [0; 1];
+    match tokio::time::timeout_at(until, socket.recv(&mut response)).await {
         Ok(Ok(_)) | Err(_) => Ok((CheckStatus::Passing, format!("UDP connect {address}: Success"))),
         Ok(Err(error)) => Err(failed(error)),
     }

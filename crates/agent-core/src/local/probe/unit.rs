@@ -10,12 +10,12 @@ use super::process::{self, Tail};
 /// The command that queries systemd.
 const PROGRAM: &str = "systemctl";
 /// Maximum output, in bytes.
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 
 pub(super) async fn run(unit: &str) -> Result<Finding, String> {
     let arguments = [PROGRAM, "show", "--property=LoadState,ActiveState,SubState", "--", unit].map(str::to_owned);
     // This is not a user script, so it runs as the agent's own user.
-    let output = Mutex::new(Tail::new(ANSWER_BYTES_MAX));
+    let output = Mutex::new(Tail::new(RESPONSE_BYTES_MAX));
     let status = process::run(&arguments, Programs::default(), &output).await?;
     let output = output.into_inner().text();
     if !status.success() {
@@ -32,12 +32,12 @@ fn health_of(unit: &str, properties: &str) -> Finding {
     if loaded != "loaded" {
         return (CheckStatus::Critical, format!("Service \"{unit}\" is not loaded: {loaded}"));
     }
-    let (status, word) = match active {
+    let (status, description) = match active {
         "active" | "reloading" => (CheckStatus::Passing, "healthy"),
         "activating" | "deactivating" | "maintenance" => (CheckStatus::Warning, "changing state"),
         _ => (CheckStatus::Critical, "not running"),
     };
-    (status, format!("Service \"{unit}\" is {word}: {active} ({sub})"))
+    (status, format!("Service \"{unit}\" is {description}: {active} ({sub})"))
 }
 
 #[cfg(test)]

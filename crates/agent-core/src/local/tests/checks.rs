@@ -92,12 +92,12 @@ async fn five_thousand_checks_do_not_start_in_a_burst() {
     let mut before = 0;
     for _ in 0..100 {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let ran = local.rows.lock().checks.values().filter(|row| !row.check.output.is_empty()).count();
+        let ran = local.state.lock().checks.values().filter(|entry| !entry.check.output.is_empty()).count();
         counts.push(ran - before);
         before = ran;
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(local.rows.lock().checks.values().all(|row| row.check.output.contains("refused")));
+    assert!(local.state.lock().checks.values().all(|entry| entry.check.output.contains("refused")));
     // The mean is 50 per 100 ms.
     assert!(counts.iter().all(|count| *count < 110), "{counts:?}");
     assert!(counts.iter().filter(|count| **count > 10).count() > 90, "{counts:?}");
@@ -217,7 +217,7 @@ async fn remote_alias_tolerates_one_failed_read() {
         catalog.held.lock().checks.insert("disk".into(), HealthCheck::new("disk".parse().unwrap(), "disk", status, ""));
         assert_eq!(after_the_next_read().await, status);
     }
-    catalog.held.lock().refusal = Some(ApiError::no_leader());
+    catalog.held.lock().error = Some(ApiError::no_leader());
     assert_eq!(
         [after_the_next_read().await, after_the_next_read().await],
         [CheckStatus::Passing, CheckStatus::Critical]

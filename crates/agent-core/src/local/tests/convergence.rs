@@ -9,7 +9,7 @@ use lictor_types::error::ErrorKind;
 
 use super::*;
 
-struct World {
+struct Fixture {
     rng: lictor_runtime::SeededRng,
     fs: MemoryFs,
     catalog: Arc<Catalog>,
@@ -21,7 +21,7 @@ struct World {
     gone: BTreeSet<String>,
 }
 
-impl World {
+impl Fixture {
     fn new(seed: u64) -> Self {
         let fs = MemoryFs::new();
         let (local, tasks) = start(Some(&fs), &[]);
@@ -35,7 +35,7 @@ impl World {
     fn cut_off(&self) -> bool {
         let held = self.catalog.held.lock();
         let is_alone = self.local.alone_since.lock().is_some();
-        held.refusal.is_some() || held.loses_answers > 0 || held.silence.is_some() || is_alone
+        held.error.is_some() || held.responses_to_lose > 0 || held.silence.is_some() || is_alone
     }
 
     async fn register(&mut self) {
@@ -44,9 +44,9 @@ impl World {
         let written = serde_json::json!({"ID": id, "Name": "web", "Port": port, "Check": check});
         let definition = ServiceDefinition::from_json(&written).unwrap();
         self.gone.remove(&id);
-        let told = !self.cut_off();
+        let is_connected = !self.cut_off();
         self.local.register_service(definition, false, Credential::anonymous()).await.unwrap();
-        if told {
+        if is_connected {
             let held = self.catalog.held.lock();
             assert_eq!(held.services.get(&id).map(|service| service.port), Some(port), "acknowledged and not there");
         }
@@ -55,10 +55,10 @@ impl World {
 
     async fn deregister(&mut self) {
         let Some(id) = self.acknowledged.keys().nth(self.rng.below(12) as usize).cloned() else { return };
-        let told = !self.cut_off();
+        let is_connected = !self.cut_off();
         self.local.deregister_service(&id.parse().unwrap()).await.unwrap();
         self.acknowledged.remove(&id);
-        if told {
+        if is_connected {
             self.gone.insert(id);
         }
     }
@@ -96,7 +96,7 @@ impl World {
     async fn equal_after_healing(&self) {
         {
             let mut held = self.catalog.held.lock();
-            (held.refusal, held.loses_answers, held.silence) = (None, 0, None);
+            (held.error, held.responses_to_lose, held.silence) = (None, 0, None);
         }
         tokio::time::sleep(Local::SYNC_INTERVAL).await;
         let held = self.catalog.held.lock();
@@ -115,34 +115,34 @@ impl World {
 }
 
 async fn an_hour(seed: u64) {
-    let mut world = World::new(seed);
+    let mut fixture = Fixture::new(seed);
     let end = Instant::now() + Duration::from_secs(3600);
     let mut next_heal = Instant::now() + Duration::from_secs(300);
     while Instant::now() < end {
-        match world.rng.below(30) {
-            0..8 => world.register().await,
-            8..13 => world.deregister().await,
-            13 | 14 => world.crash(),
-            15 => world.catalog.held.lock().refusal = Some(ApiError::no_leader()),
-            16 => world.catalog.held.lock().refusal = Some(ApiError::new(ErrorKind::Unavailable, "no server")),
-            17 => world.catalog.held.lock().refusal = None,
-            18 => world.catalog.held.lock().loses_answers = 2,
-            19 => world.catalog.held.lock().silence = Some(Silence::Asks),
-            20 => world.catalog.held.lock().silence = Some(Silence::Answers),
-            21 | 22 => world.catalog.held.lock().silence = None,
-            23 => world.disturb(),
-            _ => world.report().await,
+        match fixture.rng.below(30) {
+            0..8 => fixture.register().await,
+            8..13 => fixture.deregister().await,
+            13 | 14 => fixture.crash(),
+            15 => fixture.catalog.held.lock().error = Some(ApiError::no_leader()),
+            16 => fixture.catalog.held.lock().error = Some(ApiError::new(ErrorKind::Unavailable, "no server")),
+            17 => fixture.catalog.held.lock().error = None,
+            18 => fixture.catalog.held.lock().responses_to_lose = 2,
+            19 => fixture.catalog.held.lock().silence = Some(Silence::Requests),
+            20 => fixture.catalog.held.lock().silence = Some(Silence::Responses),
+            21 | 22 => fixture.catalog.held.lock().silence = None,
+            23 => fixture.disturb(),
+            _ => fixture.report().await,
         }
-        world.never_back();
-        tokio::time::sleep(Duration::from_millis(world.rng.below(10_000))).await;
-        world.never_back();
+        fixture.never_back();
+        tokio::time::sleep(Duration::from_millis(fixture.rng.below(10_000))).await;
+        fixture.never_back();
         if Instant::now() >= next_heal {
-            world.equal_after_healing().await;
+            fixture.equal_after_healing().await;
             next_heal = Instant::now() + Duration::from_secs(300);
         }
     }
-    world.equal_after_healing().await;
-    world.tasks.cancel();
+    fixture.equal_after_healing().await;
+    fixture.tasks.cancel();
 }
 
 /// The backoff once kept growing across an outage, so the first failure after recovery cost up to 30 s.
@@ -150,11 +150,11 @@ async fn an_hour(seed: u64) {
 async fn backoff_resets_after_reconnect() {
     let (local, _tasks) = start(None, &[serde_json::json!({"Name": "web"})]);
     let (catalog, reconnections) = in_sync(&local);
-    catalog.held.lock().refusal = Some(ApiError::no_leader());
+    catalog.held.lock().error = Some(ApiError::no_leader());
     tokio::time::sleep(2 * Local::SYNC_INTERVAL).await;
     reconnections.send_modify(|count| *count += 1);
     tokio::time::sleep(Duration::from_millis(1)).await;
-    catalog.held.lock().refusal = None;
+    catalog.held.lock().error = None;
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(catalog.held.lock().services.len(), 1);
 }

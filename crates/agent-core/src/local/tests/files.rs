@@ -178,7 +178,7 @@ async fn restart_resets_critical_timer() {
     assert_eq!(local.services().len(), 1, "it was deregistered before it had time to renew");
     tokio::time::sleep(Duration::from_secs(20)).await;
     let check = local.check(&id).unwrap();
-    assert_eq!((check.status, check.output), (CheckStatus::Critical, expired), "said once");
+    assert_eq!((check.status, check.output), (CheckStatus::Critical, expired), "the expiry is reported once");
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert_eq!(local.services().len(), 0);
 }
@@ -215,13 +215,13 @@ async fn api_script_checks_are_rejected_when_only_local_ones_are_enabled() {
     let definition = CheckDefinition::from_json(&script).unwrap();
     let refused = async |settings| {
         let (local, _tasks) = start_with(None, &[], &[], settings);
-        let refusal = local.register_check(definition.clone(), Credential::anonymous()).await.unwrap_err();
-        (refusal.status(), refusal.text)
+        let error = local.register_check(definition.clone(), Credential::anonymous()).await.unwrap_err();
+        (error.status(), error.text)
     };
     let none = CheckSettings::default();
-    let words = "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or \
+    let expected = "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or \
                  'enable_local_script_checks' to true";
-    assert_eq!(refused(none).await, (500, words.into()));
+    assert_eq!(refused(none).await, (500, expected.into()));
     let of_files = CheckSettings { scripts_of_files: true, ..none };
     assert!(refused(of_files).await.1.contains("from remote calls"));
     let (local, _tasks) = start_with(None, &[], &[script], of_files);

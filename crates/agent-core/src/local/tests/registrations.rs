@@ -133,10 +133,10 @@ async fn registration_without_leader_is_acknowledged_and_synced_later() {
     let (local, _tasks) = start(None, &[]);
     let (catalog, _reconnections) = in_sync(&local);
     tokio::time::sleep(Duration::from_secs(1)).await;
-    catalog.held.lock().refusal = Some(ApiError::no_leader());
+    catalog.held.lock().error = Some(ApiError::no_leader());
     register(&local).await;
     assert!(catalog.held.lock().services.is_empty());
-    catalog.held.lock().refusal = None;
+    catalog.held.lock().error = None;
     tokio::time::sleep(Duration::from_secs(30)).await;
     assert!(catalog.held.lock().services.contains_key("web"));
 }
@@ -147,18 +147,18 @@ async fn only_first_change_waits_long_during_outage() {
     let (catalog, _reconnections) = in_sync(&local);
     register(&local).await;
     let id: CheckId = "service:web".parse().unwrap();
-    let told = async |status| {
+    let update = async |status| {
         let begun = Instant::now();
         local.set_ttl(&id, status, "").await.unwrap();
         (catalog.held.lock().checks["service:web"].status == status, begun.elapsed().as_secs())
     };
-    catalog.held.lock().silence = Some(Silence::Asks);
-    assert_eq!(told(CheckStatus::Passing).await, (false, 8));
-    assert_eq!(told(CheckStatus::Warning).await, (false, 0));
+    catalog.held.lock().silence = Some(Silence::Requests);
+    assert_eq!(update(CheckStatus::Passing).await, (false, 8));
+    assert_eq!(update(CheckStatus::Warning).await, (false, 0));
     catalog.held.lock().silence = None;
     tokio::time::sleep(Duration::from_secs(40)).await;
     catalog.held.lock().slowness = Duration::from_secs(3);
-    assert_eq!(told(CheckStatus::Passing).await, (true, 3));
+    assert_eq!(update(CheckStatus::Passing).await, (true, 3));
 }
 
 /// While catching up after an outage, the agent once acknowledged changes as if the servers were still down.
@@ -168,7 +168,7 @@ async fn change_waits_for_recovered_servers_during_catch_up() {
     let (catalog, _reconnections) = in_sync(&local);
     register(&local).await;
     let id: CheckId = "service:web".parse().unwrap();
-    catalog.held.lock().silence = Some(Silence::Asks);
+    catalog.held.lock().silence = Some(Silence::Requests);
     local.set_ttl(&id, CheckStatus::Passing, "").await.unwrap();
     let db = ServiceDefinition::from_json(&json!({"Name": "db"})).unwrap();
     local.register_service(db, false, Credential::anonymous()).await.unwrap();
@@ -246,18 +246,18 @@ async fn reregistration_keeps_status_and_replaces_checks_only_on_request() {
     let extra = json!({"Name": "extra", "ServiceID": "web", "TTL": "1h"});
     local.register_check(CheckDefinition::from_json(&extra).unwrap(), Credential::anonymous()).await.unwrap();
     register(&local).await;
-    let found = || local.check(&id).map(|check| (check.status, check.output)).unwrap();
-    assert_eq!(found(), (CheckStatus::Passing, "ok".into()));
+    let current = || local.check(&id).map(|check| (check.status, check.output)).unwrap();
+    assert_eq!(current(), (CheckStatus::Passing, "ok".into()));
     assert_eq!(local.checks().len(), 2);
     // Many clients always send `critical` as the initial status.
     let named = json!({"CheckID": id.as_str(), "Name": "beat", "TTL": "10s", "Status": "critical"});
-    let whole = ServiceDefinition::from_json(&json!({"Name": "web", "Port": 80, "Check": named})).unwrap();
-    local.register_service(whole, false, Credential::anonymous()).await.unwrap();
-    assert_eq!(found(), (CheckStatus::Passing, "ok".into()));
+    let complete = ServiceDefinition::from_json(&json!({"Name": "web", "Port": 80, "Check": named})).unwrap();
+    local.register_service(complete, false, Credential::anonymous()).await.unwrap();
+    assert_eq!(current(), (CheckStatus::Passing, "ok".into()));
     let mut alone = CheckDefinition::from_json(&named).unwrap();
     alone.service_id = "web".into();
     local.register_check(alone, Credential::anonymous()).await.unwrap();
-    assert_eq!(found(), (CheckStatus::Passing, "ok".into()));
+    assert_eq!(current(), (CheckStatus::Passing, "ok".into()));
     local.register_service(web(), true, Credential::anonymous()).await.unwrap();
     assert_eq!(local.checks().len(), 1);
 }
@@ -265,23 +265,23 @@ async fn reregistration_keeps_status_and_replaces_checks_only_on_request() {
 #[tokio::test(start_paused = true)]
 async fn unknown_ids_are_rejected_with_consul_messages() {
     let (local, _tasks) = start(None, &[json!({"Name": "web"})]);
-    let refusal = local.deregister_service(&"x".parse().unwrap()).await.unwrap_err();
+    let error = local.deregister_service(&"x".parse().unwrap()).await.unwrap_err();
     assert_eq!(
-        (refusal.status(), refusal.text.as_str()),
+        (error.status(), error.text.as_str()),
         (404, "Unknown service ID \"x\". Ensure that the service ID is passed, not the service name.")
     );
-    let refusal = local.set_ttl(&"x".parse().unwrap(), CheckStatus::Passing, "").await.unwrap_err();
+    let error = local.set_ttl(&"x".parse().unwrap(), CheckStatus::Passing, "").await.unwrap_err();
     assert_eq!(
-        (refusal.status(), refusal.text.as_str()),
+        (error.status(), error.text.as_str()),
         (404, "Unknown check ID \"x\". Ensure that the check ID is passed, not the check name.")
     );
     let check = CheckDefinition::from_json(&json!({"Name": "c", "ServiceID": "x", "TTL": "1s"})).unwrap();
-    let refusal = local.register_check(check, Credential::anonymous()).await.unwrap_err();
-    assert_eq!((refusal.status(), refusal.text.as_str()), (404, "ServiceID \"x\" does not exist"));
+    let error = local.register_check(check, Credential::anonymous()).await.unwrap_err();
+    assert_eq!((error.status(), error.text.as_str()), (404, "ServiceID \"x\" does not exist"));
     let check = CheckDefinition::from_json(&json!({"Name": "c", "TCP": "127.0.0.1:1", "Interval": "1h"})).unwrap();
     local.register_check(check, Credential::anonymous()).await.unwrap();
-    let refusal = local.set_ttl(&"c".parse().unwrap(), CheckStatus::Passing, "").await.unwrap_err();
-    assert_eq!((refusal.status(), refusal.text.as_str()), (500, "CheckID \"c\" does not have associated TTL"));
+    let error = local.set_ttl(&"c".parse().unwrap(), CheckStatus::Passing, "").await.unwrap_err();
+    assert_eq!((error.status(), error.text.as_str()), (500, "CheckID \"c\" does not have associated TTL"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -289,10 +289,10 @@ async fn a_check_that_changes_its_instance_is_not_lost_with_the_old_one() {
     let fs = MemoryFs::new();
     let (local, tasks) = start(Some(&fs), &[]);
     let (old, new): (ServiceId, ServiceId) = ("old".parse().unwrap(), "new".parse().unwrap());
-    let nobody = Credential::anonymous;
+    let anonymous = Credential::anonymous;
     for name in ["old", "new"] {
         let service = ServiceDefinition::from_json(&json!({"Name": name})).unwrap();
-        local.register_service(service, false, nobody()).await.unwrap();
+        local.register_service(service, false, anonymous()).await.unwrap();
     }
     let of = |service: &ServiceId| {
         CheckDefinition::from_json(&json!({"ID": "c", "Name": "c", "ServiceID": service.as_str(), "TTL": "60s"}))
@@ -300,8 +300,8 @@ async fn a_check_that_changes_its_instance_is_not_lost_with_the_old_one() {
     };
     // All three are queued before the first is applied.
     let (first, second, third) = tokio::join!(
-        local.register_check(of(&old), nobody()),
-        local.register_check(of(&new), nobody()),
+        local.register_check(of(&old), anonymous()),
+        local.register_check(of(&new), anonymous()),
         local.deregister_service(&old),
     );
     first.and(second).and(third).unwrap();
