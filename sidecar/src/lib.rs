@@ -1,4 +1,6 @@
-//! The sidecar: a per-pod client agent and an mTLS proxy.
+//! The sidecar: a per-pod client agent that runs the proxy of `lictor_proxy`.
+//!
+//! `pod` has the lifecycle, from login to drain. `transparent` has the listeners for redirected traffic.
 //!
 //! Invariants
 //! - Fails closed: no mesh connection is accepted without a certificate and intentions.
@@ -8,50 +10,18 @@
 //! - Outside the pod, the sidecar dials only the servers' RPC port and other sidecars' inbound ports. In transparent
 //!   mode it also dials what the application dialled.
 
-mod access_log;
-mod admin;
-mod balance;
-mod buffer;
-mod call;
-mod certificate;
-mod client_agent;
-mod connections;
-mod copy;
-mod drain;
-mod handover;
-mod http;
-mod inbound;
-mod intention;
-mod limits;
-mod memory;
-mod mesh_ports;
-mod metrics;
-mod on_demand;
-mod outbound;
-mod plans;
+mod compat;
 mod pod;
-mod probe;
-mod proxy;
-mod race;
-mod readiness;
-mod register;
 mod settings;
-mod sidecar;
-mod socket;
-mod stream;
+#[cfg(test)]
+mod testing;
 #[cfg(test)]
 mod tests;
 mod transparent;
-mod upstream;
-mod wake_filter;
-mod workers;
 
-#[cfg(test)]
-mod testing;
-
-pub use plans::{PlanSource, TcpPlans};
-pub use pod::PodSettings;
-pub use proxy::{Proxy, ProxyGroup, ProxySettings};
-pub use settings::{DEFAULT_DRAIN_LIMIT, ServiceCheck, ServiceSpec, SettingsError, SidecarSettings, UpstreamSpec};
-pub use sidecar::{Sidecar, SidecarAddresses, StartError};
-pub use workers::Workers;
+#[doc(hidden)]
+pub use compat::*;
+pub use lictor_proxy::{SettingsError, UpstreamSpec, Workers};
+pub use pod::settings::PodSettings;
+pub use pod::startup::{Sidecar, SidecarAddresses, StartError};
+pub use settings::{DEFAULT_DRAIN_LIMIT, ServiceCheck, ServiceSpec, SidecarSettings};

@@ -1,13 +1,12 @@
 //! Sidecar settings, validated together before startup.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use lictor_identity::spiffe::Segment;
+use lictor_proxy::{SettingsError, UpstreamSpec, name_and_port};
 use lictor_rpc::enrollment::Proof;
-use lictor_types::name::NameError;
 use lictor_types::{NodeName, ServiceName};
 
 /// Default drain timeout for inbound connections. It is below Kubernetes' default grace period of 30 s, so the sidecar
@@ -73,74 +72,6 @@ pub enum ServiceCheck {
     Http(String),
 }
 
-/// A service that the application calls.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UpstreamSpec {
-    /// Its name.
-    pub service: ServiceName,
-    /// The upstream's datacenter; `None` for the local one.
-    pub datacenter: Option<String>,
-    /// Where the application dials it.
-    pub local: SocketAddr,
-}
-
-/// An invalid setting.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SettingsError {
-    /// The value has no port.
-    #[error("{0:?} is not NAME:PORT: there is no colon; expected for example web:8080")]
-    NoColon(String),
-    /// The port is invalid.
-    #[error("{text:?} is not NAME:PORT: {port:?} is not a number from 1 to 65535")]
-    Port {
-        /// The complete value.
-        text: String,
-        /// The invalid port.
-        port: String,
-    },
-    /// The service name is invalid.
-    #[error("{text:?} is not NAME:PORT: {source}")]
-    Name {
-        /// The complete value.
-        text: String,
-        /// What is wrong with the name.
-        source: NameError,
-    },
-    /// The name is not valid in a SPIFFE ID.
-    #[error("name {0:?} is not valid in a certificate: use only letters, digits, dots, hyphens and underscores")]
-    Identity(String),
-    /// There are more services than ports.
-    #[error("no inbound port left for {0:?}: use a lower first port or fewer services")]
-    NoInboundPort(String),
-    /// The check's path is invalid.
-    #[error("{0:?} is not NAME:/PATH, for example web:/healthz")]
-    CheckPath(String),
-    /// A check refers to an undefined service.
-    #[error("check refers to unknown service {0:?}: define it with -service")]
-    CheckOfNothing(String),
-    /// A name or port is duplicated.
-    #[error("{what} {value} is given twice")]
-    Twice {
-        /// The kind of value.
-        what: &'static str,
-        /// The value.
-        value: String,
-    },
-    /// A required setting is missing.
-    #[error("{0}")]
-    Missing(&'static str),
-    /// A plaintext listener would be reachable from outside the pod.
-    #[error(
-        "the {what} address {address} is not on loopback: the listener is unencrypted and uses the pod's ACL token"
-    )]
-    NotLoopback {
-        /// The listener: HTTP or DNS.
-        what: &'static str,
-        /// The address.
-        address: SocketAddr,
-    },
-}
-
 impl ServiceSpec {
     /// Parses `web:8080` as the service at zero-based `position`. The first service listens on `first_inbound`, and the
     /// others follow two ports apart.
@@ -177,30 +108,6 @@ impl ServiceSpec {
             .ok_or_else(|| SettingsError::CheckOfNothing(name.into()))?;
         service.check = ServiceCheck::Http(path.into());
         Ok(())
-    }
-}
-
-impl UpstreamSpec {
-    /// Parses `api:9090`, or `api:9090:dc2` for a remote datacenter. The application dials that port on 127.0.0.1.
-    ///
-    /// # Errors
-    /// `text` is not `NAME:PORT` or `NAME:PORT:DATACENTER`.
-    pub fn parse(text: &str) -> Result<Self, SettingsError> {
-        let (here, datacenter) = match text.rsplit_once(':') {
-            Some((here, datacenter)) if here.contains(':') => (here, Some(datacenter.to_ascii_lowercase())),
-            _ => (text, None),
-        };
-        let (service, port) = name_and_port(here)?;
-        Ok(Self { service, datacenter, local: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) })
-    }
-}
-
-impl fmt::Display for UpstreamSpec {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.datacenter {
-            Some(datacenter) => write!(formatter, "{} of {datacenter}", self.service),
-            None => self.service.fmt(formatter),
-        }
     }
 }
 
@@ -261,18 +168,10 @@ fn find_twice(what: &'static str, values: impl Iterator<Item = String>, wrong: &
     }
 }
 
-fn name_and_port(text: &str) -> Result<(ServiceName, u16), SettingsError> {
-    let (name, port) = text.rsplit_once(':').ok_or_else(|| SettingsError::NoColon(text.into()))?;
-    let port = match port.parse() {
-        Ok(port) if port > 0 => port,
-        _ => return Err(SettingsError::Port { text: text.into(), port: port.into() }),
-    };
-    let name = name.parse().map_err(|source| SettingsError::Name { text: text.into(), source })?;
-    Ok((name, port))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     fn inbound() -> SocketAddr {
@@ -306,20 +205,6 @@ mod tests {
         assert!(matches!(ServiceSpec::parse("a:1", 60_000, inbound()), Err(SettingsError::NoInboundPort(_))));
         let free = ServiceSpec::parse("a:1", 3, "127.0.0.1:0".parse().unwrap()).unwrap();
         assert_eq!(free.inbound_address.port(), 0);
-    }
-
-    #[test]
-    fn invalid_service_error_names_value_and_cause() {
-        for (text, expected_error) in [
-            ("web", "there is no colon"),
-            ("web:http", "\"http\" is not a number"),
-            ("web:0", "from 1 to 65535"),
-            ("web:65536", "from 1 to 65535"),
-            (":8080", "must not be empty"),
-        ] {
-            let error = UpstreamSpec::parse(text).unwrap_err().to_string();
-            assert!(error.contains(expected_error) && error.contains(text), "{text}: {error}");
-        }
     }
 
     #[test]

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use lictor_identity::{
-    CaError, CaShape, Credential as Certificate, MeshCa, SigningRequest, SpiffeId, TrustDomain, certificate_facts,
-};
+use lictor_identity::{CaError, CaShape, MeshCa, SpiffeId, TrustDomain, certificate_facts};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::{Datacenter, SharedDatacenter};
 use lictor_runtime::clock::SimulatedClock;
@@ -18,89 +16,13 @@ use lictor_types::discovery_chain::{ChainAnswer, ChainNode, ChainResolver, Chain
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::service::NodeServices;
 use lictor_types::{
-    Action, Answer, ApiError, CaRoot, CaRoots, CheckServiceNode, CheckStatus, Command, Credential, HealthCheck, Index,
-    Intention, LeafCertificate, Node, Outcome, Query, QueryOptions, Read, SourceIntention, intention,
+    Answer, ApiError, CaRoot, CaRoots, CheckServiceNode, CheckStatus, Command, Credential, HealthCheck, Index,
+    Intention, LeafCertificate, Node, Outcome, Query, QueryOptions, Read,
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// Test timeout, long enough for a busy machine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(20);
-
-pub(crate) fn trust_domain() -> TrustDomain {
-    "11111111-2222-3333-4444-555555555555.consul".parse().unwrap()
-}
-
-pub(crate) fn spiffe_id(service: &str) -> SpiffeId {
-    SpiffeId::service(&trust_domain(), "dc1", service).unwrap()
-}
-
-pub(crate) fn authority() -> MeshCa {
-    MeshCa::create(trust_domain(), "dc1", SystemClock.now(), &SystemRng).unwrap()
-}
-
-/// A certificate for `service`, issued by `authority` and trusting its roots.
-pub(crate) fn certificate(authority: &MeshCa, service: &str) -> Certificate {
-    let (id, now) = (spiffe_id(service), SystemClock.now());
-    let request = SigningRequest::create(&id).unwrap();
-    let leaf = authority.sign_leaf(&request.csr_pem, &id, Duration::from_secs(3600), now, &SystemRng).unwrap();
-    Certificate::from_pem(&leaf.chain_pem, &request.key_pem, authority.root_pem(), now).unwrap()
-}
-
-pub(crate) fn intention(source: &str, destination: &str, action: Action) -> Intention {
-    Intention {
-        destination: destination.into(),
-        source: SourceIntention {
-            precedence: intention::precedence(source, destination),
-            ..SourceIntention::new(source, action)
-        },
-        create_index: Index(1),
-        modify_index: Index(1),
-        meta: BTreeMap::new(),
-    }
-}
-
-/// A healthy proxy of `service` at `address`.
-pub(crate) fn instance(service: &str, address: &str) -> CheckServiceNode {
-    let (host, port) = address.rsplit_once(':').unwrap();
-    let service = serde_json::from_value(serde_json::json!({
-        "Kind": "connect-proxy",
-        "Service": format!("{service}-sidecar-proxy"),
-        "Address": host,
-        "Port": port.parse::<u16>().unwrap(),
-        "Proxy": { "DestinationServiceName": service },
-    }));
-    CheckServiceNode {
-        node: Node {
-            id: String::new(),
-            name: "pod.apps".parse().unwrap(),
-            address: host.into(),
-            datacenter: "dc1".into(),
-            tagged_addresses: BTreeMap::new(),
-            meta: BTreeMap::new(),
-            create_index: Index(1),
-            modify_index: Index(1),
-            locality: None,
-        },
-        service: service.unwrap(),
-        checks: Vec::new(),
-    }
-}
-
-/// A request head from `METHOD TARGET` and lines of `name: value`.
-pub(crate) fn head(text: &str) -> hyper::http::request::Parts {
-    let mut lines = text.lines();
-    let (method, target) = lines.next().unwrap().split_once(' ').unwrap();
-    let request = hyper::Request::builder().method(method).uri(target);
-    let headers = lines.map(|line| line.split_once(": ").unwrap());
-    headers.fold(request, |request, (name, value)| request.header(name, value)).body(()).unwrap().into_parts().0
-}
-
-/// A plain connection over loopback.
-pub(crate) fn client() -> crate::http::exchange::Client {
-    let (clock, rng): (Arc<dyn Clock>, Arc<dyn lictor_runtime::Rng>) = (Arc::new(SystemClock), Arc::new(SystemRng));
-    crate::http::exchange::Client::between(([127, 0, 0, 1], 50_000).into(), ([127, 0, 0, 1], 9191).into(), &clock, &rng)
-}
+pub(crate) use lictor_proxy::testing::{LIMIT, authority, certificate, instance, intention, spiffe_id, trust_domain};
 
 /// The discovery chain of a service that no config entry routes.
 fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {

@@ -1,8 +1,6 @@
 //! Tests that span the modules of the sidecar.
 
 #[cfg(test)]
-mod http;
-#[cfg(test)]
 mod lifecycle;
 #[cfg(test)]
 mod pod;

@@ -17,6 +17,7 @@ mod dns;
 mod outbound;
 mod plain;
 mod policy;
+mod ports;
 mod route;
 mod table;
 #[cfg(test)]
@@ -28,6 +29,11 @@ use std::sync::Arc;
 
 use lictor_agent_core::Agent;
 use lictor_identity::SpiffeId;
+use lictor_proxy::Workers;
+use lictor_proxy::inbound::{Drain, PublishedPorts};
+use lictor_proxy::io::socket::{BindError, BoundPort};
+use lictor_proxy::outbound::Dialer;
+use lictor_proxy::telemetry::{Counters, DirectionMetrics};
 use lictor_redirect::RedirectConfig;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
@@ -36,20 +42,13 @@ use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::connections::Connections;
-use crate::drain::Drain;
-use crate::mesh_ports::PublishedPorts;
-use crate::metrics::Counters;
-use crate::outbound::Dialer;
 use crate::settings::SidecarSettings;
-use crate::sidecar::StartError;
-use crate::socket::BoundPort;
-use crate::workers::Workers;
 use dns::DnsSockets;
 use outbound::Redirected;
 use plain::PlainInbound;
 use policy::Policy;
-pub(crate) use table::Table;
+use ports::TablePorts;
+use table::Table;
 
 const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 const WILDCARD: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
@@ -68,7 +67,7 @@ pub(crate) struct Transparent {
 
 impl Transparent {
     /// Binds the ports of `redirect`. The DNS relay takes the place of the agent's listener on the same port.
-    pub(crate) fn bind(redirect: &RedirectConfig, settings: &mut SidecarSettings) -> Result<Self, StartError> {
+    pub(crate) fn bind(redirect: &RedirectConfig, settings: &mut SidecarSettings) -> Result<Self, BindError> {
         settings.dns_address.take_if(|address| Some(address.port()) == redirect.dns_port);
         let dns = redirect.dns_port.map(|port| each_family("redirected DNS", LOOPBACK, port, DnsSockets::bind));
         let plain_port = redirect.plain_inbound_port;
@@ -92,8 +91,8 @@ impl Transparent {
     }
 
     /// Where the address table lists the ports of `service`.
-    pub(crate) fn ports_of(&self, service: &ServiceName) -> Arc<PublishedPorts> {
-        Arc::new(PublishedPorts { table: self.table.subscribe(), pod: self.pod, service: service.clone() })
+    pub(crate) fn ports_of(&self, service: &ServiceName) -> Arc<dyn PublishedPorts> {
+        Arc::new(TablePorts { table: self.table.subscribe(), pod: self.pod, service: service.clone() })
     }
 
     /// Waits for what [`Transparent::watch`] loads.
@@ -125,8 +124,7 @@ impl Transparent {
     /// that has accepted a connection, and that the catalog did not list, as outside the mesh.
     pub(crate) fn open_plain(
         self,
-        connections: Connections,
-        counters: Arc<Counters>,
+        metrics: &DirectionMetrics,
         drain: Drain,
         tasks: &Tasks,
         workers: &Workers,
@@ -134,8 +132,8 @@ impl Transparent {
         let inbound = Arc::new(PlainInbound {
             services: self.services,
             policy: self.policy.subscribe(),
-            connections,
-            counters,
+            connections: metrics.connections.clone(),
+            counters: Arc::clone(&metrics.counters),
             drain,
             tasks: tasks.clone(),
         });
@@ -152,7 +150,7 @@ fn each_family<T>(
     addresses: [IpAddr; 2],
     port: u16,
     bind: fn(SocketAddr) -> io::Result<T>,
-) -> Result<Vec<T>, StartError> {
+) -> Result<Vec<T>, BindError> {
     let mut bound = Vec::new();
     for address in addresses.map(|ip| SocketAddr::new(ip, port)) {
         match bind(address) {
@@ -160,7 +158,7 @@ fn each_family<T>(
             Err(error) if address.is_ipv6() && error.kind() != io::ErrorKind::AddrInUse => {
                 tracing::debug!(%address, %error, what, "not listening on IPv6");
             }
-            Err(source) => return Err(StartError::Bind { what: what.into(), address, source }),
+            Err(source) => return Err(BindError { what: what.into(), address, source }),
         }
     }
     Ok(bound)

@@ -74,7 +74,7 @@ fn untrusted_regular_expressions_have_a_compile_budget() {
         PRODUCT,
         &["Regex::new(", "RegexBuilder", "RegexSet"],
         // Address templates come from the agent's own configuration. The proxy matches bytes, and charges a budget itself.
-        &["crates/regex", "crates/config/src/sockaddr.rs", "sidecar/src/http/matcher.rs"],
+        &["crates/regex", "crates/config/src/sockaddr.rs", "crates/proxy/src/http/matcher.rs"],
         "compile with lictor_regex, which rejects an expensive pattern first",
     );
 }

@@ -5,26 +5,20 @@
 //! inbound    application <─ pool <─ authorize <─ normalize <─ message <─ server <─ detect <════════╝
 //! ```
 //!
+//! A listener implements [`server::Handler`]. The engine imports no listener.
+//!
 //! Invariants
 //! - Intentions see exactly the path and headers that the application receives.
 //! - A body that breaks off never looks complete.
 //! - A connection whose exchange is unfinished is never reused, and upgraded bytes flow only after the 101.
 //! - A request is sent twice only if a retry policy says so, or if it provably was not processed.
 
-mod client_cert;
 pub(crate) mod detect;
 pub(crate) mod exchange;
-pub(crate) mod exposed;
 pub(crate) mod failure;
-mod hash;
-pub(crate) mod inbound;
 pub(crate) mod matcher;
 pub(crate) mod message;
-mod normalize;
-pub(crate) mod outbound;
 pub(crate) mod pool;
-mod request_body;
-mod response;
-pub(crate) mod retry;
-pub(crate) mod route;
+pub(crate) mod request_body;
+pub(crate) mod response;
 pub(crate) mod server;

@@ -3,12 +3,12 @@
 //! Serves `GET /started` (startup probe), `GET /ready`, `GET` or `POST /drain` (the `preStop` hook, called by
 //! `lictor sidecar drain`; responds once the drain completes) and `GET /metrics` (Prometheus text format). It handles
 //! one request per connection, reads no bodies and exposes no mesh data. In a pod it also serves the endpoints of
-//! [`pod`], some on listeners of their own.
+//! [`endpoints`], some on listeners of their own.
 //!
 //! Invariants
 //! - `/drain` accepts only loopback clients, so it cannot be triggered from outside the pod.
 
-pub(crate) mod pod;
+pub(crate) mod endpoints;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -22,13 +22,12 @@ use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lictor_identity::Credentials;
+use lictor_proxy::inbound::{Drain, Phase};
+use lictor_proxy::io::Connections;
+use lictor_proxy::telemetry::Metrics;
 use lictor_runtime::{AcceptFailures, Clock, Tasks};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-
-use crate::connections::Connections;
-use crate::drain::{Drain, Phase};
-use crate::metrics::{Counters, Metrics};
 
 /// Maximum concurrent requests: enough for the probes and hooks of a pod with many containers.
 const MAX_REQUESTS: usize = 128;
@@ -89,12 +88,9 @@ pub(crate) struct Health {
     pub(crate) drain: Drain,
     /// One per service. Populated after login.
     pub(crate) credentials: Vec<Credentials>,
-    pub(crate) inbound: Arc<Counters>,
-    pub(crate) outbound: Arc<Counters>,
-    pub(crate) open_inbound: Connections,
-    pub(crate) open_outbound: Connections,
+    pub(crate) metrics: Metrics,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) pod: Arc<pod::PodEndpoints>,
+    pub(crate) pod: Arc<endpoints::PodEndpoints>,
     pub(crate) tasks: Tasks,
 }
 
@@ -173,7 +169,7 @@ impl Health {
                 self.drain.reached(Phase::Drained).await;
                 Reply { status: StatusCode::OK, text: "drained\n".into() }
             }
-            ("GET", "/metrics") => Reply { status: StatusCode::OK, text: self.metrics() },
+            ("GET", "/metrics") => Reply { status: StatusCode::OK, text: self.metrics.render() },
             (_, "/started" | "/ready" | "/drain" | "/metrics") => Reply {
                 status: StatusCode::METHOD_NOT_ALLOWED,
                 text: "method not allowed: use GET, or POST for /drain\n".into(),
@@ -200,11 +196,6 @@ impl Health {
             credentials.current().is_some_and(|credential| credential.chain().check_validity(now).is_ok())
         };
         if self.credentials.iter().all(valid) { Ok(()) } else { Err("leaf certificate is missing or not valid".into()) }
-    }
-
-    fn metrics(&self) -> String {
-        let inbound = (Arc::clone(&self.inbound), self.open_inbound.clone());
-        Metrics { inbound, outbound: (Arc::clone(&self.outbound), self.open_outbound.clone()) }.render()
     }
 }
 
@@ -244,14 +235,11 @@ mod tests {
             step: steps,
             drain: drain.clone(),
             credentials: vec![credentials],
-            inbound: Arc::default(),
-            outbound: Arc::default(),
-            open_inbound: Connections::limited_to(1),
-            open_outbound: Connections::limited_to(1),
+            metrics: Metrics::new(1, 1),
             clock: Arc::new(SystemClock),
-            pod: Arc::new(pod::PodEndpoints {
+            pod: Arc::new(endpoints::PodEndpoints {
                 config: lictor_pod::PodConfig::default(),
-                prober: crate::probe::Prober { address: here, resolver: lictor_runtime::Resolver::from_system() },
+                prober: crate::pod::probe::Prober { address: here, resolver: lictor_runtime::Resolver::from_system() },
                 local_address: here,
                 hold_limit: LIMIT,
             }),
@@ -274,7 +262,7 @@ mod tests {
         assert!(ask(address, "GET /secrets").await.starts_with("HTTP/1.1 404 "));
         assert!(ask(address, "GET /metrics").await.contains("connections_open{direction=\"inbound\"} 0"));
 
-        tasks.spawn(drain.clone().run(std::future::ready(()), Connections::limited_to(1), LIMIT));
+        tasks.spawn(crate::pod::drain::run(drain.clone(), std::future::ready(()), Connections::limited_to(1), LIMIT));
         assert!(ask(address, "POST /drain?x=1").await.ends_with("drained\n"));
         assert!(ask(address, "GET /ready").await.contains("leaving"));
         assert!(tasks.stop(LIMIT).await);

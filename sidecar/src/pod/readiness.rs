@@ -13,7 +13,7 @@ use lictor_types::{CheckId, CheckStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::probe::Prober;
+use super::probe::Prober;
 
 /// TTL of the checks. They are renewed long before it, so it only catches a stuck task.
 pub(crate) const CHECK_TTL: Duration = Duration::from_secs(10 * 60);

@@ -14,14 +14,15 @@ use futures_util::future::join_all;
 use lictor_agent_core::local::Local;
 use lictor_config::{CheckDefinition, ServiceDefinition};
 use lictor_pod::READINESS_CHECK;
+use lictor_proxy::UpstreamSpec;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::error::ErrorKind;
-use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, Upstream as CatalogUpstream};
+use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY};
 use lictor_types::{Answer, ApiError, CheckId, Credential, NodeName, Query, QueryOptions, ServiceId};
 
-use crate::pod::PodSettings;
-use crate::readiness::{CHECK_TTL, is_ready_at_once};
-use crate::settings::{ServiceCheck, ServiceSpec, UpstreamSpec};
+use super::readiness::{CHECK_TTL, is_ready_at_once};
+use super::settings::PodSettings;
+use crate::settings::{ServiceCheck, ServiceSpec};
 
 /// The meta key by which a proxy says what it enforces. The operator reads it.
 const FEATURES_KEY: &str = "lictor-proxy-features";
@@ -194,16 +195,6 @@ impl Registrations {
     }
 }
 
-pub(crate) fn catalog_upstream(spec: &UpstreamSpec) -> CatalogUpstream {
-    CatalogUpstream {
-        destination_type: "service".into(),
-        datacenter: spec.datacenter.clone().unwrap_or_default(),
-        local_bind_address: spec.local.ip().to_string(),
-        local_bind_port: spec.local.port(),
-        ..CatalogUpstream::new(spec.service.to_string())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -217,8 +208,9 @@ mod tests {
     use lictor_runtime::{Resolver, Stream, SystemClock, SystemRng, Tasks, Transport};
 
     use super::*;
+    use crate::SidecarSettings;
+    use crate::pod::client_agent;
     use crate::testing::LIMIT;
-    use crate::{SidecarSettings, client_agent};
 
     /// A transport that refuses every connection.
     struct Nowhere;

@@ -1,13 +1,14 @@
 //! The settings that a sidecar has only in a Kubernetes pod.
 
+use std::sync::Arc;
+
 use lictor_pod::PodConfig;
-use lictor_redirect::RedirectConfig;
+use lictor_proxy::{UpstreamSpec, Workers};
+use lictor_redirect::{DNS_PORT, OUTBOUND_PORT, PLAIN_INBOUND_PORT, RedirectConfig};
 use lictor_types::Locality;
 use lictor_types::service::Upstream;
 
-use crate::register::catalog_upstream;
-use crate::settings::{SidecarSettings, UpstreamSpec};
-use crate::workers::Workers;
+use crate::settings::SidecarSettings;
 
 /// What the injector and the kubelet pass besides [`SidecarSettings`]. The default is a sidecar outside Kubernetes.
 #[derive(Clone, Debug, Default)]
@@ -36,9 +37,21 @@ impl PodSettings {
         }
     }
 
+    /// The ports that no caller may name: the sidecar's listeners, and the services' main ports, each of which has an
+    /// inbound port and intentions of its own.
+    pub(crate) fn reserved_ports(&self, settings: &SidecarSettings) -> Arc<[u16]> {
+        let pod = &self.config;
+        let services = settings.services.iter().flat_map(|service| [service.port, service.inbound_address.port()]);
+        let upstreams = settings.upstreams.iter().map(|upstream| upstream.local);
+        let own = [settings.health_address, settings.http_address, settings.dns_address].into_iter().flatten();
+        let listeners = upstreams.chain(own).map(|address| address.port());
+        let optional = pod.metrics.iter().map(|it| it.port).chain(pod.graceful.iter().map(|it| it.port));
+        services.chain(listeners).chain(optional).chain([DNS_PORT, OUTBOUND_PORT, PLAIN_INBOUND_PORT]).collect()
+    }
+
     /// The upstream as it is registered and resolved.
     pub(crate) fn upstream(&self, spec: &UpstreamSpec) -> Upstream {
-        let mut upstream = catalog_upstream(spec);
+        let mut upstream = spec.to_catalog();
         if self.config.prepared_queries.contains(&spec.local.port()) {
             upstream.destination_type = "prepared_query".into();
         }

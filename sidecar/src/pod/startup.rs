@@ -23,6 +23,11 @@ use lictor_agent_core::Agent;
 use lictor_identity::{
     Credentials, CredentialsPublisher, MaterialError, Roots, RpcMaterial, RpcTrust, SpiffeError, Tls, TlsTransport,
 };
+use lictor_proxy::SettingsError;
+use lictor_proxy::inbound::{self, Drain, Phase};
+use lictor_proxy::io::socket::{BindError, BoundPort, bind};
+use lictor_proxy::outbound::{self, Upstream};
+use lictor_proxy::telemetry::Metrics;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::forward::Forwarder;
 use lictor_runtime::Tasks;
@@ -32,22 +37,15 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::admin::pod::PodEndpoints;
-use crate::admin::{Health, Listener, Step};
-use crate::client_agent;
-use crate::connections::Connections;
-use crate::drain::{Drain, Phase};
-use crate::handover::{self, HANDOVER_LIMIT};
-use crate::inbound;
-use crate::metrics::Counters;
-use crate::outbound;
-use crate::pod::PodSettings;
-use crate::probe::Prober;
-use crate::register::Registrations;
-use crate::settings::{SettingsError, SidecarSettings};
-use crate::socket::BoundPort;
+use super::admin::endpoints::PodEndpoints;
+use super::admin::{Health, Listener, Step};
+use super::handover::{self, HANDOVER_LIMIT};
+use super::probe::Prober;
+use super::register::Registrations;
+use super::settings::PodSettings;
+use super::{client_agent, drain};
+use crate::settings::SidecarSettings;
 use crate::transparent::Transparent;
-use crate::upstream::Upstream;
 
 /// The domain of the servers' names, as in `server.<datacenter>.consul`.
 const DOMAIN: &str = "consul";
@@ -87,6 +85,12 @@ pub enum StartError {
     },
 }
 
+impl From<BindError> for StartError {
+    fn from(BindError { what, address, source }: BindError) -> Self {
+        Self::Bind { what, address, source }
+    }
+}
+
 /// A running sidecar's listen addresses, with port 0 resolved to the actual port.
 #[derive(Clone, Debug)]
 pub struct SidecarAddresses {
@@ -114,10 +118,7 @@ struct Shared {
     tls: Tls,
     drain: Drain,
     step: watch::Sender<Step>,
-    inbound_connections: Connections,
-    outbound_connections: Connections,
-    inbound_counters: Arc<Counters>,
-    outbound_counters: Arc<Counters>,
+    metrics: Metrics,
     /// Tasks that are safe to cancel: certificate renewal, intention and endpoint watches, and boot.
     upkeep_tasks: Tasks,
     inbound_tasks: Tasks,
@@ -214,10 +215,7 @@ impl Sidecar {
                 tls,
                 drain: Drain::new(),
                 step: watch::Sender::new(Step::LoggingIn),
-                inbound_connections: Connections::limited_to(inbound::MAX_CONNECTIONS),
-                outbound_connections: Connections::limited_to(outbound::MAX_CONNECTIONS),
-                inbound_counters: Arc::default(),
-                outbound_counters: Arc::default(),
+                metrics: Metrics::new(inbound::MAX_CONNECTIONS, outbound::MAX_CONNECTIONS),
                 upkeep_tasks: Tasks::new(),
                 inbound_tasks: Tasks::new(),
                 outbound_tasks: Tasks::new(),
@@ -310,10 +308,6 @@ impl Sidecar {
     }
 }
 
-pub(crate) fn bind(what: &str, address: SocketAddr) -> Result<BoundPort, StartError> {
-    BoundPort::bind(address).map_err(|source| StartError::Bind { what: what.into(), address, source })
-}
-
 /// Opens the admin server's listeners.
 fn listen_admin(
     settings: &SidecarSettings,
@@ -348,10 +342,7 @@ impl Shared {
             step: self.step.subscribe(),
             drain: self.drain.clone(),
             credentials,
-            inbound: Arc::clone(&self.inbound_counters),
-            outbound: Arc::clone(&self.outbound_counters),
-            open_inbound: self.inbound_connections.clone(),
-            open_outbound: self.outbound_connections.clone(),
+            metrics: self.metrics.clone(),
             clock: Arc::clone(&self.deps.clock),
             pod: Arc::new(PodEndpoints {
                 config: self.pod.config.clone(),
@@ -389,6 +380,7 @@ impl Shared {
             }
             tokio::time::sleep_until(earliest).await;
         };
-        self.drain.clone().run(withdraw, self.inbound_connections.clone(), limit.saturating_sub(began.elapsed())).await;
+        let inbound = self.metrics.inbound.connections.clone();
+        drain::run(self.drain.clone(), withdraw, inbound, limit.saturating_sub(began.elapsed())).await;
     }
 }

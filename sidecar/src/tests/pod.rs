@@ -96,7 +96,7 @@ async fn relayed_probe_returns_only_the_status_of_a_declared_target() {
     let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 418).await);
     let get = |path: &str| application.probe(json!({ "http": { "path": path } }));
     let mut closed = application.probe(json!("tcp"));
-    let unused = crate::socket::BoundPort::bind(any_port()).unwrap();
+    let unused = lictor_proxy::io::socket::BoundPort::bind(any_port()).unwrap();
     closed["port"] = unused.address().port().into();
     let targets = json!({
         "/ok": get("/"), "/failing": get("/ready"), "/redirected": get("/moved"),
@@ -118,7 +118,7 @@ async fn metrics_are_merged_and_graceful_endpoints_respond() {
     let (servers, tasks) = (Servers::new(), Tasks::new());
     let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
     // Bound but not listening: the sidecar can share these ports, and the kernel gives them to nobody else.
-    let reserved = [(); 2].map(|()| crate::socket::BoundPort::bind(any_port()).unwrap());
+    let reserved = [(); 2].map(|()| lictor_proxy::io::socket::BoundPort::bind(any_port()).unwrap());
     let [metrics, graceful]: [SocketAddr; 2] = [reserved[0].address(), reserved[1].address()];
     let config = json!({
         "metrics": { "port": metrics.port(), "path": "/stats", "application": [application.port, "/metrics"] },

@@ -11,14 +11,14 @@ use std::time::Duration;
 use lictor_agent_core::Agent;
 use lictor_dns::DnsHandler;
 use lictor_dns::resolve::{Transport, reply_with};
+use lictor_proxy::io::Connections;
+use lictor_proxy::io::socket::{self, BoundPort};
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use super::original_destination;
-use crate::connections::Connections;
-use crate::socket::{self, BoundPort};
 
 const DOMAIN: &[u8] = b"consul";
 const HEADER_BYTES: usize = 12;

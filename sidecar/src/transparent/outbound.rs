@@ -12,6 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lictor_identity::SpiffeId;
+use lictor_proxy::io::{Connections, socket};
+use lictor_proxy::outbound::{
+    Attempt, CallError, Dialer, Endpoint, MAX_ATTEMPTS, OnDemand, Remote, Reselect, ServiceCall, TRY_LIMIT, race,
+};
+use lictor_proxy::telemetry::{count, spawn_connection};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::{AcceptFailures, shuffle};
 use lictor_types::address_table::{PodService, Row};
@@ -23,14 +28,6 @@ use super::catalog::{Catalog, Registered};
 use super::policy::Policy;
 use super::route::{Peer, Route, route};
 use super::{Table, original_destination};
-use crate::balance::Endpoint;
-use crate::call::Reselect;
-use crate::connections::Connections;
-use crate::metrics::count;
-use crate::on_demand::{OnDemand, ServiceCall};
-use crate::outbound::{CallError, Dialer, Remote};
-use crate::race::{Attempt, MAX_ATTEMPTS, TRY_LIMIT, race};
-use crate::socket;
 
 /// How long a connection waits for its destination to appear in the address table: twice the table's usual worst lag.
 const HOLD_LIMIT: Duration = Duration::from_secs(2);
@@ -83,8 +80,10 @@ impl Redirected {
         loop {
             match listener.accept().await {
                 Ok((stream, caller)) => match original_destination(&stream) {
-                    // Not cancelled at shutdown: only its own task can reset an interrupted connection.
-                    Some(dialled) => self.dialer.tasks.spawn_to_end(Arc::clone(&self).carry(stream, caller, dialled)),
+                    Some(dialled) => {
+                        let task = Arc::clone(&self).carry(stream, caller, dialled);
+                        spawn_connection(&self.dialer.tasks, "redirected", caller, task);
+                    }
                     None => {
                         socket::reset_on_drop(&stream);
                         tracing::debug!(%caller, "rejected connection that was addressed to the outbound listener");
@@ -136,8 +135,7 @@ impl Redirected {
                 Route::Unknown(_) if matches!(timeout_at(deadline, table.changed()).await, Ok(Ok(()))) => {}
                 Route::Virtual => {
                     let owner = timeout_at(deadline, self.catalog.owner_of(dialled.ip())).await.ok().flatten();
-                    return owner
-                        .map_or(route, |service| Route::Service(ServiceCall { service, port: None, selected: None }));
+                    return owner.map_or(route, |service| Route::Service(ServiceCall::to(service)));
                 }
                 route => return route,
             }
@@ -184,7 +182,7 @@ impl Redirected {
             has_tried_mtls.fetch_or(matches!(way, Way::Mesh(..)), Ordering::Relaxed);
             self.dial(peer.address, way).await
         };
-        race(choose, attempt).await.map(|(remote, _)| remote)
+        race(choose, attempt).await
     }
 
     /// Decides between mTLS and plain text for an address that is not a ClusterIP.

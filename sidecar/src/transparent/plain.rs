@@ -8,6 +8,10 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_proxy::inbound::{Drain, Phase};
+use lictor_proxy::io::copy::{self, End};
+use lictor_proxy::io::{Connections, socket};
+use lictor_proxy::telemetry::{Counters, count, spawn_connection};
 use lictor_runtime::{AcceptFailures, Tasks};
 use lictor_types::ServiceName;
 use tokio::net::{TcpListener, TcpStream};
@@ -16,11 +20,6 @@ use tokio::time::Instant;
 
 use super::original_destination;
 use super::policy::Policy;
-use crate::connections::Connections;
-use crate::copy::{self, End};
-use crate::drain::{Drain, Phase};
-use crate::metrics::{Counters, count};
-use crate::socket;
 
 /// Connect timeout for the local application.
 const APPLICATION_LIMIT: Duration = Duration::from_secs(5);
@@ -59,8 +58,7 @@ impl PlainInbound {
             socket::reset_on_drop(&stream);
             let Some(dialled) = original_destination(&stream) else { continue };
             if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
-                // Not cancelled at shutdown: only its own task can reset an interrupted connection.
-                self.tasks.spawn_to_end(Arc::clone(&self).carry(stream, dialled));
+                spawn_connection(&self.tasks, "plain", caller, Arc::clone(&self).carry(stream, dialled));
                 continue;
             }
             count(&self.counters.denied);

@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use lictor_proxy::outbound::{Selected, ServiceCall};
 use lictor_types::address_table::{EndpointGroup, PodService, Row, ServicePort};
 use lictor_types::gateway::VIRTUAL_NETWORK;
 
 use super::Table;
-use crate::on_demand::{Selected, ServiceCall};
 
 /// Where a connection goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) fn route(table: &Table, dialled: SocketAddr) -> Route {
             Some(port) => to_service(&port),
             None => Route::Unknown("the Service has no such TCP port"),
         },
-        Some(Ok(Row::NamedService(service))) => Route::Service(ServiceCall { service, port: None, selected: None }),
+        Some(Ok(Row::NamedService(service))) => Route::Service(ServiceCall::to(service)),
         Some(Ok(Row::PlainService)) => Route::PlainService,
         Some(Ok(Row::Pod(_) | Row::PlainPod)) => Route::Direct,
         Some(Err(_)) => {
@@ -74,7 +74,9 @@ fn to_service(port: &ServicePort) -> Route {
             selected.ready.extend(group.ready.iter().map(inbound));
             selected.unready.extend(group.unready.iter().map(inbound));
         }
-        return Route::Service(ServiceCall { service: service.clone(), port: extra_port, selected: Some(selected) });
+        let mut call = ServiceCall::to(service.clone());
+        (call.port, call.selected) = (extra_port, Some(selected));
+        return Route::Service(call);
     }
     let peers = port.groups.iter().flat_map(|group| {
         let peer =

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use lictor_proxy::telemetry::Counters;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_rpc::datacenter::unexpected_answer;
 use lictor_runtime::Cidr;
@@ -18,8 +19,6 @@ use lictor_types::encoding::{self, DecodeError};
 use lictor_types::{Answer, ApiError, Block, Index, Query, QueryOptions};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-
-use crate::metrics::Counters;
 
 /// The delay after each response. It bounds the servers' load from thousands of sidecars, and adds to a change's lag.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(300);
@@ -30,7 +29,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(30);
 
 /// What each address of the cluster leads to.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub(super) struct Table {
     /// Rows stay encoded, at about a third of the memory. An application dials few of them.
     rows: BTreeMap<IpAddr, Box<[u8]>>,
     service_ranges: Vec<Cidr>,
@@ -39,12 +38,12 @@ pub(crate) struct Table {
 
 impl Table {
     /// Whether this is a published table. Each has at least one Service range.
-    pub(crate) fn is_loaded(&self) -> bool {
+    pub(super) fn is_loaded(&self) -> bool {
         !self.service_ranges.is_empty()
     }
 
     /// The row of `address`. An error is a kind of row that only a newer release knows.
-    pub(crate) fn row(&self, address: IpAddr) -> Option<Result<Row, DecodeError>> {
+    pub(super) fn row(&self, address: IpAddr) -> Option<Result<Row, DecodeError>> {
         self.rows.get(&address).map(|row| encoding::decode(row))
     }
 

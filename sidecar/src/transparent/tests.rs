@@ -6,6 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lictor_identity::{Credentials, MeshCa, Tls};
+use lictor_proxy::ProxyDeps;
+use lictor_proxy::inbound::Acceptor;
+use lictor_proxy::io::Connections;
+use lictor_proxy::telemetry::Metrics;
+use lictor_proxy::testing::intentions_of;
 use lictor_runtime::{Resolver, SeededRng, SystemClock, Tasks};
 use lictor_types::address_table::{
     Cursor, EndpointGroup, ExtraPort, Header, MeshPod, Page, PodService, Row, ServicePort,
@@ -20,9 +25,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::*;
-use crate::inbound::Inbound;
-use crate::intention::{Intentions, Rules};
-use crate::mesh_ports::MeshPorts;
 use crate::testing::{LIMIT, Servers, authority, certificate, intention, spiffe_id};
 
 /// Where the sidecar of `web` delivers. A response from here has come by mTLS.
@@ -120,38 +122,16 @@ impl Mesh {
         for address in [POD, EXTERNAL] {
             servers.set_answer(Query::PodAt(ip(address)), Answer::Pod(None));
         }
-        let (publisher, intentions) = Intentions::closed();
-        let allowed = vec![intention("api", "web", Action::Allow)];
-        publisher.publish(Rules::of_tcp("web", allowed, false));
-        let published = PublishedPorts { table: table.subscribe(), pod: ip(POD), service: web.name.clone() };
-        let inbound = Inbound {
-            service: web.name.clone(),
-            application: SocketAddr::new(ip(BY_MTLS), port),
-            ports: MeshPorts { published: Some(Arc::new(published)), ..MeshPorts::default() },
-            tls: Tls::new(Arc::new(SystemClock)),
-            rng: Arc::new(SeededRng::new(4)),
-            credentials: credentials(&ca, "web"),
-            intentions,
-            handshakes: Connections::limited_to(10),
-            connections: Connections::limited_to(10),
-            counters: Arc::default(),
-            drain: Drain::new(),
-            tasks: tasks.clone(),
-        };
-        tasks.spawn(async move {
-            let _publisher = publisher;
-            inbound.serve(listener).await;
-        });
-        let dialer = Dialer {
-            tls: Tls::new(Arc::new(SystemClock)),
-            credentials: credentials(&ca, "api"),
-            resolver: Resolver::from_system(),
-            locality: None,
-            rng: Arc::new(SeededRng::new(5)),
-            connections: Connections::limited_to(100),
-            counters: Arc::default(),
-            tasks: tasks.clone(),
-        };
+        let deps = ProxyDeps::new(Arc::new(SystemClock), Arc::new(SeededRng::new(5)), Resolver::from_system());
+        let (tls, metrics) = (|| Tls::new(Arc::new(SystemClock)), Metrics::new(10, 100));
+        let intentions = intentions_of("web", vec![intention("api", "web", Action::Allow)]);
+        let acceptor = Acceptor::new(tls(), &deps, &metrics, Drain::new(), tasks.clone());
+        let main = SocketAddr::new(ip(BY_MTLS), port);
+        let mut inbound = acceptor.inbound(web.name.clone(), main, credentials(&ca, "web"), intentions);
+        let published = TablePorts { table: table.subscribe(), pod: ip(POD), service: web.name.clone() };
+        inbound.ports.published = Some(Arc::new(published));
+        tasks.spawn(inbound.serve(listener));
+        let dialer = Dialer::new(tls(), credentials(&ca, "api"), &deps, &metrics, tasks.clone());
         let redirected =
             Redirected::start(dialer, servers.watcher(), spiffe_id("api"), table.subscribe(), policy.subscribe());
         Self { servers, table, policy, redirected, web, extra_port, tasks }

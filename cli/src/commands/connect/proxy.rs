@@ -14,13 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use lictor_agent::client::ClientDeps;
 use lictor_client::{Client, ClientError, encode_path};
 use lictor_identity::{Credentials, CredentialsPublisher};
+use lictor_proxy::{ProxyDeps, ProxySettings, UpstreamSpec, Workers};
 use lictor_rpc::{Datacenter, SharedDatacenter};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Backoff, Clock, Resolver, SystemClock, SystemRng, Tasks};
-use lictor_sidecar::{ProxySettings, UpstreamSpec, Workers};
 use lictor_types::intention::{Action, WILDCARD};
 use lictor_types::query::IntentionMatch;
 use lictor_types::rpc::{Operation, Report};
@@ -131,7 +130,7 @@ async fn serve(flags: ProxyFlags, workers: Workers) -> Result<Output, Failure> {
     let (publisher, credentials) = Credentials::closed();
     let upkeep = Tasks::new();
     upkeep.spawn(agent.clone().renew_credential(settings.service.clone(), publisher));
-    let deps = ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
+    let deps = ProxyDeps::new(Arc::new(SystemClock), Arc::new(SystemRng), Resolver::from_system());
     let (client, id) = (agent.0.clone(), followed.as_ref().and_then(|registered| registered.id.clone()));
     let mut carried = ProxyListeners::new(agent, followed, credentials, deps, workers);
     tokio::select! {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use lictor_runtime::transport::Boxed;
 use tokio::time::timeout;
 
-use crate::stream::Stream;
+use crate::io::stream::Stream;
 
 /// How long a client may be silent before the server gets the chance to speak first.
 const SILENCE: Duration = Duration::from_secs(1);

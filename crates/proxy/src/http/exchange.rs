@@ -13,14 +13,14 @@ use lictor_identity::SpiffeId;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::failure::Failure;
 use super::server::Tunnel;
-use crate::access_log::{AccessLog, Record};
-use crate::intention::Intentions;
-use crate::metrics::peers::Peer;
-use crate::stream::Stream;
+use crate::io::stream::Stream;
+use crate::telemetry::access_log::{AccessLog, Record};
+use crate::telemetry::metrics::peers::Peer;
 
 /// An accepted connection, as its requests see it.
 pub(crate) struct Client {
@@ -39,7 +39,7 @@ pub(crate) struct Client {
 #[derive(Default)]
 pub(super) struct Activity {
     /// Requests so far.
-    pub(super) begun: AtomicUsize,
+    pub(crate) begun: AtomicUsize,
     /// Exchanges that have ended.
     pub(super) ended: AtomicUsize,
     /// Whether the last write or flush had to wait.
@@ -74,19 +74,25 @@ pub(crate) struct Timeouts {
 
 impl Timeouts {
     /// Each timeout with its setting's name. Zero is no timeout.
-    pub(super) fn new(request: (Option<Duration>, &'static str), idle: (Option<Duration>, &'static str)) -> Self {
+    pub(crate) fn new(request: (Option<Duration>, &'static str), idle: (Option<Duration>, &'static str)) -> Self {
         let limit = |it: Option<Duration>| it.filter(|it| !it.is_zero());
         Self { request: limit(request.0), idle: limit(idle.0), settings: [request.1, idle.1] }
     }
 }
 
+/// Authorizes a request in progress again, after the rules have changed.
+pub(crate) trait Reauthorize: Send + Sync {
+    /// Whether `caller` may continue the request `head`.
+    fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool;
+}
+
 /// What applies to an exchange for its lifetime.
 #[derive(Default)]
-pub(super) struct Terms {
-    pub(super) timeouts: Timeouts,
-    /// The intentions that allowed an inbound request. It ends when a change denies it.
-    pub(super) intentions: Option<Intentions>,
-    pub(super) log: Option<Arc<AccessLog>>,
+pub(crate) struct Terms {
+    pub(crate) timeouts: Timeouts,
+    /// The rules that replace those which allowed the request. The request ends when one of them denies it.
+    pub(crate) rule_updates: Option<watch::Receiver<Arc<dyn Reauthorize>>>,
+    pub(crate) log: Option<Arc<AccessLog>>,
 }
 
 /// What has happened to a request or TCP connection so far.
@@ -116,21 +122,42 @@ impl Outcome {
     pub(crate) fn of_bytes(received: u64, sent: u64, upstream: (Arc<str>, Arc<str>)) -> Self {
         Self { received, sent, upstream: Some(upstream), ..Self::default() }
     }
+
+    /// The outcome as access logs and header templates see it. A TCP connection has no `head`.
+    pub(crate) fn record<'a>(&'a self, client: &'a Client, head: Option<&'a Parts>, duration: Duration) -> Record<'a> {
+        Record {
+            remote: client.remote,
+            local: client.local,
+            server_name: client.server_name.as_deref(),
+            identity: client.identity.as_ref(),
+            clock: &*client.clock,
+            duration,
+            head,
+            received: self.received,
+            sent: self.sent,
+            status: self.status,
+            grpc_status: self.grpc_status,
+            response_headers: self.response_headers.as_ref(),
+            failure: self.failure.map(Failure::describe).map(|(_, label, flag)| (label, flag)),
+            upstream: self.upstream.as_ref().map(|(name, address)| (&**name, &**address)),
+            upstream_time: self.upstream_time,
+        }
+    }
 }
 
 /// A request in progress. Both bodies share it, and dropping the last one records it.
-pub(super) struct Exchange {
+pub(crate) struct Exchange {
     /// The head as it was routed or authorized.
-    pub(super) head: Parts,
-    pub(super) client: Arc<Client>,
+    pub(crate) head: Parts,
+    pub(crate) client: Arc<Client>,
     pub(super) terms: Terms,
-    pub(super) began: Instant,
+    pub(crate) began: Instant,
     outcome: Mutex<Outcome>,
 }
 
 /// Completes when the proxy must end an exchange early.
 #[derive(Default)]
-pub(super) struct Interrupt(Option<Boxed<'static, Failure>>);
+pub(crate) struct Interrupt(Option<Boxed<'static, Failure>>);
 
 impl Interrupt {
     /// Ready at most once.
@@ -143,23 +170,23 @@ impl Interrupt {
     }
 
     /// Waits for the interruption. Cancel-safe.
-    pub(super) async fn wait(&mut self) -> Failure {
+    pub(crate) async fn wait(&mut self) -> Failure {
         std::future::poll_fn(|cx| self.poll(cx)).await
     }
 }
 
 impl Exchange {
-    pub(super) fn begin(head: Parts, client: Arc<Client>, terms: Terms) -> Arc<Self> {
+    pub(crate) fn begin(head: Parts, client: Arc<Client>, terms: Terms) -> Arc<Self> {
         client.activity.begun.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { head, client, terms, began: Instant::now(), outcome: Mutex::default() })
     }
 
-    pub(super) fn outcome(&self) -> MutexGuard<'_, Outcome> {
+    pub(crate) fn outcome(&self) -> MutexGuard<'_, Outcome> {
         self.outcome.lock()
     }
 
     /// Counts the request for `peer`, instead of for an earlier one.
-    pub(super) fn count_for(&self, peer: &Arc<Peer>) {
+    pub(crate) fn count_for(&self, peer: &Arc<Peer>) {
         let mut outcome = self.outcome();
         if outcome.peer.as_ref().is_none_or(|before| !Arc::ptr_eq(before, peer)) {
             peer.opened();
@@ -185,18 +212,12 @@ impl Exchange {
     }
 
     /// Passes the current state to `read`.
-    pub(super) fn record<T>(&self, read: impl FnOnce(&Record<'_>) -> T) -> T {
-        let outcome = self.outcome();
-        read(&Record {
-            client: &self.client,
-            head: Some(&self.head),
-            outcome: &outcome,
-            duration: self.began.elapsed(),
-        })
+    pub(crate) fn record<T>(&self, read: impl FnOnce(&Record<'_>) -> T) -> T {
+        read(&self.outcome().record(&self.client, Some(&self.head), self.began.elapsed()))
     }
 
     /// Fires on a timeout or a denial.
-    pub(super) fn interrupt(self: &Arc<Self>) -> Interrupt {
+    pub(crate) fn interrupt(self: &Arc<Self>) -> Interrupt {
         let Timeouts { request, idle, .. } = self.terms.timeouts;
         if request.is_none() && idle.is_none() {
             return self.denial();
@@ -211,15 +232,21 @@ impl Exchange {
         })))
     }
 
-    /// Fires when a change of intentions denies the request.
-    pub(super) fn denial(self: &Arc<Self>) -> Interrupt {
-        let Some(mut intentions) = self.terms.intentions.clone() else { return Interrupt(None) };
+    /// Fires when a change of the rules denies the request.
+    pub(crate) fn denial(self: &Arc<Self>) -> Interrupt {
+        let Some(mut updates) = self.terms.rule_updates.clone() else { return Interrupt(None) };
         let exchange = Arc::clone(self);
         Interrupt(Some(Box::pin(async move {
             let Some(caller) = &exchange.client.identity else { return pending().await };
-            while intentions.next().await.allows_request(caller, &exchange.head) {}
-            tracing::info!(peer = %caller, "ended request that is now denied");
-            Failure::Denied
+            while updates.changed().await.is_ok() {
+                let rules = Arc::clone(&updates.borrow_and_update());
+                if !rules.allows(caller, &exchange.head) {
+                    tracing::info!(peer = %caller, "ended request that is now denied");
+                    return Failure::Denied;
+                }
+            }
+            // The proxy is shutting down and closes connections itself.
+            pending().await
         })))
     }
 

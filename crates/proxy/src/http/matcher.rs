@@ -1,10 +1,11 @@
 //! Request conditions, shared by routes and intentions.
 
-use hyper::header::{HOST, HeaderName};
 use hyper::http::request::Parts;
 use lictor_proxy_config::Match;
 use lictor_types::intention::{HeaderPermission, HttpPermission};
 use regex::bytes::{Regex, RegexBuilder};
+
+use crate::request_field::Field;
 
 /// The most memory that one compiled expression, and separately its match cache, may use.
 const REGEX_BYTES_MAX: usize = 1024 * 1024;
@@ -46,43 +47,6 @@ enum Position {
     Prefix,
     Suffix,
     Anywhere,
-}
-
-/// A header or pseudo-header of a request.
-#[derive(Clone, Debug)]
-pub(crate) enum Field {
-    Method,
-    /// With the query.
-    Path,
-    Scheme,
-    Header(HeaderName),
-    /// A name that no request can have.
-    Invalid,
-}
-
-impl Field {
-    /// Parses a name in any case.
-    pub(crate) fn named(name: &str) -> Self {
-        match name.to_ascii_lowercase().as_str() {
-            ":method" => Self::Method,
-            ":path" => Self::Path,
-            ":scheme" => Self::Scheme,
-            ":authority" => Self::Header(HOST),
-            name => name.parse().map_or(Self::Invalid, Self::Header),
-        }
-    }
-
-    /// The value of each line with this name.
-    pub(crate) fn values<'a>(&self, head: &'a Parts) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let (pseudo, lines) = match self {
-            Self::Method => (Some(head.method.as_str()), None),
-            Self::Path => (head.uri.path_and_query().map(|it| it.as_str()), None),
-            Self::Scheme => (Some("http"), None),
-            Self::Header(name) => (None, Some(head.headers.get_all(name))),
-            Self::Invalid => (None, None),
-        };
-        pseudo.map(str::as_bytes).into_iter().chain(lines.into_iter().flatten().map(|value| value.as_bytes()))
-    }
 }
 
 impl Matcher {
@@ -129,7 +93,7 @@ impl Matcher {
 }
 
 /// The first value of a query parameter, undecoded.
-pub(super) fn query_parameter<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
+pub(crate) fn query_parameter<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
     let mut pairs = head.uri.query()?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }

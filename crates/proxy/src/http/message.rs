@@ -12,7 +12,7 @@ use lictor_proxy_config::Protocol;
 use super::exchange::Client;
 use super::failure::Failure;
 
-pub(super) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -27,7 +27,7 @@ pub(crate) enum Hop {
 
 impl Hop {
     /// The version in which `head` is sent to a service of `protocol`.
-    pub(super) fn of(protocol: Protocol, head: &Parts) -> Self {
+    pub(crate) fn of(protocol: Protocol, head: &Parts) -> Self {
         let is_http2 = match protocol {
             _ if is_websocket(head) => false,
             Protocol::Http2 | Protocol::Grpc => true,
@@ -41,7 +41,7 @@ impl Hop {
 
     /// How much of a body is retained without a retry policy. An HTTP/2 server that shuts down may refuse a stream
     /// that was already written.
-    pub(super) fn resend_limit(self) -> usize {
+    pub(crate) fn resend_limit(self) -> usize {
         if self == Self::Http2 { 16 * 1024 } else { 0 }
     }
 
@@ -55,7 +55,7 @@ impl Hop {
 }
 
 /// Validates a received request and brings it into the shared form. A WebSocket request keeps its upgrade headers.
-pub(super) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
+pub(crate) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
     if head.method == Method::CONNECT {
         return Err(Failure::Upgrade);
     }
@@ -116,7 +116,7 @@ fn move_authority(head: &mut Parts, client: &Client) -> Result<(), Failure> {
 const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");
 
 /// Prepares a request in the shared form for the next hop. `is_streamed` says that its body has no known length.
-pub(super) fn for_hop(head: &mut Parts, hop: Hop, is_streamed: bool) -> Result<(), Failure> {
+pub(crate) fn for_hop(head: &mut Parts, hop: Hop, is_streamed: bool) -> Result<(), Failure> {
     if hop == Hop::Http2 {
         let host = head.headers.remove(HOST).ok_or(INVALID_HOST)?;
         let mut uri = std::mem::take(&mut head.uri).into_parts();
@@ -151,7 +151,7 @@ pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Whether a header describes one connection, not the message.
-pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
+pub(crate) fn is_hop_by_hop(name: &HeaderName) -> bool {
     matches!(
         name.as_str(),
         "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
@@ -165,24 +165,24 @@ pub(super) fn mark_websocket(headers: &mut HeaderMap) {
 }
 
 /// Whether a request in the shared form asks for a WebSocket.
-pub(super) fn is_websocket(head: &Parts) -> bool {
+pub(crate) fn is_websocket(head: &Parts) -> bool {
     head.headers.contains_key(UPGRADE)
 }
 
 /// Whether a message is gRPC. gRPC-Web is not.
-pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let rest = headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
 /// The `grpc-status` in headers or trailers. Codes that gRPC does not define count as `UNKNOWN`.
-pub(super) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
+pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
     let code = headers.get(GRPC_STATUS)?.to_str().ok().and_then(|code| code.parse().ok());
     Some(code.filter(|code| *code <= 16).unwrap_or(2))
 }
 
 /// `uri` with another path and the same query.
-pub(super) fn with_path(uri: &Uri, mut path: String) -> Result<Uri, Failure> {
+pub(crate) fn with_path(uri: &Uri, mut path: String) -> Result<Uri, Failure> {
     const INVALID: Failure = Failure::BadRequest("the request's path is invalid");
     if let Some(query) = uri.query() {
         path.push('?');

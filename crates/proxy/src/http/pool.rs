@@ -28,9 +28,9 @@ use tokio::time::{Instant, sleep};
 use super::message::Hop;
 use super::request_body::RequestBody;
 use super::server::{CONNECTION_WINDOW, SEND_BUFFER, STREAM_WINDOW};
-use crate::socket;
-use crate::stream::Stream;
-use crate::wake_filter::WakeFilter;
+use crate::io::socket;
+use crate::io::stream::Stream;
+use crate::io::wake_filter::WakeFilter;
 
 /// How often idle connections are checked. After one interval, an HTTP/1.1 connection also frees hyper's buffers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,6 +39,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const APPLICATION_IDLE: Duration = Duration::from_secs(3);
 /// Idle timeout towards another proxy, where a new connection costs a handshake.
 pub(crate) const MESH_IDLE: Duration = Duration::from_secs(60);
+/// How often a request that was not processed is sent again, without any policy.
+pub(crate) const RESENDS_MAX: u32 = 2;
 /// The largest response head, and with it the largest read buffer.
 const RESPONSE_HEAD_MAX: usize = 64 * 1024;
 /// The concurrent streams assumed until the server's settings arrive; the minimum that RFC 9113 recommends.
@@ -67,10 +69,10 @@ enum Idle {
 }
 
 /// A connection that is lent to one request.
-pub(super) struct Connection {
+pub(crate) struct Connection {
     kind: Kind,
     /// Whether it has carried a request before, so that the server may have closed it since.
-    pub(super) is_reused: bool,
+    pub(crate) is_reused: bool,
 }
 
 enum Kind {
@@ -98,10 +100,10 @@ struct Http2 {
 
 /// A request that got no response.
 #[derive(Debug)]
-pub(super) struct SendError {
-    pub(super) error: hyper::Error,
+pub(crate) struct SendError {
+    pub(crate) error: hyper::Error,
     /// The server has certainly not acted on it: it was never written, or HTTP/2 refused it.
-    pub(super) is_unprocessed: bool,
+    pub(crate) is_unprocessed: bool,
 }
 
 impl Pool {
@@ -121,7 +123,7 @@ impl Pool {
     }
 
     /// A pooled connection, if there is one.
-    pub(super) fn take(self: &Arc<Self>, hop: Hop, tasks: &Tasks) -> Option<Connection> {
+    pub(crate) fn take(self: &Arc<Self>, hop: Hop, tasks: &Tasks) -> Option<Connection> {
         let kind = match hop {
             Hop::Http2 => {
                 let mut connections = self.connections.lock();
@@ -145,7 +147,7 @@ impl Pool {
     }
 
     /// A new connection from `dial`, or the HTTP/2 connection that another request has just established.
-    pub(super) async fn connect(
+    pub(crate) async fn connect(
         self: &Arc<Self>,
         hop: Hop,
         dial: Boxed<'_, io::Result<Stream>>,
@@ -287,7 +289,7 @@ impl Connection {
     }
 
     /// Lets the server leave an HTTP/1.1 connection unread for any time. Call it before sending.
-    pub(super) fn tolerate_stalls(&mut self) {
+    pub(crate) fn tolerate_stalls(&mut self) {
         let Kind::Http1(http1) = &mut self.kind else { return };
         let Some(pool) = http1.pool.upgrade() else { return };
         // hyper lends the socket only by giving it up. Without a connection, the request fails as unprocessed.
@@ -299,7 +301,7 @@ impl Connection {
     }
 
     /// Sends `request` and waits for the response head.
-    pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, SendError> {
+    pub(crate) async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, SendError> {
         let sent = match &mut self.kind {
             Kind::Http2(http2) => http2.sender.try_send_request(request).await,
             Kind::Http1(http1) => {
@@ -353,7 +355,7 @@ impl Connection {
 
 impl SendError {
     /// Whether the peer stopped acknowledging, as a host does that is cut off.
-    pub(super) fn is_silence(&self) -> bool {
+    pub(crate) fn is_silence(&self) -> bool {
         let source = std::error::Error::source(&self.error);
         let io =
             source.and_then(|it| it.downcast_ref::<io::Error>().or_else(|| it.downcast_ref::<h2::Error>()?.get_io()));

@@ -28,7 +28,7 @@ const REPLAY_FRAME: usize = 16 * 1024;
 static RETAINED: AtomicUsize = AtomicUsize::new(0);
 
 /// The client's body, from which each attempt gets a [`RequestBody`].
-pub(super) struct Replay<B = Incoming>(Option<Arc<Mutex<Source<B>>>>);
+pub(crate) struct Replay<B = Incoming>(Option<Arc<Mutex<Source<B>>>>);
 
 /// The body of one attempt.
 pub(crate) struct RequestBody<B = Incoming> {
@@ -55,7 +55,7 @@ struct Source<B> {
 
 impl<B: Body> Replay<B> {
     /// Wraps `incoming`, and retains up to `limit` bytes of it.
-    pub(super) fn new(incoming: B, exchange: &Arc<Exchange>, limit: usize) -> Self {
+    pub(crate) fn new(incoming: B, exchange: &Arc<Exchange>, limit: usize) -> Self {
         if incoming.is_end_stream() {
             exchange.outcome().request_ended = Some(exchange.began);
             return Self(None);
@@ -75,18 +75,18 @@ impl<B: Body> Replay<B> {
     }
 
     /// Whether the body has no known length.
-    pub(super) fn is_streamed(&self) -> bool {
+    pub(crate) fn is_streamed(&self) -> bool {
         self.0.as_ref().is_some_and(|source| source.lock().length.is_none())
     }
 
     /// Whether the body may be longer than `limit`.
-    pub(super) fn may_exceed(&self, limit: u64) -> bool {
+    pub(crate) fn may_exceed(&self, limit: u64) -> bool {
         self.0.as_ref().is_some_and(|source| source.lock().length.is_none_or(|length| length > limit))
     }
 
     /// Ends the current attempt's reading, so that the body stays replayable. Returns false, and changes nothing, if it
     /// no longer is.
-    pub(super) fn rewind(&self) -> bool {
+    pub(crate) fn rewind(&self) -> bool {
         self.0.as_ref().is_none_or(|source| {
             let mut source = source.lock();
             source.attempt += u32::from(source.retained.is_some());
@@ -95,7 +95,7 @@ impl<B: Body> Replay<B> {
     }
 
     /// The body for the first attempt, or for the one after a successful [`Replay::rewind`].
-    pub(super) fn attempt(&self, hop: Hop) -> RequestBody<B> {
+    pub(crate) fn attempt(&self, hop: Hop) -> RequestBody<B> {
         let attempt = self.0.as_ref().map_or(0, |source| source.lock().attempt);
         let (source, is_done) = (self.0.clone(), self.0.is_none());
         RequestBody { source, attempt, position: 0, passes_trailers: hop == Hop::Http2, is_done }

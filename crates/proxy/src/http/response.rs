@@ -25,7 +25,7 @@ pub(crate) enum BodyError {
 }
 
 /// Whatever must live as long as a response, such as its share of limits and load.
-pub(super) type Held = Option<Box<dyn Send>>;
+pub(crate) type Held = Option<Box<dyn Send>>;
 
 /// The body of a response to the client.
 pub(crate) struct ResponseBody {
@@ -47,7 +47,7 @@ struct Proxied {
 }
 
 /// The proxy's own response for `failure`. A gRPC client gets it as a status in a response of trailers alone.
-pub(super) fn refusal(exchange: Arc<Exchange>, failure: Failure) -> Response<ResponseBody> {
+pub(crate) fn refusal(exchange: Arc<Exchange>, failure: Failure) -> Response<ResponseBody> {
     let failure = exchange.fail(failure);
     let text = failure.to_string();
     let mut response = Response::new(None);
@@ -68,7 +68,7 @@ pub(super) fn refusal(exchange: Arc<Exchange>, failure: Failure) -> Response<Res
 }
 
 /// A response that the proxy makes itself.
-pub(super) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) -> Response<ResponseBody> {
+pub(crate) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) -> Response<ResponseBody> {
     observe(&exchange, response.status(), response.headers());
     exchange.outcome().is_complete = true;
     // hyper's HTTP/2 server would send the body of a response to HEAD.
@@ -77,7 +77,7 @@ pub(super) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) 
 }
 
 /// Passes on the next hop's response, which arrived on `connection`.
-pub(super) async fn proxied(
+pub(crate) async fn proxied(
     exchange: Arc<Exchange>,
     (response, connection): (Response<Incoming>, Connection),
     interrupt: Interrupt,
@@ -106,7 +106,7 @@ pub(super) async fn proxied(
 }
 
 /// Drops the response of an attempt that is retried. Its connection is reused if the body has already arrived.
-pub(super) fn discard(response: Response<Incoming>, mut connection: Connection) {
+pub(crate) fn discard(response: Response<Incoming>, mut connection: Connection) {
     /// An error page has few frames.
     const FRAMES_MAX: usize = 8;
     let (mut body, cx) = (response.into_body(), &mut Context::from_waker(Waker::noop()));

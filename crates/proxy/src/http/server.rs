@@ -26,11 +26,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::exchange::{Client, Exchange};
 use super::failure::Failure;
 use super::response::{Held, ResponseBody};
-use crate::buffer::Buffer;
-use crate::copy::{self, End, Traffic};
-use crate::metrics::Counters;
-use crate::socket;
-use crate::stream::Stream;
+use crate::io::buffer::Buffer;
+use crate::io::copy::{self, End, Traffic};
+use crate::io::socket;
+use crate::io::stream::Stream;
+use crate::telemetry::metrics::Counters;
+use crate::telemetry::span::StreamExecutor;
 
 /// The largest request head unless `max_request_headers_kb` is set; Envoy's default.
 pub(crate) const HEAD_MAX: usize = 60 * 1024;
@@ -53,7 +54,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_TIMED_OUT: &[u8] = b"HTTP/1.1 408 Request Timeout\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
 /// The future of a response.
-pub(super) type Responding = Boxed<'static, Result<Response<ResponseBody>, Infallible>>;
+pub(crate) type Responding = Boxed<'static, Result<Response<ResponseBody>, Infallible>>;
 
 /// Responds to the requests of one connection.
 pub(crate) trait Handler: Send + Sync {
@@ -130,7 +131,7 @@ impl Server {
         let activity = &self.client.activity;
         let mut builder = http1::Builder::new();
         builder.header_read_timeout(None).auto_date_header(false).preserve_header_case(true).writev(true);
-        builder.max_header_size(self.head_max).max_buf_size(self.head_max.max(crate::buffer::LARGE));
+        builder.max_header_size(self.head_max).max_buf_size(self.head_max.max(crate::io::buffer::LARGE));
         let mut connection = builder.serve_connection(TokioIo::new(io), self.service());
         let mut tick = pin!(sleep(TICK));
         // The number of requests at the last tick, if all had ended.
@@ -177,7 +178,7 @@ impl Server {
     async fn http2(&self, io: Io, closing: &mut Closing<'_>) {
         // HTTP/2 marks the end of each message itself, so a truncated one cannot look complete.
         socket::end_on_drop(io.stream.socket());
-        let mut builder = http2::Builder::new(self.tasks.executor());
+        let mut builder = http2::Builder::new(StreamExecutor(self.tasks.clone()));
         builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         builder.max_concurrent_streams(STREAMS_MAX).max_send_buf_size(SEND_BUFFER).auto_date_header(false);
         // h2 derives its limit on CONTINUATION frames from the header limit. Streams that were reset before they were

@@ -9,7 +9,7 @@ use lictor_identity::SpiffeId;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
-use super::message::CLIENT_CERT;
+use crate::http::message::CLIENT_CERT;
 
 /// The header's element for a caller with the verified `chain`, received by `own`.
 pub(super) fn element(own: &SpiffeId, caller: &SpiffeId, chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {

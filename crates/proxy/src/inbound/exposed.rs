@@ -15,18 +15,22 @@ use hyper::http::request::Parts;
 use lictor_proxy_config::{ExposedPath, Protocol};
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::net::TcpListener;
+use tracing::Instrument;
 
-use super::exchange::{Client, Exchange, Terms};
-use super::failure::Failure;
-use super::inbound::Application;
-use super::server::{HEAD_MAX, Handler, Responding, Server};
-use super::{client_cert, message, response};
-use crate::connections::Connections;
-use crate::inbound::Inbound;
-use crate::intention::{Intentions, Rules};
-use crate::metrics::Metrics;
-use crate::socket::{self, BoundPort};
-use crate::{memory, stream::Stream};
+use super::client_cert;
+use super::http::Application;
+use super::intention::{Intentions, Rules};
+use super::listener::Inbound;
+use crate::http::exchange::{Client, Exchange, Terms};
+use crate::http::failure::Failure;
+use crate::http::server::{HEAD_MAX, Handler, Responding, Server};
+use crate::http::{message, response};
+use crate::io::connections::Connections;
+use crate::io::memory;
+use crate::io::socket::{self, BoundPort};
+use crate::io::stream::Stream;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::span::connection_span;
 
 /// Maximum connections per listener. Its callers are not authenticated, so they do not share the mesh's limit.
 const MAX_CONNECTIONS: usize = 128;
@@ -113,10 +117,11 @@ async fn serve(address: SocketAddr, handler: Arc<dyn Handler>, inbound: Inbound)
             tasks: inbound.tasks.clone(),
             head_max: HEAD_MAX,
         };
-        inbound.tasks.spawn(async move {
+        let task = async move {
             server.serve(stream, Box::pin(pending())).await;
             drop(permit);
-        });
+        };
+        inbound.tasks.spawn(task.instrument(connection_span("exposed", caller)));
     }
 }
 

@@ -15,19 +15,18 @@ use rustls::pki_types::CertificateDer;
 use tokio::time::timeout;
 
 use super::client_cert;
-use super::exchange::{Client, Exchange, Terms, Timeouts};
-use super::failure::Failure;
-use super::message::{self, Hop};
+use super::drain::{Drain, Phase};
+use super::intention::{Intentions, Rules};
 use super::normalize::{self, Verdict};
-use super::outbound::RESENDS_MAX;
-use super::pool::{APPLICATION_IDLE, Connection, Pool};
-use super::request_body::Replay;
-use super::response::{self, ResponseBody};
-use super::server::{Handler, Responding};
-use crate::drain::{Drain, Phase};
-use crate::intention::{Intentions, Rules};
-use crate::metrics::peers::Peer;
-use crate::{memory, socket};
+use crate::http::exchange::{Client, Exchange, Terms, Timeouts};
+use crate::http::failure::Failure;
+use crate::http::message::{self, Hop};
+use crate::http::pool::{APPLICATION_IDLE, Connection, Pool, RESENDS_MAX};
+use crate::http::request_body::Replay;
+use crate::http::response::{self, ResponseBody};
+use crate::http::server::{Handler, Responding};
+use crate::io::{memory, socket};
+use crate::telemetry::metrics::peers::Peer;
 
 /// One port of the local application, with its pooled connections.
 pub(crate) struct Application {
@@ -82,9 +81,7 @@ impl Authorizer {
 
 impl Handler for Authorizer {
     fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
-        let mut intentions = self.intentions.clone();
-        // Without rules, the default ones deny.
-        let rules = intentions.current().unwrap_or_default();
+        let (rules, updates) = self.intentions.for_request();
         let verdict = self.admit(&mut head, &client, &rules);
         let settings = rules.settings;
         let timeouts = Timeouts::new(
@@ -95,7 +92,7 @@ impl Handler for Authorizer {
         let exchange = Exchange::begin(
             head,
             client,
-            Terms { timeouts, intentions: Some(intentions), log: rules.access_log.clone() },
+            Terms { timeouts, rule_updates: Some(updates), log: rules.access_log.clone() },
         );
         exchange.count_for(&self.peer);
         Box::pin(async move {

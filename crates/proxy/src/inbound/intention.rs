@@ -8,16 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hyper::http::request::Parts;
+use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
-use lictor_runtime::Bug;
+use lictor_runtime::{Bug, Tasks};
 use lictor_types::intention::WILDCARD;
-use lictor_types::{Action, Intention, NodeService, ServiceName, intention};
+use lictor_types::{Action, Intention, ServiceName, intention};
 use tokio::sync::watch;
 
-use crate::access_log::AccessLog;
+use crate::http::exchange::Reauthorize;
 use crate::http::matcher::Matcher;
 use crate::plans::PlanSource;
+use crate::telemetry::access_log::AccessLog;
 
 /// The compiled inbound plan of one service. The default denies everything.
 #[derive(Default)]
@@ -71,7 +73,7 @@ impl Rules {
     }
 
     /// The rules of a TCP service with default settings.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn of_tcp(destination: &str, intentions: Vec<Intention>, default_allow: bool) -> Self {
         Self::of(InboundPlan { service: destination.into(), intentions, default_allow, ..InboundPlan::default() })
     }
@@ -116,6 +118,12 @@ impl Rules {
     }
 }
 
+impl Reauthorize for Rules {
+    fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool {
+        self.allows_request(caller, head)
+    }
+}
+
 impl Decision {
     fn of(Intention { source, destination, .. }: &Intention) -> Self {
         let intention = format!("{} => {destination}", source.name);
@@ -136,29 +144,52 @@ impl Decision {
 
 /// The active intentions. Clones observe the same value.
 #[derive(Clone)]
-pub(crate) struct Intentions(watch::Receiver<Option<Arc<Rules>>>);
+pub struct Intentions {
+    rules: watch::Receiver<Option<Arc<Rules>>>,
+    /// Carries the same rules to requests in progress, in the form that the HTTP engine takes.
+    requests: watch::Sender<Arc<dyn Reauthorize>>,
+}
 
 /// The publishing end.
-pub(crate) struct IntentionsPublisher(watch::Sender<Option<Arc<Rules>>>);
+#[derive(Clone)]
+pub(crate) struct IntentionsPublisher {
+    rules: watch::Sender<Option<Arc<Rules>>>,
+    requests: watch::Sender<Arc<dyn Reauthorize>>,
+}
 
 impl Intentions {
+    /// Follows the inbound plans of `service` in one of `tasks`. Everything is denied until the first plan.
+    pub fn watch(source: Arc<dyn PlanSource>, service: &ServiceName, tasks: &Tasks) -> Self {
+        let (publisher, intentions) = Self::closed();
+        tasks.spawn(publisher.follow(source, service.clone()));
+        intentions
+    }
+
     /// Creates a publisher and a receiver that denies everything until the first update.
     pub(crate) fn closed() -> (IntentionsPublisher, Self) {
-        let (sender, receiver) = watch::channel(None);
-        (IntentionsPublisher(sender), Self(receiver))
+        let (sender, rules) = watch::channel(None);
+        let requests = watch::Sender::<Arc<dyn Reauthorize>>::new(Arc::new(Rules::default()));
+        (IntentionsPublisher { rules: sender, requests: requests.clone() }, Self { rules, requests })
+    }
+
+    /// The rules for a new request, and a receiver of every later update. Without rules, the default ones deny.
+    pub(crate) fn for_request(&self) -> (Arc<Rules>, watch::Receiver<Arc<dyn Reauthorize>>) {
+        // The reverse of the order in `publish`, so that no update falls between the two.
+        let updates = self.requests.subscribe();
+        (self.rules.borrow().clone().unwrap_or_default(), updates)
     }
 
     /// Waits until the intentions are known.
     pub(crate) async fn ready(&mut self) {
         // Without a publisher they never arrive, so stay closed.
-        if self.0.wait_for(Option::is_some).await.is_err() {
+        if self.rules.wait_for(Option::is_some).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
 
     /// Authorizes `caller` now. [`Intentions::until_denied`] on the same receiver reports later changes.
     pub(crate) fn authorize(&mut self, caller: &SpiffeId) -> Result<(), String> {
-        match &*self.0.borrow_and_update() {
+        match &*self.rules.borrow_and_update() {
             Some(rules) => rules.authorize(caller),
             None if Bug::UnknownIntentionsAllow.is_injected() => Ok(()),
             None => Err("intentions are not loaded yet".into()),
@@ -167,13 +198,13 @@ impl Intentions {
 
     /// The active rules. [`Intentions::next`] on the same receiver returns later ones.
     pub(crate) fn current(&mut self) -> Option<Arc<Rules>> {
-        self.0.borrow_and_update().clone()
+        self.rules.borrow_and_update().clone()
     }
 
     /// Waits for an update.
     pub(crate) async fn next(&mut self) -> Arc<Rules> {
-        if self.0.changed().await.is_err() {
-            // The sidecar is shutting down and closes connections itself.
+        if self.rules.changed().await.is_err() {
+            // The proxy is shutting down and closes connections itself.
             std::future::pending::<()>().await;
         }
         self.current().unwrap_or_default()
@@ -197,22 +228,19 @@ impl Intentions {
 impl IntentionsPublisher {
     /// Activates `rules`, for open connections too.
     pub(crate) fn publish(&self, rules: Rules) {
-        self.0.send_replace(Some(Arc::new(rules)));
+        let rules = Arc::new(rules);
+        self.rules.send_replace(Some(Arc::clone(&rules)));
+        self.requests.send_replace(rules);
     }
-}
 
-/// Publishes the inbound plans of `proxy`, the sidecar of `service`, until cancelled.
-pub(crate) async fn follow(
-    source: Arc<dyn PlanSource>,
-    service: ServiceName,
-    proxy: NodeService,
-    publisher: IntentionsPublisher,
-) {
-    let mut publish = |plan: InboundPlan| {
-        tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
-        publisher.publish(Rules::of(plan));
-    };
-    source.inbound(&service, proxy, &mut publish).await;
+    /// Publishes the inbound plans of `service` until cancelled.
+    pub(crate) async fn follow(self, source: Arc<dyn PlanSource>, service: ServiceName) {
+        let mut publish = |plan: InboundPlan| {
+            tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
+            self.publish(Rules::of(plan));
+        };
+        source.inbound(&service, registration(&service), &mut publish).await;
+    }
 }
 
 #[cfg(test)]

@@ -3,17 +3,18 @@
 //! Invariants
 //! - Fails closed: no connection is accepted without a certificate and intentions.
 //! - The application sees a connection or request only after the peer is authenticated and intentions authorize it.
-//! - A new denial ends open connections and requests as soon as the sidecar receives it.
+//! - A new denial ends open connections and requests as soon as the proxy receives it.
 //! - Concurrent handshakes and connections are limited, and handshakes time out.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::{Credential, Credentials, SpiffeId, Tls, peer_spiffe_id};
 use lictor_proxy_config::Protocol;
+use lictor_runtime::transport::Boxed;
 use lictor_runtime::{AcceptFailures, Rng, Tasks};
 use lictor_types::ServiceName;
 use rustls::server::ClientHello;
@@ -21,39 +22,51 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
-use crate::access_log::Record;
-use crate::connections::{ConnectionGuard, Connections};
-use crate::copy::{self, End};
-use crate::drain::{Drain, Phase};
+use super::drain::{Drain, Phase};
+use super::exposed;
+use super::http::{Application, Authorizer};
+use super::intention::{Intentions, Rules};
+use super::mesh_ports::MeshPorts;
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::{Client, Outcome};
-use crate::http::inbound::{Application, Authorizer};
 use crate::http::message::Hop;
 use crate::http::server::{HEAD_MAX, Server};
-use crate::intention::{Intentions, Rules};
-use crate::mesh_ports::{MeshPorts, port_protocol};
-use crate::metrics::{Counters, count};
-use crate::stream::{ReadAhead, Stream};
-use crate::wake_filter::when_woken;
-use crate::{memory, socket};
+use crate::io::alpn::port_protocol;
+use crate::io::connections::{ConnectionGuard, Connections};
+use crate::io::copy::{self, End};
+use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
+use crate::io::wake_filter::when_woken;
+use crate::io::{memory, socket};
+use crate::settings::ProxyDeps;
+use crate::telemetry::metrics::{Counters, DirectionMetrics, Metrics, count};
+use crate::telemetry::span::spawn_connection;
 
 /// TLS handshake timeout.
-pub(crate) const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
+const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes across all services. Bounds the memory and CPU that unauthenticated peers can use.
-pub(crate) const MAX_HANDSHAKES: usize = 512;
+const MAX_HANDSHAKES: usize = 512;
 /// Maximum open connections across all services. Each costs two file descriptors. The memory guard may refuse earlier.
-pub(crate) const MAX_CONNECTIONS: usize = 8192;
-/// Limit of the per-connection TLS send buffer, so that one lent buffer leaves in one system call.
-pub(crate) const TLS_BUFFER: usize = crate::buffer::LARGE + 1024;
+pub const MAX_CONNECTIONS: usize = 8192;
+
+/// What the inbound listeners of one proxy share.
+pub struct Acceptor {
+    tls: Tls,
+    rng: Arc<dyn Rng>,
+    handshakes: Connections,
+    metrics: DirectionMetrics,
+    drain: Drain,
+    tasks: Tasks,
+}
 
 /// The inbound side of one service.
 #[derive(Clone)]
-pub(crate) struct Inbound {
-    pub(crate) service: ServiceName,
+pub struct Inbound {
+    /// The service.
+    pub service: ServiceName,
     /// Where the application listens.
-    pub(crate) application: SocketAddr,
-    /// Its other ports.
-    pub(crate) ports: MeshPorts,
+    pub application: SocketAddr,
+    /// The application's other ports.
+    pub ports: MeshPorts,
     pub(crate) tls: Tls,
     pub(crate) rng: Arc<dyn Rng>,
     pub(crate) credentials: Credentials,
@@ -83,9 +96,41 @@ struct Accepted {
     port: Option<u16>,
 }
 
+impl Acceptor {
+    /// An acceptor whose connections count in `metrics`, follow `drain` and run in `tasks`.
+    pub fn new(tls: Tls, deps: &ProxyDeps, metrics: &Metrics, drain: Drain, tasks: Tasks) -> Self {
+        let (rng, handshakes) = (Arc::clone(&deps.rng), Connections::limited_to(MAX_HANDSHAKES));
+        Self { tls, rng, handshakes, metrics: metrics.inbound.clone(), drain, tasks }
+    }
+
+    /// The inbound side of `service`, with no port but the main one of `application`.
+    pub fn inbound(
+        &self,
+        service: ServiceName,
+        application: SocketAddr,
+        credentials: Credentials,
+        intentions: Intentions,
+    ) -> Inbound {
+        Inbound {
+            service,
+            application,
+            ports: MeshPorts::default(),
+            tls: self.tls.clone(),
+            rng: Arc::clone(&self.rng),
+            credentials,
+            intentions,
+            handshakes: self.handshakes.clone(),
+            connections: self.metrics.connections.clone(),
+            counters: Arc::clone(&self.metrics.counters),
+            drain: self.drain.clone(),
+            tasks: self.tasks.clone(),
+        }
+    }
+}
+
 impl Inbound {
     /// Waits for a certificate and intentions. The port must not be listened on before then.
-    pub(crate) async fn ready(&self) {
+    pub async fn ready(&self) {
         let (mut credentials, mut intentions) = (self.credentials.clone(), self.intentions.clone());
         if credentials.ready().await.is_none() {
             // The publisher is gone, so stay closed.
@@ -95,7 +140,17 @@ impl Inbound {
     }
 
     /// Accepts until the drain reaches [`Phase::Refusing`], then closes the listener. Open connections continue.
-    pub(crate) async fn serve(self, listener: TcpListener) {
+    pub fn serve(self, listener: TcpListener) -> Boxed<'static, ()> {
+        Box::pin(self.accept(listener))
+    }
+
+    /// Runs the listeners of the service's exposed paths on `host` until cancelled. With `metrics`, it also serves
+    /// `envoy_prometheus_bind_addr`.
+    pub fn serve_exposed(self, host: IpAddr, metrics: Option<Metrics>) -> Boxed<'static, ()> {
+        Box::pin(exposed::keep(self, host, metrics))
+    }
+
+    async fn accept(self, listener: TcpListener) {
         let refusing = self.drain.clone();
         let refusing = refusing.reached(Phase::Refusing);
         tokio::pin!(refusing);
@@ -111,9 +166,8 @@ impl Inbound {
             match accepted {
                 Ok((stream, caller)) => {
                     let (inbound, shared) = (self.clone(), Arc::clone(&shared));
-                    // Not cancelled at shutdown: an interrupted connection must be reset, which only its own task can
-                    // do.
-                    self.tasks.spawn_to_end(async move { inbound.take(stream, caller, &shared).await });
+                    let task = async move { inbound.take(stream, caller, &shared).await };
+                    spawn_connection(&self.tasks, "inbound", caller, task);
                 }
                 Err(error) => failures.rest(&error).await,
             }
@@ -172,7 +226,7 @@ impl Inbound {
         }
     }
 
-    /// Copies bytes until both sides have closed, the peer is denied, or the sidecar ends its connections.
+    /// Copies bytes until both sides have closed, the peer is denied, or the proxy ends its connections.
     async fn relay(&self, accepted: Accepted, mut application: Stream, caller: SocketAddr, is_http_service: bool) {
         let Accepted { mut stream, peer, .. } = accepted;
         let (mut intentions, began) = (self.intentions.clone(), Instant::now());
@@ -202,7 +256,7 @@ impl Inbound {
         if let Some(log) = intentions.current().and_then(|rules| rules.access_log.clone()) {
             let outcome = Outcome::of_bytes(received, sent, Application::names(self.application));
             let client = self.client(&stream, caller, peer);
-            log.write(&Record { client: &client, head: None, outcome: &outcome, duration: began.elapsed() });
+            log.write(&outcome.record(&client, None, began.elapsed()));
         }
     }
 
@@ -296,7 +350,7 @@ impl Inbound {
         Ok(Accepted { stream, own, peer, port })
     }
 
-    /// Completes when the drain finishes or the sidecar stops.
+    /// Completes when the drain finishes or the proxy stops.
     async fn ended(&self) {
         tokio::select! {
             () = self.drain.reached(Phase::Drained) => {}

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use hyper::http::request::Parts;
 use lictor_proxy_config::{EscapedSlashes, Normalization, Underscores};
 
-use super::failure::Failure;
-use super::message;
+use crate::http::failure::Failure;
+use crate::http::message;
 
 /// What to do with a normalized request.
 #[derive(Debug, PartialEq, Eq)]

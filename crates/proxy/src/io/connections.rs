@@ -6,23 +6,23 @@ use tokio::sync::watch;
 
 /// A count of open connections with a limit. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Connections {
+pub struct Connections {
     open: Arc<watch::Sender<usize>>,
     limit: usize,
 }
 
 /// Holds one connection slot until dropped.
 #[derive(Debug)]
-pub(crate) struct ConnectionGuard(Arc<watch::Sender<usize>>);
+pub struct ConnectionGuard(Arc<watch::Sender<usize>>);
 
 impl Connections {
     /// Creates a counter that admits at most `limit` connections.
-    pub(crate) fn limited_to(limit: usize) -> Self {
+    pub fn limited_to(limit: usize) -> Self {
         Self { open: Arc::new(watch::Sender::new(0)), limit }
     }
 
     /// Acquires a slot, or returns `None` at the limit.
-    pub(crate) fn enter(&self) -> Option<ConnectionGuard> {
+    pub fn enter(&self) -> Option<ConnectionGuard> {
         let entered = self.open.send_if_modified(|open| {
             let room = *open < self.limit;
             *open += usize::from(room);
@@ -32,12 +32,12 @@ impl Connections {
     }
 
     /// The number of open connections.
-    pub(crate) fn open(&self) -> usize {
+    pub fn open(&self) -> usize {
         *self.open.borrow()
     }
 
     /// Waits until all connections are closed.
-    pub(crate) async fn all_closed(&self) {
+    pub async fn all_closed(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.open.subscribe().wait_for(|open| *open == 0).await;
     }

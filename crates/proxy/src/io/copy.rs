@@ -15,12 +15,12 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::buffer::Buffer;
-use crate::wake_filter::when_woken;
+use crate::io::buffer::Buffer;
+use crate::io::wake_filter::when_woken;
 
 /// Byte counters, shared by all connections of one listener.
 #[derive(Debug, Default)]
-pub(crate) struct Traffic {
+pub struct Traffic {
     /// From client to server.
     pub(crate) forth: AtomicU64,
     /// From server to client.
@@ -29,7 +29,7 @@ pub(crate) struct Traffic {
 
 /// How a copy ended.
 #[derive(Debug)]
-pub(crate) enum End {
+pub enum End {
     /// Both directions reached EOF.
     Finished,
     /// A stream returned an I/O error.
@@ -39,12 +39,12 @@ pub(crate) enum End {
 }
 
 /// A stream of either side.
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
 /// Copies between `dialler` and `dialled` until both reach EOF, either fails, or `cancelled` completes.
-pub(crate) async fn copy(
+pub async fn copy(
     dialler: &mut dyn Duplex,
     dialled: &mut dyn Duplex,
     traffic: &Traffic,

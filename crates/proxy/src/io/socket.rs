@@ -8,7 +8,7 @@ use lictor_runtime::Tasks;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::workers::Workers;
+use crate::io::workers::Workers;
 
 /// Idle time before the first keepalive probe.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ const KEEPALIVE_TRIES: u32 = 4;
 const BACKLOG: u32 = 1024;
 
 /// Enables `TCP_NODELAY`, and keepalive in place of an idle timeout.
-pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
+pub fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive =
         TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL).with_retries(KEEPALIVE_TRIES);
@@ -35,19 +35,19 @@ pub(crate) fn limit_unacknowledged(stream: &TcpStream, limit: Option<Duration>) 
 }
 
 /// Makes dropping the stream send RST, so the peer sees an error and not EOF.
-pub(crate) fn reset_on_drop(stream: &TcpStream) {
+pub fn reset_on_drop(stream: &TcpStream) {
     // Fails only if the socket is already closed, which the peer has seen.
     let _ = stream.set_zero_linger();
 }
 
 /// Undoes [`reset_on_drop`]: dropping the stream delivers pending data and sends FIN.
-pub(crate) fn end_on_drop(stream: &TcpStream) {
+pub fn end_on_drop(stream: &TcpStream) {
     // As above.
     let _ = SockRef::from(stream).set_linger(None);
 }
 
 /// Connects within `limit`.
-pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+pub async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let stream = tokio::time::timeout(limit, TcpStream::connect(address)).await.map_err(|_| {
         io::Error::new(
             io::ErrorKind::TimedOut,
@@ -58,22 +58,39 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<Tcp
     Ok(stream)
 }
 
+/// A listener's port could not be bound.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot listen on {address} for {what}: {source}")]
+pub struct BindError {
+    /// The listener's purpose.
+    pub what: String,
+    /// The listen address.
+    pub address: SocketAddr,
+    /// The error of the system call.
+    pub source: io::Error,
+}
+
+/// Binds `address` for the listener `what`.
+pub fn bind(what: &str, address: SocketAddr) -> Result<BoundPort, BindError> {
+    BoundPort::bind(address).map_err(|source| BindError { what: what.into(), address, source })
+}
+
 /// A socket that is bound but not listening, so connections are refused immediately.
 #[derive(Debug)]
-pub(crate) struct BoundPort {
+pub struct BoundPort {
     socket: TcpSocket,
     address: SocketAddr,
 }
 
 impl BoundPort {
     /// Binds `address`.
-    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
+    pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         Self::bind_socket(socket, address)
     }
 
     /// Binds `address` for its own address family only, so that `0.0.0.0` and `::` can share a port.
-    pub(crate) fn bind_one_family(address: SocketAddr) -> io::Result<Self> {
+    pub fn bind_one_family(address: SocketAddr) -> io::Result<Self> {
         if address.is_ipv4() {
             return Self::bind(address);
         }
@@ -83,7 +100,7 @@ impl BoundPort {
     }
 
     fn bind_socket(socket: TcpSocket, address: SocketAddr) -> io::Result<Self> {
-        // Without it a restarted sidecar could not listen while old connections are in TIME_WAIT.
+        // Without it a restarted proxy could not listen while old connections are in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         let address = socket.local_addr()?;
@@ -91,17 +108,17 @@ impl BoundPort {
     }
 
     /// The bound address, with port 0 resolved to the actual port.
-    pub(crate) fn address(&self) -> SocketAddr {
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 
     /// Starts listening.
-    pub(crate) fn listen(self) -> io::Result<TcpListener> {
+    pub fn listen(self) -> io::Result<TcpListener> {
         self.socket.listen(BACKLOG)
     }
 
     /// Starts listening, and runs `serve` on `workers` as one of `tasks`.
-    pub(crate) fn serve_on<F: Future<Output = ()> + Send + 'static>(
+    pub fn serve_on<F: Future<Output = ()> + Send + 'static>(
         self,
         workers: &Workers,
         tasks: &Tasks,

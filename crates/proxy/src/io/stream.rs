@@ -12,14 +12,16 @@ use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-use crate::buffer::Buffer;
-use crate::memory::{self, Pressure};
+use crate::io::buffer::Buffer;
+use crate::io::memory::{self, Pressure};
 
 /// A read of this size counts as bulk data for the memory guard.
 const BULK: usize = 4 * 1024;
+/// Limit of the per-connection TLS send buffer, so that one lent buffer leaves in one system call.
+pub(crate) const TLS_BUFFER: usize = crate::io::buffer::LARGE + 1024;
 
 /// A connection to an application or to another proxy.
-pub(crate) struct Stream {
+pub struct Stream {
     transport: Transport,
     /// Bytes that were read already and are returned again.
     peeked: Bytes,

@@ -18,9 +18,9 @@ use lictor_runtime::Rng;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::limits::Limiter;
 use crate::http::pool::{MESH_IDLE, Pool};
-use crate::limits::Limiter;
-use crate::metrics::peers::Peer;
+use crate::telemetry::metrics::peers::Peer;
 use outlier::Outlier;
 pub(crate) use outlier::OutlierPolicy;
 use policy::Policy;
@@ -29,7 +29,7 @@ use policy::Policy;
 pub(crate) const SUSPENSION: Duration = Duration::from_secs(5);
 
 /// An upstream instance, with its load, health and connections. It outlives changes of the plan.
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     address: Arc<str>,
     /// `None` for a hostname.
     socket_address: Option<SocketAddr>,
@@ -100,7 +100,7 @@ pub(crate) struct Pick<'a> {
 
 impl Endpoint {
     /// An instance at `address` (`host:port`), with no load yet.
-    pub(crate) fn new(address: String) -> Self {
+    pub fn new(address: String) -> Self {
         let socket_address = address.parse().ok();
         Self {
             address: address.into(),
@@ -112,7 +112,7 @@ impl Endpoint {
     }
 
     /// `host:port`.
-    pub(crate) fn address(&self) -> &str {
+    pub fn address(&self) -> &str {
         &self.address
     }
 

@@ -13,20 +13,18 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::access_log::Record;
-use crate::balance::{Backend, Endpoint, Load, Pick, Target};
+use super::balance::{Backend, Endpoint, Load, Pick, Target};
+use super::dialer::{CallError, Dialer, Hello};
+use super::hedge::{Attempt, hedge};
+use super::limits::Permit;
+use super::upstream::{Tables, Upstream};
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::{Client, Outcome};
 use crate::http::server::{HEAD_MAX, Server};
-use crate::limits::Permit;
-use crate::metrics::count;
-use crate::metrics::peers::Peer;
-use crate::on_demand::Selected;
-use crate::outbound::{CallError, Dialer, Hello};
-use crate::race::{Attempt, hedge};
-use crate::stream::Stream;
-use crate::upstream::{Tables, Upstream};
-use crate::wake_filter::when_woken;
+use crate::io::stream::Stream;
+use crate::io::wake_filter::when_woken;
+use crate::telemetry::metrics::count;
+use crate::telemetry::metrics::peers::Peer;
 
 /// One connection of the application.
 pub(crate) struct Call {
@@ -34,21 +32,31 @@ pub(crate) struct Call {
     pub(crate) dialer: Dialer,
     /// The application's port on the instance, unless it is the main port. Other ports carry TCP.
     pub(crate) port: Option<u16>,
-    /// The pods of the Kubernetes Service that the application dialled.
+    /// The instances that the dialled address selects.
     pub(crate) selection: Option<Mutex<Selection>>,
     /// How long a connection or request waits for a healthy instance.
     pub(crate) instance_wait: Duration,
 }
 
-/// The pods that a Kubernetes Service selects. An HTTP connection outlives them, so they are looked up again.
+/// The mTLS addresses of the instances that a dialled address selects, as a Kubernetes Service does.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Selected {
+    /// The instances that are ready.
+    pub ready: Vec<SocketAddr>,
+    /// Used only if no ready instance is healthy: the catalog may learn of a change before the selection does.
+    pub unready: Vec<SocketAddr>,
+}
+
+/// The current [`Selected`] instances. An HTTP connection outlives them, so they are looked up again.
 pub(crate) struct Selection {
-    /// The sorted addresses of the ready pods, and of the others.
+    /// The sorted addresses of the ready instances, and of the others.
     addresses: [Arc<[SocketAddr]>; 2],
     reselect: Reselect,
 }
 
-/// Returns a Service's pods if they may have changed since the last call.
-pub(crate) type Reselect = Box<dyn FnMut() -> Option<Selected> + Send>;
+/// Returns the selected instances if they may have changed since the last call.
+pub type Reselect = Box<dyn FnMut() -> Option<Selected> + Send>;
 
 /// A backend, and the addresses that a call is confined to.
 pub(crate) struct Destination {
@@ -125,7 +133,7 @@ impl Call {
         let (received, sent) = dialer.relay(&mut application, &mut instance, call.upstream.service(), cut).await;
         if let Some(log) = &call.upstream.tables().access_log {
             let outcome = Outcome::of_bytes(received, sent, (name, load.endpoint().address().into()));
-            log.write(&Record { client: &client, head: None, outcome: &outcome, duration: began.elapsed() });
+            log.write(&outcome.record(&client, None, began.elapsed()));
         }
     }
 
@@ -164,7 +172,7 @@ impl Call {
     pub(crate) async fn destination(&self, tables: &Tables, name: &str) -> Option<Destination> {
         let find = |tables: &Tables| {
             let backend = Arc::clone(tables.backends.get(name)?);
-            // A resolver, router or splitter overrides what the Kubernetes Service selects.
+            // A resolver, router or splitter overrides the selection.
             let within = self.selection.as_ref().filter(|_| tables.is_direct).map(|it| it.lock().among(&backend));
             Some(Destination { backend, within })
         };

@@ -1,4 +1,4 @@
-//! The outbound proxy: accepts connections from the application and originates mTLS to upstream instances.
+//! Admits the application's connections, and originates mTLS to upstream instances.
 //!
 //! Invariants
 //! - No application data is sent before the peer has authenticated as the expected service.
@@ -14,32 +14,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name};
-use lictor_runtime::{AcceptFailures, Resolver, Rng, Tasks};
+use lictor_runtime::transport::Boxed;
+use lictor_runtime::{Resolver, Rng, Tasks};
 use lictor_types::Locality;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::balance::TargetId;
-use crate::call::Call;
-use crate::connections::{ConnectionGuard, Connections};
-use crate::copy::{self, End};
-use crate::inbound::TLS_BUFFER;
-use crate::mesh_ports::port_protocol;
-use crate::metrics::{Counters, count};
-use crate::race::{Attempt, TRY_LIMIT};
-use crate::stream::{ReadAhead, Stream};
-use crate::upstream::Upstream;
-use crate::{memory, socket};
+use super::balance::TargetId;
+use super::hedge::{Attempt, TRY_LIMIT};
+use crate::io::alpn::port_protocol;
+use crate::io::connections::{ConnectionGuard, Connections};
+use crate::io::copy::{self, End};
+use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
+use crate::io::{memory, socket};
+use crate::settings::ProxyDeps;
+use crate::telemetry::metrics::{Counters, Metrics, count};
 
 /// Maximum open connections across all upstreams.
-pub(crate) const MAX_CONNECTIONS: usize = 8192;
+pub const MAX_CONNECTIONS: usize = 8192;
 
 /// Why an outbound connection failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CallError {
-    /// The sidecar has no client certificate.
+#[non_exhaustive]
+pub enum CallError {
+    /// The proxy has no client certificate.
     #[error("no leaf certificate yet")]
     NoCertificate,
     /// The service name is not valid as SNI.
@@ -51,7 +51,7 @@ pub(crate) enum CallError {
     /// The upstream has `MaxConnections` open.
     #[error("the upstream's MaxConnections limit is reached")]
     Overflow,
-    /// Transparent mode does not let the connection leave.
+    /// The listener's policy does not let the connection leave.
     #[error("{0}")]
     Refused(&'static str),
     /// Every attempt failed.
@@ -66,31 +66,28 @@ pub(crate) enum CallError {
     },
 }
 
-/// The outbound side to one upstream.
-#[derive(Clone)]
-pub(crate) struct Outbound {
-    pub(crate) upstream: Arc<Upstream>,
-    pub(crate) dialer: Dialer,
-}
-
 /// What all outbound connections share.
 #[derive(Clone)]
-pub(crate) struct Dialer {
+pub struct Dialer {
     pub(crate) tls: Tls,
     /// The application's mesh identity.
     pub(crate) credentials: Credentials,
     pub(crate) resolver: Resolver,
-    pub(crate) rng: Arc<dyn Rng>,
-    /// The pod's region and zone, for resolvers that prefer near instances.
-    pub(crate) locality: Option<Arc<Locality>>,
+    /// Randomness, for load balancing.
+    pub rng: Arc<dyn Rng>,
+    /// The application's region and zone, for resolvers that prefer near instances.
+    pub locality: Option<Arc<Locality>>,
     /// Limit shared by all upstreams.
     pub(crate) connections: Connections,
-    pub(crate) counters: Arc<Counters>,
-    pub(crate) tasks: Tasks,
+    /// The outbound counters.
+    pub counters: Arc<Counters>,
+    /// Owns the tasks of connections.
+    pub tasks: Tasks,
 }
 
 /// The far end of an outbound connection.
-pub(crate) enum Remote {
+#[non_exhaustive]
+pub enum Remote {
     /// An authenticated instance.
     Mesh(Stream),
     /// A destination outside the mesh.
@@ -105,31 +102,21 @@ pub(crate) struct Hello {
     port: Option<u16>,
 }
 
-impl Outbound {
-    /// Accepts connections from the application until cancelled.
-    pub(crate) async fn serve(self, listener: TcpListener) {
-        let Self { upstream, dialer } = self;
-        dialer.counters.observe(&upstream);
-        let mut failures = AcceptFailures::new(format!("a connection to {}", upstream.service()));
-        loop {
-            match listener.accept().await {
-                Ok((stream, caller)) => {
-                    let Some(permit) = dialer.admit(&stream, upstream.service()) else { continue };
-                    let call = Call::explicit(Arc::clone(&upstream), dialer.clone());
-                    // Not cancelled at shutdown: an interrupted connection must be reset, which only its own task can
-                    // do.
-                    dialer.tasks.spawn_to_end(async move {
-                        call.carry(stream, caller).await;
-                        drop(permit);
-                    });
-                }
-                Err(error) => failures.rest(&error).await,
-            }
+impl Dialer {
+    /// A dialer without a locality, whose connections present `credentials`, count in `metrics` and run in `tasks`.
+    pub fn new(tls: Tls, credentials: Credentials, deps: &ProxyDeps, metrics: &Metrics, tasks: Tasks) -> Self {
+        Self {
+            tls,
+            credentials,
+            resolver: deps.resolver.clone(),
+            rng: Arc::clone(&deps.rng),
+            locality: None,
+            connections: metrics.outbound.connections.clone(),
+            counters: Arc::clone(&metrics.outbound.counters),
+            tasks,
         }
     }
-}
 
-impl Dialer {
     /// Checks the limits for a new connection of the application, and prepares its socket.
     pub(crate) fn admit(&self, application: &TcpStream, service: &dyn Display) -> Option<ConnectionGuard> {
         // A failure must not look like an empty response.
@@ -144,28 +131,29 @@ impl Dialer {
         Some(permit)
     }
 
-    /// Proxies the application's connection as TCP to the far end that `connect` yields. Box `connect`: it is large,
-    /// and would occupy memory for the connection's lifetime.
-    pub(crate) async fn carry(
-        &self,
+    /// Proxies the application's connection as TCP to the far end that `connect` yields.
+    pub fn carry<'a>(
+        &'a self,
         application: TcpStream,
         caller: SocketAddr,
-        service: &(dyn Display + Sync),
-        connect: impl Future<Output = Result<Remote, CallError>>,
-    ) {
-        let Some(_permit) = self.admit(&application, service) else { return };
-        let connected = tokio::select! {
-            biased;
-            () = self.tasks.stopping() => return,
-            connected = connect => connected,
-        };
-        let (mut remote, counter) = match connected {
-            Ok(Remote::Mesh(stream)) => (stream, &self.counters.carried),
-            Ok(Remote::Plain(stream)) => (stream.into(), &self.counters.plaintext),
-            Err(error) => return self.report(caller, service, &error),
-        };
-        count(counter);
-        self.relay(&mut application.into(), &mut remote, service, self.tasks.stopping()).await;
+        service: &'a (dyn Display + Sync),
+        connect: Boxed<'a, Result<Remote, CallError>>,
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let Some(_permit) = self.admit(&application, service) else { return };
+            let connected = tokio::select! {
+                biased;
+                () = self.tasks.stopping() => return,
+                connected = connect => connected,
+            };
+            let (mut remote, counter) = match connected {
+                Ok(Remote::Mesh(stream)) => (stream, &self.counters.carried),
+                Ok(Remote::Plain(stream)) => (stream.into(), &self.counters.plaintext),
+                Err(error) => return self.report(caller, service, &error),
+            };
+            count(counter);
+            self.relay(&mut application.into(), &mut remote, service, self.tasks.stopping()).await;
+        })
     }
 
     /// Copies bytes until both sides have closed or `cut` completes. Returns the bytes carried forth and back.
@@ -200,12 +188,22 @@ impl Dialer {
     }
 
     /// One mTLS attempt. With `port`, the instance must agree to deliver to that port instead of its main one.
-    pub(crate) async fn handshake(&self, address: &str, expected: &SpiffeId, port: Option<u16>) -> Attempt<Stream> {
-        let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(CallError::NoInstance) };
-        let (service, datacenter) = (service.to_string(), datacenter.to_string());
-        let hello =
-            self.hello_to(&TargetId { service, subset: String::new(), datacenter, sni: String::new() }, port, None)?;
-        Ok(self.dial(address, hello, TRY_LIMIT).await)
+    pub fn handshake<'a>(
+        &'a self,
+        address: &'a str,
+        expected: &'a SpiffeId,
+        port: Option<u16>,
+    ) -> Boxed<'a, Attempt<Stream>> {
+        Box::pin(async move {
+            let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(CallError::NoInstance) };
+            let (service, datacenter) = (service.to_string(), datacenter.to_string());
+            let hello = self.hello_to(
+                &TargetId { service, subset: String::new(), datacenter, sni: String::new() },
+                port,
+                None,
+            )?;
+            Ok(self.dial(address, hello, TRY_LIMIT).await)
+        })
     }
 
     /// Prepares a handshake with an instance of `target`. Offers `port` by ALPN if there is one, else `alpn`.

@@ -5,8 +5,9 @@ use hyper::http::request::Parts;
 use lictor_proxy_config::{HashInput, HashPolicy};
 use xxhash_rust::xxh64::xxh64;
 
-use super::exchange::Client;
-use super::matcher::{Field, query_parameter};
+use crate::http::exchange::Client;
+use crate::http::matcher::query_parameter;
+use crate::request_field::Field;
 
 /// The hash of a request, if any policy yields one, and the `Set-Cookie` values of generated cookies.
 pub(super) fn of_request(policies: &[HashPolicy], head: &Parts, client: &Client) -> (Option<u64>, Vec<HeaderValue>) {

@@ -11,29 +11,31 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::balance::{Endpoint, Load};
-use crate::outbound::CallError;
+use super::balance::{Endpoint, Load};
+use super::dialer::CallError;
 
 /// How long the attempts in flight get before as many again are started. A handshake takes a few milliseconds.
 pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(200);
 /// Maximum attempts per connection. All of them have started after three delays.
-pub(crate) const MAX_ATTEMPTS: usize = 8;
+pub const MAX_ATTEMPTS: usize = 8;
 /// Failures after which no attempt starts. Two happen during a rollout; three indicate an outage.
 const MAX_FAILURES: usize = 3;
 /// Per-attempt timeout for the TCP connect and the mTLS handshake.
-pub(crate) const TRY_LIMIT: Duration = Duration::from_secs(3);
+pub const TRY_LIMIT: Duration = Duration::from_secs(3);
 
 /// The result of one attempt. The outer error is local and not worth retrying; the inner one is the endpoint's.
-pub(crate) type Attempt<T> = Result<io::Result<T>, CallError>;
+pub type Attempt<T> = Result<io::Result<T>, CallError>;
 
-/// [`hedge`], with [`TRY_LIMIT`] for each attempt.
-pub(crate) async fn race<T, F: Future<Output = Attempt<T>>>(
+/// Returns the first connection that an attempt yields within [`TRY_LIMIT`]. `choose` picks an endpoint that is not
+/// among those tried, when the earlier attempts have failed or are slow.
+pub async fn race<T, F: Future<Output = Attempt<T>>>(
     choose: impl FnMut(&[Arc<Endpoint>]) -> Option<Arc<Endpoint>>,
     attempt: impl Fn(Arc<Endpoint>) -> F,
-) -> Result<(T, Load), CallError> {
-    let limited = |endpoint| timeout(TRY_LIMIT, attempt(endpoint));
-    hedge(choose, |endpoint| limited(endpoint).map(|it| it.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))))
-        .await
+) -> Result<T, CallError> {
+    let limited = |endpoint| {
+        timeout(TRY_LIMIT, attempt(endpoint)).map(|it| it.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into()))))
+    };
+    hedge(choose, limited).await.map(|(connection, _)| connection)
 }
 
 /// Returns the first connection that an attempt yields. `choose` picks an endpoint that is not among those tried.
@@ -101,7 +103,7 @@ mod tests {
             }
         };
         let won = race(|tried| endpoints.get(tried.len()).cloned(), attempt).await;
-        (won.map(|(name, _)| name).map_err(|error| error.to_string()), begun.elapsed())
+        (won.map_err(|error| error.to_string()), begun.elapsed())
     }
 
     fn endpoints(names: &[&str]) -> Vec<Arc<Endpoint>> {

@@ -9,22 +9,22 @@ use hyper::http::request::Parts;
 use hyper::{Request, Response};
 use tokio::time::{Instant, sleep};
 
-use super::exchange::{Client, Exchange, Terms};
-use super::failure::Failure;
+use super::balance::{Endpoint, Load, Pick, Target};
+use super::connection::{Call, Destination};
+use super::dialer::CallError;
 use super::hash;
-use super::message::{self, CLIENT_CERT, Hop};
-use super::pool::Connection;
-use super::request_body::Replay;
-use super::response::{self, ResponseBody};
+use super::limits::Permit;
 use super::retry::{self, Ending};
 use super::route::{Route, Split};
-use super::server::{Handler, Responding};
-use crate::balance::{Endpoint, Load, Pick, Target};
-use crate::call::{Call, Destination};
-use crate::limits::Permit;
-use crate::outbound::CallError;
-use crate::upstream::Tables;
-use crate::{memory, socket};
+use super::upstream::Tables;
+use crate::http::exchange::{Client, Exchange, Terms};
+use crate::http::failure::Failure;
+use crate::http::message::{self, CLIENT_CERT, Hop};
+use crate::http::pool::{Connection, RESENDS_MAX};
+use crate::http::request_body::Replay;
+use crate::http::response::{self, ResponseBody};
+use crate::http::server::{Handler, Responding};
+use crate::io::{memory, socket};
 
 /// The largest body that a retry policy can send again.
 const RETRY_BODY_MAX: usize = 1024 * 1024;
@@ -32,8 +32,6 @@ const RETRY_BODY_MAX: usize = 1024 * 1024;
 const UNACKNOWLEDGED_LIMIT: Duration = Duration::from_secs(5);
 /// A body up to this size fits into the peer's socket buffer. A larger one may wait for the application to read it.
 const BUFFERED_BODY_MAX: u64 = 16 * 1024;
-/// How often a request that was not processed is sent again, without any policy.
-pub(super) const RESENDS_MAX: u32 = 2;
 
 /// A routed request.
 struct Forward<'a> {
@@ -64,7 +62,7 @@ impl Handler for Call {
         });
         let timeouts = routed.map(|at| tables.routes[at].timeouts).unwrap_or_default();
         let exchange =
-            Exchange::begin(head, client, Terms { timeouts, intentions: None, log: tables.access_log.clone() });
+            Exchange::begin(head, client, Terms { timeouts, rule_updates: None, log: tables.access_log.clone() });
         Box::pin(async move {
             let route = routed.map(|at| &tables.routes[at]);
             Ok(match route.and_then(|route| Ok((route, route.draw(&*self.dialer.rng).ok_or(Failure::NoRoute)?))) {

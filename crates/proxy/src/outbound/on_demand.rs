@@ -1,8 +1,8 @@
-//! Calls to mesh services that no upstream annotation names. An upstream is created at its first use.
+//! Calls to mesh services that are not declared as upstreams. An upstream is created at its first use.
 //!
 //! Invariants
 //! - At most [`UPSTREAMS_MAX`] upstreams are watched besides those of open connections, and an unused one is dropped.
-//! - A Kubernetes Service can be called for the first time while the servers are down.
+//! - A call with selected instances can be the first to its service while the servers are down.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,44 +14,39 @@ use lictor_identity::SpiffeId;
 use lictor_proxy_config::{Endpoint, UpstreamPlan};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
+use lictor_runtime::transport::Boxed;
 use lictor_types::{ServiceName, service};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::call::{Call, Reselect, Selection};
-use crate::outbound::{CallError, Dialer};
-use crate::upstream::Upstream;
+use super::connection::{Call, Reselect, Selected, Selection};
+use super::dialer::{CallError, Dialer};
+use super::upstream::Upstream;
 
 /// Maximum watched upstreams. Beyond it, the least recently used one is dropped.
 const UPSTREAMS_MAX: usize = 256;
 /// How long an upstream is watched after its last new connection.
 const IDLE_LIMIT: Duration = Duration::from_secs(15 * 60);
-/// How long after an upstream's creation calls wait for the catalog, before they use the address table's endpoints.
+/// How long after an upstream's creation calls wait for the catalog, before they use the selected instances.
 const CATALOG_WAIT: Duration = Duration::from_millis(500);
-/// How long a call waits for a healthy instance. It bridges the moment between two pods of a rolling update.
+/// How long a call waits for a healthy instance. It bridges the moment between two instances of a rolling update.
 const INSTANCE_WAIT: Duration = Duration::from_secs(1);
 
 /// A call to a mesh service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServiceCall {
-    pub(crate) service: ServiceName,
+#[non_exhaustive]
+pub struct ServiceCall {
+    /// The service.
+    pub service: ServiceName,
     /// The application's port, unless it is the main port.
-    pub(crate) port: Option<u16>,
-    /// The instances that the dialled Kubernetes Service selects. `None` allows all.
-    pub(crate) selected: Option<Selected>,
-}
-
-/// The mTLS addresses of a Service's pods.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Selected {
-    pub(crate) ready: Vec<SocketAddr>,
-    /// Used only if no ready pod is healthy: the catalog learns of a change before the address table does.
-    pub(crate) unready: Vec<SocketAddr>,
+    pub port: Option<u16>,
+    /// The instances that the dialled address selects. `None` allows all.
+    pub selected: Option<Selected>,
 }
 
 /// The upstreams that the application has dialled.
-pub(crate) struct OnDemand {
+pub struct OnDemand {
     dialer: Dialer,
     watcher: QueryWatcher,
     /// The application's identity, whose trust domain and datacenter the upstreams share.
@@ -67,13 +62,21 @@ struct Watched {
     created: Instant,
 }
 
+impl ServiceCall {
+    /// A call to the main port of any instance of `service`.
+    pub fn to(service: ServiceName) -> Self {
+        Self { service, port: None, selected: None }
+    }
+}
+
 impl OnDemand {
-    pub(crate) fn new(dialer: Dialer, watcher: QueryWatcher, own: SpiffeId) -> Self {
+    /// An empty set, whose upstreams `watcher` will query. `own` is the application's identity.
+    pub fn new(dialer: Dialer, watcher: QueryWatcher, own: SpiffeId) -> Self {
         Self { dialer, watcher, own, upstreams: Mutex::default() }
     }
 
     /// The identity that instances of `service` must present.
-    pub(crate) fn identity_of(&self, service: &ServiceName) -> Result<SpiffeId, CallError> {
+    pub fn identity_of(&self, service: &ServiceName) -> Result<SpiffeId, CallError> {
         let SpiffeId::Service { trust_domain, datacenter, .. } = &self.own else {
             return Err(CallError::NoCertificate);
         };
@@ -81,29 +84,31 @@ impl OnDemand {
             .map_err(|_| CallError::Refused("the service's name is not valid in a certificate"))
     }
 
-    /// Proxies the application's connection to the service. `reselect` follows the pods that `call` has selected.
-    pub(crate) async fn carry(
+    /// Proxies the application's connection to the service. `reselect` follows the instances that `call` has selected.
+    pub fn carry(
         &self,
         application: TcpStream,
         caller: SocketAddr,
         call: ServiceCall,
         reselect: Reselect,
-    ) {
-        let Some(_permit) = self.dialer.admit(&application, &call.service) else { return };
-        let watched = match self.watch(&call.service) {
-            Ok(watched) => watched,
-            Err(error) => return self.dialer.report(caller, &call.service, &error),
-        };
-        let call = tokio::select! {
-            biased;
-            () = self.dialer.tasks.stopping() => return,
-            call = Box::pin(self.call(&watched, call, reselect)) => call,
-        };
-        call.carry(application, caller).await;
+    ) -> Boxed<'_, ()> {
+        Box::pin(async move {
+            let Some(_permit) = self.dialer.admit(&application, &call.service) else { return };
+            let watched = match self.watch(&call.service) {
+                Ok(watched) => watched,
+                Err(error) => return self.dialer.report(caller, &call.service, &error),
+            };
+            let call = tokio::select! {
+                biased;
+                () = self.dialer.tasks.stopping() => return,
+                call = Box::pin(self.call(&watched, call, reselect)) => call,
+            };
+            call.carry(application, caller).await;
+        })
     }
 
     /// Drops idle upstreams until cancelled.
-    pub(crate) async fn drop_idle(&self) {
+    pub async fn drop_idle(&self) {
         loop {
             tokio::time::sleep(IDLE_LIMIT / 4).await;
             self.upstreams
@@ -112,7 +117,7 @@ impl OnDemand {
         }
     }
 
-    /// Waits for the upstream's first plan, or makes do with the address table's endpoints.
+    /// Waits for the upstream's first plan, or makes do with the selected instances.
     async fn call(&self, watched: &Watched, call: ServiceCall, reselect: Reselect) -> Call {
         let mut upstream = Arc::clone(&watched.upstream);
         let is_known = timeout_at(watched.created + CATALOG_WAIT, upstream.known()).await.is_ok();
@@ -171,7 +176,7 @@ impl Drop for Watched {
 }
 
 impl Selected {
-    /// TCP to the ready pods.
+    /// TCP to the ready instances.
     fn plan(&self, service: &ServiceName, datacenter: &str) -> UpstreamPlan {
         let endpoint = |address: &SocketAddr| Endpoint {
             host: address.ip().to_string(),

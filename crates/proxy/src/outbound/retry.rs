@@ -8,7 +8,7 @@ use hyper::{HeaderMap, StatusCode};
 use lictor_proxy_config::Retry;
 use lictor_runtime::Rng;
 
-use super::message;
+use crate::http::message;
 
 /// The longest pause before the first retry. It doubles for each further one.
 const BACKOFF_BASE: Duration = Duration::from_millis(25);

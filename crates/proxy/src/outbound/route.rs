@@ -5,11 +5,11 @@ use hyper::http::request::Parts;
 use lictor_proxy_config::{self as plan, Destination, HashPolicy, HeaderChanges, Retry, Rewrite};
 use lictor_runtime::Rng;
 
-use super::exchange::{Exchange, Timeouts};
-use super::failure::Failure;
-use super::matcher::Matcher;
-use super::message;
-use crate::access_log::template::Template;
+use crate::http::exchange::{Exchange, Timeouts};
+use crate::http::failure::Failure;
+use crate::http::matcher::Matcher;
+use crate::http::message;
+use crate::telemetry::access_log::template::Template;
 
 /// One route of an upstream.
 pub(crate) struct Route {

@@ -10,18 +10,21 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use lictor_identity::SpiffeId;
 use lictor_proxy_config::{self as plan, Protocol, UpstreamPlan};
+use lictor_runtime::transport::Boxed;
 use lictor_types::{NodeService, ServiceName, service};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::access_log::AccessLog;
-use crate::balance::{Backend, OutlierPolicy, Target};
-use crate::http::retry::RetryBudget;
-use crate::http::route::Route;
-use crate::limits::Limiter;
+use super::balance::{Backend, OutlierPolicy, Target};
+use super::limits::Limiter;
+use super::retry::RetryBudget;
+use super::route::Route;
 use crate::plans::PlanSource;
+use crate::telemetry::access_log::AccessLog;
+use crate::telemetry::metrics::targets::{ReportTargets, TargetGauges};
 
 /// A service or prepared query that the application calls.
-pub(crate) struct Upstream {
+pub struct Upstream {
     service: ServiceName,
     /// The datacenter of the service, unless a resolver says otherwise.
     datacenter: String,
@@ -49,7 +52,7 @@ pub(crate) struct Tables {
 
 impl Upstream {
     /// Creates an upstream with no endpoints, for the service with the identity `expected`.
-    pub(crate) fn new(service: ServiceName, expected: SpiffeId) -> Self {
+    pub fn new(service: ServiceName, expected: SpiffeId) -> Self {
         let datacenter = match expected {
             SpiffeId::Service { datacenter, .. } => datacenter.to_string(),
             // No instance is in this datacenter, so every connection fails.
@@ -60,7 +63,7 @@ impl Upstream {
     }
 
     /// The service.
-    pub(crate) fn service(&self) -> &ServiceName {
+    pub fn service(&self) -> &ServiceName {
         &self.service
     }
 
@@ -70,13 +73,13 @@ impl Upstream {
     }
 
     /// Waits for the first plan.
-    pub(crate) async fn known(&self) {
+    pub async fn known(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.known.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Waits until there is an instance to call.
-    pub(crate) async fn reachable(&self) {
+    pub async fn reachable(&self) {
         // As above.
         let _ = self.known.subscribe().wait_for(|known| known.is_some_and(|count| count > 0)).await;
     }
@@ -102,19 +105,31 @@ impl Upstream {
     }
 
     /// Carries TCP to the instances in `rows`.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn update(&self, rows: &[lictor_types::CheckServiceNode]) {
         self.apply(UpstreamPlan::direct(self.service.as_str(), &self.datacenter, rows));
     }
 
     /// Applies the plans for `upstream` of `proxy` until cancelled.
-    pub(crate) async fn follow(
+    pub fn follow(
         self: Arc<Self>,
         source: Arc<dyn PlanSource>,
         proxy: NodeService,
         upstream: service::Upstream,
-    ) {
-        source.upstream(proxy, upstream, &mut |plan| self.apply(plan)).await;
+    ) -> Boxed<'static, ()> {
+        Box::pin(async move { source.upstream(proxy, upstream, &mut |plan| self.apply(plan)).await })
+    }
+}
+
+impl ReportTargets for Upstream {
+    fn report(&self, gauges: &mut TargetGauges) {
+        let now = Instant::now();
+        for target in self.tables().targets() {
+            let ejected = target.ejected(now);
+            let instances = [target.size() - ejected, ejected, target.unhealthy];
+            let pools = target.pools().map(|pool| (Arc::as_ptr(pool).addr(), pool.counts()));
+            gauges.add(&target.name, &target.id.datacenter, instances, pools);
+        }
     }
 }
 

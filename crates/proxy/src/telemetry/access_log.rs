@@ -8,16 +8,19 @@ pub(crate) mod template;
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use hyper::HeaderMap;
 use hyper::http::request::Parts;
+use lictor_identity::SpiffeId;
 use lictor_proxy_config::{self as plan, DEFAULT_LOG_FIELDS, LogFormat, LogSink};
+use lictor_runtime::Clock;
 use serde_json::Value;
 
-use crate::http::exchange::{Client, Outcome};
 use template::Template;
 
 /// The most lines and bytes that wait for the writer.
@@ -38,11 +41,30 @@ static QUEUE: LazyLock<SyncSender<(Arc<LogSink>, String)>> = LazyLock::new(|| {
 
 /// What a log line or header value can refer to.
 pub(crate) struct Record<'a> {
-    pub(crate) client: &'a Client,
+    /// The client's address.
+    pub(crate) remote: SocketAddr,
+    /// The address that the client connected to.
+    pub(crate) local: SocketAddr,
+    /// The SNI of an inbound connection.
+    pub(crate) server_name: Option<&'a str>,
+    /// The caller of an inbound connection.
+    pub(crate) identity: Option<&'a SpiffeId>,
+    pub(crate) clock: &'a dyn Clock,
+    pub(crate) duration: Duration,
     /// `None` for a TCP connection.
     pub(crate) head: Option<&'a Parts>,
-    pub(crate) outcome: &'a Outcome,
-    pub(crate) duration: Duration,
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
+    /// The response's status; 0 without one.
+    pub(crate) status: u16,
+    pub(crate) grpc_status: Option<u8>,
+    pub(crate) response_headers: Option<&'a HeaderMap>,
+    /// If the proxy ended the request: the `failure` label of metrics, and Envoy's response flag.
+    pub(crate) failure: Option<(&'static str, &'static str)>,
+    /// The target's name and the address of the last attempt.
+    pub(crate) upstream: Option<(&'a str, &'a str)>,
+    /// The time until the upstream's response head.
+    pub(crate) upstream_time: Option<Duration>,
 }
 
 /// A compiled access log.
@@ -158,15 +180,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::http::failure::Failure;
-    use crate::testing::{client, head};
+    use crate::testing::{head, record};
 
     fn line(format: LogFormat, request: Option<&str>) -> String {
         let log = AccessLog::of(Some(plan::AccessLog { sink: LogSink::Stdout, format, logs_listeners: true }), None);
-        let mut outcome = Outcome::of_bytes(3, 5, ("v1.api".into(), "10.0.0.2:20000".into()));
-        (outcome.status, outcome.failure) = (504, Some(Failure::RequestTimeout));
-        let (head, duration) = (request.map(head), Duration::from_millis(1500));
-        log.unwrap().line(&Record { client: &client(), head: head.as_ref(), outcome: &outcome, duration })
+        let head = request.map(head);
+        log.unwrap().line(&Record {
+            received: 3,
+            sent: 5,
+            upstream: Some(("v1.api", "10.0.0.2:20000")),
+            status: 504,
+            failure: Some(("timeout", "UT")),
+            duration: Duration::from_millis(1500),
+            ..record(head.as_ref())
+        })
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Proxy metrics and their Prometheus text encoding.
 
 pub(crate) mod peers;
+pub(crate) mod targets;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,52 +10,61 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
-use crate::access_log;
-use crate::connections::Connections;
-use crate::copy::Traffic;
-use crate::upstream::Upstream;
+use crate::io::connections::Connections;
+use crate::io::copy::Traffic;
+use crate::telemetry::access_log;
 use peers::Peers;
-
-/// The most upstream targets whose instances and pools are reported.
-const TARGETS_MAX: usize = 100;
+use targets::{ReportTargets, TargetGauges};
 
 /// Counters for one direction (inbound or outbound), shared by its listeners.
 #[derive(Default)]
-pub(crate) struct Counters {
+pub struct Counters {
     /// Connections proxied.
     pub(crate) carried: AtomicU64,
     /// Connections proxied without mTLS, in transparent mode.
-    pub(crate) plaintext: AtomicU64,
+    pub plaintext: AtomicU64,
     /// Connections rejected because the certificate or the intentions were not loaded.
     pub(crate) closed: AtomicU64,
     /// Connections rejected at a connection or memory limit.
-    pub(crate) full: AtomicU64,
+    pub full: AtomicU64,
     /// Inbound connections whose handshake failed or timed out.
     pub(crate) handshake_failed: AtomicU64,
     /// Connections denied by intentions, new and open ones.
-    pub(crate) denied: AtomicU64,
+    pub denied: AtomicU64,
     /// Connections whose far end (application or instance) could not be reached.
-    pub(crate) unreachable: AtomicU64,
+    pub unreachable: AtomicU64,
     /// Connections of an HTTP service that were proxied as TCP. They count as carried too.
     pub(crate) not_http: AtomicU64,
     /// mTLS handshakes that succeeded, and that failed.
     pub(crate) handshakes: [AtomicU64; 2],
     /// Bytes proxied.
-    pub(crate) traffic: Traffic,
+    pub traffic: Traffic,
     /// The size of the address table. Outbound in transparent mode only, and otherwise 0.
-    pub(crate) addresses: AtomicU64,
+    pub addresses: AtomicU64,
     /// Request metrics.
     pub(crate) peers: Peers,
-    upstreams: Mutex<Vec<Weak<Upstream>>>,
+    upstreams: Mutex<Vec<Weak<dyn ReportTargets>>>,
 }
 
-/// All metrics of one proxy.
+/// All metrics of one proxy. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Metrics {
-    pub(crate) inbound: (Arc<Counters>, Connections),
-    pub(crate) outbound: (Arc<Counters>, Connections),
+#[non_exhaustive]
+pub struct Metrics {
+    /// Traffic to the application.
+    pub inbound: DirectionMetrics,
+    /// Traffic from the application.
+    pub outbound: DirectionMetrics,
+}
+
+/// The metrics of one direction.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct DirectionMetrics {
+    /// Its counters.
+    pub counters: Arc<Counters>,
+    /// Its open connections, and their limit.
+    pub connections: Connections,
 }
 
 /// Prometheus text under construction. Each family's samples stay together, after its `TYPE` line.
@@ -62,17 +72,27 @@ pub(crate) struct Metrics {
 struct Exposition(BTreeMap<&'static str, String>);
 
 /// Increments `counter`.
-pub(crate) fn count(counter: &AtomicU64) {
+#[inline]
+pub fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 impl Metrics {
+    /// Metrics at zero, for a proxy with these limits on its open connections.
+    pub fn new(inbound_limit: usize, outbound_limit: usize) -> Self {
+        let direction =
+            |limit| DirectionMetrics { counters: Arc::default(), connections: Connections::limited_to(limit) };
+        Self { inbound: direction(inbound_limit), outbound: direction(outbound_limit) }
+    }
+
     /// The metrics in Prometheus text format.
-    pub(crate) fn render(&self) -> String {
+    pub fn render(&self) -> String {
         let mut out = Exposition::default();
-        for (direction, (counters, open)) in [("inbound", &self.inbound), ("outbound", &self.outbound)] {
+        for (direction, DirectionMetrics { counters, connections }) in
+            [("inbound", &self.inbound), ("outbound", &self.outbound)]
+        {
             counters.render(direction, &mut out);
-            out.gauge("lictor_sidecar_connections_open", &[("direction", direction)], open.open() as u64);
+            out.gauge("lictor_sidecar_connections_open", &[("direction", direction)], connections.open() as u64);
         }
         out.counter("lictor_sidecar_access_log_dropped_total", &[], access_log::DROPPED.load(Ordering::Relaxed));
         out.finish()
@@ -86,10 +106,10 @@ impl Counters {
     }
 
     /// Reports the instances and pools of `upstream` for as long as it exists.
-    pub(crate) fn observe(&self, upstream: &Arc<Upstream>) {
+    pub(crate) fn observe<T: ReportTargets + 'static>(&self, upstream: &Arc<T>) {
         let mut upstreams = self.upstreams.lock();
         upstreams.retain(|it| it.strong_count() > 0);
-        upstreams.push(Arc::downgrade(upstream));
+        upstreams.push(Arc::<T>::downgrade(upstream));
     }
 
     fn render(&self, direction: &str, out: &mut Exposition) {
@@ -117,31 +137,10 @@ impl Counters {
             out.gauge("lictor_sidecar_address_table_rows", &[], rows);
         }
         self.peers.render(direction, out);
-        self.render_targets(out);
-    }
-
-    fn render_targets(&self, out: &mut Exposition) {
         let upstreams: Vec<_> = self.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
-        let tables: Vec<_> = upstreams.iter().map(|upstream| upstream.tables()).collect();
-        // Several backends and upstreams may lead to one target, and the backends of an upstream share its pools.
-        let (mut instances, mut pools, now) = (BTreeMap::new(), BTreeMap::new(), Instant::now());
-        for target in tables.iter().flat_map(|tables| tables.targets()) {
-            let ejected = target.ejected(now);
-            let of_peer = instances.entry(target.name.to_ascii_lowercase()).or_insert_with(BTreeMap::new);
-            of_peer.insert(&target.id.datacenter, [target.size() - ejected, ejected, target.unhealthy]);
-            let of_peer = pools.entry(target.name.to_ascii_lowercase()).or_insert_with(BTreeMap::new);
-            of_peer.extend(target.pools().map(|pool| (Arc::as_ptr(pool), pool.counts())));
-        }
-        for ((peer, instances), pools) in instances.iter().zip(pools.values()).take(TARGETS_MAX) {
-            for (at, state) in ["healthy", "ejected", "unhealthy"].into_iter().enumerate() {
-                let total = instances.values().map(|counts| counts[at] as u64).sum();
-                out.gauge("lictor_sidecar_instances", &[("peer", peer), ("state", state)], total);
-            }
-            for (at, state) in ["idle", "active"].into_iter().enumerate() {
-                let total = pools.values().map(|counts| counts[at] as u64).sum();
-                out.gauge("lictor_sidecar_pool_connections", &[("peer", peer), ("state", state)], total);
-            }
-        }
+        let mut targets = TargetGauges::default();
+        upstreams.iter().for_each(|upstream| upstream.report(&mut targets));
+        targets.render(out);
     }
 }
 
@@ -181,40 +180,4 @@ fn sample(text: &mut String, name: &str, labels: &[(&str, &str)], value: &dyn st
     let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
     // Writing to a String cannot fail.
     let _ = writeln!(text, "{name}{labels} {value}");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::{instance, spiffe_id};
-
-    #[test]
-    fn each_family_is_contiguous_and_typed() {
-        let side = || (Arc::<Counters>::default(), Connections::limited_to(1));
-        let metrics = Metrics { inbound: side(), outbound: side() };
-        let upstream = Arc::new(Upstream::new("db".parse().unwrap(), spiffe_id("db")));
-        upstream.update(&[instance("db", "10.0.0.1:1"), instance("db", "10.0.0.2:1")]);
-        metrics.outbound.0.observe(&upstream);
-        for (counters, _) in [&metrics.inbound, &metrics.outbound] {
-            count(&counters.denied);
-            counters.peers.get("web", "a\"b").opened();
-        }
-        let (text, mut families) = (metrics.render(), Vec::new());
-        for line in text.lines() {
-            match line.strip_prefix("# TYPE ").and_then(|rest| rest.split(' ').next()) {
-                Some(family) => families.push(family),
-                None => assert!(line.starts_with(families.last().unwrap()), "{line}"),
-            }
-        }
-        assert!(families.is_sorted_by(|one, next| one < next), "{families:?}");
-        for line in [
-            r#"lictor_sidecar_connections_total{direction="outbound",outcome="denied"} 1"#,
-            r#"lictor_sidecar_requests_open{direction="inbound",service="web",peer="a\"b"} 1"#,
-            r#"lictor_sidecar_instances{peer="db",state="healthy"} 2"#,
-        ] {
-            assert!(text.lines().any(|it| it == line), "{line} in\n{text}");
-        }
-        drop(upstream);
-        assert!(!metrics.render().contains("peer=\"db\""));
-    }
 }

@@ -19,18 +19,15 @@ use lictor_types::Action;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use crate::connections::Connections;
-use crate::drain::{Drain, Phase};
-use crate::inbound::Inbound;
-use crate::intention::{Intentions, IntentionsPublisher, Rules};
-use crate::memory::{FORCED, Pressure};
-use crate::mesh_ports::MeshPorts;
-use crate::metrics::Metrics;
-use crate::outbound::{Dialer, Outbound};
+use crate::inbound::intention::{IntentionsPublisher, Rules};
+use crate::inbound::{Drain, Inbound, Intentions, MeshPorts};
+use crate::io::Connections;
+use crate::io::memory::{FORCED, Pressure};
+use crate::outbound::{Dialer, Outbound, Upstream};
+use crate::telemetry::{DirectionMetrics, Metrics};
 use crate::testing::{LIMIT, authority, certificate, instance, intention, spiffe_id};
-use crate::upstream::Upstream;
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: web\r\n\r\n";
 const UPGRADE: &str = "GET /socket HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
@@ -80,7 +77,7 @@ impl Mesh {
             tasks: tasks.clone(),
         };
         let upstream = Arc::new(Upstream::new("web".parse().unwrap(), spiffe_id("web")));
-        tasks.spawn(Outbound { upstream: Arc::clone(&upstream), dialer: dialer.clone() }.serve(listener));
+        tasks.spawn(Outbound::new(Arc::clone(&upstream), dialer.clone()).serve(listener));
         let mut mesh = Self { local, upstream, dialer, webs: Vec::new(), protocol, tasks };
         for _ in 0..instances {
             let ((application, application_address), (listener, address)) = (listen().await, listen().await);
@@ -163,8 +160,9 @@ impl Mesh {
 
     /// The metrics of `api`'s outbound side and of the first instance's inbound side.
     fn metrics(&self) -> String {
-        let inbound = (Arc::clone(&self.webs[0].inbound.counters), self.webs[0].inbound.connections.clone());
-        Metrics { inbound, outbound: (Arc::clone(&self.dialer.counters), self.dialer.connections.clone()) }.render()
+        let (Inbound { counters, connections, .. }, dialer) = (self.webs[0].inbound.clone(), self.dialer.clone());
+        let outbound = DirectionMetrics { counters: dialer.counters, connections: dialer.connections };
+        Metrics { inbound: DirectionMetrics { counters, connections }, outbound }.render()
     }
 
     async fn has_metric(&self, sample: &str) {
@@ -347,11 +345,10 @@ async fn drain_finishes_requests_and_does_not_wait_for_idle_connections() {
         let mut client = mesh.send(GET).await;
         read(&mut client, "ok").await;
         let Inbound { drain, connections, .. } = mesh.webs[0].inbound.clone();
-        mesh.tasks.spawn(drain.clone().run(std::future::ready(()), connections.clone(), 2 * LIMIT));
         drain.begin();
         write(&mut client, GET).await;
         assert!(read(&mut client, "ok").await.starts_with("HTTP/1.1 200 "));
-        timeout(LIMIT, drain.reached(Phase::Drained)).await.expect("pooled connections close");
+        timeout(LIMIT, drain.finish(&connections, Instant::now() + 2 * LIMIT)).await.expect("pooled connections close");
         assert_eq!(connections.open(), 0);
     }
 }

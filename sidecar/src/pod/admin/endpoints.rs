@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lictor_pod::{HOLD_PATH, HttpGet, PodConfig};
+use lictor_proxy::inbound::Phase;
 use tokio::time::timeout;
 
 use super::{Health, Reply, Step};
-use crate::drain::Phase;
-use crate::probe::{self, ProbeError, Prober};
+use crate::pod::probe::{self, ProbeError, Prober};
 
 /// How long the hook waits for the drain to begin. It never does if only the container is restarted.
 const BEGIN_LIMIT: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ impl Health {
         let Some(metrics) = self.pod.config.metrics.as_ref().filter(|metrics| metrics.path == path) else {
             return Reply::of(StatusCode::NOT_FOUND);
         };
-        let mut text = self.metrics();
+        let mut text = self.metrics.render();
         if let Some((port, path)) = &metrics.application {
             match scrape(SocketAddr::new(self.pod.local_address, *port), path).await {
                 Ok(application) => text.push_str(&application),

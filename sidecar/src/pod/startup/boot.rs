@@ -9,6 +9,10 @@ use arc_swap::ArcSwap;
 use lictor_agent::listeners;
 use lictor_agent_core::proxy::plans::{PlanWatcher, registration};
 use lictor_identity::{Credentials, CredentialsPublisher, RpcMaterial, SpiffeError, SpiffeId};
+use lictor_proxy::inbound::{Acceptor, Inbound, Intentions, Phase};
+use lictor_proxy::io::socket::BoundPort;
+use lictor_proxy::outbound::{Dialer, Outbound, Upstream};
+use lictor_proxy::{PlanSource, ProxyDeps};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, Session};
 use lictor_runtime::transport::SharedTransport;
@@ -16,23 +20,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Member, Ports, Shared};
-use crate::admin::Step;
-use crate::certificate::{Leaf, keep_roots};
-use crate::client_agent::{self, AgentError};
-use crate::connections::Connections;
-use crate::drain::Phase;
-use crate::http::exposed;
-use crate::inbound::{self, Inbound};
-use crate::intention::{self, Intentions};
-use crate::mesh_ports::MeshPorts;
-use crate::metrics::Metrics;
-use crate::outbound::{Dialer, Outbound};
-use crate::plans::PlanSource;
-use crate::readiness;
-use crate::register::Registrations;
-use crate::socket::BoundPort;
+use crate::pod::admin::Step;
+use crate::pod::certificate::{Leaf, keep_roots};
+use crate::pod::client_agent::{self, AgentError};
+use crate::pod::readiness;
+use crate::pod::register::Registrations;
 use crate::transparent::Transparent;
-use crate::upstream::Upstream;
 
 /// How long startup waits for the upstreams' first endpoint lists. A pod may start before its upstreams.
 const FIRST_INSTANCES: Duration = Duration::from_secs(5);
@@ -92,7 +85,7 @@ impl Shared {
         let plans: Arc<dyn PlanSource> = Arc::new(PlanWatcher { queries: watcher.clone(), datacenter, default_allow });
         let inbounds = self.keep_intentions(&plans, &credentials, transparent.as_ref());
         if let Some(transparent) = &transparent {
-            transparent.watch(&watcher, Arc::clone(&self.outbound_counters), &self.upkeep_tasks);
+            transparent.watch(&watcher, Arc::clone(&self.metrics.outbound.counters), &self.upkeep_tasks);
         }
         self.open_upstreams(&plans, upstreams, &credentials, &identity).await?;
 
@@ -111,23 +104,19 @@ impl Shared {
         }
         self.step.send_replace(Step::AwaitingIntentions);
         // The first service's settings decide where the pod's metrics are served besides the health port.
-        let mut metrics = Some(Metrics {
-            inbound: (Arc::clone(&self.inbound_counters), self.inbound_connections.clone()),
-            outbound: (Arc::clone(&self.outbound_counters), self.outbound_connections.clone()),
-        });
+        let mut metrics = Some(self.metrics.clone());
         for (half, port) in inbounds.into_iter().zip(inbound).filter(|(half, _)| half.application.port() != 0) {
             half.ready().await;
             let what = format!("the service {}", half.service);
-            self.inbound_tasks.spawn(exposed::keep(half.clone(), port.address().ip(), metrics.take()));
+            self.inbound_tasks.spawn(half.clone().serve_exposed(port.address().ip(), metrics.take()));
             port.serve_on(workers, &self.inbound_tasks, |listener| half.serve(listener))
                 .map_err(|source| BootError::Listen { what, source })?;
         }
         self.step.send_replace(Step::Registering);
         member.registrations.register(&member.agent.local, &watcher).await;
         if let Some(transparent) = transparent {
-            let (connections, counters) = (self.inbound_connections.clone(), Arc::clone(&self.inbound_counters));
             transparent
-                .open_plain(connections, counters, self.drain.clone(), &self.inbound_tasks, workers)
+                .open_plain(&self.metrics.inbound, self.drain.clone(), &self.inbound_tasks, workers)
                 .map_err(redirected)?;
         }
         if let Some(readiness) = self.pod.config.readiness.clone() {
@@ -212,30 +201,19 @@ impl Shared {
         credentials: &[Credentials],
         transparent: Option<&Transparent>,
     ) -> Vec<Inbound> {
-        let handshakes = Connections::limited_to(inbound::MAX_HANDSHAKES);
-        let reserved = crate::mesh_ports::reserved(&self.settings, &self.pod.config);
+        let (tls, drain, tasks) = (self.tls.clone(), self.drain.clone(), self.inbound_tasks.clone());
+        let acceptor = Acceptor::new(tls, &self.proxy_deps(), &self.metrics, drain, tasks);
+        let reserved = self.pod.reserved_ports(&self.settings);
         let half = |(service, own): (&crate::ServiceSpec, &Credentials)| {
-            let (publisher, intentions) = Intentions::closed();
-            let (proxy, is_first) = (registration(&service.name), self.settings.services.first() == Some(service));
-            self.upkeep_tasks.spawn(intention::follow(Arc::clone(plans), service.name.clone(), proxy, publisher));
-            Inbound {
-                service: service.name.clone(),
-                application: SocketAddr::new(self.settings.local_address, service.port),
-                ports: MeshPorts {
-                    declared: if is_first { self.pod.config.mesh_ports.as_slice().into() } else { Arc::default() },
-                    published: transparent.map(|it| it.ports_of(&service.name)),
-                    reserved: Arc::clone(&reserved),
-                },
-                tls: self.tls.clone(),
-                rng: Arc::clone(&self.deps.rng),
-                credentials: own.clone(),
-                intentions,
-                handshakes: handshakes.clone(),
-                connections: self.inbound_connections.clone(),
-                counters: Arc::clone(&self.inbound_counters),
-                drain: self.drain.clone(),
-                tasks: self.inbound_tasks.clone(),
+            let intentions = Intentions::watch(Arc::clone(plans), &service.name, &self.upkeep_tasks);
+            let application = SocketAddr::new(self.settings.local_address, service.port);
+            let mut inbound = acceptor.inbound(service.name.clone(), application, own.clone(), intentions);
+            if self.settings.services.first() == Some(service) {
+                inbound.ports.declared = self.pod.config.mesh_ports.as_slice().into();
             }
+            inbound.ports.published = transparent.map(|it| it.ports_of(&service.name));
+            inbound.ports.reserved = Arc::clone(&reserved);
+            inbound
         };
         self.settings.services.iter().zip(credentials).map(half).collect()
     }
@@ -269,7 +247,7 @@ impl Shared {
                 tracing::warn!(service = %upstream.service(), "timed out waiting for upstream instances; continuing");
             }
             let what = format!("the upstream {}", upstream.service());
-            let outbound = Outbound { upstream, dialer: self.dialer(own) };
+            let outbound = Outbound::new(upstream, self.dialer(own));
             port.serve_on(&self.pod.workers, &self.outbound_tasks, |listener| outbound.serve(listener))
                 .map_err(|source| BootError::Listen { what, source })?;
         }
@@ -277,15 +255,13 @@ impl Shared {
     }
 
     fn dialer(&self, own: &Credentials) -> Dialer {
-        Dialer {
-            tls: self.tls.clone(),
-            credentials: own.clone(),
-            resolver: self.deps.resolver.clone(),
-            locality: self.pod.locality.clone().map(Arc::new),
-            rng: Arc::clone(&self.deps.rng),
-            connections: self.outbound_connections.clone(),
-            counters: Arc::clone(&self.outbound_counters),
-            tasks: self.outbound_tasks.clone(),
-        }
+        let tasks = self.outbound_tasks.clone();
+        let mut dialer = Dialer::new(self.tls.clone(), own.clone(), &self.proxy_deps(), &self.metrics, tasks);
+        dialer.locality = self.pod.locality.clone().map(Arc::new);
+        dialer
+    }
+
+    fn proxy_deps(&self) -> ProxyDeps {
+        ProxyDeps::new(Arc::clone(&self.deps.clock), Arc::clone(&self.deps.rng), self.deps.resolver.clone())
     }
 }

@@ -4,11 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lictor_agent::client::ClientDeps;
 use lictor_client::{Client, encode_path};
 use lictor_identity::Credentials;
+use lictor_proxy::{Proxy, ProxyDeps, ProxyGroup, ProxySettings, StartError, TcpPlans, Workers};
 use lictor_runtime::SystemRng;
-use lictor_sidecar::{Proxy, ProxyGroup, ProxySettings, StartError, TcpPlans, Workers};
 use lictor_types::NodeService;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -24,7 +23,7 @@ pub(super) struct ProxyListeners {
     /// The latest valid registration. Its settings reach running listeners through their plans.
     registration: watch::Sender<Option<NodeService>>,
     credentials: Credentials,
-    deps: ClientDeps,
+    deps: ProxyDeps,
     parts: Vec<(ProxySettings, Proxy)>,
 }
 
@@ -34,7 +33,7 @@ impl ProxyListeners {
         agent: AgentApi,
         registered: Option<NodeService>,
         credentials: Credentials,
-        deps: ClientDeps,
+        deps: ProxyDeps,
         workers: Workers,
     ) -> Self {
         let (registration, current) = watch::channel(registered);
@@ -172,8 +171,7 @@ mod tests {
         ])
         .await;
         let agent = fake.api().client().clone();
-        let deps =
-            ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() };
+        let deps = ProxyDeps::new(Arc::new(SystemClock), Arc::new(SystemRng), Resolver::from_system());
         let mut carried = ProxyListeners::new(AgentApi(agent.clone()), None, credentials(), deps, Workers::default());
         // The proxy blocks on the second hash only after applying that registration.
         let is_taken_up = async {

@@ -1,10 +1,10 @@
 //! Fetches the proxy's plans from its agent. Beside an agent that has none, such as Consul's, the proxy carries TCP.
 
 use lictor_client::{Client, ClientError};
+use lictor_proxy::{PlanSource, TcpPlans};
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_runtime::SystemRng;
 use lictor_runtime::transport::Boxed;
-use lictor_sidecar::{PlanSource, TcpPlans};
 use lictor_types::service::Upstream;
 use lictor_types::{NodeService, ServiceName};
 use serde::Deserialize;

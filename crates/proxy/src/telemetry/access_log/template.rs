@@ -8,7 +8,7 @@ use lictor_types::Timestamp;
 use serde_json::Value;
 
 use super::Record;
-use crate::http::matcher::Field;
+use crate::request_field::Field;
 
 /// Text with operators.
 pub(crate) struct Template(Vec<Piece>);
@@ -85,12 +85,12 @@ fn operator(name: &str, argument: &str) -> Option<Operator> {
             return Some(Box::new(move |it| fields.iter().find_map(|field| joined(field.values(it.head?))).into()));
         }
         ("RESP", _) if argument.eq_ignore_ascii_case("x-envoy-upstream-service-time") => {
-            |it| it.outcome.upstream_time.map(|time| time.as_millis().to_string()).into()
+            |it| it.upstream_time.map(|time| time.as_millis().to_string()).into()
         }
         ("RESP", _) => {
             let names: Vec<_> = argument.split('?').map(str::to_ascii_lowercase).collect();
             return Some(Box::new(move |it| {
-                let lines = |name: &String| Some(it.outcome.response_headers.as_ref()?.get_all(name.as_str()));
+                let lines = |name: &String| Some(it.response_headers?.get_all(name.as_str()));
                 names.iter().find_map(|name| joined(lines(name)?.iter().map(|line| line.as_bytes()))).into()
             }));
         }
@@ -105,33 +105,27 @@ fn without_argument(name: &str) -> Option<fn(&Record<'_>) -> Value> {
         address.ip().to_canonical().to_string().into()
     }
     Some(match name {
-        "START_TIME" => {
-            |it| it.client.clock.now().checked_sub(it.duration).map(|at| Timestamp::from(at).to_rfc3339()).into()
-        }
+        "START_TIME" => |it| it.clock.now().checked_sub(it.duration).map(|at| Timestamp::from(at).to_rfc3339()).into(),
         "DURATION" => |it| (it.duration.as_millis() as u64).into(),
-        "RESPONSE_DURATION" => |it| it.outcome.upstream_time.map(|time| time.as_millis() as u64).into(),
-        "BYTES_RECEIVED" => |it| it.outcome.received.into(),
-        "BYTES_SENT" => |it| it.outcome.sent.into(),
+        "RESPONSE_DURATION" => |it| it.upstream_time.map(|time| time.as_millis() as u64).into(),
+        "BYTES_RECEIVED" => |it| it.received.into(),
+        "BYTES_SENT" => |it| it.sent.into(),
         "PROTOCOL" => |it| it.head.map(protocol).into(),
-        "RESPONSE_CODE" => |it| it.outcome.status.into(),
-        "RESPONSE_CODE_DETAILS" => {
-            |it| it.head.map(|_| it.outcome.failure.map_or("via_upstream", |it| it.describe().1)).into()
-        }
-        "RESPONSE_FLAGS" => |it| it.outcome.failure.map_or("-", |it| it.describe().2).into(),
-        "GRPC_STATUS_NUMBER" => |it| it.outcome.grpc_status.into(),
-        "DOWNSTREAM_LOCAL_ADDRESS" => |it| it.client.local.to_string().into(),
-        "DOWNSTREAM_LOCAL_ADDRESS_WITHOUT_PORT" => |it| ip(it.client.local),
-        "DOWNSTREAM_LOCAL_PORT" => |it| it.client.local.port().into(),
-        "DOWNSTREAM_REMOTE_ADDRESS" | "DOWNSTREAM_DIRECT_REMOTE_ADDRESS" => |it| it.client.remote.to_string().into(),
+        "RESPONSE_CODE" => |it| it.status.into(),
+        "RESPONSE_CODE_DETAILS" => |it| it.head.map(|_| it.failure.map_or("via_upstream", |(label, _)| label)).into(),
+        "RESPONSE_FLAGS" => |it| it.failure.map_or("-", |(_, flag)| flag).into(),
+        "GRPC_STATUS_NUMBER" => |it| it.grpc_status.into(),
+        "DOWNSTREAM_LOCAL_ADDRESS" => |it| it.local.to_string().into(),
+        "DOWNSTREAM_LOCAL_ADDRESS_WITHOUT_PORT" => |it| ip(it.local),
+        "DOWNSTREAM_LOCAL_PORT" => |it| it.local.port().into(),
+        "DOWNSTREAM_REMOTE_ADDRESS" | "DOWNSTREAM_DIRECT_REMOTE_ADDRESS" => |it| it.remote.to_string().into(),
         "DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT" | "DOWNSTREAM_DIRECT_REMOTE_ADDRESS_WITHOUT_PORT" => {
-            |it| ip(it.client.remote)
+            |it| ip(it.remote)
         }
-        "DOWNSTREAM_PEER_URI_SAN" => |it| it.client.identity.as_ref().map(ToString::to_string).into(),
-        "REQUESTED_SERVER_NAME" => |it| it.client.server_name.as_deref().into(),
-        "UPSTREAM_CLUSTER" => |it| it.outcome.upstream.as_ref().map(|(name, _)| &**name).into(),
-        "UPSTREAM_HOST" | "UPSTREAM_REMOTE_ADDRESS" => {
-            |it| it.outcome.upstream.as_ref().map(|(_, address)| &**address).into()
-        }
+        "DOWNSTREAM_PEER_URI_SAN" => |it| it.identity.map(ToString::to_string).into(),
+        "REQUESTED_SERVER_NAME" => |it| it.server_name.into(),
+        "UPSTREAM_CLUSTER" => |it| it.upstream.map(|(name, _)| name).into(),
+        "UPSTREAM_HOST" | "UPSTREAM_REMOTE_ADDRESS" => |it| it.upstream.map(|(_, address)| address).into(),
         "TRACE_ID" => |it| it.head.and_then(trace_id).into(),
         // The default format has these, but this proxy has no value for them.
         "CONNECTION_TERMINATION_DETAILS"
@@ -166,8 +160,7 @@ mod tests {
     use lictor_fuzz::{Target, outcome};
 
     use super::*;
-    use crate::http::exchange::Outcome;
-    use crate::testing::{client, head};
+    use crate::testing::{head, record};
 
     #[test]
     fn fuzz_format_templates() {
@@ -176,8 +169,7 @@ mod tests {
         let seeds = vec![b"a %REQ(x?:PATH):2% %BYTES_SENT% 100%%".to_vec()];
         Target { name: "format-templates", seeds, words, cases: 2000 }.run(|bytes| {
             let (text, head) = (String::from_utf8_lossy(bytes), head("GET /path"));
-            let duration = std::time::Duration::ZERO;
-            let record = Record { client: &client(), head: Some(&head), outcome: &Outcome::default(), duration };
+            let record = record(Some(&head));
             assert_eq!(Template::parse(&text.replace('%', "%%")).render(&record, "-"), text);
             let template = Template::parse(&text);
             outcome((template.0.len().min(8), template.typed(&record).is_string()))

@@ -1,0 +1,14 @@
+//! Sockets, streams and buffers, and the limits on connections and memory.
+
+pub(crate) mod alpn;
+pub(crate) mod buffer;
+pub(crate) mod connections;
+pub mod copy;
+pub(crate) mod memory;
+pub mod socket;
+pub(crate) mod stream;
+pub(crate) mod wake_filter;
+pub(crate) mod workers;
+
+pub use connections::{ConnectionGuard, Connections};
+pub use stream::Stream;

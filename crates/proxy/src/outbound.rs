@@ -1,0 +1,27 @@
+//! Traffic from the application to the mesh: routes it, picks an instance, and originates mTLS.
+//!
+//! ```text
+//! listener ──┬─> connection ─┬─> route ─> split ─> retry ─> balance ─> pool ─┬─> hedge ─> dialer
+//! on_demand ─┘               └─> split ─> balance ───────────────────────────┘
+//! ```
+
+mod balance;
+mod connection;
+mod dialer;
+mod hash;
+mod hedge;
+mod http;
+mod limits;
+mod listener;
+mod on_demand;
+mod retry;
+mod route;
+mod upstream;
+
+pub use balance::Endpoint;
+pub use connection::{Reselect, Selected};
+pub use dialer::{CallError, Dialer, MAX_CONNECTIONS, Remote};
+pub use hedge::{Attempt, MAX_ATTEMPTS, TRY_LIMIT, race};
+pub use listener::Outbound;
+pub use on_demand::{OnDemand, ServiceCall};
+pub use upstream::Upstream;

@@ -1,0 +1,49 @@
+//! The listener of one upstream, which the application dials.
+
+use std::sync::Arc;
+
+use lictor_runtime::AcceptFailures;
+use lictor_runtime::transport::Boxed;
+use tokio::net::TcpListener;
+
+use super::connection::Call;
+use super::dialer::Dialer;
+use super::upstream::Upstream;
+use crate::telemetry::span::spawn_connection;
+
+/// The outbound side to one upstream.
+pub struct Outbound {
+    upstream: Arc<Upstream>,
+    dialer: Dialer,
+}
+
+impl Outbound {
+    /// Reaches the instances of `upstream` through `dialer`.
+    pub fn new(upstream: Arc<Upstream>, dialer: Dialer) -> Self {
+        Self { upstream, dialer }
+    }
+
+    /// Accepts connections from the application until cancelled.
+    pub fn serve(self, listener: TcpListener) -> Boxed<'static, ()> {
+        Box::pin(self.accept(listener))
+    }
+
+    async fn accept(self, listener: TcpListener) {
+        let Self { upstream, dialer } = self;
+        dialer.counters.observe(&upstream);
+        let mut failures = AcceptFailures::new(format!("a connection to {}", upstream.service()));
+        loop {
+            match listener.accept().await {
+                Ok((stream, caller)) => {
+                    let Some(permit) = dialer.admit(&stream, upstream.service()) else { continue };
+                    let call = Call::explicit(Arc::clone(&upstream), dialer.clone());
+                    spawn_connection(&dialer.tasks, "outbound", caller, async move {
+                        call.carry(stream, caller).await;
+                        drop(permit);
+                    });
+                }
+                Err(error) => failures.rest(&error).await,
+            }
+        }
+    }
+}

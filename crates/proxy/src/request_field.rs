@@ -1,0 +1,41 @@
+//! Headers and pseudo-headers by name, as routes, intentions, hashes and access logs refer to them.
+
+use hyper::header::{HOST, HeaderName};
+use hyper::http::request::Parts;
+
+/// A header or pseudo-header of a request.
+#[derive(Clone, Debug)]
+pub(crate) enum Field {
+    Method,
+    /// With the query.
+    Path,
+    Scheme,
+    Header(HeaderName),
+    /// A name that no request can have.
+    Invalid,
+}
+
+impl Field {
+    /// Parses a name in any case.
+    pub(crate) fn named(name: &str) -> Self {
+        match name.to_ascii_lowercase().as_str() {
+            ":method" => Self::Method,
+            ":path" => Self::Path,
+            ":scheme" => Self::Scheme,
+            ":authority" => Self::Header(HOST),
+            name => name.parse().map_or(Self::Invalid, Self::Header),
+        }
+    }
+
+    /// The value of each line with this name.
+    pub(crate) fn values<'a>(&self, head: &'a Parts) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let (pseudo, lines) = match self {
+            Self::Method => (Some(head.method.as_str()), None),
+            Self::Path => (head.uri.path_and_query().map(|it| it.as_str()), None),
+            Self::Scheme => (Some("http"), None),
+            Self::Header(name) => (None, Some(head.headers.get_all(name))),
+            Self::Invalid => (None, None),
+        };
+        pseudo.map(str::as_bytes).into_iter().chain(lines.into_iter().flatten().map(|value| value.as_bytes()))
+    }
+}

@@ -1,0 +1,56 @@
+//! Gauges of the instances and pooled connections of upstream targets. They are read at each scrape.
+
+use std::collections::BTreeMap;
+
+use super::Exposition;
+
+/// The most upstream targets whose instances and pools are reported.
+const TARGETS_MAX: usize = 100;
+
+/// Something that has upstream targets.
+pub(crate) trait ReportTargets: Send + Sync {
+    /// Adds each of its targets to `gauges`.
+    fn report(&self, gauges: &mut TargetGauges);
+}
+
+/// The gauges of one scrape, by peer.
+#[derive(Default)]
+pub(crate) struct TargetGauges(BTreeMap<String, PeerGauges>);
+
+/// Several backends and upstreams may lead to one target and share its pools. The keys make each count once.
+#[derive(Default)]
+struct PeerGauges {
+    /// By datacenter.
+    instances: BTreeMap<String, [usize; 3]>,
+    /// By the pool's id.
+    pools: BTreeMap<usize, [usize; 2]>,
+}
+
+impl TargetGauges {
+    /// Adds a target's healthy, ejected and unhealthy `instances`, and each pool's id with its idle and active
+    /// connections.
+    pub(crate) fn add(
+        &mut self,
+        name: &str,
+        datacenter: &str,
+        instances: [usize; 3],
+        pools: impl Iterator<Item = (usize, [usize; 2])>,
+    ) {
+        let peer = self.0.entry(name.to_ascii_lowercase()).or_default();
+        peer.instances.insert(datacenter.to_owned(), instances);
+        peer.pools.extend(pools);
+    }
+
+    pub(super) fn render(&self, out: &mut Exposition) {
+        for (peer, PeerGauges { instances, pools }) in self.0.iter().take(TARGETS_MAX) {
+            for (at, state) in ["healthy", "ejected", "unhealthy"].into_iter().enumerate() {
+                let total = instances.values().map(|counts| counts[at] as u64).sum();
+                out.gauge("lictor_sidecar_instances", &[("peer", peer), ("state", state)], total);
+            }
+            for (at, state) in ["idle", "active"].into_iter().enumerate() {
+                let total = pools.values().map(|counts| counts[at] as u64).sum();
+                out.gauge("lictor_sidecar_pool_connections", &[("peer", peer), ("state", state)], total);
+            }
+        }
+    }
+}

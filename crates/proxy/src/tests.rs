@@ -1,0 +1,8 @@
+//! Tests that span the modules of the proxy.
+
+#[cfg(test)]
+mod http;
+#[cfg(test)]
+mod tcp;
+#[cfg(test)]
+mod telemetry;

@@ -1,0 +1,12 @@
+//! The sidecar's life in its pod: startup, certificates, registration, probes and shutdown. `startup` has the order.
+
+mod admin;
+pub(crate) mod certificate;
+mod client_agent;
+mod drain;
+mod handover;
+mod probe;
+mod readiness;
+mod register;
+pub(crate) mod settings;
+pub(crate) mod startup;
