@@ -1,14 +1,12 @@
-//! Proxy metrics and their Prometheus text encoding.
+//! Proxy metrics, as Prometheus scrapes them.
 
 pub(crate) mod peers;
 pub(crate) mod targets;
 
-use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use lictor_runtime::metrics::prometheus::{Encoder, Family};
 use parking_lot::Mutex;
 
 use crate::io::connections::Connections;
@@ -16,6 +14,18 @@ use crate::io::copy::Traffic;
 use crate::telemetry::access_log;
 use peers::Peers;
 use targets::{ReportTargets, TargetGauges};
+
+const ACCESS_LOG_DROPPED: Family =
+    Family::new("lictor_sidecar_access_log_dropped_total", "Access log lines that were dropped.");
+const ADDRESS_TABLE_ROWS: Family = Family::new("lictor_sidecar_address_table_rows", "Addresses in the address table.");
+const BYTES: Family = Family::new("lictor_sidecar_bytes_total", "Bytes proxied.");
+const CONNECTIONS_NOT_HTTP: Family = Family::new(
+    "lictor_sidecar_connections_not_http_total",
+    "Connections of an HTTP service that were proxied as TCP.",
+);
+const CONNECTIONS_OPEN: Family = Family::new("lictor_sidecar_connections_open", "Open connections.");
+const CONNECTIONS: Family = Family::new("lictor_sidecar_connections_total", "Connections, by outcome.");
+const HANDSHAKES: Family = Family::new("lictor_sidecar_handshakes_total", "mTLS handshakes, by outcome.");
 
 /// Counters for one direction (inbound or outbound), shared by its listeners.
 #[derive(Default)]
@@ -67,10 +77,6 @@ pub struct DirectionMetrics {
     pub connections: Connections,
 }
 
-/// Prometheus text under construction. Each family's samples stay together, after its `TYPE` line.
-#[derive(Default)]
-struct Exposition(BTreeMap<&'static str, String>);
-
 /// Increments `counter`.
 #[inline]
 pub fn count(counter: &AtomicU64) {
@@ -87,14 +93,14 @@ impl Metrics {
 
     /// The metrics in Prometheus text format.
     pub fn render(&self) -> String {
-        let mut out = Exposition::default();
+        let mut out = Encoder::default();
         for (direction, DirectionMetrics { counters, connections }) in
             [("inbound", &self.inbound), ("outbound", &self.outbound)]
         {
             counters.render(direction, &mut out);
-            out.gauge("lictor_sidecar_connections_open", &[("direction", direction)], connections.open() as u64);
+            out.gauge(CONNECTIONS_OPEN, &[("direction", direction)], connections.open());
         }
-        out.counter("lictor_sidecar_access_log_dropped_total", &[], access_log::DROPPED.load(Ordering::Relaxed));
+        out.counter(ACCESS_LOG_DROPPED, &[], access_log::DROPPED.load(Ordering::Relaxed));
         out.finish()
     }
 }
@@ -112,7 +118,7 @@ impl Counters {
         upstreams.push(Arc::<T>::downgrade(upstream));
     }
 
-    fn render(&self, direction: &str, out: &mut Exposition) {
+    fn render(&self, direction: &str, out: &mut Encoder) {
         let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let direction_and = |name, value| [("direction", direction), (name, value)];
         for (outcome, counter) in [
@@ -124,17 +130,17 @@ impl Counters {
             ("denied", &self.denied),
             ("unreachable", &self.unreachable),
         ] {
-            out.counter("lictor_sidecar_connections_total", &direction_and("outcome", outcome), value(counter));
+            out.counter(CONNECTIONS, &direction_and("outcome", outcome), value(counter));
         }
-        out.counter("lictor_sidecar_connections_not_http_total", &[("direction", direction)], value(&self.not_http));
+        out.counter(CONNECTIONS_NOT_HTTP, &[("direction", direction)], value(&self.not_http));
         for (outcome, counter) in ["succeeded", "failed"].into_iter().zip(&self.handshakes) {
-            out.counter("lictor_sidecar_handshakes_total", &direction_and("outcome", outcome), value(counter));
+            out.counter(HANDSHAKES, &direction_and("outcome", outcome), value(counter));
         }
         for (way, counter) in [("forth", &self.traffic.forth), ("back", &self.traffic.back)] {
-            out.counter("lictor_sidecar_bytes_total", &direction_and("way", way), value(counter));
+            out.counter(BYTES, &direction_and("way", way), value(counter));
         }
         if let rows @ 1.. = value(&self.addresses) {
-            out.gauge("lictor_sidecar_address_table_rows", &[], rows);
+            out.gauge(ADDRESS_TABLE_ROWS, &[], rows);
         }
         self.peers.render(direction, out);
         let upstreams: Vec<_> = self.upstreams.lock().iter().filter_map(Weak::upgrade).collect();
@@ -142,42 +148,4 @@ impl Counters {
         upstreams.iter().for_each(|upstream| upstream.report(&mut targets));
         targets.render(out);
     }
-}
-
-impl Exposition {
-    fn counter(&mut self, name: &'static str, labels: &[(&str, &str)], value: u64) {
-        sample(self.family(name, "counter"), name, labels, &value);
-    }
-
-    fn gauge(&mut self, name: &'static str, labels: &[(&str, &str)], value: u64) {
-        sample(self.family(name, "gauge"), name, labels, &value);
-    }
-
-    /// `buckets` has each upper bound in seconds with the count of that bucket alone. The last bound is infinite.
-    fn histogram(&mut self, name: &'static str, labels: &[(&str, &str)], buckets: &[(f64, u64)], sum: Duration) {
-        let (text, mut total) = (self.family(name, "histogram"), 0);
-        for (bound, count) in buckets {
-            total += count;
-            let bound = if bound.is_finite() { bound.to_string() } else { "+Inf".into() };
-            sample(text, &format!("{name}_bucket"), &[labels, &[("le", &bound)]].concat(), &total);
-        }
-        sample(text, &format!("{name}_sum"), labels, &sum.as_secs_f64());
-        sample(text, &format!("{name}_count"), labels, &total);
-    }
-
-    fn family(&mut self, name: &'static str, kind: &str) -> &mut String {
-        self.0.entry(name).or_insert_with(|| format!("# TYPE {name} {kind}\n"))
-    }
-
-    fn finish(self) -> String {
-        self.0.into_values().collect()
-    }
-}
-
-fn sample(text: &mut String, name: &str, labels: &[(&str, &str)], value: &dyn std::fmt::Display) {
-    let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    let labels: Vec<_> = labels.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect();
-    let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
-    // Writing to a String cannot fail.
-    let _ = writeln!(text, "{name}{labels} {value}");
 }

@@ -60,12 +60,13 @@ fn each_family_is_contiguous_and_typed() {
     }
     let (text, mut families) = (metrics.render(), Vec::new());
     for line in text.lines() {
-        match line.strip_prefix("# TYPE ").and_then(|rest| rest.split(' ').next()) {
+        match line.strip_prefix("# HELP ").and_then(|rest| rest.split(' ').next()) {
             Some(family) => families.push(family),
-            None => assert!(line.starts_with(families.last().unwrap()), "{line}"),
+            None => assert!(line.trim_start_matches("# TYPE ").starts_with(families.last().unwrap()), "{line}"),
         }
     }
     assert!(families.is_sorted_by(|one, next| one < next), "{families:?}");
+    assert_eq!(text.matches("# TYPE ").count(), families.len());
     for line in [
         r#"lictor_sidecar_connections_total{direction="outbound",outcome="denied"} 1"#,
         r#"lictor_sidecar_requests_open{direction="inbound",service="web",peer="a\"b"} 1"#,

@@ -42,6 +42,7 @@ impl Histogram {
     }
 
     /// Counts one duration.
+    #[inline]
     pub fn record(&mut self, duration: Duration) {
         let seconds = duration.as_secs_f64();
         self.counts[self.bounds.partition_point(|bound| *bound < seconds)] += 1;

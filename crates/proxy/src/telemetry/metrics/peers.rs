@@ -9,20 +9,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use lictor_runtime::metrics::prometheus::{Encoder, Family, Histogram};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Exposition;
-
 /// The most series of one direction, leaving room for those of `other`.
 const SERIES_MAX: usize = 950;
-/// The upper bounds of the latency histogram, in seconds.
-const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, f64::INFINITY];
-/// The series that every peer has: buckets, sum, count, open requests, and a share for retries and ejections.
-const FIXED_SERIES: usize = BUCKETS.len() + 5;
+/// The finite upper bounds of the latency histogram, in seconds.
+const BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+/// The series that every peer has: buckets with `+Inf`, sum, count, open requests, and a share for retries and ejections.
+const FIXED_SERIES: usize = BUCKETS.len() + 6;
 /// How long a peer is reported after its last use.
 const RETENTION: Duration = Duration::from_secs(600);
 const OTHER: &str = "other";
+
+const EJECTIONS: Family = Family::new("lictor_sidecar_ejections_total", "Instances ejected, by their last failure.");
+const REQUEST_DURATION: Family =
+    Family::new("lictor_sidecar_request_duration_seconds", "Time from a request's head to the end of its response.");
+const REQUESTS_OPEN: Family = Family::new("lictor_sidecar_requests_open", "Requests and WebSockets in progress.");
+const REQUESTS: Family = Family::new("lictor_sidecar_requests_total", "Finished requests.");
+const RETRIES: Family = Family::new("lictor_sidecar_retries_total", "Retries, by reason.");
 
 /// A response's status, gRPC status and failure label.
 pub(crate) type Class = (u16, Option<u8>, &'static str);
@@ -43,16 +49,27 @@ pub(crate) struct Peer {
     other: Option<Arc<Peer>>,
 }
 
-#[derive(Default)]
 struct Values {
     open: u64,
     requests: BTreeMap<Class, u64>,
-    buckets: [u64; BUCKETS.len()],
-    total_time: Duration,
+    durations: Histogram,
     retries: BTreeMap<&'static str, u64>,
     ejections: BTreeMap<&'static str, u64>,
     /// Since when nothing has referred to the peer.
     unused_since: Option<Instant>,
+}
+
+impl Default for Values {
+    fn default() -> Self {
+        Self {
+            open: 0,
+            requests: BTreeMap::new(),
+            durations: Histogram::new(&BUCKETS),
+            retries: BTreeMap::new(),
+            ejections: BTreeMap::new(),
+            unused_since: None,
+        }
+    }
 }
 
 impl Peers {
@@ -74,7 +91,7 @@ impl Peers {
     }
 
     /// Adds the samples of `direction`.
-    pub(super) fn render(&self, direction: &str, out: &mut Exposition) {
+    pub(super) fn render(&self, direction: &str, out: &mut Encoder) {
         let mut peers = self.peers.lock();
         prune(&mut peers);
         for ((service, name), peer) in &*peers {
@@ -87,16 +104,15 @@ impl Peers {
             for ((code, grpc, failure), count) in &values.requests {
                 let (code, grpc) = (code.to_string(), grpc.map(|it| it.to_string()).unwrap_or_default());
                 let class = [("code", code.as_str()), ("grpc_status", &grpc), ("failure", failure)];
-                out.counter("lictor_sidecar_requests_total", &[labels, class].concat(), *count);
+                out.counter(REQUESTS, &[labels, class].concat(), *count);
             }
-            let buckets: Vec<_> = BUCKETS.into_iter().zip(values.buckets).collect();
-            out.histogram("lictor_sidecar_request_duration_seconds", &labels, &buckets, values.total_time);
-            out.gauge("lictor_sidecar_requests_open", &labels, values.open);
+            out.histogram(REQUEST_DURATION, &labels, &values.durations);
+            out.gauge(REQUESTS_OPEN, &labels, values.open);
             for (reason, count) in &values.retries {
-                out.counter("lictor_sidecar_retries_total", &[("peer", name), ("reason", reason)], *count);
+                out.counter(RETRIES, &[("peer", name), ("reason", reason)], *count);
             }
             for (reason, count) in &values.ejections {
-                out.counter("lictor_sidecar_ejections_total", &[("peer", name), ("reason", reason)], *count);
+                out.counter(EJECTIONS, &[("peer", name), ("reason", reason)], *count);
             }
         }
     }
@@ -141,8 +157,7 @@ impl Peer {
             }
         };
         *values.requests.entry(class).or_default() += 1;
-        values.buckets[BUCKETS.partition_point(|bound| *bound < duration.as_secs_f64())] += 1;
-        values.total_time += duration;
+        values.durations.record(duration);
     }
 
     /// A request is sent again.
@@ -175,7 +190,7 @@ mod tests {
     }
 
     fn samples(peers: &Peers) -> Vec<String> {
-        let mut out = Exposition::default();
+        let mut out = Encoder::default();
         peers.render("inbound", &mut out);
         out.finish().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }

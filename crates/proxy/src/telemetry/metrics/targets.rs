@@ -2,10 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use super::Exposition;
+use lictor_runtime::metrics::prometheus::{Encoder, Family};
 
 /// The most upstream targets whose instances and pools are reported.
 const TARGETS_MAX: usize = 100;
+
+const INSTANCES: Family = Family::new("lictor_sidecar_instances", "An upstream's instances, by state.");
+const POOL_CONNECTIONS: Family =
+    Family::new("lictor_sidecar_pool_connections", "HTTP connections to an upstream, by state.");
 
 /// Something that has upstream targets.
 pub(crate) trait ReportTargets: Send + Sync {
@@ -41,15 +45,15 @@ impl TargetGauges {
         peer.pools.extend(pools);
     }
 
-    pub(super) fn render(&self, out: &mut Exposition) {
+    pub(super) fn render(&self, out: &mut Encoder) {
         for (peer, PeerGauges { instances, pools }) in self.0.iter().take(TARGETS_MAX) {
             for (at, state) in ["healthy", "ejected", "unhealthy"].into_iter().enumerate() {
-                let total = instances.values().map(|counts| counts[at] as u64).sum();
-                out.gauge("lictor_sidecar_instances", &[("peer", peer), ("state", state)], total);
+                let total: usize = instances.values().map(|counts| counts[at]).sum();
+                out.gauge(INSTANCES, &[("peer", peer), ("state", state)], total);
             }
             for (at, state) in ["idle", "active"].into_iter().enumerate() {
-                let total = pools.values().map(|counts| counts[at] as u64).sum();
-                out.gauge("lictor_sidecar_pool_connections", &[("peer", peer), ("state", state)], total);
+                let total: usize = pools.values().map(|counts| counts[at]).sum();
+                out.gauge(POOL_CONNECTIONS, &[("peer", peer), ("state", state)], total);
             }
         }
     }
