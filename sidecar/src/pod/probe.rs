@@ -11,13 +11,12 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Bytes;
 use hyper::header::{ACCEPT, CONNECTION, HOST, HeaderName, HeaderValue, LOCATION, USER_AGENT};
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use lictor_agent_core::local::ask_url;
+use lictor_client::one_shot;
 use lictor_config::CheckDefinition;
 use lictor_pod::{Action, HttpGet, Probe};
 use lictor_runtime::{Resolver, Stream};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 /// Maximum redirects of one probe, as in the kubelet.
 const REDIRECTS_MAX: usize = 10;
@@ -74,17 +73,14 @@ pub(crate) async fn get(
     body_max: Option<usize>,
 ) -> Result<Response<Bytes>, ProbeError> {
     let request = request(target, get)?;
-    let tcp = TcpStream::connect(target).await.map_err(ProbeError::other)?;
+    let tcp = one_shot::connect(&[target], None).await.map_err(ProbeError::other)?;
     let stream: Stream = if get.is_https {
         let config = lictor_identity::insecure::client().map_err(ProbeError::other)?;
-        Box::new(
-            TlsConnector::from(Arc::new(config)).connect(target.ip().into(), tcp).await.map_err(ProbeError::other)?,
-        )
+        one_shot::tls(tcp, Arc::new(config), &target.ip().to_string()).await.map_err(ProbeError::other)?
     } else {
         Box::new(tcp)
     };
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(ProbeError::other)?;
+    let (mut sender, connection) = one_shot::handshake(stream).await.map_err(ProbeError::other)?;
     let exchange = async {
         let (head, body) = sender.send_request(request).await.map_err(ProbeError::other)?.into_parts();
         let body = match body_max {
@@ -93,13 +89,7 @@ pub(crate) async fn get(
         };
         Ok(Response::from_parts(head, body))
     };
-    // Drive the connection in this task. Its errors also end the exchange.
-    let mut exchange = std::pin::pin!(exchange);
-    tokio::select! {
-        done = &mut exchange => return done,
-        _ = connection => {}
-    }
-    exchange.await
+    connection.drive(exchange).await.map_err(|failure| failure.error)
 }
 
 /// Passes on a status from 200 to 399, after following redirects within `target`.
