@@ -243,7 +243,7 @@ mod tests {
         wrong.upstreams.push(UpstreamSpec::parse("a/b:8500").unwrap());
         wrong.server_addresses.clear();
         wrong.http_address = Some("0.0.0.0:8500".parse().unwrap());
-        let told: Vec<String> = wrong.validate().unwrap_err().iter().map(ToString::to_string).collect();
+        let errors: Vec<String> = wrong.validate().unwrap_err().iter().map(ToString::to_string).collect();
         for expected_error in [
             "no server is given",
             "HTTP address 0.0.0.0:8500 is not on loopback",
@@ -252,9 +252,9 @@ mod tests {
             "the port 20000 is given twice",
             "the port 8500 is given twice",
         ] {
-            assert!(told.iter().any(|line| line.contains(expected_error)), "{expected_error}: {told:#?}");
+            assert!(errors.iter().any(|line| line.contains(expected_error)), "{expected_error}: {errors:#?}");
         }
-        assert_eq!(told.len(), 6, "{told:#?}");
+        assert_eq!(errors.len(), 6, "{errors:#?}");
     }
 
     #[test]

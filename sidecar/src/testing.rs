@@ -22,7 +22,7 @@ use lictor_types::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub(crate) use lictor_proxy::testing::{LIMIT, authority, certificate, instance, intention, spiffe_id, trust_domain};
+pub(crate) use lictor_proxy::testing::{LIMIT, certificate, instance, intention, mesh_ca, spiffe_id, trust_domain};
 
 /// The discovery chain of a service that no config entry routes.
 fn default_chain(service: &str, datacenter: &str, protocol: &str) -> CompiledChain {
@@ -58,7 +58,7 @@ struct FakeState {
     checks: BTreeMap<(String, String), HealthCheck>,
     operations: Vec<Operation>,
     /// Responses that the test has set, newest last.
-    answers: Vec<(Query, Answer)>,
+    responses: Vec<(Query, Answer)>,
     signatures_to_refuse: usize,
     /// The protocol of every service; empty for TCP.
     protocol: String,
@@ -67,7 +67,7 @@ struct FakeState {
 impl FakeState {
     /// The instances that the test set, plus registered proxies whose checks pass.
     fn healthy(&self, service: &str) -> Vec<CheckServiceNode> {
-        let mut rows = self.instances.get(service).cloned().unwrap_or_default();
+        let mut instances = self.instances.get(service).cloned().unwrap_or_default();
         for NodeServices { node, services } in self.nodes.values() {
             let passes = |id: &str| {
                 let mut checks = self.checks.iter().filter(|((on, _), _)| on == node.name.as_str());
@@ -75,13 +75,13 @@ impl FakeState {
             };
             let proxies =
                 services.values().filter(|it| it.connect_destination() == Some(service) && passes(it.id_text()));
-            rows.extend(proxies.map(|it| CheckServiceNode {
+            instances.extend(proxies.map(|it| CheckServiceNode {
                 node: node.clone(),
                 service: it.clone(),
                 checks: Vec::new(),
             }));
         }
-        rows
+        instances
     }
 
     fn apply(&mut self, command: Command) {
@@ -129,8 +129,8 @@ impl FakeState {
 /// All servers of a datacenter.
 pub(crate) struct Servers {
     clock: Arc<dyn Clock>,
-    authority: Mutex<MeshCa>,
-    known: Mutex<FakeState>,
+    ca: Mutex<MeshCa>,
+    state: Mutex<FakeState>,
     index: watch::Sender<u64>,
     away: watch::Sender<bool>,
     leaf_lifetime: Mutex<Duration>,
@@ -142,8 +142,8 @@ impl Servers {
         let clock = SimulatedClock::starting_at(SystemClock.now());
         Arc::new(Self {
             clock: Arc::new(clock),
-            authority: Mutex::new(authority()),
-            known: Mutex::default(),
+            ca: Mutex::new(mesh_ca()),
+            state: Mutex::default(),
             index: watch::Sender::new(1),
             away: watch::Sender::new(false),
             leaf_lifetime: Mutex::new(Duration::from_secs(3600)),
@@ -162,25 +162,25 @@ impl Servers {
     }
 
     fn change(&self, change: impl FnOnce(&mut FakeState)) {
-        change(&mut self.known.lock());
+        change(&mut self.state.lock());
         self.index.send_modify(|index| *index += 1);
     }
 
     pub(crate) fn set_intentions(&self, intentions: Vec<Intention>) {
-        self.change(|known| known.intentions = intentions);
+        self.change(|state| state.intentions = intentions);
     }
 
     pub(crate) fn set_instances(&self, service: &str, addresses: &[String]) {
-        let rows = addresses.iter().map(|address| instance(service, address)).collect();
-        self.change(|known| drop(known.instances.insert(service.into(), rows)));
+        let instances = addresses.iter().map(|address| instance(service, address)).collect();
+        self.change(|state| drop(state.instances.insert(service.into(), instances)));
     }
 
-    pub(crate) fn set_answer(&self, query: Query, answer: Answer) {
-        self.change(|known| known.answers.push((query, answer)));
+    pub(crate) fn set_response(&self, query: Query, answer: Answer) {
+        self.change(|state| state.responses.push((query, answer)));
     }
 
     pub(crate) fn set_protocol(&self, protocol: &str) {
-        self.change(|known| known.protocol = protocol.into());
+        self.change(|state| state.protocol = protocol.into());
     }
 
     /// Rotates the root CA.
@@ -199,18 +199,18 @@ impl Servers {
     }
 
     fn replace(&self, next: impl FnOnce(&MeshCa) -> Result<MeshCa, CaError>) {
-        let mut authority = self.authority.lock();
-        *authority = next(&authority).unwrap();
-        drop(authority);
+        let mut ca = self.ca.lock();
+        *ca = next(&ca).unwrap();
+        drop(ca);
         self.change(|_| {});
     }
 
     pub(crate) fn root_pem(&self) -> String {
-        self.authority.lock().root_pem().to_owned()
+        self.ca.lock().root_pem().to_owned()
     }
 
     pub(crate) fn refuse_signatures(&self, count: usize) {
-        self.known.lock().signatures_to_refuse = count;
+        self.state.lock().signatures_to_refuse = count;
     }
 
     /// Sets the lifetime of future leaf certificates. The default is one hour.
@@ -224,35 +224,35 @@ impl Servers {
 
     /// The ids of the services of all nodes.
     pub(crate) fn registered(&self) -> Vec<String> {
-        self.known.lock().nodes.values().flat_map(|node| node.services.keys().cloned()).collect()
+        self.state.lock().nodes.values().flat_map(|node| node.services.keys().cloned()).collect()
     }
 
     /// The number of healthy proxies of `service`.
     pub(crate) fn healthy_count(&self, service: &str) -> usize {
-        self.known.lock().healthy(service).len()
+        self.state.lock().healthy(service).len()
     }
 
     /// The ids of the passing checks of all nodes.
     pub(crate) fn passing_checks(&self) -> Vec<String> {
-        let known = self.known.lock();
-        known.checks.iter().filter(|(_, it)| it.status == CheckStatus::Passing).map(|((_, id), _)| id.clone()).collect()
+        let state = self.state.lock();
+        state.checks.iter().filter(|(_, it)| it.status == CheckStatus::Passing).map(|((_, id), _)| id.clone()).collect()
     }
 
     pub(crate) fn operations(&self) -> Vec<Operation> {
-        self.known.lock().operations.clone()
+        self.state.lock().operations.clone()
     }
 
-    fn answer(&self, query: &Query) -> Result<Answer, ApiError> {
-        let known = self.known.lock();
-        if let Some((_, answer)) = known.answers.iter().rfind(|(set, _)| set == query) {
+    fn respond(&self, query: &Query) -> Result<Answer, ApiError> {
+        let state = self.state.lock();
+        if let Some((_, answer)) = state.responses.iter().rfind(|(set, _)| set == query) {
             return Ok(answer.clone());
         }
         Ok(match query {
-            Query::IntentionMatch(_) => Answer::Intentions(known.intentions.clone()),
-            Query::HealthService(asked) => Answer::CheckServiceNodes(known.healthy(asked.service.as_str()).into()),
-            Query::NodeServices(node) => Answer::NodeServices(known.nodes.get(node.as_str()).cloned()),
+            Query::IntentionMatch(_) => Answer::Intentions(state.intentions.clone()),
+            Query::HealthService(request) => Answer::CheckServiceNodes(state.healthy(request.service.as_str()).into()),
+            Query::NodeServices(node) => Answer::NodeServices(state.nodes.get(node.as_str()).cloned()),
             Query::HealthNode(node) => Answer::Checks(
-                known
+                state
                     .checks
                     .iter()
                     .filter(|((on, _), _)| on == node.as_str())
@@ -261,11 +261,11 @@ impl Servers {
             ),
             Query::Completed(proxy) => {
                 let mut proxy = proxy.clone();
-                proxy.proxy.config.set("protocol", known.protocol.as_str().into());
+                proxy.proxy.config.set("protocol", state.protocol.as_str().into());
                 Answer::Completed(proxy)
             }
-            Query::DiscoveryChain(asked) => {
-                let chain = default_chain(asked.service.as_str(), &asked.datacenter, &known.protocol);
+            Query::DiscoveryChain(request) => {
+                let chain = default_chain(request.service.as_str(), &request.datacenter, &state.protocol);
                 Answer::DiscoveryChain(Some(ChainAnswer::Compiled(Box::new(chain))))
             }
             Query::ConfigEntry(_) => Answer::ConfigEntry(None),
@@ -275,14 +275,14 @@ impl Servers {
     }
 
     fn roots(&self) -> CaRoots {
-        let authority = self.authority.lock();
-        let root_cert = authority.root_pem().to_owned();
+        let ca = self.ca.lock();
+        let root_cert = ca.root_pem().to_owned();
         let id = certificate_facts(&root_cert).unwrap().fingerprint;
         let root = CaRoot {
             id: id.clone(),
             serial_number: 1,
             root_cert,
-            intermediate_certs: Some(vec![authority.intermediate_pem().to_owned()]),
+            intermediate_certs: Some(vec![ca.intermediate_pem().to_owned()]),
             active: true,
             private_key_type: "ec".into(),
             private_key_bits: 256,
@@ -290,17 +290,16 @@ impl Servers {
             modify_index: Index(1),
             ..CaRoot::default()
         };
-        CaRoots { active_root_id: id, trust_domain: authority.trust_domain().to_string(), roots: vec![root] }
+        CaRoots { active_root_id: id, trust_domain: ca.trust_domain().to_string(), roots: vec![root] }
     }
 
     pub(crate) fn sign(&self, id: &SpiffeId, csr: &[u8]) -> Result<LeafCertificate, ApiError> {
         let pem = std::str::from_utf8(csr).map_err(|_| ApiError::bad_request("not PEM"))?;
         let (lifetime, now) = (*self.leaf_lifetime.lock(), self.clock.now());
-        let authority = self.authority.lock();
-        let id = id.clone().in_domain(authority.trust_domain());
-        let leaf = authority
-            .sign_leaf(pem, &id, lifetime, now, &SystemRng)
-            .map_err(|error| ApiError::failed(error.to_string()))?;
+        let ca = self.ca.lock();
+        let id = id.clone().in_domain(ca.trust_domain());
+        let leaf =
+            ca.sign_leaf(pem, &id, lifetime, now, &SystemRng).map_err(|error| ApiError::failed(error.to_string()))?;
         Ok(LeafCertificate {
             serial_number: leaf.serial,
             chain_pem: leaf.chain_pem,
@@ -320,7 +319,7 @@ impl Datacenter for Servers {
     fn write<'a>(&'a self, _: &'a Credential, command: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
         Box::pin(async move {
             self.reachable()?;
-            self.change(|known| known.apply(command));
+            self.change(|state| state.apply(command));
             Ok(Outcome { index: Index(*self.index.borrow()), effect: Effect::Applied })
         })
     }
@@ -344,7 +343,7 @@ impl Datacenter for Servers {
                 }
             }
             let index = Index(*self.index.borrow());
-            let answer = self.answer(&query)?;
+            let answer = self.respond(&query)?;
             Ok(Read { index, answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true })
         })
     }
@@ -352,17 +351,17 @@ impl Datacenter for Servers {
     fn operate<'a>(&'a self, _: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(async move {
             self.reachable()?;
-            self.known.lock().operations.push(operation.clone());
+            self.state.lock().operations.push(operation.clone());
             match operation {
-                Operation::SignLeaf(asked) => {
+                Operation::SignLeaf(request) => {
                     {
-                        let mut known = self.known.lock();
-                        if known.signatures_to_refuse > 0 {
-                            known.signatures_to_refuse -= 1;
+                        let mut state = self.state.lock();
+                        if state.signatures_to_refuse > 0 {
+                            state.signatures_to_refuse -= 1;
                             return Err(ApiError::failed("too busy to sign"));
                         }
                     }
-                    self.sign(&spiffe_id(asked.service.as_str()), &asked.csr).map(Report::Leaf)
+                    self.sign(&spiffe_id(request.service.as_str()), &request.csr).map(Report::Leaf)
                 }
                 Operation::Keepalive(_) => Ok(Report::Servers(Vec::new(), None)),
                 _ => Ok(Report::Done),

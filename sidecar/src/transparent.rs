@@ -84,9 +84,9 @@ impl Transparent {
 
     /// Starts watching the address table and the mesh's settings. `counters` are the outbound ones.
     pub(crate) fn watch(&self, watcher: &QueryWatcher, counters: Arc<Counters>, tasks: &Tasks) {
-        tasks.spawn(table::keep(watcher.clone(), self.table.clone(), counters));
+        tasks.spawn(table::run(watcher.clone(), self.table.clone(), counters));
         for key in Policy::keys(self.services.iter().map(|(name, _)| name)) {
-            tasks.spawn(policy::keep(watcher.clone(), key, self.policy.clone()));
+            tasks.spawn(policy::run(watcher.clone(), key, self.policy.clone()));
         }
     }
 

@@ -20,7 +20,7 @@ mod upstream;
 
 pub use balance::Endpoint;
 pub use connection::{Reselect, Selected};
-pub use dialer::{CallError, Dialer, MAX_CONNECTIONS, Remote};
+pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
 pub use hedge::{Attempt, MAX_ATTEMPTS, TRY_LIMIT, race};
 pub use listener::Outbound;
 pub use on_demand::{OnDemand, ServiceCall};

@@ -106,11 +106,11 @@ impl PlanSource for TcpPlans {
             };
             let query = Query::HealthService(ServiceQuery { passing: true, connect: true, ..ServiceQuery::all(name) });
             let observe = |Read { answer, filtered_by_acls, .. }| match answer {
-                Answer::CheckServiceNodes(rows) => {
+                Answer::CheckServiceNodes(instances) => {
                     if filtered_by_acls {
                         tracing::warn!(service, "upstream instances are filtered by ACLs");
                     }
-                    publish(UpstreamPlan::direct(service, datacenter, &rows));
+                    publish(UpstreamPlan::direct(service, datacenter, &instances));
                 }
                 _ => tracing::error!(service, "unexpected response to service health query"),
             };

@@ -25,16 +25,16 @@ pub fn spiffe_id(service: &str) -> SpiffeId {
     SpiffeId::service(&trust_domain(), "dc1", service).unwrap()
 }
 
-pub fn authority() -> MeshCa {
+pub fn mesh_ca() -> MeshCa {
     MeshCa::create(trust_domain(), "dc1", SystemClock.now(), &SystemRng).unwrap()
 }
 
-/// A certificate for `service`, issued by `authority` and trusting its roots.
-pub fn certificate(authority: &MeshCa, service: &str) -> Certificate {
+/// A certificate for `service`, issued by `ca` and trusting its roots.
+pub fn certificate(ca: &MeshCa, service: &str) -> Certificate {
     let (id, now) = (spiffe_id(service), SystemClock.now());
     let request = SigningRequest::create(&id).unwrap();
-    let leaf = authority.sign_leaf(&request.csr_pem, &id, Duration::from_secs(3600), now, &SystemRng).unwrap();
-    Certificate::from_pem(&leaf.chain_pem, &request.key_pem, authority.root_pem(), now).unwrap()
+    let leaf = ca.sign_leaf(&request.csr_pem, &id, Duration::from_secs(3600), now, &SystemRng).unwrap();
+    Certificate::from_pem(&leaf.chain_pem, &request.key_pem, ca.root_pem(), now).unwrap()
 }
 
 pub fn intention(source: &str, destination: &str, action: Action) -> Intention {

@@ -58,7 +58,7 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    fn text(self) -> &'static str {
+    fn description(self) -> &'static str {
         match self {
             Self::LoggingIn => "logging in to the servers",
             Self::AwaitingCertificates => "waiting for the leaf certificate of each service",
@@ -96,13 +96,13 @@ pub(crate) struct Health {
 
 struct Reply {
     status: StatusCode,
-    text: String,
+    body: String,
 }
 
 impl Reply {
     /// A reply whose body only repeats the status.
     fn of(status: StatusCode) -> Self {
-        Self { status, text: format!("{status}\n") }
+        Self { status, body: format!("{status}\n") }
     }
 }
 
@@ -135,12 +135,12 @@ impl Health {
     async fn exchange(&self, stream: TcpStream, from: IpAddr, kind: Listener) -> hyper::Result<()> {
         let service = service_fn(|request: Request<Incoming>| async move {
             let (method, path) = (request.method().as_str(), request.uri().path());
-            let Reply { status, text } = match kind {
-                Listener::Health => self.answer(method, path, from).await,
-                Listener::Metrics => self.answer_scrape(path).await,
-                Listener::Graceful => self.answer_graceful(path).await,
+            let Reply { status, body } = match kind {
+                Listener::Health => self.serve_health(method, path, from).await,
+                Listener::Metrics => self.serve_scrape(path).await,
+                Listener::Graceful => self.serve_graceful(path).await,
             };
-            let mut response = Response::new(text);
+            let mut response = Response::new(body);
             *response.status_mut() = status;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
             Ok::<_, Infallible>(response)
@@ -151,9 +151,9 @@ impl Health {
         server.serve_connection(TokioIo::new(stream), service).await
     }
 
-    async fn answer(&self, method: &str, path: &str, from: IpAddr) -> Reply {
+    async fn serve_health(&self, method: &str, path: &str, from: IpAddr) -> Reply {
         if method == "GET"
-            && let Some(reply) = self.answer_kubelet(path).await
+            && let Some(reply) = self.serve_kubelet(path).await
         {
             return reply;
         }
@@ -162,28 +162,28 @@ impl Health {
             ("GET", "/ready") => verdict(self.ready()),
             ("GET" | "POST", "/drain") if !from.to_canonical().is_loopback() => Reply {
                 status: StatusCode::FORBIDDEN,
-                text: "/drain is only available on loopback: run 'lictor sidecar drain' inside the pod\n".into(),
+                body: "/drain is only available on loopback: run 'lictor sidecar drain' inside the pod\n".into(),
             },
             ("GET" | "POST", "/drain") => {
                 self.drain.begin();
                 self.drain.reached(Phase::Drained).await;
-                Reply { status: StatusCode::OK, text: "drained\n".into() }
+                Reply { status: StatusCode::OK, body: "drained\n".into() }
             }
-            ("GET", "/metrics") => Reply { status: StatusCode::OK, text: self.metrics.render() },
+            ("GET", "/metrics") => Reply { status: StatusCode::OK, body: self.metrics.render() },
             (_, "/started" | "/ready" | "/drain" | "/metrics") => Reply {
                 status: StatusCode::METHOD_NOT_ALLOWED,
-                text: "method not allowed: use GET, or POST for /drain\n".into(),
+                body: "method not allowed: use GET, or POST for /drain\n".into(),
             },
             _ => Reply {
                 status: StatusCode::NOT_FOUND,
-                text: "not found: try /started, /ready, /drain or /metrics\n".into(),
+                body: "not found: try /started, /ready, /drain or /metrics\n".into(),
             },
         }
     }
 
     fn started(&self) -> Result<(), String> {
         let step = *self.step.borrow();
-        if step == Step::Started { Ok(()) } else { Err(step.text().into()) }
+        if step == Step::Started { Ok(()) } else { Err(step.description().into()) }
     }
 
     fn ready(&self) -> Result<(), String> {
@@ -201,8 +201,8 @@ impl Health {
 
 fn verdict(outcome: Result<(), String>) -> Reply {
     match outcome {
-        Ok(()) => Reply { status: StatusCode::OK, text: "ok\n".into() },
-        Err(reason) => Reply { status: StatusCode::SERVICE_UNAVAILABLE, text: format!("{reason}\n") },
+        Ok(()) => Reply { status: StatusCode::OK, body: "ok\n".into() },
+        Err(reason) => Reply { status: StatusCode::SERVICE_UNAVAILABLE, body: format!("{reason}\n") },
     }
 }
 
@@ -214,9 +214,9 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::testing::{LIMIT, authority, certificate};
+    use crate::testing::{LIMIT, certificate, mesh_ca};
 
-    async fn ask(address: SocketAddr, request: &str) -> String {
+    async fn send(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(format!("{request} HTTP/1.1\r\nHost: pod\r\n\r\n").as_bytes()).await.unwrap();
         let mut reply = String::new();
@@ -249,22 +249,22 @@ mod tests {
         let address = listener.local_addr().unwrap();
         tasks.spawn(health.clone().serve(listener, Listener::Health));
 
-        let stranger = health.answer("POST", "/drain", "10.1.2.3".parse().unwrap()).await;
+        let stranger = health.serve_health("POST", "/drain", "10.1.2.3".parse().unwrap()).await;
         assert_eq!((stranger.status, drain.phase()), (StatusCode::FORBIDDEN, Phase::Serving));
-        let reply = ask(address, "GET /started").await;
+        let reply = send(address, "GET /started").await;
         assert!(reply.starts_with("HTTP/1.1 503 ") && reply.contains("logging in"), "{reply}");
         step.send_replace(Step::Started);
-        assert!(ask(address, "GET /started").await.starts_with("HTTP/1.1 200 "));
-        assert!(ask(address, "GET /ready").await.contains("not valid"));
-        publisher.publish(certificate(&authority(), "web"));
-        assert!(ask(address, "GET /ready").await.starts_with("HTTP/1.1 200 "));
-        assert!(ask(address, "POST /ready").await.starts_with("HTTP/1.1 405 "));
-        assert!(ask(address, "GET /secrets").await.starts_with("HTTP/1.1 404 "));
-        assert!(ask(address, "GET /metrics").await.contains("connections_open{direction=\"inbound\"} 0"));
+        assert!(send(address, "GET /started").await.starts_with("HTTP/1.1 200 "));
+        assert!(send(address, "GET /ready").await.contains("not valid"));
+        publisher.publish(certificate(&mesh_ca(), "web"));
+        assert!(send(address, "GET /ready").await.starts_with("HTTP/1.1 200 "));
+        assert!(send(address, "POST /ready").await.starts_with("HTTP/1.1 405 "));
+        assert!(send(address, "GET /secrets").await.starts_with("HTTP/1.1 404 "));
+        assert!(send(address, "GET /metrics").await.contains("connections_open{direction=\"inbound\"} 0"));
 
         tasks.spawn(crate::pod::drain::run(drain.clone(), std::future::ready(()), Connections::limited_to(1), LIMIT));
-        assert!(ask(address, "POST /drain?x=1").await.ends_with("drained\n"));
-        assert!(ask(address, "GET /ready").await.contains("leaving"));
+        assert!(send(address, "POST /drain?x=1").await.ends_with("drained\n"));
+        assert!(send(address, "GET /ready").await.contains("leaving"));
         assert!(tasks.stop(LIMIT).await);
     }
 }

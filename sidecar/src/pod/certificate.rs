@@ -49,17 +49,17 @@ pub(crate) enum LeafError {
 pub(crate) type Roots = watch::Receiver<Option<Arc<CaRoots>>>;
 
 /// Watches the CA roots and publishes changes until cancelled.
-pub(crate) async fn keep_roots(watcher: QueryWatcher, publisher: watch::Sender<Option<Arc<CaRoots>>>) {
+pub(crate) async fn watch_roots(watcher: QueryWatcher, publisher: watch::Sender<Option<Arc<CaRoots>>>) {
     watcher
         .follow("mesh roots", Query::CaRoots, Consistency::Default, |Read { answer, .. }| match answer {
             Answer::CaRoots(Some(roots)) => {
-                publisher.send_if_modified(|known| {
+                publisher.send_if_modified(|current| {
                     // Writes to other tables also wake the query, so publish only actual changes.
-                    let news = known.as_deref() != Some(&roots);
-                    if news {
-                        *known = Some(Arc::new(roots));
+                    let has_changed = current.as_deref() != Some(&roots);
+                    if has_changed {
+                        *current = Some(Arc::new(roots));
                     }
-                    news
+                    has_changed
                 });
             }
             Answer::CaRoots(None) => tracing::info!("mesh CA is not initialized yet"),
@@ -80,12 +80,12 @@ pub(crate) struct Leaf {
 
 impl Leaf {
     /// Obtains the certificate and renews it until cancelled.
-    pub(crate) async fn keep(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut failures = 0;
         let mut current: Option<Credential> = None;
         loop {
             let are_new = self.roots.has_changed().unwrap_or_default();
-            let roots = self.known_roots().await;
+            let roots = self.current_roots().await;
             // Trust new roots before signing, which may be slow: peers already present certificates issued under them.
             if let Some(active) = current.as_mut().filter(|_| are_new) {
                 self.trust(active, &roots);
@@ -113,7 +113,7 @@ impl Leaf {
         }
     }
 
-    async fn known_roots(&mut self) -> Arc<CaRoots> {
+    async fn current_roots(&mut self) -> Arc<CaRoots> {
         match self.roots.wait_for(Option::is_some).await.ok().and_then(|roots| roots.clone()) {
             Some(roots) => roots,
             // The roots watcher has exited, so the sidecar is shutting down.
@@ -138,7 +138,7 @@ impl Leaf {
                     if changed.is_err() {
                         std::future::pending::<()>().await;
                     }
-                    let roots = self.known_roots().await;
+                    let roots = self.current_roots().await;
                     // Trust new roots immediately so that no peer is rejected. Our own renewal can wait.
                     self.trust(active, &roots);
                     if roots.active_root_id == root {
@@ -186,8 +186,8 @@ pub(crate) async fn signed(
     operation: Operation,
 ) -> Result<LeafCertificate, LeafError> {
     let token = watcher.token();
-    let answer = tokio::time::timeout(SIGN_LIMIT, watcher.datacenter.operate(&token, operation));
-    match answer.await.map_err(|_| LeafError::TimedOut)?? {
+    let signing = tokio::time::timeout(SIGN_LIMIT, watcher.datacenter.operate(&token, operation));
+    match signing.await.map_err(|_| LeafError::TimedOut)?? {
         Report::Leaf(leaf) => Ok(leaf),
         _ => Err(LeafError::NotTheLeaf(id.clone())),
     }
@@ -208,12 +208,12 @@ mod tests {
     use crate::testing::{LIMIT, Servers, spiffe_id};
 
     /// Spawns the renewal task for `web`.
-    fn keep(servers: &Arc<Servers>, tasks: &Tasks) -> Credentials {
-        keep_by(servers.clock(), servers, tasks)
+    fn spawn_renewal(servers: &Arc<Servers>, tasks: &Tasks) -> Credentials {
+        spawn_renewal_with(servers.clock(), servers, tasks)
     }
 
-    /// Like `keep`, with the given clock.
-    fn keep_by(clock: Arc<dyn Clock>, servers: &Arc<Servers>, tasks: &Tasks) -> Credentials {
+    /// Like `spawn_renewal`, with the given clock.
+    fn spawn_renewal_with(clock: Arc<dyn Clock>, servers: &Arc<Servers>, tasks: &Tasks) -> Credentials {
         let (publisher, credentials) = Credentials::closed();
         let (roots_publisher, roots) = watch::channel(None);
         let leaf = Leaf {
@@ -224,8 +224,8 @@ mod tests {
             roots,
             publisher,
         };
-        tasks.spawn(keep_roots(servers.watcher(), roots_publisher));
-        tasks.spawn(leaf.keep());
+        tasks.spawn(watch_roots(servers.watcher(), roots_publisher));
+        tasks.spawn(leaf.run());
         credentials
     }
 
@@ -238,7 +238,7 @@ mod tests {
     async fn signing_is_retried_until_it_succeeds() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
         servers.refuse_signatures(5);
-        let credential = next(&mut keep(&servers, &tasks), LIMIT).await;
+        let credential = next(&mut spawn_renewal(&servers, &tasks), LIMIT).await;
         assert_eq!(*credential.id(), spiffe_id("web"));
         assert_eq!(servers.operations().len(), 6);
         assert!(tasks.stop(LIMIT).await);
@@ -247,7 +247,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leaf_is_renewed_with_new_key_at_35_to_65_percent_of_lifetime() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let mut credentials = keep(&servers, &tasks);
+        let mut credentials = spawn_renewal(&servers, &tasks);
         for _ in 0..5 {
             let first = next(&mut credentials, Duration::from_secs(3600)).await;
             let (begin, end) = (first.chain().not_before(), first.chain().not_after());
@@ -265,8 +265,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn fast_clock_does_not_cause_renewal_loop() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let ahead = SimulatedClock::starting_at(servers.clock().now() + Duration::from_secs(45 * 60));
-        let mut credentials = keep_by(Arc::new(ahead), &servers, &tasks);
+        let fast_clock = SimulatedClock::starting_at(servers.clock().now() + Duration::from_secs(45 * 60));
+        let mut credentials = spawn_renewal_with(Arc::new(fast_clock), &servers, &tasks);
         for signed in 1..4 {
             next(&mut credentials, LIMIT).await;
             assert_eq!(servers.operations().len(), signed);
@@ -277,11 +277,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leaf_is_retained_during_outage_and_renewed_after() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let mut credentials = keep(&servers, &tasks);
+        let mut credentials = spawn_renewal(&servers, &tasks);
         let first = next(&mut credentials, LIMIT).await;
         servers.set_away(true);
         let two_hours = tokio::time::timeout(Duration::from_secs(7200), credentials.changed());
-        assert!(two_hours.await.is_err(), "nothing is published while nobody signs");
+        assert!(two_hours.await.is_err(), "nothing is published while the servers are down");
         assert!(Arc::ptr_eq(&credentials.current().unwrap(), &first));
         servers.set_away(false);
         let second = next(&mut credentials, LIMIT).await;
@@ -292,20 +292,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_intermediate_does_not_trigger_renewal() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let mut credentials = keep(&servers, &tasks);
+        let mut credentials = spawn_renewal(&servers, &tasks);
         let first = next(&mut credentials, LIMIT).await;
         servers.renew_intermediate();
         tokio::time::sleep(ROOT_SPREAD + LIMIT).await;
         let second = credentials.current().unwrap();
         assert_eq!(first.chain().certificates(), second.chain().certificates());
-        assert_eq!(servers.operations().len(), 1, "thousands of sidecars would ask at once");
+        assert_eq!(servers.operations().len(), 1, "thousands of sidecars would renew at once");
         assert!(tasks.stop(LIMIT).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn root_rotation_updates_trust_then_renews_leaf() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let mut credentials = keep(&servers, &tasks);
+        let mut credentials = spawn_renewal(&servers, &tasks);
         let first = next(&mut credentials, LIMIT).await;
         servers.rotate();
         let second = next(&mut credentials, Duration::from_secs(1)).await;
@@ -318,7 +318,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_roots_are_trusted_while_signing_fails() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let mut credentials = keep(&servers, &tasks);
+        let mut credentials = spawn_renewal(&servers, &tasks);
         let first = next(&mut credentials, LIMIT).await;
         servers.refuse_signatures(usize::MAX);
         servers.rotate();
@@ -335,7 +335,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leaf_follows_trust_domain_change() {
         let (servers, tasks) = (Servers::new(), Tasks::new());
-        let mut credentials = keep(&servers, &tasks);
+        let mut credentials = spawn_renewal(&servers, &tasks);
         next(&mut credentials, LIMIT).await;
         let domain = "99999999-2222-3333-4444-555555555555.consul".parse().unwrap();
         servers.change_domain(&domain);

@@ -31,8 +31,8 @@ pub(crate) async fn wait(watcher: &QueryWatcher, service: &ServiceName, node: &N
 /// Other instances may be terminating too, so a held application waits for a newer one: the newest always stays until
 /// it has a successor. An application that may stop at any moment leaves as soon as there is any other.
 fn may_leave(healthy: &[CheckServiceNode], node: &NodeName, is_held: bool) -> bool {
-    let Some(own) = healthy.iter().find(|row| row.node.name == *node) else { return true };
-    let mut others = healthy.iter().filter(|row| row.node.name != *node);
+    let Some(own) = healthy.iter().find(|instance| instance.node.name == *node) else { return true };
+    let mut others = healthy.iter().filter(|instance| instance.node.name != *node);
     others.any(|other| !is_held || other.service.create_index >= own.service.create_index)
 }
 
@@ -44,10 +44,11 @@ mod tests {
 
     #[test]
     fn newest_healthy_instance_waits_for_a_successor() {
-        let row = |index: u64| {
-            let mut row = crate::testing::instance("web", "10.1.1.1:20000");
-            (row.node.name, row.service.create_index) = (format!("pod-{index}").parse().unwrap(), Index(index));
-            row
+        let instance = |index: u64| {
+            let mut instance = crate::testing::instance("web", "10.1.1.1:20000");
+            (instance.node.name, instance.service.create_index) =
+                (format!("pod-{index}").parse().unwrap(), Index(index));
+            instance
         };
         for (healthy, is_held, expected) in [
             (vec![2], true, false),
@@ -57,8 +58,8 @@ mod tests {
             (vec![2, 3], true, true),
             (vec![], true, true),
         ] {
-            let rows: Vec<_> = healthy.iter().copied().map(row).collect();
-            assert_eq!(may_leave(&rows, &"pod-2".parse().unwrap(), is_held), expected, "{healthy:?} {is_held}");
+            let instances: Vec<_> = healthy.iter().copied().map(instance).collect();
+            assert_eq!(may_leave(&instances, &"pod-2".parse().unwrap(), is_held), expected, "{healthy:?} {is_held}");
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn is_ready_at_once(readiness: &Readiness) -> bool {
 }
 
 /// Runs the probes and updates the TTL checks `checks` until cancelled.
-pub(crate) async fn keep(readiness: Readiness, prober: Prober, local: Arc<Local>, checks: Vec<CheckId>) {
+pub(crate) async fn run(readiness: Readiness, prober: Prober, local: Arc<Local>, checks: Vec<CheckId>) {
     let starting = |container: &ContainerProbes| Some(format!("container {} is starting", container.name));
     let of_operator = readiness.needs_operator.then(|| "waiting for Kubernetes to report readiness".to_owned());
     let problems = watch::Sender::new(readiness.containers.iter().map(starting).chain([of_operator]).collect());
@@ -69,13 +69,13 @@ async fn follow(prober: &Prober, container: &ContainerProbes, report: impl Fn(Op
     let mut streak = Streak::default();
     loop {
         let result = prober.run(probe).await;
-        let pause = streak.observe(probe, result.is_ok());
+        let interval = streak.observe(probe, result.is_ok());
         match result {
             _ if streak.is_ready => report(None),
             Err(error) => report(Some(format!("readiness probe of container {} failed: {error}", container.name))),
             Ok(()) => {}
         }
-        sleep(pause).await;
+        sleep(interval).await;
     }
 }
 
@@ -102,7 +102,7 @@ struct Streak {
 }
 
 impl Streak {
-    /// Counts a result against the probe's thresholds, and returns the pause before the next run.
+    /// Counts a result against the probe's thresholds, and returns the interval before the next run.
     fn observe(&mut self, probe: &Probe, has_passed: bool) -> Duration {
         self.contrary = if has_passed == self.is_ready { 0 } else { self.contrary + 1 };
         if self.contrary >= if has_passed { probe.success_threshold } else { probe.failure_threshold } {
@@ -129,8 +129,8 @@ mod tests {
         };
         let mut streak = Streak::default();
         let step = |result: char| {
-            let pause = streak.observe(&probe, result == '+').as_secs();
-            format!("{}{pause}", if streak.is_ready { "ready" } else { "not" })
+            let interval = streak.observe(&probe, result == '+').as_secs();
+            format!("{}{interval}", if streak.is_ready { "ready" } else { "not" })
         };
         let states: Vec<String> = "+-++--+---".chars().map(step).collect();
         assert_eq!(states.join(" "), "not10 not1 not10 ready10 ready10 ready10 ready10 ready10 ready10 not1");

@@ -83,7 +83,7 @@ impl Registrations {
         let read =
             read.map_err(|_| ApiError::failed(format!("catalog query timed out after {}s", CONFIRM_LIMIT.as_secs())))??;
         let there: BTreeSet<String> = match read.answer {
-            Answer::NodeServices(found) => found.map(|node| node.services.into_keys().collect()).unwrap_or_default(),
+            Answer::NodeServices(node) => node.map(|node| node.services.into_keys().collect()).unwrap_or_default(),
             _ => return Err(ApiError::failed("unexpected response to node services query")),
         };
         match self.definitions().iter().find(|definition| !there.contains(definition.id_text())) {

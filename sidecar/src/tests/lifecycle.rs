@@ -24,7 +24,7 @@ use crate::testing::{LIMIT, Servers, intention, trust_domain};
 use crate::{ServiceSpec, Sidecar, SidecarSettings, StartError, UpstreamSpec};
 
 /// The only login credential that the fake accepts.
-const PROOF: &str = "a join token";
+const LOGIN_TOKEN: &str = "a join token";
 
 impl Handler for Servers {
     fn handle(&self, _: PeerIdentity, request: Request) -> Boxed<'_, Response> {
@@ -56,9 +56,9 @@ pub(super) struct FakeServer {
 impl FakeServer {
     pub(super) async fn open(servers: &Arc<Servers>, tasks: &Tasks) -> Self {
         let now = SystemClock.now();
-        let authority = ServerCa::create("dc1", "consul", now).unwrap();
-        let own = authority.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
-        let ca_pem = authority.certificate_pem().to_owned();
+        let ca = ServerCa::create("dc1", "consul", now).unwrap();
+        let own = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
+        let ca_pem = ca.certificate_pem().to_owned();
         let trust = RpcTrust::new(Roots::from_pem(&ca_pem).unwrap(), "dc1", "consul").unwrap();
         trust.set_mesh_roots(trust_domain(), &servers.root_pem()).unwrap();
         let chain = KeyedChain::from_pem(&own.chain_pem, &own.key_pem).unwrap();
@@ -87,12 +87,12 @@ impl FakeServer {
 async fn grant(servers: &Servers, mut stream: Stream) {
     let hello = LoginHello { trust_domain: trust_domain().to_string(), datacenter: "dc1".into(), cluster_id: None };
     login::write_frame(&mut stream, &hello).await.unwrap();
-    let Ok(asked) = login::read_frame::<Login, _>(&mut stream).await else { return };
-    let reply = if asked.proof == PROOF {
-        let id = SpiffeId::client(&trust_domain(), "dc1", asked.node.as_str()).unwrap();
+    let Ok(request) = login::read_frame::<Login, _>(&mut stream).await else { return };
+    let reply = if request.proof == LOGIN_TOKEN {
+        let id = SpiffeId::client(&trust_domain(), "dc1", request.node.as_str()).unwrap();
         LoginReply::Granted(LoginGrant {
             token: Credential::new("token"),
-            chain_pem: servers.sign(&id, &asked.csr).unwrap().chain_pem,
+            chain_pem: servers.sign(&id, &request.csr).unwrap().chain_pem,
             roots_pem: servers.root_pem(),
             trust_domain: trust_domain().to_string(),
             datacenter: "dc1".into(),
@@ -100,7 +100,7 @@ async fn grant(servers: &Servers, mut stream: Stream) {
             default_intention_allow: false,
         })
     } else {
-        LoginReply::Refused(ApiError::permission_denied("another proof is needed"))
+        LoginReply::Refused(ApiError::permission_denied("invalid login credential"))
     };
     login::write_frame(&mut stream, &reply).await.unwrap();
 }
@@ -119,7 +119,7 @@ pub(super) fn settings(server: &FakeServer, service: &str, port: u16) -> Sidecar
         datacenter: "dc1".into(),
         server_addresses: vec![server.address.clone()],
         ca_pem: server.ca_pem.clone(),
-        login_token: Proof::Secret(PROOF.into()),
+        login_token: Proof::Secret(LOGIN_TOKEN.into()),
         services: vec![ServiceSpec::parse(&format!("{service}:{port}"), 0, any_port()).unwrap()],
         upstreams: Vec::new(),
         local_address: Ipv4Addr::LOCALHOST.into(),
@@ -155,9 +155,9 @@ async fn application(tasks: &Tasks) -> u16 {
 
 async fn call(address: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    let mut answer = String::new();
-    timeout(LIMIT, stream.read_to_string(&mut answer)).await.expect("a call ends")?;
-    Ok(answer)
+    let mut response = String::new();
+    timeout(LIMIT, stream.read_to_string(&mut response)).await.expect("a call ends")?;
+    Ok(response)
 }
 
 pub(super) async fn probe(address: SocketAddr, path: &str) -> String {
@@ -185,8 +185,8 @@ async fn sidecars_log_in_register_proxy_and_deregister() {
     let api = start(api_settings).await;
     let upstream = api.addresses().upstreams[0];
     // The first check of the application may still be under way.
-    let answered = async { while call(upstream).await.ok().as_deref() != Some("hello") {} };
-    timeout(LIMIT, answered).await.expect("a call is carried");
+    let succeeds = async { while call(upstream).await.ok().as_deref() != Some("hello") {} };
+    timeout(LIMIT, succeeds).await.expect("a call is carried");
 
     let health = web.addresses().health.unwrap();
     assert!(probe(health, "/started").await.starts_with("HTTP/1.1 200 "));
@@ -194,7 +194,7 @@ async fn sidecars_log_in_register_proxy_and_deregister() {
     assert!(probe(health, "/drain").await.ends_with("drained\n"));
     assert_eq!(servers.registered(), ["api", "api-sidecar-proxy"]);
     let refused = async { while call(upstream).await.is_ok() {} };
-    timeout(LIMIT, refused).await.expect("nobody is called any more");
+    timeout(LIMIT, refused).await.expect("no instance is called any more");
     assert!(TcpStream::connect(web.addresses().inbound[0]).await.is_err());
     web.stop(LIMIT).await;
     api.stop(LIMIT).await;

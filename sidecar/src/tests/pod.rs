@@ -117,7 +117,7 @@ async fn relayed_probe_returns_only_the_status_of_a_declared_target() {
 async fn metrics_are_merged_and_graceful_endpoints_respond() {
     let (servers, tasks) = (Servers::new(), Tasks::new());
     let (server, application) = (FakeServer::open(&servers, &tasks).await, Application::start(&tasks, 200).await);
-    // Bound but not listening: the sidecar can share these ports, and the kernel gives them to nobody else.
+    // Bound but not listening: the sidecar can share these ports, and the kernel gives them to no other process.
     let reserved = [(); 2].map(|()| lictor_proxy::io::socket::BoundPort::bind(any_port()).unwrap());
     let [metrics, graceful]: [SocketAddr; 2] = [reserved[0].address(), reserved[1].address()];
     let config = json!({

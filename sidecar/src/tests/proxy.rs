@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::pod::certificate::{Leaf, keep_roots};
-use crate::testing::{LIMIT, Servers, authority, certificate, intention, spiffe_id};
+use crate::pod::certificate::{Leaf, watch_roots};
+use crate::testing::{LIMIT, Servers, certificate, intention, mesh_ca, spiffe_id};
 
 fn plans(servers: &Arc<Servers>) -> Arc<PlanWatcher> {
     Arc::new(PlanWatcher { queries: servers.watcher(), datacenter: "dc1".into(), default_allow: false })
@@ -32,28 +32,28 @@ fn follow_instances(servers: &Arc<Servers>, upstream: &Arc<Upstream>) -> impl Fu
 async fn denial_closes_only_affected_connection_within_a_second() {
     with_tasks(|tasks| async move {
         let (servers, application) = (Servers::new(), Application::start(&tasks).await);
-        let authority = authority();
+        let ca = mesh_ca();
         let web = Web::closed(&application, &tasks);
-        web.credentials.publish(certificate(&authority, "web"));
+        web.credentials.publish(certificate(&ca, "web"));
         servers.set_intentions(vec![intention("*", "web", Action::Allow)]);
         let (connections, address) = (web.connections.clone(), web.address);
         web.follow(plans(&servers), &tasks);
-        let api = Caller::start(&tasks, certificate(&authority, "api"), &[address]);
-        let other = Caller::start(&tasks, certificate(&authority, "other"), &[address]);
+        let api = Caller::start(&tasks, certificate(&ca, "api"), &[address]);
+        let other = Caller::start(&tasks, certificate(&ca, "other"), &[address]);
         while api.call(b"ready?").await.is_err() {}
         timeout(LIMIT, connections.all_closed()).await.unwrap();
 
         let mut denied = TcpStream::connect(api.local).await.unwrap();
-        let mut kept = TcpStream::connect(other.local).await.unwrap();
-        for stream in [&mut denied, &mut kept] {
+        let mut allowed = TcpStream::connect(other.local).await.unwrap();
+        for stream in [&mut denied, &mut allowed] {
             stream.write_all(b"x").await.unwrap();
             assert_eq!(timeout(LIMIT, stream.read_u8()).await.unwrap().unwrap(), b'x');
         }
         servers.set_intentions(vec![intention("api", "web", Action::Deny), intention("*", "web", Action::Allow)]);
         let end = timeout(Duration::from_secs(1), denied.read_u8()).await.expect("it is closed within a second");
         assert!(end.is_err(), "a connection that is cut does not look like one that ended: {end:?}");
-        kept.write_all(b"y").await.unwrap();
-        assert_eq!(timeout(LIMIT, kept.read_u8()).await.unwrap().unwrap(), b'y');
+        allowed.write_all(b"y").await.unwrap();
+        assert_eq!(timeout(LIMIT, allowed.read_u8()).await.unwrap().unwrap(), b'y');
     })
     .await;
 }
@@ -62,14 +62,14 @@ async fn denial_closes_only_affected_connection_within_a_second() {
 async fn server_outage_keeps_traffic_flowing_and_recovery_catches_up() {
     with_tasks(|tasks| async move {
         let (servers, application) = (Servers::new(), Application::start(&tasks).await);
-        let authority = authority();
+        let ca = mesh_ca();
         let web = Web::closed(&application, &tasks);
-        web.credentials.publish(certificate(&authority, "web"));
+        web.credentials.publish(certificate(&ca, "web"));
         servers.set_intentions(from_api());
         servers.set_instances("web", &[web.address.to_string()]);
         let denied = Arc::clone(&web.counters);
         web.follow(plans(&servers), &tasks);
-        let api = Caller::start(&tasks, certificate(&authority, "api"), &[]);
+        let api = Caller::start(&tasks, certificate(&ca, "api"), &[]);
         tasks.spawn(follow_instances(&servers, &api.upstream));
         while api.call(b"ready?").await.is_err() {}
 
@@ -107,12 +107,12 @@ async fn datadog_2023_calls_are_carried_for_24_hours_without_servers() {
         servers.set_intentions(from_api());
         servers.set_instances("web", &[web.address.to_string()]);
         web.follow(plans(&servers), &tasks);
-        let (told, roots) = watch::channel(None);
-        tasks.spawn(keep_roots(servers.watcher(), told));
+        let (roots_publisher, roots) = watch::channel(None);
+        tasks.spawn(watch_roots(servers.watcher(), roots_publisher));
         for (service, publisher) in [("web", web.credentials), ("api", publisher)] {
             let watcher = QueryWatcher { rng: Arc::new(Latest), ..servers.watcher() };
             let (id, service) = (spiffe_id(service), service.parse().unwrap());
-            tasks.spawn(Leaf { service, id, watcher, clock: servers.clock(), roots: roots.clone(), publisher }.keep());
+            tasks.spawn(Leaf { service, id, watcher, clock: servers.clock(), roots: roots.clone(), publisher }.run());
         }
         tasks.spawn(follow_instances(&servers, &api.upstream));
         while api.call(b"ready?").await.is_err() {}
@@ -130,7 +130,7 @@ async fn datadog_2023_calls_are_carried_for_24_hours_without_servers() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::resume();
-        assert!(Arc::ptr_eq(&credentials.current().unwrap(), &leaf), "nobody signed another one");
+        assert!(Arc::ptr_eq(&credentials.current().unwrap(), &leaf), "the leaf was not renewed");
         assert_eq!(api.call(b"hello").await.unwrap(), b"hello");
     })
     .await;

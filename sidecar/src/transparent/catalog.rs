@@ -111,7 +111,7 @@ impl Catalog {
     }
 
     /// Watches the virtual IPs from the first call to one, until cancelled. Most applications never dial one.
-    pub(super) async fn keep_virtual_addresses(&self) {
+    pub(super) async fn watch_virtual_addresses(&self) {
         self.virtual_address_dialled.notified().await;
         let observe = |read: lictor_types::Read| match read.answer {
             Answer::VirtualAddresses(rows) => {

@@ -41,7 +41,7 @@ struct Relay {
     handler: Arc<DnsHandler>,
     name_servers: Vec<SocketAddr>,
     /// Separate limits, so that an outage on one side leaves the other alone.
-    answering: Connections,
+    resolving: Connections,
     relaying: Connections,
     streams: Connections,
     tasks: Tasks,
@@ -66,9 +66,9 @@ pub(super) fn serve(sockets: Vec<DnsSockets>, agent: &Arc<Agent>, tasks: &Tasks)
     if name_servers.is_empty() {
         tracing::warn!("/etc/resolv.conf lists no name server; only .consul names resolve");
     }
-    let [answering, relaying, streams] = [IN_FLIGHT_MAX; 3].map(Connections::limited_to);
+    let [resolving, relaying, streams] = [IN_FLIGHT_MAX; 3].map(Connections::limited_to);
     let handler = DnsHandler::of(agent, &resolv_conf);
-    let relay = Arc::new(Relay { handler, name_servers, answering, relaying, streams, tasks: tasks.clone() });
+    let relay = Arc::new(Relay { handler, name_servers, resolving, relaying, streams, tasks: tasks.clone() });
     for DnsSockets { udp, tcp } in sockets {
         tasks.spawn(Arc::clone(&relay).serve_udp(Arc::new(UdpSocket::from_std(udp)?)));
         tasks.spawn(Arc::clone(&relay).serve_tcp(tcp.listen()?));
@@ -89,7 +89,7 @@ impl Relay {
             };
             let is_ours = is_for_consul(&query);
             // Beyond the limit a query is dropped, as by a full socket buffer.
-            let Some(permit) = (if is_ours { &self.answering } else { &self.relaying }).enter() else { continue };
+            let Some(permit) = (if is_ours { &self.resolving } else { &self.relaying }).enter() else { continue };
             let (relay, socket) = (Arc::clone(&self), Arc::clone(&socket));
             self.tasks.spawn(async move {
                 let response = if is_ours {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use lictor_identity::SpiffeId;
 use lictor_proxy::io::{Connections, socket};
 use lictor_proxy::outbound::{
-    Attempt, CallError, Dialer, Endpoint, MAX_ATTEMPTS, OnDemand, Remote, Reselect, ServiceCall, TRY_LIMIT, race,
+    Attempt, ConnectError, Dialer, Endpoint, MAX_ATTEMPTS, OnDemand, Remote, Reselect, ServiceCall, TRY_LIMIT, race,
 };
 use lictor_proxy::telemetry::{count, spawn_connection};
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -69,7 +69,7 @@ impl Redirected {
         let redirected = Arc::new(Self { dialer, on_demand, catalog, table, policy, held });
         let upkeep = Arc::clone(&redirected);
         redirected.dialer.tasks.spawn(async move {
-            tokio::join!(upkeep.on_demand.drop_idle(), upkeep.catalog.keep_virtual_addresses());
+            tokio::join!(upkeep.on_demand.drop_idle(), upkeep.catalog.watch_virtual_addresses());
         });
         redirected
     }
@@ -81,7 +81,7 @@ impl Redirected {
             match listener.accept().await {
                 Ok((stream, caller)) => match original_destination(&stream) {
                     Some(dialled) => {
-                        let task = Arc::clone(&self).carry(stream, caller, dialled);
+                        let task = Arc::clone(&self).proxy(stream, caller, dialled);
                         spawn_connection(&self.dialer.tasks, "redirected", caller, task);
                     }
                     None => {
@@ -95,7 +95,7 @@ impl Redirected {
     }
 
     /// Proxies one connection that the application made to `dialled`.
-    pub(super) async fn carry(self: Arc<Self>, application: TcpStream, caller: SocketAddr, dialled: SocketAddr) {
+    pub(super) async fn proxy(self: Arc<Self>, application: TcpStream, caller: SocketAddr, dialled: SocketAddr) {
         socket::reset_on_drop(&application);
         let Some(held) = self.held.enter() else {
             count(&self.dialer.counters.full);
@@ -109,8 +109,8 @@ impl Redirected {
         };
         drop(held);
         match route {
-            Route::Service(call) => self.on_demand.carry(application, caller, call, self.reselect(dialled)).await,
-            route => self.dialer.carry(application, caller, &dialled, Box::pin(self.connect(route, dialled))).await,
+            Route::Service(call) => self.on_demand.proxy(application, caller, call, self.reselect(dialled)).await,
+            route => self.dialer.proxy(application, caller, &dialled, Box::pin(self.connect(route, dialled))).await,
         }
     }
 
@@ -142,22 +142,22 @@ impl Redirected {
         }
     }
 
-    async fn connect(&self, route: Route, dialled: SocketAddr) -> Result<Remote, CallError> {
+    async fn connect(&self, route: Route, dialled: SocketAddr) -> Result<Remote, ConnectError> {
         let way = match route {
             Route::Endpoints(peers) => return self.connect_any(peers).await,
-            Route::Unknown(reason) => return Err(CallError::Refused(reason)),
-            Route::Virtual | Route::Service(_) => return Err(CallError::Refused("no service has this virtual IP")),
+            Route::Unknown(reason) => return Err(ConnectError::Refused(reason)),
+            Route::Virtual | Route::Service(_) => return Err(ConnectError::Refused("no service has this virtual IP")),
             Route::PlainService => Way::Plain { is_confirmed: false },
             Route::Direct => self.way_to(dialled).await?,
         };
         let limit = if matches!(way, Way::Mesh(..)) { TRY_LIMIT } else { PLAIN_CONNECT_LIMIT };
         let attempt = timeout(limit, self.dial(dialled, way)).await;
         let attempt = attempt.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into())))?;
-        attempt.map_err(|source| CallError::Unreachable { tries: 1, address: dialled.to_string(), source })
+        attempt.map_err(|source| ConnectError::Unreachable { tries: 1, address: dialled.to_string(), source })
     }
 
     /// Connects to a random one of `peers`, retrying on others.
-    async fn connect_any(&self, mut peers: Vec<Peer>) -> Result<Remote, CallError> {
+    async fn connect_any(&self, mut peers: Vec<Peer>) -> Result<Remote, ConnectError> {
         if self.policy.borrow().is_mesh_only() && peers.iter().any(|peer| peer.service.is_some()) {
             peers.retain(|peer| peer.service.is_some());
         }
@@ -174,7 +174,7 @@ impl Redirected {
             Some(Arc::new(Endpoint::new(peer.address.to_string())))
         };
         let attempt = |endpoint: Arc<Endpoint>| async move {
-            let peer = peers.iter().find(|peer| is_tried(peer, &endpoint)).ok_or(CallError::NoInstance)?;
+            let peer = peers.iter().find(|peer| is_tried(peer, &endpoint)).ok_or(ConnectError::NoInstance)?;
             let way = match &peer.service {
                 Some(service) => Way::Mesh(peer.address.ip(), service.clone()),
                 None => self.way_to(peer.address).await?,
@@ -186,7 +186,7 @@ impl Redirected {
     }
 
     /// Decides between mTLS and plain text for an address that is not a ClusterIP.
-    async fn way_to(&self, dialled: SocketAddr) -> Result<Way, CallError> {
+    async fn way_to(&self, dialled: SocketAddr) -> Result<Way, ConnectError> {
         let (mut table, deadline) = (self.table.clone(), Instant::now() + HOLD_LIMIT);
         loop {
             let (row, is_in_pod_range) = {
@@ -214,7 +214,7 @@ impl Redirected {
                 Registered::Remembered | Registered::Unknown => return Ok(Way::Plain { is_confirmed: false }),
             };
             if Instant::now() >= deadline || !matches!(timeout_at(deadline, table.changed()).await, Ok(Ok(()))) {
-                return Err(CallError::Refused(reason));
+                return Err(ConnectError::Refused(reason));
             }
         }
     }
@@ -228,7 +228,7 @@ impl Redirected {
                 let stream = self.dialer.handshake(&inbound, &expected, port).await?;
                 Ok(stream.map(Remote::Mesh))
             }
-            Way::Plain { .. } if self.policy.borrow().is_mesh_only() => Err(CallError::Refused(MESH_ONLY)),
+            Way::Plain { .. } if self.policy.borrow().is_mesh_only() => Err(ConnectError::Refused(MESH_ONLY)),
             Way::Plain { is_confirmed } => {
                 let stream = socket::dial(address, PLAIN_CONNECT_LIMIT).await;
                 if is_confirmed && stream.is_ok() {

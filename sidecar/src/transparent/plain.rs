@@ -58,7 +58,7 @@ impl PlainInbound {
             socket::reset_on_drop(&stream);
             let Some(dialled) = original_destination(&stream) else { continue };
             if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
-                spawn_connection(&self.tasks, "plain", caller, Arc::clone(&self).carry(stream, dialled));
+                spawn_connection(&self.tasks, "plain", caller, Arc::clone(&self).proxy(stream, dialled));
                 continue;
             }
             count(&self.counters.denied);
@@ -77,7 +77,7 @@ impl PlainInbound {
         !self.services.is_empty() && deciding.all(|(service, _)| policy.is_permissive(service))
     }
 
-    pub(super) async fn carry(self: Arc<Self>, mut stream: TcpStream, dialled: SocketAddr) {
+    pub(super) async fn proxy(self: Arc<Self>, mut stream: TcpStream, dialled: SocketAddr) {
         socket::reset_on_drop(&stream);
         let Some(_permit) = self.connections.enter() else { return count(&self.counters.full) };
         // Keepalive is best-effort.

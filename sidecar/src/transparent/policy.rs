@@ -49,7 +49,7 @@ impl Policy {
 }
 
 /// Watches one entry until cancelled.
-pub(super) async fn keep(watcher: QueryWatcher, key: ConfigEntryKey, policy: watch::Sender<Policy>) {
+pub(super) async fn run(watcher: QueryWatcher, key: ConfigEntryKey, policy: watch::Sender<Policy>) {
     let what = format!("config entry {}/{}", key.kind.as_str(), key.name);
     let observe = |read: Read| match read.answer {
         Answer::ConfigEntry(entry) => policy.send_modify(|policy| policy.set(&key, entry)),

@@ -74,7 +74,7 @@ impl Table {
 }
 
 /// Follows the servers' table until cancelled.
-pub(super) async fn keep(watcher: QueryWatcher, table: watch::Sender<Table>, counters: Arc<Counters>) {
+pub(super) async fn run(watcher: QueryWatcher, table: watch::Sender<Table>, counters: Arc<Counters>) {
     let (mut cursor, mut seen, mut failures) = (None, None, 0);
     let mut replacement: Option<Table> = None;
     loop {

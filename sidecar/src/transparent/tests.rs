@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::*;
-use crate::testing::{LIMIT, Servers, authority, certificate, intention, spiffe_id};
+use crate::testing::{LIMIT, Servers, certificate, intention, mesh_ca, spiffe_id};
 
 /// Where the sidecar of `web` delivers. A response from here has come by mTLS.
 const BY_MTLS: &str = "127.0.0.1";
@@ -111,7 +111,7 @@ struct Mesh {
 
 impl Mesh {
     async fn start() -> Self {
-        let (servers, tasks, ca) = (Servers::new(), Tasks::new(), authority());
+        let (servers, tasks, ca) = (Servers::new(), Tasks::new(), mesh_ca());
         let (table, policy) = (watch::Sender::<Table>::default(), watch::Sender::<Policy>::default());
         table.send_modify(|table| table.apply(page(Vec::new())));
         let (port, extra_port) = (application(&tasks).await, application(&tasks).await);
@@ -120,7 +120,7 @@ impl Mesh {
             PodService { name: "web".parse().unwrap(), port, inbound_port: listener.local_addr().unwrap().port() };
         servers.set_instances("web", &[listener.local_addr().unwrap().to_string()]);
         for address in [POD, EXTERNAL] {
-            servers.set_answer(Query::PodAt(ip(address)), Answer::Pod(None));
+            servers.set_response(Query::PodAt(ip(address)), Answer::Pod(None));
         }
         let deps = ProxyDeps::new(Arc::new(SystemClock), Arc::new(SeededRng::new(5)), Resolver::from_system());
         let (tls, metrics) = (|| Tls::new(Arc::new(SystemClock)), Metrics::new(10, 100));
@@ -161,7 +161,7 @@ impl Mesh {
     /// Where a call to `address` and `port` arrives; `None` if it is reset.
     async fn call_port(&self, address: &str, port: u16) -> Option<String> {
         let (mut client, accepted, caller) = connection().await;
-        self.tasks.spawn_to_end(Arc::clone(&self.redirected).carry(
+        self.tasks.spawn_to_end(Arc::clone(&self.redirected).proxy(
             accepted,
             caller,
             SocketAddr::new(ip(address), port),
@@ -210,7 +210,7 @@ async fn requests_of_one_connection_follow_what_the_service_selects() {
     assert_eq!(mesh.call(CLUSTER_IP).await, None);
     let (mut client, accepted, caller) = connection().await;
     let dialled = SocketAddr::new(ip(CLUSTER_IP), mesh.web.port);
-    mesh.tasks.spawn_to_end(Arc::clone(&mesh.redirected).carry(accepted, caller, dialled));
+    mesh.tasks.spawn_to_end(Arc::clone(&mesh.redirected).proxy(accepted, caller, dialled));
     // The pod's application does not speak HTTP, so a request that reaches it ends with a reset.
     for body in ["no healthy upstream", "connection termination"] {
         client.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.unwrap();
@@ -225,7 +225,7 @@ async fn requests_of_one_connection_follow_what_the_service_selects() {
 #[tokio::test]
 async fn registered_pod_gets_mtls_before_the_table_has_it() {
     let mesh = Mesh::start().await;
-    mesh.servers.set_answer(Query::PodAt(ip(POD)), Answer::Pod(Some(mesh.pod(&[]))));
+    mesh.servers.set_response(Query::PodAt(ip(POD)), Answer::Pod(Some(mesh.pod(&[]))));
     assert_eq!(mesh.call(POD).await.as_deref(), Some(BY_MTLS));
     assert_eq!(mesh.call_port(POD, mesh.extra_port).await, None, "it may be a mesh port");
     // The table still lists the address's previous owner.
@@ -286,7 +286,7 @@ async fn virtual_ip_reaches_the_main_port_and_mesh_only_closes_the_rest() {
     let mesh = Mesh::start().await;
     let (create_index, modify_index) = (Index(1), Index(1));
     let address = VirtualAddress { service: "web".into(), place: 3, manual: Vec::new(), create_index, modify_index };
-    mesh.servers.set_answer(Query::VirtualAddresses, Answer::VirtualAddresses(vec![address]));
+    mesh.servers.set_response(Query::VirtualAddresses, Answer::VirtualAddresses(vec![address]));
     mesh.publish(CLUSTER_IP, Row::PlainService);
     assert_eq!(mesh.call(EXTERNAL).await.as_deref(), Some(EXTERNAL));
     set_entry(&mesh.policy, ConfigKind::Mesh, "mesh", json!({"TransparentProxy": {"MeshDestinationsOnly": true}}));
@@ -315,7 +315,7 @@ async fn permissive_follows_the_entries_and_going_strict_closes_connections() {
     assert_eq!(allowed(), [true, false, false]);
 
     let (mut client, accepted, _) = connection().await;
-    tasks.spawn_to_end(Arc::clone(&inbound).carry(accepted, SocketAddr::new(ip(POD), port)));
+    tasks.spawn_to_end(Arc::clone(&inbound).proxy(accepted, SocketAddr::new(ip(POD), port)));
     assert_eq!(response(&mut client).await, Some(format!("{POD}:{port}")));
     assert_eq!(inbound.counters.plaintext.load(Ordering::Relaxed), 1);
     set(ConfigKind::ProxyDefaults, "global", "strict");
@@ -328,16 +328,16 @@ async fn table_is_replaced_only_by_a_complete_one() {
     let cursor = |step| Cursor { epoch: Index(step), after: Index(1), as_of: Index(1) };
     let offer = |from: Option<u64>, to, is_reset, has_more, address| {
         let page = Page { is_reset, has_more, next: cursor(to), ..page(vec![(address, Some(Row::PlainPod))]) };
-        servers.set_answer(Query::AddressTable(from.map(cursor)), Answer::AddressTable(Some(page)));
+        servers.set_response(Query::AddressTable(from.map(cursor)), Answer::AddressTable(Some(page)));
     };
     let rows = async || {
         tokio::time::sleep(Duration::from_secs(60)).await;
         [POD, EXTERNAL, CLUSTER_IP].map(|address| table.borrow().row(ip(address)).is_some())
     };
-    tasks.spawn(table::keep(servers.watcher(), table.clone(), Arc::default()));
+    tasks.spawn(table::run(servers.watcher(), table.clone(), Arc::default()));
     offer(None, 1, true, false, POD);
     assert_eq!(rows().await, [true, false, false]);
-    servers.set_answer(Query::AddressTable(Some(cursor(1))), Answer::AddressTable(None));
+    servers.set_response(Query::AddressTable(Some(cursor(1))), Answer::AddressTable(None));
     assert_eq!(rows().await, [true, false, false], "the servers have lost it");
     offer(Some(1), 2, true, true, EXTERNAL);
     assert_eq!(rows().await, [true, false, false], "the second page is missing");

@@ -50,7 +50,7 @@ async fn is_http(client: &mut Stream) -> Option<bool> {
             if let Some(verdict) = classify(client.peeked()) {
                 return verdict;
             }
-            // The HTTP server ends a broken or empty connection without contacting anybody.
+            // The HTTP server ends a broken or empty connection without contacting the server.
             match client.peek_more().await {
                 Ok(true) => {}
                 Ok(false) => return client.peeked().is_empty(),
@@ -62,8 +62,8 @@ async fn is_http(client: &mut Stream) -> Option<bool> {
         return Some(verdict);
     }
     let start = client.peeked().trim_ascii_start();
-    let word = start.split(|byte| *byte == b' ').next().unwrap_or_default();
-    (!client.peeked().is_empty()).then(|| METHODS.iter().any(|method| method.as_bytes().starts_with(word)))
+    let first = start.split(|byte| *byte == b' ').next().unwrap_or_default();
+    (!client.peeked().is_empty()).then(|| METHODS.iter().any(|method| method.as_bytes().starts_with(first)))
 }
 
 /// Whether `bytes` start with a request line; `None` if more are needed.

@@ -88,7 +88,7 @@ pub(crate) trait Reauthorize: Send + Sync {
 
 /// What applies to an exchange for its lifetime.
 #[derive(Default)]
-pub(crate) struct Terms {
+pub(crate) struct RequestPolicy {
     pub(crate) timeouts: Timeouts,
     /// The rules that replace those which allowed the request. The request ends when one of them denies it.
     pub(crate) rule_updates: Option<watch::Receiver<Arc<dyn Reauthorize>>>,
@@ -150,7 +150,7 @@ pub(crate) struct Exchange {
     /// The head as it was routed or authorized.
     pub(crate) head: Parts,
     pub(crate) client: Arc<Client>,
-    pub(super) terms: Terms,
+    pub(super) policy: RequestPolicy,
     pub(crate) began: Instant,
     outcome: Mutex<Outcome>,
 }
@@ -176,9 +176,9 @@ impl Interrupt {
 }
 
 impl Exchange {
-    pub(crate) fn begin(head: Parts, client: Arc<Client>, terms: Terms) -> Arc<Self> {
+    pub(crate) fn begin(head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Self> {
         client.activity.begun.fetch_add(1, Ordering::Relaxed);
-        Arc::new(Self { head, client, terms, began: Instant::now(), outcome: Mutex::default() })
+        Arc::new(Self { head, client, policy, began: Instant::now(), outcome: Mutex::default() })
     }
 
     pub(crate) fn outcome(&self) -> MutexGuard<'_, Outcome> {
@@ -201,7 +201,7 @@ impl Exchange {
         let mut outcome = self.outcome();
         outcome.received += received as u64;
         outcome.sent += sent as u64;
-        if self.terms.timeouts.idle.is_some() {
+        if self.policy.timeouts.idle.is_some() {
             outcome.last_active = Some(Instant::now());
         }
     }
@@ -218,7 +218,7 @@ impl Exchange {
 
     /// Fires on a timeout or a denial.
     pub(crate) fn interrupt(self: &Arc<Self>) -> Interrupt {
-        let Timeouts { request, idle, .. } = self.terms.timeouts;
+        let Timeouts { request, idle, .. } = self.policy.timeouts;
         if request.is_none() && idle.is_none() {
             return self.denial();
         }
@@ -234,7 +234,7 @@ impl Exchange {
 
     /// Fires when a change of the rules denies the request.
     pub(crate) fn denial(self: &Arc<Self>) -> Interrupt {
-        let Some(mut updates) = self.terms.rule_updates.clone() else { return Interrupt(None) };
+        let Some(mut updates) = self.policy.rule_updates.clone() else { return Interrupt(None) };
         let exchange = Arc::clone(self);
         Interrupt(Some(Box::pin(async move {
             let Some(caller) = &exchange.client.identity else { return pending().await };
@@ -251,7 +251,7 @@ impl Exchange {
     }
 
     async fn timed_out(&self) -> Failure {
-        let Timeouts { request, idle, settings } = self.terms.timeouts;
+        let Timeouts { request, idle, settings } = self.policy.timeouts;
         loop {
             let now = Instant::now();
             let (ended, active) = {
@@ -290,7 +290,7 @@ impl Drop for Exchange {
             let failure = outcome.failure.map_or("", |it| it.describe().1);
             peer.closed((outcome.status, outcome.grpc_status, failure), self.began.elapsed());
         }
-        if let Some(log) = &self.terms.log {
+        if let Some(log) = &self.policy.log {
             self.record(|record| log.write(record));
         }
         self.client.activity.ended.fetch_add(1, Ordering::Release);

@@ -37,7 +37,7 @@ struct HeaderCondition {
 #[derive(Debug)]
 enum Pattern {
     Any,
-    Text { position: Position, text: String, ignores_case: bool },
+    Literal { position: Position, literal: String, ignores_case: bool },
     Regex(Regex),
 }
 
@@ -85,7 +85,7 @@ impl Matcher {
     /// The length of the part of a matching `path` that a prefix rewrite replaces.
     pub(crate) fn matched_length(&self, path: &str) -> usize {
         match &self.path {
-            Pattern::Text { position: Position::Prefix, text, .. } => text.len(),
+            Pattern::Literal { position: Position::Prefix, literal, .. } => literal.len(),
             Pattern::Any => 1,
             _ => path.len(),
         }
@@ -102,13 +102,17 @@ impl HeaderCondition {
     fn of(condition: &HeaderPermission) -> Result<Self, InvalidRegex> {
         let HeaderPermission { name, present: _, exact, prefix, suffix, contains, regex, invert, ignore_case } =
             condition;
-        let texts = [
+        let literals = [
             (Position::Exact, exact),
             (Position::Prefix, prefix),
             (Position::Suffix, suffix),
             (Position::Anywhere, contains),
         ];
-        Ok(Self { field: Field::named(name), pattern: Pattern::of(&texts, regex, *ignore_case)?, is_inverted: *invert })
+        Ok(Self {
+            field: Field::named(name),
+            pattern: Pattern::of(&literals, regex, *ignore_case)?,
+            is_inverted: *invert,
+        })
     }
 
     fn matches(&self, head: &Parts) -> bool {
@@ -121,28 +125,30 @@ impl HeaderCondition {
 }
 
 impl Pattern {
-    /// The first of `texts` that is set, else `regex`, else anything.
-    fn of(texts: &[(Position, &String)], regex: &str, ignores_case: bool) -> Result<Self, InvalidRegex> {
-        match texts.iter().find(|(_, text)| !text.is_empty()) {
-            Some((position, text)) => Ok(Self::Text { position: *position, text: (*text).clone(), ignores_case }),
+    /// The first of `literals` that is set, else `regex`, else anything.
+    fn of(literals: &[(Position, &String)], regex: &str, ignores_case: bool) -> Result<Self, InvalidRegex> {
+        match literals.iter().find(|(_, literal)| !literal.is_empty()) {
+            Some((position, literal)) => {
+                Ok(Self::Literal { position: *position, literal: (*literal).clone(), ignores_case })
+            }
             None if regex.is_empty() => Ok(Self::Any),
             None => compile(regex).map(Self::Regex).map_err(|source| InvalidRegex { pattern: regex.into(), source }),
         }
     }
 
     fn matches(&self, value: &[u8]) -> bool {
-        let (position, text, ignores_case) = match self {
+        let (position, literal, ignores_case) = match self {
             Self::Any => return true,
             Self::Regex(regex) => return regex.is_match(value),
-            Self::Text { position, text, ignores_case } => (position, text.as_bytes(), *ignores_case),
+            Self::Literal { position, literal, ignores_case } => (position, literal.as_bytes(), *ignores_case),
         };
-        let is_text = |part: &[u8]| if ignores_case { part.eq_ignore_ascii_case(text) } else { part == text };
-        let Some(spare) = value.len().checked_sub(text.len()) else { return false };
+        let is_literal = |part: &[u8]| if ignores_case { part.eq_ignore_ascii_case(literal) } else { part == literal };
+        let Some(spare) = value.len().checked_sub(literal.len()) else { return false };
         match position {
-            Position::Exact => is_text(value),
-            Position::Prefix => is_text(&value[..text.len()]),
-            Position::Suffix => is_text(&value[spare..]),
-            Position::Anywhere => value.windows(text.len()).any(is_text),
+            Position::Exact => is_literal(value),
+            Position::Prefix => is_literal(&value[..literal.len()]),
+            Position::Suffix => is_literal(&value[spare..]),
+            Position::Anywhere => value.windows(literal.len()).any(is_literal),
         }
     }
 }

@@ -66,8 +66,8 @@ pub(crate) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
         {
             return Err(Failure::TransferEncoding);
         }
-        let asks_upgrade = tokens(headers, &CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"));
-        match tokens(headers, &UPGRADE).next().filter(|_| asks_upgrade && head.version == Version::HTTP_11) {
+        let requests_upgrade = tokens(headers, &CONNECTION).any(|it| it.eq_ignore_ascii_case("upgrade"));
+        match tokens(headers, &UPGRADE).next().filter(|_| requests_upgrade && head.version == Version::HTTP_11) {
             Some(name) if name.eq_ignore_ascii_case("websocket") => is_websocket = true,
             Some(name) if !name.eq_ignore_ascii_case("h2c") => return Err(Failure::Upgrade),
             _ => {}
@@ -164,7 +164,7 @@ pub(super) fn mark_websocket(headers: &mut HeaderMap) {
     headers.insert(UPGRADE, WEBSOCKET);
 }
 
-/// Whether a request in the shared form asks for a WebSocket.
+/// Whether a request in the shared form is a WebSocket upgrade.
 pub(crate) fn is_websocket(head: &Parts) -> bool {
     head.headers.contains_key(UPGRADE)
 }

@@ -129,9 +129,9 @@ impl Pool {
                 let mut connections = self.connections.lock();
                 connections.shared.retain(|(_, it)| !it.sender.is_closed());
                 let mut shared = connections.shared.iter_mut();
-                let (used, found) = shared.find(|(_, it)| it.streams() < it.streams_max.load(Ordering::Relaxed))?;
+                let (used, http2) = shared.find(|(_, it)| it.streams() < it.streams_max.load(Ordering::Relaxed))?;
                 *used = Instant::now();
-                Kind::Http2(found.clone())
+                Kind::Http2(http2.clone())
             }
             Hop::Http1 => loop {
                 let (_, mut idle) = self.connections.lock().idle.pop()?;

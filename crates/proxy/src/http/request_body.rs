@@ -207,7 +207,7 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
-    use crate::http::exchange::Terms;
+    use crate::http::exchange::RequestPolicy;
     use crate::testing::{client, head};
 
     /// Yields its frames, and `Pending` for each `None`.
@@ -231,7 +231,7 @@ mod tests {
         let frames = data.into_iter().chain([Frame::trailers(head("GET /\nx: 1").headers)]).enumerate();
         let script =
             frames.flat_map(|(at, frame)| (pauses >> at & 1 == 1).then_some(None).into_iter().chain([Some(frame)]));
-        let exchange = Exchange::begin(head("PUT /"), Arc::new(client()), Terms::default());
+        let exchange = Exchange::begin(head("PUT /"), Arc::new(client()), RequestPolicy::default());
         Replay::new(Scripted(script.collect()), &exchange, limit)
     }
 

@@ -47,21 +47,22 @@ struct Proxied {
 }
 
 /// The proxy's own response for `failure`. A gRPC client gets it as a status in a response of trailers alone.
-pub(crate) fn refusal(exchange: Arc<Exchange>, failure: Failure) -> Response<ResponseBody> {
+pub(crate) fn local_reply(exchange: Arc<Exchange>, failure: Failure) -> Response<ResponseBody> {
     let failure = exchange.fail(failure);
-    let text = failure.to_string();
+    let content = failure.to_string();
     let mut response = Response::new(None);
     if message::is_grpc(&exchange.head.headers) {
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert("grpc-status", u16::from(failure.grpc_status()).into());
-        headers
-            .extend(HeaderValue::try_from(text).map(|it| (hyper::header::HeaderName::from_static("grpc-message"), it)));
+        headers.extend(
+            HeaderValue::try_from(content).map(|it| (hyper::header::HeaderName::from_static("grpc-message"), it)),
+        );
     } else {
         *response.status_mut() = failure.describe().0;
-        if !text.is_empty() {
+        if !content.is_empty() {
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-            *response.body_mut() = Some(Bytes::from(text));
+            *response.body_mut() = Some(Bytes::from(content));
         }
     }
     local(exchange, response)
@@ -73,7 +74,7 @@ pub(crate) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) 
     exchange.outcome().is_complete = true;
     // hyper's HTTP/2 server would send the body of a response to HEAD.
     let has_body = exchange.head.method != hyper::Method::HEAD;
-    response.map(|text| ResponseBody { content: Content::Local(text.filter(|_| has_body)), exchange })
+    response.map(|content| ResponseBody { content: Content::Local(content.filter(|_| has_body)), exchange })
 }
 
 /// Passes on the next hop's response, which arrived on `connection`.
@@ -89,7 +90,7 @@ pub(crate) async fn proxied(
     exchange.outcome().upstream_time = Some(exchange.began.elapsed());
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         let upgraded = if message::is_websocket(&exchange.head) { Box::pin(connection.upgraded()).await } else { None };
-        let Some(server) = upgraded else { return refusal(exchange, Failure::Reset) };
+        let Some(server) = upgraded else { return local_reply(exchange, Failure::Reset) };
         message::mark_websocket(&mut head.headers);
         let tunnel = Tunnel { server, exchange: Arc::clone(&exchange), _held: held };
         *exchange.client.activity.tunnel.lock() = Some(Box::new(tunnel));
@@ -123,7 +124,7 @@ fn observe(exchange: &Exchange, status: StatusCode, headers: &hyper::HeaderMap) 
     let mut outcome = exchange.outcome();
     outcome.status = status.as_u16();
     outcome.grpc_status = message::grpc_status(headers);
-    outcome.response_headers = exchange.terms.log.is_some().then(|| headers.clone());
+    outcome.response_headers = exchange.policy.log.is_some().then(|| headers.clone());
 }
 
 /// The next frame of a received body. hyper reports an HTTP/2 reset with `NO_ERROR` as the end, even in mid-body.
@@ -161,9 +162,9 @@ impl Body for ResponseBody {
         let this = self.get_mut();
         let proxied = match &mut this.content {
             Content::Proxied(proxied) => proxied,
-            Content::Local(text) => {
-                let text = text.take().inspect(|text| this.exchange.moved(0, text.len()));
-                return Poll::Ready(text.map(|text| Ok(Frame::data(text))));
+            Content::Local(content) => {
+                let content = content.take().inspect(|content| this.exchange.moved(0, content.len()));
+                return Poll::Ready(content.map(|content| Ok(Frame::data(content))));
             }
         };
         if let Poll::Ready(failure) = proxied.interrupt.poll(cx) {
@@ -205,7 +206,7 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
-            Content::Local(text) => SizeHint::with_exact(text.as_ref().map_or(0, Bytes::len) as u64),
+            Content::Local(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
             Content::Proxied(proxied) => proxied.incoming.size_hint(),
         }
     }

@@ -233,7 +233,7 @@ impl Tunnel {
         let totals = || (traffic.forth.load(Ordering::Relaxed), traffic.back.load(Ordering::Relaxed));
         let exchange = &self.exchange;
         let silence = async {
-            let Some(limit) = exchange.terms.timeouts.idle else { return std::future::pending().await };
+            let Some(limit) = exchange.policy.timeouts.idle else { return std::future::pending().await };
             // Checked in quarters, so it fires at most a quarter late.
             let (mut before, mut silent) = (totals(), 0);
             while silent < 4 {

@@ -1,4 +1,4 @@
-//! `x-forwarded-client-cert`, in Envoy's format: it tells the application who called.
+//! `x-forwarded-client-cert`, in Envoy's format: it passes the identity of the caller to the application.
 
 use std::fmt::Write as _;
 

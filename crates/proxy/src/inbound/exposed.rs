@@ -21,7 +21,7 @@ use super::client_cert;
 use super::http::Application;
 use super::intention::{Intentions, Rules};
 use super::listener::Inbound;
-use crate::http::exchange::{Client, Exchange, Terms};
+use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::server::{HEAD_MAX, Handler, Responding, Server};
 use crate::http::{message, response};
@@ -34,12 +34,12 @@ use crate::telemetry::span::connection_span;
 
 /// Maximum connections per listener. Its callers are not authenticated, so they do not share the mesh's limit.
 const MAX_CONNECTIONS: usize = 128;
-/// The pause before a port is bound again.
+/// The backoff before a port is bound again.
 const BIND_RETRY: Duration = Duration::from_secs(1);
 
-/// A listener that the rules ask for.
+/// A listener that the rules declare.
 #[derive(Clone, PartialEq)]
-enum Wanted {
+enum Exposed {
     Path(ExposedPath),
     Metrics(SocketAddr),
 }
@@ -53,21 +53,21 @@ struct PathHandler {
 }
 
 /// Keeps the listeners of `inbound`'s service open on `host`, until cancelled. Serves `metrics` if there are any.
-pub(crate) async fn keep(mut inbound: Inbound, host: IpAddr, metrics: Option<Metrics>) {
-    let mut open: Vec<(Wanted, Tasks)> = Vec::new();
+pub(crate) async fn run(mut inbound: Inbound, host: IpAddr, metrics: Option<Metrics>) {
+    let mut open: Vec<(Exposed, Tasks)> = Vec::new();
     let mut rules = inbound.intentions.current().unwrap_or_default();
     loop {
-        let wanted = wanted(&rules, metrics.is_some());
-        open.extract_if(.., |(it, _)| !wanted.contains(it)).for_each(|(_, tasks)| tasks.cancel());
-        for listener in wanted {
+        let desired = desired(&rules, metrics.is_some());
+        open.extract_if(.., |(it, _)| !desired.contains(it)).for_each(|(_, tasks)| tasks.cancel());
+        for listener in desired {
             if open.iter().any(|(it, _)| *it == listener) {
                 continue;
             }
             let tasks = inbound.tasks.child();
             let (address, handler): (_, Arc<dyn Handler>) = match (&listener, &metrics) {
-                (Wanted::Metrics(address), Some(metrics)) => (*address, Arc::new(metrics.clone())),
-                (Wanted::Metrics(_), None) => continue,
-                (Wanted::Path(ExposedPath { listener_port, path, protocol, other_port }), _) => {
+                (Exposed::Metrics(address), Some(metrics)) => (*address, Arc::new(metrics.clone())),
+                (Exposed::Metrics(_), None) => continue,
+                (Exposed::Path(ExposedPath { listener_port, path, protocol, other_port }), _) => {
                     let port = other_port.unwrap_or(inbound.application.port());
                     let handler = PathHandler {
                         path: path.clone(),
@@ -85,12 +85,12 @@ pub(crate) async fn keep(mut inbound: Inbound, host: IpAddr, metrics: Option<Met
     }
 }
 
-fn wanted(rules: &Rules, has_metrics: bool) -> Vec<Wanted> {
+fn desired(rules: &Rules, has_metrics: bool) -> Vec<Exposed> {
     let metrics = Some(&rules.metrics_address).filter(|it| has_metrics && !it.is_empty()).and_then(|address| {
         let parsed = if address.starts_with(':') { format!("0.0.0.0{address}").parse() } else { address.parse() };
         parsed.inspect_err(|_| tracing::warn!(address, "ignoring envoy_prometheus_bind_addr: expected IP:PORT")).ok()
     });
-    rules.exposed.iter().cloned().map(Wanted::Path).chain(metrics.map(Wanted::Metrics)).collect()
+    rules.exposed.iter().cloned().map(Exposed::Path).chain(metrics.map(Exposed::Metrics)).collect()
 }
 
 async fn serve(address: SocketAddr, handler: Arc<dyn Handler>, inbound: Inbound) {
@@ -147,11 +147,12 @@ impl Handler for PathHandler {
         let accepted = message::accept(&mut head, &client);
         let accepted = accepted.and(if head.uri.path() == self.path { Ok(()) } else { Err(Failure::NoRoute) });
         client_cert::forward(&mut head.headers, None);
-        let exchange = Exchange::begin(head, client, Terms { log: rules.access_log.clone(), ..Terms::default() });
+        let exchange =
+            Exchange::begin(head, client, RequestPolicy { log: rules.access_log.clone(), ..RequestPolicy::default() });
         Box::pin(async move {
             Ok(match accepted {
                 Ok(()) => self.application.respond(exchange, body, self.protocol, rules.settings.connect_timeout).await,
-                Err(failure) => response::refusal(exchange, failure),
+                Err(failure) => response::local_reply(exchange, failure),
             })
         })
     }
@@ -159,13 +160,13 @@ impl Handler for PathHandler {
 
 impl Handler for Metrics {
     fn handle(self: Arc<Self>, head: Parts, _: Incoming, client: Arc<Client>) -> Responding {
-        let exchange = Exchange::begin(head, client, Terms::default());
+        let exchange = Exchange::begin(head, client, RequestPolicy::default());
         let response = if exchange.head.uri.path() == "/metrics" {
             let mut response = Response::new(Some(self.render().into()));
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
             response::local(exchange, response)
         } else {
-            response::refusal(exchange, Failure::NoRoute)
+            response::local_reply(exchange, Failure::NoRoute)
         };
         Box::pin(std::future::ready(Ok(response)))
     }

@@ -18,7 +18,7 @@ use super::client_cert;
 use super::drain::{Drain, Phase};
 use super::intention::{Intentions, Rules};
 use super::normalize::{self, Verdict};
-use crate::http::exchange::{Client, Exchange, Terms, Timeouts};
+use crate::http::exchange::{Client, Exchange, RequestPolicy, Timeouts};
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
 use crate::http::pool::{APPLICATION_IDLE, Connection, Pool, RESENDS_MAX};
@@ -92,7 +92,7 @@ impl Handler for Authorizer {
         let exchange = Exchange::begin(
             head,
             client,
-            Terms { timeouts, rule_updates: Some(updates), log: rules.access_log.clone() },
+            RequestPolicy { timeouts, rule_updates: Some(updates), log: rules.access_log.clone() },
         );
         exchange.count_for(&self.peer);
         Box::pin(async move {
@@ -101,7 +101,7 @@ impl Handler for Authorizer {
                     self.application.respond(exchange, body, settings.protocol, settings.connect_timeout).await
                 }
                 Ok(Verdict::Redirect) => redirect(exchange),
-                Err(failure) => response::refusal(exchange, failure),
+                Err(failure) => response::local_reply(exchange, failure),
             };
             if is_http1 && self.drain.phase() >= Phase::Leaving {
                 // The caller moves on before the connection closes under its next request.
@@ -148,8 +148,8 @@ impl Application {
             sent = self.send(&exchange, Replay::new(body, &exchange, hop.resend_limit()), hop, connect_timeout) => sent,
         };
         match sent {
-            Ok(answer) => response::proxied(exchange, answer, interrupt, None).await,
-            Err(failure) => response::refusal(exchange, failure),
+            Ok(response) => response::proxied(exchange, response, interrupt, None).await,
+            Err(failure) => response::local_reply(exchange, failure),
         }
     }
 

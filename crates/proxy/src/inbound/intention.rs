@@ -274,10 +274,10 @@ mod tests {
 
     #[test]
     fn l7_intention_denies_with_reason() {
-        let mut judging = intention("api", "web", Action::Allow);
-        judging.source.permissions =
+        let mut with_permissions = intention("api", "web", Action::Allow);
+        with_permissions.source.permissions =
             vec![IntentionPermission { action: Action::Allow, http: HttpPermission::default() }];
-        let denied = rules(vec![judging], true).authorize(&spiffe_id("api")).unwrap_err();
+        let denied = rules(vec![with_permissions], true).authorize(&spiffe_id("api")).unwrap_err();
         assert!(denied.contains("has L7 permissions"), "{denied}");
     }
 

@@ -147,7 +147,7 @@ impl Inbound {
     /// Runs the listeners of the service's exposed paths on `host` until cancelled. With `metrics`, it also serves
     /// `envoy_prometheus_bind_addr`.
     pub fn serve_exposed(self, host: IpAddr, metrics: Option<Metrics>) -> Boxed<'static, ()> {
-        Box::pin(exposed::keep(self, host, metrics))
+        Box::pin(exposed::run(self, host, metrics))
     }
 
     async fn accept(self, listener: TcpListener) {

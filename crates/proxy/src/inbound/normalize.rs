@@ -68,10 +68,10 @@ fn path(path: &str, settings: Normalization) -> Result<(Cow<'_, str>, Verdict), 
     Ok((Cow::Owned(path), verdict))
 }
 
-/// Decodes the escapes of the ASCII characters that `is_wanted` accepts.
+/// Decodes the escapes of the ASCII characters that `should_decode` accepts.
 ///
 /// Rejects a path in which decoding forms a new escape, as in `%%32%65`: the application would decode it again.
-fn decode(path: &str, is_wanted: impl Fn(u8) -> bool) -> Result<String, Failure> {
+fn decode(path: &str, should_decode: impl Fn(u8) -> bool) -> Result<String, Failure> {
     let escape = |text: &str| {
         let digits = text.get(..2).filter(|digits| digits.bytes().all(|it| it.is_ascii_hexdigit()))?;
         u8::from_str_radix(digits, 16).ok()
@@ -82,7 +82,7 @@ fn decode(path: &str, is_wanted: impl Fn(u8) -> bool) -> Result<String, Failure>
     for piece in pieces {
         match escape(piece) {
             Some(0) => return Err(Failure::BadRequest("the path must not contain a NUL")),
-            Some(byte) if is_wanted(byte) => {
+            Some(byte) if should_decode(byte) => {
                 decoded.push(char::from(byte));
                 decoded.push_str(&piece[2..]);
             }

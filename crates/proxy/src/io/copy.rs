@@ -173,20 +173,20 @@ mod tests {
         let (mut far, mut service) = duplex(64);
         let traffic = Traffic::default();
         let talk = async {
-            application.write_all(b"question").await.unwrap();
+            application.write_all(b"request").await.unwrap();
             application.shutdown().await.unwrap();
-            let mut question = String::new();
-            service.read_to_string(&mut question).await.unwrap();
+            let mut request = String::new();
+            service.read_to_string(&mut request).await.unwrap();
             // The service responds only after it has seen EOF.
-            service.write_all(b"answer").await.unwrap();
+            service.write_all(b"response").await.unwrap();
             service.shutdown().await.unwrap();
-            let mut answer = String::new();
-            application.read_to_string(&mut answer).await.unwrap();
-            (question, answer)
+            let mut response = String::new();
+            application.read_to_string(&mut response).await.unwrap();
+            (request, response)
         };
-        let (end, (question, answer)) = tokio::join!(copy(&mut near, &mut far, &traffic, pending()), talk);
+        let (end, (request, response)) = tokio::join!(copy(&mut near, &mut far, &traffic, pending()), talk);
         assert!(matches!(end, End::Finished), "{end:?}");
-        assert_eq!((question.as_str(), answer.as_str()), ("question", "answer"));
+        assert_eq!((request.as_str(), response.as_str()), ("request", "response"));
     }
 
     #[tokio::test]

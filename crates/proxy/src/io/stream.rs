@@ -166,7 +166,7 @@ impl AsyncRead for Tls {
         while space.remaining() > 0 {
             let has_read = space.filled().len() > before;
             let (beneath, session) = stream.get_ref();
-            // Most polls find nothing, and asking the socket is much cheaper than asking rustls.
+            // Most polls find nothing, and polling the socket is much cheaper than polling rustls.
             let is_empty = !*has_grown && session.wants_read() && beneath.buffer.is_none();
             let is_idle = is_empty && beneath.socket.poll_read_ready(cx).is_pending();
             match if is_idle { Poll::Pending } else { Pin::new(&mut *stream).poll_fill_buf(cx) } {
@@ -298,13 +298,13 @@ mod tests {
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
     use super::*;
-    use crate::testing::{LIMIT, authority, certificate, spiffe_id};
+    use crate::testing::{LIMIT, certificate, mesh_ca, spiffe_id};
 
     #[tokio::test]
     async fn corrupt_record_after_data_is_an_error() {
-        let (authority, tls, web) = (authority(), lictor_identity::Tls::new(Arc::new(SystemClock)), spiffe_id("web"));
-        let acceptor = TlsAcceptor::from(tls.mesh_server(&certificate(&authority, "web")).unwrap());
-        let connector = TlsConnector::from(tls.mesh_client(&certificate(&authority, "api"), &web).unwrap());
+        let (ca, tls, web) = (mesh_ca(), lictor_identity::Tls::new(Arc::new(SystemClock)), spiffe_id("web"));
+        let acceptor = TlsAcceptor::from(tls.mesh_server(&certificate(&ca, "web")).unwrap());
+        let connector = TlsConnector::from(tls.mesh_client(&certificate(&ca, "api"), &web).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         socket.set_nodelay(true).unwrap();

@@ -212,14 +212,14 @@ impl Target {
         };
         let before = earlier.find(|it| it.id == id);
         let previous = before.map_or(&[][..], |it| &it.members);
-        let known: BTreeMap<&str, &Arc<Endpoint>> =
+        let existing: BTreeMap<&str, &Arc<Endpoint>> =
             previous.iter().map(|it| (it.endpoint.address(), &it.endpoint)).collect();
         let member = |it: &plan::Endpoint| {
             let address = match it.host.parse() {
                 Ok(ip) => SocketAddr::new(ip, it.port).to_string(),
                 Err(_) => format!("{}:{}", it.host, it.port),
             };
-            let endpoint = known.get(address.as_str()).map(|it| Arc::clone(it));
+            let endpoint = existing.get(address.as_str()).map(|it| Arc::clone(it));
             let endpoint = endpoint.unwrap_or_else(|| Arc::new(Endpoint::new(address)));
             Member { endpoint, weight: it.weight.max(1), priority: it.priority }
         };

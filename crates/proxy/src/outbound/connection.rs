@@ -14,10 +14,10 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::balance::{Backend, Endpoint, Load, Pick, Target};
-use super::dialer::{CallError, Dialer, Hello};
+use super::dialer::{ConnectError, Dialer, Hello};
 use super::hedge::{Attempt, hedge};
 use super::limits::Permit;
-use super::upstream::{Tables, Upstream};
+use super::upstream::{CompiledPlan, Upstream};
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::{Client, Outcome};
 use crate::http::server::{HEAD_MAX, Server};
@@ -27,7 +27,7 @@ use crate::telemetry::metrics::count;
 use crate::telemetry::metrics::peers::Peer;
 
 /// One connection of the application.
-pub(crate) struct Call {
+pub(crate) struct OutboundConnection {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) dialer: Dialer,
     /// The application's port on the instance, unless it is the main port. Other ports carry TCP.
@@ -58,7 +58,7 @@ pub(crate) struct Selection {
 /// Returns the selected instances if they may have changed since the last call.
 pub type Reselect = Box<dyn FnMut() -> Option<Selected> + Send>;
 
-/// A backend, and the addresses that a call is confined to.
+/// A backend, and the addresses that a connection is confined to.
 pub(crate) struct Destination {
     pub(crate) backend: Arc<Backend>,
     pub(crate) within: Option<Arc<[SocketAddr]>>,
@@ -85,23 +85,23 @@ fn sorted(Selected { ready, unready }: Selected) -> [Arc<[SocketAddr]>; 2] {
     })
 }
 
-impl Call {
-    /// A call through an upstream's own listener.
+impl OutboundConnection {
+    /// A connection through an upstream's own listener.
     pub(crate) fn explicit(upstream: Arc<Upstream>, dialer: Dialer) -> Self {
         Self { upstream, dialer, port: None, selection: None, instance_wait: Duration::ZERO }
     }
 
     /// Proxies a connection that [`Dialer::admit`] has accepted, until it ends or the proxy stops.
-    pub(crate) async fn carry(self, application: TcpStream, caller: SocketAddr) {
-        let (call, mut application, began) = (Arc::new(self), Stream::from(application), Instant::now());
-        let dialer = &call.dialer;
+    pub(crate) async fn proxy(self, application: TcpStream, caller: SocketAddr) {
+        let (outbound, mut application, began) = (Arc::new(self), Stream::from(application), Instant::now());
+        let dialer = &outbound.dialer;
         let client = Client::of(&application, caller, dialer.tls.clock(), &dialer.rng);
         let (is_http, needs_http) = {
-            let tables = call.upstream.tables();
-            (call.port.is_none() && tables.protocol.is_http(), tables.needs_http)
+            let plan = outbound.upstream.plan();
+            (outbound.port.is_none() && plan.protocol.is_http(), plan.needs_http)
         };
         let detecting = async {
-            let connect = Box::pin(call.connect_bytes(caller));
+            let connect = Box::pin(outbound.connect_bytes(caller));
             match is_http {
                 true if needs_http => Detected::Http,
                 true => Box::pin(detect(&mut application, connect)).await,
@@ -116,7 +116,7 @@ impl Call {
         let (mut instance, (load, _permit, name)) = match detected {
             Detected::Bytes(Some(connected)) => connected,
             Detected::Bytes(None) => return,
-            Detected::Http => return Box::pin(Arc::clone(&call).serve_http(application, client)).await,
+            Detected::Http => return Box::pin(Arc::clone(&outbound).serve_http(application, client)).await,
         };
         count(&dialer.counters.carried);
         if is_http {
@@ -125,13 +125,13 @@ impl Call {
         let cut = async {
             tokio::select! {
                 () = dialer.tasks.stopping() => {}
-                () = call.upstream.until(|tables| tables.needs_http), if call.port.is_none() => {
-                    tracing::info!(service = %call.upstream.service(), "closed TCP connection: a router or splitter now applies");
+                () = outbound.upstream.until(|plan| plan.needs_http), if outbound.port.is_none() => {
+                    tracing::info!(service = %outbound.upstream.service(), "closed TCP connection: a router or splitter now applies");
                 }
             }
         };
-        let (received, sent) = dialer.relay(&mut application, &mut instance, call.upstream.service(), cut).await;
-        if let Some(log) = &call.upstream.tables().access_log {
+        let (received, sent) = dialer.relay(&mut application, &mut instance, outbound.upstream.service(), cut).await;
+        if let Some(log) = &outbound.upstream.plan().access_log {
             let outcome = Outcome::of_bytes(received, sent, (name, load.endpoint().address().into()));
             log.write(&outcome.record(&client, None, began.elapsed()));
         }
@@ -153,12 +153,12 @@ impl Call {
     /// Connects to an instance for a TCP connection. Counts and logs a failure.
     async fn connect_bytes(&self, caller: SocketAddr) -> Option<(Stream, (Load, Permit, Arc<str>))> {
         let connecting = async {
-            let tables = self.upstream.tables();
-            let route = tables.routes.last().ok_or(CallError::NoInstance)?;
-            let split = route.draw(&*self.dialer.rng).ok_or(CallError::NoInstance)?;
-            let destination = self.destination(&tables, &split.backend).await.ok_or(CallError::NoInstance)?;
+            let plan = self.upstream.plan();
+            let route = plan.routes.last().ok_or(ConnectError::NoInstance)?;
+            let split = route.draw(&*self.dialer.rng).ok_or(ConnectError::NoInstance)?;
+            let destination = self.destination(&plan, &split.backend).await.ok_or(ConnectError::NoInstance)?;
             let backend = &*destination.backend;
-            let permit = backend.limiter.connection().ok_or(CallError::Overflow)?;
+            let permit = backend.limiter.connection().ok_or(ConnectError::Overflow)?;
             let pick = Pick { within: destination.within.as_deref(), ..Pick::default() };
             let (stream, load) = self.connect(backend, pick, None, None, &|_, dial| dial).await?;
             let target = backend.target_of(load.endpoint());
@@ -168,23 +168,23 @@ impl Call {
         connecting.await.inspect_err(|error| self.dialer.report(caller, self.upstream.service(), error)).ok()
     }
 
-    /// The backend `name`, after waiting for it to have an instance if this call does.
-    pub(crate) async fn destination(&self, tables: &Tables, name: &str) -> Option<Destination> {
-        let find = |tables: &Tables| {
-            let backend = Arc::clone(tables.backends.get(name)?);
+    /// The backend `name`, after waiting for it to have an instance if this connection does.
+    pub(crate) async fn destination(&self, plan: &CompiledPlan, name: &str) -> Option<Destination> {
+        let find = |plan: &CompiledPlan| {
+            let backend = Arc::clone(plan.backends.get(name)?);
             // A resolver, router or splitter overrides the selection.
-            let within = self.selection.as_ref().filter(|_| tables.is_direct).map(|it| it.lock().among(&backend));
+            let within = self.selection.as_ref().filter(|_| plan.is_direct).map(|it| it.lock().among(&backend));
             Some(Destination { backend, within })
         };
         let is_reachable = |it: &Destination| it.backend.has_endpoint(it.within.as_deref());
-        let found = find(tables)?;
-        if self.instance_wait.is_zero() || is_reachable(&found) {
-            return Some(found);
+        let destination = find(plan)?;
+        if self.instance_wait.is_zero() || is_reachable(&destination) {
+            return Some(destination);
         }
-        let waiting = self.upstream.until(|tables| find(tables).is_some_and(|it| is_reachable(&it)));
+        let waiting = self.upstream.until(|plan| find(plan).is_some_and(|it| is_reachable(&it)));
         // After the timeout, the connect reports that there is no instance.
         let _ = Box::pin(timeout(self.instance_wait, waiting)).await;
-        find(&self.upstream.tables())
+        find(&self.upstream.plan())
     }
 
     /// Connects to `first`, or to an endpoint that `pick` allows, and to others if that fails or is slow. `establish`
@@ -196,7 +196,7 @@ impl Call {
         mut first: Option<Arc<Endpoint>>,
         alpn: Option<&'static [u8]>,
         establish: &(dyn Fn(Arc<Endpoint>, Dial<'a, Stream>) -> Dial<'a, T> + Sync),
-    ) -> Result<(T, Load), CallError> {
+    ) -> Result<(T, Load), ConnectError> {
         let rng = &*self.dialer.rng;
         let choose = |excluded: &[Arc<Endpoint>]| {
             first.take().or_else(|| Some(Arc::clone(backend.pick(Pick { excluded, ..pick }, Instant::now(), rng)?.1)))

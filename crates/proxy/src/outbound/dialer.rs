@@ -38,7 +38,7 @@ pub const MAX_CONNECTIONS: usize = 8192;
 /// Why an outbound connection failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum CallError {
+pub enum ConnectError {
     /// The proxy has no client certificate.
     #[error("no leaf certificate yet")]
     NoCertificate,
@@ -132,12 +132,12 @@ impl Dialer {
     }
 
     /// Proxies the application's connection as TCP to the far end that `connect` yields.
-    pub fn carry<'a>(
+    pub fn proxy<'a>(
         &'a self,
         application: TcpStream,
         caller: SocketAddr,
         service: &'a (dyn Display + Sync),
-        connect: Boxed<'a, Result<Remote, CallError>>,
+        connect: Boxed<'a, Result<Remote, ConnectError>>,
     ) -> Boxed<'a, ()> {
         Box::pin(async move {
             let Some(_permit) = self.admit(&application, service) else { return };
@@ -177,11 +177,11 @@ impl Dialer {
     }
 
     /// Counts and logs a connection that found no far end.
-    pub(crate) fn report(&self, caller: SocketAddr, service: &dyn Display, error: &CallError) {
+    pub(crate) fn report(&self, caller: SocketAddr, service: &dyn Display, error: &ConnectError) {
         count(match error {
-            CallError::NoCertificate => &self.counters.closed,
-            CallError::Overflow => &self.counters.full,
-            CallError::Refused(_) => &self.counters.denied,
+            ConnectError::NoCertificate => &self.counters.closed,
+            ConnectError::Overflow => &self.counters.full,
+            ConnectError::Refused(_) => &self.counters.denied,
             _ => &self.counters.unreachable,
         });
         tracing::warn!(%service, %caller, %error, "failed to connect to upstream");
@@ -195,7 +195,7 @@ impl Dialer {
         port: Option<u16>,
     ) -> Boxed<'a, Attempt<Stream>> {
         Box::pin(async move {
-            let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(CallError::NoInstance) };
+            let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(ConnectError::NoInstance) };
             let (service, datacenter) = (service.to_string(), datacenter.to_string());
             let hello = self.hello_to(
                 &TargetId { service, subset: String::new(), datacenter, sni: String::new() },
@@ -212,8 +212,8 @@ impl Dialer {
         target: &TargetId,
         port: Option<u16>,
         alpn: Option<&[u8]>,
-    ) -> Result<Hello, CallError> {
-        let credential = self.credentials.current().ok_or(CallError::NoCertificate)?;
+    ) -> Result<Hello, ConnectError> {
+        let credential = self.credentials.current().ok_or(ConnectError::NoCertificate)?;
         // The trust domain may have changed since startup.
         let expected = SpiffeId::service(credential.id().trust_domain(), &target.datacenter, &target.service);
         let expected = expected.map_err(PeerError::Identity)?;

@@ -12,7 +12,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::balance::{Endpoint, Load};
-use super::dialer::CallError;
+use super::dialer::ConnectError;
 
 /// How long the attempts in flight get before as many again are started. A handshake takes a few milliseconds.
 pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(200);
@@ -24,14 +24,14 @@ const MAX_FAILURES: usize = 3;
 pub const TRY_LIMIT: Duration = Duration::from_secs(3);
 
 /// The result of one attempt. The outer error is local and not worth retrying; the inner one is the endpoint's.
-pub type Attempt<T> = Result<io::Result<T>, CallError>;
+pub type Attempt<T> = Result<io::Result<T>, ConnectError>;
 
 /// Returns the first connection that an attempt yields within [`TRY_LIMIT`]. `choose` picks an endpoint that is not
 /// among those tried, when the earlier attempts have failed or are slow.
 pub async fn race<T, F: Future<Output = Attempt<T>>>(
     choose: impl FnMut(&[Arc<Endpoint>]) -> Option<Arc<Endpoint>>,
     attempt: impl Fn(Arc<Endpoint>) -> F,
-) -> Result<T, CallError> {
+) -> Result<T, ConnectError> {
     let limited = |endpoint| {
         timeout(TRY_LIMIT, attempt(endpoint)).map(|it| it.unwrap_or_else(|_| Ok(Err(io::ErrorKind::TimedOut.into()))))
     };
@@ -43,11 +43,11 @@ pub async fn race<T, F: Future<Output = Attempt<T>>>(
 pub(crate) async fn hedge<T, F: Future<Output = Attempt<T>>>(
     mut choose: impl FnMut(&[Arc<Endpoint>]) -> Option<Arc<Endpoint>>,
     attempt: impl Fn(Arc<Endpoint>) -> F,
-) -> Result<(T, Load), CallError> {
+) -> Result<(T, Load), ConnectError> {
     let mut tried: Vec<Arc<Endpoint>> = Vec::new();
     let mut started: Vec<Instant> = Vec::new();
     let mut running = FuturesUnordered::new();
-    let (mut to_start, mut failures, mut last_error) = (1, 0, CallError::NoInstance);
+    let (mut to_start, mut failures, mut last_error) = (1, 0, ConnectError::NoInstance);
     loop {
         let now = Instant::now();
         for _ in 0..to_start {
@@ -82,7 +82,7 @@ pub(crate) async fn hedge<T, F: Future<Output = Attempt<T>>>(
                 tracing::debug!(address, error = %source, "failed to connect to upstream instance");
                 tried[number].failed(Instant::now());
                 (to_start, failures) = (1, failures + 1);
-                last_error = CallError::Unreachable { tries: tried.len(), address, source };
+                last_error = ConnectError::Unreachable { tries: tried.len(), address, source };
             }
         }
     }
@@ -113,18 +113,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_instances_delay_a_connection_by_less_than_a_second_and_are_ejected() {
         for (silent, delays) in [(0, 0), (1, 1), (3, 2), (7, 3)] {
-            let endpoints = endpoints(&[vec!["silent"; silent], vec!["answers"]].concat());
-            assert_eq!(run(&endpoints).await, (Ok("answers".into()), HEDGE_DELAY * delays));
+            let endpoints = endpoints(&[vec!["silent"; silent], vec!["accepts"]].concat());
+            assert_eq!(run(&endpoints).await, (Ok("accepts".into()), HEDGE_DELAY * delays));
         }
-        let pair = endpoints(&["silent", "answers"]);
+        let pair = endpoints(&["silent", "accepts"]);
         run(&pair).await.0.unwrap();
         assert_eq!([&pair[0], &pair[1]].map(|it| it.is_suspended(Instant::now())), [true, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn failures_are_retried_at_once_and_bounded() {
-        assert_eq!(run(&endpoints(&["refuses", "refuses", "answers"])).await, (Ok("answers".into()), Duration::ZERO));
-        let (outcome, _) = run(&endpoints(&["refuses", "refuses", "refuses", "answers"])).await;
+        assert_eq!(run(&endpoints(&["refuses", "refuses", "accepts"])).await, (Ok("accepts".into()), Duration::ZERO));
+        let (outcome, _) = run(&endpoints(&["refuses", "refuses", "refuses", "accepts"])).await;
         assert!(outcome.unwrap_err().contains("after 3 attempts"));
         let (outcome, took) = run(&endpoints(&["silent"])).await;
         assert_eq!((outcome.is_err(), took), (true, TRY_LIMIT));

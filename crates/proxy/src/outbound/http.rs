@@ -10,14 +10,14 @@ use hyper::{Request, Response};
 use tokio::time::{Instant, sleep};
 
 use super::balance::{Endpoint, Load, Pick, Target};
-use super::connection::{Call, Destination};
-use super::dialer::CallError;
+use super::connection::{Destination, OutboundConnection};
+use super::dialer::ConnectError;
 use super::hash;
 use super::limits::Permit;
-use super::retry::{self, Ending};
+use super::retry::{self, AttemptResult};
 use super::route::{Route, Split};
-use super::upstream::Tables;
-use crate::http::exchange::{Client, Exchange, Terms};
+use super::upstream::CompiledPlan;
+use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::message::{self, CLIENT_CERT, Hop};
 use crate::http::pool::{Connection, RESENDS_MAX};
@@ -35,7 +35,7 @@ const BUFFERED_BODY_MAX: u64 = 16 * 1024;
 
 /// A routed request.
 struct Forward<'a> {
-    call: &'a Call,
+    outbound: &'a OutboundConnection,
     exchange: &'a Arc<Exchange>,
     route: &'a Route,
     split: &'a Split,
@@ -45,69 +45,69 @@ struct Forward<'a> {
 }
 
 /// The response head of an attempt.
-struct Answer {
+struct UpstreamResponse {
     response: Response<Incoming>,
     connection: Connection,
     load: Load,
 }
 
-impl Handler for Call {
+impl Handler for OutboundConnection {
     fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
-        let tables = self.upstream.tables();
+        let plan = self.upstream.plan();
         let routed = message::accept(&mut head, &client).and_then(|()| {
             // Only a receiving proxy may state a caller's identity.
             head.headers.remove(CLIENT_CERT);
-            let route = tables.routes.iter().position(|route| route.matcher.matches(&head)).ok_or(Failure::NoRoute)?;
+            let route = plan.routes.iter().position(|route| route.matcher.matches(&head)).ok_or(Failure::NoRoute)?;
             if memory::has_room() { Ok(route) } else { Err(Failure::Overloaded) }
         });
-        let timeouts = routed.map(|at| tables.routes[at].timeouts).unwrap_or_default();
+        let timeouts = routed.map(|at| plan.routes[at].timeouts).unwrap_or_default();
         let exchange =
-            Exchange::begin(head, client, Terms { timeouts, rule_updates: None, log: tables.access_log.clone() });
+            Exchange::begin(head, client, RequestPolicy { timeouts, rule_updates: None, log: plan.access_log.clone() });
         Box::pin(async move {
-            let route = routed.map(|at| &tables.routes[at]);
+            let route = routed.map(|at| &plan.routes[at]);
             Ok(match route.and_then(|route| Ok((route, route.draw(&*self.dialer.rng).ok_or(Failure::NoRoute)?))) {
-                Ok((route, split)) => self.respond(exchange, body, &tables, route, split).await,
+                Ok((route, split)) => self.respond(exchange, body, &plan, route, split).await,
                 Err(failure) => {
                     exchange.count_for(&self.peer_named(self.upstream.service().as_str()));
-                    response::refusal(exchange, failure)
+                    response::local_reply(exchange, failure)
                 }
             })
         })
     }
 }
 
-impl Call {
+impl OutboundConnection {
     async fn respond(
         &self,
         exchange: Arc<Exchange>,
         body: Incoming,
-        tables: &Tables,
+        plan: &CompiledPlan,
         route: &Route,
         split: &Split,
     ) -> Response<ResponseBody> {
-        match tables.backends.get(&split.backend) {
+        match plan.backends.get(&split.backend) {
             Some(backend) => exchange.count_for(self.peer(&backend.targets[0])),
             None => exchange.count_for(&self.peer_named(self.upstream.service().as_str())),
         }
-        let hop = Hop::of(tables.protocol, &exchange.head);
+        let hop = Hop::of(plan.protocol, &exchange.head);
         let (hash, cookies) = hash::of_request(&route.hash_policies, &exchange.head, &exchange.client);
         let body =
             Replay::new(body, &exchange, if route.retry.is_some() { RETRY_BODY_MAX } else { hop.resend_limit() });
         let in_flight = self.upstream.retry_budget.request();
         let mut interrupt = exchange.interrupt();
-        let forward = Forward { call: self, exchange: &exchange, route, split, hop, hash, body };
-        let answered = tokio::select! {
+        let forward = Forward { outbound: self, exchange: &exchange, route, split, hop, hash, body };
+        let result = tokio::select! {
             biased;
             failure = interrupt.wait() => Err(failure),
-            answered = forward.run(tables) => answered,
+            result = forward.run(plan) => result,
         };
         drop(forward);
-        let mut response = match answered {
-            Ok((Answer { response, connection, load }, permit)) => {
+        let mut response = match result {
+            Ok((UpstreamResponse { response, connection, load }, permit)) => {
                 let held = Box::new((load, permit, in_flight));
                 response::proxied(Arc::clone(&exchange), (response, connection), interrupt, Some(held)).await
             }
-            Err(failure) => response::refusal(Arc::clone(&exchange), failure),
+            Err(failure) => response::local_reply(Arc::clone(&exchange), failure),
         };
         split.edit_response(response.headers_mut(), &exchange);
         for cookie in cookies {
@@ -119,39 +119,39 @@ impl Call {
 
 impl Forward<'_> {
     /// Makes attempts until one has a final result.
-    async fn run(&self, tables: &Tables) -> Result<(Answer, Permit), Failure> {
-        let destination = self.call.destination(tables, &self.split.backend).await.ok_or(Failure::NoInstance)?;
+    async fn run(&self, plan: &CompiledPlan) -> Result<(UpstreamResponse, Permit), Failure> {
+        let destination = self.outbound.destination(plan, &self.split.backend).await.ok_or(Failure::NoInstance)?;
         let permit = destination.backend.limiter.request(self.hop == Hop::Http1).await.ok_or(Failure::Overflow)?;
         let (mut retries, mut resends, mut retrying) = (0, 0, None);
         let mut tried = Vec::new();
         loop {
             let (target, result) = self.attempt(&destination, &mut tried).await?;
-            let (ending, failure) = match &result {
-                Ok(Answer { response, .. }) => {
-                    (Ending::Response(response.status(), response.headers()), Failure::Reset)
+            let (attempt, failure) = match &result {
+                Ok(UpstreamResponse { response, .. }) => {
+                    (AttemptResult::Response(response.status(), response.headers()), Failure::Reset)
                 }
-                Err(ending @ Ending::ConnectFailure) => (*ending, Failure::Connect),
-                Err(ending) => (*ending, Failure::Reset),
+                Err(attempt @ AttemptResult::ConnectFailure) => (*attempt, Failure::Connect),
+                Err(attempt) => (*attempt, Failure::Reset),
             };
-            if matches!(ending, Ending::Refused) && resends < RESENDS_MAX && self.body.rewind() {
+            if matches!(attempt, AttemptResult::Refused) && resends < RESENDS_MAX && self.body.rewind() {
                 resends += 1;
-                self.call.peer(target).retried("unprocessed");
+                self.outbound.peer(target).retried("unprocessed");
                 continue;
             }
             let policy = self.route.retry.as_ref().filter(|policy| retries < policy.count.unwrap_or(1));
-            let reason = policy.and_then(|policy| retry::reason(policy, ending));
+            let reason = policy.and_then(|policy| retry::reason(policy, attempt));
             if reason.is_some() && retrying.is_none() {
-                retrying = self.call.upstream.retry_budget.retry();
+                retrying = self.outbound.upstream.retry_budget.retry();
             }
             let Some(reason) = reason.filter(|_| retrying.is_some() && self.body.rewind()) else {
-                return result.map(|answer| (answer, permit)).map_err(|_| failure);
+                return result.map(|response| (response, permit)).map_err(|_| failure);
             };
-            self.call.peer(target).retried(reason);
-            if let Ok(Answer { response, connection, load }) = result {
+            self.outbound.peer(target).retried(reason);
+            if let Ok(UpstreamResponse { response, connection, load }) = result {
                 tried.push(Arc::clone(load.endpoint()));
                 response::discard(response, connection);
             }
-            Box::pin(sleep(retry::backoff(retries, &*self.call.dialer.rng))).await;
+            Box::pin(sleep(retry::backoff(retries, &*self.outbound.dialer.rng))).await;
             retries += 1;
         }
     }
@@ -161,13 +161,13 @@ impl Forward<'_> {
         &self,
         destination: &'d Destination,
         tried: &mut Vec<Arc<Endpoint>>,
-    ) -> Result<(&'d Target, Result<Answer, Ending<'static>>), Failure> {
-        let Self { call, exchange, hop, .. } = *self;
+    ) -> Result<(&'d Target, Result<UpstreamResponse, AttemptResult<'static>>), Failure> {
+        let Self { outbound, exchange, hop, .. } = *self;
         let backend = &*destination.backend;
         let pick = Pick { avoided: tried, within: destination.within.as_deref(), hash: self.hash, ..Pick::default() };
         let (mut target, endpoint) =
-            backend.pick(pick, Instant::now(), &*call.dialer.rng).ok_or(Failure::NoInstance)?;
-        let (mut connection, load) = match endpoint.pool().take(hop, &call.dialer.tasks) {
+            backend.pick(pick, Instant::now(), &*outbound.dialer.rng).ok_or(Failure::NoInstance)?;
+        let (mut connection, load) = match endpoint.pool().take(hop, &outbound.dialer.tasks) {
             Some(connection) => (connection, endpoint.take()),
             None => match Box::pin(self.connect(destination, pick, Arc::clone(endpoint))).await {
                 Ok(connected) => {
@@ -176,12 +176,12 @@ impl Forward<'_> {
                 }
                 Err(error) => {
                     tracing::warn!(service = %target.name, %error, "failed to connect to upstream");
-                    return Ok((target, Err(Ending::ConnectFailure)));
+                    return Ok((target, Err(AttemptResult::ConnectFailure)));
                 }
             },
         };
         let endpoint = load.endpoint();
-        exchange.count_for(call.peer(target));
+        exchange.count_for(outbound.peer(target));
         exchange.outcome().upstream = Some((Arc::clone(&target.name), Arc::clone(endpoint.shared_address())));
         let mut head = exchange.head.clone();
         self.route.rewrite(&mut head)?;
@@ -193,11 +193,11 @@ impl Forward<'_> {
         match connection.send(Request::from_parts(head, self.body.attempt(hop))).await {
             Ok(response) => {
                 if response.status().is_server_error() {
-                    call.observe_failure(target, endpoint, "5xx");
+                    outbound.observe_failure(target, endpoint, "5xx");
                 } else {
                     target.observe_success(endpoint);
                 }
-                Ok((target, Ok(Answer { response, connection, load })))
+                Ok((target, Ok(UpstreamResponse { response, connection, load })))
             }
             Err(sent) => {
                 // A request body that broke off is not the instance's fault.
@@ -205,13 +205,13 @@ impl Forward<'_> {
                 failure.map_or(Ok(()), Err)?;
                 tracing::debug!(service = %target.name, address = endpoint.address(), error = ?sent.error, "request failed");
                 if !(sent.is_unprocessed && connection.is_reused) {
-                    call.observe_failure(target, endpoint, "reset");
+                    outbound.observe_failure(target, endpoint, "reset");
                 }
                 if sent.is_silence() {
                     endpoint.failed(Instant::now());
                 }
                 tried.push(Arc::clone(endpoint));
-                Ok((target, Err(if sent.is_unprocessed { Ending::Refused } else { Ending::Reset })))
+                Ok((target, Err(if sent.is_unprocessed { AttemptResult::Refused } else { AttemptResult::Reset })))
             }
         }
     }
@@ -221,9 +221,9 @@ impl Forward<'_> {
         destination: &Destination,
         pick: Pick<'_>,
         first: Arc<Endpoint>,
-    ) -> Result<(Connection, Load), CallError> {
-        let (hop, tasks) = (self.hop, &self.call.dialer.tasks);
-        self.call
+    ) -> Result<(Connection, Load), ConnectError> {
+        let (hop, tasks) = (self.hop, &self.outbound.dialer.tasks);
+        self.outbound
             .connect(&destination.backend, pick, Some(first), Some(hop.alpn()), &|endpoint, dial| {
                 Box::pin(async move {
                     if let Some(connection) = endpoint.pool().take(hop, tasks) {

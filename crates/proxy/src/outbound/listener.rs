@@ -6,7 +6,7 @@ use lictor_runtime::AcceptFailures;
 use lictor_runtime::transport::Boxed;
 use tokio::net::TcpListener;
 
-use super::connection::Call;
+use super::connection::OutboundConnection;
 use super::dialer::Dialer;
 use super::upstream::Upstream;
 use crate::telemetry::span::spawn_connection;
@@ -36,9 +36,9 @@ impl Outbound {
             match listener.accept().await {
                 Ok((stream, caller)) => {
                     let Some(permit) = dialer.admit(&stream, upstream.service()) else { continue };
-                    let call = Call::explicit(Arc::clone(&upstream), dialer.clone());
+                    let outbound = OutboundConnection::explicit(Arc::clone(&upstream), dialer.clone());
                     spawn_connection(&dialer.tasks, "outbound", caller, async move {
-                        call.carry(stream, caller).await;
+                        outbound.proxy(stream, caller).await;
                         drop(permit);
                     });
                 }

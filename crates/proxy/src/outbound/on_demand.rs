@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::connection::{Call, Reselect, Selected, Selection};
-use super::dialer::{CallError, Dialer};
+use super::connection::{OutboundConnection, Reselect, Selected, Selection};
+use super::dialer::{ConnectError, Dialer};
 use super::upstream::Upstream;
 
 /// Maximum watched upstreams. Beyond it, the least recently used one is dropped.
@@ -76,16 +76,16 @@ impl OnDemand {
     }
 
     /// The identity that instances of `service` must present.
-    pub fn identity_of(&self, service: &ServiceName) -> Result<SpiffeId, CallError> {
+    pub fn identity_of(&self, service: &ServiceName) -> Result<SpiffeId, ConnectError> {
         let SpiffeId::Service { trust_domain, datacenter, .. } = &self.own else {
-            return Err(CallError::NoCertificate);
+            return Err(ConnectError::NoCertificate);
         };
         SpiffeId::service(trust_domain, datacenter.as_str(), service.as_str())
-            .map_err(|_| CallError::Refused("the service's name is not valid in a certificate"))
+            .map_err(|_| ConnectError::Refused("the service's name is not valid in a certificate"))
     }
 
     /// Proxies the application's connection to the service. `reselect` follows the instances that `call` has selected.
-    pub fn carry(
+    pub fn proxy(
         &self,
         application: TcpStream,
         caller: SocketAddr,
@@ -98,12 +98,12 @@ impl OnDemand {
                 Ok(watched) => watched,
                 Err(error) => return self.dialer.report(caller, &call.service, &error),
             };
-            let call = tokio::select! {
+            let outbound = tokio::select! {
                 biased;
                 () = self.dialer.tasks.stopping() => return,
-                call = Box::pin(self.call(&watched, call, reselect)) => call,
+                outbound = Box::pin(self.connection(&watched, call, reselect)) => outbound,
             };
-            call.carry(application, caller).await;
+            outbound.proxy(application, caller).await;
         })
     }
 
@@ -118,20 +118,26 @@ impl OnDemand {
     }
 
     /// Waits for the upstream's first plan, or makes do with the selected instances.
-    async fn call(&self, watched: &Watched, call: ServiceCall, reselect: Reselect) -> Call {
+    async fn connection(&self, watched: &Watched, call: ServiceCall, reselect: Reselect) -> OutboundConnection {
         let mut upstream = Arc::clone(&watched.upstream);
-        let is_known = timeout_at(watched.created + CATALOG_WAIT, upstream.known()).await.is_ok();
+        let has_plan = timeout_at(watched.created + CATALOG_WAIT, upstream.loaded()).await.is_ok();
         match &call.selected {
-            _ if is_known => {}
+            _ if has_plan => {}
             // After the timeout, the connect reports that there is no instance.
-            None => drop(timeout(INSTANCE_WAIT, upstream.known()).await),
+            None => drop(timeout(INSTANCE_WAIT, upstream.loaded()).await),
             Some(selected) => {
                 upstream = Arc::new(Upstream::new(call.service.clone(), self.own.clone()));
                 upstream.apply(selected.plan(&call.service, self.own_names().1));
             }
         }
-        let selection = call.selected.filter(|_| is_known).map(|it| Mutex::new(Selection::new(it, reselect)));
-        Call { upstream, dialer: self.dialer.clone(), port: call.port, selection, instance_wait: INSTANCE_WAIT }
+        let selection = call.selected.filter(|_| has_plan).map(|it| Mutex::new(Selection::new(it, reselect)));
+        OutboundConnection {
+            upstream,
+            dialer: self.dialer.clone(),
+            port: call.port,
+            selection,
+            instance_wait: INSTANCE_WAIT,
+        }
     }
 
     /// The application's service and datacenter.
@@ -143,7 +149,7 @@ impl OnDemand {
     }
 
     /// The service's upstream, which is watched from its first use.
-    fn watch(&self, service: &ServiceName) -> Result<Arc<Watched>, CallError> {
+    fn watch(&self, service: &ServiceName) -> Result<Arc<Watched>, ConnectError> {
         let (mut upstreams, now) = (self.upstreams.lock(), Instant::now());
         if let Some((watched, last_used)) = upstreams.get_mut(service) {
             *last_used = now;
@@ -156,7 +162,7 @@ impl OnDemand {
         }
         let upstream = Arc::new(Upstream::new(service.clone(), self.identity_of(service)?));
         let (own, datacenter) = self.own_names();
-        let mut proxy = registration(&own.parse().map_err(|_| CallError::NoCertificate)?);
+        let mut proxy = registration(&own.parse().map_err(|_| ConnectError::NoCertificate)?);
         proxy.locality = self.dialer.locality.as_deref().cloned();
         // Only inbound plans have a default policy.
         let plans = PlanWatcher { queries: self.watcher.clone(), datacenter: datacenter.into(), default_allow: false };

@@ -10,7 +10,7 @@ use lictor_runtime::Rng;
 
 use crate::http::message;
 
-/// The longest pause before the first retry. It doubles for each further one.
+/// The longest backoff before the first retry. It doubles for each further one.
 const BACKOFF_BASE: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// Retries in flight are limited to this share of requests, so that they cannot multiply an outage.
@@ -18,9 +18,9 @@ const BUDGET_PERCENT: usize = 20;
 /// The retries in flight that are always allowed.
 const BUDGET_MIN: usize = 3;
 
-/// How an attempt ended.
+/// The result of one attempt.
 #[derive(Clone, Copy)]
-pub(super) enum Ending<'a> {
+pub(super) enum AttemptResult<'a> {
     Response(StatusCode, &'a HeaderMap),
     ConnectFailure,
     /// The server declared that it did not process the request.
@@ -29,10 +29,10 @@ pub(super) enum Ending<'a> {
     Reset,
 }
 
-/// The reason for which `policy` retries after `ending`, if it does. It is also the label in metrics.
-pub(super) fn reason(policy: &Retry, ending: Ending<'_>) -> Option<&'static str> {
-    let is_met = |condition: &str| match ending {
-        Ending::Response(status, headers) => match condition {
+/// The reason for which `policy` retries after `attempt`, if it does. It is also the label in metrics.
+pub(super) fn reason(policy: &Retry, attempt: AttemptResult<'_>) -> Option<&'static str> {
+    let is_met = |condition: &str| match attempt {
+        AttemptResult::Response(status, headers) => match condition {
             "5xx" => status.is_server_error(),
             "gateway-error" => (502..=504).contains(&status.as_u16()),
             "retriable-4xx" => status == StatusCode::CONFLICT,
@@ -46,18 +46,18 @@ pub(super) fn reason(policy: &Retry, ending: Ending<'_>) -> Option<&'static str>
             _ => false,
         },
         _ if matches!(condition, "5xx" | "gateway-error" | "reset") => true,
-        Ending::ConnectFailure => condition == "connect-failure",
-        Ending::Refused => condition == "refused-stream",
-        Ending::Reset => false,
+        AttemptResult::ConnectFailure => condition == "connect-failure",
+        AttemptResult::Refused => condition == "refused-stream",
+        AttemptResult::Reset => false,
     };
-    policy.conditions.iter().any(|condition| is_met(condition)).then_some(match ending {
-        Ending::Response(..) => "status",
-        Ending::ConnectFailure => "connect",
-        Ending::Refused | Ending::Reset => "reset",
+    policy.conditions.iter().any(|condition| is_met(condition)).then_some(match attempt {
+        AttemptResult::Response(..) => "status",
+        AttemptResult::ConnectFailure => "connect",
+        AttemptResult::Refused | AttemptResult::Reset => "reset",
     })
 }
 
-/// The pause after `retries` earlier retries, with full jitter.
+/// The backoff after `retries` earlier retries, with full jitter.
 pub(super) fn backoff(retries: u32, rng: &dyn Rng) -> Duration {
     let longest = BACKOFF_BASE.saturating_mul(1 << retries.min(8)).min(BACKOFF_MAX);
     Duration::from_micros(rng.below(longest.as_micros() as u64))
@@ -101,18 +101,18 @@ mod tests {
     use crate::testing::head;
 
     #[test]
-    fn each_condition_covers_its_endings_and_no_others() {
+    fn each_condition_covers_its_results_and_no_others() {
         let (none, unavailable) = (HeaderMap::new(), head("GET /\ngrpc-status: 14").headers);
-        let response = |code| Ending::Response(StatusCode::from_u16(code).unwrap(), &none);
-        let endings = [
+        let response = |code| AttemptResult::Response(StatusCode::from_u16(code).unwrap(), &none);
+        let attempts = [
             ("409", response(409)),
             ("429", response(429)),
             ("500", response(500)),
             ("503", response(503)),
-            ("grpc", Ending::Response(StatusCode::OK, &unavailable)),
-            ("connect", Ending::ConnectFailure),
-            ("refused", Ending::Refused),
-            ("reset", Ending::Reset),
+            ("grpc", AttemptResult::Response(StatusCode::OK, &unavailable)),
+            ("connect", AttemptResult::ConnectFailure),
+            ("refused", AttemptResult::Refused),
+            ("reset", AttemptResult::Reset),
         ];
         for (condition, expected) in [
             ("", ""),
@@ -127,7 +127,7 @@ mod tests {
             ("internal", ""),
         ] {
             let policy = Retry { conditions: vec![condition.into()], count: Some(3), status_codes: vec![429] };
-            let retried = endings.iter().filter(|(_, ending)| reason(&policy, *ending).is_some());
+            let retried = attempts.iter().filter(|(_, attempt)| reason(&policy, *attempt).is_some());
             assert_eq!(retried.map(|(name, _)| *name).collect::<Vec<_>>().join(" "), expected, "{condition}");
         }
     }

@@ -138,7 +138,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::http::exchange::Terms;
+    use crate::http::exchange::RequestPolicy;
     use crate::testing::{client, head};
 
     fn split(backend: &str, weight: u32, request_headers: Value) -> plan::Split {
@@ -185,7 +185,7 @@ mod tests {
         };
         let head = head("GET /\nhost: x\na: old\nb: old\nc: old");
         let mut headers = head.headers.clone();
-        let exchange = Exchange::begin(head, Arc::new(client()), Terms::default());
+        let exchange = Exchange::begin(head, Arc::new(client()), RequestPolicy::default());
         Route::of(&route, "api").unwrap().splits[0].edit_request(&mut headers, &exchange);
         assert_eq!(headers, crate::testing::head("GET /\nhost: x\na: added\nb: old\nb: GET\nc: route").headers);
     }

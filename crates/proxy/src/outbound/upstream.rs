@@ -1,7 +1,7 @@
-//! One upstream: its current plan, compiled into tables.
+//! One upstream: its current plan, compiled.
 //!
 //! Invariants
-//! - While the servers are unreachable, the last tables stay in use.
+//! - While the servers are unreachable, the last plan stays in use.
 //! - An endpoint keeps its load, health and connections across updates.
 
 use std::collections::BTreeMap;
@@ -28,15 +28,15 @@ pub struct Upstream {
     service: ServiceName,
     /// The datacenter of the service, unless a resolver says otherwise.
     datacenter: String,
-    tables: ArcSwap<Tables>,
+    plan: ArcSwap<CompiledPlan>,
     /// The number of endpoints; `None` until the first plan.
-    known: watch::Sender<Option<usize>>,
+    instances: watch::Sender<Option<usize>>,
     pub(crate) retry_budget: RetryBudget,
 }
 
-/// A compiled plan. A request keeps the tables that it began with.
+/// A compiled plan. A request keeps the plan that it began with.
 #[derive(Default)]
-pub(crate) struct Tables {
+pub(crate) struct CompiledPlan {
     pub(crate) protocol: Protocol,
     /// Whether a router or splitter applies, so that only HTTP can be carried.
     pub(crate) needs_http: bool,
@@ -58,8 +58,8 @@ impl Upstream {
             // No instance is in this datacenter, so every connection fails.
             _ => String::new(),
         };
-        let (tables, known) = (ArcSwap::default(), watch::Sender::new(None));
-        Self { service, datacenter, tables, known, retry_budget: RetryBudget::default() }
+        let (plan, instances) = (ArcSwap::default(), watch::Sender::new(None));
+        Self { service, datacenter, plan, instances, retry_budget: RetryBudget::default() }
     }
 
     /// The service.
@@ -67,47 +67,47 @@ impl Upstream {
         &self.service
     }
 
-    /// The current tables.
-    pub(crate) fn tables(&self) -> Arc<Tables> {
-        self.tables.load_full()
+    /// The current plan.
+    pub(crate) fn plan(&self) -> Arc<CompiledPlan> {
+        self.plan.load_full()
     }
 
     /// Waits for the first plan.
-    pub async fn known(&self) {
+    pub async fn loaded(&self) {
         // Cannot fail: `self` owns the sender.
-        let _ = self.known.subscribe().wait_for(Option::is_some).await;
+        let _ = self.instances.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Waits until there is an instance to call.
     pub async fn reachable(&self) {
         // As above.
-        let _ = self.known.subscribe().wait_for(|known| known.is_some_and(|count| count > 0)).await;
+        let _ = self.instances.subscribe().wait_for(|instances| instances.is_some_and(|count| count > 0)).await;
     }
 
-    /// Waits until the tables meet a condition.
-    pub(crate) async fn until(&self, is_met: impl Fn(&Tables) -> bool) {
+    /// Waits until the plan meets a condition.
+    pub(crate) async fn until(&self, is_met: impl Fn(&CompiledPlan) -> bool) {
         // As above.
-        let _ = self.known.subscribe().wait_for(|_| is_met(&self.tables.load())).await;
+        let _ = self.instances.subscribe().wait_for(|_| is_met(&self.plan.load())).await;
     }
 
     /// Activates `plan`.
     pub(crate) fn apply(&self, mut plan: UpstreamPlan) {
         let targets = plan.backends.values_mut().flat_map(|backend| &mut backend.targets);
         targets.filter(|it| it.datacenter.is_empty()).for_each(|it| it.datacenter.clone_from(&self.datacenter));
-        let tables = Tables::of(plan, &self.tables(), (self.service.as_str(), &self.datacenter));
-        let instances = tables.targets().map(Target::size).sum();
-        self.tables.store(Arc::new(tables));
-        match (self.known.send_replace(Some(instances)).unwrap_or(0), instances) {
+        let compiled = CompiledPlan::of(plan, &self.plan(), (self.service.as_str(), &self.datacenter));
+        let instances = compiled.targets().map(Target::size).sum();
+        self.plan.store(Arc::new(compiled));
+        match (self.instances.send_replace(Some(instances)).unwrap_or(0), instances) {
             (0, 1..) => tracing::info!(service = %self.service, instances, "upstream has instances"),
             (1.., 0) => tracing::warn!(service = %self.service, "upstream has no healthy instances"),
             _ => tracing::debug!(service = %self.service, instances, "updated upstream instances"),
         }
     }
 
-    /// Carries TCP to the instances in `rows`.
+    /// Proxies TCP to `instances`.
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn update(&self, rows: &[lictor_types::CheckServiceNode]) {
-        self.apply(UpstreamPlan::direct(self.service.as_str(), &self.datacenter, rows));
+    pub(crate) fn update(&self, instances: &[lictor_types::CheckServiceNode]) {
+        self.apply(UpstreamPlan::direct(self.service.as_str(), &self.datacenter, instances));
     }
 
     /// Applies the plans for `upstream` of `proxy` until cancelled.
@@ -124,7 +124,7 @@ impl Upstream {
 impl ReportTargets for Upstream {
     fn report(&self, gauges: &mut TargetGauges) {
         let now = Instant::now();
-        for target in self.tables().targets() {
+        for target in self.plan().targets() {
             let ejected = target.ejected(now);
             let instances = [target.size() - ejected, ejected, target.unhealthy];
             let pools = target.pools().map(|pool| (Arc::as_ptr(pool).addr(), pool.counts()));
@@ -133,7 +133,7 @@ impl ReportTargets for Upstream {
     }
 }
 
-impl Tables {
+impl CompiledPlan {
     /// Compiles the plan for a service in a datacenter.
     fn of(plan: UpstreamPlan, before: &Self, (service, datacenter): (&str, &str)) -> Self {
         let UpstreamPlan { protocol, needs_http, routes, backends: planned, settings, access_log } = plan;

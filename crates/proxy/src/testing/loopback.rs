@@ -127,8 +127,8 @@ impl Caller {
         let (publisher, credentials) = Credentials::closed();
         publisher.publish(credential);
         let caller = Self::with(credentials, Arc::new(SystemClock), tasks);
-        let rows: Vec<_> = instances.iter().map(|address| instance("web", &address.to_string())).collect();
-        caller.upstream.update(&rows);
+        let instances: Vec<_> = instances.iter().map(|address| instance("web", &address.to_string())).collect();
+        caller.upstream.update(&instances);
         caller
     }
 
@@ -160,9 +160,9 @@ impl Caller {
                 writer.write_all(bytes).await?;
                 writer.shutdown().await
             };
-            let mut answer = Vec::new();
-            let (sent, read) = tokio::join!(sending, reader.read_to_end(&mut answer));
-            sent.and(read).map(|_| answer)
+            let mut response = Vec::new();
+            let (sent, read) = tokio::join!(sending, reader.read_to_end(&mut response));
+            sent.and(read).map(|_| response)
         };
         timeout(LIMIT, talk).await.expect("a call ends")
     }
@@ -186,5 +186,5 @@ pub fn from_api() -> Vec<Intention> {
 pub async fn with_tasks<F: Future<Output = ()>>(test: impl FnOnce(Tasks) -> F) {
     let tasks = Tasks::new();
     test(tasks.clone()).await;
-    assert!(tasks.stop(LIMIT).await, "every task ends when it is told to");
+    assert!(tasks.stop(LIMIT).await, "every task stops when it is cancelled");
 }

@@ -27,7 +27,7 @@ use crate::io::Connections;
 use crate::io::memory::{FORCED, Pressure};
 use crate::outbound::{Dialer, Outbound, Upstream};
 use crate::telemetry::{DirectionMetrics, Metrics};
-use crate::testing::{LIMIT, authority, certificate, instance, intention, spiffe_id};
+use crate::testing::{LIMIT, certificate, instance, intention, mesh_ca, spiffe_id};
 
 const GET: &str = "GET / HTTP/1.1\r\nHost: web\r\n\r\n";
 const UPGRADE: &str = "GET /socket HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
@@ -65,7 +65,7 @@ fn credentials(ca: &MeshCa, service: &str) -> Credentials {
 
 impl Mesh {
     async fn start(protocol: Protocol, instances: usize) -> Self {
-        let (ca, tasks, (listener, local)) = (authority(), Tasks::new(), listen().await);
+        let (ca, tasks, (listener, local)) = (mesh_ca(), Tasks::new(), listen().await);
         let dialer = Dialer {
             tls: Tls::new(Arc::new(SystemClock)),
             credentials: credentials(&ca, "api"),
@@ -114,8 +114,8 @@ impl Mesh {
     }
 
     fn plan(&self, change: impl FnOnce(&mut UpstreamPlan)) {
-        let rows: Vec<_> = self.webs.iter().map(|web| instance("web", &web.address.to_string())).collect();
-        let mut plan = UpstreamPlan { protocol: self.protocol, ..UpstreamPlan::direct("web", "dc1", &rows) };
+        let instances: Vec<_> = self.webs.iter().map(|web| instance("web", &web.address.to_string())).collect();
+        let mut plan = UpstreamPlan { protocol: self.protocol, ..UpstreamPlan::direct("web", "dc1", &instances) };
         change(&mut plan);
         self.upstream.apply(plan);
     }
@@ -381,7 +381,7 @@ async fn memory_pressure_sheds_new_work_then_bulk_data_then_everything() {
     let mut application = mesh.accept().await;
     respond(&mut application, &mut idle).await;
     let upload = "PUT / HTTP/1.1\r\nHost: web\r\nContent-Length: 99999\r\n\r\n";
-    let (mut bulk, bulk_text) = (mesh.send(upload).await, format!("{}.", "a".repeat(10_000)));
+    let (mut bulk, bulk_body) = (mesh.send(upload).await, format!("{}.", "a".repeat(10_000)));
     read(&mut application, "\r\n\r\n").await;
     let (mut trickle, mut other) = (mesh.send(upload).await, mesh.accept().await);
 
@@ -389,11 +389,11 @@ async fn memory_pressure_sheds_new_work_then_bulk_data_then_everything() {
     write(&mut idle, GET).await;
     assert!(read(&mut idle, "proxy is overloaded").await.starts_with("HTTP/1.1 503 "));
     assert_eq!(rest(&mut TcpStream::connect(mesh.local).await.unwrap()).await, (String::new(), false));
-    write(&mut bulk, &bulk_text).await;
-    assert_eq!(read(&mut application, ".").await, bulk_text);
+    write(&mut bulk, &bulk_body).await;
+    assert_eq!(read(&mut application, ".").await, bulk_body);
 
     FORCED.set(Some(Pressure::Critical));
-    write(&mut bulk, &bulk_text).await;
+    write(&mut bulk, &bulk_body).await;
     assert_eq!(rest(&mut application).await.0, "");
     write(&mut trickle, "small").await;
     read(&mut other, "small").await;

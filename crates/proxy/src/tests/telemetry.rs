@@ -13,7 +13,7 @@ use crate::outbound::Upstream;
 use crate::telemetry::span::StreamExecutor;
 use crate::telemetry::{Metrics, count, spawn_connection};
 use crate::testing::loopback::{Application, Caller, Web, from_api, with_tasks};
-use crate::testing::{authority, certificate, instance, spiffe_id};
+use crate::testing::{certificate, instance, mesh_ca, spiffe_id};
 
 /// Collects what a subscriber writes.
 #[derive(Clone, Default)]
@@ -80,10 +80,10 @@ fn each_family_is_contiguous_and_typed() {
 
 /// Logs two denied connections, one without an instance, and a line from an HTTP/2 stream.
 async fn fail_connections(tasks: Tasks) {
-    let (authority, application) = (authority(), Application::start(&tasks).await);
-    let web = Web::open(&application, &tasks, certificate(&authority, "web"), from_api());
+    let (ca, application) = (mesh_ca(), Application::start(&tasks).await);
+    let web = Web::open(&application, &tasks, certificate(&ca, "web"), from_api());
     for instances in [&[web.address][..], &[web.address], &[]] {
-        Caller::start(&tasks, certificate(&authority, "other"), instances).call(b"hello").await.unwrap_err();
+        Caller::start(&tasks, certificate(&ca, "other"), instances).call(b"hello").await.unwrap_err();
     }
     let (logged, has_logged) = tokio::sync::oneshot::channel();
     let executor = StreamExecutor(tasks.clone());

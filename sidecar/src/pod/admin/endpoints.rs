@@ -37,7 +37,7 @@ pub(crate) struct PodEndpoints {
 
 impl Health {
     /// Serves a GET on the health port, if `path` is the hook's or a relayed probe's.
-    pub(super) async fn answer_kubelet(&self, path: &str) -> Option<Reply> {
+    pub(super) async fn serve_kubelet(&self, path: &str) -> Option<Reply> {
         if path == HOLD_PATH {
             // At the limit, the application is signalled with connections still open.
             let _ = timeout(self.pod.hold_limit, self.hold()).await;
@@ -55,22 +55,22 @@ impl Health {
     }
 
     /// Serves the metrics listener.
-    pub(super) async fn answer_scrape(&self, path: &str) -> Reply {
+    pub(super) async fn serve_scrape(&self, path: &str) -> Reply {
         let Some(metrics) = self.pod.config.metrics.as_ref().filter(|metrics| metrics.path == path) else {
             return Reply::of(StatusCode::NOT_FOUND);
         };
-        let mut text = self.metrics.render();
+        let mut body = self.metrics.render();
         if let Some((port, path)) = &metrics.application {
             match scrape(SocketAddr::new(self.pod.local_address, *port), path).await {
-                Ok(application) => text.push_str(&application),
+                Ok(application) => body.push_str(&application),
                 Err(error) => tracing::warn!(port, path, %error, "failed to read the application's metrics"),
             }
         }
-        Reply { status: StatusCode::OK, text }
+        Reply { status: StatusCode::OK, body }
     }
 
     /// Serves the graceful endpoints. The kubelet stops a native sidecar, so the shutdown request needs no action.
-    pub(super) async fn answer_graceful(&self, path: &str) -> Reply {
+    pub(super) async fn serve_graceful(&self, path: &str) -> Reply {
         match &self.pod.config.graceful {
             Some(graceful) if path == graceful.startup_path => {
                 let has_started = self.step.clone().wait_for(|step| *step == Step::Started).await.is_ok();
@@ -85,7 +85,7 @@ impl Health {
     async fn hold(&self) {
         if timeout(BEGIN_LIMIT, self.drain.reached(Phase::Leaving)).await.is_ok() {
             self.drain.reached(Phase::Refusing).await;
-            // As in `answer_kubelet`.
+            // As in `serve_kubelet`.
             let _ = timeout(OPEN_CONNECTIONS_LIMIT, self.drain.reached(Phase::Drained)).await;
         }
     }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Member, Ports, Shared};
 use crate::pod::admin::Step;
-use crate::pod::certificate::{Leaf, keep_roots};
+use crate::pod::certificate::{Leaf, watch_roots};
 use crate::pod::client_agent::{self, AgentError};
 use crate::pod::readiness;
 use crate::pod::register::Registrations;
@@ -80,10 +80,10 @@ impl Shared {
         let identity = |service: &str, datacenter: Option<&str>| {
             SpiffeId::service(&trust_domain, datacenter.unwrap_or(&self.settings.datacenter), service)
         };
-        self.keep_leaves(&watcher, publishers, &identity)?;
+        self.renew_certificates(&watcher, publishers, &identity)?;
         let datacenter = self.settings.datacenter.clone();
         let plans: Arc<dyn PlanSource> = Arc::new(PlanWatcher { queries: watcher.clone(), datacenter, default_allow });
-        let inbounds = self.keep_intentions(&plans, &credentials, transparent.as_ref());
+        let inbounds = self.watch_intentions(&plans, &credentials, transparent.as_ref());
         if let Some(transparent) = &transparent {
             transparent.watch(&watcher, Arc::clone(&self.metrics.outbound.counters), &self.upkeep_tasks);
         }
@@ -121,7 +121,7 @@ impl Shared {
         }
         if let Some(readiness) = self.pod.config.readiness.clone() {
             let (local, checks) = (Arc::clone(&member.agent.local), member.registrations.readiness_checks());
-            self.upkeep_tasks.spawn(readiness::keep(readiness, self.prober(), local, checks));
+            self.upkeep_tasks.spawn(readiness::run(readiness, self.prober(), local, checks));
         }
         self.step.send_replace(Step::Started);
         tracing::info!(node = %self.settings.node, "started");
@@ -173,14 +173,14 @@ impl Shared {
         Ok(self.member.get_or_init(|| Member { agent, forwarder, watcher, registrations }))
     }
 
-    fn keep_leaves(
+    fn renew_certificates(
         &self,
         watcher: &QueryWatcher,
         publishers: Vec<CredentialsPublisher>,
         identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
     ) -> Result<(), SpiffeError> {
         let (publisher, roots) = watch::channel(None);
-        self.upkeep_tasks.spawn(keep_roots(watcher.clone(), publisher));
+        self.upkeep_tasks.spawn(watch_roots(watcher.clone(), publisher));
         for (service, publisher) in self.settings.services.iter().zip(publishers) {
             let leaf = Leaf {
                 service: service.name.clone(),
@@ -190,12 +190,12 @@ impl Shared {
                 roots: roots.clone(),
                 publisher,
             };
-            self.upkeep_tasks.spawn(leaf.keep());
+            self.upkeep_tasks.spawn(leaf.run());
         }
         Ok(())
     }
 
-    fn keep_intentions(
+    fn watch_intentions(
         &self,
         plans: &Arc<dyn PlanSource>,
         credentials: &[Credentials],
@@ -243,7 +243,7 @@ impl Shared {
         // Cannot fail: boot runs once.
         let _ = self.upstreams.set(upstreams);
         for (upstream, port) in halves {
-            if timeout_at(deadline, upstream.known()).await.is_err() {
+            if timeout_at(deadline, upstream.loaded()).await.is_err() {
                 tracing::warn!(service = %upstream.service(), "timed out waiting for upstream instances; continuing");
             }
             let what = format!("the upstream {}", upstream.service());

@@ -19,10 +19,10 @@ impl HashTable {
         let shares = shares(endpoints);
         let least = shares.iter().copied().fold(1.0, f64::min);
         let scale = ((least * f64::from(minimum)).ceil() / least).min(f64::from(maximum));
-        let (mut ring, mut wanted) = (Vec::new(), 0.0);
+        let (mut ring, mut target) = (Vec::new(), 0.0);
         for (index, ((address, _), share)) in (0_u32..).zip(endpoints.iter().zip(shares)) {
-            wanted += scale * share;
-            let count = (wanted.ceil() as usize).saturating_sub(ring.len());
+            target += scale * share;
+            let count = (target.ceil() as usize).saturating_sub(ring.len());
             ring.extend((0..count).map(|point| (xxh64(format!("{address}_{point}").as_bytes(), 0), index)));
         }
         ring.sort_unstable();
@@ -32,7 +32,7 @@ impl HashTable {
 
     /// A Maglev table (Eisenbud et al., NSDI 2016) over addresses and their weights. There must be at least one.
     pub(super) fn maglev(endpoints: &[(&str, u32)]) -> Self {
-        struct Turn<'a> {
+        struct Permutation<'a> {
             address: &'a str,
             index: u32,
             share: f64,
@@ -42,11 +42,11 @@ impl HashTable {
         }
         let shares = shares(endpoints);
         let most = shares.iter().copied().fold(0.0, f64::max);
-        let mut turns: Vec<Turn<'_>> = (0_u32..)
+        let mut permutations: Vec<Permutation<'_>> = (0_u32..)
             .zip(endpoints.iter().zip(shares))
             .map(|(index, (&(address, _), share))| {
                 let hash = |seed, size: usize| (xxh64(address.as_bytes(), seed) % size as u64) as usize;
-                Turn {
+                Permutation {
                     address,
                     index,
                     share,
@@ -56,17 +56,17 @@ impl HashTable {
                 }
             })
             .collect();
-        turns.sort_by_key(|turn| turn.address);
+        permutations.sort_by_key(|entry| entry.address);
         let (mut slots, mut free, mut round) = (vec![u32::MAX; MAGLEV_SIZE], MAGLEV_SIZE, 0.0);
         while free > 0 {
             round += 1.0;
             // An endpoint with a third of the largest weight takes a slot in every third round.
-            for turn in turns.iter_mut().filter(|turn| round * turn.share >= turn.target).take(free) {
-                turn.target += most;
-                while slots[turn.slot] != u32::MAX {
-                    turn.slot = (turn.slot + turn.skip) % MAGLEV_SIZE;
+            for entry in permutations.iter_mut().filter(|entry| round * entry.share >= entry.target).take(free) {
+                entry.target += most;
+                while slots[entry.slot] != u32::MAX {
+                    entry.slot = (entry.slot + entry.skip) % MAGLEV_SIZE;
                 }
-                slots[turn.slot] = turn.index;
+                slots[entry.slot] = entry.index;
                 free -= 1;
             }
         }

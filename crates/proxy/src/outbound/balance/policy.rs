@@ -54,12 +54,12 @@ impl Policy {
             // Proxies that start together must not all begin with the same endpoint.
             self.cursor.store(rng.below(1 << 32), Ordering::Relaxed);
         }
-        let turn = self.cursor.fetch_add(1, Ordering::Relaxed);
+        let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
         let weight = |at: &usize| u128::from(members[*at].weight);
         if candidates.iter().all(|at| weight(at) == weight(&candidates[0])) {
-            return Some(candidates[(turn % candidates.len() as u64) as usize]);
+            return Some(candidates[(cursor % candidates.len() as u64) as usize]);
         }
-        let mut position = u128::from(turn) * STRIDE % candidates.iter().map(weight).sum::<u128>();
+        let mut position = u128::from(cursor) * STRIDE % candidates.iter().map(weight).sum::<u128>();
         candidates.iter().copied().find(|at| position.checked_sub(weight(at)).map(|rest| position = rest).is_none())
     }
 

@@ -77,9 +77,9 @@ impl Peers {
     pub(crate) fn get(&self, service: &str, peer: &str) -> Arc<Peer> {
         let key = (service.to_owned(), peer.to_ascii_lowercase());
         let mut peers = self.peers.lock();
-        if let Some(found) = peers.get(&key) {
-            found.values.lock().unused_since = None;
-            return Arc::clone(found);
+        if let Some(existing) = peers.get(&key) {
+            existing.values.lock().unused_since = None;
+            return Arc::clone(existing);
         }
         prune(&mut peers);
         let new = |other| Arc::new(Peer { values: Mutex::default(), series: Arc::clone(&self.series), other });
