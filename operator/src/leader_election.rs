@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::OperatorError;
-use crate::api_client::{CALL_TIMEOUT, with_deadline};
+use crate::k8s::api_client::{CALL_TIMEOUT, with_deadline};
 
 /// Name of the Lease, in the operator's namespace.
 pub(crate) const LEASE: &str = "lictor-operator";

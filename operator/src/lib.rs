@@ -19,32 +19,18 @@
 //!   optimistic concurrency.
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
-mod acl;
-mod address_table;
-mod api_client;
-mod backup;
-mod cache;
-mod catalog_sync;
-mod cluster;
-mod config;
-mod container;
-mod datacenter;
-mod events;
-mod injector;
+mod backup_job;
+mod controllers;
+mod k8s;
 mod leader_election;
 mod metrics;
 pub mod migrate;
-mod names;
-mod node_gc;
-mod pod_events;
-mod rbac;
-mod readiness;
 mod self_test;
-mod server_client;
+mod servers;
 mod settings;
 #[cfg(test)]
 mod testing;
-mod uninstall;
+mod webhook;
 
 use std::sync::Arc;
 
@@ -57,28 +43,32 @@ use lictor_runtime::transport::Boxed;
 use lictor_runtime::{SystemClock, SystemRng};
 use tokio_util::sync::CancellationToken;
 
-pub use backup::worker::{SnapshotInfo, backup_job};
-pub use cluster::{ClusterError, detect_cluster};
-pub use injector::InjectorError;
+pub use backup_job::{SnapshotInfo, backup_job};
+pub use k8s::cluster::{ClusterError, detect_cluster};
 pub use self_test::self_test;
 pub use settings::{OperatorSettings, SettingsError};
+pub use webhook::InjectorError;
 
+use controllers::{
+    address_table, backup, catalog_sync, datacenter, node_gc, pod_events, policy, readiness, token_review, uninstall,
+};
 use futures_util::StreamExt;
+use k8s::{api_client, cache, cluster, events, names};
 
 /// The injector's decision, for tools that check manifests without a cluster.
 pub mod admission {
-    pub use crate::cache::{CachedNamespace, CachedService, CachedServicePort, TargetPort};
-    pub use crate::injector::{Review, Surroundings, Verdict, review};
+    pub use crate::k8s::cache::{CachedNamespace, CachedService, CachedServicePort, TargetPort};
+    pub use crate::webhook::injector::{Review, Surroundings, Verdict, review};
 }
 
 /// Names and conventions that `kubectl lictor` must share with the operator.
 pub mod shared {
-    pub use crate::api_client::with_deadline;
-    pub use crate::cache::datacenter_of;
-    pub use crate::cluster::assume_domain;
-    pub use crate::injector::marks::{HEALTH_PORT, SIDECAR};
-    pub use crate::injector::parse_bool;
-    pub use crate::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
+    pub use crate::k8s::api_client::with_deadline;
+    pub use crate::k8s::cache::datacenter_of;
+    pub use crate::k8s::cluster::assume_domain;
+    pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR};
+    pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
+    pub use crate::webhook::injector::parse_bool;
 }
 
 /// Maximum concurrent reconciles.
@@ -138,8 +128,8 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
                 }
             });
         let caches = cache::Caches::default();
-        let policy = config::Watches::new(known.clone(), caches.namespaces.clone());
-        let injecting = injector::run(
+        let policy = policy::Watches::new(known.clone(), caches.namespaces.clone());
+        let injecting = webhook::run(
             client.clone(),
             settings.clone(),
             known.clone(),
@@ -199,7 +189,7 @@ async fn lead(
     client: Client,
     settings: Arc<OperatorSettings>,
     caches: cache::Caches,
-    policy: config::Watches,
+    policy: policy::Watches,
     shutdown: CancellationToken,
 ) {
     let controller = Controller::new(Api::<ConsulDatacenter>::all(client.clone()), watcher::Config::default())
@@ -207,7 +197,7 @@ async fn lead(
         .with_config(controller::Config::default().concurrency(CONCURRENT_DATACENTERS));
     let known = controller.store();
     let events = events::Events::new(client.clone(), &settings.pod_name);
-    let servers = Arc::new(server_client::HttpsServers);
+    let servers = Arc::new(servers::HttpsServers);
     let (backups, image, clock) = (backup::Watches::default(), settings.image.clone(), Arc::new(SystemClock));
     let backing_up = backup::Context { client: client.clone(), image, events: events.clone(), clock };
     let context = Arc::new(datacenter::Context {
@@ -239,9 +229,9 @@ async fn lead(
         () = catalog_sync::keep(client.clone(), known.clone(), caches.clone(), events.clone()) => {}
         () = address_table::keep(client.clone(), known.clone(), caches.clone()) => {}
         () = readiness::keep(client.clone(), known.clone(), caches.pods.clone()) => {}
-        () = config::keep(client.clone(), policy, events.clone()) => {}
+        () = policy::keep(client.clone(), policy, events.clone()) => {}
         () = pod_events::keep(client.clone(), events, caches.clone()) => {}
-        () = rbac::keep(client.clone(), settings.clone(), known.clone()) => {}
+        () = token_review::keep(client.clone(), settings.clone(), known.clone()) => {}
         () = node_gc::keep(client.clone(), known.clone(), caches.pods.clone(), servers) => {}
     }
 }

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use self::exposition::{Exposition, Histogram};
 pub(crate) use self::listener::{is_enabled, serve};
-use crate::names::Names;
+use crate::k8s::names::Names;
 
 /// The label that names a ConsulDatacenter, as `NAMESPACE/NAME`.
 pub(crate) const DATACENTER_LABEL: &str = "lictor_datacenter";

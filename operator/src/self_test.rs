@@ -9,8 +9,8 @@ use lictor_client::ClientSettings;
 use lictor_crds::datacenter::ConsulDatacenter;
 use tokio::time::Instant;
 
-use crate::api_client::{self, CALL_TIMEOUT};
-use crate::names::Names;
+use crate::k8s::api_client::{self, CALL_TIMEOUT};
+use crate::k8s::names::Names;
 use crate::settings::OperatorSettings;
 
 /// How long the checks may fail: a new datacenter needs time to start.
@@ -44,7 +44,7 @@ async fn webhook(client: &Client, settings: &OperatorSettings) -> Result<String,
     let host = format!("{}.{}.svc", settings.webhook_service, settings.namespace);
     let failed = |cause: String| format!("failed to call the webhook at {host}: {cause}");
     let webhook = lictor_client::Client::new(ClientSettings {
-        address: format!("https://{host}.{}:443", crate::cluster::current().domain),
+        address: format!("https://{host}.{}:443", crate::k8s::cluster::current().domain),
         ca_pem: Some(String::from_utf8_lossy(&bundle.0).into_owned()),
         server_name: Some(host.clone()),
         ..ClientSettings::default()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lictor_tests::debian::PROMTOOL;
 use lictor_tests::tools;
 
-const RULES: &str = "../../operator/src/datacenter/monitoring/rules.yaml";
+const RULES: &str = "../../operator/src/controllers/datacenter/monitoring/rules.yaml";
 const CASES: &str = "alerts.yaml";
 
 #[test]

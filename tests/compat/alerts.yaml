@@ -1,6 +1,6 @@
 # promtool's unit tests of the alert rules. Each check lists all alerts that fire at its time, so an alert that fires
 # without cause fails it too.
-rule_files: [../../operator/src/datacenter/monitoring/rules.yaml]
+rule_files: [../../operator/src/controllers/datacenter/monitoring/rules.yaml]
 evaluation_interval: 1m
 tests:
   - name: a server fails, then a second

@@ -6,7 +6,7 @@ use lictor_crds::datacenter::ConsulDatacenter;
 
 use super::DATACENTER_LABEL;
 use super::exposition::Exposition;
-use crate::names::Names;
+use crate::k8s::names::Names;
 
 /// Adds the gauges whose value is known.
 pub(super) fn render(out: &mut Exposition, datacenter: &ConsulDatacenter, ghost_nodes: Option<usize>) {

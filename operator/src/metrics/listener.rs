@@ -51,7 +51,7 @@ fn configured() -> Option<String> {
 async fn bind(value: &str) -> Result<TcpListener, String> {
     let invalid = |_| format!("invalid {LISTEN_VARIABLE} {value:?}: expected IP:PORT, for example 0.0.0.0:8080");
     let mut address: SocketAddr = value.parse().map_err(invalid)?;
-    if address.ip().is_unspecified() && crate::cluster::current().is_ipv6 {
+    if address.ip().is_unspecified() && crate::k8s::cluster::current().is_ipv6 {
         address.set_ip(Ipv6Addr::UNSPECIFIED.into());
     }
     TcpListener::bind(address).await.map_err(|error| format!("failed to listen on {address}: {error}"))

@@ -12,12 +12,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Finding, Manifest, Outcome, Report};
-use crate::cache::{CachedNamespace, CachedService};
-use crate::config::enforcement::{is_gateway, not_implemented};
-use crate::config::judge::{Judgement, Owner, Owners, judge};
-use crate::config::resource::{Reason, Resource};
-use crate::config::world::World;
-use crate::injector::{Surroundings, Verdict, parse_bool, review};
+use crate::controllers::policy::authorize::{Judgement, Owner, Owners, judge};
+use crate::controllers::policy::enforcement::{is_gateway, not_implemented};
+use crate::controllers::policy::resource::{Reason, Resource};
+use crate::controllers::policy::snapshot::World;
+use crate::k8s::cache::{CachedNamespace, CachedService};
+use crate::webhook::injector::{Surroundings, Verdict, parse_bool, review};
 
 /// The kinds with pods, and the path of their pod template.
 const WORKLOADS: [(&str, &str); 9] = [
@@ -195,7 +195,10 @@ impl Check {
             let undeclared = CachedNamespace { name: service.namespace.clone(), ..CachedNamespace::default() };
             let namespace = self.world.namespaces.get(&service.namespace).map_or(&undeclared, |it| it.as_ref());
             let finding = &mut self.findings[*at];
-            match settings.iter().find_map(|it| crate::catalog_sync::review(service, namespace, it).transpose()) {
+            match settings
+                .iter()
+                .find_map(|it| crate::controllers::catalog_sync::review(service, namespace, it).transpose())
+            {
                 None => finding.note(
                     Outcome::Warning,
                     "annotation service-sync: needs a ConsulDatacenter whose spec.sync.toCatalog selects this Service",

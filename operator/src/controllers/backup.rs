@@ -1,0 +1,235 @@
+//! Backups, backup schedules and restores.
+//!
+//! ```text
+//! ConsulBackupSchedule ─creates, prunes─> ConsulBackup ─┐
+//!                                        ConsulRestore ─┼─> Job ─> worker: servers <─> spool <─> store
+//!                                     spec.restoreFrom ─┘    └─ termination message ─> status
+//! ```
+//!
+//! Invariants
+//! - Snapshots and store credentials pass only through Jobs, and no Job gets the seal key.
+//! - A `ConsulRestore` starts at most one pod. The caches only trigger a pass, which reads the resources again.
+//! - A file is deleted only for a `ConsulBackup` with `deletionPolicy: Delete`, and never with its namespace.
+
+mod backups;
+pub(crate) mod health;
+pub(crate) mod job;
+pub(crate) mod restores;
+mod schedules;
+mod status;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::ListParams;
+use kube::runtime::watcher;
+use kube::{Api, Client, Resource, ResourceExt};
+use lictor_crds::backup::{ConsulBackup, ConsulBackupSchedule, ConsulRestore};
+use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::Clock;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use self::job::Jobs;
+use crate::backup_job::task::{Problem, Reason};
+use crate::controllers::datacenter::{ApiError, chain, whole_second};
+use crate::k8s::cache::Cache;
+use crate::k8s::events::Events;
+use crate::metrics::METRICS;
+
+/// The time between passes while a Job runs or a resource waits.
+const BUSY_INTERVAL: Duration = Duration::from_secs(2);
+/// The time until a failed pass is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The longest time between passes, which bounds how late `retain.maxAge` acts.
+const IDLE_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// How often a missing CRD is looked for.
+const DEFINITION_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Watch caches of the three kinds, filled on the leader. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Watches {
+    backups: Cache<ConsulBackup>,
+    schedules: Cache<ConsulBackupSchedule>,
+    restores: Cache<ConsulRestore>,
+}
+
+/// Dependencies of all passes.
+pub(crate) struct Context {
+    pub client: Client,
+    /// The operator's own image, which the Jobs run.
+    pub image: String,
+    pub events: Events,
+    pub clock: Arc<dyn Clock>,
+}
+
+/// The resources of one namespace at one moment.
+struct Pass<'a> {
+    context: &'a Context,
+    jobs: Jobs<'a>,
+    now: Timestamp,
+    datacenters: Vec<ConsulDatacenter>,
+    backups: Vec<ConsulBackup>,
+    schedules: Vec<ConsulBackupSchedule>,
+    restores: Vec<ConsulRestore>,
+}
+
+/// Whether the datacenter has a `spec.restoreFrom` that is not restored yet.
+pub(crate) fn awaits_restore(datacenter: &ConsulDatacenter) -> bool {
+    datacenter.spec.restore_from.is_some() && datacenter.status.as_ref().is_none_or(|it| it.restored_at.is_none())
+}
+
+/// Fills the caches, and runs a pass for each namespace that has changed or is due. Never returns.
+pub(crate) async fn keep(context: Context, watches: Watches) {
+    let Watches { backups, schedules, restores } = &watches;
+    let client = &context.client;
+    // Boxed, because an unoptimised build copies these large futures on the stack.
+    tokio::join!(
+        Box::pin(follow(client, backups)),
+        Box::pin(follow(client, schedules)),
+        Box::pin(follow(client, restores)),
+        Box::pin(run(&context, &watches)),
+    );
+}
+
+/// `helm upgrade` installs no CRDs, so a kind may be missing for a long time.
+async fn follow<K>(client: &Client, cache: &Cache<K>)
+where
+    K: Resource<DynamicType = ()> + Clone + Debug + PartialEq + DeserializeOwned + Send + 'static,
+{
+    let definitions = Api::<CustomResourceDefinition>::all(client.clone());
+    let name = format!("{}.{}", K::plural(&()), K::group(&()));
+    loop {
+        match definitions.get_metadata_opt(&name).await {
+            Ok(Some(_)) => break,
+            Ok(None) => tracing::debug!(name, "the CRD is not installed"),
+            Err(error) => tracing::warn!(name, %error, "failed to look for the CRD; retrying"),
+        }
+        tokio::time::sleep(DEFINITION_INTERVAL).await;
+    }
+    let trim = |object: &K| {
+        let mut object = object.clone();
+        (object.meta_mut().managed_fields, object.meta_mut().annotations) = (None, None);
+        Some(object)
+    };
+    cache.follow(Api::<K>::all(client.clone()), watcher::Config::default(), trim).await;
+}
+
+async fn run(context: &Context, watches: &Watches) {
+    let (mut backups, mut schedules) = (watches.backups.changes(), watches.schedules.changes());
+    let mut restores = watches.restores.changes();
+    // For each namespace, the versions that its last pass began with, and when the next one is due.
+    let mut passes = BTreeMap::<String, (Vec<String>, Instant)>::new();
+    loop {
+        let versions = watches.versions();
+        passes.retain(|namespace, _| versions.contains_key(namespace));
+        let due = versions.into_iter().filter(|(namespace, versions)| {
+            passes.get(namespace).is_none_or(|(seen, due)| seen != versions || *due <= Instant::now())
+        });
+        let passed = join_all(due.map(|(namespace, versions)| async move {
+            let wait = Box::pin(reconcile(context, &namespace)).await;
+            (namespace, (versions, Instant::now() + wait))
+        }));
+        let passed = passed.await;
+        passes.extend(passed);
+        let next = passes.values().map(|(_, due)| *due).min().unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
+        tokio::select! {
+            () = backups.next() => {}
+            () = schedules.next() => {}
+            () = restores.next() => {}
+            () = tokio::time::sleep_until(next) => {}
+        }
+    }
+}
+
+impl Watches {
+    /// The resource versions of all cached objects, by namespace.
+    fn versions(&self) -> BTreeMap<String, Vec<String>> {
+        let mut versions = BTreeMap::<_, Vec<_>>::new();
+        let mut add = |object: &ObjectMeta| {
+            let namespace = object.namespace.clone().unwrap_or_default();
+            versions.entry(namespace).or_default().extend(object.resource_version.clone());
+        };
+        self.backups.all().iter().for_each(|it| add(&it.metadata));
+        self.schedules.all().iter().for_each(|it| add(&it.metadata));
+        self.restores.all().iter().for_each(|it| add(&it.metadata));
+        versions
+    }
+}
+
+/// Takes one step for every resource of a namespace. Returns the time until the next pass.
+#[tracing::instrument(name = "backups", skip(context))]
+async fn reconcile(context: &Context, namespace: &str) -> Duration {
+    let started = Instant::now();
+    let results = match read(context, namespace).await {
+        Ok(pass) => {
+            let mut results = Box::pin(backups::reconcile(&pass)).await;
+            results.extend(Box::pin(restores::reconcile(&pass)).await);
+            for schedule in &pass.schedules {
+                results.push(schedules::reconcile(&pass, schedule).await);
+            }
+            results
+        }
+        Err(error) => vec![Err(error)],
+    };
+    METRICS.reconciled("backups", started, results.iter().all(Result::is_ok));
+    let retry = |error: ApiError| {
+        tracing::warn!(error = chain(&error), "failed to reconcile backups; retrying");
+        RETRY_INTERVAL
+    };
+    results.into_iter().map(|result| result.unwrap_or_else(retry)).fold(IDLE_INTERVAL, Duration::min)
+}
+
+async fn read<'a>(context: &'a Context, namespace: &'a str) -> Result<Pass<'a>, ApiError> {
+    let jobs = Jobs { client: &context.client, namespace, image: &context.image };
+    Ok(Pass {
+        context,
+        now: whole_second(context.clock.now()),
+        datacenters: list(&jobs).await?,
+        backups: list(&jobs).await?,
+        schedules: list(&jobs).await?,
+        restores: list(&jobs).await?,
+        jobs,
+    })
+}
+
+/// Lists a kind, oldest first. A kind without a CRD has no objects.
+async fn list<K>(jobs: &Jobs<'_>) -> Result<Vec<K>, ApiError>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
+{
+    let mut items = match jobs.api::<K>().list(&ListParams::default()).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        listed => listed.map_err(ApiError::of("list", &K::plural(&())))?.items,
+    };
+    items.sort_by_key(|item| (item.creation_timestamp(), item.name_any()));
+    Ok(items)
+}
+
+impl Pass<'_> {
+    fn datacenter(&self, name: &str) -> Option<&ConsulDatacenter> {
+        self.datacenters.iter().find(|it| it.name_any() == name && it.metadata.deletion_timestamp.is_none())
+    }
+
+    /// The datacenter, if its servers can save or restore a snapshot. One that awaits `spec.restoreFrom` is empty, and
+    /// a backup of it would let retention delete a good one.
+    fn serving(&self, name: &str) -> Result<&ConsulDatacenter, Problem> {
+        let state = match self.datacenter(name) {
+            None => "does not exist in this namespace",
+            Some(it) if it.spec.hibernate => "hibernates",
+            Some(it) if awaits_restore(it) => "has not restored its spec.restoreFrom yet",
+            Some(it) if it.status.as_ref().is_none_or(|status| status.leader.is_none()) => "has no leader",
+            Some(it) => return Ok(it),
+        };
+        Err(Problem::new(Reason::DatacenterNotReady, format!("ConsulDatacenter {name} {state}")))
+    }
+}

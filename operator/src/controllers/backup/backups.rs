@@ -1,0 +1,149 @@
+//! Reconciles `ConsulBackup` resources: runs each once, and deletes its file with it if its policy says so.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Namespace;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::{Api, Resource, ResourceExt};
+use lictor_crds::backup::{ConsulBackup, FilePolicy, Phase};
+use serde_json::json;
+
+use super::job::{self, Progress};
+use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, restores};
+use crate::backup_job::task::{Action, Problem, Reason, Task};
+use crate::controllers::datacenter::ApiError;
+
+/// Holds a `ConsulBackup` until its file is deleted.
+const FINALIZER: &str = "lictor.dev/delete-backup-file";
+/// The most Jobs that delete files at once in a namespace, as when `retain.count` shrinks.
+const DELETIONS_MAX: usize = 3;
+
+pub(super) fn phase(backup: &ConsulBackup) -> Phase {
+    backup.status.as_ref().map(|status| status.phase).unwrap_or_default()
+}
+
+/// Takes one step for each backup, and returns when each needs the next.
+pub(super) async fn reconcile(pass: &Pass<'_>) -> Vec<Result<Duration, ApiError>> {
+    let mut running: Vec<_> = pass.backups.iter().filter(|it| phase(it) == Phase::Running).collect();
+    let (mut results, mut deletions) = (Vec::new(), 0);
+    for backup in &pass.backups {
+        let (is_deleting, is_held) = (backup.metadata.deletion_timestamp.is_some(), is_held(backup));
+        let deletes_file = backup.spec.deletion_policy == FilePolicy::Delete;
+        results.push(if is_held != deletes_file && (is_held || !is_deleting) {
+            set_policy(pass, backup, backup.spec.deletion_policy).await.map(|()| BUSY_INTERVAL)
+        } else if is_deleting && is_held && deletions < DELETIONS_MAX {
+            deletions += 1;
+            finalize(pass, backup).await.map(|()| BUSY_INTERVAL)
+        } else if is_deleting || phase(backup).is_final() {
+            continue;
+        } else {
+            // Keys differ only by the second and the index, so two Jobs on one store could write the same file.
+            let ahead = running.iter().find(|other| other.spec.store == backup.spec.store).copied();
+            let advanced = advance(pass, backup, ahead).await;
+            if matches!(advanced, Ok(Phase::Running) | Err(_)) {
+                running.push(backup);
+            }
+            advanced.map(|phase| if phase.is_final() { IDLE_INTERVAL } else { BUSY_INTERVAL })
+        });
+    }
+    results
+}
+
+/// Sets `spec.deletionPolicy` and the finalizer that goes with it.
+pub(super) async fn set_policy(pass: &Pass<'_>, backup: &ConsulBackup, policy: FilePolicy) -> Result<(), ApiError> {
+    let mut finalizers: Vec<&str> = backup.finalizers().iter().map(String::as_str).collect();
+    finalizers.retain(|finalizer| *finalizer != FINALIZER);
+    finalizers.extend((policy == FilePolicy::Delete).then_some(FINALIZER));
+    let patch = json!({
+        "metadata": { "resourceVersion": backup.resource_version(), "finalizers": finalizers },
+        "spec": { "deletionPolicy": policy },
+    });
+    let name = backup.name_any();
+    let patched = pass.jobs.api::<ConsulBackup>().patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
+    patched.map(drop).map_err(ApiError::of("update the finalizers of ConsulBackup", &name))
+}
+
+fn is_held(backup: &ConsulBackup) -> bool {
+    backup.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
+}
+
+async fn advance(pass: &Pass<'_>, backup: &ConsulBackup, ahead: Option<&ConsulBackup>) -> Result<Phase, ApiError> {
+    let (name, target) = (job::name(backup, "save"), &backup.spec.datacenter_name);
+    let progress = match pass.follow(&name, phase(backup), target).await? {
+        Some(progress) => progress,
+        None => pass.limit(backup, start(pass, backup, ahead).await?),
+    };
+    let mut status = backup.status.clone().unwrap_or_default();
+    let mut done = String::new();
+    if let Progress::Succeeded(report) = &progress {
+        done = format!("saved and verified {}; a restore also needs the Secret {target}-seal-key", report.key);
+        (status.key, status.sha256) = (Some(report.key.clone()), Some(report.sha256.clone()));
+        (status.index, status.size_bytes) = (Some(report.index), Some(report.size_bytes));
+        (status.seal_key_id, status.completed_at) = (report.seal_key_id.clone(), Some(Time(pass.now)));
+    }
+    (status.phase, status.conditions) = pass.describe(&progress, &status.conditions, &done);
+    if backup.status.as_ref() != Some(&status) {
+        pass.write_status(backup, &status).await?;
+    }
+    if status.phase != phase(backup) {
+        pass.announce(backup, target, status.phase, &status.conditions).await;
+    }
+    // A failed Job stays for its log.
+    if status.phase == Phase::Completed {
+        pass.jobs.delete(&name, &DeleteParams::background()).await?;
+    }
+    Ok(status.phase)
+}
+
+async fn start(pass: &Pass<'_>, backup: &ConsulBackup, ahead: Option<&ConsulBackup>) -> Result<Progress, ApiError> {
+    let datacenter = match pass.serving(&backup.spec.datacenter_name) {
+        Ok(datacenter) => datacenter,
+        Err(problem) => return Ok(Progress::Waiting(problem)),
+    };
+    if let Some(ahead) = ahead {
+        let message = format!("ConsulBackup {} is writing to the same store", ahead.name_any());
+        return Ok(Progress::Waiting(Problem::new(Reason::Queued, message)));
+    }
+    let action = Action::Save { servers: job::servers(datacenter), datacenter: datacenter.spec.datacenter.clone() };
+    let task = Task { store: backup.spec.store.clone(), action };
+    pass.jobs.start(&pass.jobs.build(backup, Some(datacenter), &task), &task.store).await
+}
+
+/// Deletes the file, then releases the resource. If the file cannot be deleted, an Event says so and it stays.
+async fn finalize(pass: &Pass<'_>, backup: &ConsulBackup) -> Result<(), ApiError> {
+    let namespace = Api::<Namespace>::all(pass.context.client.clone()).get_opt(pass.jobs.namespace).await;
+    let namespace = namespace.map_err(ApiError::of("read Namespace", pass.jobs.namespace))?;
+    // Losing the namespace is what backups are for.
+    if namespace.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some()) {
+        return set_policy(pass, backup, FilePolicy::Retain).await;
+    }
+    if phase(backup) == Phase::Running {
+        return advance(pass, backup, None).await.map(drop);
+    }
+    let Some(key) = backup.status.as_ref().and_then(|status| status.key.clone()) else {
+        return set_policy(pass, backup, FilePolicy::Retain).await;
+    };
+    if restores::is_needed(pass, backup) {
+        return Ok(());
+    }
+    let datacenter = pass.datacenter(&backup.spec.datacenter_name);
+    let task = Task { store: backup.spec.store.clone(), action: Action::Delete { key: key.clone() } };
+    let progress = match pass.jobs.get(&job::name(backup, task.action.verb())).await? {
+        Some(job) => pass.jobs.progress(&job).await?,
+        None => pass.jobs.start(&pass.jobs.build(backup, datacenter, &task), &task.store).await?,
+    };
+    let (events, name) = (&pass.context.events, backup.name_any());
+    let regarding = datacenter.map_or_else(|| backup.object_ref(&()), |datacenter| datacenter.object_ref(&()));
+    match progress {
+        Progress::Running(_) => return Ok(()),
+        Progress::Succeeded(_) => {
+            events.normal(&regarding, "BackupDeleted", &format!("ConsulBackup {name}: deleted {key}")).await;
+        }
+        Progress::Waiting(problem) | Progress::Failed(problem) => {
+            let note = format!("ConsulBackup {name}: delete {key} by hand: {}", problem.message);
+            events.warning(&regarding, "BackupNotDeleted", &note).await;
+        }
+    }
+    set_policy(pass, backup, FilePolicy::Retain).await
+}

@@ -1,0 +1,128 @@
+//! Writes the desired resources with server-side apply. Requires a client.
+//!
+//! An object is read first, and not written if neither it nor its desired state changed since the last apply.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{Secret, Service};
+use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::{Api, ResourceExt};
+use serde_json::{Value, json};
+
+use super::build::{Desired, Object, RetainedSecret};
+use super::{ApiError, Pass, digest};
+use crate::k8s::names::FIELD_MANAGER;
+
+/// Field manager for the data of retained Secrets. It differs from the manager that applies, so applying such a
+/// Secret without data does not remove the data.
+const KEY_MAKER: &str = "lictor-operator-keys";
+
+/// The result of applying the desired resources.
+#[derive(Clone, Debug)]
+pub(super) struct Applied {
+    /// The StatefulSet, with its status.
+    pub stateful_set: StatefulSet,
+    /// Cluster IP of the DNS Service.
+    pub dns_address: Option<String>,
+    /// An alias whose name another Service has.
+    pub taken_alias: Option<String>,
+}
+
+/// Applies all resources, Secrets first: a server must not start before its permanent keys are stored.
+pub(super) async fn apply(pass: &Pass<'_>, wanted: &Desired) -> Result<Applied, ApiError> {
+    let Desired { retained_secrets, objects, services, stateful_set } = wanted;
+    for secret in retained_secrets {
+        put_retained(pass, secret).await?;
+    }
+    for object in objects {
+        put(pass, object).await?;
+    }
+    prune_services(pass, services).await?;
+    let (mut dns_address, mut taken_alias) = (None, None);
+    for service in services {
+        if is_foreign_alias(pass, &service.name_any()).await? {
+            taken_alias = Some(service.name_any());
+            continue;
+        }
+        let applied = put(pass, &Object::of(service)).await?;
+        if service.name_any() == pass.names.dns() {
+            dns_address = applied.data["spec"]["clusterIP"].as_str().map(str::to_owned);
+        }
+    }
+    let stateful_set = serde_json::from_value(json!(put(pass, stateful_set).await?))
+        .map_err(|error| ApiError::of("decode StatefulSet", &stateful_set.name)(kube::Error::SerdeError(error)))?;
+    Ok(Applied { stateful_set, dns_address, taken_alias })
+}
+
+/// Writes new or changed data, unless the Secret has changed since it was read. Then applies the metadata.
+async fn put_retained(pass: &Pass<'_>, secret: &RetainedSecret) -> Result<(), ApiError> {
+    let RetainedSecret { metadata, data, stored } = secret;
+    let (name, field_manager) = (metadata.name.clone().unwrap_or_default(), Some(KEY_MAKER.to_owned()));
+    match (data, stored) {
+        (None, _) => {}
+        (Some(data), None) => {
+            let mut secret = Secret { data: Some(data.clone()), ..Secret::default() };
+            secret.metadata.name = Some(name.clone());
+            let params = PostParams { field_manager, ..PostParams::default() };
+            pass.api::<Secret>().create(&params, &secret).await.map_err(ApiError::of("create Secret", &name))?;
+        }
+        (Some(data), Some(stored)) => {
+            let mut patch = json!({ "metadata": { "resourceVersion": stored.resource_version }, "data": data });
+            for key in stored.data.keys().filter(|key| !data.contains_key(*key)) {
+                patch["data"][key] = Value::Null;
+            }
+            let params = PatchParams { field_manager, ..PatchParams::default() };
+            let patched = pass.api::<Secret>().patch(&name, &params, &Patch::Merge(patch)).await;
+            patched.map_err(ApiError::of("update Secret", &name))?;
+        }
+    }
+    put(pass, &Object::of(&Secret { metadata: metadata.clone(), ..Secret::default() })).await.map(drop)
+}
+
+/// An alias such as `consul-server` may still belong to the installation that this one replaces.
+async fn is_foreign_alias(pass: &Pass<'_>, name: &String) -> Result<bool, ApiError> {
+    if !pass.datacenter.spec.expose.aliases.contains(name) {
+        return Ok(false);
+    }
+    let stored = pass.api::<Service>().get_opt(name).await.map_err(ApiError::of("read Service", name))?;
+    Ok(stored.is_some_and(|service| !pass.owns(&service.metadata)))
+}
+
+/// Applies `object` unless it is up to date, and returns it as stored.
+pub(super) async fn put(pass: &Pass<'_>, Object { resource, name, body }: &Object) -> Result<DynamicObject, ApiError> {
+    let objects = Api::<DynamicObject>::namespaced_with(pass.context.client.clone(), &pass.names.namespace, resource);
+    let (key, digest) = (format!("{} {name}", resource.kind), digest(body));
+    let last = pass.context.memory.with(pass.datacenter, |notes| notes.applied.get(&key).cloned());
+    if let Some((_, version)) = last.filter(|(applied, _)| *applied == digest)
+        && let Some(stored) = objects.get_opt(name).await.map_err(ApiError::of("read", &key))?
+        && stored.resource_version() == version
+    {
+        return Ok(stored);
+    }
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    let stored = objects.patch(name, &params, &Patch::Apply(body)).await.map_err(ApiError::of("apply", &key))?;
+    pass.context.memory.with(pass.datacenter, |notes| notes.applied.insert(key, (digest, stored.resource_version())));
+    Ok(stored)
+}
+
+/// Deletes the datacenter's Services that are no longer wanted, or that need another cluster IP, which is immutable.
+async fn prune_services(pass: &Pass<'_>, wanted: &[Service]) -> Result<(), ApiError> {
+    let services = pass.api::<Service>();
+    let stored = services.list(&ListParams::default().labels(&pass.names.selector_text())).await;
+    let address = |service: &Service| service.spec.as_ref().and_then(|spec| spec.cluster_ip.clone());
+    for service in stored.map_err(ApiError::of("list the Services of", &pass.names.name))? {
+        let name = service.name_any();
+        let fits = |wanted: &Service| {
+            wanted.name_any() == name && address(wanted).is_none_or(|fixed| Some(fixed) == address(&service))
+        };
+        if pass.owns(&service.metadata) && !wanted.iter().any(fits) {
+            let deleted = services.delete(&name, &same_uid(service.uid())).await;
+            deleted.map_err(ApiError::of("delete Service", &name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Parameters that delete only the object with this UID, not a successor with its name.
+pub(super) fn same_uid(uid: Option<String>) -> DeleteParams {
+    DeleteParams::background().preconditions(Preconditions { uid, resource_version: None })
+}

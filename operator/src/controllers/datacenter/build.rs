@@ -1,0 +1,141 @@
+//! Builds a datacenter's desired resources. Pure: the same input yields the same objects.
+
+mod config;
+mod extra_config;
+mod network;
+mod pod_template;
+mod policies;
+mod recovery_job;
+mod stateful_set;
+mod wan;
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Secret, Service, ServiceAccount};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::ApiResource;
+use kube::{Resource, ResourceExt};
+use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+pub(super) use self::recovery_job::recovery_job;
+use super::fetch::{FoundSecret, Observed, SecretData};
+use super::keys::{self, Keys};
+use super::validate::ValidationError;
+use crate::k8s::names::{Names, owned_metadata, retained_metadata};
+use crate::settings::OperatorSettings;
+
+/// The desired resources of a datacenter.
+pub(super) struct Desired {
+    pub retained_secrets: Vec<RetainedSecret>,
+    /// What the server pods need before they start.
+    pub objects: Vec<Object>,
+    /// All Services. The datacenter's other Services are deleted.
+    pub services: Vec<Service>,
+    pub stateful_set: Object,
+}
+
+/// An object of any kind, ready for server-side apply.
+pub(super) struct Object {
+    pub resource: ApiResource,
+    pub name: String,
+    pub body: Value,
+}
+
+/// A Secret whose data is not part of the apply, so that no apply can remove it.
+pub(super) struct RetainedSecret {
+    pub metadata: ObjectMeta,
+    /// The data, if this reconcile generated or changed it.
+    pub data: Option<BTreeMap<String, ByteString>>,
+    /// The Secret as it was read.
+    pub stored: Option<FoundSecret>,
+}
+
+/// How many servers there are.
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    /// The members of the datacenter.
+    pub servers: i32,
+    /// The pods that run: 0 during hibernation and recovery.
+    pub pods: i32,
+}
+
+impl Object {
+    pub(super) fn of<K: Resource<DynamicType = ()> + Serialize>(object: &K) -> Self {
+        Self { resource: ApiResource::erase::<K>(&()), name: object.name_any(), body: json!(object) }
+    }
+}
+
+/// Checks `podTemplate` and `extraConfig`. Returns a warning for each setting that has no effect.
+pub(super) fn check(
+    datacenter: &ConsulDatacenter,
+    settings: &OperatorSettings,
+) -> Result<Vec<String>, ValidationError> {
+    stateful_set::template(datacenter, settings, String::new())?;
+    let Some(extra) = &datacenter.spec.servers.extra_config else { return Ok(Vec::new()) };
+    let is_federated = datacenter.spec.federation.is_enabled() || wan::has_config(datacenter);
+    extra_config::check(extra, &config::settings(datacenter), is_federated).map_err(ValidationError::InvalidConfig)
+}
+
+/// Builds every object of `datacenter`.
+pub(super) fn build(
+    datacenter: &ConsulDatacenter,
+    settings: &OperatorSettings,
+    found: &Observed,
+    keys: &Keys,
+    size: Size,
+) -> Result<Desired, ValidationError> {
+    let names = Names::of(datacenter);
+    let mut retained_secrets = vec![
+        retained_secret(datacenter, names.server_ca(), &keys.server_ca, &found.keys.server_ca),
+        retained_secret(datacenter, names.seal_key(), &keys.seal_key, &found.keys.seal_key),
+        retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &found.keys.bootstrap_token),
+    ];
+    retained_secrets.extend(wan::secret(datacenter, &keys.federation, &found.keys.wan_state));
+    let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
+    let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
+    server_tls.annotations_mut().extend(annotations);
+    let account = ServiceAccount { metadata: owned_metadata(datacenter, names.server()), ..ServiceAccount::default() };
+    let mut objects = vec![
+        Object::of(&server_tls),
+        Object::of(&account),
+        Object::of(&config::server(datacenter, size.servers)),
+        Object::of(&config::login(datacenter)),
+        Object::of(&policies::disruption_budget(datacenter)),
+        Object::of(&wan::admit_peers(datacenter, &keys.federation, policies::network_policy(datacenter))),
+    ];
+    if let Some(token) = &keys.dns_token {
+        let configuration = json!({ "acl": { "tokens": { "dns": token } } }).to_string();
+        let data = keys::secret([("token", token.as_str()), ("dns.json", configuration.as_str())]);
+        objects.push(Object::of(&owned_secret(datacenter, names.dns_token(), &data)));
+    }
+    let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys))?;
+    let stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, found.stateful_set.as_ref());
+    let services = [network::services(datacenter), wan::services(datacenter, size.servers)].concat();
+    Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
+}
+
+/// A Secret that is deleted with its datacenter.
+pub(super) fn owned_secret(datacenter: &ConsulDatacenter, name: String, data: &SecretData) -> Secret {
+    Secret { metadata: owned_metadata(datacenter, name), data: Some(bytes(data)), ..Secret::default() }
+}
+
+/// Keys follow the volumes' deletion policy, because the data is unreadable without them.
+fn retained_secret(
+    datacenter: &ConsulDatacenter,
+    name: String,
+    data: &Option<SecretData>,
+    stored: &Option<FoundSecret>,
+) -> RetainedSecret {
+    let metadata = match datacenter.spec.deletion_policy {
+        DeletionPolicy::Retain => retained_metadata(datacenter, name),
+        DeletionPolicy::Delete => owned_metadata(datacenter, name),
+    };
+    RetainedSecret { metadata, data: data.as_ref().map(bytes), stored: stored.clone() }
+}
+
+fn bytes(data: &SecretData) -> BTreeMap<String, ByteString> {
+    data.iter().map(|(key, value)| (key.clone(), ByteString(value.clone()))).collect()
+}

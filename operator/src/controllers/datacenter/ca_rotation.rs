@@ -1,0 +1,152 @@
+//! Drives the server CA: observes what a rotation waits for, advances it, and reports it.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use kube::api::{DeleteParams, DynamicObject, ListParams};
+use lictor_crds::datacenter::{TlsPhase, TlsStatus};
+
+use super::conditions::Row;
+use super::keys::KeysError;
+use super::server_ca::{Authority, Ca, Origin, Progress};
+use super::servers::Servers;
+use super::status::Outcome;
+use super::{ApiError, Error, Pass, apply, certificate, federation, whole_second};
+use crate::k8s::names::INJECTED_LABEL;
+use crate::servers::Access;
+
+/// Minimum interval between two counts of the stale pods. A count lists every injected pod, and a rotation may wait
+/// for weeks.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(30);
+/// Pods per page of that list, which bounds the operator's memory.
+const PAGE_SIZE: u32 = 100;
+/// How long before its expiry the CA is reported.
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// Returns the state of the CA that this reconcile should store, or `None` if a new datacenter has no CA yet.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Option<Authority>, Error> {
+    let (spec, secret) = (&pass.datacenter.spec, pass.names.server_ca());
+    let stored = pass.found.keys.server_ca.as_ref().map(|found| Authority::read(&found.data)).transpose();
+    let stored = stored.map_err(|key| KeysError::Incomplete { secret: secret.clone(), key })?;
+    let in_secret = |source| KeysError::Authority { secret: secret.clone(), source };
+    sync_cert_manager(pass, stored.as_ref()).await?;
+    let given = certificate::given_ca(pass.datacenter, &pass.found.keys, pass.now);
+    let unusable = given.as_ref().err().map(|why| Row::new("TLSReady", false, "CaUnusable", why));
+    let mut stale_pods = outcome.status.tls.as_ref().map_or(0, |tls| tls.stale_pods);
+    let mut lagging = Vec::new();
+    let authority = match (stored, given) {
+        (None, Ok(given)) => Authority::create(spec, given, pass.now).map_err(in_secret)?,
+        (None, Err(why)) => {
+            outcome.obstacle = Some(("CaUnusable", why));
+            outcome.rows.extend(unusable);
+            return Ok(None);
+        }
+        (Some(mut authority), given) => {
+            if let Some(next) = authority.next() {
+                if authority.record.phase == TlsPhase::DropOld {
+                    lagging = federation::lagging_secondaries(pass, next).await;
+                }
+                let progress = progress(pass, outcome, next, authority.record.phase).await?;
+                let progress = Progress { is_federated: lagging.is_empty(), ..progress };
+                stale_pods = progress.stale_pods.unwrap_or(stale_pods);
+                authority.advance(progress);
+            } else if let Ok(given) = given {
+                authority.start(spec, given, pass.now).map_err(in_secret)?;
+            }
+            authority
+        }
+    };
+    let not_after = authority.issuing().0.not_after().map_err(in_secret)?;
+    let status =
+        TlsStatus { phase: authority.record.phase, ca_not_after: whole_second(not_after).to_string(), stale_pods };
+    outcome.rows.push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging)));
+    outcome.status.tls = Some(status);
+    outcome.status.server_ca = Some(authority.bundle().trim().to_owned());
+    Ok(Some(authority))
+}
+
+/// Applies cert-manager's Certificate, or deletes it when the spec no longer names an issuer.
+async fn sync_cert_manager(pass: &Pass<'_>, stored: Option<&Authority>) -> Result<(), ApiError> {
+    if let Some(issuer) = &pass.datacenter.spec.tls.issuer_ref {
+        return apply::put(pass, &certificate::cert_manager_object(pass.datacenter, issuer)).await.map(drop);
+    }
+    if stored.is_none_or(|authority| authority.record.origin != Origin::Issuer) {
+        return Ok(());
+    }
+    let (client, resource) = (pass.context.client.clone(), certificate::cert_manager_resource());
+    let certificates = Api::<DynamicObject>::namespaced_with(client, &pass.names.namespace, &resource);
+    match certificates.delete(&pass.names.server(), &DeleteParams::default()).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        deleted => deleted.map(drop).map_err(ApiError::of("delete Certificate", &pass.names.server())),
+    }
+}
+
+async fn progress(pass: &Pass<'_>, outcome: &Outcome, next: &Ca, phase: TlsPhase) -> Result<Progress, ApiError> {
+    let is_published = outcome.status.server_ca.as_ref().is_some_and(|pem| pem.contains(next.certificate.trim()));
+    let counted_at = pass.context.memory.with(pass.datacenter, |notes| notes.stale_pods_counted_at);
+    let mut stale_pods = None;
+    if is_published && counted_at.is_none_or(|at| at + RECOUNT_INTERVAL <= pass.now) {
+        stale_pods = Some(count_stale_pods(pass, next).await?);
+        pass.context.memory.with(pass.datacenter, |notes| notes.stale_pods_counted_at = Some(pass.now));
+    }
+    let is_served = phase == TlsPhase::IssueNew && is_served(pass, &next.certificate).await;
+    Ok(Progress { is_published, is_rolled_out: outcome.is_rolled_out(), is_served, stale_pods, is_federated: false })
+}
+
+/// Whether every server completes a request from a client that trusts only `ca_pem`.
+pub(super) async fn is_served(pass: &Pass<'_>, ca_pem: &str) -> bool {
+    let Some(Servers { api, names, access }) = &pass.servers else { return false };
+    let access = Access { ca_pem: ca_pem.to_owned(), ..access.clone() };
+    let servers = Servers { api: *api, names: names.clone(), access };
+    let responses = join_all((0..pass.size).map(|ordinal| servers.get(ordinal, "/v1/status/leader"))).await;
+    responses.iter().all(Result::is_ok)
+}
+
+/// Counts the running pods whose sidecar belongs to this datacenter and does not trust `ca`.
+async fn count_stale_pods(pass: &Pass<'_>, ca: &Ca) -> Result<i32, ApiError> {
+    let ours = format!("-server-address={}:", pass.names.server_host());
+    let is_stale = |pod: &&Pod| {
+        let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+        let mut sidecars = containers.filter(|it| it.args.iter().flatten().any(|arg| arg.starts_with(&ours)));
+        sidecars.any(|sidecar| {
+            let mut values = sidecar.env.iter().flatten().filter_map(|variable| variable.value.as_deref());
+            !values.any(|value| value.contains(ca.certificate.trim()))
+        })
+    };
+    let pods = Api::<Pod>::all(pass.context.client.clone());
+    let mut params = ListParams::default()
+        .labels(&format!("{INJECTED_LABEL}=true"))
+        .fields("status.phase!=Succeeded,status.phase!=Failed")
+        .limit(PAGE_SIZE);
+    let mut count = 0;
+    loop {
+        let page = pods.list(&params).await.map_err(ApiError::of("list the injected pods of", &pass.names.name))?;
+        count += page.items.iter().filter(is_stale).count();
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(i32::try_from(count).unwrap_or(i32::MAX));
+        }
+    }
+}
+
+fn condition(TlsStatus { phase, ca_not_after, stale_pods }: &TlsStatus, is_expiring: bool, lagging: &[String]) -> Row {
+    let mut restart = match stale_pods {
+        0 => String::new(),
+        count => format!("; {count} injected pods trust only the old CA and need a restart"),
+    };
+    if !lagging.is_empty() {
+        restart = format!("{restart}; waiting for {} to load the new federation Secret", lagging.join(", "));
+    }
+    let (reason, message) = match phase {
+        TlsPhase::Stable if is_expiring => {
+            ("CaExpiring", format!("the server CA expires at {ca_not_after}: rotate it"))
+        }
+        TlsPhase::Stable => ("Stable", format!("the server CA is valid until {ca_not_after}")),
+        TlsPhase::TrustBoth => ("TrustBoth", format!("distributing the new server CA{restart}")),
+        TlsPhase::IssueNew => ("IssueNew", format!("waiting for the servers to load the new certificate{restart}")),
+        TlsPhase::DropOld => ("DropOld", format!("the servers use the new CA{restart}")),
+    };
+    Row::new("TLSReady", reason == "Stable", reason, message)
+}

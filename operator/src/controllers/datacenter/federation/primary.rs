@@ -1,0 +1,257 @@
+//! The primary's side: issues and revokes the secondaries' credentials, and gates key rotation on them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use http::Method;
+use k8s_openapi::api::core::v1::Secret;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, ResourceExt};
+use lictor_client::encode_path;
+use lictor_crds::datacenter::Advertise;
+use lictor_identity::{CaError, ServerCa, certificate_facts, server_name};
+use serde_json::{Value, json};
+
+use super::Problem;
+use super::credentials::Credentials;
+use super::secondary::{LOADED_CA, fingerprint};
+use super::state::{Issued, State};
+use crate::controllers::datacenter::acl::Acls;
+use crate::controllers::datacenter::build::owned_secret;
+use crate::controllers::datacenter::keys::KeysError;
+use crate::controllers::datacenter::server_ca::{Authority, Ca, normalized};
+use crate::controllers::datacenter::servers::Servers;
+use crate::controllers::datacenter::{ApiError, Pass, apply, chain};
+use crate::k8s::names::{DNS_DOMAIN, FIELD_MANAGER, WAN_PORT};
+use crate::servers::CallError;
+
+/// The annotation of a secondary's Secret that names the primary's resource.
+const ISSUED_BY: &str = "lictor.dev/issued-by";
+/// How long before its expiry an intermediate is replaced. It leaves time to copy the Secret to another cluster.
+const RENEW_BEFORE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// Serf's number for a member that is alive.
+const ALIVE: i32 = 1;
+
+/// Brings `state` in line with `spec.federation.secondaries`.
+pub(super) async fn issue(
+    pass: &Pass<'_>,
+    authority: &Authority,
+    state: &mut State,
+) -> Result<Vec<Problem>, KeysError> {
+    let mut problems = retire(pass, state).await;
+    let listed = &pass.datacenter.spec.federation.secondaries;
+    if listed.is_empty() {
+        state.gossip_key = None;
+        return Ok(problems);
+    }
+    if let Some(key) = gossip_key(pass).await {
+        state.gossip_key = Some(key);
+    }
+    let in_secret = |source| KeysError::Authority { secret: pass.names.server_ca(), source };
+    let (ca, _) = authority.issuing();
+    let Some(signer) = ca.signer().transpose().map_err(in_secret)? else {
+        let message = "the operator cannot sign for the secondaries until it has the key of the server CA";
+        problems.push(("CaKeyMissing", message.to_owned()));
+        return Ok(problems);
+    };
+    for secondary in listed {
+        let issued = state.secondaries.entry(secondary.datacenter.clone()).or_insert_with(|| Issued {
+            namespace: secondary.namespace.clone().unwrap_or_else(|| pass.names.namespace.clone()),
+            replication_token: pass.context.random.uuid(),
+            ..Issued::default()
+        });
+        renew(pass, &secondary.datacenter, &signer, issued).map_err(in_secret)?;
+    }
+    Ok(problems)
+}
+
+/// Creates each secondary's replication token, and writes its Secret.
+pub(super) async fn publish(pass: &Pass<'_>, authority: &Authority, state: &State) -> Vec<Problem> {
+    let Some(gossip_key) = &state.gossip_key else { return Vec::new() };
+    let namespaces: BTreeSet<_> = state.peer_namespaces().into_iter().chain([&pass.names.namespace]).collect();
+    let mut problems = Vec::new();
+    for secondary in &pass.datacenter.spec.federation.secondaries {
+        let datacenter = &secondary.datacenter;
+        let Some(issued) = state.secondaries.get(datacenter) else { continue };
+        if let Some(acls) = Acls::of(pass)
+            && let Err(error) = acls.sync_replication_token(datacenter, Some(&issued.replication_token)).await
+        {
+            problems.push(("TokenFailed", format!("failed to create the replication token of {datacenter}: {error}")));
+        }
+        let credentials = Credentials {
+            datacenter: datacenter.clone(),
+            primary: pass.datacenter.spec.datacenter.clone(),
+            roots: authority.bundle(),
+            intermediate: format!("{}{}", issued.intermediate, authority.issuing().1),
+            intermediate_key: issued.intermediate_key.clone(),
+            gossip_key: gossip_key.clone(),
+            replication_token: issued.replication_token.clone(),
+            join: join_addresses(pass, state),
+            namespaces: namespaces.iter().map(|namespace| (*namespace).clone()).collect(),
+        };
+        problems.extend(write_secret(pass, &issued.namespace, &credentials).await.err());
+    }
+    problems
+}
+
+/// The secondaries that have not confirmed that their servers trust `ca` and present a chain to it.
+pub(in crate::controllers::datacenter) async fn lagging_secondaries(pass: &Pass<'_>, ca: &Ca) -> Vec<String> {
+    let wanted = fingerprint(&ca.certificate);
+    let check = async |datacenter: &String| {
+        let query = [("dc", datacenter.as_str()), ("raw", "")];
+        let loaded = match pass.leader() {
+            Some((servers, leader)) => servers.query(leader, Method::GET, LOADED_CA, &query).await.ok(),
+            None => None,
+        };
+        loaded.is_none_or(|loaded| loaded != wanted).then(|| datacenter.clone())
+    };
+    let listed = &pass.datacenter.spec.federation.secondaries;
+    join_all(listed.iter().map(|secondary| check(&secondary.datacenter))).await.into_iter().flatten().collect()
+}
+
+/// Why a gossip key rotation must wait: a server that misses a step is locked out of the WAN pool.
+pub(in crate::controllers::datacenter) async fn gossip_blocker(
+    pass: &Pass<'_>,
+    servers: &Servers<'_>,
+    leader: i32,
+) -> Option<String> {
+    let listed = &pass.datacenter.spec.federation.secondaries;
+    if listed.is_empty() {
+        return None;
+    }
+    let members = wan_members(servers, leader).await.unwrap_or_default();
+    for datacenter in listed.iter().map(|secondary| secondary.datacenter.as_str()) {
+        let alive = members.iter().filter(|it| it["Tags"]["dc"] == datacenter && it["Status"] == ALIVE).count();
+        let peers = servers.query(leader, Method::GET, "/v1/status/peers", &[("dc", datacenter)]).await.ok();
+        if peers.as_ref().and_then(Value::as_array).is_none_or(|peers| peers.is_empty() || peers.len() > alive) {
+            return Some(format!("waiting for all servers of the secondary {datacenter} to be reachable"));
+        }
+    }
+    None
+}
+
+/// Revokes the secondaries that the spec no longer lists, and deletes the Secrets that it wants elsewhere.
+async fn retire(pass: &Pass<'_>, state: &mut State) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (datacenter, issued) in state.secondaries.clone() {
+        let listed = pass.datacenter.spec.federation.secondaries.iter().find(|it| it.datacenter == datacenter);
+        let wanted = listed.map(|secondary| secondary.namespace.as_ref().unwrap_or(&pass.names.namespace));
+        if wanted == Some(&issued.namespace) {
+            continue;
+        }
+        let revoked = if wanted.is_some() { Ok(()) } else { revoke(pass, &datacenter).await };
+        let deleted = delete_secret(pass, &issued.namespace, &datacenter).await.map_err(|error| chain(&error));
+        match (revoked.and(deleted), wanted) {
+            (Err(why), _) => {
+                problems.push(("RemovalPending", format!("cannot finish removing {datacenter}: {why}")));
+            }
+            (Ok(()), Some(namespace)) => {
+                state.secondaries.insert(datacenter, Issued { namespace: namespace.clone(), ..issued });
+            }
+            (Ok(()), None) => {
+                pass.normal("SecondaryRemoved", &format!("removed {datacenter} from the federation")).await;
+                state.secondaries.remove(&datacenter);
+            }
+        }
+    }
+    problems
+}
+
+/// Deletes the replication token, and takes the datacenter's servers out of the WAN pool. Every keyring operation would
+/// fail on them until they are reaped.
+async fn revoke(pass: &Pass<'_>, datacenter: &str) -> Result<(), String> {
+    let ((servers, leader), acls) = pass.leader().zip(Acls::of(pass)).ok_or("there is no leader")?;
+    let text = |error: CallError| error.to_string();
+    acls.sync_replication_token(datacenter, None).await.map_err(text)?;
+    for member in wan_members(servers, leader).await.map_err(text)?.iter().filter(|it| it["Tags"]["dc"] == datacenter) {
+        if member["Status"] == ALIVE {
+            return Err("its servers are still in the WAN pool; delete that datacenter".to_owned());
+        }
+        let path = format!("/v1/agent/force-leave/{}", encode_path(member["Name"].as_str().unwrap_or_default()));
+        servers.query(leader, Method::PUT, &path, &[("wan", "1")]).await.map_err(text)?;
+    }
+    Ok(())
+}
+
+async fn wan_members(servers: &Servers<'_>, leader: i32) -> Result<Vec<Value>, CallError> {
+    let members = servers.query(leader, Method::GET, "/v1/agent/members", &[("wan", "1")]).await?;
+    Ok(members.as_array().cloned().unwrap_or_default())
+}
+
+/// The key that encrypts gossip, if all members agree on one. Both pools have the same keys, and only the LAN pool can
+/// be listed while a secondary is down.
+async fn gossip_key(pass: &Pass<'_>) -> Option<String> {
+    let (servers, leader) = pass.leader()?;
+    let listed = servers.query(leader, Method::GET, "/v1/operator/keyring", &[("local-only", "true")]).await;
+    let pools = listed.inspect_err(|error| tracing::warn!(%error, "failed to list the gossip keys")).ok()?;
+    pools[0]["PrimaryKeys"].as_object().filter(|keys| keys.len() == 1)?.keys().next().cloned()
+}
+
+/// Replaces the intermediate if another CA signed it, or if it expires soon and a new one would last longer.
+fn renew(pass: &Pass<'_>, datacenter: &str, signer: &ServerCa, issued: &mut Issued) -> Result<(), CaError> {
+    let issuer = fingerprint(signer.certificate_pem());
+    if issued.issuer == issuer {
+        let not_after = certificate_facts(&issued.intermediate)?.not_after;
+        if not_after > pass.now + RENEW_BEFORE || not_after >= signer.not_after() {
+            return Ok(());
+        }
+    }
+    let own_name = server_name(&pass.datacenter.spec.datacenter, DNS_DOMAIN);
+    let intermediate = signer.create_intermediate(datacenter, DNS_DOMAIN, &own_name, pass.now)?;
+    issued.intermediate = normalized(intermediate.certificate_pem());
+    issued.intermediate_key = normalized(intermediate.key_pem());
+    issued.issuer = issuer;
+    Ok(())
+}
+
+/// The DNS name serves secondaries in this cluster, and the addresses those in others.
+fn join_addresses(pass: &Pass<'_>, state: &State) -> Vec<String> {
+    let addresses: Vec<IpAddr> = match pass.datacenter.spec.federation.advertise {
+        Advertise::LoadBalancer => state.addresses.values().copied().collect(),
+        Advertise::PodIp => {
+            pass.found.pods.iter().filter_map(|pod| pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()).collect()
+        }
+    };
+    let addresses = addresses.into_iter().map(|address| SocketAddr::new(address, WAN_PORT).to_string());
+    std::iter::once(format!("{}:{WAN_PORT}", pass.names.server_host())).chain(addresses).collect()
+}
+
+async fn write_secret(pass: &Pass<'_>, namespace: &str, credentials: &Credentials) -> Result<(), Problem> {
+    let name = pass.names.federation(&credentials.datacenter);
+    let failed = |error| ("SecretFailed", chain(&ApiError::of("write Secret", &format!("{namespace}/{name}"))(error)));
+    let mut secret = owned_secret(pass.datacenter, name.clone(), &credentials.data());
+    secret.annotations_mut().insert(ISSUED_BY.to_owned(), pass.names.full_name());
+    if namespace != pass.names.namespace {
+        // An owner must be in the same namespace.
+        (secret.metadata.namespace, secret.metadata.owner_references) = (Some(namespace.to_owned()), None);
+    }
+    let secrets = Api::<Secret>::namespaced(pass.context.client.clone(), namespace);
+    match secrets.get_opt(&name).await.map_err(failed)? {
+        Some(stored) if !is_ours(pass, &stored) => {
+            Err(("SecretFailed", format!("Secret {namespace}/{name} exists and is not this datacenter's: delete it")))
+        }
+        Some(stored) if stored.data == secret.data && stored.owner_references() == secret.owner_references() => Ok(()),
+        _ => {
+            let params = PatchParams::apply(FIELD_MANAGER).force();
+            secrets.patch(&name, &params, &Patch::Apply(json!(secret))).await.map(drop).map_err(failed)
+        }
+    }
+}
+
+async fn delete_secret(pass: &Pass<'_>, namespace: &str, datacenter: &str) -> Result<(), ApiError> {
+    let name = pass.names.federation(datacenter);
+    let secrets = Api::<Secret>::namespaced(pass.context.client.clone(), namespace);
+    let stored = match secrets.get_opt(&name).await {
+        // Then the operator could not write it either, or is no longer responsible for that namespace.
+        Err(kube::Error::Api(status)) if status.code == 403 => None,
+        stored => stored.map_err(ApiError::of("read Secret", &name))?,
+    };
+    let Some(stored) = stored.filter(|stored| is_ours(pass, stored)) else { return Ok(()) };
+    secrets.delete(&name, &apply::same_uid(stored.uid())).await.map(drop).map_err(ApiError::of("delete Secret", &name))
+}
+
+fn is_ours(pass: &Pass<'_>, secret: &Secret) -> bool {
+    secret.annotations().get(ISSUED_BY) == Some(&pass.names.full_name())
+}

@@ -1,0 +1,168 @@
+//! A secondary's side: takes the primary's credentials, joins with them, and follows the primary's rotations.
+
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use http::Method;
+use k8s_openapi::jiff::Timestamp;
+use lictor_client::encode_path;
+use lictor_crds::datacenter::Primary;
+use lictor_identity::{CaError, certificate_facts};
+use serde_json::{Value, json};
+
+use super::Problem;
+use super::credentials::Credentials;
+use super::state::State;
+use crate::controllers::datacenter::acl::Acls;
+use crate::controllers::datacenter::certificate::Certificate;
+use crate::controllers::datacenter::keys::text;
+use crate::controllers::datacenter::server_ca::{Authority, normalized};
+use crate::controllers::datacenter::servers::Servers;
+use crate::controllers::datacenter::{Pass, ca_rotation, digest, whole_second};
+use crate::servers::CallError;
+
+/// The KV entry in which a secondary confirms the primary's next CA. It is the only channel between two operators.
+pub(super) const LOADED_CA: &str = "/v1/kv/lictor/federation/loaded-ca";
+/// The key of `NAME-server-tls` with the certificates that federation appends to `tls.crt`.
+const SUFFIX: &str = "federation.crt";
+/// The annotation with a digest of the CAs that they link.
+const SUFFIX_FOR: &str = "lictor.dev/federated-for";
+/// How long before its expiry the intermediate is reported.
+const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// Identifies a certificate.
+pub(super) fn fingerprint(pem: &str) -> String {
+    digest(&json!(normalized(pem)))
+}
+
+/// The stored replication token, if this datacenter is a secondary.
+pub(in crate::controllers::datacenter) fn replication_token(pass: &Pass<'_>) -> Option<String> {
+    Some(stored_state(pass)?.credentials?.replication_token)
+}
+
+/// Whether this datacenter is a secondary in which the operator's token is not valid yet.
+pub(in crate::controllers::datacenter) fn is_joining(pass: &Pass<'_>) -> bool {
+    stored_state(pass).is_some_and(|state| state.joined_with.is_none())
+}
+
+fn stored_state(pass: &Pass<'_>) -> Option<State> {
+    pass.datacenter.spec.federation.primary.as_ref()?;
+    State::read(&pass.found.keys.wan_state.as_ref()?.data).ok()
+}
+
+/// Copies the primary's Secret into `state`. An invalid one leaves the last valid copy in place.
+pub(super) fn adopt_credentials(pass: &Pass<'_>, primary: &Primary, state: &mut State) -> Result<(), Problem> {
+    let Primary { datacenter, secret_name } = primary;
+    let Some(secret) = &pass.found.keys.federation else {
+        let own = &pass.datacenter.spec.datacenter;
+        let fix = format!("list {own} in spec.federation.secondaries of {datacenter}, or copy it from that cluster");
+        return Err(("SecretMissing", format!("Secret {secret_name} does not exist: {fix}")));
+    };
+    let invalid = |why: String| ("InvalidSecret", format!("cannot use Secret {secret_name}: {why}"));
+    let credentials = Credentials::read(&secret.data).map_err(invalid)?;
+    if state.credentials.as_ref() != Some(&credentials) {
+        credentials.check(pass.datacenter, datacenter, pass.now).map_err(invalid)?;
+        state.credentials = Some(credentials);
+    }
+    Ok(())
+}
+
+/// Makes the servers trust the primary's CA, and extends their chain to it.
+pub(super) fn extend_certificate(
+    pass: &Pass<'_>,
+    authority: &Authority,
+    credentials: &Credentials,
+    certificate: &mut Certificate,
+) -> Result<(), CaError> {
+    let own = &authority.issuing().0.certificate;
+    let wanted = digest(&json!([own, credentials.intermediate]));
+    let stored = pass.found.keys.server_tls.as_ref();
+    let previous = stored.and_then(|stored| text(&stored.data, SUFFIX)).map(|pem| normalized(&pem));
+    let is_current = stored.is_some_and(|stored| stored.annotations.get(SUFFIX_FOR) == Some(&wanted));
+    let suffix = match previous.clone().filter(|_| is_current) {
+        Some(suffix) => suffix,
+        None => normalized(&credentials.signer()?.cross_sign(own, pass.now)?) + &credentials.intermediate,
+    };
+    let pem = |key: &str| normalized(&text(&certificate.data, key).unwrap_or_default());
+    let (chain, roots) = (pem("tls.crt"), pem("ca.crt"));
+    let chain = previous.and_then(|previous| chain.strip_suffix(&previous)).unwrap_or(&chain);
+    let entries = [("tls.crt", format!("{chain}{suffix}")), ("ca.crt", roots + &credentials.roots), (SUFFIX, suffix)];
+    certificate.data.extend(entries.map(|(key, value)| (key.to_owned(), value.into_bytes())));
+    certificate.annotations.push((SUFFIX_FOR, wanted));
+    Ok(())
+}
+
+/// Makes the operator's token a local management token, which replication leaves alone and which needs no primary.
+/// That takes the replication token, so it succeeds only after the first replication.
+pub(super) async fn join(pass: &Pass<'_>, state: &mut State) -> Result<(), Problem> {
+    let Some(((servers, leader), acls)) = pass.leader().zip(Acls::of(pass)) else { return Ok(()) };
+    let joined = match servers.get(leader, "/v1/acl/token/self").await {
+        Err(error) if error.status() == Some(403) => acls.sync_management_token(&servers.access.token).await,
+        known => known.map(drop),
+    };
+    joined.map_err(|error| match error.status() {
+        Some(403) => ("Joining", "waiting for the primary's ACLs; see the condition Federated".to_owned()),
+        _ => ("Joining", format!("failed to check the operator's token: {error}")),
+    })?;
+    if state.joined_with.is_none() {
+        state.joined_with = state.join_digest();
+    }
+    Ok(())
+}
+
+/// Rejoins a primary that is out of reach, confirms its next CA, and checks replication.
+pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, is_reachable: bool) -> Vec<Problem> {
+    let Some((servers, leader)) = pass.leader() else { return Vec::new() };
+    if !is_reachable {
+        rejoin(servers, leader, &credentials.join).await;
+        return Vec::new();
+    }
+    let mut problems = Vec::new();
+    if let Err(error) = confirm_next_root(pass, servers, leader, credentials).await {
+        problems.push(("RotationFailed", format!("failed to confirm the primary's new CA: {error}")));
+    }
+    if let Ok(status) = servers.anonymous().get(leader, "/v1/acl/replication").await
+        && time(&status["LastError"]) > time(&status["LastSuccess"])
+    {
+        let why = status["LastErrorMessage"].as_str().unwrap_or_default();
+        problems.push(("ReplicationFailing", format!("replication from {} fails: {why}", credentials.primary)));
+    }
+    if let Ok(facts) = certificate_facts(&credentials.intermediate)
+        && facts.not_after < pass.now + EXPIRY_WARNING
+    {
+        let (expiry, fix) = (whole_second(facts.not_after), "rotate the primary's CA, or copy its Secret again");
+        problems.push(("CaExpiring", format!("the intermediate CA expires at {expiry}: {fix}")));
+    }
+    problems
+}
+
+/// Servers read `retry_join_wan` only at startup, and stop using it once they have joined.
+async fn rejoin(servers: &Servers<'_>, leader: i32, addresses: &[String]) {
+    let attempts = addresses.iter().map(async |address| {
+        let path = format!("/v1/agent/join/{}", encode_path(address));
+        if let Err(error) = servers.query(leader, Method::PUT, &path, &[("wan", "1")]).await {
+            tracing::debug!(%error, address, "failed to join the primary's WAN pool");
+        }
+    });
+    join_all(attempts).await;
+}
+
+async fn confirm_next_root(
+    pass: &Pass<'_>,
+    servers: &Servers<'_>,
+    leader: i32,
+    credentials: &Credentials,
+) -> Result<(), CallError> {
+    let Some(root) = credentials.next_root() else { return Ok(()) };
+    let wanted = json!(fingerprint(&root));
+    let stored = servers.query(leader, Method::GET, LOADED_CA, &[("raw", "")]).await;
+    // The chain and the roots are in one Secret, so servers that present the one have the other.
+    if stored.is_ok_and(|stored| stored == wanted) || !ca_rotation::is_served(pass, &root).await {
+        return Ok(());
+    }
+    servers.send(leader, Method::PUT, LOADED_CA, wanted).await.map(drop)
+}
+
+fn time(value: &Value) -> Option<SystemTime> {
+    value.as_str()?.parse::<Timestamp>().ok().map(SystemTime::from)
+}

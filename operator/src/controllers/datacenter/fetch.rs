@@ -1,0 +1,112 @@
+//! Reads a datacenter's current Kubernetes resources. Requires a client.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt};
+use lictor_crds::datacenter::ConsulDatacenter;
+
+use super::ApiError;
+use crate::k8s::names::Names;
+
+/// Upper bound on claims and pods per datacenter: five servers, plus headroom for leftovers.
+const OBJECTS_MAX: u32 = 50;
+
+/// The current resources of a datacenter.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Observed {
+    /// The Secrets with keys.
+    pub keys: FoundKeys,
+    /// The StatefulSet of the servers.
+    pub stateful_set: Option<StatefulSet>,
+    /// The server pods.
+    pub pods: Vec<Pod>,
+    /// Claims of the servers' volumes.
+    pub claims: Vec<PersistentVolumeClaim>,
+}
+
+/// Each Secret that exists.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FoundKeys {
+    pub server_ca: Option<FoundSecret>,
+    pub server_tls: Option<FoundSecret>,
+    pub seal_key: Option<FoundSecret>,
+    pub bootstrap_token: Option<FoundSecret>,
+    pub dns_token: Option<FoundSecret>,
+    /// The Secret that `spec.tls.caSecretName` names.
+    pub own_ca: Option<FoundSecret>,
+    /// The Secret that cert-manager fills.
+    pub issued: Option<FoundSecret>,
+    pub gossip: Option<FoundSecret>,
+    pub wan_state: Option<FoundSecret>,
+    /// The Secret that `spec.federation.primary.secretName` names.
+    pub federation: Option<FoundSecret>,
+}
+
+/// A Secret's data, by key.
+pub(super) type SecretData = BTreeMap<String, Vec<u8>>;
+
+/// The parts of a Secret that a reconcile uses.
+#[derive(Clone, Debug, Default)]
+pub(super) struct FoundSecret {
+    pub data: SecretData,
+    pub annotations: BTreeMap<String, String>,
+    pub resource_version: Option<String>,
+}
+
+impl Observed {
+    pub(super) fn pod(&self, name: &str) -> Option<&Pod> {
+        self.pods.iter().find(|pod| pod.metadata.name.as_deref() == Some(name))
+    }
+
+    /// The replica count in the StatefulSet's spec, or 0 if there is none.
+    pub(super) fn replicas(&self) -> i32 {
+        self.stateful_set.as_ref().and_then(|set| set.spec.as_ref()?.replicas).unwrap_or_default()
+    }
+
+    pub(super) fn claim(&self, name: &str) -> Option<&PersistentVolumeClaim> {
+        self.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name))
+    }
+}
+
+/// Reads the current resources of `datacenter`.
+pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Result<Observed, ApiError> {
+    let names = Names::of(datacenter);
+    let secrets = Api::<Secret>::namespaced(client.clone(), &names.namespace);
+    let primary = datacenter.spec.federation.primary.as_ref();
+    let keys = FoundKeys {
+        server_ca: secret(&secrets, Some(names.server_ca())).await?,
+        server_tls: secret(&secrets, Some(names.server_tls())).await?,
+        seal_key: secret(&secrets, Some(names.seal_key())).await?,
+        bootstrap_token: secret(&secrets, Some(names.bootstrap_token())).await?,
+        dns_token: secret(&secrets, datacenter.spec.dns.enabled.then(|| names.dns_token())).await?,
+        own_ca: secret(&secrets, datacenter.spec.tls.ca_secret_name.clone()).await?,
+        issued: secret(&secrets, datacenter.spec.tls.issuer_ref.as_ref().map(|_| names.issued())).await?,
+        gossip: secret(&secrets, Some(names.gossip())).await?,
+        wan_state: secret(&secrets, Some(names.wan_state())).await?,
+        federation: secret(&secrets, primary.map(|primary| primary.secret_name.clone())).await?,
+    };
+    let stateful_set = Api::<StatefulSet>::namespaced(client.clone(), &names.namespace)
+        .get_opt(&names.server())
+        .await
+        .map_err(ApiError::of("read StatefulSet", &names.server()))?;
+    let selected = ListParams::default().labels(&names.selector_text()).limit(OBJECTS_MAX);
+    let pods = Api::<Pod>::namespaced(client.clone(), &names.namespace).list(&selected).await;
+    let pods = pods.map_err(ApiError::of("list the pods of", &names.server()))?.items;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &names.namespace).list(&selected).await;
+    let claims = claims.map_err(ApiError::of("list the PersistentVolumeClaims of", &names.server()))?.items;
+    Ok(Observed { keys, stateful_set, pods, claims })
+}
+
+/// Reads the Secret, unless the spec does not use it and `name` is `None`.
+async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<FoundSecret>, ApiError> {
+    let Some(name) = name else { return Ok(None) };
+    let secret = secrets.get_opt(&name).await.map_err(ApiError::of("read Secret", &name))?;
+    Ok(secret.map(|secret| FoundSecret {
+        annotations: secret.annotations().clone(),
+        resource_version: secret.resource_version(),
+        data: secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect(),
+    }))
+}

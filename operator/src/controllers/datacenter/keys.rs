@@ -1,0 +1,128 @@
+//! A datacenter's keys and certificates: reuses existing ones and generates missing ones. Pure, given time and
+//! randomness.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_identity::CaError;
+use lictor_runtime::Rng;
+use serde_json::json;
+
+use super::certificate::{self, Certificate};
+use super::federation;
+use super::fetch::{FoundKeys, FoundSecret, SecretData};
+use super::server_ca::Authority;
+use crate::k8s::names::Names;
+use crate::servers::Access;
+
+/// Length of the seal key and of gossip keys.
+const KEY_BYTES: usize = 32;
+
+/// All keys of a datacenter. The Secrets that outlive it have data here only if it must be written.
+pub(super) struct Keys {
+    /// See [`Authority`].
+    pub server_ca: Option<SecretData>,
+    /// `seal.key`.
+    pub seal_key: Option<SecretData>,
+    /// `token`, `acl.json`.
+    pub bootstrap_token: Option<SecretData>,
+    pub server_tls: Certificate,
+    /// The token of DNS queries, if `spec.dns.enabled` is set.
+    pub dns_token: Option<String>,
+    /// How often a CA rotation has needed a restart of the servers.
+    pub restarts: u32,
+    /// Filled in by [`federation::prepare`].
+    pub federation: federation::State,
+}
+
+/// Keys or certificates could not be loaded or generated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KeysError {
+    /// The CA could not be created or parsed, or failed to sign.
+    #[error("failed to use the server CA in Secret {secret}")]
+    Authority {
+        /// Name of the Secret.
+        secret: String,
+        /// The CA error.
+        #[source]
+        source: CaError,
+    },
+    /// A Secret lacks a key.
+    #[error("Secret {secret} has no valid {key:?}: restore it, or delete the Secret if the datacenter is new")]
+    Incomplete {
+        /// Name of the Secret.
+        secret: String,
+        /// The key.
+        key: &'static str,
+    },
+}
+
+/// Credentials for querying the servers, if the Secrets exist.
+pub(super) fn access(found: &FoundKeys) -> Option<Access> {
+    let ca_pem = Authority::read(&found.server_ca.as_ref()?.data).ok()?.bundle();
+    Some(Access { ca_pem, token: text(&found.bootstrap_token.as_ref()?.data, "token")? })
+}
+
+/// The trimmed UTF-8 value of `key`, if it is not empty.
+pub(super) fn text(data: &SecretData, key: &str) -> Option<String> {
+    let value = data.get(key)?;
+    Some(std::str::from_utf8(value).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+/// Reuses the keys in `found` and generates the missing ones.
+pub(super) fn complete(
+    datacenter: &ConsulDatacenter,
+    found: &FoundKeys,
+    authority: &Authority,
+    random: &dyn Rng,
+    now: SystemTime,
+) -> Result<Keys, KeysError> {
+    let names = Names::of(datacenter);
+    let is_stored =
+        found.server_ca.as_ref().is_some_and(|stored| Authority::read(&stored.data).as_ref() == Ok(authority));
+    let server_tls = certificate::complete(datacenter, found, authority, now)
+        .map_err(|source| KeysError::Authority { secret: names.server_ca(), source })?
+        .ok_or_else(|| KeysError::Incomplete { secret: names.server_ca(), key: "ca.key" })?;
+    let seal_key = is_missing(found.seal_key.as_ref(), names.seal_key(), "seal.key")?
+        .then(|| secret([("seal.key", &random_key(random))]));
+    let bootstrap_token = is_missing(found.bootstrap_token.as_ref(), names.bootstrap_token(), "token")?.then(|| {
+        let token = random.uuid();
+        let configuration = json!({ "acl": { "tokens": { "initial_management": token } } }).to_string();
+        secret([("token", &token), ("acl.json", &configuration)])
+    });
+    let dns_token = datacenter.spec.dns.enabled.then(|| {
+        found.dns_token.as_ref().and_then(|secret| text(&secret.data, "token")).unwrap_or_else(|| random.uuid())
+    });
+    let (server_ca, restarts) = ((!is_stored).then(|| authority.data()), authority.record.restarts);
+    Ok(Keys {
+        server_ca,
+        seal_key,
+        bootstrap_token,
+        server_tls,
+        dns_token,
+        restarts,
+        federation: federation::State::default(),
+    })
+}
+
+/// A new 256-bit key, in base64.
+pub(super) fn random_key(random: &dyn Rng) -> String {
+    let mut bytes = [0; KEY_BYTES];
+    random.fill(&mut bytes);
+    BASE64.encode(bytes)
+}
+
+pub(super) fn secret<const N: usize>(entries: [(&str, &str); N]) -> SecretData {
+    BTreeMap::from(entries.map(|(key, value)| (key.to_owned(), value.as_bytes().to_vec())))
+}
+
+/// Whether the Secret must be created. One that exists without `key` is an error.
+fn is_missing(found: Option<&FoundSecret>, secret: String, key: &'static str) -> Result<bool, KeysError> {
+    match found {
+        Some(found) if text(&found.data, key).is_none() => Err(KeysError::Incomplete { secret, key }),
+        found => Ok(found.is_none()),
+    }
+}

@@ -1,0 +1,202 @@
+//! Scales in, one server at a time, from the highest ordinal. Only [`take`] needs a client.
+//!
+//! ```text
+//! mark the claim ─> move leadership away ─> drain the pod ─> remove the voter ─> remove the pod ─> delete the claim
+//! ```
+//!
+//! Invariants
+//! - Only a marked claim is deleted, and only when its server is neither a pod nor a Raft peer.
+//! - The removal of a marked server is completed even if the spec is reverted, because a removed id never returns.
+
+use std::time::{Duration, SystemTime};
+
+use http::Method;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use kube::api::{Patch, PatchParams};
+use lictor_crds::datacenter::ConsulDatacenter;
+use serde_json::{Value, json};
+
+use super::apply::same_uid;
+use super::conditions::Row;
+use super::fetch::Observed;
+use super::{ApiError, Error, Pass, volumes, whole_second};
+use crate::k8s::names::{MANAGED_BY, Names};
+use crate::servers::Call;
+
+/// The largest value of `spec.servers.replicas`.
+const REPLICAS_MAX: i32 = 5;
+/// Bound on the servers that a StatefulSet scaled by hand can add.
+const ORDINALS_MAX: i32 = 16;
+/// Annotation of the claim of a server that is being removed.
+const LEAVING: &str = "lictor.dev/leaving";
+/// Annotation with the time at which a pod was taken out of the Services.
+const DRAINED_AT: &str = "lictor.dev/drained-at";
+/// Time for every node to stop sending new connections to a drained pod.
+const DRAIN_TIME: Duration = Duration::from_secs(6);
+
+/// The next step of a scale-in.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// There is nothing to remove.
+    Done,
+    /// The previous step takes effect by itself.
+    Wait(String),
+    /// Removing a server is not safe now.
+    Blocked(String),
+    Mark(i32),
+    TransferLeadership {
+        to: String,
+        id: String,
+    },
+    Drain(i32),
+    RemovePeer {
+        name: String,
+        id: String,
+    },
+    /// Lowers the StatefulSet's replicas to this ordinal.
+    RemovePod(i32),
+    DeleteClaim(i32),
+}
+
+/// The number of servers that belong to the datacenter now. It exceeds the spec until a scale-in has removed them.
+///
+/// A volume counts as a server, because its server may be a voter: after hibernation, or in a recreated datacenter.
+pub(super) fn size(datacenter: &ConsulDatacenter, found: &Observed) -> i32 {
+    let (names, running) = (Names::of(datacenter), found.replicas().min(ORDINALS_MAX));
+    let counts =
+        |claim: &PersistentVolumeClaim| claim.metadata.deletion_timestamp.is_none() && (running == 0 || !leaves(claim));
+    let highest = (0..REPLICAS_MAX).rfind(|ordinal| found.claim(&names.claim(*ordinal)).is_some_and(counts));
+    let present = running.max(highest.map_or(0, |ordinal| ordinal + 1));
+    let may_grow = running == 0 || leaving(&names, found).is_none();
+    if may_grow { present.max(datacenter.spec.servers.replicas) } else { present }
+}
+
+/// Decides the next step.
+pub(super) fn next(pass: &Pass<'_>) -> Step {
+    let Pass { names, found, observation, size, .. } = pass;
+    let ordinal = match leaving(names, found) {
+        None if *size <= pass.datacenter.spec.servers.replicas => return Step::Done,
+        leaving => leaving.unwrap_or_default().max(size - 1),
+    };
+    let name = names.pod(ordinal);
+    let Some(claim) = found.claim(&names.claim(ordinal)) else {
+        return Step::Wait(format!("waiting for the StatefulSet to create the claim of {name}"));
+    };
+    let has_bootstrapped = pass.datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
+    if observation.leader().is_none() && (has_bootstrapped || volumes::is_bound(claim)) {
+        return Step::Blocked(format!("removing {name} needs a leader"));
+    }
+    let peer = observation.peers.iter().find(|peer| peer.node == name);
+    if let Some(unhealthy) = peer.filter(|peer| peer.voter).and_then(|_| obstacle(pass, ordinal)) {
+        return Step::Blocked(format!("removing {name} waits until {unhealthy} is a healthy voter"));
+    }
+    if !leaves(claim) {
+        return Step::Mark(ordinal);
+    }
+    let pod = found.pod(&name);
+    let Some(peer) = peer else {
+        return match pod {
+            _ if ordinal < *size => Step::RemovePod(ordinal),
+            None if claim.metadata.deletion_timestamp.is_none() => Step::DeleteClaim(ordinal),
+            _ => Step::Wait(format!("waiting for Kubernetes to delete the pod and the claim of {name}")),
+        };
+    };
+    if let Some(first) = observation.voters().find(|voter| peer.leader && voter.node == names.pod(0)) {
+        return Step::TransferLeadership { to: first.node.clone(), id: first.id.clone() };
+    }
+    match pod.map(drained_at) {
+        Some(None) => Step::Drain(ordinal),
+        Some(Some(time)) if pass.now < time + DRAIN_TIME => Step::Wait(format!("waiting for clients to leave {name}")),
+        _ => Step::RemovePeer { name, id: peer.id.clone() },
+    }
+}
+
+/// Takes `step`, except for `RemovePod`, which is part of applying the StatefulSet. Returns the condition.
+pub(super) async fn take(pass: &Pass<'_>, step: &Step) -> Result<Row, Error> {
+    let (names, params) = (&pass.names, PatchParams::default());
+    let note = match step {
+        Step::Done => return Ok(idle(pass)),
+        Step::Wait(message) => return Ok(Row::new("ScaleOperationComplete", false, "ScalingIn", message)),
+        Step::Blocked(message) => return Ok(Row::new("ScaleOperationComplete", false, "ScaleInBlocked", message)),
+        Step::Mark(ordinal) => {
+            let (claim, patch) = (names.claim(*ordinal), json!({ "metadata": { "annotations": { LEAVING: "true" } } }));
+            let marked = pass.api::<PersistentVolumeClaim>().patch(&claim, &params, &Patch::Merge(patch)).await;
+            marked.map_err(ApiError::of("annotate PersistentVolumeClaim", &claim))?;
+            format!("removing server {}", names.pod(*ordinal))
+        }
+        Step::TransferLeadership { to, id } => {
+            at_leader(pass, Method::POST, "/v1/operator/raft/transfer-leader", &[("id", id)]).await?;
+            format!("transferred leadership to {to}")
+        }
+        Step::Drain(ordinal) => {
+            // The Services for clients select this label, and the StatefulSet does not.
+            let (pod, now) = (names.pod(*ordinal), whole_second(pass.now).to_string());
+            let patch = json!({ "metadata": { "labels": { MANAGED_BY: null }, "annotations": { DRAINED_AT: now } } });
+            let drained = pass.api::<Pod>().patch(&pod, &params, &Patch::Merge(patch)).await;
+            drained.map_err(ApiError::of("relabel Pod", &pod))?;
+            format!("took {pod} out of the client Services")
+        }
+        Step::RemovePeer { name, id } => {
+            at_leader(pass, Method::DELETE, "/v1/operator/raft/peer", &[("id", id)]).await?;
+            format!("removed {name} from Raft")
+        }
+        Step::RemovePod(ordinal) => format!("stopping pod {}", names.pod(*ordinal)),
+        Step::DeleteClaim(ordinal) => {
+            // Otherwise the member and its catalog node stay for 72 hours. It is unknown if it never started.
+            let path = format!("/v1/agent/force-leave/{}", names.pod(*ordinal));
+            if let Err(error) = at_leader(pass, Method::PUT, &path, &[("prune", "true")]).await {
+                tracing::info!(error = super::chain(&error), "did not remove the server from the member list");
+            }
+            let claim = names.claim(*ordinal);
+            let uid = pass.found.claim(&claim).and_then(ResourceExt::uid);
+            let deleted = pass.api::<PersistentVolumeClaim>().delete(&claim, &same_uid(uid)).await;
+            deleted.map_err(ApiError::of("delete PersistentVolumeClaim", &claim))?;
+            format!("deleted volume {claim}")
+        }
+    };
+    pass.normal("ScalingIn", &note).await;
+    Ok(Row::new("ScaleOperationComplete", false, "ScalingIn", note))
+}
+
+/// The condition while no server is leaving. New servers join and are promoted by themselves.
+fn idle(pass: &Pass<'_>) -> Row {
+    let (voters, wanted) = (pass.observation.voters().count(), pass.observation.servers.len());
+    if (1..wanted).contains(&voters) {
+        return Row::new("ScaleOperationComplete", false, "ScalingOut", format!("{voters} of {wanted} servers vote"));
+    }
+    Row::new("ScaleOperationComplete", true, "NoScaleOperation", "no server is joining or leaving")
+}
+
+/// An unhealthy server that forbids removing the voter `ordinal`: one that stays, or one that the next quorum needs.
+fn obstacle(pass: &Pass<'_>, ordinal: i32) -> Option<String> {
+    let is_healthy = |ordinal: &i32| {
+        let name = pass.names.pod(*ordinal);
+        let stays = pass.found.pod(&name).is_some_and(|pod| pod.metadata.deletion_timestamp.is_none());
+        stays && pass.observation.is_healthy_voter(&name)
+    };
+    let first = (0..ordinal).find(|ordinal| !is_healthy(ordinal))?;
+    let has_quorum = (0..ordinal).filter(is_healthy).count() > pass.observation.voters().count().saturating_sub(1) / 2;
+    (first < pass.datacenter.spec.servers.replicas || !has_quorum).then(|| pass.names.pod(first))
+}
+
+async fn at_leader(pass: &Pass<'_>, method: Method, path: &str, query: &[(&str, &str)]) -> Result<(), Error> {
+    let failed = |source| Error::Servers { request: format!("{method} {path}"), source };
+    let (servers, ordinal) = pass.leader().ok_or_else(|| failed(None))?;
+    let call = Call { ordinal, method: method.clone(), path, query, body: Value::Null };
+    servers.api.send(&servers.names, &servers.access, call).await.map(drop).map_err(|error| failed(Some(error)))
+}
+
+/// The highest ordinal with a marked claim.
+fn leaving(names: &Names, found: &Observed) -> Option<i32> {
+    (1..ORDINALS_MAX).rfind(|ordinal| found.claim(&names.claim(*ordinal)).is_some_and(leaves))
+}
+
+fn leaves(claim: &PersistentVolumeClaim) -> bool {
+    claim.annotations().contains_key(LEAVING)
+}
+
+fn drained_at(pod: &Pod) -> Option<SystemTime> {
+    pod.annotations().get(DRAINED_AT)?.parse::<Timestamp>().ok().map(SystemTime::from)
+}

@@ -1,0 +1,178 @@
+//! Computes and writes the resource's status. Only [`report`] needs a client.
+//!
+//! An unchanged status is not written: each write triggers a reconcile, which would write again.
+
+use std::time::SystemTime;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Resource, ResourceExt};
+use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus, Quorum};
+use serde_json::{Value, json};
+
+use super::conditions::{self, Row};
+use super::servers::Observation;
+use super::validate::ValidationError;
+use super::{Context, Pass};
+use crate::k8s::names::Names;
+
+/// Field manager for the status, separate from the one for all other resources.
+const STATUS_MANAGER: &str = "lictor-operator-status";
+/// The status fields that the CRD of 0.1.0 has.
+const FIRST_FIELDS: &str =
+    "observedGeneration replicas readyReplicas selector bootstrapped leader quorum members serverCa conditions";
+/// The conditions whose every change of reason is an Event. A scale-in publishes its steps itself.
+const OPERATIONS: [&str; 6] =
+    ["ScaleOperationComplete", "Federated", "RolloutComplete", "TLSReady", "GossipConverged", "Hibernated"];
+/// The reasons of conditions that a user should act on.
+const WARNINGS: &str = "PassFailed UpdateRefused AclSyncFailed GrowthRefused AliasTaken Halted ScaleInBlocked CaUnusable CaExpiring \
+     BackupOverdue";
+
+/// The result of a reconcile, from which the status is computed.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// Why nothing was applied.
+    pub refusal: Option<ValidationError>,
+    /// The reason and message of a step that failed without failing the reconcile.
+    pub obstacle: Option<(&'static str, String)>,
+    pub stateful_set: Option<StatefulSet>,
+    /// Whether outdated servers keep running until a user approves the update.
+    pub awaits_approval: bool,
+    /// The conditions of single operations. One that is absent keeps its previous value.
+    pub rows: Vec<Row>,
+    /// The previous status, with the fields that the steps have changed.
+    pub status: ConsulDatacenterStatus,
+}
+
+impl Outcome {
+    /// Whether the StatefulSet is fully rolled out and ready.
+    pub(super) fn is_rolled_out(&self) -> bool {
+        let Some(set) = &self.stateful_set else { return false };
+        let (Some(spec), Some(status)) = (&set.spec, &set.status) else { return false };
+        status.observed_generation == set.metadata.generation
+            && status.ready_replicas == spec.replicas
+            && status.updated_replicas == spec.replicas
+    }
+}
+
+/// The status after a completed reconcile.
+pub(super) fn status(pass: &Pass<'_>, outcome: &Outcome) -> ConsulDatacenterStatus {
+    let Pass { datacenter, observation, .. } = pass;
+    let pods = outcome.stateful_set.as_ref().and_then(|set| set.status.as_ref());
+    let mut status = ConsulDatacenterStatus {
+        observed_generation: datacenter.metadata.generation,
+        replicas: pods.map_or(0, |pods| pods.replicas),
+        ready_replicas: pods.and_then(|pods| pods.ready_replicas).unwrap_or_default(),
+        selector: Some(pass.names.selector_text()),
+        bootstrapped: outcome.status.bootstrapped || observation.leader().is_some(),
+        leader: observation.leader().map(str::to_owned),
+        quorum: Some(quorum(datacenter.spec.servers.replicas, observation)),
+        ..outcome.status.clone()
+    };
+    for row in conditions::summary(datacenter, &status, outcome).into_iter().chain(outcome.rows.iter().cloned()) {
+        set(&mut status, row.stamped(datacenter, pass.now));
+    }
+    status
+}
+
+/// The status after a failed reconcile: the previous status, with the error in the `Reconciling` condition.
+pub(super) fn failed(datacenter: &ConsulDatacenter, why: String, now: SystemTime) -> ConsulDatacenterStatus {
+    let mut status = datacenter.status.clone().unwrap_or_default();
+    let updated = Row::new("Reconciling", true, "PassFailed", why).stamped(datacenter, now);
+    // Ignore digits: ports and resource versions in an error differ on every attempt.
+    let words = |condition: &Condition| {
+        let message = condition.message.replace(|letter: char| letter.is_ascii_digit(), "");
+        (condition.reason.clone(), condition.observed_generation, message)
+    };
+    if conditions::previous(datacenter, "Reconciling").is_none_or(|before| words(before) != words(&updated)) {
+        set(&mut status, updated);
+    }
+    status
+}
+
+/// Whether the datacenter can change only through its spec, a user or a failure.
+pub(super) fn is_settled(status: &ConsulDatacenterStatus) -> bool {
+    status.conditions.iter().any(|condition| condition.type_ == "Reconciling" && condition.status == "False")
+        && !status.conditions.iter().any(|condition| condition.type_ == "QuorumHealthy" && condition.status == "False")
+}
+
+/// Writes the status if it changed, and publishes an Event for each transition that a user would want to find later.
+pub(super) async fn report(
+    context: &Context,
+    datacenter: &ConsulDatacenter,
+    status: ConsulDatacenterStatus,
+) -> Result<(), kube::Error> {
+    if datacenter.status.as_ref() == Some(&status) {
+        return Ok(());
+    }
+    let mut patch = json!({
+        "apiVersion": ConsulDatacenter::api_version(&()),
+        "kind": ConsulDatacenter::kind(&()),
+        "metadata": { "name": datacenter.name_any() },
+        "status": status,
+    });
+    if let Some(fields) = patch["status"].as_object_mut() {
+        // Catalog sync writes this field itself, so the copy here may be outdated.
+        fields.remove("sync");
+    }
+    let datacenters = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &Names::of(datacenter).namespace);
+    let params = PatchParams::apply(STATUS_MANAGER).force();
+    let (name, regarding) = (datacenter.name_any(), datacenter.object_ref(&()));
+    match datacenters.patch_status(&name, &params, &Patch::Apply(&patch)).await {
+        // `helm upgrade` does not upgrade CRDs, and the servers must be reconciled until someone does.
+        Err(kube::Error::Api(error)) if error.message.contains("field not declared in schema") => {
+            if let Some(fields) = patch["status"].as_object_mut() {
+                fields.retain(|field, _| FIRST_FIELDS.split(' ').any(|known| known == field));
+                let members = fields.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
+                for member in members.filter_map(Value::as_object_mut) {
+                    member.retain(|field, _| field != "version" && field != "zone");
+                }
+            }
+            datacenters.patch_status(&name, &params, &Patch::Apply(&patch)).await?;
+            let note = "the ConsulDatacenter CRD is older than the operator: apply the chart's crds/ to use new fields";
+            context.events.warning(&regarding, "CrdOutdated", note).await;
+        }
+        patched => drop(patched?),
+    }
+    for Condition { type_, status, reason, message, .. } in &status.conditions {
+        let before = conditions::previous(datacenter, type_);
+        if before.is_some_and(|before| before.reason == *reason) {
+            continue;
+        }
+        let is_operation = OPERATIONS.contains(&type_.as_str()) && before.is_some() && reason != "ScalingIn";
+        match (type_.as_str(), status.as_str()) {
+            ("Ready", "True") => context.events.normal(&regarding, "Ready", message).await,
+            ("QuorumHealthy", "False") => context.events.warning(&regarding, "QuorumLost", message).await,
+            ("Federated", "False") if before.is_some_and(|before| before.status == "True") => {
+                context.events.warning(&regarding, reason, message).await
+            }
+            ("Stalled", "True") => context.events.warning(&regarding, reason, message).await,
+            _ if WARNINGS.split(' ').any(|it| it == reason) => {
+                context.events.warning(&regarding, reason, message).await
+            }
+            (_, "True") if is_operation => context.events.normal(&regarding, type_, message).await,
+            _ if is_operation => context.events.normal(&regarding, reason, message).await,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn set(status: &mut ConsulDatacenterStatus, condition: Condition) {
+    match status.conditions.iter_mut().find(|before| before.type_ == condition.type_) {
+        Some(before) => *before = condition,
+        None => status.conditions.push(condition),
+    }
+}
+
+fn quorum(replicas: i32, observation: &Observation) -> Quorum {
+    // Without a leader the voters are unknown, so assume the desired replica count.
+    let voters = match observation.voters().count() {
+        0 => replicas,
+        count => i32::try_from(count).unwrap_or(i32::MAX),
+    };
+    let healthy = observation.voters().filter(|peer| observation.is_healthy_voter(&peer.node)).count();
+    let healthy = i32::try_from(healthy).unwrap_or(i32::MAX);
+    Quorum { voters, healthy, needed: voters / 2 + 1, summary: format!("{healthy}/{voters}") }
+}

@@ -1,0 +1,288 @@
+//! A datacenter in a fake cluster: the API server, the StatefulSet controller, the kubelets and the Lictor servers.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime};
+
+use kube::runtime::controller::Action;
+use kube::runtime::reflector;
+use kube::runtime::watcher::Event;
+use lictor_runtime::{Clock, SeededRng};
+use serde_json::{Value, json};
+
+use super::fake_servers::{FakeServers, State};
+use crate::controllers::datacenter::{Context, Error, Memory, digest, reconcile, whole_second};
+use crate::k8s::events::Events;
+use crate::settings::OperatorSettings;
+use crate::testing::FakeApi;
+
+pub(super) const CORE: &str = "/api/v1/namespaces/consul";
+pub(super) const STATEFUL_SET: &str = "/apis/apps/v1/namespaces/consul/statefulsets/dc1-server";
+pub(super) const RESOURCE: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
+pub(super) const BINDING: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/lictor-tokenreview";
+pub(super) const WORKLOAD: &str = "/api/v1/namespaces/apps/pods/web";
+/// An image that never starts.
+pub(super) const BAD_IMAGE: &str = "bad:1";
+/// How much time passes in one tick.
+const TICK: Duration = Duration::from_secs(20);
+/// More ticks than any operation needs.
+pub(super) const TICKS_MAX: usize = 40;
+
+pub(super) struct TestClock(Mutex<SystemTime>);
+
+impl Clock for TestClock {
+    fn now(&self) -> SystemTime {
+        *self.0.lock().expect("not poisoned")
+    }
+}
+
+pub(super) struct World {
+    pub api: FakeApi,
+    servers: Arc<FakeServers>,
+    clock: Arc<TestClock>,
+    context: Arc<Context>,
+}
+
+impl World {
+    pub(super) fn new(spec: Value) -> Self {
+        let api = FakeApi::default();
+        api.hold(RESOURCE, json!({
+            "apiVersion": "lictor.dev/v1alpha1",
+            "kind": "ConsulDatacenter",
+            "metadata": { "name": "dc1", "namespace": "consul", "uid": "7d0c", "generation": 1, "creationTimestamp": "2030-03-17T17:46:40Z" },
+            "spec": spec,
+        }));
+        api.hold(BINDING, json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "ClusterRoleBinding",
+            "metadata": { "name": "lictor-tokenreview" },
+            "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "lictor-tokenreview" },
+        }));
+        let clock = Arc::new(TestClock(Mutex::new(SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000))));
+        let servers = Arc::new(FakeServers::new(api.clone(), clock.clone()));
+        let context = context(&api, &servers, &clock, 7);
+        Self { api, servers, clock, context }
+    }
+
+    /// A datacenter that is Ready.
+    pub(super) async fn ready(spec: Value) -> Self {
+        let world = Self::new(spec);
+        world.settle().await;
+        world
+    }
+
+    /// Replaces the operator with one that remembers nothing and generates other keys.
+    pub(super) fn restart_operator(&mut self) {
+        self.api.kill_after(None);
+        self.context = context(&self.api, &self.servers, &self.clock, 8);
+    }
+
+    /// Reconciles once.
+    pub(super) async fn pass(&self) -> Result<Action, Error> {
+        let datacenter = serde_json::from_value(self.resource()).expect("a legal resource");
+        reconcile(Arc::new(datacenter), self.context.clone()).await
+    }
+
+    /// Reconciles once, then lets the cluster react.
+    pub(super) async fn step(&self) {
+        self.pass().await.expect("a reconcile");
+        self.tick();
+    }
+
+    /// Takes steps until the datacenter is Ready and nothing is in progress.
+    pub(super) async fn settle(&self) {
+        self.until("Reconciling", "Settled").await;
+    }
+
+    /// Takes steps until a condition has this reason.
+    pub(super) async fn until(&self, type_: &str, reason: &str) {
+        for _ in 0..TICKS_MAX {
+            self.step().await;
+            if self.condition(type_)["reason"] == reason {
+                return;
+            }
+        }
+        panic!("{type_} never became {reason}: {:#}", self.status());
+    }
+
+    /// Lets the StatefulSet controller, the kubelets and the servers catch up.
+    pub(super) fn tick(&self) {
+        self.advance(TICK);
+        let Some(mut set) = self.api.object(STATEFUL_SET) else { return };
+        let replicas = set["spec"]["replicas"].as_i64().expect("replicas");
+        let revision = digest(&set["spec"]["template"]);
+        for ordinal in 0..7 {
+            match self.api.object(&pod(ordinal)) {
+                Some(_) if ordinal >= replicas => self.api.lose(&pod(ordinal)),
+                None if ordinal < replicas => self.create_pod(&set, ordinal, &revision),
+                _ => {}
+            }
+        }
+        self.run_jobs();
+        self.servers.tick();
+        let (mut ready, mut updated) = (0, 0);
+        for ordinal in 0..replicas {
+            let mut object = self.api.object(&pod(ordinal)).expect("created");
+            let is_ready = self.servers().has_leader(ordinal);
+            ready += i32::from(is_ready);
+            updated += i32::from(object["metadata"]["labels"]["controller-revision-hash"] == revision);
+            object["status"] =
+                json!({ "conditions": [{ "type": "Ready", "status": if is_ready { "True" } else { "False" } }] });
+            if object["spec"]["containers"][0]["image"] == BAD_IMAGE {
+                let waiting = json!({ "waiting": { "reason": "ImagePullBackOff" } });
+                object["status"]["containerStatuses"] = json!([{ "name": "server", "state": waiting }]);
+            }
+            self.api.hold(&pod(ordinal), object);
+        }
+        set["status"] = json!({
+            "replicas": replicas, "readyReplicas": ready, "updatedReplicas": updated, "updateRevision": revision,
+            "observedGeneration": set["metadata"]["generation"],
+        });
+        self.api.hold(STATEFUL_SET, set);
+    }
+
+    fn run_jobs(&self) {
+        for (path, job) in self.api.objects() {
+            if path.contains("/jobs/") && job["status"].is_null() {
+                assert!((0..7).all(|ordinal| self.api.object(&pod(ordinal)).is_none()), "a server still runs");
+                let claim =
+                    job["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"].as_str();
+                let ordinal = claim.and_then(|name| name.strip_prefix("data-dc1-server-")?.parse().ok());
+                let type_ =
+                    if self.servers().recover(ordinal.expect("a server's claim")) { "Complete" } else { "Failed" };
+                self.patch(&path, json!({ "status": { "conditions": [{ "type": type_, "status": "True" }] } }));
+            }
+        }
+    }
+
+    /// Deletes a server's claim and pod. It comes back with an empty volume.
+    pub(super) fn lose_volume(&self, ordinal: i64) {
+        self.api.lose(&claim(ordinal));
+        self.api.lose(&pod(ordinal));
+    }
+
+    /// Creates or recreates an injected pod, which gets the CAs in the status.
+    pub(super) fn admit_workload(&self) {
+        let sidecar = json!({
+            "name": "lictor-sidecar",
+            "args": ["sidecar", "-server-address=dc1-server.consul.svc.cluster.local:8300"],
+            "env": [{ "name": "LICTOR_CA_PEM", "value": self.status()["serverCa"] }],
+        });
+        let metadata = json!({ "name": "web", "labels": { "lictor.dev/injected": "true" } });
+        self.api.hold(WORKLOAD, json!({ "metadata": metadata, "spec": { "initContainers": [sidecar] } }));
+    }
+
+    pub(super) fn now(&self) -> SystemTime {
+        self.clock.now()
+    }
+
+    fn create_pod(&self, set: &Value, ordinal: i64, revision: &str) {
+        if self.api.object(&claim(ordinal)).is_none() {
+            let mut object = set["spec"]["volumeClaimTemplates"][0].clone();
+            object["metadata"]["name"] = json!(format!("data-dc1-server-{ordinal}"));
+            object["status"] = json!({ "phase": "Bound" });
+            self.api.hold(&claim(ordinal), object);
+        }
+        let mut object = set["spec"]["template"].clone();
+        object["metadata"]["name"] = json!(format!("dc1-server-{ordinal}"));
+        object["metadata"]["creationTimestamp"] = json!(whole_second(self.clock.now()).to_string());
+        object["metadata"]["labels"]["controller-revision-hash"] = json!(revision);
+        self.api.hold(&pod(ordinal), object);
+    }
+
+    pub(super) fn advance(&self, by: Duration) {
+        *self.clock.0.lock().expect("not poisoned") += by;
+    }
+
+    /// Merges `patch` into the object at `path`.
+    pub(super) fn patch(&self, path: &str, patch: Value) {
+        let mut object = self.api.object(path).expect("stored");
+        json_patch::merge(&mut object, &patch);
+        self.api.hold(path, object);
+    }
+
+    /// Merges `patch` into the spec.
+    pub(super) fn edit(&self, patch: Value) {
+        self.patch(RESOURCE, json!({ "spec": patch }));
+    }
+
+    pub(super) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    pub(super) fn servers(&self) -> MutexGuard<'_, State> {
+        self.servers.state()
+    }
+
+    pub(super) fn resource(&self) -> Value {
+        self.api.object(RESOURCE).expect("stored")
+    }
+
+    pub(super) fn status(&self) -> Value {
+        self.resource()["status"].take()
+    }
+
+    pub(super) fn condition(&self, type_: &str) -> Value {
+        let conditions = self.status()["conditions"].as_array().cloned().unwrap_or_default();
+        conditions.into_iter().find(|condition| condition["type"] == type_).unwrap_or_default()
+    }
+
+    /// The object at `path` below the namespace's core API, or `null`.
+    pub(super) fn core(&self, path: &str) -> Value {
+        self.api.object(&format!("{CORE}/{path}")).unwrap_or_default()
+    }
+
+    /// The pod spec in the StatefulSet.
+    pub(super) fn pod_spec(&self) -> Value {
+        self.api.object(STATEFUL_SET).expect("applied")["spec"]["template"]["spec"].take()
+    }
+
+    /// A JSON file in a ConfigMap.
+    pub(super) fn file(&self, config_map: &str, file: &str) -> Value {
+        serde_json::from_str(self.core(&format!("configmaps/{config_map}"))["data"][file].as_str().expect("text"))
+            .expect("JSON")
+    }
+
+    /// The notes of the Events with this reason, oldest first.
+    pub(super) fn events(&self, reason: &str) -> Vec<String> {
+        let objects = self.api.objects().into_iter().filter(|(path, _)| path.contains("/events/"));
+        let events = objects.map(|(_, event)| event).filter(|event| event["reason"] == reason);
+        events.map(|event| event["note"].as_str().expect("a note").to_owned()).collect()
+    }
+
+    /// The servers that were evicted since the writes were last taken, in order.
+    pub(super) fn take_evicted(&self) -> Vec<String> {
+        let writes = self.api.take_writes();
+        let evicted = writes.iter().filter_map(|write| write.strip_suffix("/eviction")?.rsplit('/').next());
+        evicted.map(str::to_owned).collect()
+    }
+}
+
+fn context(api: &FakeApi, servers: &Arc<FakeServers>, clock: &Arc<TestClock>, seed: u64) -> Arc<Context> {
+    let (known, mut writer) = reflector::store();
+    let datacenter = serde_json::from_value(api.object(RESOURCE).expect("stored")).expect("a legal resource");
+    writer.apply_watcher_event(&Event::Apply(datacenter));
+    let settings = OperatorSettings::from_environment(|name| match name {
+        "LICTOR_LISTEN" | "LICTOR_TOKEN_REVIEW_BINDING" => None,
+        _ => Some("registry.example/lictor:1".to_owned()),
+    });
+    Arc::new(Context {
+        client: api.client(),
+        settings: Arc::new(settings.expect("legal")),
+        known,
+        servers: servers.clone(),
+        clock: clock.clone(),
+        random: Arc::new(SeededRng::new(seed)),
+        events: Events::new(api.client(), "operator-0"),
+        memory: Memory::default(),
+        serves_metrics: true,
+        backups: crate::controllers::backup::Watches::default(),
+    })
+}
+
+pub(super) fn pod(ordinal: i64) -> String {
+    format!("{CORE}/pods/dc1-server-{ordinal}")
+}
+
+pub(super) fn claim(ordinal: i64) -> String {
+    format!("{CORE}/persistentvolumeclaims/data-dc1-server-{ordinal}")
+}

@@ -1,0 +1,258 @@
+//! Fake Lictor servers behind their HTTP API. A server runs while its pod exists, and its Raft id is its volume.
+//!
+//! They panic where real ones would fail a client: a voter that is removed while it leads or gets requests, a
+//! certificate that a pod rejects, a gossip key that a member lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::SystemTime;
+
+use k8s_openapi::api::core::v1::Secret;
+use lictor_client::ClientError;
+use lictor_identity::{KeyedChain, Roots, RpcTrust};
+use lictor_runtime::Clock;
+use lictor_runtime::transport::Boxed;
+use rustls_pki_types::UnixTime;
+use serde_json::{Value, json};
+
+use super::cluster::{BAD_IMAGE, CORE, TestClock, WORKLOAD, claim, pod};
+use crate::k8s::names::Names;
+use crate::servers::{Access, Call, CallError, ServerApi};
+use crate::testing::FakeApi;
+
+pub(super) const ANONYMOUS: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";
+
+pub(super) struct FakeServers {
+    api: FakeApi,
+    clock: Arc<TestClock>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    /// The Raft id of each running server, by ordinal.
+    running: BTreeMap<i64, String>,
+    /// The Raft id of each voter, by ordinal.
+    pub voters: BTreeMap<i64, String>,
+    pub leader: Option<i64>,
+    /// Ordinals whose server does not run although its pod exists.
+    pub down: BTreeSet<i64>,
+    /// Ids that may never return.
+    removed: BTreeSet<String>,
+    /// The last log index of each ordinal, 0 by default.
+    pub last_index: BTreeMap<i64, u64>,
+    pub rejects_token: bool,
+    /// The version that every server reports.
+    pub version: Option<&'static str>,
+    /// Makes the recovery Job fail.
+    pub is_corrupt: bool,
+    /// The gossip keys, the primary first.
+    pub keyring: Vec<String>,
+    /// The keys that one member has not received, because `drops_gossip` was set.
+    missed: BTreeSet<String>,
+    pub drops_gossip: bool,
+    /// Makes the kubelets slow to update the mounted Secret.
+    pub keeps_certificate: bool,
+    /// The certificate chain that the servers have loaded.
+    chain: Option<KeyedChain>,
+    /// Tokens and policies, by the path that reads them.
+    pub acl: BTreeMap<String, Value>,
+    /// Responses about other datacenters, by `PATH?QUERY`. Any other request with `dc` fails.
+    pub remote: BTreeMap<String, Value>,
+    /// Requests that changed something, in order.
+    pub writes: Vec<String>,
+}
+
+impl FakeServers {
+    pub(super) fn new(api: FakeApi, clock: Arc<TestClock>) -> Self {
+        let acl = BTreeMap::from([(ANONYMOUS.to_owned(), json!({}))]);
+        Self { api, clock, state: Mutex::new(State { acl, keyring: vec!["derived".to_owned()], ..State::default() }) }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+
+    /// Starts and stops servers with their pods, elects a leader, and promotes new servers.
+    pub(super) fn tick(&self) {
+        let mut state = self.state();
+        let id = |ordinal: i64| {
+            let starts = self.api.object(&pod(ordinal))?["spec"]["containers"][0]["image"] != BAD_IMAGE;
+            let id = self.api.object(&claim(ordinal))?["metadata"]["uid"].as_str()?.to_owned();
+            (starts && !state.down.contains(&ordinal) && !state.removed.contains(&id)).then_some((ordinal, id))
+        };
+        state.running = (0..7).filter_map(id).collect();
+        let tls = self.api.object(&format!("{CORE}/secrets/dc1-server-tls")).expect("applied before the servers");
+        let tls = serde_json::from_value::<Secret>(tls).expect("a Secret").data.expect("data");
+        let text = |key: &str| std::str::from_utf8(&tls[key].0).expect("PEM");
+        if !state.keeps_certificate {
+            state.chain = Some(KeyedChain::from_pem(text("tls.crt"), text("tls.key")).expect("a chain and its key"));
+        }
+        assert!(state.is_trusted_by(text("ca.crt"), self.clock.now()), "the servers reject each other");
+        if let Some(workload) = self.api.object(WORKLOAD) {
+            let ca_pem = workload["spec"]["initContainers"][0]["env"][0]["value"].as_str().expect("PEM");
+            assert!(state.is_trusted_by(ca_pem, self.clock.now()), "a sidecar rejects the servers");
+        }
+        let had_leader = state.leader.is_some() && state.down.is_empty();
+        let is_stopped = |(ordinal, _): (&i64, _)| self.api.object(&claim(*ordinal)).is_none();
+        assert!(!(had_leader && state.voters.iter().any(is_stopped)), "the volume of a voter was deleted");
+        state.elect();
+    }
+
+    /// Whether the client Service routes to this server.
+    fn is_endpoint(&self, ordinal: i64) -> bool {
+        let service = self.api.object(&format!("{CORE}/services/dc1-client")).expect("applied");
+        let mut selector = service["spec"]["selector"].as_object().expect("labels").iter();
+        self.api
+            .object(&pod(ordinal))
+            .is_some_and(|pod| selector.all(|(key, value)| pod["metadata"]["labels"][key] == *value))
+    }
+}
+
+impl State {
+    pub(super) fn has_leader(&self, ordinal: i64) -> bool {
+        self.leader.is_some() && self.running.contains_key(&ordinal)
+    }
+
+    /// Whether a client that trusts `ca_pem` accepts the servers' certificate.
+    pub(super) fn is_trusted_by(&self, ca_pem: &str, now: SystemTime) -> bool {
+        let trust = RpcTrust::new(Roots::from_pem(ca_pem).expect("CAs"), "dc1", "consul").expect("a legal name");
+        let now = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).expect("after 1970"));
+        self.chain.as_ref().is_some_and(|chain| trust.identify(chain.certificates(), now).is_ok())
+    }
+
+    /// `lictor operator recover` on this server's volume.
+    pub(super) fn recover(&mut self, ordinal: i64) -> bool {
+        if self.is_corrupt || self.voters.len() == 1 {
+            return false;
+        }
+        self.removed.extend(self.voters.iter().filter(|(other, _)| **other != ordinal).map(|(_, id)| id.clone()));
+        self.voters.retain(|other, _| *other == ordinal);
+        true
+    }
+
+    fn keyring(&mut self, method: &str, key: &str) -> Value {
+        match method {
+            "POST" => {
+                if !self.keyring.iter().any(|known| known == key) {
+                    self.keyring.push(key.to_owned());
+                }
+                self.missed = self.drops_gossip.then(|| key.to_owned()).into_iter().collect();
+            }
+            "PUT" => {
+                assert!(!self.missed.contains(key), "a member cannot decrypt the new primary key");
+                let position = self.keyring.iter().position(|known| known == key).expect("installed");
+                self.keyring.swap(0, position);
+            }
+            "DELETE" => {
+                assert_ne!(self.keyring[0], key, "the primary key is removed");
+                self.keyring.retain(|known| known != key);
+            }
+            _ => {}
+        }
+        let keys: BTreeMap<_, _> =
+            self.keyring.iter().map(|key| (key, 3 - i32::from(self.missed.contains(key)))).collect();
+        json!([{ "Keys": keys, "PrimaryKeys": { &self.keyring[0]: 3 }, "NumNodes": 3 }])
+    }
+
+    fn voter(&self, query: &[(&str, &str)]) -> i64 {
+        *self.voters.iter().find(|(_, id)| query == [("id", id.as_str())]).expect("the id of a voter").0
+    }
+
+    fn elect(&mut self) {
+        if self.voters.is_empty() {
+            self.voters = self.running.clone();
+        }
+        let is_up = |ordinal: &i64| self.running.get(ordinal) == self.voters.get(ordinal);
+        let up: Vec<i64> = self.voters.keys().copied().filter(is_up).collect();
+        let leader = self.leader.filter(|leader| up.contains(leader)).or(up.first().copied());
+        self.leader = leader.filter(|_| up.len() > self.voters.len() / 2);
+        if self.leader.is_some() {
+            self.voters.extend(self.running.clone());
+        }
+    }
+
+    fn answer(&mut self, Call { ordinal, method, path, query, body }: Call<'_>) -> Result<Value, (u16, &'static str)> {
+        if method != http::Method::GET {
+            self.writes.push(format!("{method} {path}"));
+        }
+        let pairs: Vec<_> = query.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        if let Some(response) = self.remote.get(&format!("{path}?{}", pairs.join("&"))) {
+            return Ok(response.clone());
+        }
+        match (method.as_str(), path) {
+            _ if query.iter().any(|(key, _)| *key == "dc") => return Err((500, "No path to datacenter")),
+            ("GET", "/v1/catalog/datacenters" | "/v1/agent/members") => return Ok(json!([])),
+            ("GET", "/v1/status/leader") => return Ok(json!(self.leader.as_ref().map(address).unwrap_or_default())),
+            ("GET", "/v1/status/peers") => {
+                let has_data = self.voters.get(&ordinal.into()) == self.running.get(&ordinal.into());
+                return Ok(json!(self.voters.keys().filter(|_| has_data).map(address).collect::<Vec<_>>()));
+            }
+            _ if self.rejects_token => return Err((403, "ACL not found")),
+            ("GET", "/v1/agent/self") => {
+                let index = self.last_index.get(&ordinal.into()).unwrap_or(&0).to_string();
+                let raft = json!({ "last_log_term": "2", "last_log_index": index });
+                return Ok(json!({ "Stats": { "raft": raft }, "Meta": { "lictor-version": self.version } }));
+            }
+            _ if self.leader.is_none() => return Err((500, "No cluster leader")),
+            ("GET", "/v1/operator/raft/configuration") => {
+                let peer = |(ordinal, id): (&i64, &String)| {
+                    let (node, leads) = (format!("dc1-server-{ordinal}"), self.leader == Some(*ordinal));
+                    json!({ "ID": id, "Node": node, "Leader": leads, "Voter": true })
+                };
+                return Ok(json!({ "Servers": self.voters.iter().map(peer).collect::<Vec<_>>() }));
+            }
+            ("POST", "/v1/operator/raft/transfer-leader") => self.leader = Some(self.voter(query)),
+            ("DELETE", "/v1/operator/raft/peer") => {
+                let ordinal = self.voter(query);
+                assert_ne!(self.leader, Some(ordinal), "the leader is removed");
+                self.removed.extend(self.voters.remove(&ordinal));
+                self.running.remove(&ordinal);
+                self.elect();
+                assert!(self.leader.is_some(), "the removal lost the quorum");
+            }
+            ("PUT", _) if path.starts_with("/v1/agent/force-leave/") || path.starts_with("/v1/agent/join/") => {}
+            ("PUT", _) if path.starts_with("/v1/kv/") => drop(self.remote.insert(format!("{path}?raw="), body)),
+            ("GET", _) if path.starts_with("/v1/kv/") => return Err((404, "")),
+            (method, "/v1/operator/keyring") => {
+                return Ok(self.keyring(method, body["Key"].as_str().unwrap_or_default()));
+            }
+            ("PUT", "/v1/acl/policy") => {
+                let (name, mut policy) = (body["Name"].as_str().expect("a name"), body.clone());
+                // With this id, a request by id finds the same entry.
+                policy["ID"] = json!(format!("name/{name}"));
+                self.acl.insert(format!("{path}/name/{name}"), policy);
+            }
+            ("PUT", "/v1/acl/token") => {
+                self.acl.insert(format!("{path}/{}", body["AccessorID"].as_str().expect("an accessor")), body);
+            }
+            ("PUT", ANONYMOUS) => drop(self.acl.insert(path.to_owned(), body)),
+            ("DELETE", _) if path.starts_with("/v1/acl/") => drop(self.acl.remove(path)),
+            ("GET", _) if path.starts_with("/v1/acl/") => {
+                return self.acl.get(path).cloned().ok_or((403, "ACL not found"));
+            }
+            _ => panic!("unexpected request {method} {path}"),
+        }
+        Ok(Value::Null)
+    }
+}
+
+impl ServerApi for FakeServers {
+    fn send<'a>(&'a self, _: &'a Names, access: &'a Access, call: Call<'a>) -> Boxed<'a, Result<Value, CallError>> {
+        assert!(access.token.len() == 36 || access.token == "anonymous");
+        let mut state = self.state();
+        if call.path == "/v1/operator/raft/peer" {
+            assert!(!self.is_endpoint(state.voter(call.query)), "a server is removed while it gets requests");
+        }
+        let is_reachable = self.api.admits(call.method != http::Method::GET)
+            && state.running.contains_key(&call.ordinal.into())
+            && state.is_trusted_by(&access.ca_pem, self.clock.now());
+        let rejected = |(status, body): (u16, &str)| ClientError::Status { status, body: body.to_owned() }.into();
+        let answer = if is_reachable { state.answer(call).map_err(rejected) } else { Err(CallError::TimedOut) };
+        Box::pin(std::future::ready(answer))
+    }
+}
+
+fn address(ordinal: &i64) -> String {
+    format!("dc1-server-{ordinal}.dc1-server.consul.svc.cluster.local:8300")
+}

@@ -1,0 +1,160 @@
+//! Reports problems of admitted pods as Events, and replaces pods that started before the CNI plugin.
+//!
+//! Admission warnings go to the client that creates a pod, which is usually a controller. The injector therefore also
+//! writes them into an annotation, and the leader publishes that as an Event once the pod exists.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{DeleteParams, EvictParams, Preconditions};
+use kube::{Api, Client};
+use lictor_redirect::RULES_MISSING_EXIT_CODE;
+
+use crate::k8s::cache::{CachedPod, CachedService, Caches};
+use crate::k8s::events::Events;
+use crate::webhook::injector::name_from_services;
+
+/// Minimum interval between passes.
+const DEBOUNCE: Duration = Duration::from_secs(1);
+/// Minimum interval between comparisons of derived names, which match every such pod against its namespace's Services.
+const NAME_INTERVAL: Duration = Duration::from_secs(10);
+/// A new leader does not repeat the warnings of pods that are older than this.
+const WARNING_AGE_MAX_SECONDS: i64 = 10 * 60;
+/// Age before which a pod without rules is not replaced. It limits the churn while the plugin is missing.
+const REPLACE_AFTER_SECONDS: i64 = 10;
+
+/// Runs while this replica is the leader.
+pub(crate) async fn keep(client: Client, events: Events, caches: Caches) {
+    tokio::join!(caches.pods.synced(), caches.services.synced());
+    tokio::join!(follow_pods(&client, &events, &caches), follow_names(&events, &caches));
+}
+
+async fn follow_pods(client: &Client, events: &Events, caches: &Caches) {
+    let mut changes = caches.pods.changes();
+    let mut warned = BTreeSet::new();
+    loop {
+        let (pods, now) = (caches.pods.all(), Timestamp::now().as_second());
+        let before = std::mem::take(&mut warned);
+        for pod in pods.iter().filter(|pod| now - pod.created_at < WARNING_AGE_MAX_SECONDS) {
+            let Some(warnings) = &pod.warnings else { continue };
+            warned.insert(pod.uid.clone());
+            for warning in warnings.lines().filter(|_| !before.contains(&pod.uid)) {
+                events.warning(&reference(pod), "InjectionWarning", warning).await;
+            }
+        }
+        for pod in pods.iter().filter(|pod| lacks_rules(pod, now)) {
+            replace(client, events, pod).await;
+        }
+        tokio::time::sleep(DEBOUNCE).await;
+        // A pod also becomes due for replacement by its age alone.
+        let _ = tokio::time::timeout(NAME_INTERVAL, changes.next()).await;
+    }
+}
+
+async fn follow_names(events: &Events, caches: &Caches) {
+    let mut changes = caches.services.changes();
+    let mut reported = BTreeSet::new();
+    loop {
+        let (before, pods) = (std::mem::take(&mut reported), caches.pods.all());
+        for of_namespace in pods.chunk_by(|one, other| one.namespace == other.namespace) {
+            let services = caches.services.in_namespace(&of_namespace[0].namespace);
+            for pod in of_namespace {
+                // Admission shares this runtime, and a namespace may have thousands of pods and Services.
+                tokio::task::coop::consume_budget().await;
+                let Some(note) = stale_name(pod, &services) else { continue };
+                if !before.contains(&pod.uid) {
+                    events.warning(&reference(pod), "ServiceNameStale", &note).await;
+                }
+                reported.insert(pod.uid.clone());
+            }
+        }
+        changes.next().await;
+        tokio::time::sleep(NAME_INTERVAL).await;
+    }
+}
+
+/// Whether the pod's sidecar found no redirection rules. Restarts cannot fix that: only a new pod runs the CNI plugin.
+fn lacks_rules(pod: &CachedPod, now: i64) -> bool {
+    let has_failed = pod.is_transparent && pod.sidecar_exit_code == Some(RULES_MISSING_EXIT_CODE.into());
+    has_failed && !pod.is_terminating && now - pod.created_at >= REPLACE_AFTER_SECONDS
+}
+
+async fn replace(client: &Client, events: &Events, pod: &CachedPod) {
+    let problem = "the pod has no redirection rules, because it started before the CNI plugin was ready on its node";
+    let action = if pod.is_controlled { "evicting it" } else { "delete it and create it again" };
+    events.warning(&reference(pod), "RedirectionMissing", &format!("{problem}; {action}")).await;
+    if !pod.is_controlled {
+        return;
+    }
+    let preconditions = Some(Preconditions { uid: Some(pod.uid.clone()), resource_version: None });
+    let delete_options = Some(DeleteParams { preconditions, ..DeleteParams::default() });
+    let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
+    if let Err(error) = pods.evict(&pod.name, &EvictParams { delete_options, ..EvictParams::default() }).await {
+        tracing::warn!(%error, namespace = pod.namespace, pod = pod.name, "failed to evict pod without redirection");
+    }
+}
+
+/// The note for a pod that would get another service name today.
+fn stale_name(pod: &CachedPod, services: &[Arc<CachedService>]) -> Option<String> {
+    let derived = pod.derived_name.as_ref().filter(|_| !pod.is_terminating)?;
+    let (old, new) = (&derived.name, name_from_services(services, &derived.labels, &derived.service_account)?);
+    (old != new).then(|| {
+        format!("the pod is the service {old:?}, but the Service {new:?} now selects it; restart it to use that name")
+    })
+}
+
+fn reference(pod: &CachedPod) -> ObjectReference {
+    ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Pod".to_owned()),
+        namespace: Some(pod.namespace.clone()),
+        name: Some(pod.name.clone()),
+        uid: Some(pod.uid.clone()),
+        ..ObjectReference::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn cached(pod: Value) -> CachedPod {
+        (&serde_json::from_value::<Pod>(pod).expect("a pod")).into()
+    }
+
+    #[test]
+    fn only_a_pod_whose_sidecar_found_no_rules_is_replaced() {
+        let pod = |exit_code: u8, started: bool| {
+            cached(json!({
+                "spec": { "containers": [], "initContainers": [
+                    { "name": "lictor-sidecar", "env": [{ "name": "LICTOR_REDIRECT", "value": "{}" }] },
+                ] },
+                "status": { "initContainerStatuses": [{
+                    "name": "lictor-sidecar", "image": "", "imageID": "", "ready": false, "restartCount": 1,
+                    "started": started, "lastState": { "terminated": { "exitCode": exit_code } },
+                }] },
+            }))
+        };
+        assert!(lacks_rules(&pod(RULES_MISSING_EXIT_CODE, false), 60));
+        assert!(!lacks_rules(&pod(RULES_MISSING_EXIT_CODE, false), 1), "too young");
+        assert!(!lacks_rules(&pod(RULES_MISSING_EXIT_CODE, true), 60), "it has started since");
+        assert!(!lacks_rules(&pod(1, false), 60), "another failure");
+    }
+
+    #[test]
+    fn name_is_stale_if_a_later_service_would_have_changed_it() {
+        let metadata = json!({ "labels": { "app": "web" }, "annotations": { "lictor.dev/derived-name": "web" } });
+        let pod = cached(json!({ "metadata": metadata }));
+        let service = |name: &str| {
+            let selector = [("app".to_owned(), "web".to_owned())].into();
+            [Arc::new(CachedService { name: name.to_owned(), selector, ..CachedService::default() })]
+        };
+        assert_eq!((stale_name(&pod, &[]), stale_name(&pod, &service("web"))), (None, None));
+        assert!(stale_name(&pod, &service("shop")).is_some_and(|note| note.contains("the Service \"shop\"")));
+    }
+}

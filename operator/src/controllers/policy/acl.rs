@@ -1,0 +1,139 @@
+//! Syncs `ConsulACLPolicy` and `ConsulACLToken` resources, as one of the jobs of `crate::controllers::policy`.
+//!
+//! ACL rows have no meta, so the end of a row's description records its resource and datacenter.
+//!
+//! Invariants
+//! - A policy, role or Secret that the operator did not create is never overwritten.
+//! - A revoked token's secret is never used again.
+
+mod grants;
+mod policies;
+#[cfg(test)]
+mod tests;
+mod tokens;
+
+use std::time::Duration;
+
+use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_crds::policy::Kind;
+use lictor_runtime::transport::Boxed;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::controllers::policy::pass::{Job, Pass, PassError, Progress};
+use crate::controllers::policy::resource::{Desired, Problem, Resource};
+
+const KINDS: &[Kind] = &[Kind::AclPolicy, Kind::AclToken];
+/// Maximum length of a policy's name on the servers.
+const POLICY_NAME_BYTES_MAX: usize = 128;
+
+/// The job.
+#[derive(Default)]
+pub(crate) struct Acls {
+    /// Whether the last pass found neither resources nor rows of theirs.
+    is_idle: bool,
+}
+
+/// The fields of a listed policy, role or token that the operator reads.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Row {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(rename = "AccessorID")]
+    accessor_id: String,
+    name: String,
+    description: String,
+    policies: Vec<Link>,
+    roles: Vec<Link>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Link {
+    #[serde(rename = "Name", default)]
+    name: String,
+}
+
+/// Validates the translated spec of the resource `name`, and completes `desired`.
+pub(crate) fn check(kind: Kind, name: &str, body: &Value, desired: Desired) -> Result<Desired, Problem> {
+    if kind == Kind::AclPolicy && (name.contains('.') || name.len() > POLICY_NAME_BYTES_MAX) {
+        let limit = format!("at most {POLICY_NAME_BYTES_MAX} characters and no dots");
+        return Err(Problem::invalid(format!("metadata.name: the name of an ACL policy has {limit}")));
+    }
+    let grantees = body["GrantTo"].as_array().into_iter().flatten().enumerate();
+    let grantees = grantees.flat_map(|(at, grantee)| {
+        let fields = [("namespace", "Namespace"), ("serviceAccount", "ServiceAccount")];
+        fields.map(|(field, key)| (format!("grantTo[{at}].{field}"), &grantee[key]))
+    });
+    let secret = [("secretName", "SecretName"), ("secretNamespace", "SecretNamespace")];
+    for (field, value) in grantees.chain(secret.map(|(field, key)| (field.to_owned(), &body[key]))) {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
+        if value.as_str().is_some_and(|text| !text.bytes().all(is_allowed) || text.starts_with(['.', '-'])) {
+            return Err(Problem::invalid(format!("spec.{field}: {value} is not the name of a Kubernetes object")));
+        }
+    }
+    Ok(Desired { body: Some(body.to_string()), ..desired })
+}
+
+impl Job for Acls {
+    fn name(&self) -> &'static str {
+        "ACLs"
+    }
+
+    fn kinds(&self) -> &'static [Kind] {
+        KINDS
+    }
+
+    fn interval(&self) -> Duration {
+        // A pass lists all tokens, one for each pod.
+        Duration::from_secs(10)
+    }
+
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>> {
+        Box::pin(self.sync(pass))
+    }
+}
+
+impl Acls {
+    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, PassError> {
+        let Pass { world, datacenter, servers, reporter } = *pass;
+        let has_resources = world.resources_of(datacenter, KINDS).len() > 0;
+        let listed = KINDS.iter().filter(|kind| world.manages(datacenter, **kind)).count();
+        if listed == 0 || self.is_idle && !has_resources {
+            return Ok(Progress::Done);
+        }
+        self.is_idle = false;
+        let policies: Vec<Row> = servers.get("/v1/acl/policies", &[]).await?;
+        let tokens: Vec<Row> = servers.get("/v1/acl/tokens", &[]).await?;
+        let (mut outcomes, existing) = policies::sync(pass, &policies).await?;
+        if world.manages(datacenter, Kind::AclPolicy) {
+            grants::sync(pass, &mut outcomes, &existing, &tokens).await?;
+        }
+        outcomes.extend(tokens::sync(pass, &tokens, &existing).await?);
+        let owns = |rows: &[Row], kind| rows.iter().any(|row| row.owner(kind, datacenter).is_some());
+        let has_rows = owns(&policies, Kind::AclPolicy) || owns(&tokens, Kind::AclToken);
+        self.is_idle = listed == KINDS.len() && !has_resources && !has_rows;
+        Ok(reporter.report(outcomes).await)
+    }
+}
+
+impl Row {
+    /// The resource of this kind that the operator of `datacenter` wrote the row for.
+    fn owner(&self, kind: Kind, datacenter: &ConsulDatacenter) -> Option<&str> {
+        let rest =
+            self.description.strip_suffix(']')?.strip_suffix(&datacenter.spec.datacenter)?.strip_suffix(" in ")?;
+        rest.rsplit_once('[')?.1.strip_prefix(kind.name())?.strip_prefix(' ')
+    }
+}
+
+/// A row's description: the user's `note`, followed by what [`Row::owner`] reads.
+fn description(note: &str, resource: &Resource, datacenter: &ConsulDatacenter) -> String {
+    let marked = format!("{note} [{} {} in {}]", resource.kind.name(), resource.id(), datacenter.spec.datacenter);
+    marked.trim_start().to_owned()
+}
+
+/// The spec of a valid resource, whose fields [`check`] has verified.
+fn spec<T: DeserializeOwned + Default>(resource: &Resource) -> T {
+    resource.body().and_then(|body| serde_json::from_str(body).ok()).unwrap_or_default()
+}

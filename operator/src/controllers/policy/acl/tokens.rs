@@ -1,0 +1,170 @@
+//! Syncs `ConsulACLToken` resources to ACL tokens and Secrets. A token's accessor ID is its resource's UID.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::{Api, ResourceExt};
+use lictor_crds::policy::Kind;
+use lictor_runtime::{Rng, SystemRng};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{Row, description, spec};
+use crate::controllers::policy::authorize::{Judgement, Owners, judge};
+use crate::controllers::policy::pass::{Pass, PassError, refusal};
+use crate::controllers::policy::resource::{Problem, Reason, Resource, split_id};
+use crate::controllers::policy::status::{Outcome, stored_in};
+
+const KINDS: &[Kind] = &[Kind::AclToken];
+/// The Secret's annotation with the resource that it belongs to.
+const OWNER: &str = "lictor.dev/owner";
+/// The Secret's key.
+const KEY: &str = "token";
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct TokenSpec {
+    policies: BTreeSet<String>,
+    service_identities: BTreeSet<String>,
+}
+
+/// Syncs all tokens. `policies` names the policies that exist.
+pub(super) async fn sync<'a>(
+    pass: &Pass<'a>,
+    tokens: &[Row],
+    policies: &BTreeSet<String>,
+) -> Result<Vec<Outcome<'a>>, PassError> {
+    let Pass { world, datacenter, servers, .. } = *pass;
+    for token in tokens {
+        let Some(owner) = token.owner(Kind::AclToken, datacenter) else { continue };
+        let tie = world.tie(datacenter, Kind::AclToken, owner, &|resource| resource.uid == token.accessor_id);
+        if pass.may_delete(Kind::AclToken, owner, tie).await? {
+            servers.delete(&format!("/v1/acl/token/{}", token.accessor_id), &[]).await?;
+            tracing::info!(accessor_id = token.accessor_id, owner, "revoked ACL token");
+        }
+    }
+    let accessors: BTreeSet<_> = tokens.iter().map(|token| token.accessor_id.as_str()).collect();
+    let holds = |resource: &Resource| accessors.contains(resource.uid.as_str());
+    let mut outcomes = Vec::new();
+    for Judgement { resource, verdict, .. } in judge(world, datacenter, KINDS, &Owners::new(), &holds) {
+        let written = match verdict {
+            Ok(()) => match write(pass, resource, holds(resource), policies).await {
+                Err(PassError::Kubernetes(kube::Error::Api(status))) => {
+                    let message = format!("failed to access Secret {}: {}", resource.target, status.message);
+                    Err(Problem::new(Reason::SecretError, message))
+                }
+                Err(PassError::Servers(error)) => refusal(Err(error))?,
+                written => written?,
+            },
+            Err(problem) => Err(problem),
+        };
+        let is_written = written == Ok(true);
+        outcomes.push(Outcome { is_written, ..Outcome::new(resource, written.map(|_| stored_in(datacenter))) });
+    }
+    Ok(outcomes)
+}
+
+/// Makes token and Secret agree with the spec and with each other. Returns whether that took a write.
+async fn write(
+    pass: &Pass<'_>,
+    resource: &Resource,
+    exists: bool,
+    policies: &BTreeSet<String>,
+) -> Result<Result<bool, Problem>, PassError> {
+    let (namespace, name) = split_id(&resource.target);
+    let secrets = Api::<Secret>::namespaced(pass.reporter.client.clone(), namespace);
+    let secret = secrets.get_opt(name).await?;
+    if secret.as_ref().is_some_and(|secret| secret.annotations().get(OWNER) != Some(&resource.id())) {
+        let message =
+            format!("Secret {} belongs to someone else: delete it, or change spec.secretName", resource.target);
+        return Ok(Err(Problem::new(Reason::Conflict, message)));
+    }
+    let path = format!("/v1/acl/token/{}", resource.uid);
+    let token: Value = if exists { pass.servers.get(&path, &[]).await? } else { Value::Null };
+    let delivered = secret.as_ref().and_then(|secret| secret.data.as_ref()?.get(KEY));
+    let is_delivered = delivered.is_some_and(|it| token["SecretID"].as_str().map(str::as_bytes) == Some(&it.0));
+    if exists && !is_delivered {
+        pass.servers.delete(&path, &[]).await?;
+        tracing::info!(resource = resource.id(), "revoked ACL token, because its Secret was deleted or changed");
+    }
+
+    let spec: TokenSpec = spec(resource);
+    if let Some(missing) = spec.policies.difference(policies).next() {
+        let message = format!("spec.policies: the ACL policy {missing:?} does not exist: create it");
+        return Ok(Err(Problem::new(Reason::ConsulAgentError, message)));
+    }
+    let rows = |key: &str, names: &BTreeSet<String>| names.iter().map(|name| json!({ key: name })).collect::<Value>();
+    let request = json!({
+        "AccessorID": resource.uid,
+        "Description": description("", resource, pass.datacenter),
+        "Policies": rows("Name", &spec.policies),
+        "ServiceIdentities": rows("ServiceName", &spec.service_identities),
+    });
+    if is_delivered {
+        if is_current(&token, &request) {
+            return Ok(Ok(false));
+        }
+        pass.servers.put(&path, &[], &request).await?;
+    } else {
+        issue(pass, &secrets, resource, request, secret).await?;
+    }
+    Ok(Ok(true))
+}
+
+/// Whether `token` grants what `request` does, and no more.
+fn is_current(token: &Value, request: &Value) -> bool {
+    let names = |of: &Value, list: &str, key: &str| -> BTreeSet<String> {
+        of[list].as_array().into_iter().flatten().map(|row| row[key].to_string()).collect()
+    };
+    let lists = [
+        ("Policies", "Name"),
+        ("ServiceIdentities", "ServiceName"),
+        ("Roles", "Name"),
+        ("NodeIdentities", "NodeName"),
+        ("TemplatedPolicies", "TemplateName"),
+    ];
+    token["Description"] == request["Description"]
+        && lists.iter().all(|(list, key)| names(token, list, key) == names(request, list, key))
+}
+
+/// Creates the token, then delivers it, so that a pod never starts with a token that the servers do not know.
+async fn issue(
+    pass: &Pass<'_>,
+    secrets: &Api<Secret>,
+    resource: &Resource,
+    mut request: Value,
+    old: Option<Secret>,
+) -> Result<(), PassError> {
+    let token = SystemRng.uuid();
+    request["SecretID"] = token.as_str().into();
+    pass.servers.put("/v1/acl/token", &[], &request).await?;
+    let (namespace, name) = split_id(&resource.target);
+    // An owner reference cannot cross namespaces.
+    let owner = (namespace == resource.namespace).then(|| OwnerReference {
+        api_version: resource.kind.api_version(),
+        kind: resource.kind.name().to_owned(),
+        name: resource.name.clone(),
+        uid: resource.uid.clone(),
+        ..OwnerReference::default()
+    });
+    let secret = Secret {
+        metadata: ObjectMeta {
+            name: Some(name.to_owned()),
+            annotations: Some(BTreeMap::from([(OWNER.to_owned(), resource.id())])),
+            owner_references: owner.map(|owner| vec![owner]),
+            resource_version: old.as_ref().and_then(ResourceExt::resource_version),
+            ..ObjectMeta::default()
+        },
+        data: Some(BTreeMap::from([(KEY.to_owned(), ByteString(token.into_bytes()))])),
+        ..Secret::default()
+    };
+    match old {
+        Some(_) => secrets.patch(name, &PatchParams::default(), &Patch::Merge(&secret)).await?,
+        None => secrets.create(&PostParams::default(), &secret).await?,
+    };
+    tracing::info!(resource = resource.id(), secret = resource.target, "issued ACL token");
+    Ok(())
+}

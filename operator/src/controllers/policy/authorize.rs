@@ -1,0 +1,133 @@
+//! Decides which resources may write their targets: the trust rules, and conflicts between resources. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use lictor_crds::datacenter::{ConsulDatacenter, Trust};
+use lictor_crds::policy::Kind;
+use lictor_types::intention::WILDCARD;
+
+use super::resource::{Problem, Reason, Resource};
+use super::snapshot::{World, full_name, is_admin};
+
+/// Who a service name belongs to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// The namespace whose pod first logged in as the service.
+    Namespace(String),
+    /// The service is registered, but not by a pod.
+    Outside,
+}
+
+/// The owners of service names, by lower-case name.
+pub(crate) type Owners = BTreeMap<String, Owner>;
+
+/// The decision on one resource.
+pub(crate) struct Judgement<'a> {
+    pub resource: &'a Arc<Resource>,
+    /// `Ok` if the resource is valid, permitted, and the winner for its target.
+    pub verdict: Result<(), Problem>,
+    /// Whether its target belongs to someone else, so that what it wrote earlier must be withdrawn.
+    pub is_trespassing: bool,
+}
+
+/// Judges the resources of these kinds that `datacenter` syncs. `holds` tests whether a resource wrote what the servers
+/// have for its target: such a resource keeps the target through a bad update.
+pub(crate) fn judge<'a>(
+    world: &'a World,
+    datacenter: &'a ConsulDatacenter,
+    kinds: &'a [Kind],
+    owners: &Owners,
+    holds: &dyn Fn(&Resource) -> bool,
+) -> Vec<Judgement<'a>> {
+    let mut judgements = Vec::new();
+    let mut winners: BTreeMap<(Kind, &str), &Resource> = BTreeMap::new();
+    for resource in world.resources_of(datacenter, kinds) {
+        let trespass = check_owner(datacenter, resource, owners);
+        let is_trespassing = trespass.is_err();
+        let permitted = check_namespace(world, datacenter, resource).and(trespass);
+        let may_hold = permitted.is_ok();
+        let verdict = permitted.and_then(|()| check_spec(datacenter, resource));
+        if verdict.is_ok() || may_hold && holds(resource) {
+            // Timestamps have whole seconds. In a tie the holder stays, and else the first by name.
+            let rank = |it: &Resource| (it.created_at, !holds(it));
+            let winner = winners.entry((resource.kind, &resource.target)).or_insert(resource);
+            if rank(resource) < rank(winner) {
+                *winner = resource;
+            }
+        }
+        judgements.push(Judgement { resource, verdict, is_trespassing });
+    }
+    for Judgement { resource, verdict, .. } in judgements.iter_mut().filter(|it| it.verdict.is_ok()) {
+        let winner = winners[&(resource.kind, resource.target.as_str())];
+        if (&winner.namespace, &winner.name) != (&resource.namespace, &resource.name) {
+            let (kind, id, target) = (winner.kind.name(), winner.id(), &winner.target);
+            let message = format!("the older {kind} {id} already defines {target:?}: merge the two, or delete one");
+            *verdict = Err(Problem::new(Reason::Conflict, message));
+        }
+    }
+    judgements
+}
+
+/// Whether the verdict on `resource` depends on who owns its target.
+pub(crate) fn depends_on_owner(datacenter: &ConsulDatacenter, resource: &Resource) -> bool {
+    is_restricted(datacenter, resource) && is_of_one_service(resource)
+}
+
+fn is_restricted(datacenter: &ConsulDatacenter, resource: &Resource) -> bool {
+    datacenter.spec.trust() == Trust::Owner && !is_admin(datacenter, &resource.namespace)
+}
+
+fn is_of_one_service(resource: &Resource) -> bool {
+    resource.kind.entry_kind().is_some_and(|kind| kind.starts_with("service-")) && resource.target != WILDCARD
+}
+
+fn check_namespace(world: &World, datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
+    let Resource { kind, namespace, .. } = resource;
+    if !kind.is_namespaced() || is_admin(datacenter, namespace) {
+        return Ok(());
+    }
+    let is_acl = matches!(kind, Kind::AclPolicy | Kind::AclToken);
+    if !is_acl && !world.is_member(datacenter, resource) {
+        let datacenter = full_name(datacenter);
+        let message = format!(
+            "namespace {namespace:?} is not a member of ConsulDatacenter {datacenter}: add it to spec.inject.namespaces"
+        );
+        return Err(Problem::new(Reason::NotPermitted, message));
+    }
+    if is_acl || is_restricted(datacenter, resource) && !is_of_one_service(resource) {
+        let what = if resource.target == WILDCARD { "the destination \"*\"" } else { kind.name() };
+        return Err(admin_only(datacenter, what));
+    }
+    Ok(())
+}
+
+fn check_owner(datacenter: &ConsulDatacenter, resource: &Resource, owners: &Owners) -> Result<(), Problem> {
+    let service = &resource.target;
+    match owners.get(service).filter(|_| depends_on_owner(datacenter, resource)) {
+        Some(Owner::Namespace(owner)) if *owner != resource.namespace => {
+            let message = format!("service {service:?} belongs to namespace {owner:?}: create this resource there");
+            Err(Problem::new(Reason::NotPermitted, message))
+        }
+        Some(Owner::Outside) => {
+            Err(admin_only(datacenter, &format!("service {service:?}, which is registered outside Kubernetes,")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_spec(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
+    match &resource.desired.as_ref().map_err(Problem::clone)?.admin_field {
+        Some(field) if is_restricted(datacenter, resource) => Err(admin_only(datacenter, field)),
+        _ => Ok(()),
+    }
+}
+
+fn admin_only(datacenter: &ConsulDatacenter, what: &str) -> Problem {
+    let (namespace, datacenter) = (datacenter.metadata.namespace.as_deref().unwrap_or_default(), full_name(datacenter));
+    let message = format!(
+        "{what} is reserved for admin namespaces: create this resource in {namespace:?}, or add its namespace to \
+         spec.config.adminNamespaces of ConsulDatacenter {datacenter}"
+    );
+    Problem::new(Reason::NotPermitted, message)
+}

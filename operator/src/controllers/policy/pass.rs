@@ -1,0 +1,92 @@
+//! One pass of one job over one datacenter.
+
+use std::time::Duration;
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::Api;
+use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_crds::policy::Kind;
+use lictor_runtime::transport::Boxed;
+
+use super::resource::{self, Problem, Reason, split_id};
+use super::servers::{CallError, Servers};
+use super::snapshot::{Tie, World};
+use super::status::Reporter;
+
+/// A task that repeats for each datacenter.
+pub(crate) trait Job: Send {
+    /// Its name in the log.
+    fn name(&self) -> &'static str;
+
+    /// The kinds whose status it writes.
+    fn kinds(&self) -> &'static [Kind];
+
+    /// The kinds whose changes start a pass, besides namespaces and CRDs.
+    fn triggers(&self) -> &'static [Kind] {
+        self.kinds()
+    }
+
+    /// The time between passes while nothing changes in Kubernetes.
+    fn interval(&self) -> Duration;
+
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>>;
+}
+
+/// The inputs of a pass.
+pub(crate) struct Pass<'a> {
+    pub world: &'a World,
+    pub datacenter: &'a ConsulDatacenter,
+    pub servers: &'a dyn Servers,
+    pub reporter: &'a Reporter,
+}
+
+/// Whether another pass should follow at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Progress {
+    Done,
+    More,
+}
+
+/// A pass ended early.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PassError {
+    #[error("Kubernetes API request failed")]
+    Kubernetes(#[from] kube::Error),
+    #[error(transparent)]
+    Servers(#[from] CallError),
+}
+
+impl Pass<'_> {
+    /// Whether what the resource `owner` wrote may be deleted. The API server must confirm that a resource is missing:
+    /// a new leader's cache may lag, and a CRD's deletion may arrive after those of its resources.
+    pub(crate) async fn may_delete(&self, kind: Kind, owner: &str, tie: Tie) -> Result<bool, PassError> {
+        if tie != Tie::Missing {
+            return Ok(tie == Tie::Moved);
+        }
+        let client = &self.reporter.client;
+        let (namespace, name) = split_id(owner);
+        // The owner comes from the servers, where any writer can set it.
+        let is_name = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+        if !is_name(namespace) || !is_name(name) || name.is_empty() || namespace.is_empty() == kind.is_namespaced() {
+            return Ok(false);
+        }
+        let found = resource::api(client, kind, namespace).get_metadata_opt(name).await?;
+        if found.is_some_and(|resource| resource.metadata.deletion_timestamp.is_none()) {
+            return Ok(false);
+        }
+        let definitions = Api::<CustomResourceDefinition>::all(client.clone());
+        let definition = definitions.get_metadata_opt(&kind.definition_name()).await?;
+        Ok(definition.is_some_and(|definition| definition.metadata.deletion_timestamp.is_none()))
+    }
+}
+
+/// Separates the refusal of one write, which is that resource's problem, from a failure that ends the pass.
+pub(crate) fn refusal<T>(result: Result<T, CallError>) -> Result<Result<T, Problem>, CallError> {
+    match result {
+        Ok(value) => Ok(Ok(value)),
+        Err(error @ CallError::Refused { status: 400 | 404.., .. }) => {
+            Ok(Err(Problem::new(Reason::ConsulAgentError, error.to_string())))
+        }
+        Err(error) => Err(error),
+    }
+}

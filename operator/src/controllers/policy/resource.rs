@@ -1,0 +1,176 @@
+//! A policy resource, trimmed and translated once when the watch delivers it.
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::api::{ApiResource, DynamicObject};
+use kube::{Api, Client, ResourceExt};
+use lictor_crds::policy::{Kind, VERSION};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::status::Status;
+use super::{entry, registrations, translate};
+
+/// The annotation that selects a datacenter, on a resource or on its namespace.
+pub(crate) const DATACENTER: &str = "lictor.dev/datacenter";
+/// The annotation that lets a resource adopt an equal entry that was written through the API.
+pub(crate) const MIGRATE_ENTRY: &str = "consul.hashicorp.com/migrate-entry";
+
+/// The fields of a resource that the operator reads.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Resource {
+    pub kind: Kind,
+    /// Empty for a cluster-scoped kind.
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    pub resource_version: String,
+    pub generation: i64,
+    /// Unix seconds; the maximum for a resource that is not stored yet.
+    pub created_at: i64,
+    /// Whether only finalizers keep it. It counts as deleted.
+    pub is_deleting: bool,
+    pub finalizers: Vec<String>,
+    /// The value of [`DATACENTER`].
+    pub datacenter: Option<String>,
+    /// A Registration's `spec.datacenter`.
+    pub consul_datacenter: Option<String>,
+    /// Whether it has [`MIGRATE_ENTRY`].
+    pub migrates: bool,
+    /// What it writes, in lower case: the name of an entry or policy, `node/id` of an instance, or `namespace/name` of
+    /// a token's Secret. Resources of one kind with the same target conflict. Known for most invalid resources too.
+    pub target: String,
+    pub desired: Result<Desired, Problem>,
+    pub status: Status,
+}
+
+/// A valid spec.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Desired {
+    /// Normalized JSON for the servers. `None` for intentions whose sources are all left out.
+    pub body: Option<String>,
+    /// Paths of the fields that have no effect.
+    pub unenforced: Vec<String>,
+    /// Path of a field that only admin namespaces may set.
+    pub admin_field: Option<String>,
+    /// Path of a field that takes effect only in sidecars that read HTTP.
+    pub http_field: Option<String>,
+}
+
+/// Why a condition is false.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Problem {
+    pub reason: Reason,
+    pub message: String,
+}
+
+/// The reason of a false condition. `Debug` gives its name in the status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    Invalid,
+    Unsupported,
+    NotPermitted,
+    Conflict,
+    NoDatacenter,
+    ConsulAgentError,
+    ExternallyManagedConfigError,
+    MigrationFailedError,
+    SecretError,
+    OldSidecar,
+    NotImplemented,
+}
+
+impl Problem {
+    pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(Reason::Invalid, message)
+    }
+}
+
+impl Resource {
+    /// Trims and translates `object`. Returns `None` if it is not a policy resource.
+    pub(crate) fn parse(object: &DynamicObject) -> Option<Self> {
+        let types = object.types.as_ref()?;
+        let kind = Kind::of(&types.api_version, &types.kind)?;
+        let namespace = object.namespace().filter(|_| kind.is_namespaced()).unwrap_or_default();
+        let (name, spec) = (object.name_any(), &object.data["spec"]);
+        let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+        let or = |value: &Value, default: &str| text(value).unwrap_or_else(|| default.to_owned());
+        let target = match kind {
+            Kind::ServiceIntentions => or(&spec["destination"]["name"], ""),
+            Kind::Registration => {
+                let id = or(&spec["service"]["id"], &or(&spec["service"]["name"], ""));
+                format!("{}/{id}", or(&spec["node"], ""))
+            }
+            Kind::AclToken => format!("{}/{}", or(&spec["secretNamespace"], &namespace), or(&spec["secretName"], "")),
+            _ => name.clone(),
+        };
+        let desired = translate::translate(kind, spec).and_then(|(body, desired)| match kind {
+            Kind::Registration => registrations::check(body, desired),
+            Kind::AclPolicy | Kind::AclToken => crate::controllers::policy::acl::check(kind, &name, &body, desired),
+            _ => entry::normalize(kind, &name, body, desired),
+        });
+        let metadata = &object.metadata;
+        Some(Self {
+            kind,
+            namespace,
+            name,
+            uid: object.uid().unwrap_or_default(),
+            resource_version: object.resource_version().unwrap_or_default(),
+            generation: metadata.generation.unwrap_or_default(),
+            created_at: metadata.creation_timestamp.as_ref().map_or(i64::MAX, |time| time.0.as_second()),
+            is_deleting: metadata.deletion_timestamp.is_some(),
+            finalizers: object.finalizers().to_vec(),
+            datacenter: object.annotations().get(DATACENTER).cloned(),
+            consul_datacenter: text(&spec["datacenter"]).filter(|_| kind == Kind::Registration),
+            migrates: object.annotations().get(MIGRATE_ENTRY).is_some_and(|value| value == "true"),
+            target: target.to_ascii_lowercase(),
+            desired,
+            // An unreadable status is overwritten like an absent one.
+            status: Status::deserialize(&object.data["status"]).unwrap_or_default(),
+        })
+    }
+
+    /// `namespace/name`, or the name alone if the kind is cluster-scoped. Entries record it as their owner.
+    pub(crate) fn id(&self) -> String {
+        if self.namespace.is_empty() { self.name.clone() } else { format!("{}/{}", self.namespace, self.name) }
+    }
+
+    /// The normalized JSON, if the spec is valid and stores anything.
+    pub(crate) fn body(&self) -> Option<&str> {
+        self.desired.as_ref().ok()?.body.as_deref()
+    }
+
+    pub(crate) fn reference(&self) -> ObjectReference {
+        ObjectReference {
+            api_version: Some(self.kind.api_version()),
+            kind: Some(self.kind.name().to_owned()),
+            namespace: self.kind.is_namespaced().then(|| self.namespace.clone()),
+            name: Some(self.name.clone()),
+            uid: Some(self.uid.clone()),
+            ..ObjectReference::default()
+        }
+    }
+}
+
+/// Splits the result of [`Resource::id`] into namespace and name.
+pub(crate) fn split_id(id: &str) -> (&str, &str) {
+    id.split_once('/').unwrap_or(("", id))
+}
+
+/// The API of `kind` in `namespace`, or in all namespaces if that is empty.
+pub(crate) fn api(client: &Client, kind: Kind, namespace: &str) -> Api<DynamicObject> {
+    let resource = ApiResource {
+        group: kind.group().to_owned(),
+        version: VERSION.to_owned(),
+        api_version: kind.api_version(),
+        kind: kind.name().to_owned(),
+        plural: kind.plural().to_owned(),
+    };
+    match namespace {
+        "" => Api::all_with(client.clone(), &resource),
+        _ => Api::namespaced_with(client.clone(), namespace, &resource),
+    }
+}

@@ -1,0 +1,179 @@
+//! A snapshot of the watched objects, and the rule that assigns each resource to a datacenter. Pure.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kube::ResourceExt;
+use lictor_crds::datacenter::{ConsulDatacenter, Mode, Secondary};
+use lictor_crds::policy::{CONSUL_GROUP, Kind};
+
+use super::resource::{DATACENTER, Problem, Reason, Resource, split_id};
+use crate::k8s::cache::CachedNamespace;
+
+/// The watched objects at one moment.
+#[derive(Clone, Default)]
+pub(crate) struct World {
+    /// The datacenters that are not being deleted.
+    pub datacenters: Vec<Arc<ConsulDatacenter>>,
+    pub namespaces: BTreeMap<String, Arc<CachedNamespace>>,
+    /// The kinds that have a CRD that is not terminating, and a complete list.
+    pub kinds: BTreeMap<Kind, Listed>,
+}
+
+/// The resources of one kind.
+#[derive(Clone, Default)]
+pub(crate) struct Listed {
+    /// Whether the CRD is Lictor's rather than consul-k8s'.
+    pub is_ours: bool,
+    /// Sorted by namespace and name.
+    pub resources: Vec<Arc<Resource>>,
+}
+
+/// What became of the resource that owns something on the servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tie {
+    /// It still describes that target, validly or not.
+    Held,
+    /// It now describes another target, or belongs to another datacenter.
+    Moved,
+    /// The cache lacks it.
+    Missing,
+}
+
+impl World {
+    /// Selects the datacenter that the resource or its namespace names, else the only one that knows the namespace,
+    /// else the only one. A primary stands for its secondaries, which replicate what it stores.
+    pub(crate) fn place(&self, resource: &Resource) -> Result<&Arc<ConsulDatacenter>, Problem> {
+        if self.datacenters.is_empty() {
+            return Err(Problem::new(Reason::NoDatacenter, "no ConsulDatacenter exists: create one"));
+        }
+        let namespace = self.namespaces.get(&resource.namespace);
+        let named = resource.datacenter.as_ref().or_else(|| namespace?.annotations.get(DATACENTER));
+        // The catalog is not replicated.
+        let is_local = resource.kind == Kind::Registration;
+        let stays = is_local && (named.is_some() || resource.consul_datacenter.is_some());
+        let matching = |matches: &dyn Fn(&ConsulDatacenter) -> bool| {
+            let mut found: Vec<&Arc<ConsulDatacenter>> = Vec::new();
+            for datacenter in self.datacenters.iter().filter(|datacenter| matches(datacenter)) {
+                let primary = self.datacenters.iter().find(|other| !stays && is_secondary_of(datacenter, other));
+                let datacenter = primary.unwrap_or(datacenter);
+                if !found.iter().any(|known| Arc::ptr_eq(known, datacenter)) {
+                    found.push(datacenter);
+                }
+            }
+            found
+        };
+        let found = match (named, &resource.consul_datacenter) {
+            (Some(name), _) => matching(&|it| it.name_any() == *name || full_name(it) == *name),
+            (None, Some(name)) => matching(&|it| it.spec.datacenter == *name),
+            (None, None) => Some(matching(&|_| true))
+                .filter(|all| all.len() == 1)
+                .unwrap_or_else(|| matching(&|it| is_admin(it, &resource.namespace) || self.is_member(it, resource))),
+        };
+        if let [only] = found[..] {
+            let Some(primary) = only.spec.federation.primary.as_ref().filter(|_| !is_local) else { return Ok(only) };
+            let (secondary, primary) = (full_name(only), &primary.datacenter);
+            let message = format!(
+                "ConsulDatacenter {secondary} is a secondary: create this resource in the cluster of its primary, {primary}"
+            );
+            return Err(Problem::new(Reason::NoDatacenter, message));
+        }
+        let mut names: Vec<_> = self.datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
+        names.sort();
+        let count = if found.is_empty() { "no ConsulDatacenter matches" } else { "several ConsulDatacenters match" };
+        let message = format!("{count}: set the annotation {DATACENTER} to one of {}", names.join(", "));
+        Err(Problem::new(Reason::NoDatacenter, message))
+    }
+
+    /// Whether the resource's namespace is a member of `datacenter`, or of one of its secondaries.
+    pub(crate) fn is_member(&self, datacenter: &ConsulDatacenter, resource: &Resource) -> bool {
+        let namespace = &resource.namespace;
+        resource.kind.is_namespaced()
+            && (self.admits(datacenter, namespace) || !self.secondaries_with(datacenter, namespace).is_empty())
+    }
+
+    /// The names of the secondaries of `primary` in this cluster that `namespace` is a member of.
+    pub(crate) fn secondaries_with(&self, primary: &ConsulDatacenter, namespace: &str) -> Vec<&str> {
+        let secondaries =
+            self.datacenters.iter().filter(|it| is_secondary_of(it, primary) && self.admits(it, namespace));
+        secondaries.map(|secondary| secondary.spec.datacenter.as_str()).collect()
+    }
+
+    fn admits(&self, datacenter: &ConsulDatacenter, namespace: &str) -> bool {
+        let none = BTreeMap::new();
+        let labels = self.namespaces.get(namespace).map_or(&none, |namespace| &namespace.labels);
+        datacenter.spec.inject.is_member(namespace, labels)
+    }
+
+    /// Whether `datacenter` syncs this kind. By default it leaves consul-k8s' CRDs to consul-k8s.
+    pub(crate) fn manages(&self, datacenter: &ConsulDatacenter, kind: Kind) -> bool {
+        self.kinds.get(&kind).is_some_and(|listed| match datacenter.spec.config.mode {
+            _ if kind.group() != CONSUL_GROUP => true,
+            Some(mode) => mode == Mode::Manage,
+            None => listed.is_ours,
+        })
+    }
+
+    /// The resources of these kinds that `datacenter` syncs.
+    pub(crate) fn resources_of<'a>(
+        &'a self,
+        datacenter: &'a ConsulDatacenter,
+        kinds: &'a [Kind],
+    ) -> std::vec::IntoIter<&'a Arc<Resource>> {
+        let mut resources = Vec::new();
+        for kind in kinds.iter().filter(|kind| self.manages(datacenter, **kind)) {
+            let is_here = |it: &&Arc<Resource>| self.place(it).is_ok_and(|placed| is_same(placed, datacenter));
+            resources.extend(self.kinds[kind].resources.iter().filter(|it| !it.is_deleting).filter(is_here));
+        }
+        resources.into_iter()
+    }
+
+    /// Looks up the resource `owner`, which wrote something to `datacenter`. `describes` tests whether it still
+    /// describes that. A resource that no datacenter can be selected for keeps what it has.
+    pub(crate) fn tie(
+        &self,
+        datacenter: &ConsulDatacenter,
+        kind: Kind,
+        owner: &str,
+        describes: &dyn Fn(&Resource) -> bool,
+    ) -> Tie {
+        let Some(listed) = self.kinds.get(&kind).filter(|_| self.manages(datacenter, kind)) else { return Tie::Held };
+        let found = listed.resources.binary_search_by_key(&split_id(owner), |it| (&it.namespace, &it.name));
+        let Some(resource) = found.ok().map(|at| &listed.resources[at]).filter(|it| !it.is_deleting) else {
+            return Tie::Missing;
+        };
+        let is_elsewhere = self.place(resource).is_ok_and(|placed| !is_same(placed, datacenter));
+        if is_elsewhere || resource.desired.is_ok() && !describes(resource) { Tie::Moved } else { Tie::Held }
+    }
+}
+
+/// Whether `namespace` may write everything to `datacenter`.
+pub(crate) fn is_admin(datacenter: &ConsulDatacenter, namespace: &str) -> bool {
+    datacenter.metadata.namespace.as_deref() == Some(namespace)
+        || datacenter.spec.config.admin_namespaces.iter().any(|admin| admin == namespace)
+}
+
+/// `namespace/name`.
+pub(crate) fn full_name(datacenter: &ConsulDatacenter) -> String {
+    format!("{}/{}", datacenter.namespace().unwrap_or_default(), datacenter.name_any())
+}
+
+/// Whether the status of `primary` says that its secondary `name` responds. A request to one that does not would hold
+/// up the pass.
+pub(crate) fn reaches(primary: &ConsulDatacenter, name: &str) -> bool {
+    primary.status.iter().flat_map(|status| &status.federation).any(|it| it.datacenter == name && it.reachable)
+}
+
+/// Both must name each other: anyone who may create a ConsulDatacenter can claim a primary.
+fn is_secondary_of(secondary: &ConsulDatacenter, primary: &ConsulDatacenter) -> bool {
+    let is_listed = |listed: &Secondary| {
+        let namespace = listed.namespace.as_ref().or(primary.metadata.namespace.as_ref());
+        listed.datacenter == secondary.spec.datacenter && namespace == secondary.metadata.namespace.as_ref()
+    };
+    secondary.spec.federation.primary.as_ref().is_some_and(|named| named.datacenter == primary.spec.datacenter)
+        && primary.spec.federation.secondaries.iter().any(is_listed)
+}
+
+fn is_same(one: &ConsulDatacenter, other: &ConsulDatacenter) -> bool {
+    (&one.metadata.namespace, &one.metadata.name) == (&other.metadata.namespace, &other.metadata.name)
+}

@@ -1,0 +1,304 @@
+//! A cluster for tests: the fake API server, fake servers, and a way to run jobs on both until nothing changes.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime};
+
+use kube::api::DynamicObject;
+use lictor_crds::datacenter::FederatedDatacenter;
+use lictor_crds::policy::Kind;
+use lictor_runtime::Clock;
+use lictor_runtime::transport::Boxed;
+use serde_json::{Value, json};
+
+use super::pass::{Job, Pass, PassError, Progress};
+use super::resource::Resource;
+use super::servers::{CallError, Method, Query, Servers};
+use super::snapshot::{Listed, World};
+use super::status::Reporter;
+use crate::k8s::cache::CachedNamespace;
+use crate::k8s::events::Events;
+use crate::testing::FakeApi;
+
+/// The datacenter `consul/dc1`, with the member namespaces `shop` and `blog`, and all of Lictor's CRDs.
+pub(crate) struct Cluster {
+    pub api: FakeApi,
+    pub servers: FakeServers,
+    /// Its resources are filled in from `api` for each pass.
+    pub world: World,
+    pub reporter: Reporter,
+    clock: Arc<Ticking>,
+}
+
+/// A clock that advances by a second at each reading.
+#[derive(Default)]
+struct Ticking(Mutex<u64>);
+
+/// Stores config entries and ACL rows, and returns seeded responses for other paths.
+#[derive(Default)]
+pub(crate) struct FakeServers(Mutex<ServerState>);
+
+#[derive(Default)]
+pub(crate) struct ServerState {
+    /// Entries, rows and seeded responses, by the path that reads them.
+    pub rows: BTreeMap<String, Value>,
+    /// `PUT path` and `DELETE path`, in order. Writes of the catalog are followed by their body.
+    pub writes: Vec<String>,
+    pub is_down: bool,
+    index: u64,
+}
+
+pub(crate) fn yaml(text: &str) -> Value {
+    serde_saphyr::from_str(text).expect("YAML")
+}
+
+/// A manifest of the resource `id`, with a spec in YAML.
+pub(crate) fn manifest(kind: Kind, id: &str, spec: &str) -> Value {
+    let (namespace, name) = super::resource::split_id(id);
+    let metadata = json!({ "namespace": namespace, "name": name });
+    json!({ "apiVersion": kind.api_version(), "kind": kind.name(), "metadata": metadata, "spec": yaml(spec) })
+}
+
+pub(crate) fn parse(manifest: Value) -> Resource {
+    Resource::parse(&serde_json::from_value(manifest).expect("an object")).expect("a policy resource")
+}
+
+pub(crate) fn path(kind: Kind, id: &str) -> String {
+    let scope = id.split_once('/').map(|(namespace, _)| format!("namespaces/{namespace}/")).unwrap_or_default();
+    format!("/apis/{}/{scope}{}/{}", kind.api_version(), kind.plural(), super::resource::split_id(id).1)
+}
+
+pub(crate) fn definition_path(kind: Kind) -> String {
+    format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{}", kind.definition_name())
+}
+
+impl Cluster {
+    /// `spec` is merged into the datacenter's.
+    pub(crate) fn new(spec: &str) -> Self {
+        let api = FakeApi::default();
+        let clock = Arc::new(Ticking::default());
+        let events = Events::new(api.client(), "operator-0");
+        let reporter = Reporter { client: api.client(), events, clock: clock.clone() };
+        let mut world = World::default();
+        for kind in Kind::ALL {
+            api.hold(&definition_path(*kind), json!({ "metadata": { "name": kind.definition_name() } }));
+            world.kinds.insert(*kind, Listed { is_ours: true, resources: Vec::new() });
+        }
+        for name in ["consul", "shop", "blog", "other"].map(str::to_owned) {
+            world.namespaces.insert(name.clone(), Arc::new(CachedNamespace { name, ..CachedNamespace::default() }));
+        }
+        let mut cluster = Self { api, servers: FakeServers::default(), world, reporter, clock };
+        let mut spec = yaml(spec);
+        spec["inject"] = json!({ "namespaces": ["shop", "blog"] });
+        cluster.add_datacenter("dc1", spec);
+        cluster
+    }
+
+    pub(crate) fn add_datacenter(&mut self, name: &str, mut spec: Value) {
+        spec["datacenter"] = name.into();
+        let status = json!({ "bootstrapped": true, "serverCa": "PEM" });
+        let datacenter = json!({ "metadata": { "namespace": "consul", "name": name }, "spec": spec, "status": status });
+        self.world.datacenters.push(Arc::new(serde_json::from_value(datacenter).expect("a ConsulDatacenter")));
+    }
+
+    /// `dc1` as the primary of `dc2`, whose member namespace is `other`.
+    pub(crate) fn federated() -> Self {
+        let mut cluster = Self::new("federation: {secondaries: [{datacenter: dc2}]}");
+        let spec = "{federation: {primary: {datacenter: dc1, secretName: s}}, inject: {namespaces: [other]}}";
+        cluster.add_datacenter("dc2", yaml(spec));
+        let status = Arc::make_mut(&mut cluster.world.datacenters[0]).status.as_mut().expect("a status");
+        status.federation = vec![FederatedDatacenter { datacenter: "dc2".to_owned(), reachable: true }];
+        cluster
+    }
+
+    /// Creates a resource or replaces its spec, like `kubectl apply`.
+    pub(crate) fn apply(&self, kind: Kind, id: &str, spec: &str) {
+        let mut object = self.api.object(&path(kind, id)).unwrap_or_else(|| {
+            let mut object = manifest(kind, id, spec);
+            let now = k8s_openapi::jiff::Timestamp::try_from(self.clock.now()).expect("a time");
+            object["metadata"]["creationTimestamp"] = now.to_string().into();
+            object["metadata"]["uid"] = format!("uid-{}", now.as_second()).into();
+            object
+        });
+        object["spec"] = yaml(spec);
+        object["metadata"]["generation"] = (object["metadata"]["generation"].as_i64().unwrap_or_default() + 1).into();
+        self.api.hold(&path(kind, id), object);
+    }
+
+    pub(crate) fn edit(&self, kind: Kind, id: &str, change: impl FnOnce(&mut Value)) {
+        let mut object = self.object(kind, id);
+        change(&mut object);
+        self.api.hold(&path(kind, id), object);
+    }
+
+    pub(crate) fn object(&self, kind: Kind, id: &str) -> Value {
+        self.api.object(&path(kind, id)).expect("the resource exists")
+    }
+
+    /// One condition as `reason: message`; empty if it is absent.
+    pub(crate) fn condition(&self, kind: Kind, id: &str, name: &str) -> String {
+        let object = self.object(kind, id);
+        let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
+        let Some(condition) = conditions.find(|condition| condition["type"] == name) else { return String::new() };
+        assert_eq!(condition["status"] == "True", condition["reason"] == name, "{condition}");
+        format!("{}: {}", condition["reason"].as_str().unwrap(), condition["message"].as_str().unwrap())
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_synced(&self, kind: Kind, id: &str, start: &str) {
+        let synced = self.condition(kind, id, "Synced");
+        assert!(synced.starts_with(start), "{id}: {synced}");
+    }
+
+    /// The world as an up-to-date cache has it.
+    pub(crate) fn snapshot(&self) -> World {
+        let mut world = self.world.clone();
+        for object in self.api.objects().into_values() {
+            let object = serde_json::from_value::<DynamicObject>(object).expect("an object");
+            let Some(resource) = Resource::parse(&object) else { continue };
+            if let Some(listed) = world.kinds.get_mut(&resource.kind) {
+                listed.resources.push(Arc::new(resource));
+            }
+        }
+        world
+    }
+
+    /// Runs one pass for `dc1`.
+    pub(crate) async fn pass(&self, job: &mut dyn Job, world: &World) -> Result<Progress, PassError> {
+        let datacenter = &world.datacenters[0];
+        job.run(&Pass { world, datacenter, servers: &self.servers, reporter: &self.reporter }).await
+    }
+
+    /// Runs passes as long as the job or a change in Kubernetes starts another. Returns the writes to the servers.
+    pub(crate) async fn settle(&self, job: &mut dyn Job) -> Vec<String> {
+        for _ in 0..20 {
+            self.api.take_writes();
+            let progress = self.pass(job, &self.snapshot()).await.expect("a pass");
+            if progress == Progress::Done && self.api.take_writes().is_empty() {
+                return std::mem::take(&mut self.servers.state().writes);
+            }
+        }
+        panic!("the job does not settle: {:?}", self.servers.state().writes);
+    }
+}
+
+impl Clock for Ticking {
+    fn now(&self) -> SystemTime {
+        let mut seconds = self.0.lock().unwrap();
+        *seconds += 1;
+        SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds)
+    }
+}
+
+impl FakeServers {
+    pub(crate) fn state(&self) -> MutexGuard<'_, ServerState> {
+        self.0.lock().unwrap()
+    }
+
+    /// Stores `row` as another client would.
+    pub(crate) fn seed(&self, path: &str, row: Value) {
+        self.state().store(path.to_owned(), row);
+    }
+
+    /// What is stored at `path`, or null.
+    pub(crate) fn row(&self, path: &str) -> Value {
+        self.state().rows.get(path).cloned().unwrap_or_default()
+    }
+}
+
+impl Servers for FakeServers {
+    fn call<'a>(
+        &'a self,
+        method: Method<'a>,
+        path: &'a str,
+        query: Query<'a>,
+    ) -> Boxed<'a, Result<Vec<u8>, CallError>> {
+        let cas = query.iter().find(|(key, _)| *key == "cas").map(|(_, index)| index.parse().unwrap());
+        // Another datacenter's rows are seeded below its name.
+        let remote = query.iter().find(|(key, _)| *key == "dc").map(|(_, name)| format!("/{name}{path}"));
+        let path = remote.as_deref().unwrap_or(path);
+        let mut state = self.state();
+        let response = match method {
+            _ if state.is_down => Err(CallError::Unavailable("down".to_owned())),
+            Method::Get => state.read(path),
+            Method::Put(body) => state.put(path, body, cas),
+            Method::Delete => Ok(state.delete(path, cas).into()),
+        };
+        Box::pin(std::future::ready(response.map(|body| body.to_string().into_bytes())))
+    }
+}
+
+impl ServerState {
+    fn read(&self, path: &str) -> Result<Value, CallError> {
+        let prefix = match path {
+            _ if self.rows.contains_key(path) => return Ok(self.rows[path].clone()),
+            "/v1/catalog/services" => {
+                let services = self.rows.keys().filter_map(|path| path.strip_prefix("/v1/catalog/service/"));
+                return Ok(services.map(|name| (name, json!([]))).collect());
+            }
+            "/v1/operator/service-claims" => return Err(CallError::Refused { status: 404, message: String::new() }),
+            "/v1/acl/policies" => "/v1/acl/policy/".to_owned(),
+            "/v1/acl/roles" | "/v1/acl/tokens" => format!("{}/", path.trim_end_matches('s')),
+            _ => format!("{path}/"),
+        };
+        Ok(self.rows.iter().filter(|(at, _)| at.starts_with(&prefix)).map(|(_, row)| row.clone()).collect())
+    }
+
+    fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, CallError> {
+        let refuse = |message: &str| Err(CallError::Refused { status: 500, message: message.to_owned() });
+        let text = |key: &str| body[key].as_str().unwrap_or_default();
+        let mut row = body.clone();
+        let path = match path {
+            "/v1/config" => format!("{path}/{}/{}", text("Kind"), text("Name")),
+            "/v1/acl/token" => format!("{path}/{}", text("AccessorID")),
+            "/v1/acl/policy" | "/v1/acl/role" => format!("{path}/{}", text("Name")),
+            _ if path.starts_with("/v1/catalog/") => {
+                self.writes.push(format!("PUT {path} {body}"));
+                return Ok(true.into());
+            }
+            _ => path.to_owned(),
+        };
+        if !self.is_at(&path, cas) {
+            return Ok(false.into());
+        }
+        let defaults = self.rows.get(&format!("/v1/config/service-defaults/{}", text("Name")));
+        let needs_http = text("Kind") == "service-router" || body.to_string().contains("Permissions");
+        if needs_http && defaults.is_none_or(|defaults| defaults["Protocol"] != "http") {
+            return refuse("the protocol is tcp");
+        }
+        if text("Rules").contains("nonsense") {
+            return refuse("Failed to parse ACL rules: nonsense");
+        }
+        if path.starts_with("/v1/acl/") {
+            row["ID"] = text("Name").into();
+        }
+        if let Some(secret) = self.rows.get(&path).and_then(|old| old.get("SecretID")) {
+            row["SecretID"] = secret.clone();
+        }
+        self.writes.push(format!("PUT {path}"));
+        self.store(path, row);
+        Ok(true.into())
+    }
+
+    fn delete(&mut self, path: &str, cas: Option<u64>) -> bool {
+        let path = path.replace("%2A", "*");
+        let is_applied = self.is_at(&path, cas);
+        if is_applied {
+            self.rows.remove(&path);
+            self.writes.push(format!("DELETE {path}"));
+        }
+        is_applied
+    }
+
+    fn is_at(&self, path: &str, cas: Option<u64>) -> bool {
+        cas.is_none_or(|cas| self.rows.get(path).and_then(|row| row["ModifyIndex"].as_u64()).unwrap_or(0) == cas)
+    }
+
+    fn store(&mut self, path: String, mut row: Value) {
+        self.index += 1;
+        if row.is_object() {
+            row["ModifyIndex"] = self.index.into();
+        }
+        self.rows.insert(path, row);
+    }
+}

@@ -1,0 +1,183 @@
+//! Writes, deletions, ownership and status of config entries.
+
+use lictor_crds::policy::Kind::{self, ServiceDefaults, ServiceIntentions, ServiceRouter};
+use serde_json::json;
+
+use super::{ALLOW_GET, ALLOW_WEB, API, DENY_WEB, ROUTES, STORED, job};
+use crate::controllers::policy::resource::{DATACENTER, MIGRATE_ENTRY, Problem, Reason};
+use crate::controllers::policy::status::Outcome;
+use crate::controllers::policy::testing::{Cluster, definition_path, path, yaml};
+use crate::controllers::policy::unassigned;
+
+fn action(cluster: &Cluster) -> serde_json::Value {
+    cluster.servers.row(API)["Sources"][0]["Action"].clone()
+}
+
+/// A cluster in which `shop/api` allows `web`.
+async fn synced() -> Cluster {
+    let cluster = Cluster::new("{}");
+    cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
+    assert_eq!(cluster.settle(&mut job()).await, [format!("PUT {API}")]);
+    cluster
+}
+
+#[tokio::test]
+async fn entry_follows_its_resource_and_an_unchanged_one_causes_no_write() {
+    let cluster = synced().await;
+    let meta = json!({
+        "external-source": "kubernetes",
+        "consul.hashicorp.com/source-datacenter": "dc1",
+        "lictor.dev/owner": "shop/api",
+    });
+    assert_eq!(cluster.servers.row(API)["Meta"], meta);
+    cluster.assert_synced(ServiceIntentions, "shop/api", STORED);
+    assert_eq!(cluster.condition(ServiceIntentions, "shop/api", "Enforced"), "Enforced: ");
+    let before = cluster.api.objects();
+    assert!(before.values().any(|event| event["reason"] == "Synced" && event["regarding"]["name"] == "api"));
+    assert!(cluster.settle(&mut job()).await.is_empty());
+    assert_eq!(cluster.api.objects(), before);
+
+    let old = cluster.object(ServiceIntentions, "shop/api")["status"].clone();
+    cluster.apply(ServiceIntentions, "shop/api", DENY_WEB);
+    cluster.settle(&mut job()).await;
+    assert_eq!(action(&cluster), "deny");
+    let new = cluster.object(ServiceIntentions, "shop/api")["status"].clone();
+    assert_ne!(new["lastSyncedTime"], old["lastSyncedTime"]);
+    assert_eq!(new["lastSyncedTime"], new["conditions"][0]["lastTransitionTime"]);
+    assert_eq!(new["observedGeneration"], 2);
+
+    cluster.api.lose(&path(ServiceIntentions, "shop/api"));
+    assert_eq!(cluster.settle(&mut job()).await, [format!("DELETE {API}")]);
+}
+
+#[tokio::test]
+async fn bad_update_leaves_the_last_good_entry_even_against_a_newer_resource() {
+    let cluster = synced().await;
+    cluster.apply(ServiceIntentions, "shop/newer", DENY_WEB);
+    for (spec, problem) in [
+        ("{destination: {name: api}, sources: [{name: web, action: alow}]}", "Invalid: spec.sources[0].action: must"),
+        (ALLOW_GET, "ConsulAgentError: the servers refused the request: the protocol is tcp"),
+    ] {
+        cluster.apply(ServiceIntentions, "shop/api", spec);
+        assert!(cluster.settle(&mut job()).await.is_empty());
+        cluster.assert_synced(ServiceIntentions, "shop/api", problem);
+        cluster.assert_synced(ServiceIntentions, "shop/newer", "Conflict: the older ServiceIntentions shop/api");
+    }
+    cluster.api.lose(&path(ServiceIntentions, "shop/api"));
+    assert_eq!(cluster.settle(&mut job()).await, [format!("PUT {API}")], "taken over without a gap");
+    assert_eq!(action(&cluster), "deny");
+}
+
+#[tokio::test]
+async fn deleted_resource_grants_nothing_when_the_servers_refuse_its_successor() {
+    let cluster = synced().await;
+    cluster.apply(ServiceIntentions, "shop/newer", ALLOW_GET);
+    cluster.api.lose(&path(ServiceIntentions, "shop/api"));
+    assert_eq!(cluster.settle(&mut job()).await, [format!("DELETE {API}")]);
+}
+
+#[tokio::test]
+async fn order_of_applying_does_not_matter_and_refused_entries_block_no_other() {
+    let (cluster, mut job) = (Cluster::new("{}"), job());
+    (0..60).for_each(|at| cluster.apply(ServiceRouter, &format!("shop/tcp-{at}"), ROUTES));
+    cluster.apply(ServiceRouter, "shop/web", ROUTES);
+    assert!(cluster.settle(&mut job).await.is_empty());
+    cluster.assert_synced(ServiceRouter, "shop/web", "ConsulAgentError");
+    cluster.apply(ServiceDefaults, "shop/web", "protocol: http");
+    assert_eq!(cluster.settle(&mut job).await[0], "PUT /v1/config/service-defaults/web");
+    cluster.settle(&mut job).await;
+    cluster.assert_synced(ServiceRouter, "shop/web", STORED);
+}
+
+#[tokio::test]
+async fn changes_through_the_api_are_undone() {
+    let (cluster, mut job) = (synced().await, job());
+    cluster.settle(&mut job).await;
+    cluster.servers.seed(API, json!({ "Name": "api", "Sources": [{ "Name": "web", "Action": "deny" }] }));
+    cluster.settle(&mut job).await;
+    assert_eq!(action(&cluster), "allow");
+    cluster.servers.state().rows.remove(API);
+    assert_eq!(cluster.settle(&mut job).await, [format!("PUT {API}")]);
+}
+
+#[tokio::test]
+async fn existing_entry_is_adopted_only_from_this_datacenter_or_on_request() {
+    for (source, spec, migrates, synced, is_adopted) in [
+        (Some("dc1"), DENY_WEB, false, STORED, true),
+        (None, ALLOW_WEB, true, STORED, true),
+        (None, ALLOW_WEB, false, "Synced: the service-intentions entry \"api\" was written through the API", false),
+        (None, DENY_WEB, false, "ExternallyManagedConfigError", false),
+        (Some("dc2"), DENY_WEB, false, "ExternallyManagedConfigError", false),
+        (None, DENY_WEB, true, "MigrationFailedError", false),
+    ] {
+        let cluster = Cluster::new("{}");
+        let meta = json!({ "consul.hashicorp.com/source-datacenter": source });
+        let sources = json!([{ "Name": "web", "Action": "allow", "Precedence": 9, "Type": "consul" }]);
+        cluster.servers.seed(API, json!({ "Name": "api", "Sources": sources, "Meta": meta }));
+        cluster.apply(ServiceIntentions, "shop/api", spec);
+        cluster.edit(ServiceIntentions, "shop/api", |it| {
+            it["metadata"]["annotations"] = json!({ MIGRATE_ENTRY: migrates.to_string() });
+        });
+        assert_eq!(cluster.settle(&mut job()).await.len(), usize::from(is_adopted), "{synced}");
+        cluster.assert_synced(ServiceIntentions, "shop/api", synced);
+        cluster.api.lose(&path(ServiceIntentions, "shop/api"));
+        assert_eq!(cluster.settle(&mut job()).await.len(), usize::from(is_adopted), "{synced}");
+    }
+}
+
+#[tokio::test]
+async fn entry_survives_a_lagging_cache_and_the_deletion_of_its_crd() {
+    let mut cluster = synced().await;
+    cluster.pass(&mut job(), &cluster.world).await.unwrap();
+    assert_eq!(action(&cluster), "allow", "the cache lacks a resource that exists");
+
+    cluster.api.lose(&path(ServiceIntentions, "shop/api"));
+    let terminating = json!({ "metadata": { "deletionTimestamp": "2026-01-01T00:00:00Z" } });
+    cluster.api.hold(&definition_path(ServiceIntentions), terminating);
+    assert!(cluster.settle(&mut job()).await.is_empty(), "the cache has not seen the CRD's deletion");
+    cluster.api.lose(&definition_path(ServiceIntentions));
+    assert!(cluster.settle(&mut job()).await.is_empty());
+    cluster.world.kinds.clear();
+    assert!(cluster.settle(&mut job()).await.is_empty());
+}
+
+#[tokio::test]
+async fn ambiguous_datacenter_keeps_the_entry_and_another_datacenter_takes_it_away() {
+    let mut cluster = synced().await;
+    cluster.add_datacenter("dc2", yaml("inject: {namespaces: [shop]}"));
+    unassigned::run(&cluster.snapshot(), &cluster.reporter).await;
+    cluster.assert_synced(ServiceIntentions, "shop/api", "NoDatacenter: several ConsulDatacenters match");
+    assert!(cluster.settle(&mut job()).await.is_empty());
+    cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["annotations"] = json!({ DATACENTER: "dc2" }));
+    assert_eq!(cluster.settle(&mut job()).await, [format!("DELETE {API}")]);
+}
+
+#[tokio::test]
+async fn crds_of_consul_k8s_are_ignored_unless_the_mode_is_manage() {
+    for (spec, is_managed) in [("{}", false), ("config: {mode: Ignore}", false), ("config: {mode: Manage}", true)] {
+        let mut cluster = Cluster::new(spec);
+        cluster.world.kinds.values_mut().for_each(|listed| listed.is_ours = false);
+        cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
+        let finalizers = json!(["finalizers.consul.hashicorp.com", "example.com/backup"]);
+        cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["finalizers"] = finalizers);
+        unassigned::run(&cluster.snapshot(), &cluster.reporter).await;
+        assert_eq!(cluster.settle(&mut job()).await.len(), usize::from(is_managed));
+        let object = cluster.object(ServiceIntentions, "shop/api");
+        assert_eq!(object["status"].is_object(), is_managed);
+        assert_eq!(object["metadata"]["finalizers"] == json!(["example.com/backup"]), is_managed);
+    }
+}
+
+#[tokio::test]
+async fn outage_is_reported_only_on_resources_that_wait_for_the_servers() {
+    let cluster = synced().await;
+    cluster.apply(ServiceDefaults, "shop/api", "protocol: http");
+    cluster.servers.state().is_down = true;
+    let world = cluster.snapshot();
+    let error = cluster.pass(&mut job(), &world).await.unwrap_err();
+    let problem = Problem::new(Reason::ConsulAgentError, error.to_string());
+    let resources = world.resources_of(&world.datacenters[0], Kind::ALL);
+    cluster.reporter.report(resources.filter_map(|it| Outcome::postponed(it, &problem)).collect()).await;
+    cluster.assert_synced(ServiceIntentions, "shop/api", STORED);
+    cluster.assert_synced(ServiceDefaults, "shop/api", "ConsulAgentError: no server completed the request");
+}

@@ -1,0 +1,126 @@
+//! Watch caches of the policy resources. A kind is watched only while its CRD exists.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::{join_all, select_all};
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::core::PartialObjectMeta;
+use kube::runtime::reflector::Store;
+use kube::runtime::watcher;
+use kube::{Api, Client, ResourceExt};
+use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_crds::policy::{Kind, REVISION_ANNOTATION};
+
+use super::resource::{self, Resource};
+use super::snapshot::{Listed, World};
+use crate::k8s::cache::{self, Cache, CachedNamespace};
+
+/// The caches. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Watches {
+    datacenters: Store<ConsulDatacenter>,
+    namespaces: Cache<CachedNamespace>,
+    definitions: Cache<Definition>,
+    resources: BTreeMap<Kind, Cache<Resource>>,
+}
+
+/// The CRD of a policy kind, unless it is terminating.
+#[derive(PartialEq)]
+struct Definition {
+    is_ours: bool,
+}
+
+/// Notifies of changes to namespaces, CRDs and some kinds of resources.
+pub(crate) struct Changes {
+    namespaces: cache::Changes<CachedNamespace>,
+    definitions: cache::Changes<Definition>,
+    resources: Vec<cache::Changes<Resource>>,
+}
+
+impl Watches {
+    pub(crate) fn new(datacenters: Store<ConsulDatacenter>, namespaces: Cache<CachedNamespace>) -> Self {
+        let resources = Kind::ALL.iter().map(|kind| (*kind, Cache::default())).collect();
+        Self { datacenters, namespaces, definitions: Cache::default(), resources }
+    }
+
+    /// Fills the caches. Runs on every replica and never returns.
+    pub(crate) async fn watch(&self, client: Client) {
+        let api = Api::<PartialObjectMeta<CustomResourceDefinition>>::all(client.clone());
+        tokio::join!(
+            self.definitions.follow(api, watcher::Config::default(), definition),
+            join_all(Kind::ALL.iter().map(|kind| self.watch_kind(&client, *kind))),
+        );
+    }
+
+    /// Waits for the objects that decide where a resource belongs.
+    pub(crate) async fn synced(&self) {
+        // Fails only after the watch of datacenters has ended, which ends the operator.
+        let _ = self.datacenters.wait_until_ready().await;
+        self.namespaces.synced().await;
+    }
+
+    /// The datacenters that are not being deleted.
+    pub(crate) fn datacenters(&self) -> Vec<Arc<ConsulDatacenter>> {
+        self.datacenters.state().into_iter().filter(|it| it.metadata.deletion_timestamp.is_none()).collect()
+    }
+
+    pub(crate) fn world(&self) -> World {
+        let listed = |(kind, cache): (&Kind, &Cache<Resource>)| {
+            let is_ours = self.definitions.get("", &kind.definition_name())?.is_ours;
+            Some((*kind, Listed { is_ours, resources: cache.listed()? }))
+        };
+        World {
+            datacenters: self.datacenters(),
+            namespaces: self.namespaces.all().into_iter().map(|it| (it.name.clone(), it)).collect(),
+            kinds: self.resources.iter().filter_map(listed).collect(),
+        }
+    }
+
+    /// Subscribes to the changes after this call.
+    pub(crate) fn changes(&self, kinds: &[Kind]) -> Changes {
+        Changes {
+            namespaces: self.namespaces.changes(),
+            definitions: self.definitions.changes(),
+            resources: kinds.iter().map(|kind| self.resources[kind].changes()).collect(),
+        }
+    }
+
+    async fn watch_kind(&self, client: &Client, kind: Kind) {
+        let cache = &self.resources[&kind];
+        loop {
+            self.until_defined(kind, true).await;
+            tokio::select! {
+                () = cache.follow(resource::api(client, kind, ""), watcher::Config::default(), Resource::parse) => {}
+                () = self.until_defined(kind, false) => {}
+            }
+            cache.clear();
+        }
+    }
+
+    async fn until_defined(&self, kind: Kind, wanted: bool) {
+        let mut changes = self.definitions.changes();
+        while self.definitions.get("", &kind.definition_name()).is_some() != wanted {
+            changes.next().await;
+        }
+    }
+}
+
+impl Changes {
+    /// Waits until one of the caches has changed. Cancel-safe.
+    pub(crate) async fn next(&mut self) {
+        let resources: Vec<_> = self.resources.iter_mut().map(|changes| Box::pin(changes.next())).collect();
+        let has_resources = !resources.is_empty();
+        tokio::select! {
+            () = self.namespaces.next() => {}
+            () = self.definitions.next() => {}
+            _ = async { select_all(resources).await }, if has_resources => {}
+        }
+    }
+}
+
+fn definition(crd: &PartialObjectMeta<CustomResourceDefinition>) -> Option<Definition> {
+    let name = crd.name_any();
+    let is_live = crd.metadata.deletion_timestamp.is_none() && Kind::ALL.iter().any(|it| it.definition_name() == name);
+    is_live.then(|| Definition { is_ours: crd.annotations().contains_key(REVISION_ANNOTATION) })
+}

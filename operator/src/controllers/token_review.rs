@@ -1,0 +1,69 @@
+//! Grants the servers access to the TokenReview API, through one ClusterRoleBinding that the chart owns.
+//!
+//! The operator manages only `subjects`. It therefore needs no permission to create cluster-scoped objects, datacenters
+//! need no finalizer, and `helm uninstall` always removes the binding.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::rbac::v1::ClusterRoleBinding;
+use kube::api::{Patch, PatchParams};
+use kube::runtime::reflector::Store;
+use kube::{Api, Client};
+use lictor_crds::datacenter::ConsulDatacenter;
+use serde_json::json;
+
+use crate::controllers::backup::awaits_restore;
+use crate::k8s::names::{FIELD_MANAGER, Names};
+use crate::settings::OperatorSettings;
+
+/// Resync interval. The resync is what removes the subjects of deleted datacenters.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Resyncs the subjects while this replica is the leader.
+pub(crate) async fn keep(client: Client, settings: Arc<OperatorSettings>, known: Store<ConsulDatacenter>) {
+    if known.wait_until_ready().await.is_err() {
+        return;
+    }
+    loop {
+        if let Err(error) = bind_servers(&client, &settings, &known).await {
+            tracing::warn!(%error, binding = %settings.token_review_binding, "failed to update ClusterRoleBinding");
+        }
+        tokio::time::sleep(REVIEW_INTERVAL).await;
+    }
+}
+
+/// Sets the binding's subjects to exactly the server ServiceAccounts of all known datacenters. One that awaits its
+/// `spec.restoreFrom` is left out, so that no pod gets a certificate from a mesh CA that the restore replaces.
+pub(crate) async fn bind_servers(
+    client: &Client,
+    settings: &OperatorSettings,
+    known: &Store<ConsulDatacenter>,
+) -> Result<(), kube::Error> {
+    let accounts: BTreeSet<(String, String)> = known
+        .state()
+        .iter()
+        .filter(|datacenter| !awaits_restore(datacenter))
+        .map(|datacenter| Names::of(datacenter))
+        .map(|names| (names.namespace.clone(), names.server()))
+        .collect();
+    let bindings = Api::<ClusterRoleBinding>::all(client.clone());
+    let bound = bindings.get(&settings.token_review_binding).await?.subjects.unwrap_or_default();
+    if bound.into_iter().map(|subject| (subject.namespace.unwrap_or_default(), subject.name)).eq(accounts.clone()) {
+        return Ok(());
+    }
+    let subjects: Vec<_> = accounts
+        .into_iter()
+        .map(|(namespace, name)| json!({ "kind": "ServiceAccount", "namespace": namespace, "name": name }))
+        .collect();
+    // Omit roleRef: the chart owns it, and without it the apply cannot create a missing binding.
+    let patch = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1",
+        "kind": "ClusterRoleBinding",
+        "metadata": { "name": settings.token_review_binding },
+        "subjects": subjects,
+    });
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    bindings.patch(&settings.token_review_binding, &params, &Patch::Apply(&patch)).await.map(drop)
+}

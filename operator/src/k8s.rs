@@ -1,0 +1,9 @@
+//! What every part of the operator needs from Kubernetes: the client, the watch caches, Events and naming conventions.
+
+pub(crate) mod api_client;
+pub(crate) mod cache;
+pub(crate) mod cluster;
+pub(crate) mod container;
+pub(crate) mod events;
+pub(crate) mod labels;
+pub(crate) mod names;

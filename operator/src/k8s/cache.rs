@@ -1,0 +1,237 @@
+//! Watch caches of namespaces, Services, EndpointSlices and injected pods: one per kind, shared by all tasks of a replica.
+//!
+//! Each object is trimmed to the fields that the operator reads, because a complete pod costs tens of kilobytes.
+//!
+//! Invariants
+//! - A cache holds a complete list or nothing: a relist replaces it atomically.
+//! - An update that changes no cached field wakes nobody and keeps the object's `Arc`.
+
+mod objects;
+mod on_demand;
+pub(crate) mod slices;
+pub(crate) mod sync_fields;
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::runtime::WatchStreamExt;
+use kube::runtime::watcher::{self, Event};
+use kube::{Api, Client, Resource, ResourceExt};
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+
+use crate::k8s::names::INJECTED_LABEL;
+
+pub(crate) use objects::CachedPod;
+pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort, datacenter_of};
+pub(crate) use on_demand::{Demand, OnDemand};
+
+/// Objects per page of a list. A page is decoded in full before it is trimmed.
+const PAGE_SIZE: u32 = 100;
+/// Field selector that excludes terminated pods, so the watch reports termination as a deletion.
+const NOT_ENDED: &str = "status.phase!=Succeeded,status.phase!=Failed";
+
+/// The caches of one replica. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Caches {
+    pub namespaces: Cache<CachedNamespace>,
+    pub services: Cache<CachedService>,
+    /// Pods that passed the injector and have not terminated. Filled on the leader only.
+    pub pods: Cache<CachedPod>,
+    /// Filled on the leader only, while the address table or catalog sync needs it.
+    pub slices: OnDemand<slices::CachedSlice>,
+}
+
+/// The trimmed objects of one kind. Clones share them.
+pub(crate) struct Cache<T>(watch::Sender<Option<Objects<T>>>);
+
+/// Objects by namespace and name. The namespace of a cluster-scoped object is empty.
+type Objects<T> = BTreeMap<(String, String), Arc<T>>;
+
+/// Notifies of changes to a cache.
+pub(crate) struct Changes<T>(watch::Receiver<Option<Objects<T>>>);
+
+impl Caches {
+    /// Fills the caches that admission needs. Runs on every replica and never returns.
+    pub(crate) async fn watch_for_admission(&self, client: Client) {
+        let all = watcher::Config::default;
+        tokio::join!(
+            self.namespaces.follow(Api::<Namespace>::all(client.clone()), all(), |it| Some(it.into())),
+            self.services.follow(Api::<Service>::all(client), all(), |it| Some(it.into())),
+        );
+    }
+
+    /// Fills the pod cache. Runs on the leader and never returns.
+    pub(crate) async fn watch_pods(&self, client: Client) {
+        let config = watcher::Config::default().labels(INJECTED_LABEL).fields(NOT_ENDED);
+        self.pods.follow(Api::<Pod>::all(client), config, |it| Some(it.into())).await;
+    }
+
+    /// Fills the EndpointSlice cache on demand. Runs on the leader and never returns.
+    pub(crate) async fn watch_slices(&self, client: Client) {
+        self.slices.serve(Api::<EndpointSlice>::all(client), slices::trim).await;
+    }
+}
+
+impl<T: PartialEq> Cache<T> {
+    /// Waits for the first complete list. Until then the cache looks empty.
+    pub(crate) async fn synced(&self) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.0.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Subscribes to the changes after this call.
+    pub(crate) fn changes(&self) -> Changes<T> {
+        Changes(self.0.subscribe())
+    }
+
+    /// One object. `namespace` is empty for a cluster-scoped kind.
+    pub(crate) fn get(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
+        self.0.borrow().as_ref()?.get(&(namespace.to_owned(), name.to_owned())).cloned()
+    }
+
+    /// The objects of one namespace, by name.
+    pub(crate) fn in_namespace(&self, namespace: &str) -> Vec<Arc<T>> {
+        let objects = self.0.borrow();
+        let from = objects.iter().flat_map(|objects| objects.range((namespace.to_owned(), String::new())..));
+        from.take_while(|((of, _), _)| of == namespace).map(|(_, object)| Arc::clone(object)).collect()
+    }
+
+    /// All objects, by namespace and name.
+    pub(crate) fn all(&self) -> Vec<Arc<T>> {
+        self.0.borrow().iter().flat_map(BTreeMap::values).cloned().collect()
+    }
+
+    /// All objects like [`Self::all`], or `None` before the first complete list.
+    pub(crate) fn listed(&self) -> Option<Vec<Arc<T>>> {
+        Some(self.0.borrow().as_ref()?.values().cloned().collect())
+    }
+
+    /// Forgets the list, after its watch was stopped.
+    pub(crate) fn clear(&self) {
+        self.0.send_replace(None);
+    }
+
+    /// Fills the cache from a watch, with the objects for which `trim` returns a value. Never returns.
+    pub(crate) async fn follow<K>(&self, api: Api<K>, config: watcher::Config, trim: fn(&K) -> Option<T>)
+    where
+        K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
+    {
+        let resource = api.resource_url().to_owned();
+        let mut events = watcher::watcher(api, config.page_size(PAGE_SIZE)).default_backoff().boxed();
+        let mut listed = Objects::new();
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(event) => self.apply(event, &mut listed, trim),
+                Err(error) => tracing::warn!(resource, %error, "watch failed; retrying"),
+            }
+        }
+    }
+
+    /// Applies one watch event. `listed` collects a list until it is complete.
+    fn apply<K: Resource>(&self, event: Event<K>, listed: &mut Objects<T>, trim: fn(&K) -> Option<T>) {
+        let key = |object: &K| (object.namespace().unwrap_or_default(), object.name_any());
+        match event {
+            Event::Init => listed.clear(),
+            Event::InitApply(object) => {
+                let (key, Some(trimmed)) = (key(&object), trim(&object)) else { return };
+                let unchanged = self.get(&key.0, &key.1).filter(|cached| **cached == trimmed);
+                listed.insert(key, unchanged.unwrap_or_else(|| Arc::new(trimmed)));
+            }
+            Event::InitDone => drop(self.0.send_replace(Some(std::mem::take(listed)))),
+            Event::Apply(object) => self.set(key(&object), trim(&object)),
+            Event::Delete(object) => self.set(key(&object), None),
+        }
+    }
+
+    fn set(&self, key: (String, String), object: Option<T>) {
+        self.0.send_if_modified(|objects| {
+            let Some(objects) = objects.as_mut().filter(|it| it.get(&key).map(Arc::as_ref) != object.as_ref()) else {
+                return false;
+            };
+            match object {
+                Some(object) => objects.insert(key, Arc::new(object)),
+                None => objects.remove(&key),
+            };
+            true
+        });
+    }
+}
+
+impl<T> Changes<T> {
+    /// Waits until the cache has changed since the previous call. Cancel-safe.
+    pub(crate) async fn next(&mut self) {
+        if self.0.changed().await.is_err() {
+            // The cache is gone, so it never changes again.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+impl<T> Default for Cache<T> {
+    fn default() -> Self {
+        Self(watch::Sender::new(None))
+    }
+}
+
+impl<T> Clone for Cache<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use serde_json::json;
+
+    use super::*;
+
+    fn service(namespace: &str, name: &str, app: &str) -> Service {
+        let service = json!({
+            "metadata": { "namespace": namespace, "name": name },
+            "spec": { "selector": { "app": app } },
+        });
+        serde_json::from_value(service).expect("a Service")
+    }
+
+    fn feed(cache: &Cache<CachedService>, listed: &mut Objects<CachedService>, events: Vec<Event<Service>>) {
+        events.into_iter().for_each(|event| cache.apply(event, listed, |it| Some(it.into())));
+    }
+
+    #[test]
+    fn relist_replaces_the_cache_only_when_complete() {
+        let (cache, mut listed) = (Cache::default(), Objects::new());
+        let names = |namespace| -> Vec<String> {
+            cache.in_namespace(namespace).iter().map(|it: &Arc<CachedService>| it.name.clone()).collect()
+        };
+        let first = [service("a", "web", "1"), service("a", "api", "1"), service("ab", "db", "1")];
+        feed(&cache, &mut listed, first.map(Event::InitApply).into());
+        assert!(cache.synced().now_or_never().is_none() && cache.all().is_empty());
+        feed(&cache, &mut listed, vec![Event::InitDone, Event::Init, Event::InitApply(service("a", "web", "1"))]);
+        assert!(cache.synced().now_or_never().is_some());
+        assert_eq!(names("a"), ["api", "web"]);
+        feed(&cache, &mut listed, vec![Event::InitDone]);
+        assert_eq!((names("a"), names("ab")), (vec!["web".to_owned()], vec![]));
+    }
+
+    #[test]
+    fn only_changes_of_cached_fields_notify() {
+        let (cache, mut listed) = (Cache::default(), Objects::new());
+        feed(&cache, &mut listed, vec![Event::InitApply(service("a", "web", "1")), Event::InitDone]);
+        let mut changes = cache.changes();
+        let mut touched = service("a", "web", "1");
+        touched.metadata.resource_version = Some("2".to_owned());
+        feed(&cache, &mut listed, vec![Event::Apply(touched)]);
+        assert!(changes.next().now_or_never().is_none());
+        for event in [Event::Apply(service("a", "web", "2")), Event::Delete(service("a", "web", "2"))] {
+            feed(&cache, &mut listed, vec![event]);
+            assert!(changes.next().now_or_never().is_some());
+        }
+        assert_eq!(cache.get("a", "web"), None);
+    }
+}

@@ -1,0 +1,231 @@
+//! The trimmed forms of namespaces, Services and pods.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{Namespace, Pod, Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt;
+use lictor_pod::PodConfig;
+
+use super::sync_fields::SyncFields;
+use crate::k8s::labels::{DERIVED_NAME, IDENTITY_VOLUME, READINESS, SIDECAR, WARNINGS};
+use crate::k8s::names::INJECTED_LABEL;
+use crate::webhook::injector::parse_bool;
+
+/// Prefixes of the namespace annotations that the operator reads.
+const NAMESPACE_ANNOTATIONS: [&str; 2] = ["lictor.dev/", "openshift.io/sa.scc."];
+/// Labels of a Service that names no mesh service.
+const SERVICE_IGNORE: [&str; 2] = ["lictor.dev/service-ignore", "consul.hashicorp.com/service-ignore"];
+
+/// The fields of a namespace that the operator reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CachedNamespace {
+    /// Its name.
+    pub name: String,
+    /// All labels.
+    pub labels: BTreeMap<String, String>,
+    /// The annotations under `lictor.dev/`, and OpenShift's UID range.
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// The fields of a Service that the operator reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CachedService {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// The pod selector; empty if the Service selects no pods.
+    pub selector: BTreeMap<String, String>,
+    /// One ClusterIP per address family.
+    pub cluster_ips: Vec<IpAddr>,
+    /// Whether `clusterIP` is `None`.
+    pub is_headless: bool,
+    /// Whether it has the label `service-ignore`.
+    pub is_ignored: bool,
+    /// `publishNotReadyAddresses`.
+    pub publishes_not_ready: bool,
+    /// Whether `sessionAffinity` is `ClientIP`.
+    pub has_session_affinity: bool,
+    /// Whether `internalTrafficPolicy` is `Local`.
+    pub is_node_local: bool,
+    /// The TCP ports.
+    pub ports: Vec<CachedServicePort>,
+    pub(crate) sync: SyncFields,
+}
+
+/// A TCP port of a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CachedServicePort {
+    /// Its name; empty if it has none.
+    pub name: String,
+    /// The port on the ClusterIP.
+    pub port: u16,
+    /// The port on the pods.
+    pub target: TargetPort,
+}
+
+/// A Service's `targetPort`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TargetPort {
+    /// A port number.
+    Number(u16),
+    /// The name of a container port.
+    Name(String),
+}
+
+/// The fields of a pod that the operator reads.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CachedPod {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    /// False for a pod that only got warnings from the injector.
+    pub is_injected: bool,
+    /// Namespace and name of its ConsulDatacenter.
+    pub datacenter: Option<(String, String)>,
+    /// Its addresses, the primary one first.
+    pub ips: Vec<IpAddr>,
+    /// Name and main port of each service, in the order of their inbound ports. Empty for a pure client.
+    pub services: Vec<(String, u16)>,
+    /// The ports of the first service besides its main port.
+    pub mesh_ports: Vec<u16>,
+    /// Whether its traffic is redirected.
+    pub is_transparent: bool,
+    /// The `Ready` condition.
+    pub is_ready: bool,
+    /// Whether the `Ready` condition has changed since the init containers completed.
+    pub was_ready: bool,
+    pub is_terminating: bool,
+    /// Whether a controller replaces the pod after a deletion.
+    pub is_controlled: bool,
+    /// Whether the sidecar has passed its startup probe, and so has registered.
+    pub has_registered: bool,
+    /// Whether the sidecar runs every probe that the pod's readiness depends on.
+    pub probes_itself: bool,
+    /// The exit code of the sidecar's previous run, while it has not started since.
+    pub sidecar_exit_code: Option<i32>,
+    /// The creation time in Unix seconds.
+    pub created_at: i64,
+    /// The injector's warnings.
+    pub warnings: Option<String>,
+    /// Present if the service name was derived from the Services at admission.
+    pub derived_name: Option<Box<DerivedName>>,
+}
+
+/// A service name, and the inputs from which it was derived.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DerivedName {
+    pub name: String,
+    pub service_account: String,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl CachedService {
+    /// Whether the Service selects a pod of its namespace that has these labels.
+    pub fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
+        !self.selector.is_empty() && self.selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+    }
+}
+
+impl From<&Namespace> for CachedNamespace {
+    fn from(namespace: &Namespace) -> Self {
+        let mut annotations = namespace.annotations().clone();
+        annotations.retain(|key, _| NAMESPACE_ANNOTATIONS.iter().any(|prefix| key.starts_with(prefix)));
+        Self { name: namespace.name_any(), labels: namespace.labels().clone(), annotations }
+    }
+}
+
+impl From<&Service> for CachedService {
+    fn from(service: &Service) -> Self {
+        let spec = service.spec.as_ref();
+        let is_external = spec.is_some_and(|spec| spec.type_.as_deref() == Some("ExternalName"));
+        let addresses = spec.into_iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
+        let ports = spec.into_iter().flat_map(|spec| spec.ports.iter().flatten());
+        let ignore = SERVICE_IGNORE.iter().find_map(|key| service.labels().get(*key));
+        Self {
+            namespace: service.namespace().unwrap_or_default(),
+            name: service.name_any(),
+            selector: spec.and_then(|spec| spec.selector.clone()).filter(|_| !is_external).unwrap_or_default(),
+            // A headless Service has the address "None".
+            cluster_ips: addresses.filter_map(|address| address.parse().ok()).collect(),
+            is_headless: spec.is_some_and(|spec| spec.cluster_ip.as_deref() == Some("None")),
+            is_ignored: ignore.and_then(|value| parse_bool(value)) == Some(true),
+            publishes_not_ready: spec.is_some_and(|spec| spec.publish_not_ready_addresses == Some(true)),
+            has_session_affinity: spec.is_some_and(|spec| spec.session_affinity.as_deref() == Some("ClientIP")),
+            is_node_local: spec.is_some_and(|spec| spec.internal_traffic_policy.as_deref() == Some("Local")),
+            ports: ports.filter_map(tcp_port).collect(),
+            sync: service.into(),
+        }
+    }
+}
+
+impl From<&Pod> for CachedPod {
+    fn from(pod: &Pod) -> Self {
+        let status = pod.status.as_ref();
+        let condition = |kind: &str| status?.conditions.iter().flatten().find(|it| it.type_ == kind);
+        let changed = |kind: &str| Some(condition(kind)?.last_transition_time.as_ref()?.0);
+        let is_true = |kind: &str| condition(kind).is_some_and(|it| it.status == "True");
+        let sidecar = status.and_then(|it| it.init_container_statuses.iter().flatten().find(|it| it.name == SIDECAR));
+        let has_registered = sidecar.is_some_and(|it| it.started == Some(true));
+        let previous_run = sidecar.and_then(|it| it.last_state.as_ref()?.terminated.as_ref());
+        let derived_name = pod.annotations().get(DERIVED_NAME).map(|name| DerivedName {
+            name: name.clone(),
+            service_account: pod.spec.as_ref().and_then(|it| it.service_account_name.clone()).unwrap_or_default(),
+            labels: pod.labels().clone(),
+        });
+        let container =
+            pod.spec.as_ref().and_then(|it| it.init_containers.iter().flatten().find(|it| it.name == SIDECAR));
+        let variable = |name: &str| container?.env.iter().flatten().find(|it| it.name == name)?.value.as_deref();
+        // A pod of release 0.1.0 has no such variable.
+        let config = variable(lictor_pod::CONFIG_VARIABLE).and_then(|text| serde_json::from_str(text).ok());
+        let config: PodConfig = config.unwrap_or_default();
+        let flags = container.filter(|_| !config.is_client_only).into_iter().flat_map(|it| it.args.iter().flatten());
+        let ips = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten());
+        Self {
+            namespace: pod.namespace().unwrap_or_default(),
+            name: pod.name_any(),
+            uid: pod.uid().unwrap_or_default(),
+            is_injected: pod.labels().get(INJECTED_LABEL).is_some_and(|value| value == "true"),
+            datacenter: datacenter_of(pod),
+            ips: ips.filter_map(|it| it.ip.parse().ok()).collect(),
+            services: flags.filter_map(|flag| service_of(flag)).collect(),
+            mesh_ports: config.mesh_ports,
+            is_transparent: variable(lictor_redirect::CONFIG_VARIABLE).is_some(),
+            is_ready: is_true("Ready"),
+            was_ready: is_true("Initialized") && changed("Ready") > changed("Initialized"),
+            is_terminating: pod.metadata.deletion_timestamp.is_some(),
+            is_controlled: pod.owner_references().iter().any(|owner| owner.controller == Some(true)),
+            has_registered,
+            probes_itself: pod.annotations().get(READINESS).is_some_and(|value| value == "sidecar"),
+            sidecar_exit_code: previous_run.map(|run| run.exit_code).filter(|_| !has_registered),
+            created_at: pod.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            warnings: pod.annotations().get(WARNINGS).cloned(),
+            derived_name: derived_name.map(Box::new),
+        }
+    }
+}
+
+/// Reads the datacenter from the audience of the pod's token: `lictor://NAMESPACE/NAME[/services/...]`.
+pub fn datacenter_of(pod: &Pod) -> Option<(String, String)> {
+    let volume = pod.spec.as_ref()?.volumes.iter().flatten().find(|volume| volume.name == IDENTITY_VOLUME)?;
+    let token = volume.projected.as_ref()?.sources.as_ref()?.first()?.service_account_token.as_ref()?;
+    let mut segments = token.audience.as_ref()?.strip_prefix("lictor://")?.split('/');
+    Some((segments.next()?.to_owned(), segments.next()?.to_owned()))
+}
+
+fn service_of(flag: &str) -> Option<(String, u16)> {
+    let (name, port) = flag.strip_prefix("-service=")?.split_once(':')?;
+    Some((name.to_owned(), port.parse().ok()?))
+}
+
+fn tcp_port(port: &ServicePort) -> Option<CachedServicePort> {
+    let number = u16::try_from(port.port).ok().filter(|_| port.protocol.as_deref().is_none_or(|it| it == "TCP"))?;
+    let target = match &port.target_port {
+        None | Some(IntOrString::Int(0)) => TargetPort::Number(number),
+        Some(IntOrString::Int(target)) => TargetPort::Number(u16::try_from(*target).ok()?),
+        Some(IntOrString::String(name)) => TargetPort::Name(name.clone()),
+    };
+    Some(CachedServicePort { name: port.name.clone().unwrap_or_default(), port: number, target })
+}

@@ -1,0 +1,51 @@
+//! The admission webhooks, served by every replica: the sidecar injector, and the validation of policy resources.
+
+mod certificate;
+pub(crate) mod injector;
+mod listener;
+pub(crate) mod policy_admission;
+mod router;
+
+use std::sync::Arc;
+
+use kube::Client;
+use kube::runtime::reflector::Store;
+use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::{SystemClock, Tasks};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::k8s::cache::Caches;
+use crate::settings::OperatorSettings;
+
+pub(crate) use certificate::SECRET as CERTIFICATE_SECRET;
+pub use listener::InjectorError;
+
+/// The environment variable that the chart sets to `true` if it installs the CNI plugin.
+const CNI_VARIABLE: &str = "LICTOR_CNI";
+
+/// Serves the webhook and renews its certificate until `shutdown`.
+pub(crate) async fn run(
+    client: Client,
+    settings: Arc<OperatorSettings>,
+    known: Store<ConsulDatacenter>,
+    caches: Caches,
+    policy: crate::controllers::policy::Watches,
+    shutdown: CancellationToken,
+) -> Result<(), InjectorError> {
+    let (published, credential) = watch::channel(None);
+    let tasks = Tasks::new();
+    let has_cni = std::env::var(CNI_VARIABLE).is_ok_and(|value| value == "true");
+    let webhook =
+        router::Webhook { client: client.clone(), known, caches, policy, image: settings.image.clone(), has_cni };
+    let keeping = certificate::keep(client, settings.clone(), Arc::new(SystemClock), published);
+    let serving = listener::serve(settings, webhook, credential, tasks.clone(), shutdown);
+    let ended = tokio::select! {
+        () = keeping => Ok(()), // Returns only after the webhook server has stopped.
+        served = serving => served,
+    };
+    if !tasks.stop(listener::DRAIN_LIMIT).await {
+        tracing::warn!("timed out draining injector connections");
+    }
+    ended
+}

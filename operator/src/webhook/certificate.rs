@@ -1,0 +1,302 @@
+//! The webhook's TLS certificate. Replicas share it through one Secret, and any replica may create or renew it.
+//!
+//! Writes use optimistic concurrency: if two replicas renew at once, one wins and the other reads the result.
+//! The operator alone owns the webhook configuration's `caBundle`; the chart does not set it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use k8s_openapi::ByteString;
+use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ApiResource, DynamicObject, Patch, PatchParams, PostParams};
+use kube::{Api, Client, ResourceExt};
+use lictor_identity::{CaError, ServerCa, ServerCertificateRequest, certificate_facts};
+use lictor_runtime::Clock;
+use rustls::ServerConfig;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::json;
+use tokio::sync::watch;
+
+use crate::k8s::names::{FIELD_MANAGER, RENEW_AFTER};
+use crate::metrics::METRICS;
+use crate::settings::OperatorSettings;
+
+/// Name of the Secret, in the operator's namespace.
+pub(crate) const SECRET: &str = "lictor-injector-tls";
+/// Certificate lifetime. Each certificate has its own CA, which signs nothing else.
+const LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+/// Age at which the certificate is renewed.
+const RENEW_AFTER_PART: Duration = Duration::from_secs(60 * 24 * 60 * 60);
+/// How often the Secret and the `caBundle` are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The check interval until the first certificate is loaded.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Placeholder datacenter name in the certificate. Nothing verifies it.
+const REALM: &str = "injector";
+
+/// The webhook's TLS configuration, once a certificate is loaded.
+pub(crate) type Credential = Option<Arc<ServerConfig>>;
+
+#[derive(Debug, thiserror::Error)]
+enum CertificateError {
+    #[error("Kubernetes API request failed")]
+    Kubernetes(#[from] kube::Error),
+    #[error("failed to issue a certificate")]
+    Authority(#[from] CaError),
+    #[error("Secret {SECRET} has no valid certificate and key: delete it to have it regenerated")]
+    Unusable,
+}
+
+/// Renews and publishes the certificate until all receivers are dropped.
+pub(super) async fn keep(
+    client: Client,
+    settings: Arc<OperatorSettings>,
+    clock: Arc<dyn Clock>,
+    published: watch::Sender<Credential>,
+) {
+    let mut serving: Option<BTreeMap<String, ByteString>> = None;
+    loop {
+        match look(&client, &settings, clock.now()).await {
+            Ok(data) => take_over(&client, &settings, data, &mut serving, &published).await,
+            Err(error) => warn("failed to reconcile the webhook certificate", &error),
+        }
+        let pause = if serving.is_some() { CHECK_INTERVAL } else { RETRY_INTERVAL };
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            () = published.closed() => return,
+        }
+    }
+}
+
+/// Updates the `caBundle` from the Secret, then starts serving the Secret's certificate.
+async fn take_over(
+    client: &Client,
+    settings: &OperatorSettings,
+    data: BTreeMap<String, ByteString>,
+    serving: &mut Option<BTreeMap<String, ByteString>>,
+    published: &watch::Sender<Credential>,
+) {
+    if let Err(error) = trust(client, settings, &data).await {
+        warn("failed to update the webhook caBundle", &error);
+        // Keep serving the previous certificate, which is still trusted. If there is none, serve this one anyway, so
+        // that the API server reports the TLS error.
+        if serving.is_some() {
+            return;
+        }
+    }
+    if serving.as_ref() == Some(&data) {
+        return;
+    }
+    match server_config(&data) {
+        Some(config) => {
+            published.send_replace(Some(Arc::new(config)));
+            METRICS.set_webhook_certificate_expiry(expiry(&data));
+            *serving = Some(data);
+            tracing::info!("loaded webhook certificate");
+        }
+        None => warn("failed to load the webhook certificate; keeping the current one", &CertificateError::Unusable),
+    }
+}
+
+fn warn(what: &str, error: &CertificateError) {
+    let cause = std::error::Error::source(error).map(ToString::to_string);
+    tracing::warn!(%error, cause, "{what}");
+}
+
+/// Reads the Secret, creating or renewing it if necessary.
+async fn look(
+    client: &Client,
+    settings: &OperatorSettings,
+    now: SystemTime,
+) -> Result<BTreeMap<String, ByteString>, CertificateError> {
+    let secrets = Api::<Secret>::namespaced(client.clone(), &settings.namespace);
+    let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
+    let written = match secrets.get_opt(SECRET).await? {
+        Some(found) if !is_due(&found, now) => Ok(found),
+        Some(found) => {
+            let previous = found.data.as_ref().and_then(|data| data.get("ca.crt").cloned());
+            let mut renewed = make(settings, previous, now)?;
+            renewed.metadata.resource_version = found.resource_version();
+            renewed.metadata.owner_references = found.metadata.owner_references;
+            secrets.replace(SECRET, &params, &renewed).await
+        }
+        None => secrets.create(&params, &make(settings, None, now)?).await,
+    };
+    let secret = match written {
+        Ok(secret) => secret,
+        // Another replica won the race; use its certificate.
+        Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {
+            secrets.get(SECRET).await?
+        }
+        Err(error) => return Err(error.into()),
+    };
+    Ok(secret.data.unwrap_or_default())
+}
+
+fn is_due(secret: &Secret, now: SystemTime) -> bool {
+    let due = secret.annotations().get(RENEW_AFTER).and_then(|text| text.parse::<Timestamp>().ok());
+    let whole = ["bundle.crt", "tls.crt", "tls.key"]
+        .iter()
+        .all(|key| secret.data.as_ref().is_some_and(|data| data.contains_key(*key)));
+    !whole || due.is_none_or(|due| SystemTime::from(due) <= now)
+}
+
+/// Issues a new CA and certificate. The bundle retains the previous CA for replicas that have not reloaded yet.
+fn make(
+    settings: &OperatorSettings,
+    previous: Option<ByteString>,
+    now: SystemTime,
+) -> Result<Secret, CertificateError> {
+    let authority = ServerCa::create(REALM, &settings.namespace, now)?;
+    let mut request = ServerCertificateRequest::new(REALM, &settings.namespace);
+    let service = &settings.webhook_service;
+    request.dns_names = vec![
+        format!("{service}.{}.svc", settings.namespace),
+        format!("{service}.{}.svc.{}", settings.namespace, crate::k8s::cluster::current().domain),
+    ];
+    request.valid_for = LIFETIME;
+    let issued = authority.sign_server(&request, now)?;
+    let mut bundle = authority.certificate_pem().as_bytes().to_vec();
+    if let Some(previous) = previous {
+        bundle.push(b'\n');
+        bundle.extend(previous.0);
+    }
+    let text = |text: &str| ByteString(text.as_bytes().to_vec());
+    let due = Timestamp::try_from(now + RENEW_AFTER_PART).unwrap_or(Timestamp::MAX);
+    Ok(Secret {
+        metadata: ObjectMeta {
+            name: Some(SECRET.to_owned()),
+            namespace: Some(settings.namespace.clone()),
+            annotations: Some(BTreeMap::from([(RENEW_AFTER.to_owned(), due.to_string())])),
+            ..ObjectMeta::default()
+        },
+        data: Some(BTreeMap::from([
+            ("ca.crt".to_owned(), text(authority.certificate_pem())),
+            ("bundle.crt".to_owned(), ByteString(bundle)),
+            ("tls.crt".to_owned(), text(&issued.chain_pem)),
+            ("tls.key".to_owned(), text(&issued.key_pem)),
+        ])),
+        ..Secret::default()
+    })
+}
+
+/// Updates the `caBundle` if it differs.
+async fn trust(
+    client: &Client,
+    settings: &OperatorSettings,
+    data: &BTreeMap<String, ByteString>,
+) -> Result<(), CertificateError> {
+    let bundle = data.get("bundle.crt").ok_or(CertificateError::Unusable)?;
+    let name = &settings.webhook_configuration;
+    // The validating webhook is optional, so its failure must not hold back the injector's certificate.
+    if let Err(error) =
+        set_bundle(client, ApiResource::erase::<ValidatingWebhookConfiguration>(&()), name, bundle).await
+    {
+        warn("failed to update the caBundle of the validating webhook", &error);
+    }
+    set_bundle(client, ApiResource::erase::<MutatingWebhookConfiguration>(&()), name, bundle).await
+}
+
+async fn set_bundle(
+    client: &Client,
+    kind: ApiResource,
+    name: &str,
+    bundle: &ByteString,
+) -> Result<(), CertificateError> {
+    let configurations = Api::<DynamicObject>::all_with(client.clone(), &kind);
+    let found = configurations.get(name).await?;
+    let (webhooks, bundle) = (found.data["webhooks"].as_array().into_iter().flatten(), json!(bundle));
+    if webhooks.clone().all(|webhook| webhook["clientConfig"]["caBundle"] == bundle) {
+        return Ok(());
+    }
+    // Apply only the list key and our field, so that the chart keeps ownership of the rest.
+    let webhooks: Vec<_> =
+        webhooks.map(|webhook| json!({ "name": webhook["name"], "clientConfig": { "caBundle": bundle } })).collect();
+    let patch = json!({ "apiVersion": kind.api_version, "kind": kind.kind, "metadata": { "name": name }, "webhooks": webhooks });
+    let params = PatchParams::apply(FIELD_MANAGER).force();
+    configurations.patch(name, &params, &Patch::Apply(&patch)).await?;
+    tracing::info!(kind = kind.kind, configuration = name, "updated webhook caBundle");
+    Ok(())
+}
+
+fn expiry(data: &BTreeMap<String, ByteString>) -> Option<SystemTime> {
+    Some(certificate_facts(std::str::from_utf8(&data.get("tls.crt")?.0).ok()?).ok()?.not_after)
+}
+
+fn server_config(data: &BTreeMap<String, ByteString>) -> Option<ServerConfig> {
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(&data.get("tls.crt")?.0).collect::<Result<_, _>>().ok()?;
+    let key = PrivateKeyDer::from_pem_slice(&data.get("tls.key")?.0).ok()?;
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .ok()?
+        .with_no_client_auth()
+        .with_single_cert(chain, key)
+        .ok()?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Some(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::FakeApi;
+
+    fn settings() -> OperatorSettings {
+        let read = |name: &str| (!name.starts_with("LICTOR_L")).then(|| "lictor".to_owned());
+        OperatorSettings::from_environment(read).expect("legal")
+    }
+
+    #[test]
+    fn renewal_keeps_previous_ca_in_bundle() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000);
+        let first = make(&settings(), None, now).expect("made");
+        let data = first.data.clone().expect("data");
+        assert!(server_config(&data).is_some());
+        assert!(!is_due(&first, now));
+        assert!(is_due(&first, now + LIFETIME * 3 / 4));
+        let second = make(&settings(), data.get("ca.crt").cloned(), now + RENEW_AFTER_PART).expect("made");
+        let bundle = &second.data.expect("data")["bundle.crt"].0;
+        let authorities: Vec<_> = CertificateDer::pem_slice_iter(bundle).collect::<Result<_, _>>().expect("PEM");
+        assert_eq!(authorities.len(), 2);
+        let old = CertificateDer::from_pem_slice(&data["ca.crt"].0).expect("PEM");
+        assert!(authorities.contains(&old));
+    }
+
+    #[tokio::test]
+    async fn renewed_certificate_is_served_only_after_ca_bundle_update() {
+        let path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/lictor";
+        let api = || {
+            let api = FakeApi::default();
+            let webhooks = json!([{ "name": "injector.lictor.dev", "clientConfig": {} }]);
+            api.hold(path, json!({ "metadata": { "name": "lictor" }, "webhooks": webhooks }));
+            api
+        };
+        let (willing, unwilling) = (api(), api());
+        unwilling.refuse(path, "not now");
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000);
+        let secret = || make(&settings(), None, now).expect("made").data.expect("data");
+        let (first, second) = (secret(), secret());
+        let (published, credential) = watch::channel(None);
+        let mut serving = None;
+        take_over(&unwilling.client(), &settings(), first.clone(), &mut serving, &published).await;
+        assert!(credential.borrow().is_some() && serving == Some(first.clone()), "the first is better than none");
+        take_over(&unwilling.client(), &settings(), second.clone(), &mut serving, &published).await;
+        assert!(serving == Some(first), "the one before is trusted still");
+        take_over(&willing.client(), &settings(), second.clone(), &mut serving, &published).await;
+        assert!(serving == Some(second));
+    }
+
+    #[test]
+    fn secret_without_key_is_due() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000);
+        let mut secret = make(&settings(), None, now).expect("made");
+        secret.data.as_mut().expect("data").remove("tls.key");
+        assert!(is_due(&secret, now));
+    }
+}

@@ -1,0 +1,26 @@
+//! The sidecar injector: a mutating admission webhook, served by every replica.
+//!
+//! Invariants
+//! - A pod's identity comes from its ServiceAccount, and annotations only select among the services it is bound to.
+//!   Under `inject.naming: Service`, the names are fixed in its token's audience instead.
+//! - A pod that cannot be injected is rejected with a message that names the fix. It never starts without its sidecar.
+//! - Deciding and patching are pure, and injection is idempotent.
+
+pub(super) mod annotations;
+mod containers;
+mod decide;
+mod error;
+mod keys;
+mod listeners;
+mod membership;
+mod patch;
+mod probes;
+pub(super) mod resources;
+mod services;
+mod spec;
+mod transparent;
+mod upstreams;
+
+pub use annotations::parse_bool;
+pub use decide::{Review, Surroundings, Verdict, review};
+pub(crate) use services::{name_from_services, parse_tags};

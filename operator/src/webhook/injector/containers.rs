@@ -1,0 +1,153 @@
+//! The containers that the injector adds.
+//!
+//! Only flags that release 0.1.0 knows are passed, so an older `spec.image` starts. Newer settings are variables.
+
+use k8s_openapi::api::core::v1::{
+    Capabilities, Container, EnvVar, ExecAction, Lifecycle, LifecycleHandler, PodSpec, Probe, SeccompProfile,
+    SecurityContext, VolumeMount,
+};
+use lictor_redirect::RedirectConfig;
+use serde::Serialize;
+use serde_json::json;
+
+use super::decide::Injection;
+use super::probes::health_get;
+use super::spec::grace_seconds;
+use crate::k8s::container::{BINARY, confined, field, port};
+use crate::k8s::labels::{HEALTH_PORT, IDENTITY_VOLUME, SIDECAR, inbound_ports};
+use crate::k8s::names::{Names, RPC_PORT};
+
+/// Name of the init container that sets the redirection rules.
+const NET: &str = "lictor-net";
+const IDENTITY_DIRECTORY: &str = "/var/run/lictor/identity";
+/// Startup timeout, after which the kubelet restarts the sidecar.
+const START_LIMIT_SECONDS: i32 = 120;
+/// The sidecar's default for `-drain-seconds`.
+const DEFAULT_DRAIN_SECONDS: u32 = 25;
+/// The part of the grace period that is left for leaving the datacenter after the drain.
+const STOP_SECONDS: u32 = 5;
+/// The port in the `-service` flag of a pure client. Older sidecars require one; newer ones ignore it.
+const PLACEHOLDER_PORT: u16 = 9;
+
+/// The sidecar: an init container with `restartPolicy: Always`.
+pub(super) fn sidecar(injection: &Injection<'_>, spec: &PodSpec) -> Container {
+    let mut env = vec![
+        variable("LICTOR_CA_PEM", injection.server_ca),
+        field("POD_NAME", "metadata.name"),
+        field("POD_NAMESPACE", "metadata.namespace"),
+        field("POD_IP", "status.podIP"),
+        field("POD_UID", "metadata.uid"),
+        field("NODE_NAME", "spec.nodeName"),
+        // Kubernetes 1.35 copies these labels from the node. The variables are empty otherwise.
+        field("POD_REGION", "metadata.labels['topology.kubernetes.io/region']"),
+        field("POD_ZONE", "metadata.labels['topology.kubernetes.io/zone']"),
+        document(lictor_pod::CONFIG_VARIABLE, &injection.config),
+    ];
+    env.extend(injection.redirect.iter().map(|rules| document(lictor_redirect::CONFIG_VARIABLE, rules)));
+    let mesh = inbound_ports(injection.services.list.len()).enumerate();
+    let mut ports: Vec<_> = mesh.map(|(index, number)| port(&format!("lictor-mesh-{index}"), number.into())).collect();
+    ports.push(port("lictor-health", HEALTH_PORT.into()));
+    ports.extend(injection.config.metrics.iter().map(|metrics| port("lictor-metrics", metrics.port.into())));
+    // An exec hook, because `/drain` accepts only loopback requests. The image has no shell.
+    let address = format!("-health-address=127.0.0.1:{HEALTH_PORT}");
+    let drain = ExecAction { command: Some([BINARY, "sidecar", "drain", &address].map(str::to_owned).into()) };
+    Container {
+        restart_policy: Some("Always".to_owned()),
+        args: Some(arguments(injection, spec)),
+        env: Some(env),
+        ports: Some(ports),
+        startup_probe: Some(probe("/started", 1, START_LIMIT_SECONDS)),
+        readiness_probe: Some(probe("/ready", 3, 3)),
+        lifecycle: Some(Lifecycle {
+            pre_stop: Some(LifecycleHandler { exec: Some(drain), ..LifecycleHandler::default() }),
+            ..Lifecycle::default()
+        }),
+        security_context: Some(running_as(injection.uid)),
+        volume_mounts: Some(vec![read_only_mount(IDENTITY_VOLUME, IDENTITY_DIRECTORY)]),
+        ..base(SIDECAR, injection)
+    }
+}
+
+/// The init container that sets the rules. It runs as root, because other users get no effective capabilities.
+pub(super) fn net(injection: &Injection<'_>, rules: &RedirectConfig) -> Container {
+    let only = |name: &str| Some(vec![name.to_owned()]);
+    let capabilities = Some(Capabilities { add: only("NET_ADMIN"), drop: only("ALL") });
+    Container {
+        args: Some(vec!["redirect".to_owned(), "apply".to_owned()]),
+        env: Some(vec![document(lictor_redirect::CONFIG_VARIABLE, rules)]),
+        security_context: Some(SecurityContext { capabilities, ..running_as(0) }),
+        ..base(NET, injection)
+    }
+}
+
+/// An environment variable with a literal value.
+pub(super) fn variable(name: &str, value: &str) -> EnvVar {
+    EnvVar { name: name.to_owned(), value: Some(value.to_owned()), ..EnvVar::default() }
+}
+
+/// A read-only mount of `volume` at `path`.
+pub(super) fn read_only_mount(volume: &str, path: &str) -> VolumeMount {
+    VolumeMount {
+        name: volume.to_owned(),
+        mount_path: path.to_owned(),
+        read_only: Some(true),
+        ..VolumeMount::default()
+    }
+}
+
+fn base(name: &str, injection: &Injection<'_>) -> Container {
+    Container {
+        name: name.to_owned(),
+        image: Some(injection.image.to_owned()),
+        image_pull_policy: injection.datacenter.spec.image_pull_policy.map(|policy| policy.as_str().to_owned()),
+        command: Some(vec![BINARY.to_owned()]),
+        // The same for both containers: they never run together, so the pod's total counts them once.
+        resources: Some(injection.resources.clone()),
+        termination_message_policy: Some("FallbackToLogsOnError".to_owned()),
+        ..Container::default()
+    }
+}
+
+fn arguments(injection: &Injection<'_>, spec: &PodSpec) -> Vec<String> {
+    let mut args = vec![
+        "sidecar".to_owned(),
+        format!("-datacenter={}", injection.datacenter.spec.datacenter),
+        format!("-server-address={}:{RPC_PORT}", Names::of(injection.datacenter).server_host()),
+        format!("-login-token-file={IDENTITY_DIRECTORY}/token"),
+    ];
+    let services = injection.services.list.iter();
+    args.extend(services.map(|it| format!("-service={}:{}", it.name, it.port.unwrap_or(PLACEHOLDER_PORT))));
+    args.extend(injection.upstreams.iter().map(|upstream| format!("-upstream={upstream}")));
+    let grace = grace_seconds(spec);
+    let drain = grace - STOP_SECONDS.min(grace / 5);
+    if drain != DEFAULT_DRAIN_SECONDS {
+        args.push(format!("-drain-seconds={drain}"));
+    }
+    args.extend(injection.workers.map(|count| format!("-worker-threads={count}")));
+    args
+}
+
+/// A variable that holds JSON. Dollar signs are escaped, because the kubelet would expand `$(NAME)` and `$$`.
+fn document(name: &str, value: &impl Serialize) -> EnvVar {
+    variable(name, &json!(value).to_string().replace('$', "\\u0024"))
+}
+
+fn running_as(uid: i64) -> SecurityContext {
+    SecurityContext {
+        run_as_non_root: Some(uid != 0),
+        run_as_user: Some(uid),
+        run_as_group: Some(uid),
+        seccomp_profile: Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), ..SeccompProfile::default() }),
+        ..confined()
+    }
+}
+
+fn probe(path: &str, period_seconds: i32, failure_threshold: i32) -> Probe {
+    Probe {
+        http_get: Some(health_get(path)),
+        timeout_seconds: Some(2),
+        period_seconds: Some(period_seconds),
+        failure_threshold: Some(failure_threshold),
+        ..Probe::default()
+    }
+}

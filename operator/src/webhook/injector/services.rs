@@ -1,0 +1,284 @@
+//! Determines a pod's services: their names, ports, tags and meta.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::PodSpec;
+use lictor_crds::datacenter::Naming;
+
+use super::annotations::{Annotation, Annotations, SERVICES};
+use super::error::AdmissionError;
+use super::listeners::METRICS_PORT;
+use super::spec::{resolve_port, service_account, tcp_ports};
+use super::upstreams::Upstream;
+use crate::k8s::cache::{CachedService, TargetPort};
+use crate::k8s::labels::is_reserved;
+
+/// Maximum services per pod.
+const SERVICES_MAX: usize = 16;
+/// The catalog's limit of 64 meta pairs, less the four that the profile `ConsulK8s` adds.
+const META_PAIRS_MAX: usize = 60;
+/// The catalog's limit for a meta value, in bytes.
+const META_VALUE_MAX: usize = 512;
+/// Labels that name a pod's service if nothing else does.
+const NAME_LABELS: [&str; 2] = ["app.kubernetes.io/name", "app"];
+
+/// A service that the pod provides.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Service {
+    pub name: String,
+    /// The main port; `None` for a pure client.
+    pub port: Option<u16>,
+}
+
+/// A pod's services.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Services {
+    /// At least one.
+    pub list: Vec<Service>,
+    /// Ports of the first service besides its main port.
+    pub extra_ports: BTreeSet<u16>,
+    /// The target ports of all Services that select the pod.
+    pub target_ports: BTreeSet<u16>,
+    /// The Service that the name or port comes from.
+    pub kubernetes_service: Option<String>,
+    /// Whether a Service could have changed the name.
+    pub is_name_derived: bool,
+    /// Whether no Service selects the pod, and one would change a name or port.
+    pub awaits_service: bool,
+}
+
+/// What a pod's services are derived from, besides its annotations.
+pub(super) struct Sources<'a> {
+    pub spec: &'a PodSpec,
+    pub labels: &'a BTreeMap<String, String>,
+    pub naming: Naming,
+    /// The Services of the pod's namespace.
+    pub services: &'a [Arc<CachedService>],
+    pub upstreams: &'a [Upstream],
+}
+
+/// Determines the pod's services.
+pub(super) fn read(annotations: &mut Annotations<'_>, sources: &Sources<'_>) -> Result<Services, AdmissionError> {
+    let by_service = sources.naming == Naming::Service;
+    let selecting = selecting(sources.services, sources.labels);
+    let wanted = if by_service { annotations.get("kubernetes-service") } else { None };
+    let chosen = match wanted {
+        Some(wanted) => selecting.iter().copied().find(|service| service.name == wanted.value),
+        None => choose(&selecting, service_account(sources.spec)).filter(|_| by_service),
+    };
+    let mut found = Services {
+        target_ports: selecting.iter().flat_map(|service| target_ports(service, sources.spec)).collect(),
+        kubernetes_service: chosen.map(|service| service.name.clone()),
+        ..Services::default()
+    };
+    let key = match annotations.exact(SERVICES) {
+        Some(listed) => {
+            found.list =
+                listed.entries().map(|entry| entry_of(listed, entry, sources.spec)).collect::<Result<_, _>>()?;
+            listed.key
+        }
+        None => read_consul(annotations, sources, wanted, &mut found)?,
+    };
+    if found.list.is_empty() {
+        return Err(AdmissionError::annotation(key, "the list is empty: name at least one service"));
+    }
+    let lacks_port = found.list.iter().any(|service| service.port.is_none());
+    let is_alone = found.list.len() == 1;
+    for service in found.list.iter_mut().filter(|service| service.port.is_none()) {
+        let namesake = selecting.iter().copied().find(|it| by_service && it.name == service.name);
+        service.port = default_port(wanted.and(chosen).or(namesake).or(chosen), &selecting, sources);
+        if service.port.is_none() && !is_alone {
+            return Err(AdmissionError::NoPort { service: service.name.clone() });
+        }
+    }
+    let would_change = if by_service { lacks_port || found.is_name_derived } else { found.list[0].port.is_none() };
+    found.awaits_service = selecting.is_empty() && would_change;
+    check(key, &found, sources.upstreams)?;
+    Ok(found)
+}
+
+/// The name that the Services give to a pod with these labels, if any selects it.
+pub(crate) fn name_from_services<'a>(
+    services: &'a [Arc<CachedService>],
+    labels: &BTreeMap<String, String>,
+    account: &str,
+) -> Option<&'a str> {
+    choose(&selecting(services, labels), account).map(|service| service.name.as_str())
+}
+
+/// Reads `service-tags`.
+pub(super) fn tags(annotations: &mut Annotations<'_>) -> Vec<String> {
+    annotations.get("service-tags").map(|annotation| parse_tags(annotation.value)).unwrap_or_default()
+}
+
+/// Splits the value of `service-tags`. A backslash escapes a comma.
+pub(crate) fn parse_tags(value: &str) -> Vec<String> {
+    let mut tags: Vec<String> = Vec::new();
+    for part in value.split(',') {
+        match tags.last_mut().filter(|tag| tag.ends_with('\\')) {
+            Some(tag) => {
+                tag.pop();
+                tag.extend([",", part]);
+            }
+            None => tags.push(part.to_owned()),
+        }
+    }
+    tags.iter().map(|tag| tag.trim().to_owned()).filter(|tag| !tag.is_empty()).collect()
+}
+
+/// Reads `service-meta-KEY`, with the catalog's rules: a pod whose registration fails would never start.
+pub(super) fn meta(annotations: &mut Annotations<'_>) -> Result<BTreeMap<String, String>, AdmissionError> {
+    let mut meta = BTreeMap::new();
+    for (name, Annotation { key, value }) in annotations.starting_with("service-meta-") {
+        let is_legal = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        if name.is_empty() || !is_legal || name.starts_with("consul-") {
+            let rule = "a meta key has letters, digits, dashes and underscores, and does not start with \"consul-\"";
+            annotations.reject(key, rule.to_owned())?;
+        } else if value.len() > META_VALUE_MAX || meta.len() == META_PAIRS_MAX {
+            annotations.reject(key, format!("the limit is {META_PAIRS_MAX} meta values of {META_VALUE_MAX} bytes"))?;
+        } else {
+            meta.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    Ok(meta)
+}
+
+/// Checks a service name in the annotation `key`.
+pub(super) fn service_name(key: &str, name: &str) -> Result<String, AdmissionError> {
+    if !is_service_name(name) {
+        let problem = format!("invalid service name {name:?}: use up to 63 lowercase letters, digits and dashes");
+        return Err(AdmissionError::annotation(key, problem));
+    }
+    Ok(name.to_owned())
+}
+
+/// Rejects a port that every sidecar uses.
+pub(super) fn check_unreserved(key: &str, port: u16) -> Result<(), AdmissionError> {
+    if is_reserved(port) {
+        let problem = format!("port {port} is reserved for the sidecar (8500, 8600, 20000 to 20127): choose another");
+        return Err(AdmissionError::annotation(key, problem));
+    }
+    Ok(())
+}
+
+/// The error for a duplicate in the annotation `key`.
+pub(super) fn used_twice(key: &str, what: &str) -> AdmissionError {
+    AdmissionError::annotation(key, format!("{what} is used twice: names and ports must be unique"))
+}
+
+fn selecting<'a>(services: &'a [Arc<CachedService>], labels: &BTreeMap<String, String>) -> Vec<&'a CachedService> {
+    services.iter().map(Arc::as_ref).filter(|service| service.selects(labels)).collect()
+}
+
+/// Prefers the Service named like the ServiceAccount, then one with a ClusterIP, then the first by name.
+fn choose<'a>(selecting: &[&'a CachedService], account: &str) -> Option<&'a CachedService> {
+    let candidates = selecting.iter().copied().filter(|service| !service.is_ignored);
+    candidates.min_by_key(|service| (service.name != account, service.is_headless, service.name.as_str()))
+}
+
+/// `web:8080`, `web:http` with a named port, or `web` for the default port.
+fn entry_of(listed: Annotation<'_>, entry: &str, spec: &PodSpec) -> Result<Service, AdmissionError> {
+    let (name, port) = entry.split_once(':').map_or((entry, None), |(name, port)| (name, Some(port)));
+    let name = service_name(listed.key, name)?;
+    Ok(Service { name, port: port.map(|port| port_of(listed, port, spec)).transpose()? })
+}
+
+/// Reads consul-k8s' annotations for names and ports into `found`. Returns the key to name in errors.
+fn read_consul<'a>(
+    annotations: &mut Annotations<'a>,
+    sources: &Sources<'_>,
+    wanted: Option<Annotation<'a>>,
+    found: &mut Services,
+) -> Result<&'a str, AdmissionError> {
+    let named = annotations.get("connect-service").filter(|it| it.entries().next().is_some()).or(wanted);
+    let names = match named {
+        Some(named) => named.entries().map(|name| service_name(named.key, name)).collect::<Result<_, _>>()?,
+        None => vec![default_name(sources, found.kubernetes_service.as_deref())?],
+    };
+    found.is_name_derived = named.is_none() && sources.naming == Naming::Service;
+    let listed = annotations.get("connect-service-port");
+    let mut ports: Vec<u16> = match listed {
+        Some(listed) => listed.entries().map(|port| port_of(listed, port, sources.spec)).collect::<Result<_, _>>()?,
+        None => Vec::new(),
+    };
+    let key = listed.or(named).map_or(SERVICES, |annotation| annotation.key);
+    if names.len() > 1 && names.len() != ports.len() {
+        let (names, ports) = (names.len(), ports.len());
+        let problem = format!("there are {names} services and {ports} ports: give one port for each service");
+        return Err(AdmissionError::annotation(key, problem));
+    }
+    if names.len() == 1 {
+        let is_candidate = |port: &u16| ports.is_empty() || ports.contains(port);
+        let parse = |port: &str| resolve_port(sources.spec, port).filter(is_candidate);
+        let main = annotations.parse("connect-service-default-port", "one of the service's ports", parse)?;
+        let main = main.or(ports.first().copied());
+        found.extra_ports = ports.iter().copied().filter(|port| Some(*port) != main).collect();
+        ports = main.into_iter().collect();
+    }
+    let service = |(position, name)| Service { name, port: ports.get(position).copied() };
+    found.list = names.into_iter().enumerate().map(service).collect();
+    Ok(key)
+}
+
+fn default_name(sources: &Sources<'_>, kubernetes_service: Option<&str>) -> Result<String, AdmissionError> {
+    let account = service_account(sources.spec);
+    if sources.naming == Naming::ServiceAccount {
+        return service_name(SERVICES, account);
+    }
+    let labelled = NAME_LABELS.iter().filter_map(|key| sources.labels.get(*key)).map(String::as_str);
+    let containers = sources.spec.containers.iter().map(|container| container.name.as_str());
+    let own_account = Some(account).filter(|account| *account != "default");
+    let mut candidates = kubernetes_service.into_iter().chain(own_account).chain(labelled).chain(containers);
+    service_name(SERVICES, candidates.find(|name| is_service_name(name)).unwrap_or_default())
+}
+
+/// The first target port of `preferred`, else the first container port, else a target port of another Service.
+fn default_port(preferred: Option<&CachedService>, selecting: &[&CachedService], sources: &Sources<'_>) -> Option<u16> {
+    let first_target = |service: &CachedService| target_ports(service, sources.spec).next();
+    let names_upstream = |port: &u16| sources.upstreams.iter().any(|it| it.has_named_port && it.port == *port);
+    preferred
+        .and_then(first_target)
+        .or_else(|| tcp_ports(sources.spec).find(|port| !names_upstream(port)))
+        .or_else(|| selecting.iter().filter(|service| !service.is_ignored).find_map(|service| first_target(service)))
+}
+
+/// The ports of the pod that `service` leads to, except the sidecar's own.
+fn target_ports(service: &CachedService, spec: &PodSpec) -> impl Iterator<Item = u16> {
+    let targets = service.ports.iter().filter_map(move |port| match &port.target {
+        TargetPort::Number(number) => Some(*number),
+        TargetPort::Name(name) => resolve_port(spec, name),
+    });
+    targets.filter(|port| !is_reserved(*port) && *port != METRICS_PORT)
+}
+
+fn check(key: &str, found: &Services, upstreams: &[Upstream]) -> Result<(), AdmissionError> {
+    if found.list.len() > SERVICES_MAX {
+        return Err(AdmissionError::annotation(key, format!("a pod may have at most {SERVICES_MAX} services")));
+    }
+    let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    if let Some(twice) = found.list.iter().find(|service| !names.insert(&service.name)) {
+        return Err(used_twice(key, &format!("service {:?}", twice.name)));
+    }
+    for port in found.list.iter().filter_map(|service| service.port).chain(found.extra_ports.iter().copied()) {
+        check_unreserved(key, port)?;
+        if !ports.insert(port) {
+            return Err(used_twice(key, &format!("port {port}")));
+        }
+        if let Some(upstream) = upstreams.iter().find(|upstream| upstream.port == port) {
+            let what = format!("port {port} of the upstream {:?}, which is also a service port,", upstream.name);
+            return Err(used_twice(key, &what));
+        }
+    }
+    Ok(())
+}
+
+fn port_of(annotation: Annotation<'_>, port: &str, spec: &PodSpec) -> Result<u16, AdmissionError> {
+    let expected = "expected a number from 1 to 65535 or the name of a container port";
+    resolve_port(spec, port).ok_or_else(|| annotation.error(format!("invalid port {port:?}: {expected}")))
+}
+
+fn is_service_name(name: &str) -> bool {
+    let is_legal = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    (1..=63).contains(&name.len()) && name.bytes().all(is_legal) && !name.starts_with('-') && !name.ends_with('-')
+}

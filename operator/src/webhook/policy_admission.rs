@@ -1,0 +1,113 @@
+//! The validating webhook: rejects early what would be `Invalid`, `Unsupported`, `NotPermitted` or `Conflict`.
+//!
+//! It is a convenience with `failurePolicy: Ignore`. The controller applies the same rules to whatever gets past it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, post};
+use kube::Client;
+use kube::api::DynamicObject;
+use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
+use lictor_crds::policy::CONSUL_GROUP;
+
+use crate::controllers::policy::authorize::{Owners, depends_on_owner, judge};
+use crate::controllers::policy::enforcement::not_implemented;
+use crate::controllers::policy::owners::OwnerLookup;
+use crate::controllers::policy::pass::PassError;
+use crate::controllers::policy::resource::{DATACENTER, Problem, Reason, Resource};
+use crate::controllers::policy::servers::{Connection, is_bootstrapped};
+use crate::controllers::policy::snapshot::{World, full_name};
+use crate::controllers::policy::watches::Watches;
+use crate::metrics::METRICS;
+
+/// Timeout for looking up a service's owner. Without the result, the controller decides later.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the caches get to catch up before a rejection: one `kubectl apply` may have just created the namespace,
+/// changed the datacenter, or deleted a conflicting resource.
+const CACHE_GRACE: Duration = Duration::from_millis(300);
+
+/// The handler of the webhook's route.
+pub(crate) fn route<S>(client: Client, watches: Watches) -> MethodRouter<S> {
+    post(validate).with_state((client, watches))
+}
+
+/// Decides on a resource that is created or updated. Returns a warning, or why it is rejected. Pure.
+pub(crate) fn review(mut world: World, resource: Resource, owners: &Owners) -> Result<Option<String>, Problem> {
+    let kinds = [resource.kind];
+    let Some(listed) = world.kinds.get_mut(&resource.kind) else { return Ok(None) };
+    let is_ours = listed.is_ours;
+    listed.resources.retain(|other| other.target == resource.target && other.id() != resource.id());
+    let resource = Arc::new(resource);
+    listed.resources.push(resource.clone());
+    let datacenter = match world.place(&resource) {
+        Ok(datacenter) => datacenter,
+        Err(_) if !is_ours && resource.kind.group() == CONSUL_GROUP => return Ok(None),
+        Err(problem) => return resource.desired.clone().map(|_| Some(problem.message)),
+    };
+    if !world.manages(datacenter, resource.kind) {
+        let fix = format!("set spec.config.mode: Manage in ConsulDatacenter {}", full_name(datacenter));
+        let is_implicit = datacenter.spec.config.mode.is_none();
+        return Ok(is_implicit.then(|| format!("Lictor ignores this resource, because its CRD is consul-k8s': {fix}")));
+    }
+    let holds = |it: &Resource| it.status.was_stored_in(datacenter);
+    let judgements = judge(&world, datacenter, &kinds, owners, &holds);
+    judgements.into_iter().filter(|it| Arc::ptr_eq(it.resource, &resource)).try_for_each(|it| it.verdict)?;
+    Ok(not_implemented(&resource).map(|problem| problem.message))
+}
+
+async fn validate(
+    State((client, watches)): State<(Client, Watches)>,
+    Json(body): Json<AdmissionReview<DynamicObject>>,
+) -> Response {
+    let request: AdmissionRequest<DynamicObject> = match body.try_into() {
+        Ok(request) => request,
+        Err(error) => {
+            let review = AdmissionResponse::invalid(format!("invalid AdmissionReview: {error}")).into_review();
+            return (StatusCode::BAD_REQUEST, Json(review)).into_response();
+        }
+    };
+    let (started, mut response) = (tokio::time::Instant::now(), AdmissionResponse::from(&request));
+    if let Some(resource) = changed(&request) {
+        watches.synced().await;
+        let owners = match tokio::time::timeout(LOOKUP_TIMEOUT, owners(&client, &watches.world(), &resource)).await {
+            Ok(Ok(owners)) => owners,
+            Ok(Err(_)) | Err(_) => Owners::new(),
+        };
+        let mut verdict = review(watches.world(), resource.clone(), &owners);
+        if verdict.as_ref().is_err_and(|problem| matches!(problem.reason, Reason::NotPermitted | Reason::Conflict)) {
+            tokio::time::sleep(CACHE_GRACE).await;
+            verdict = review(watches.world(), resource, &owners);
+        }
+        match verdict {
+            Ok(warning) => response.warnings = warning.map(|warning| vec![warning]),
+            Err(Problem { reason, message }) => response = response.deny(format!("{reason:?}: {message}")),
+        }
+    }
+    METRICS.admitted("validate", started, &response);
+    Json(response.into_review()).into_response()
+}
+
+/// The resource to review. Other updates, such as the removal of a finalizer, must pass even if the spec is bad.
+fn changed(request: &AdmissionRequest<DynamicObject>) -> Option<Resource> {
+    let new = request.object.as_ref()?;
+    let datacenter = |it: &DynamicObject| it.metadata.annotations.as_ref().and_then(|all| all.get(DATACENTER).cloned());
+    let is_same = |old: &DynamicObject| old.data["spec"] == new.data["spec"] && datacenter(old) == datacenter(new);
+    if request.old_object.as_ref().is_some_and(is_same) {
+        return None;
+    }
+    Resource::parse(new).filter(|resource| !resource.is_deleting)
+}
+
+async fn owners(client: &Client, world: &World, resource: &Resource) -> Result<Owners, PassError> {
+    let datacenter = world.place(resource).ok().filter(|it| is_bootstrapped(it) && depends_on_owner(it, resource));
+    let Some(datacenter) = datacenter else { return Ok(Owners::new()) };
+    let mut connection = Connection::default();
+    let servers = connection.servers(client, datacenter).await?;
+    Ok(OwnerLookup::default().owners(datacenter, servers, BTreeSet::from([resource.target.as_str()])).await?)
+}

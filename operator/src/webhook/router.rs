@@ -1,0 +1,140 @@
+//! The webhook's handlers: they gather what the decision depends on, and translate it into an AdmissionReview.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use axum::{Json, Router};
+use k8s_openapi::api::core::v1::{Namespace, Pod, ResourceQuota};
+use kube::api::ListParams;
+use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
+use kube::runtime::reflector::Store;
+use kube::{Api, Client};
+use lictor_crds::datacenter::ConsulDatacenter;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::injector::annotations::INJECT;
+use super::injector::resources::depends_on_quota;
+use super::injector::{Review, Surroundings, Verdict, review};
+use crate::k8s::cache::{CachedNamespace, Caches};
+use crate::metrics::METRICS;
+
+/// How long admission waits for a Service, which one `kubectl apply` may create after the Deployment.
+const SERVICE_WAIT: Duration = Duration::from_secs(2);
+/// Timeout of a read from the API server. Two of them and [`SERVICE_WAIT`] fit into the webhook's timeout of 5 s.
+const READ_LIMIT: Duration = Duration::from_secs(1);
+
+/// What the handlers share.
+pub(crate) struct Webhook {
+    pub client: Client,
+    pub known: Store<ConsulDatacenter>,
+    pub caches: Caches,
+    pub policy: crate::controllers::policy::Watches,
+    /// The sidecar's image, unless a datacenter names one.
+    pub image: String,
+    /// Whether the chart installs the CNI plugin.
+    pub has_cni: bool,
+}
+
+/// The routes for pods that have an inject annotation, for pods of labelled namespaces, and for policy resources.
+pub(super) fn router(webhook: Webhook) -> Router {
+    type Shared = State<Arc<Webhook>>;
+    type Body = Json<AdmissionReview<Pod>>;
+    Router::new()
+        .route("/validate", crate::webhook::policy_admission::route(webhook.client.clone(), webhook.policy.clone()))
+        .route("/inject", post(|State(it): Shared, Json(body): Body| async move { it.admit(body, false).await }))
+        .route(
+            "/inject/namespace",
+            post(|State(it): Shared, Json(body): Body| async move { it.admit(body, true).await }),
+        )
+        .with_state(Arc::new(webhook))
+}
+
+impl Webhook {
+    /// `is_labelled` means that the API server found the inject label on the pod's namespace.
+    async fn admit(&self, body: AdmissionReview<Pod>, is_labelled: bool) -> Response {
+        let request: AdmissionRequest<Pod> = match body.try_into() {
+            Ok(request) => request,
+            Err(error) => {
+                let review = AdmissionResponse::invalid(format!("invalid AdmissionReview: {error}")).into_review();
+                return (StatusCode::BAD_REQUEST, Json(review)).into_response();
+            }
+        };
+        let (started, mut response) = (Instant::now(), AdmissionResponse::from(&request));
+        if let Some(pod) = &request.object {
+            let namespace = request.namespace.as_deref().unwrap_or_default();
+            response = match self.namespace(namespace, is_labelled).await {
+                Ok(namespace) => respond(response, &namespace.name, self.review(pod, &namespace).await),
+                Err(error) => response.deny(format!("failed to read namespace {namespace:?}; try again: {error}")),
+            };
+        }
+        METRICS.admitted("inject", started, &response);
+        Json(response.into_review()).into_response()
+    }
+
+    /// The namespace from the cache, or from the API server if the cache is behind.
+    async fn namespace(&self, name: &str, is_labelled: bool) -> Result<Arc<CachedNamespace>, String> {
+        let is_current =
+            |it: &Arc<CachedNamespace>| !is_labelled || it.labels.get(INJECT).is_some_and(|it| it == "enabled");
+        if let Some(cached) = self.caches.namespaces.get("", name).filter(is_current) {
+            return Ok(cached);
+        }
+        let found = timeout(READ_LIMIT, Api::<Namespace>::all(self.client.clone()).get(name)).await;
+        let found = found.map_err(|elapsed| elapsed.to_string())?.map_err(|error| error.to_string())?;
+        Ok(Arc::new((&found).into()))
+    }
+
+    async fn review(&self, pod: &Pod, namespace: &CachedNamespace) -> Review {
+        let has_cpu_quota =
+            pod.spec.as_ref().is_some_and(depends_on_quota) && self.has_cpu_quota(&namespace.name).await;
+        let (datacenters, deadline) = (self.known.state(), Instant::now() + SERVICE_WAIT);
+        let mut changes = self.caches.services.changes();
+        loop {
+            let services = self.caches.services.in_namespace(&namespace.name);
+            let (image, has_cni) = (self.image.as_str(), self.has_cni);
+            let surroundings = Surroundings {
+                datacenters: &datacenters,
+                namespace,
+                services: &services,
+                image,
+                has_cni,
+                has_cpu_quota,
+            };
+            let review = review(pod, &surroundings);
+            if !review.awaits_service
+                || Instant::now() >= deadline
+                || timeout_at(deadline, changes.next()).await.is_err()
+            {
+                return review;
+            }
+        }
+    }
+
+    /// Whether a quota requires CPU limits. Assumes so after an error, because a limit never gets a pod rejected.
+    async fn has_cpu_quota(&self, namespace: &str) -> bool {
+        let quotas = Api::<ResourceQuota>::namespaced(self.client.clone(), namespace);
+        let Ok(Ok(quotas)) = timeout(READ_LIMIT, quotas.list(&ListParams::default())).await else {
+            tracing::warn!(namespace, "failed to list ResourceQuotas; giving the sidecar a CPU limit");
+            return true;
+        };
+        quotas.iter().filter_map(|quota| quota.spec.as_ref()?.hard.as_ref()).any(|hard| hard.contains_key("limits.cpu"))
+    }
+}
+
+fn respond(mut response: AdmissionResponse, namespace: &str, review: Review) -> AdmissionResponse {
+    response.warnings = Some(review.warnings).filter(|warnings| !warnings.is_empty());
+    if let Verdict::Refuse(error) = review.verdict {
+        tracing::info!(namespace, %error, "rejected pod");
+        let mut response = response.deny(error);
+        response.result.code = StatusCode::FORBIDDEN.as_u16();
+        return response;
+    }
+    if review.patch.0.is_empty() {
+        return response;
+    }
+    let patched = response.clone().with_patch(review.patch);
+    patched.unwrap_or_else(|error| response.deny(format!("failed to serialize the sidecar patch: {error}")))
+}
