@@ -17,6 +17,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use lictor_runtime::{Clock, SystemClock};
 use sha2::{Digest, Sha256};
 
@@ -25,7 +26,7 @@ use self::task::{
     Action, CA_DIRECTORY, CA_KEY, Problem, Reason, Report, SPOOL_DIRECTORY, Servers, TASK_VARIABLE, Task,
     VOLUME_DIRECTORY, Wanted,
 };
-use crate::controllers::datacenter::whole_second;
+use crate::k8s::time::whole_second;
 
 /// Where the kubelet reads the termination message.
 const TERMINATION_LOG: &str = "/dev/termination-log";
@@ -209,7 +210,7 @@ fn digest(path: &Path) -> io::Result<(i64, String)> {
             read => digest.update(&chunk[..read]),
         }
     }
-    Ok((file.metadata()?.len().cast_signed(), digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect()))
+    Ok((file.metadata()?.len().cast_signed(), HEXLOWER.encode(&digest.finalize())))
 }
 
 /// A request body that streams `file`.

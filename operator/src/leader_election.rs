@@ -18,9 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::OperatorError;
 use crate::k8s::api_client::{CALL_TIMEOUT, with_deadline};
+use crate::k8s::names::LEASE;
 
-/// Name of the Lease, in the operator's namespace.
-pub(crate) const LEASE: &str = "lictor-operator";
 /// Lease duration.
 const LEASE_SECONDS: u64 = 30;
 /// How long before expiry the Lease is renewed, which makes one renewal every 5 s.

@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 use crate::k8s::cache::Caches;
 use crate::settings::OperatorSettings;
 
-pub(crate) use certificate::SECRET as CERTIFICATE_SECRET;
 pub use listener::InjectorError;
 
 /// The environment variable that the chart sets to `true` if it installs the CNI plugin.

@@ -41,9 +41,10 @@ use tokio::time::Instant;
 
 use self::job::Jobs;
 use crate::backup_job::task::{Problem, Reason};
-use crate::controllers::datacenter::{ApiError, chain, whole_second};
 use crate::k8s::cache::Cache;
+use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
+use crate::k8s::time::whole_second;
 use crate::metrics::METRICS;
 
 /// The time between passes while a Job runs or a resource waits.

@@ -36,8 +36,6 @@ use crate::k8s::events::Events;
 use job::{Direction, Job};
 pub(crate) use to_catalog::review;
 
-/// The meta key that marks the sync's instances and their node. Meta keys cannot contain `.` or `/`.
-pub(crate) const MARKER: &str = "lictor-sync";
 /// Interval at which a change of `spec.sync` is noticed.
 const SPEC_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between two passes: changes within it share one.

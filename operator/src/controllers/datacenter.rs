@@ -35,20 +35,18 @@ use std::time::{Duration, SystemTime};
 
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::jiff::Timestamp;
 use kube::runtime::controller::Action;
 use kube::runtime::reflector::Store;
 use kube::{Api, Client, Resource, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
-use lictor_runtime::error_chain::causes;
 use lictor_runtime::{Backoff, Clock, Rng};
-use sha2::{Digest, Sha256};
 
 pub(crate) use reconcile_cache::Memory;
 
 use self::servers::{Observation, Servers};
 use self::status::Outcome;
 use crate::controllers::token_review;
+use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::names::Names;
 use crate::metrics::METRICS;
@@ -106,29 +104,6 @@ pub(crate) enum Error {
         /// The cause, unless there is no leader.
         source: Option<CallError>,
     },
-}
-
-/// A call to the API server failed.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to {operation}{hint}")]
-pub(crate) struct ApiError {
-    operation: String,
-    hint: &'static str,
-    #[source]
-    source: Box<kube::Error>,
-}
-
-impl ApiError {
-    /// For `map_err`: the error of `verb` on the object `name`.
-    pub(crate) fn of(verb: &str, name: &str) -> impl FnOnce(kube::Error) -> Self + use<> {
-        let operation = format!("{verb} {name}");
-        |source| {
-            let is_rbac = matches!(&source, kube::Error::Api(status) if status.code == 403)
-                && brief(&source).contains("in the namespace");
-            let hint = if is_rbac { " (is the namespace in the chart's datacenterNamespaces?)" } else { "" };
-            Self { operation, hint, source: Box::new(source) }
-        }
-    }
 }
 
 /// What one reconcile has read.
@@ -304,44 +279,4 @@ pub(crate) fn on_error(datacenter: Arc<ConsulDatacenter>, error: &Error, context
     let datacenter = datacenter.name_any();
     tracing::warn!(datacenter, %error, %cause, failures, ?wait, "reconcile failed; retrying");
     Action::requeue(wait)
-}
-
-/// The causes of an error in one line, outermost first.
-pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut messages = Vec::new();
-    for cause in causes(error) {
-        messages.push(describe(cause));
-        // The causes of an API error repeat its message and add a dump of the response.
-        if matches!(as_kube_error(cause), Some(kube::Error::Api(_))) {
-            break;
-        }
-    }
-    messages.join(": ")
-}
-
-fn describe(error: &(dyn std::error::Error + 'static)) -> String {
-    as_kube_error(error).map_or_else(|| error.to_string(), brief)
-}
-
-fn as_kube_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a kube::Error> {
-    error.downcast_ref::<kube::Error>().or_else(|| error.downcast_ref::<Box<kube::Error>>().map(|boxed| &**boxed))
-}
-
-/// A short, stable digest of `value`.
-pub(crate) fn digest(value: &serde_json::Value) -> String {
-    Sha256::digest(value.to_string()).iter().take(8).map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Truncates to seconds, as Kubernetes does, so that a timestamp read back equals the one written.
-pub(crate) fn whole_second(moment: SystemTime) -> Timestamp {
-    let seconds = moment.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    Timestamp::from_second(i64::try_from(seconds).unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
-}
-
-/// The first line of an API error. The remaining lines are a dump of the object.
-fn brief(error: &kube::Error) -> String {
-    match error {
-        kube::Error::Api(status) => status.message.lines().next().unwrap_or_default().to_owned(),
-        other => other.to_string(),
-    }
 }

@@ -15,7 +15,7 @@ use lictor_redirect::RULES_MISSING_EXIT_CODE;
 
 use crate::k8s::cache::{CachedPod, CachedService, Caches};
 use crate::k8s::events::Events;
-use crate::webhook::injector::name_from_services;
+use crate::k8s::selection::name_from_services;
 
 /// Minimum interval between passes.
 const DEBOUNCE: Duration = Duration::from_secs(1);

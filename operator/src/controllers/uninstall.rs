@@ -10,8 +10,7 @@ use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
 use serde_json::json;
 
-use crate::leader_election::LEASE;
-use crate::webhook::CERTIFICATE_SECRET;
+use crate::k8s::names::{CERTIFICATE_SECRET, LEASE};
 
 /// Resync interval. A replica may create the Secret after the leader's first look.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(20);

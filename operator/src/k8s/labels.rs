@@ -1,4 +1,4 @@
-//! The names that the injector writes into a pod, and that other parts of the operator read back.
+//! The labels, annotations and ports that one part of the operator writes and another reads, and the syntax of their values.
 
 /// Name of the sidecar's container.
 pub const SIDECAR: &str = "lictor-sidecar";
@@ -14,6 +14,8 @@ pub(crate) const WARNINGS: &str = "lictor.dev/warnings";
 pub(crate) const READINESS: &str = "lictor.dev/readiness-source";
 /// Annotation with the service name, if it was derived from the Services that existed at admission.
 pub(crate) const DERIVED_NAME: &str = "lictor.dev/derived-name";
+/// The meta key that marks catalog sync's instances and their node. Meta keys cannot contain `.` or `/`.
+pub(crate) const MARKER: &str = "lictor-sync";
 
 /// Inbound mTLS port of the first service. Service n listens on this port plus 2n.
 pub(crate) const INBOUND_PORT: u16 = 20_000;
@@ -28,4 +30,28 @@ pub(crate) fn inbound_ports(services: usize) -> impl Iterator<Item = u16> {
 /// Whether every sidecar reserves the port: HTTP, DNS, inbound mTLS and health.
 pub(crate) fn is_reserved(port: u16) -> bool {
     matches!(port, 8500 | 8600 | 20_000..=20_127)
+}
+
+/// Parses a boolean as Go's `strconv.ParseBool` does.
+pub fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
+        _ => None,
+    }
+}
+
+/// Splits the value of `service-tags`. A backslash escapes a comma.
+pub(crate) fn parse_tags(value: &str) -> Vec<String> {
+    let mut tags: Vec<String> = Vec::new();
+    for part in value.split(',') {
+        match tags.last_mut().filter(|tag| tag.ends_with('\\')) {
+            Some(tag) => {
+                tag.pop();
+                tag.extend([",", part]);
+            }
+            None => tags.push(part.to_owned()),
+        }
+    }
+    tags.iter().map(|tag| tag.trim().to_owned()).filter(|tag| !tag.is_empty()).collect()
 }

@@ -8,6 +8,10 @@ use lictor_crds::datacenter::ConsulDatacenter;
 
 use crate::k8s::cluster;
 
+/// Name of the leader election Lease, in the operator's namespace.
+pub(crate) const LEASE: &str = "lictor-operator";
+/// Name of the Secret with the webhook's certificate, in the operator's namespace.
+pub(crate) const CERTIFICATE_SECRET: &str = "lictor-injector-tls";
 /// The field manager of everything the operator applies.
 pub(crate) const FIELD_MANAGER: &str = "lictor-operator";
 /// Port of server RPC.

@@ -17,7 +17,8 @@ use crate::controllers::policy::enforcement::{is_gateway, not_implemented};
 use crate::controllers::policy::resource::{Reason, Resource};
 use crate::controllers::policy::snapshot::World;
 use crate::k8s::cache::{CachedNamespace, CachedService};
-use crate::webhook::injector::{Surroundings, Verdict, parse_bool, review};
+use crate::k8s::labels::parse_bool;
+use crate::webhook::injector::{Surroundings, Verdict, review};
 
 /// The kinds with pods, and the path of their pod template.
 const WORKLOADS: [(&str, &str); 9] = [

@@ -22,12 +22,10 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::k8s::names::{FIELD_MANAGER, RENEW_AFTER};
+use crate::k8s::names::{CERTIFICATE_SECRET, FIELD_MANAGER, RENEW_AFTER};
 use crate::metrics::METRICS;
 use crate::settings::OperatorSettings;
 
-/// Name of the Secret, in the operator's namespace.
-pub(crate) const SECRET: &str = "lictor-injector-tls";
 /// Certificate lifetime. Each certificate has its own CA, which signs nothing else.
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 /// Age at which the certificate is renewed.
@@ -48,7 +46,7 @@ enum CertificateError {
     Kubernetes(#[from] kube::Error),
     #[error("failed to issue a certificate")]
     Authority(#[from] CaError),
-    #[error("Secret {SECRET} has no valid certificate and key: delete it to have it regenerated")]
+    #[error("Secret {CERTIFICATE_SECRET} has no valid certificate and key: delete it to have it regenerated")]
     Unusable,
 }
 
@@ -116,14 +114,14 @@ async fn look(
 ) -> Result<BTreeMap<String, ByteString>, CertificateError> {
     let secrets = Api::<Secret>::namespaced(client.clone(), &settings.namespace);
     let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
-    let written = match secrets.get_opt(SECRET).await? {
+    let written = match secrets.get_opt(CERTIFICATE_SECRET).await? {
         Some(found) if !is_due(&found, now) => Ok(found),
         Some(found) => {
             let previous = found.data.as_ref().and_then(|data| data.get("ca.crt").cloned());
             let mut renewed = make(settings, previous, now)?;
             renewed.metadata.resource_version = found.resource_version();
             renewed.metadata.owner_references = found.metadata.owner_references;
-            secrets.replace(SECRET, &params, &renewed).await
+            secrets.replace(CERTIFICATE_SECRET, &params, &renewed).await
         }
         None => secrets.create(&params, &make(settings, None, now)?).await,
     };
@@ -131,7 +129,7 @@ async fn look(
         Ok(secret) => secret,
         // Another replica won the race; use its certificate.
         Err(kube::Error::Api(status)) if status.is_conflict() || status.is_already_exists() => {
-            secrets.get(SECRET).await?
+            secrets.get(CERTIFICATE_SECRET).await?
         }
         Err(error) => return Err(error.into()),
     };
@@ -170,7 +168,7 @@ fn make(
     let due = Timestamp::try_from(now + RENEW_AFTER_PART).unwrap_or(Timestamp::MAX);
     Ok(Secret {
         metadata: ObjectMeta {
-            name: Some(SECRET.to_owned()),
+            name: Some(CERTIFICATE_SECRET.to_owned()),
             namespace: Some(settings.namespace.clone()),
             annotations: Some(BTreeMap::from([(RENEW_AFTER.to_owned(), due.to_string())])),
             ..ObjectMeta::default()

@@ -21,6 +21,4 @@ mod spec;
 mod transparent;
 mod upstreams;
 
-pub use annotations::parse_bool;
 pub use decide::{Review, Surroundings, Verdict, review};
-pub(crate) use services::{name_from_services, parse_tags};

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::job::{self, Progress};
 use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, restores};
 use crate::backup_job::task::{Action, Problem, Reason, Task};
-use crate::controllers::datacenter::ApiError;
+use crate::k8s::error::ApiError;
 
 /// Holds a `ConsulBackup` until its file is deleted.
 const FINALIZER: &str = "lictor.dev/delete-backup-file";

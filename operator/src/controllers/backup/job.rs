@@ -13,9 +13,10 @@ use crate::backup_job::task::{
     ACCESS_KEY, Action, CA_DIRECTORY, CA_KEY, Problem, Reason, Report, SECRET_KEY, SESSION_TOKEN, SPOOL_DIRECTORY,
     Servers, TASK_VARIABLE, TOKEN_VARIABLE, Task, VOLUME_DIRECTORY,
 };
-use crate::controllers::datacenter::{ApiError, digest};
 use crate::k8s::cluster;
 use crate::k8s::container::{BINARY, USER_ID, confined};
+use crate::k8s::digest::digest;
+use crate::k8s::error::ApiError;
 use crate::k8s::names::{FIELD_MANAGER, HTTPS_PORT, MANAGED_BY, Names};
 
 /// The label with the name of a pod's Job.

@@ -11,7 +11,7 @@ use lictor_identity::SealKey;
 use super::job::{self, Jobs, Progress};
 use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, awaits_restore, backups};
 use crate::backup_job::task::{Action, Problem, Reason, Task, Wanted};
-use crate::controllers::datacenter::ApiError;
+use crate::k8s::error::ApiError;
 use crate::k8s::names::Names;
 
 /// The key of the seal key in its Secret.

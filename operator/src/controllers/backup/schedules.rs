@@ -15,7 +15,7 @@ use lictor_crds::backup::{
 
 use super::backups::{self, phase};
 use super::{IDLE_INTERVAL, Pass, restores};
-use crate::controllers::datacenter::ApiError;
+use crate::k8s::error::ApiError;
 
 /// How many failed backups of a schedule stay, for their conditions and logs.
 const FAILED_MAX: usize = 3;

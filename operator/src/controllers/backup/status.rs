@@ -14,7 +14,7 @@ use serde_json::json;
 use super::Pass;
 use super::job::Progress;
 use crate::backup_job::task::{Problem, Reason};
-use crate::controllers::datacenter::ApiError;
+use crate::k8s::error::ApiError;
 use crate::k8s::names::FIELD_MANAGER;
 
 /// How long a resource waits for its datacenter, store or source. It must not surprise its author by running days

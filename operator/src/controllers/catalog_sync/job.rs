@@ -12,10 +12,10 @@ use tokio::time::{sleep, timeout};
 
 use super::report::{Outcome, Report};
 use super::{Context, SPEC_INTERVAL};
-use crate::controllers::datacenter::chain;
 use crate::controllers::node_gc::access;
 use crate::k8s::cache::slices::CachedSlice;
 use crate::k8s::cache::{Cache, CachedService};
+use crate::k8s::error::chain;
 use crate::k8s::names::Names;
 use crate::servers;
 

@@ -7,7 +7,8 @@ use http::Method;
 use serde_json::{Value, json};
 
 use super::servers::Servers;
-use super::{Pass, digest, federation};
+use super::{Pass, federation};
+use crate::k8s::digest::digest;
 use crate::servers::CallError;
 
 const ANONYMOUS_TOKEN: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";

@@ -8,8 +8,10 @@ use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, Pos
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
+use super::Pass;
 use super::build::{Desired, Object, RetainedSecret};
-use super::{ApiError, Pass, digest};
+use crate::k8s::digest::digest;
+use crate::k8s::error::ApiError;
 use crate::k8s::names::FIELD_MANAGER;
 
 /// Field manager for the data of retained Secrets. It differs from the manager that applies, so applying such a

@@ -13,8 +13,10 @@ use super::keys::KeysError;
 use super::server_ca::{Authority, Ca, Origin, Progress};
 use super::servers::Servers;
 use super::status::Outcome;
-use super::{ApiError, Error, Pass, apply, certificate, federation, whole_second};
+use super::{Error, Pass, apply, certificate, federation};
+use crate::k8s::error::ApiError;
 use crate::k8s::names::INJECTED_LABEL;
+use crate::k8s::time::whole_second;
 use crate::servers::Access;
 
 /// Minimum interval between two counts of the stale pods. A count lists every injected pod, and a rotation may wait

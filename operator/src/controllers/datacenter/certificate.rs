@@ -14,8 +14,9 @@ use super::build::Object;
 use super::fetch::{FoundKeys, FoundSecret, SecretData};
 use super::keys::{secret, text};
 use super::server_ca::{Authority, Ca, normalized};
-use super::{digest, whole_second};
+use crate::k8s::digest::digest;
 use crate::k8s::names::{DNS_DOMAIN, Names, RENEW_AFTER, owned_metadata};
+use crate::k8s::time::whole_second;
 
 /// Default lifetime of the servers' certificate.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);

@@ -7,7 +7,7 @@ use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus};
 
 use super::status::Outcome;
 use super::validate::ValidationError;
-use super::whole_second;
+use crate::k8s::time::whole_second;
 
 /// The reasons of operations that the operator is driving, as opposed to those that wait for a user.
 const IN_PROGRESS: [&str; 5] = ["ScalingIn", "ScaleInBlocked", "TrustBoth", "IssueNew", "Rotating"];

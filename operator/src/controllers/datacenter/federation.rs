@@ -32,7 +32,8 @@ use super::conditions::Row;
 use super::keys::{Keys, KeysError};
 use super::server_ca::Authority;
 use super::status::Outcome;
-use super::{ApiError, Error, Pass};
+use super::{Error, Pass};
+use crate::k8s::error::ApiError;
 
 /// The type of the condition.
 const FEDERATED: &str = "Federated";

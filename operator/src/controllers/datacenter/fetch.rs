@@ -8,7 +8,7 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
 
-use super::ApiError;
+use crate::k8s::error::ApiError;
 use crate::k8s::names::Names;
 
 /// Upper bound on claims and pods per datacenter: five servers, plus headroom for leftovers.

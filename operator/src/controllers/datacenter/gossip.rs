@@ -17,7 +17,9 @@ use super::conditions::Row;
 use super::keys::{self, text};
 use super::servers::Servers;
 use super::status::Outcome;
-use super::{ApiError, Pass, apply, federation, whole_second};
+use super::{Pass, apply, federation};
+use crate::k8s::error::ApiError;
+use crate::k8s::time::whole_second;
 use crate::servers::CallError;
 
 const KEYRING: &str = "/v1/operator/keyring";

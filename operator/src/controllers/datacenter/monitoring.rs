@@ -21,7 +21,8 @@ use super::acl::Acls;
 use super::build::{Object, owned_secret};
 use super::conditions::{self, Row};
 use super::status::Outcome;
-use super::{ApiError, Pass, apply, chain, keys};
+use super::{Pass, apply, keys};
+use crate::k8s::error::{ApiError, chain};
 use crate::k8s::names::{Names, owned_metadata};
 
 const CONDITION: &str = "MonitoringReady";

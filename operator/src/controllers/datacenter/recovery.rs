@@ -21,7 +21,10 @@ use super::apply::same_uid;
 use super::rolling_update::is_ready;
 use super::servers::Servers;
 use super::status::Outcome;
-use super::{ApiError, Pass, build, digest, whole_second};
+use super::{Pass, build};
+use crate::k8s::digest::digest;
+use crate::k8s::error::ApiError;
+use crate::k8s::time::whole_second;
 
 /// What a running server with Raft data reports.
 struct Survivor {

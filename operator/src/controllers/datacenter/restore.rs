@@ -13,11 +13,14 @@ use serde_json::json;
 use super::conditions::Row;
 use super::status::Outcome;
 use super::validate::ValidationError;
-use super::{ApiError, Pass, digest, federation, whole_second};
+use super::{Pass, federation};
 use crate::backup_job::task::{Action, Problem, Reason, Task, Wanted};
 use crate::controllers::backup::awaits_restore;
 use crate::controllers::backup::job::{self, Jobs, Progress};
 use crate::controllers::backup::restores::{SEAL_KEY, locate, seal_key_id};
+use crate::k8s::digest::digest;
+use crate::k8s::error::ApiError;
+use crate::k8s::time::whole_second;
 
 /// The annotation of a Job with the digest of its task.
 const TASK_DIGEST: &str = "lictor.dev/task-digest";

@@ -12,10 +12,11 @@ use kube::api::PostParams;
 use lictor_crds::datacenter::UpdatePolicy;
 use serde_json::{Value, json};
 
+use super::Pass;
 use super::conditions::{self, Row};
 use super::servers::Observation;
 use super::status::Outcome;
-use super::{Pass, brief};
+use crate::k8s::error::brief;
 
 /// Label with the revision of a pod's template.
 const REVISION: &str = "controller-revision-hash";

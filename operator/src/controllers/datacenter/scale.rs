@@ -21,8 +21,10 @@ use serde_json::{Value, json};
 use super::apply::same_uid;
 use super::conditions::Row;
 use super::fetch::Observed;
-use super::{ApiError, Error, Pass, volumes, whole_second};
+use super::{Error, Pass, volumes};
+use crate::k8s::error::ApiError;
 use crate::k8s::names::{MANAGED_BY, Names};
+use crate::k8s::time::whole_second;
 use crate::servers::Call;
 
 /// The largest value of `spec.servers.replicas`.

@@ -5,9 +5,11 @@ use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
+use super::Pass;
 use super::conditions::Row;
-use super::{Pass, brief};
+use crate::k8s::error::brief;
 use crate::k8s::names::FIELD_MANAGER;
+use crate::k8s::quantity;
 
 /// Expands the bound claims that request less than the spec. A refusal must not block the reconcile, so it becomes the
 /// condition.
@@ -41,33 +43,7 @@ pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
 }
 
 fn is_smaller(claim: &PersistentVolumeClaim, size: &str) -> bool {
-    let requested = || bytes(&claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0);
+    let requested = || quantity::parse(&claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0);
     // The API server rounds a request up to a whole byte.
-    requested().zip(bytes(size)).is_some_and(|(requested, wanted)| requested.round() < wanted.floor())
-}
-
-/// Parses a Kubernetes quantity. `f64` is exact for whole bytes up to 8 PiB.
-fn bytes(quantity: &str) -> Option<f64> {
-    if let Ok(number) = quantity.parse() {
-        return Some(number);
-    }
-    let (number, suffix) = quantity.split_at(quantity.find(|letter: char| letter.is_ascii_alphabetic())?);
-    let power = |suffixes: [&str; 6]| (1..).zip(suffixes).find(|(_, known)| *known == suffix).map(|(power, _)| power);
-    let binary = power(["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]).map(|power| 1024_f64.powi(power));
-    let decimal = power(["k", "M", "G", "T", "P", "E"]).map(|power| 1000_f64.powi(power));
-    Some(number.parse::<f64>().ok()? * binary.or(decimal).or((suffix == "m").then_some(0.001))?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quantities_compare_by_value() {
-        assert_eq!(bytes("1Gi"), bytes("1024Mi"));
-        assert_eq!(bytes("1.5G"), bytes("15e8"));
-        assert_eq!(bytes("2000m"), Some(2.0));
-        assert!(bytes("10G") < bytes("10Gi") && bytes("999Gi") < bytes("1Ti"));
-        assert_eq!(bytes("1Gb"), None);
-    }
+    requested().zip(quantity::parse(size)).is_some_and(|(requested, wanted)| requested.round() < wanted.floor())
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::authorize::{Owner, Owners};
 use super::servers::{CallError, Servers};
 use super::snapshot::reaches;
-use crate::controllers::catalog_sync::MARKER;
+use crate::k8s::labels::MARKER;
 
 /// The endpoint that lists and releases claims.
 pub(crate) const CLAIMS: &str = "/v1/operator/service-claims";

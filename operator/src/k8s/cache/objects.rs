@@ -9,9 +9,9 @@ use kube::ResourceExt;
 use lictor_pod::PodConfig;
 
 use super::sync_fields::SyncFields;
+use crate::k8s::labels::parse_bool;
 use crate::k8s::labels::{DERIVED_NAME, IDENTITY_VOLUME, READINESS, SIDECAR, WARNINGS};
 use crate::k8s::names::INJECTED_LABEL;
-use crate::webhook::injector::parse_bool;
 
 /// Prefixes of the namespace annotations that the operator reads.
 const NAMESPACE_ANNOTATIONS: [&str; 2] = ["lictor.dev/", "openshift.io/sa.scc."];

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::AdmissionError;
 use super::keys;
+use crate::k8s::labels::parse_bool;
 
 /// Prefix of Lictor's annotations. It takes precedence over [`CONSUL`].
 pub(super) const LICTOR: &str = "lictor.dev/";
@@ -146,15 +147,6 @@ impl<'a> Annotations<'a> {
             self.warnings.push(format!("{omitted} more warnings are omitted"));
         }
         self.warnings
-    }
-}
-
-/// Parses a boolean as Go's `strconv.ParseBool` does.
-pub fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
-        _ => None,
     }
 }
 

@@ -9,6 +9,7 @@ use lictor_crds::datacenter::Resources;
 use super::annotations::Annotations;
 use super::error::AdmissionError;
 use super::spec::all_containers;
+use crate::k8s::quantity;
 
 /// The CPU limit where one is required, unless every container of the pod has a lower one.
 const CPU_LIMIT: &str = "250m";
@@ -27,7 +28,7 @@ pub(super) fn read(
     let cpu_limit = cpu_limit(spec).filter(|_| is_guaranteed || has_cpu_quota);
     for (resource, default_request, default_limit) in [("cpu", "20m", cpu_limit), ("memory", "32Mi", Some("128Mi"))] {
         let mut annotated = |side: &str| {
-            let parse = |text: &str| parse_quantity(text).map(|_| text.to_owned());
+            let parse = |text: &str| thousandths(text).map(|_| text.to_owned());
             annotations.parse(&format!("sidecar-proxy-{resource}-{side}"), "a quantity such as 100m or 64Mi", parse)
         };
         let (own_request, mut own_limit) = (annotated("request")?, annotated("limit")?);
@@ -57,7 +58,7 @@ pub(super) fn read(
         }
         for (side, value) in [(&mut requests, request), (&mut limits, limit)] {
             // As in consul-k8s, zero means none.
-            let value = value.filter(|value| parse_quantity(value) != Some(0.0));
+            let value = value.filter(|value| thousandths(value) != Some(0.0));
             side.extend(value.map(|value| (resource.to_owned(), Quantity(value))));
         }
     }
@@ -98,20 +99,11 @@ fn limit_of<'a>(container: &'a Container, resource: &str) -> Option<&'a str> {
 
 /// Whether both quantities are present, `other` is not zero, and `one` is larger.
 fn exceeds(one: Option<&str>, other: Option<&str>) -> bool {
-    let (one, other) = (one.and_then(parse_quantity), other.and_then(parse_quantity));
+    let (one, other) = (one.and_then(thousandths), other.and_then(thousandths));
     one.zip(other).is_some_and(|(one, other)| other > 0.0 && one > other)
 }
 
-/// Parses a non-negative Kubernetes quantity into thousandths, rounded.
-fn parse_quantity(text: &str) -> Option<f64> {
-    let (number, suffix) = text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let power = |suffixes: [&str; 6]| (1..).zip(suffixes).find(|(_, known)| *known == suffix).map(|(power, _)| power);
-    let factor = match (suffix, power(["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]), power(["k", "M", "G", "T", "P", "E"])) {
-        ("", ..) => 1.0,
-        ("m", ..) => 1e-3,
-        (_, Some(power), _) => 1024_f64.powi(power),
-        (.., Some(power)) => 1000_f64.powi(power),
-        _ => 10_f64.powi(suffix.strip_prefix(['e', 'E'])?.parse().ok()?),
-    };
-    Some((number.parse::<f64>().ok()? * factor * 1000.0).round())
+/// A quantity in thousandths, rounded, so that equal quantities compare as equal.
+fn thousandths(value: &str) -> Option<f64> {
+    quantity::parse(value).map(|value| (value * 1000.0).round())
 }

@@ -13,6 +13,8 @@ use super::spec::{resolve_port, service_account, tcp_ports};
 use super::upstreams::Upstream;
 use crate::k8s::cache::{CachedService, TargetPort};
 use crate::k8s::labels::is_reserved;
+use crate::k8s::labels::parse_tags;
+use crate::k8s::selection::{choose, selecting};
 
 /// Maximum services per pod.
 const SERVICES_MAX: usize = 16;
@@ -98,33 +100,9 @@ pub(super) fn read(annotations: &mut Annotations<'_>, sources: &Sources<'_>) -> 
     Ok(found)
 }
 
-/// The name that the Services give to a pod with these labels, if any selects it.
-pub(crate) fn name_from_services<'a>(
-    services: &'a [Arc<CachedService>],
-    labels: &BTreeMap<String, String>,
-    account: &str,
-) -> Option<&'a str> {
-    choose(&selecting(services, labels), account).map(|service| service.name.as_str())
-}
-
 /// Reads `service-tags`.
 pub(super) fn tags(annotations: &mut Annotations<'_>) -> Vec<String> {
     annotations.get("service-tags").map(|annotation| parse_tags(annotation.value)).unwrap_or_default()
-}
-
-/// Splits the value of `service-tags`. A backslash escapes a comma.
-pub(crate) fn parse_tags(value: &str) -> Vec<String> {
-    let mut tags: Vec<String> = Vec::new();
-    for part in value.split(',') {
-        match tags.last_mut().filter(|tag| tag.ends_with('\\')) {
-            Some(tag) => {
-                tag.pop();
-                tag.extend([",", part]);
-            }
-            None => tags.push(part.to_owned()),
-        }
-    }
-    tags.iter().map(|tag| tag.trim().to_owned()).filter(|tag| !tag.is_empty()).collect()
 }
 
 /// Reads `service-meta-KEY`, with the catalog's rules: a pod whose registration fails would never start.
@@ -165,16 +143,6 @@ pub(super) fn check_unreserved(key: &str, port: u16) -> Result<(), AdmissionErro
 /// The error for a duplicate in the annotation `key`.
 pub(super) fn used_twice(key: &str, what: &str) -> AdmissionError {
     AdmissionError::annotation(key, format!("{what} is used twice: names and ports must be unique"))
-}
-
-fn selecting<'a>(services: &'a [Arc<CachedService>], labels: &BTreeMap<String, String>) -> Vec<&'a CachedService> {
-    services.iter().map(Arc::as_ref).filter(|service| service.selects(labels)).collect()
-}
-
-/// Prefers the Service named like the ServiceAccount, then one with a ClusterIP, then the first by name.
-fn choose<'a>(selecting: &[&'a CachedService], account: &str) -> Option<&'a CachedService> {
-    let candidates = selecting.iter().copied().filter(|service| !service.is_ignored);
-    candidates.min_by_key(|service| (service.name != account, service.is_headless, service.name.as_str()))
 }
 
 /// `web:8080`, `web:http` with a named port, or `web` for the default port.

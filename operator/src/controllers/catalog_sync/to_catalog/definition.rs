@@ -9,11 +9,11 @@ use lictor_crds::datacenter::ToCatalog;
 use lictor_types::service::validate_meta;
 
 use super::plan::Namespaces;
-use crate::controllers::catalog_sync::MARKER;
 use crate::k8s::cache::sync_fields::ServiceKind;
 use crate::k8s::cache::{CachedNamespace, CachedService};
+use crate::k8s::labels::MARKER;
+use crate::k8s::labels::{parse_bool, parse_tags};
 use crate::k8s::names::DNS_DOMAIN;
-use crate::webhook::injector::{parse_bool, parse_tags};
 
 /// The meta key with the namespace of an instance's Service.
 pub(super) const NAMESPACE_META: &str = "external-k8s-ns";

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use super::definition::{Definition, NAMESPACE_META, SOURCE_META};
 use super::plan::{Holder, Owners, Plan, Synced, Taken};
-use crate::controllers::catalog_sync::MARKER;
 use crate::controllers::catalog_sync::job::{CALL_TIMEOUT, SyncError, within};
 use crate::controllers::policy::owners::{CLAIMS, Claim};
+use crate::k8s::labels::MARKER;
 
 /// The limit of a transaction's body: half of the servers' default.
 const TRANSACTION_BYTES_MAX: usize = 256 * 1024;

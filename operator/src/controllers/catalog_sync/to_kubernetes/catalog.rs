@@ -12,8 +12,9 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::controllers::catalog_sync::DEBOUNCE;
 use crate::controllers::catalog_sync::job::{CALL_TIMEOUT, SyncError, within};
-use crate::controllers::catalog_sync::{DEBOUNCE, MARKER};
+use crate::k8s::labels::MARKER;
 
 /// How long a blocking query waits for a change.
 const WAIT: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::plan::{Kind, Plan, Write};
 use crate::controllers::catalog_sync::report::{Outcome, Problem, Severity, Subject};
-use crate::controllers::datacenter::chain;
+use crate::k8s::error::chain;
 
 const FIELD_MANAGER: &str = "lictor-catalog-sync";
 /// Maximum writes of one pass, so that the next is planned from a recent catalog.

@@ -23,7 +23,8 @@ use crate::controllers::datacenter::build::owned_secret;
 use crate::controllers::datacenter::keys::KeysError;
 use crate::controllers::datacenter::server_ca::{Authority, Ca, normalized};
 use crate::controllers::datacenter::servers::Servers;
-use crate::controllers::datacenter::{ApiError, Pass, apply, chain};
+use crate::controllers::datacenter::{Pass, apply};
+use crate::k8s::error::{ApiError, chain};
 use crate::k8s::names::{DNS_DOMAIN, FIELD_MANAGER, WAN_PORT};
 use crate::servers::CallError;
 

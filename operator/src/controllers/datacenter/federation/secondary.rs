@@ -18,7 +18,9 @@ use crate::controllers::datacenter::certificate::Certificate;
 use crate::controllers::datacenter::keys::text;
 use crate::controllers::datacenter::server_ca::{Authority, normalized};
 use crate::controllers::datacenter::servers::Servers;
-use crate::controllers::datacenter::{Pass, ca_rotation, digest, whole_second};
+use crate::controllers::datacenter::{Pass, ca_rotation};
+use crate::k8s::digest::digest;
+use crate::k8s::time::whole_second;
 use crate::servers::CallError;
 
 /// The KV entry in which a secondary confirms the primary's next CA. It is the only channel between two operators.

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::credentials::Credentials;
-use crate::controllers::datacenter::digest;
 use crate::controllers::datacenter::fetch::SecretData;
 use crate::controllers::datacenter::keys::text;
+use crate::k8s::digest::digest;
 use crate::k8s::names::{Names, SERVERS_MAX};
 
 const STATE: &str = "state.json";

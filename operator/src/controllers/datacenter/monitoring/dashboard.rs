@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::controllers::datacenter::digest;
+use crate::k8s::digest::digest;
 use crate::k8s::names::Names;
 use crate::metrics::DATACENTER_LABEL;
 

@@ -10,8 +10,10 @@ use lictor_runtime::{Clock, SeededRng};
 use serde_json::{Value, json};
 
 use super::fake_servers::{FakeServers, State};
-use crate::controllers::datacenter::{Context, Error, Memory, digest, reconcile, whole_second};
+use crate::controllers::datacenter::{Context, Error, Memory, reconcile};
+use crate::k8s::digest::digest;
 use crate::k8s::events::Events;
+use crate::k8s::time::whole_second;
 use crate::settings::OperatorSettings;
 use crate::testing::FakeApi;
 
