@@ -1,12 +1,70 @@
-//! The controllers, which run on the leader only.
+//! The controllers. They run on the leader only, and all their state is dropped when it steps down.
 
-pub(crate) mod address_table;
-pub(crate) mod backup;
+mod address_table;
+mod backup;
 pub(crate) mod catalog_sync;
-pub(crate) mod datacenter;
-pub(crate) mod node_gc;
-pub(crate) mod pod_events;
+mod datacenter;
+mod node_gc;
+mod pod_events;
 pub(crate) mod policy;
-pub(crate) mod readiness;
-pub(crate) mod token_review;
-pub(crate) mod uninstall;
+mod readiness;
+mod token_review;
+mod uninstall;
+
+use std::sync::Arc;
+
+use kube::Client;
+use lictor_runtime::{SystemClock, SystemRng};
+
+use crate::k8s::cache::Caches;
+use crate::k8s::events::Events;
+use crate::metrics;
+use crate::servers::{Connector, Https, ServerError};
+use crate::settings::OperatorSettings;
+
+/// A reconcile that needs both Kubernetes and the servers failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReconcileError {
+    #[error("Kubernetes API request failed")]
+    Kubernetes(#[from] kube::Error),
+    #[error(transparent)]
+    Servers(#[from] ServerError),
+}
+
+/// Runs all controllers for one tenure. `caches` and `policy` are the replica's. Never returns.
+pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches: &Caches, policy: policy::Watches) {
+    let (caches, events) = (caches.for_tenure(), Events::new(client.clone(), &settings.pod_name));
+    let (connector, backups): (Arc<dyn Connector>, _) = (Arc::new(Https), backup::Watches::default());
+    let controller = datacenter::controller(&client);
+    let known = controller.store();
+    let (image, clock) = (settings.image.clone(), Arc::new(SystemClock));
+    let backup_context = backup::Context { client: client.clone(), image, events: events.clone(), clock };
+    let context = datacenter::Context {
+        client: client.clone(),
+        settings: settings.clone(),
+        known: known.clone(),
+        connector: connector.clone(),
+        clock: Arc::new(SystemClock),
+        random: Arc::new(SystemRng),
+        events: events.clone(),
+        memory: datacenter::Memory::default(),
+        serves_metrics: metrics::is_enabled(),
+        backups: backups.clone(),
+    };
+    // Boxed, because an unoptimised build copies these large futures on the stack.
+    tokio::select! {
+        () = Box::pin(caches.watch_datacenters(client.clone())) => {}
+        () = Box::pin(caches.watch_pods(client.clone())) => {}
+        () = Box::pin(caches.watch_slices(client.clone())) => {}
+        () = Box::pin(datacenter::run(controller, context)) => {}
+        () = Box::pin(backup::run(backup_context, backups)) => {}
+        () = Box::pin(policy::run(client.clone(), connector.clone(), policy, events.clone())) => {}
+        () = Box::pin(catalog_sync::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
+        () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone())) => {}
+        () = Box::pin(readiness::run(client.clone(), connector.clone(), caches.clone())) => {}
+        () = Box::pin(node_gc::run(client.clone(), connector, caches.clone())) => {}
+        () = Box::pin(pod_events::run(client.clone(), events, caches.clone())) => {}
+        () = Box::pin(token_review::run(client.clone(), settings.clone(), known)) => {}
+        () = Box::pin(uninstall::run(client.clone(), settings.namespace.clone())) => {}
+    }
+}

@@ -11,6 +11,8 @@
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```
 //!
+//! Imports run one way: `k8s <- servers <- supervisor <- controllers <- webhook <- migrate`.
+//!
 //! Invariants
 //! - Reconciling is idempotent: an up-to-date datacenter causes no write.
 //! - Keys that protect data are created once and never overwritten. A lost key is reported, not regenerated. Only a
@@ -28,19 +30,14 @@ pub mod migrate;
 mod self_test;
 mod servers;
 mod settings;
+mod supervisor;
 #[cfg(test)]
 mod testing;
 mod webhook;
 
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
-use kube::runtime::controller::{self, Controller};
-use kube::runtime::{WatchStreamExt, reflector, watcher};
-use kube::{Api, Client};
-use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::transport::Boxed;
-use lictor_runtime::{SystemClock, SystemRng};
 use tokio_util::sync::CancellationToken;
 
 pub use backup_job::{SnapshotInfo, backup_job};
@@ -49,11 +46,8 @@ pub use self_test::self_test;
 pub use settings::{OperatorSettings, SettingsError};
 pub use webhook::InjectorError;
 
-use controllers::{
-    address_table, backup, catalog_sync, datacenter, node_gc, pod_events, policy, readiness, token_review, uninstall,
-};
-use futures_util::StreamExt;
-use k8s::{api_client, cache, cluster, events, names};
+use controllers::policy;
+use k8s::{api_client, cache, cluster};
 
 /// The injector's decision, for tools that check manifests without a cluster.
 pub mod admission {
@@ -71,9 +65,6 @@ pub mod shared {
     pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
 }
 
-/// Maximum concurrent reconciles.
-const CONCURRENT_DATACENTERS: u16 = 4;
-
 /// Why the operator exited.
 #[derive(Debug, thiserror::Error)]
 pub enum OperatorError {
@@ -85,7 +76,7 @@ pub enum OperatorError {
         "failed to load the Kubernetes client configuration: run inside a pod with a ServiceAccount, or set KUBECONFIG"
     )]
     Configuration(#[source] kube::config::InferConfigError),
-    /// The Lease was lost. Another replica is, or will become, the leader.
+    /// No longer returned: a replica that loses the Lease steps down and campaigns again.
     #[error("lost the Lease {lease}; exiting so that another replica can take over")]
     LeadershipLost {
         /// Name of the Lease.
@@ -118,28 +109,13 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
         let settings = Arc::new(settings);
         tracing::info!(image = %settings.image, namespace = %settings.namespace, cluster = ?cluster::current(), "starting operator");
 
-        let (known, writer) = reflector::store::<ConsulDatacenter>();
-        let watching = watcher(Api::<ConsulDatacenter>::all(client.clone()), watcher::Config::default())
-            .default_backoff()
-            .reflect(writer)
-            .for_each(|event| async move {
-                if let Err(error) = event {
-                    tracing::warn!(%error, "ConsulDatacenter watch failed; retrying");
-                }
-            });
         let caches = cache::Caches::default();
-        let policy = policy::Watches::new(known.clone(), caches.namespaces.clone());
-        let injecting = webhook::run(
-            client.clone(),
-            settings.clone(),
-            known.clone(),
-            caches.clone(),
-            policy.clone(),
-            shutdown.clone(),
-        );
+        let policy = policy::Watches::new(caches.datacenters.clone(), caches.namespaces.clone());
+        let admitting =
+            webhook::run(client.clone(), settings.clone(), caches.clone(), policy.clone(), shutdown.clone());
         // Boxed, because an unoptimised build puts many copies of each nested future on the stack, which overflows.
-        let injecting = Box::pin(injecting);
-        let injecting = async { injecting.await.map_err(OperatorError::Injector) };
+        let admitting = Box::pin(admitting);
+        let admitting = async { admitting.await.map_err(OperatorError::Injector) };
         let tenure = leader_election::Tenure::default();
         let leading = leader_election::while_leading(
             client.clone(),
@@ -147,26 +123,21 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             &settings.namespace,
             &settings.pod_name,
             shutdown.clone(),
-            Box::pin(lead(
-                tenure.fence(client.clone()),
-                settings.clone(),
-                caches.clone(),
-                policy.clone(),
-                shutdown.clone(),
-            )),
+            || Box::pin(controllers::run(tenure.fence(client.clone()), settings.clone(), &caches, policy.clone())),
         );
         tokio::select! {
-            () = watching => Ok(()), // A watch with back-off does not end.
+            // A watch with backoff never returns.
+            () = caches.watch_datacenters(client.clone()) => Ok(()),
             () = caches.watch_for_admission(client.clone()) => Ok(()),
             () = policy.watch(client.clone()) => Ok(()),
-            () = metrics::serve(known, tenure.clone()) => Ok(()),
-            ended = both(&shutdown, injecting, Box::pin(leading)) => ended,
+            () = metrics::serve(caches.datacenters.clone(), tenure.clone()) => Ok(()),
+            ended = both(&shutdown, admitting, Box::pin(leading)) => ended,
         }
     })
 }
 
 /// Runs both futures to completion. When one returns, the other is shut down gracefully, so the injector finishes
-/// in-flight requests after the Lease is released or lost.
+/// in-flight requests after the Lease is released.
 async fn both<E>(
     shutdown: &CancellationToken,
     one: impl Future<Output = Result<(), E>>,
@@ -184,58 +155,6 @@ async fn both<E>(
     one.and(other)
 }
 
-/// Runs the leader-only tasks.
-async fn lead(
-    client: Client,
-    settings: Arc<OperatorSettings>,
-    caches: cache::Caches,
-    policy: policy::Watches,
-    shutdown: CancellationToken,
-) {
-    let controller = Controller::new(Api::<ConsulDatacenter>::all(client.clone()), watcher::Config::default())
-        .owns(Api::<StatefulSet>::all(client.clone()), watcher::Config::default().labels(names::MANAGED_SELECTOR))
-        .with_config(controller::Config::default().concurrency(CONCURRENT_DATACENTERS));
-    let known = controller.store();
-    let events = events::Events::new(client.clone(), &settings.pod_name);
-    let servers = Arc::new(servers::HttpsServers);
-    let (backups, image, clock) = (backup::Watches::default(), settings.image.clone(), Arc::new(SystemClock));
-    let backing_up = backup::Context { client: client.clone(), image, events: events.clone(), clock };
-    let context = Arc::new(datacenter::Context {
-        client: client.clone(),
-        settings: settings.clone(),
-        known: known.clone(),
-        servers: servers.clone(),
-        clock: Arc::new(SystemClock),
-        random: Arc::new(SystemRng),
-        events: events.clone(),
-        memory: datacenter::Memory::default(),
-        serves_metrics: metrics::is_enabled(),
-        backups: backups.clone(),
-    });
-    let reconciling = controller
-        .graceful_shutdown_on(async move { shutdown.cancelled().await })
-        .run(datacenter::reconcile, datacenter::on_error, context)
-        .for_each(|result| async move {
-            if let Err(error) = result {
-                tracing::debug!(%error, "reconcile failed");
-            }
-        });
-    tokio::select! {
-        () = reconciling => {}
-        () = backup::keep(backing_up, backups) => {}
-        () = uninstall::keep(client.clone(), settings.namespace.clone()) => {}
-        () = caches.watch_pods(client.clone()) => {}
-        () = caches.watch_slices(client.clone()) => {}
-        () = catalog_sync::keep(client.clone(), known.clone(), caches.clone(), events.clone()) => {}
-        () = address_table::keep(client.clone(), known.clone(), caches.clone()) => {}
-        () = readiness::keep(client.clone(), known.clone(), caches.pods.clone()) => {}
-        () = policy::keep(client.clone(), policy, events.clone()) => {}
-        () = pod_events::keep(client.clone(), events, caches.clone()) => {}
-        () = token_review::keep(client.clone(), settings.clone(), known.clone()) => {}
-        () = node_gc::keep(client.clone(), known.clone(), caches.pods.clone(), servers) => {}
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -250,8 +169,8 @@ mod tests {
             finished = true;
             Ok(())
         };
-        let ended = both(&shutdown, answering, async { Err("the Lease is lost") }).await;
-        assert_eq!(ended, Err("the Lease is lost"));
+        let ended = both(&shutdown, answering, async { Err("the Lease is inaccessible") }).await;
+        assert_eq!(ended, Err("the Lease is inaccessible"));
         assert!(finished);
     }
 }

@@ -90,9 +90,26 @@ impl Metrics {
         self.values().webhook_certificate_expiry = expiry;
     }
 
-    /// Replaces the counts of catalog nodes without a pod. A datacenter that is not listed has no count.
-    pub(crate) fn set_ghost_nodes(&self, counts: impl IntoIterator<Item = (Names, usize)>) {
-        self.values().ghost_nodes = counts.into_iter().map(|(names, count)| (names.full_name(), count)).collect();
+    /// Sets or removes a datacenter's count of catalog nodes without a pod.
+    pub(crate) fn set_ghost_nodes(&self, datacenter: &Names, count: Option<usize>) {
+        let counts = &mut self.values().ghost_nodes;
+        match count {
+            Some(count) => counts.insert(datacenter.full_name(), count),
+            None => counts.remove(&datacenter.full_name()),
+        };
+    }
+
+    #[cfg(test)]
+    pub(crate) fn ghost_nodes(&self, datacenter: &str) -> Option<usize> {
+        self.values().ghost_nodes.get(datacenter).copied()
+    }
+
+    /// The successful and the failed reconciles of `controller`.
+    #[cfg(test)]
+    pub(crate) fn reconcile_counts(&self, controller: &str) -> [u64; 2] {
+        let values = self.values();
+        ["success", "error"]
+            .map(|result| values.reconciles.get(controller).and_then(|it| it.results.get(result)).map_or(0, |it| *it))
     }
 
     /// All metrics in Prometheus' text format.
@@ -196,7 +213,7 @@ mod tests {
         });
         let datacenters = [Arc::new(serde_json::from_value(datacenter).expect("a datacenter"))];
         let metrics = Metrics::new();
-        metrics.set_ghost_nodes([(Names::of(&datacenters[0]), 2)]);
+        metrics.set_ghost_nodes(&Names::of(&datacenters[0]), Some(2));
         assert!(!metrics.render(false, &datacenters).contains(DATACENTER_LABEL));
         let text = metrics.render(true, &datacenters).replace(r#"lictor_datacenter="consul/dc1""#, "DC");
         assert_has(

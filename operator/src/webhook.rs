@@ -9,8 +9,6 @@ mod router;
 use std::sync::Arc;
 
 use kube::Client;
-use kube::runtime::reflector::Store;
-use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::{SystemClock, Tasks};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +25,6 @@ const CNI_VARIABLE: &str = "LICTOR_CNI";
 pub(crate) async fn run(
     client: Client,
     settings: Arc<OperatorSettings>,
-    known: Store<ConsulDatacenter>,
     caches: Caches,
     policy: crate::controllers::policy::Watches,
     shutdown: CancellationToken,
@@ -35,8 +32,7 @@ pub(crate) async fn run(
     let (published, credential) = watch::channel(None);
     let tasks = Tasks::new();
     let has_cni = std::env::var(CNI_VARIABLE).is_ok_and(|value| value == "true");
-    let webhook =
-        router::Webhook { client: client.clone(), known, caches, policy, image: settings.image.clone(), has_cni };
+    let webhook = router::Webhook { client: client.clone(), caches, policy, image: settings.image.clone(), has_cni };
     let keeping = certificate::keep(client, settings.clone(), Arc::new(SystemClock), published);
     let serving = listener::serve(settings, webhook, credential, tasks.clone(), shutdown);
     let ended = tokio::select! {

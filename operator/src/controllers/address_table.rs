@@ -19,45 +19,48 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use kube::runtime::reflector::{ObjectRef, Store};
 use kube::{Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::Backoff;
 use lictor_types::address_table::Header;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use tracing::Instrument;
 
-use crate::controllers::node_gc::{CompareError, access};
+use super::ReconcileError;
 use crate::k8s::cache::Caches;
-use crate::k8s::names::Names;
+use crate::k8s::error::chain;
+use crate::servers::{Connector, Failover, Pool, RequestPolicy, is_writable};
+use crate::supervisor::{Reconciles, Watched, per_datacenter};
 use store::Stored;
 
 /// Minimum interval between two writes: changes within it share one.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// Interval at which new datacenters are noticed, and failed passes are retried.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a datacenter without a table is checked for a need of one.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the header and the resolvers are read. The header shows a restore or a deletion.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval at which the complete table is read back, which repairs any other change.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Failures in a row between two warnings.
-const WARN_EVERY: u32 = 60;
+/// Between failed reconciles.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_millis(500), longest: Duration::from_secs(2) };
+/// After a failed write, what is stored is unknown and must be read again.
+const REQUESTS: RequestPolicy = RequestPolicy { timeout: Duration::from_secs(5), failover: Failover::NextRequest };
 
 /// What the publishers of all datacenters share.
 struct Publishers {
     client: Client,
-    known: Store<ConsulDatacenter>,
+    connector: Arc<dyn Connector>,
     caches: Caches,
     header: watch::Sender<Option<Header>>,
     /// The namespace of a datacenter that needs a table, once there is one.
     needed_in: watch::Sender<Option<String>>,
 }
 
-/// Publishes the tables while this replica is the leader.
-pub(crate) async fn keep(client: Client, known: Store<ConsulDatacenter>, caches: Caches) {
+/// Publishes the tables of all datacenters. Never returns.
+pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: Caches) {
     let (header, needed_in) = (watch::Sender::new(None), watch::Sender::new(None));
-    let publishers = Publishers { client, known, caches, header, needed_in };
+    let publishers = Publishers { client, connector, caches, header, needed_in };
     tokio::join!(publishers.watch_sources(), publishers.supervise());
 }
 
@@ -66,52 +69,29 @@ impl Publishers {
         // Cannot fail: `self` owns the sender.
         let namespace = self.needed_in.subscribe().wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let _slices = self.caches.slices.demand();
-        ranges::keep(&self.client, &namespace.unwrap_or_default(), &self.header).await;
+        ranges::run(&self.client, &namespace.unwrap_or_default(), &self.header).await;
     }
 
-    /// Runs one publisher per datacenter, so that an unreachable one delays no other.
     async fn supervise(&self) {
         tokio::join!(self.caches.pods.synced(), self.caches.services.synced(), self.caches.namespaces.synced());
-        let (mut running, mut publishers) = (Vec::new(), FuturesUnordered::new());
-        loop {
-            for datacenter in self.known.state().iter().map(|it| ObjectRef::from_obj(&**it)) {
-                if !running.contains(&datacenter) {
-                    running.push(datacenter.clone());
-                    publishers.push(self.publish(datacenter));
-                }
-            }
-            tokio::select! {
-                Some(deleted) = publishers.next() => running.retain(|it| *it != deleted),
-                () = sleep(RETRY_INTERVAL) => {}
-            }
-        }
+        per_datacenter(&self.caches.datacenters, |watched| self.publish(watched)).await;
     }
 
-    /// Publishes one datacenter's table until the datacenter is deleted.
-    async fn publish(&self, reference: ObjectRef<ConsulDatacenter>) -> ObjectRef<ConsulDatacenter> {
-        let (mut ordinal, mut failures, mut may_exist) = (0, 0_u32, true);
-        while let Some(datacenter) = self.known.get(&reference) {
-            if may_exist || self.is_needed(&datacenter) {
-                match self.connect_and_sync(&reference, &datacenter, ordinal, &mut may_exist).await {
-                    Ok(true) => {
-                        failures = 0;
-                        continue;
-                    }
-                    Ok(false) => {}
-                    Err(error) => {
-                        // The first failure is usually a server that restarts.
-                        if failures % WARN_EVERY == 1 && self.is_needed(&datacenter) {
-                            let error = &error as &dyn std::error::Error;
-                            tracing::warn!(error, datacenter = reference.name, "failed to publish the address table");
-                        }
-                        failures = failures.wrapping_add(1);
-                        ordinal = (ordinal + 1) % datacenter.spec.servers.replicas.max(1);
-                    }
-                }
+    async fn publish(&self, watched: Watched) {
+        let reconciles = Reconciles::of_datacenter("address table", BACKOFF, watched.names());
+        let (mut pool, mut may_exist) = (Pool::new(self.client.clone(), self.connector.clone(), REQUESTS), true);
+        loop {
+            let datacenter = watched.wait_for(is_writable).await;
+            if !may_exist && !self.is_needed(&datacenter) {
+                sleep(IDLE_INTERVAL).await;
+                continue;
             }
-            sleep(RETRY_INTERVAL).await;
+            let syncing = self.sync(&watched, &datacenter, &mut pool, &reconciles, &mut may_exist);
+            if let Err(error) = syncing.instrument(reconciles.span()).await {
+                reconciles.failed(&chain(&error));
+                sleep(reconciles.backoff()).await;
+            }
         }
-        reference
     }
 
     fn is_needed(&self, datacenter: &ConsulDatacenter) -> bool {
@@ -120,22 +100,23 @@ impl Publishers {
             || self.caches.pods.all().iter().any(|it| it.is_transparent && it.datacenter == key)
     }
 
-    /// Syncs through one server until the table must be read back. Returns whether there was anything to do.
-    async fn connect_and_sync(
+    /// Reads the table, then syncs it until it must be read back. Each comparison with it is one reconcile.
+    async fn sync(
         &self,
-        reference: &ObjectRef<ConsulDatacenter>,
+        watched: &Watched,
         datacenter: &ConsulDatacenter,
-        ordinal: i32,
+        pool: &mut Pool,
+        reconciles: &Reconciles,
         may_exist: &mut bool,
-    ) -> Result<bool, CompareError> {
-        let Some(access) = access(&self.client, datacenter).await? else { return Ok(false) };
-        let names = Names::of(datacenter);
-        let mut stored = Stored::read(&names.pod_host(ordinal), &access).await?;
+    ) -> Result<(), ReconcileError> {
+        reconciles.begin();
+        let mut stored = Stored::read(pool.servers(datacenter).await?).await?;
         *may_exist = !stored.is_empty() || self.is_needed(datacenter);
         if !*may_exist {
-            return Ok(false);
+            reconciles.succeeded();
+            return Ok(());
         }
-        self.needed_in.send_replace(Some(names.namespace));
+        self.needed_in.send_replace(Some(watched.names().namespace.clone()));
         let mut header = self.header.subscribe();
         // Cannot fail: `self` owns the sender.
         let _ = header.wait_for(Option::is_some).await;
@@ -145,9 +126,11 @@ impl Publishers {
         let mut changes = (namespaces.changes(), services.changes(), pods.changes(), slices.changes());
         let (resync_at, mut check_at) = (Instant::now() + RESYNC_INTERVAL, Instant::now() + CHECK_INTERVAL);
         let mut resolvers = stored.resolvers().await?;
-        while let Some(datacenter) = self.known.get(reference).filter(|it| !it.spec.paused) {
+        while let Some(datacenter) = watched.current().filter(|it| !it.spec.paused) {
+            reconciles.begin();
             let ranges = header.borrow_and_update().clone().unwrap_or_default();
             stored.write(self.rows(&datacenter, &resolvers), &ranges).await?;
+            reconciles.succeeded();
             sleep(DEBOUNCE).await;
             tokio::select! {
                 () = changes.0.next() => {}
@@ -164,7 +147,7 @@ impl Publishers {
                 (resolvers, check_at) = (stored.resolvers().await?, Instant::now() + CHECK_INTERVAL);
             }
         }
-        Ok(self.known.get(reference).is_some_and(|it| !it.spec.paused))
+        Ok(())
     }
 
     fn rows(&self, datacenter: &Arc<ConsulDatacenter>, resolvers: &BTreeSet<(String, String)>) -> build::Rows {

@@ -35,9 +35,10 @@ use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt};
 use lictor_crds::backup::{ConsulBackup, ConsulBackupSchedule, ConsulRestore};
 use lictor_crds::datacenter::ConsulDatacenter;
-use lictor_runtime::Clock;
+use lictor_runtime::{Backoff, Clock};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use self::job::Jobs;
 use crate::backup_job::task::{Problem, Reason};
@@ -45,12 +46,12 @@ use crate::k8s::cache::Cache;
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::time::whole_second;
-use crate::metrics::METRICS;
+use crate::supervisor::Reconciles;
 
 /// The time between passes while a Job runs or a resource waits.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// The time until a failed pass is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Between failed passes.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(2), longest: Duration::from_secs(10) };
 /// The longest time between passes, which bounds how late `retain.maxAge` acts.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// How often a missing CRD is looked for.
@@ -90,7 +91,7 @@ pub(crate) fn awaits_restore(datacenter: &ConsulDatacenter) -> bool {
 }
 
 /// Fills the caches, and runs a pass for each namespace that has changed or is due. Never returns.
-pub(crate) async fn keep(context: Context, watches: Watches) {
+pub(super) async fn run(context: Context, watches: Watches) {
     let Watches { backups, schedules, restores } = &watches;
     let client = &context.client;
     // Boxed, because an unoptimised build copies these large futures on the stack.
@@ -98,7 +99,7 @@ pub(crate) async fn keep(context: Context, watches: Watches) {
         Box::pin(follow(client, backups)),
         Box::pin(follow(client, schedules)),
         Box::pin(follow(client, restores)),
-        Box::pin(run(&context, &watches)),
+        Box::pin(schedule(&context, &watches)),
     );
 }
 
@@ -125,24 +126,28 @@ where
     cache.follow(Api::<K>::all(client.clone()), watcher::Config::default(), trim).await;
 }
 
-async fn run(context: &Context, watches: &Watches) {
+async fn schedule(context: &Context, watches: &Watches) {
     let (mut backups, mut schedules) = (watches.backups.changes(), watches.schedules.changes());
     let mut restores = watches.restores.changes();
-    // For each namespace, the versions that its last pass began with, and when the next one is due.
-    let mut passes = BTreeMap::<String, (Vec<String>, Instant)>::new();
+    // For each namespace, the versions that its last pass began with, when the next one is due, and its failures.
+    let mut passes = BTreeMap::<String, (Vec<String>, Instant, Arc<Reconciles>)>::new();
     loop {
         let versions = watches.versions();
         passes.retain(|namespace, _| versions.contains_key(namespace));
         let due = versions.into_iter().filter(|(namespace, versions)| {
-            passes.get(namespace).is_none_or(|(seen, due)| seen != versions || *due <= Instant::now())
+            passes.get(namespace).is_none_or(|(seen, due, _)| seen != versions || *due <= Instant::now())
         });
-        let passed = join_all(due.map(|(namespace, versions)| async move {
-            let wait = Box::pin(reconcile(context, &namespace)).await;
-            (namespace, (versions, Instant::now() + wait))
+        let passed = join_all(due.map(|(namespace, versions)| {
+            let reconciles =
+                passes.get(&namespace).map_or_else(|| Arc::new(reconciles(&namespace)), |(.., it)| it.clone());
+            async move {
+                let wait = Box::pin(reconcile(context, &namespace, &reconciles)).instrument(reconciles.span()).await;
+                (namespace, (versions, Instant::now() + wait, reconciles))
+            }
         }));
         let passed = passed.await;
         passes.extend(passed);
-        let next = passes.values().map(|(_, due)| *due).min().unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
+        let next = passes.values().map(|(_, due, _)| *due).min().unwrap_or_else(|| Instant::now() + IDLE_INTERVAL);
         tokio::select! {
             () = backups.next() => {}
             () = schedules.next() => {}
@@ -167,10 +172,13 @@ impl Watches {
     }
 }
 
+fn reconciles(namespace: &str) -> Reconciles {
+    Reconciles::of_namespace("backups", BACKOFF, namespace)
+}
+
 /// Takes one step for every resource of a namespace. Returns the time until the next pass.
-#[tracing::instrument(name = "backups", skip(context))]
-async fn reconcile(context: &Context, namespace: &str) -> Duration {
-    let started = Instant::now();
+async fn reconcile(context: &Context, namespace: &str, reconciles: &Reconciles) -> Duration {
+    reconciles.begin();
     let results = match read(context, namespace).await {
         Ok(pass) => {
             let mut results = Box::pin(backups::reconcile(&pass)).await;
@@ -182,12 +190,13 @@ async fn reconcile(context: &Context, namespace: &str) -> Duration {
         }
         Err(error) => vec![Err(error)],
     };
-    METRICS.reconciled("backups", started, results.iter().all(Result::is_ok));
-    let retry = |error: ApiError| {
-        tracing::warn!(error = chain(&error), "failed to reconcile backups; retrying");
-        RETRY_INTERVAL
-    };
-    results.into_iter().map(|result| result.unwrap_or_else(retry)).fold(IDLE_INTERVAL, Duration::min)
+    let errors: Vec<String> = results.iter().filter_map(|result| Some(chain(result.as_ref().err()?))).collect();
+    if errors.is_empty() {
+        reconciles.succeeded();
+    } else {
+        reconciles.failed(&errors.join("; "));
+    }
+    results.into_iter().map(|result| result.unwrap_or_else(|_| reconciles.backoff())).fold(IDLE_INTERVAL, Duration::min)
 }
 
 async fn read<'a>(context: &'a Context, namespace: &'a str) -> Result<Pass<'a>, ApiError> {

@@ -20,19 +20,19 @@ mod tests;
 mod to_catalog;
 mod to_kubernetes;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::Node;
-use kube::runtime::reflector::{ObjectRef, Store};
 use kube::{Api, Client};
-use lictor_crds::datacenter::ConsulDatacenter;
 use tokio::time::sleep;
+use tracing::Instrument;
 
 use crate::k8s::cache::sync_fields::CachedNode;
 use crate::k8s::cache::{Caches, OnDemand};
 use crate::k8s::events::Events;
+use crate::servers::Connector;
+use crate::supervisor::{Watched, per_datacenter};
 use job::{Direction, Job};
 pub(crate) use to_catalog::review;
 
@@ -44,19 +44,17 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 /// What the jobs of all datacenters share.
 struct Context {
     client: Client,
-    known: Store<ConsulDatacenter>,
+    connector: Arc<dyn Connector>,
     caches: Caches,
     /// Watched while a `NodePort` Service is synced.
     nodes: OnDemand<CachedNode>,
     events: Events,
 }
 
-/// Syncs all datacenters while this replica is the leader.
-pub(crate) async fn keep(client: Client, known: Store<ConsulDatacenter>, caches: Caches, events: Events) {
-    if known.wait_until_ready().await.is_err() {
-        return;
-    }
-    let context = Context { client, known, caches, nodes: OnDemand::default(), events };
+/// Syncs all datacenters. Never returns.
+pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: Caches, events: Events) {
+    caches.datacenters.synced().await;
+    let context = Context { client, connector, caches, nodes: OnDemand::default(), events };
     tokio::join!(
         context.nodes.serve(Api::<Node>::all(context.client.clone()), |node| Some(node.into())),
         to_kubernetes::sweep(&context),
@@ -64,43 +62,35 @@ pub(crate) async fn keep(client: Client, known: Store<ConsulDatacenter>, caches:
     );
 }
 
-/// Runs one job per datacenter and direction. A job returns when its settings change, and only then does the next start.
 async fn supervise(context: &Context) {
-    let (mut running, mut jobs) = (Vec::new(), FuturesUnordered::new());
+    let of =
+        |direction| per_datacenter(&context.caches.datacenters, move |watched| run_jobs(context, watched, direction));
+    tokio::join!(of(Direction::ToCatalog), of(Direction::ToKubernetes));
+}
+
+/// A job returns when its settings change, and only then does the next start.
+async fn run_jobs(context: &Context, watched: Watched, direction: Direction) {
     loop {
-        for datacenter in context.known.state() {
-            for direction in [Direction::ToCatalog, Direction::ToKubernetes] {
-                let key = (ObjectRef::from_obj(&*datacenter), direction);
-                if direction.has_work(&datacenter) && !running.contains(&key) {
-                    running.push(key.clone());
-                    jobs.push(run(Job::new(context, datacenter.clone(), direction), key));
-                }
-            }
-        }
-        tokio::select! {
-            Some(finished) = jobs.next() => running.retain(|key| *key != finished),
-            () = sleep(SPEC_INTERVAL) => {}
-        }
+        let job = Job::new(context, watched.wait_for(|it| direction.has_work(it)).await, direction);
+        run_job(&job).instrument(job.reconciles.span()).await;
     }
 }
 
-/// Runs `job`, and returns `key`.
-async fn run<K>(job: Job<'_>, key: K) -> K {
+async fn run_job(job: &Job<'_>) {
     let work = async {
         match job.direction {
-            Direction::ToCatalog => to_catalog::run(&job).await,
-            Direction::ToKubernetes => to_kubernetes::run(&job).await,
+            Direction::ToCatalog => to_catalog::run(job).await,
+            Direction::ToKubernetes => to_kubernetes::run(job).await,
         }
     };
     tokio::select! {
         biased;
         () = work => {}
-        () = report::publish(&job) => {}
+        () = report::publish(job) => {}
     }
     if !job.direction.is_enabled(&job.datacenter) && job.is_current() {
-        report::clear(&job).await;
+        report::clear(job).await;
         // Lets the cache see the status, or delays the next attempt.
         sleep(SPEC_INTERVAL).await;
     }
-    key
 }

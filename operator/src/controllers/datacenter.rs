@@ -12,17 +12,18 @@ mod certificate;
 mod conditions;
 mod federation;
 mod fetch;
+mod flow;
 mod gossip;
 mod keys;
 mod members;
 mod monitoring;
+mod observation;
 mod reconcile_cache;
 mod recovery;
 mod restore;
 mod rolling_update;
 mod scale;
 mod server_ca;
-mod servers;
 mod status;
 mod validate;
 mod volumes;
@@ -33,32 +34,38 @@ mod tests;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures_util::StreamExt;
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::runtime::controller::Action;
+use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::reflector::Store;
-use kube::{Api, Client, Resource, ResourceExt};
+use kube::runtime::watcher;
+use kube::{Api, Client, Resource};
 use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::{Backoff, Clock, Rng};
 
 pub(crate) use reconcile_cache::Memory;
 
-use self::servers::{Observation, Servers};
+use self::flow::{Flow, proceed};
+use self::observation::Observation;
 use self::status::Outcome;
 use crate::controllers::token_review;
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
-use crate::k8s::names::Names;
-use crate::metrics::METRICS;
-use crate::servers::{CallError, ServerApi};
+use crate::k8s::names::{MANAGED_SELECTOR, Names};
+use crate::servers::{Connector, RequestPolicy, ServerError, Servers};
 use crate::settings::OperatorSettings;
+use crate::supervisor::Reconciles;
 
+/// Maximum concurrent reconciles.
+const CONCURRENCY: u16 = 4;
 /// Requeue interval of a ready datacenter.
 const READY_INTERVAL: Duration = Duration::from_secs(15);
 /// Requeue interval of a datacenter that is not ready.
 const UNREADY_INTERVAL: Duration = Duration::from_secs(2);
 /// Between failed reconciles.
-const RETRY: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(60) };
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
 /// Dependencies shared by all reconciles.
 pub(crate) struct Context {
@@ -68,8 +75,8 @@ pub(crate) struct Context {
     pub settings: Arc<OperatorSettings>,
     /// Cache of all `ConsulDatacenter` resources.
     pub known: Store<ConsulDatacenter>,
-    /// Client for the Lictor servers.
-    pub servers: Arc<dyn ServerApi>,
+    /// Connects to the Lictor servers.
+    pub connector: Arc<dyn Connector>,
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// Randomness for generated keys and tokens.
@@ -102,7 +109,7 @@ pub(crate) enum Error {
         /// Its method and path.
         request: String,
         /// The cause, unless there is no leader.
-        source: Option<CallError>,
+        source: Option<ServerError>,
     },
 }
 
@@ -116,7 +123,7 @@ struct Pass<'a> {
     /// The number of servers; see [`scale::size`].
     size: i32,
     /// `None` until the Secrets with the credentials exist.
-    servers: Option<Servers<'a>>,
+    servers: Option<Servers>,
     observation: Observation,
 }
 
@@ -131,8 +138,13 @@ impl Pass<'_> {
         object.owner_references.iter().flatten().any(|owner| Some(&owner.uid) == self.datacenter.metadata.uid.as_ref())
     }
 
+    /// Whether no server may run.
+    fn is_stopped(&self) -> bool {
+        self.datacenter.spec.hibernate || recovery::is_active(self.datacenter)
+    }
+
     /// The servers and the leader's ordinal, if there is a leader.
-    fn leader(&self) -> Option<(&Servers<'_>, i32)> {
+    fn leader(&self) -> Option<(&Servers, i32)> {
         self.servers.as_ref().zip(self.observation.leader_ordinal())
     }
 
@@ -149,13 +161,42 @@ impl Pass<'_> {
     }
 }
 
+/// Watches the datacenters and their StatefulSets, once it runs.
+pub(super) fn controller(client: &Client) -> Controller<ConsulDatacenter> {
+    Controller::new(Api::all(client.clone()), watcher::Config::default())
+        .owns(Api::<StatefulSet>::all(client.clone()), watcher::Config::default().labels(MANAGED_SELECTOR))
+        .with_config(controller::Config::default().concurrency(CONCURRENCY))
+}
+
+/// Reconciles all datacenters. Never returns; dropping it aborts the running reconciles.
+pub(super) async fn run(controller: Controller<ConsulDatacenter>, context: Context) {
+    // Every error counts as transient.
+    let retry = |datacenter: Arc<ConsulDatacenter>, _: &Error, context: Arc<Context>| {
+        Action::requeue(reconciles(&datacenter, &context).backoff())
+    };
+    let results = controller.run(reconcile, retry, Arc::new(context));
+    results
+        .for_each(|result| async move {
+            match result {
+                Err(controller::Error::QueueError(error)) => {
+                    tracing::warn!(%error, "datacenter watch failed; retrying")
+                }
+                // A failed reconcile has been logged.
+                Ok(_) | Err(controller::Error::ReconcilerFailed(..)) => {}
+                Err(error) => tracing::debug!(%error, "reconcile was skipped"),
+            }
+        })
+        .await;
+}
+
 /// Drives one datacenter towards its spec.
-#[tracing::instrument(skip_all, fields(namespace = cached.namespace(), datacenter = cached.name_any()))]
-pub(crate) async fn reconcile(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
-    let started = tokio::time::Instant::now();
-    let result = reconcile_latest(cached, context).await;
-    METRICS.reconciled("datacenter", started, result.is_ok());
-    result
+async fn reconcile(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
+    reconciles(&cached, &context).run(Box::pin(reconcile_latest(cached, context))).await
+}
+
+fn reconciles(datacenter: &ConsulDatacenter, context: &Context) -> Arc<Reconciles> {
+    let create = || Arc::new(Reconciles::of_datacenter("datacenter", BACKOFF, &Names::of(datacenter)));
+    context.memory.with(datacenter, |notes| notes.reconciles.get_or_insert_with(create).clone())
 }
 
 async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
@@ -182,11 +223,12 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
 async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> Result<Pass<'a>, ApiError> {
     let names = Names::of(datacenter);
     let found = fetch::fetch(&context.client, datacenter).await?;
-    let servers =
-        keys::access(&found.keys).map(|access| Servers { api: context.servers.as_ref(), names: names.clone(), access });
     let size = scale::size(datacenter, &found);
+    let servers = keys::credentials(&found.keys).map(|credentials| {
+        Servers::new(context.connector.clone(), names.clone(), credentials, size, RequestPolicy::DEFAULT)
+    });
     let observation = match &servers {
-        Some(servers) if found.replicas() > 0 => servers.observe(size).await,
+        Some(servers) if found.replicas() > 0 => observation::observe(servers, size).await,
         _ => Observation::default(),
     };
     Ok(Pass { context, datacenter, names, now: context.clock.now(), found, size, servers, observation })
@@ -208,12 +250,16 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
         ..Outcome::default()
     };
     match outcome.refusal {
-        None => act(&pass, &mut outcome).await?,
+        None => {
+            if let Flow::Stop { reason } = act(&pass, &mut outcome).await? {
+                tracing::debug!(reason, "skipped the remaining steps");
+            }
+        }
         Some(_) => outcome.rows.push(volumes::condition(&pass)),
     }
     outcome.status.members = members::observe(&pass).await;
     if outcome.refusal.is_none() {
-        monitoring::step(&pass, &mut outcome).await;
+        monitoring::sync(&pass, &mut outcome).await;
     }
     restore::report(&pass, &mut outcome);
     let status = status::status(&pass, &outcome);
@@ -221,26 +267,56 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
     status::report(context, datacenter, status)
         .await
         .map_err(ApiError::of("update the status of", &pass.names.name))?;
-    context.memory.with(datacenter, |notes| notes.failures = 0);
     Ok(Action::requeue(if is_settled { READY_INTERVAL } else { UNREADY_INTERVAL }))
 }
 
-/// Does all the writing of a reconcile, except for the status.
-async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
+/// Takes the steps that write, in this order. Monitoring and the status follow after any stop.
+///
+/// | Step | Stops while | The stop skips |
+/// |---|---|---|
+/// | 1. restore | the snapshot of `spec.restoreFrom` is not verified | 2 to 10: nothing is created |
+/// | 2. CA rotation | a new datacenter has no usable CA | 3 to 10: nothing is created |
+/// | 3. prepare federation | a new secondary has no credentials | 4 to 10: no server starts |
+/// | 4. apply the objects, expand the volumes | never | |
+/// | 5. ACLs | never | |
+/// | 6. federation | never | |
+/// | 7. recovery | the datacenter recovers or hibernates | 8 to 10 |
+/// | 8. scale | a scale-in is taking steps | 9, and the keyring changes of 10 |
+/// | 9. rolling update | servers are being replaced | the keyring changes of 10 |
+/// | 10. gossip key | never | |
+async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow, Error> {
     let Pass { context, datacenter, found, .. } = pass;
-    if !Box::pin(restore::step(pass, outcome)).await? {
-        return Ok(());
-    }
-    let Some(authority) = ca_rotation::step(pass, outcome).await? else { return Ok(()) };
+    proceed!(Box::pin(restore::step(pass, outcome)).await?);
+    let authority = proceed!(ca_rotation::step(pass, outcome).await?);
     let mut keys = keys::complete(datacenter, &found.keys, &authority, context.random.as_ref(), pass.now)?;
-    let Some(problems) = federation::prepare(pass, &authority, &mut keys, outcome).await? else { return Ok(()) };
-    let is_stopped = datacenter.spec.hibernate || recovery::is_active(datacenter);
-    let scaling = (!is_stopped).then(|| scale::next(pass));
-    let servers = if let Some(scale::Step::RemovePod(ordinal)) = scaling { ordinal } else { pass.size };
-    let size = build::Size { servers, pods: if is_stopped { 0 } else { servers } };
-    let wanted = build::build(datacenter, &context.settings, found, &keys, size)?;
-    let bound = token_review::bind_servers(&context.client, &context.settings, &context.known).await;
-    bound.map_err(ApiError::of("update the chart's ClusterRoleBinding", &context.settings.token_review_binding))?;
+    let problems = proceed!(federation::prepare(pass, &authority, &mut keys, outcome).await?);
+    let scaling = scale::next(pass);
+    proceed!(apply_objects(pass, &keys, &scaling, outcome).await?);
+    proceed!(sync_acls(pass, &keys, outcome).await);
+    proceed!(federation::step(pass, &authority, &keys.federation, problems, outcome).await);
+    proceed!(recovery::step(pass, outcome).await?);
+    let disruption = match scale::step(pass, &scaling, outcome).await? {
+        Flow::Continue(()) => rolling_update::step(pass, outcome).await,
+        stop => stop,
+    };
+    proceed!(gossip::step(pass, outcome, matches!(disruption, Flow::Continue(()))).await?);
+    Ok(disruption)
+}
+
+async fn apply_objects(
+    pass: &Pass<'_>,
+    keys: &keys::Keys,
+    scaling: &scale::Step,
+    outcome: &mut Outcome,
+) -> Result<Flow, Error> {
+    let Pass { context, datacenter, found, .. } = pass;
+    let size = match scaling {
+        _ if pass.is_stopped() => build::Size { servers: pass.size, pods: 0 },
+        scale::Step::RemovePod(ordinal) => build::Size { servers: *ordinal, pods: *ordinal },
+        _ => build::Size { servers: pass.size, pods: pass.size },
+    };
+    let wanted = build::build(datacenter, &context.settings, found, keys, size)?;
+    token_review::bind_servers(&context.client, &context.settings, &context.known).await?;
     let applied = apply::apply(pass, &wanted).await?;
     outcome.stateful_set = Some(applied.stateful_set);
     outcome.status.dns_address = applied.dns_address;
@@ -248,35 +324,16 @@ async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), Error> {
         outcome.obstacle = Some(("AliasTaken", format!("Service {alias} exists: delete it, or remove the alias")));
     }
     outcome.rows.push(volumes::expand(pass).await);
-    if let Some(acls) = acl::Acls::of(pass).filter(|_| !is_stopped) {
-        let anonymous = acls.sync_anonymous_read(datacenter.spec.acl.anonymous_read).await;
-        if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
-            outcome
-                .obstacle
-                .get_or_insert(("AclSyncFailed", format!("failed to apply spec.acl and spec.dns: {error}")));
-        }
-    }
-    federation::step(pass, &authority, &keys.federation, problems, outcome).await;
-    recovery::step(pass, outcome).await?;
-    let Some(scaling) = scaling else { return Ok(()) };
-    outcome.rows.push(scale::take(pass, &scaling).await?);
-    // One disruption at a time. A blocked scale-in may be waiting for the update that repairs a server.
-    let is_calm = match scaling {
-        scale::Step::Done | scale::Step::Blocked(_) => rolling_update::step(pass, outcome).await,
-        _ => false,
-    };
-    Ok(gossip::step(pass, outcome, is_calm).await?)
+    Ok(Flow::Continue(()))
 }
 
-/// Treats every error as transient and requeues with exponential backoff.
-pub(crate) fn on_error(datacenter: Arc<ConsulDatacenter>, error: &Error, context: Arc<Context>) -> Action {
-    let failures = context.memory.with(&datacenter, |notes| {
-        notes.failures = notes.failures.saturating_add(1);
-        notes.failures
-    });
-    let wait = RETRY.delay(failures - 1);
-    let cause = std::error::Error::source(error).map(chain).unwrap_or_default();
-    let datacenter = datacenter.name_any();
-    tracing::warn!(datacenter, %error, %cause, failures, ?wait, "reconcile failed; retrying");
-    Action::requeue(wait)
+async fn sync_acls(pass: &Pass<'_>, keys: &keys::Keys, outcome: &mut Outcome) -> Flow {
+    if let Some(acls) = acl::Acls::of(pass).filter(|_| !pass.is_stopped()) {
+        let anonymous = acls.sync_anonymous_read(pass.datacenter.spec.acl.anonymous_read).await;
+        if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
+            let message = format!("failed to apply spec.acl and spec.dns: {error}");
+            outcome.obstacle.get_or_insert(("AclSyncFailed", message));
+        }
+    }
+    Flow::Continue(())
 }

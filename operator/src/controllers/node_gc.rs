@@ -4,19 +4,22 @@
 //! the watch cache nor the API server, so a lagging watch cannot deregister a live pod. Terminated pods (finished
 //! Jobs, evicted pods) count as deleted, although Kubernetes retains them for inspection.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Pod, Secret};
-use kube::runtime::reflector::Store;
+use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client, ResourceExt};
-use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::Backoff;
+use serde::Deserialize;
+use serde_json::json;
 
-use crate::k8s::cache::{Cache, CachedPod};
+use super::ReconcileError;
+use crate::k8s::cache::{Cache, CachedPod, Caches};
 use crate::k8s::names::{INJECTED_LABEL, Names};
 use crate::metrics::METRICS;
-use crate::servers::{Access, HttpsServers, PodNode};
+use crate::servers::{Connector, Pool, RequestPolicy, ServerError, Servers, is_writable};
+use crate::supervisor::{Reconciles, Watched, per_datacenter};
 
 /// How often the whole catalog is compared.
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
@@ -24,31 +27,62 @@ const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
 const GATHER: Duration = Duration::from_millis(300);
 /// Maximum nodes checked against the API server per comparison. The rest wait for the next one.
 const EXAMINED_MAX: usize = 200;
+/// Between failed reconciles.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
-/// Compares the catalog with the pods while this replica is the leader.
-pub(crate) async fn keep(
-    client: Client,
-    known: Store<ConsulDatacenter>,
-    pods: Cache<CachedPod>,
-    servers: Arc<HttpsServers>,
-) {
-    pods.synced().await;
-    if known.wait_until_ready().await.is_err() {
-        return;
+/// A catalog node that represents a pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct PodNode {
+    /// Name of the node: `<pod>.<namespace>`.
+    node: String,
+    /// The pod's uid when it registered.
+    pod_uid: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct CatalogNode {
+    node: String,
+    #[serde(default)]
+    meta: Option<BTreeMap<String, String>>,
+}
+
+/// A datacenter's gauge of nodes without a pod. It is removed with its task, so a later tenure exports no old count.
+struct GhostNodes<'a>(&'a Names);
+
+impl GhostNodes<'_> {
+    fn set(&self, count: Option<usize>) {
+        METRICS.set_ghost_nodes(self.0, count);
     }
+}
+
+impl Drop for GhostNodes<'_> {
+    fn drop(&mut self) {
+        self.set(None);
+    }
+}
+
+/// Compares the catalogs of all datacenters with the pods. Never returns.
+pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: Caches) {
+    caches.pods.synced().await;
+    let pool = || Pool::new(client.clone(), connector.clone(), RequestPolicy::DEFAULT);
+    per_datacenter(&caches.datacenters, |watched| follow(watched, &client, pool(), &caches.pods)).await;
+}
+
+async fn follow(watched: Watched, client: &Client, mut pool: Pool, pods: &Cache<CachedPod>) {
+    let reconciles = Reconciles::of_datacenter("node GC", BACKOFF, watched.names());
+    let ghost_nodes = GhostNodes(watched.names());
     loop {
-        let (seen, mut ghosts) = (uids(&pods), Vec::new());
-        for datacenter in known.state() {
-            let mut left = None;
-            if let Err(error) = compare(&client, &servers, &pods, &datacenter, &mut left).await {
-                let datacenter = datacenter.name_any();
-                tracing::debug!(%error, datacenter, "failed to compare catalog nodes with pods");
-            }
-            ghosts.extend(left.map(|count| (Names::of(&datacenter), count)));
+        if !watched.current().is_some_and(|it| is_writable(&it)) {
+            ghost_nodes.set(None);
         }
-        METRICS.set_ghost_nodes(ghosts);
+        let datacenter = watched.wait_for(is_writable).await;
+        let (seen, mut left) = (uids(pods), None);
+        let comparison = async { compare(client, pool.servers(&datacenter).await?, pods, &mut left).await };
+        let delay = if reconciles.run(comparison).await.is_ok() { FULL_PASS_INTERVAL } else { reconciles.backoff() };
+        ghost_nodes.set(left);
         // Either outcome starts the next comparison.
-        let _ = tokio::time::timeout(FULL_PASS_INTERVAL, deletion(&pods, seen)).await;
+        let _ = tokio::time::timeout(delay, deletion(pods, seen)).await;
     }
 }
 
@@ -70,40 +104,14 @@ fn uids(pods: &Cache<CachedPod>) -> BTreeSet<String> {
     pods.all().iter().map(|pod| pod.uid.clone()).collect()
 }
 
-/// Why the catalog could not be compared with the pods.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum CompareError {
-    #[error("failed to read from the Kubernetes API")]
-    Kubernetes(#[from] kube::Error),
-    #[error("failed to query the servers")]
-    Servers(#[from] crate::servers::CallError),
-}
-
-/// The credentials for the datacenter's catalog, or `None` while the operator cannot or may not write it.
-pub(crate) async fn access(client: &Client, datacenter: &ConsulDatacenter) -> Result<Option<Access>, kube::Error> {
-    let is_managed = !datacenter.spec.paused && datacenter.metadata.deletion_timestamp.is_none();
-    let status =
-        datacenter.status.as_ref().filter(|status| is_managed && status.bootstrapped && status.leader.is_some());
-    let Some(ca_pem) = status.and_then(|status| status.server_ca.clone()) else { return Ok(None) };
-    let names = Names::of(datacenter);
-    let secret = Api::<Secret>::namespaced(client.clone(), &names.namespace).get_opt(&names.bootstrap_token()).await?;
-    let token = secret.and_then(|secret| secret.data).and_then(|data| data.get("token").cloned());
-    let token = token.and_then(|token| String::from_utf8(token.0).ok());
-    Ok(token.map(|token| Access { ca_pem, token: token.trim().to_owned() }))
-}
-
 /// Once the catalog is read, `left` counts its nodes that have no pod and are still registered, also after an error.
 async fn compare(
     client: &Client,
-    servers: &HttpsServers,
+    servers: &Servers,
     pods: &Cache<CachedPod>,
-    datacenter: &ConsulDatacenter,
     left: &mut Option<usize>,
-) -> Result<(), CompareError> {
-    let Some(access) = access(client, datacenter).await? else { return Ok(()) };
-    let (names, replicas) = (Names::of(datacenter), datacenter.spec.servers.replicas);
-
-    let nodes = servers.pod_nodes(&names, replicas, &access).await?;
+) -> Result<(), ReconcileError> {
+    let nodes = pod_nodes(servers).await?;
     let suspects = unseen(&nodes, &pods.all());
     let left = left.insert(suspects.len());
     for node in suspects.into_iter().take(EXAMINED_MAX) {
@@ -113,7 +121,7 @@ async fn compare(
         };
         let present = Api::<Pod>::namespaced(client.clone(), namespace).get_opt(pod).await?;
         if is_gone(node, present.as_ref()) {
-            servers.deregister(&names, replicas, &access, &node.node).await?;
+            servers.put("/v1/catalog/deregister", &[], &json!({ "Node": node.node })).await?;
             tracing::info!(node = node.node, pod_uid = node.pod_uid, "deregistered node of deleted pod");
             *left -= 1;
         } else if present.is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&node.pod_uid)) {
@@ -121,6 +129,12 @@ async fn compare(
         }
     }
     Ok(())
+}
+
+async fn pod_nodes(servers: &Servers) -> Result<Vec<PodNode>, ServerError> {
+    let nodes: Vec<CatalogNode> = servers.get("/v1/catalog/nodes", &[]).await?;
+    let pod_node = |node: CatalogNode| Some(PodNode { pod_uid: node.meta?.remove("pod-uid")?, node: node.node });
+    Ok(nodes.into_iter().filter_map(pod_node).collect())
 }
 
 /// Nodes whose pod is not in the watch cache.
@@ -147,12 +161,13 @@ fn has_ended(pod: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use k8s_openapi::api::core::v1::PodStatus;
     use kube::api::ObjectMeta;
 
     use super::*;
+    use crate::servers::testing::{Call, FakeServers, Fault, datacenter};
+    use crate::testing::{FakeApi, run_for};
 
     fn metadata(uid: &str, injected: bool) -> ObjectMeta {
         let labels = injected.then(|| BTreeMap::from([(INJECTED_LABEL.to_owned(), "true".to_owned())]));
@@ -165,6 +180,25 @@ mod tests {
 
     fn node(uid: &str) -> PodNode {
         PodNode { node: "web-0.apps".to_owned(), pod_uid: uid.to_owned() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_deregistration_is_retried_and_its_gauge_is_removed_with_the_task() {
+        let (api, caches) = (FakeApi::default(), Caches::default());
+        caches.datacenters.seed("consul", "gc", Some(datacenter(&api, "gc")));
+        caches.pods.seed("apps", "web-0", None);
+        let backend = |call: Call<'_>| match call.path {
+            "/v1/catalog/nodes" => Ok(json!([{ "Node": "web-0.apps", "Meta": { "pod-uid": "a" } }, { "Node": "vm" }])),
+            _ => {
+                assert_eq!((call.path, call.body), ("/v1/catalog/deregister", json!({ "Node": "web-0.apps" })));
+                Err(Fault::Status(500, "No cluster leader"))
+            }
+        };
+        let mut running = Box::pin(run(api.client(), FakeServers::connector(Arc::new(backend)), caches));
+        run_for(Duration::from_secs(5), &mut running).await;
+        assert_eq!((METRICS.reconcile_counts("node GC"), METRICS.ghost_nodes("consul/gc")), ([0, 3], Some(1)));
+        drop(running);
+        assert_eq!(METRICS.ghost_nodes("consul/gc"), None);
     }
 
     #[test]

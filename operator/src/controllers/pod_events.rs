@@ -12,10 +12,14 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, EvictParams, Preconditions};
 use kube::{Api, Client};
 use lictor_redirect::RULES_MISSING_EXIT_CODE;
+use lictor_runtime::Backoff;
+use tracing::Instrument;
 
 use crate::k8s::cache::{CachedPod, CachedService, Caches};
+use crate::k8s::error::ApiError;
 use crate::k8s::events::Events;
 use crate::k8s::selection::name_from_services;
+use crate::supervisor::Reconciles;
 
 /// Minimum interval between passes.
 const DEBOUNCE: Duration = Duration::from_secs(1);
@@ -25,54 +29,76 @@ const NAME_INTERVAL: Duration = Duration::from_secs(10);
 const WARNING_AGE_MAX_SECONDS: i64 = 10 * 60;
 /// Age before which a pod without rules is not replaced. It limits the churn while the plugin is missing.
 const REPLACE_AFTER_SECONDS: i64 = 10;
+/// Between failed reconciles.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(10) };
 
-/// Runs while this replica is the leader.
-pub(crate) async fn keep(client: Client, events: Events, caches: Caches) {
+/// Never returns.
+pub(super) async fn run(client: Client, events: Events, caches: Caches) {
     tokio::join!(caches.pods.synced(), caches.services.synced());
     tokio::join!(follow_pods(&client, &events, &caches), follow_names(&events, &caches));
 }
 
 async fn follow_pods(client: &Client, events: &Events, caches: &Caches) {
-    let mut changes = caches.pods.changes();
-    let mut warned = BTreeSet::new();
+    let reconciles = Reconciles::of_cluster("pod events", BACKOFF);
+    let (mut changes, mut warned) = (caches.pods.changes(), BTreeSet::new());
     loop {
-        let (pods, now) = (caches.pods.all(), Timestamp::now().as_second());
-        let before = std::mem::take(&mut warned);
-        for pod in pods.iter().filter(|pod| now - pod.created_at < WARNING_AGE_MAX_SECONDS) {
-            let Some(warnings) = &pod.warnings else { continue };
-            warned.insert(pod.uid.clone());
-            for warning in warnings.lines().filter(|_| !before.contains(&pod.uid)) {
-                events.warning(&reference(pod), "InjectionWarning", warning).await;
-            }
-        }
-        for pod in pods.iter().filter(|pod| lacks_rules(pod, now)) {
-            replace(client, events, pod).await;
-        }
+        let is_success = reconciles.run(check_pods(client, events, caches, &mut warned)).await.is_ok();
         tokio::time::sleep(DEBOUNCE).await;
         // A pod also becomes due for replacement by its age alone.
-        let _ = tokio::time::timeout(NAME_INTERVAL, changes.next()).await;
+        let delay = if is_success { NAME_INTERVAL } else { reconciles.backoff() };
+        let _ = tokio::time::timeout(delay, changes.next()).await;
     }
 }
 
-async fn follow_names(events: &Events, caches: &Caches) {
-    let mut changes = caches.services.changes();
-    let mut reported = BTreeSet::new();
-    loop {
-        let (before, pods) = (std::mem::take(&mut reported), caches.pods.all());
-        for of_namespace in pods.chunk_by(|one, other| one.namespace == other.namespace) {
-            let services = caches.services.in_namespace(&of_namespace[0].namespace);
-            for pod in of_namespace {
-                // Admission shares this runtime, and a namespace may have thousands of pods and Services.
-                tokio::task::coop::consume_budget().await;
-                let Some(note) = stale_name(pod, &services) else { continue };
-                if !before.contains(&pod.uid) {
-                    events.warning(&reference(pod), "ServiceNameStale", &note).await;
-                }
-                reported.insert(pod.uid.clone());
-            }
+/// `warned` has the UIDs of the pods whose warnings are published. Returns the first failed eviction.
+async fn check_pods(
+    client: &Client,
+    events: &Events,
+    caches: &Caches,
+    warned: &mut BTreeSet<String>,
+) -> Result<(), ApiError> {
+    let (pods, now) = (caches.pods.all(), Timestamp::now().as_second());
+    let before = std::mem::take(warned);
+    for pod in pods.iter().filter(|pod| now - pod.created_at < WARNING_AGE_MAX_SECONDS) {
+        let Some(warnings) = &pod.warnings else { continue };
+        warned.insert(pod.uid.clone());
+        for warning in warnings.lines().filter(|_| !before.contains(&pod.uid)) {
+            events.warning(&reference(pod), "InjectionWarning", warning).await;
         }
+    }
+    let mut result = Ok(());
+    for pod in pods.iter().filter(|pod| lacks_rules(pod, now)) {
+        result = result.and(replace(client, events, pod).await);
+    }
+    result
+}
+
+async fn follow_names(events: &Events, caches: &Caches) {
+    let reconciles = Reconciles::of_cluster("pod events", BACKOFF);
+    let (mut changes, mut reported) = (caches.services.changes(), BTreeSet::new());
+    loop {
+        reconciles.begin();
+        check_names(events, caches, &mut reported).instrument(reconciles.span()).await;
+        reconciles.succeeded();
         changes.next().await;
         tokio::time::sleep(NAME_INTERVAL).await;
+    }
+}
+
+/// `reported` has the UIDs of the pods whose stale name is published.
+async fn check_names(events: &Events, caches: &Caches, reported: &mut BTreeSet<String>) {
+    let (before, pods) = (std::mem::take(reported), caches.pods.all());
+    for of_namespace in pods.chunk_by(|one, other| one.namespace == other.namespace) {
+        let services = caches.services.in_namespace(&of_namespace[0].namespace);
+        for pod in of_namespace {
+            // Admission shares this runtime, and a namespace may have thousands of pods and Services.
+            tokio::task::coop::consume_budget().await;
+            let Some(note) = stale_name(pod, &services) else { continue };
+            if !before.contains(&pod.uid) {
+                events.warning(&reference(pod), "ServiceNameStale", &note).await;
+            }
+            reported.insert(pod.uid.clone());
+        }
     }
 }
 
@@ -82,19 +108,20 @@ fn lacks_rules(pod: &CachedPod, now: i64) -> bool {
     has_failed && !pod.is_terminating && now - pod.created_at >= REPLACE_AFTER_SECONDS
 }
 
-async fn replace(client: &Client, events: &Events, pod: &CachedPod) {
+async fn replace(client: &Client, events: &Events, pod: &CachedPod) -> Result<(), ApiError> {
     let problem = "the pod has no redirection rules, because it started before the CNI plugin was ready on its node";
     let action = if pod.is_controlled { "evicting it" } else { "delete it and create it again" };
     events.warning(&reference(pod), "RedirectionMissing", &format!("{problem}; {action}")).await;
     if !pod.is_controlled {
-        return;
+        return Ok(());
     }
     let preconditions = Some(Preconditions { uid: Some(pod.uid.clone()), resource_version: None });
     let delete_options = Some(DeleteParams { preconditions, ..DeleteParams::default() });
     let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
-    if let Err(error) = pods.evict(&pod.name, &EvictParams { delete_options, ..EvictParams::default() }).await {
-        tracing::warn!(%error, namespace = pod.namespace, pod = pod.name, "failed to evict pod without redirection");
-    }
+    let evicted = pods.evict(&pod.name, &EvictParams { delete_options, ..EvictParams::default() }).await;
+    evicted
+        .map(drop)
+        .map_err(ApiError::of("evict the pod without redirection", &format!("{}/{}", pod.namespace, pod.name)))
 }
 
 /// The note for a pod that would get another service name today.

@@ -1,4 +1,4 @@
-//! Syncs policy resources to the servers: config entries and catalog registrations here, ACLs in `crate::controllers::policy::acl`.
+//! Syncs policy resources to the servers: config entries, catalog registrations and ACLs.
 //!
 //! ```text
 //! resource ─watch─> translate ─> World ─> place ─> judge ─> plan ─> write, delete ─> status, Events
@@ -15,6 +15,7 @@
 
 mod acl;
 pub(crate) mod authorize;
+mod catalog;
 mod claims;
 pub(crate) mod enforcement;
 mod entries;
@@ -24,7 +25,6 @@ pub(crate) mod pass;
 mod plan;
 mod registrations;
 pub(crate) mod resource;
-pub(crate) mod servers;
 pub(crate) mod snapshot;
 pub(crate) mod status;
 #[cfg(test)]
@@ -35,113 +35,73 @@ mod translate;
 mod unassigned;
 pub(crate) mod watches;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use kube::{Client, ResourceExt};
-use lictor_runtime::{SystemClock, error_chain};
+use kube::Client;
+use lictor_runtime::{Backoff, SystemClock, error_chain};
 
 use self::pass::{Job, Pass, Progress};
 use self::resource::{Problem, Reason};
-use self::servers::Connection;
-use self::snapshot::full_name;
 use self::status::{Outcome, Reporter};
 pub(crate) use self::watches::Watches;
 use crate::k8s::events::Events;
-use crate::metrics::METRICS;
+use crate::servers::{Connector, Pool, RequestPolicy, is_bootstrapped};
+use crate::supervisor::{Reconciles, Watched, per_datacenter};
 
-/// How often the cache is checked for a new datacenter, or for one that has become ready.
-const DATACENTER_POLL: Duration = Duration::from_millis(250);
 /// Changes within this interval share a pass.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The longest pause after a failed pass.
-const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+/// Between failed passes.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(3) };
 
-/// Syncs the resources of all datacenters while this replica is the leader. Never returns.
-pub(crate) async fn keep(client: Client, watches: Watches, events: Events) {
+/// Syncs the resources of all datacenters. Never returns.
+pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, watches: Watches, events: Events) {
     watches.synced().await;
     let reporter = Reporter { client, events, clock: Arc::new(SystemClock) };
-    let supervising = async {
-        let (mut workers, mut running) = (FuturesUnordered::new(), BTreeSet::new());
-        loop {
-            for uid in watches.datacenters().iter().filter_map(|datacenter| datacenter.uid()) {
-                if running.insert(uid.clone()) {
-                    workers.push(run_jobs(uid, &watches, &reporter));
-                }
-            }
-            tokio::select! {
-                Some(uid) = workers.next() => drop(running.remove(&uid)),
-                () = tokio::time::sleep(DATACENTER_POLL) => {}
-            }
-        }
-    };
-    tokio::select! {
-        () = supervising => {}
-        () = unassigned::keep(&watches, &reporter) => {}
-    }
+    tokio::join!(
+        per_datacenter(&watches.datacenters, |watched| run_jobs(watched, &connector, &watches, &reporter)),
+        unassigned::run(&watches, &reporter),
+    );
 }
 
-/// Runs the jobs of the datacenter with this UID until it is deleted, and returns the UID.
-async fn run_jobs(uid: String, watches: &Watches, reporter: &Reporter) -> String {
+async fn run_jobs(watched: Watched, connector: &Arc<dyn Connector>, watches: &Watches, reporter: &Reporter) {
     let survey = enforcement::SharedSurvey::default();
     let jobs: [Box<dyn Job>; 5] = [
         Box::new(entries::Entries::new(survey.clone())),
         Box::new(enforcement::Surveyor::new(survey)),
         Box::new(registrations::Registrations::default()),
         Box::new(claims::Claims),
-        Box::new(crate::controllers::policy::acl::Acls::default()),
+        Box::new(acl::Acls::default()),
     ];
-    join_all(jobs.map(|job| run_job(job, &uid, watches, reporter))).await;
-    uid
+    let pool = || Pool::new(reporter.client.clone(), connector.clone(), RequestPolicy::DEFAULT);
+    join_all(jobs.map(|job| run_job(job, &watched, pool(), watches, reporter))).await;
 }
 
-async fn run_job(mut job: Box<dyn Job>, uid: &str, watches: &Watches, reporter: &Reporter) {
+async fn run_job(mut job: Box<dyn Job>, watched: &Watched, mut pool: Pool, watches: &Watches, reporter: &Reporter) {
     let mut changes = watches.changes(job.triggers());
-    let mut connection = Connection::default();
-    let mut last_error = None;
+    let reconciles = Reconciles::of_datacenter(job.name(), BACKOFF, watched.names());
     loop {
+        let datacenter = watched.wait_for(|it| !it.spec.paused && is_bootstrapped(it)).await;
         let world = watches.world();
-        let Some(datacenter) = world.datacenters.iter().find(|it| it.metadata.uid.as_deref() == Some(uid)).cloned()
-        else {
-            return;
+        let pass = async {
+            let servers = pool.servers(&datacenter).await?;
+            job.run(&Pass { world: &world, datacenter: &datacenter, servers, reporter }).await
         };
-        if datacenter.spec.paused || !servers::is_bootstrapped(&datacenter) {
-            tokio::time::sleep(DATACENTER_POLL).await;
-            continue;
-        }
-        let started = tokio::time::Instant::now();
-        let result = match connection.servers(&reporter.client, &datacenter).await {
-            Ok(servers) => job.run(&Pass { world: &world, datacenter: &datacenter, servers, reporter }).await,
-            Err(error) => Err(error),
-        };
-        METRICS.reconciled(job.name(), started, result.is_ok());
-        let pause = match result {
-            Ok(progress) => {
-                last_error = None;
-                if progress == Progress::More { Duration::ZERO } else { job.interval() }
-            }
+        let delay = match reconciles.run(pass).await {
+            Ok(Progress::More) => Duration::ZERO,
+            Ok(Progress::Done) => job.interval(),
             Err(error) => {
-                connection.note(&error);
-                let error = error_chain::format(&error);
-                if last_error.as_ref() != Some(&error) {
-                    let (job, datacenter) = (job.name(), full_name(&datacenter));
-                    tracing::warn!(job, datacenter, error, "failed to sync resources; retrying");
-                }
-                let problem = Problem::new(Reason::ConsulAgentError, error.clone());
+                let problem = Problem::new(Reason::ConsulAgentError, error_chain::format(&error));
                 let resources = world.resources_of(&datacenter, job.kinds());
                 reporter.report(resources.filter_map(|it| Outcome::postponed(it, &problem)).collect()).await;
-                last_error = Some(error);
-                job.interval().min(RETRY_INTERVAL)
+                reconciles.backoff()
             }
         };
         drop(world);
         tokio::select! {
             () = changes.next() => tokio::time::sleep(DEBOUNCE).await,
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
         }
     }
 }

@@ -8,28 +8,26 @@
 //! - A starting pod whose sidecar runs all its probes gets no check, so it becomes healthy while the operator is down.
 //! - A write never creates a node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kube::Client;
-use kube::runtime::reflector::Store;
-use lictor_client::ClientError;
-use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_pod::{POD_READY_CHECK, READINESS_CHECK};
+use lictor_runtime::Backoff;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::controllers::node_gc::{CompareError, access};
-use crate::k8s::cache::{Cache, CachedPod};
-use crate::k8s::names::Names;
-use crate::servers::try_servers;
+use super::ReconcileError;
+use crate::k8s::cache::{Cache, CachedPod, Caches};
+use crate::servers::{Connector, Pool, RequestPolicy, ServerError, Servers, is_writable};
+use crate::supervisor::{Reconciles, Watched, per_datacenter};
 
 /// Interval at which the catalog is read without a change of the pods. Sidecars of release 0.1.0 remove the check.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
-/// Interval of retries, and of the check for a due resync.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Between failed reconciles.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_millis(500), longest: Duration::from_secs(2) };
 /// Minimum interval between passes: changes within it share one.
 const DEBOUNCE: Duration = Duration::from_millis(100);
 
@@ -47,29 +45,31 @@ struct Check {
     node: String,
 }
 
-/// Syncs the pods' readiness to the catalog while this replica is the leader.
-pub(crate) async fn keep(client: Client, known: Store<ConsulDatacenter>, pods: Cache<CachedPod>) {
-    pods.synced().await;
-    let mut changes = pods.changes();
-    let mut synced: BTreeMap<(String, String), (Wanted, Instant)> = BTreeMap::new();
+/// Syncs the pods' readiness to the catalogs of all datacenters. Never returns.
+pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: Caches) {
+    caches.pods.synced().await;
+    let pool = || Pool::new(client.clone(), connector.clone(), RequestPolicy::DEFAULT);
+    per_datacenter(&caches.datacenters, |watched| follow(watched, pool(), &caches.pods)).await;
+}
+
+async fn follow(watched: Watched, mut pool: Pool, pods: &Cache<CachedPod>) {
+    let reconciles = Reconciles::of_datacenter("pod readiness", BACKOFF, watched.names());
+    let key = (watched.names().namespace.clone(), watched.names().name.clone());
+    let (mut changes, mut synced, mut resync_at) = (pods.changes(), None, Instant::now());
     loop {
-        synced.retain(|_, (_, at)| at.elapsed() < RESYNC_INTERVAL);
-        for datacenter in known.state() {
-            let Names { namespace, name, .. } = Names::of(&datacenter);
-            let key = (namespace, name);
-            let wanted = wanted(&pods.all(), &key);
-            if synced.get(&key).is_some_and(|(before, _)| before.not_ready == wanted.not_ready) {
+        let datacenter = watched.wait_for(is_writable).await;
+        let wanted = wanted(&pods.all(), &key);
+        if synced.as_ref() != Some(&wanted.not_ready) || Instant::now() >= resync_at {
+            synced = None;
+            if reconciles.run(async { write(pool.servers(&datacenter).await?, &wanted).await }).await.is_err() {
+                sleep(reconciles.backoff()).await;
                 continue;
             }
-            synced.remove(&key);
-            match sync(&client, &datacenter, &wanted).await {
-                Ok(()) => drop(synced.insert(key, (wanted, Instant::now()))),
-                Err(error) => tracing::debug!(%error, datacenter = key.1, "failed to sync pod readiness; retrying"),
-            }
+            (synced, resync_at) = (Some(wanted.not_ready), Instant::now() + RESYNC_INTERVAL);
         }
         sleep(DEBOUNCE).await;
         // Either outcome starts the next pass.
-        let _ = timeout(RETRY_INTERVAL, changes.next()).await;
+        let _ = timeout_at(resync_at, changes.next()).await;
     }
 }
 
@@ -86,22 +86,15 @@ fn wanted(pods: &[Arc<CachedPod>], datacenter: &(String, String)) -> Wanted {
     wanted
 }
 
-async fn sync(client: &Client, datacenter: &ConsulDatacenter, wanted: &Wanted) -> Result<(), CompareError> {
-    let Some(access) = access(client, datacenter).await? else { return Ok(()) };
-    let (names, replicas) = (Names::of(datacenter), datacenter.spec.servers.replicas);
-    // A pass that times out continues at the next server, from what is then in the catalog.
-    Ok(try_servers(&names, replicas, &access, |server| async move { write(&server, wanted).await }).await?)
-}
-
-async fn write(server: &lictor_client::Client, wanted: &Wanted) -> Result<(), ClientError> {
+async fn write(servers: &Servers, wanted: &Wanted) -> Result<(), ReconcileError> {
     let filter = format!("CheckID == {POD_READY_CHECK:?}");
-    let (checks, _): (Vec<Check>, _) = server.get_json("/v1/health/state/critical", &[("filter", &filter)]).await?;
+    let checks: Vec<Check> = servers.get("/v1/health/state/critical", &[("filter", &filter)]).await?;
     let marked = checks.into_iter().map(|check| check.node).collect();
     for operation in operations(wanted, &marked) {
-        match server.put_json::<_, Value>("/v1/txn", &[], &[operation]).await {
+        match servers.put("/v1/txn", &[], &json!([operation])).await {
             // 409: the node is not in the catalog, so it gets no traffic anyway.
-            Ok(_) | Err(ClientError::Status { status: 409, .. }) => {}
-            Err(error) => return Err(error),
+            Ok(_) | Err(ServerError::Refused { status: 409, .. }) => {}
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())
@@ -129,6 +122,8 @@ mod tests {
     use k8s_openapi::api::core::v1::Pod;
 
     use super::*;
+    use crate::servers::testing::{Call, FakeServers, Fault, datacenter};
+    use crate::testing::{FakeApi, Log, run_for};
 
     /// A pod whose init containers completed at second 10, and whose `Ready` condition last changed at `changed`.
     fn pod(name: &str, source: &str, ready: &str, changed: u8) -> CachedPod {
@@ -149,6 +144,32 @@ mod tests {
             },
         });
         (&serde_json::from_value::<Pod>(pod).expect("a pod")).into()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unreachable_datacenter_is_reported_and_delays_no_other() {
+        let (api, caches, log) = (FakeApi::default(), Caches::default(), Log::capture());
+        for name in ["dc0", "dc1"] {
+            caches.datacenters.seed("consul", name, Some(datacenter(&api, name)));
+        }
+        api.hold("/api/v1/namespaces/consul/secrets/dc0-bootstrap-token", json!({ "metadata": {} }));
+        caches.pods.seed("apps", "failing", Some(pod("failing", "sidecar", "False", 30)));
+        let written = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let record = written.clone();
+        let backend = move |call: Call<'_>| {
+            record.lock().unwrap().extend(call.body[0]["Check"]["Check"]["Node"].as_str().map(str::to_owned));
+            if call.credentials.token.is_empty() { Err(Fault::Hang) } else { Ok(json!([])) }
+        };
+        let mut running = Box::pin(run(api.client(), FakeServers::connector(Arc::new(backend)), caches));
+        run_for(Duration::from_secs(1), &mut running).await;
+        assert_eq!(*written.lock().unwrap(), ["failing.apps"]);
+        run_for(Duration::from_secs(30), &mut running).await;
+        let [warning] = &log.take()[..] else { panic!("not one warning") };
+        assert!(
+            warning.starts_with(r#"WARN reconcile{controller="pod readiness" namespace="consul" datacenter="dc0"}"#),
+            "{warning}"
+        );
+        assert!(warning.contains("no server completed the request: request timed out after 3s"), "{warning}");
     }
 
     #[test]

@@ -12,26 +12,28 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::Store;
 use kube::{Api, Client};
 use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::Backoff;
 use serde_json::json;
 
 use crate::controllers::backup::awaits_restore;
+use crate::k8s::error::ApiError;
 use crate::k8s::names::{FIELD_MANAGER, Names};
 use crate::settings::OperatorSettings;
+use crate::supervisor::Reconciles;
 
 /// Resync interval. The resync is what removes the subjects of deleted datacenters.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
+/// Between failed reconciles.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
-/// Resyncs the subjects while this replica is the leader.
-pub(crate) async fn keep(client: Client, settings: Arc<OperatorSettings>, known: Store<ConsulDatacenter>) {
+/// Resyncs the subjects. `known` must be the datacenter controller's cache, or the two would undo each other's writes.
+pub(super) async fn run(client: Client, settings: Arc<OperatorSettings>, known: Store<ConsulDatacenter>) {
     if known.wait_until_ready().await.is_err() {
         return;
     }
-    loop {
-        if let Err(error) = bind_servers(&client, &settings, &known).await {
-            tracing::warn!(%error, binding = %settings.token_review_binding, "failed to update ClusterRoleBinding");
-        }
-        tokio::time::sleep(REVIEW_INTERVAL).await;
-    }
+    Reconciles::of_cluster("token review", BACKOFF)
+        .repeat(REVIEW_INTERVAL, || bind_servers(&client, &settings, &known))
+        .await;
 }
 
 /// Sets the binding's subjects to exactly the server ServiceAccounts of all known datacenters. One that awaits its
@@ -40,7 +42,8 @@ pub(crate) async fn bind_servers(
     client: &Client,
     settings: &OperatorSettings,
     known: &Store<ConsulDatacenter>,
-) -> Result<(), kube::Error> {
+) -> Result<(), ApiError> {
+    let failed = || ApiError::of("update the chart's ClusterRoleBinding", &settings.token_review_binding);
     let accounts: BTreeSet<(String, String)> = known
         .state()
         .iter()
@@ -49,7 +52,7 @@ pub(crate) async fn bind_servers(
         .map(|names| (names.namespace.clone(), names.server()))
         .collect();
     let bindings = Api::<ClusterRoleBinding>::all(client.clone());
-    let bound = bindings.get(&settings.token_review_binding).await?.subjects.unwrap_or_default();
+    let bound = bindings.get(&settings.token_review_binding).await.map_err(failed())?.subjects.unwrap_or_default();
     if bound.into_iter().map(|subject| (subject.namespace.unwrap_or_default(), subject.name)).eq(accounts.clone()) {
         return Ok(());
     }
@@ -65,5 +68,5 @@ pub(crate) async fn bind_servers(
         "subjects": subjects,
     });
     let params = PatchParams::apply(FIELD_MANAGER).force();
-    bindings.patch(&settings.token_review_binding, &params, &Patch::Apply(&patch)).await.map(drop)
+    bindings.patch(&settings.token_review_binding, &params, &Patch::Apply(&patch)).await.map(drop).map_err(failed())
 }

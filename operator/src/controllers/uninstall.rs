@@ -8,22 +8,23 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{ApiResource, DynamicObject, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt};
+use lictor_runtime::Backoff;
 use serde_json::json;
 
 use crate::k8s::names::{CERTIFICATE_SECRET, LEASE};
+use crate::supervisor::Reconciles;
 
 /// Resync interval. A replica may create the Secret after the leader's first look.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(20);
+/// Between failed reconciles.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(20) };
 
-/// Keeps the owner references while this replica is the leader. The chart names the Deployment in `LICTOR_DEPLOYMENT`.
-pub(crate) async fn keep(client: Client, namespace: String) {
+/// Maintains the owner references. The chart names the Deployment in `LICTOR_DEPLOYMENT`.
+pub(super) async fn run(client: Client, namespace: String) {
     let Ok(deployment) = std::env::var("LICTOR_DEPLOYMENT") else { return std::future::pending().await };
-    loop {
-        if let Err(error) = adopt(&client, &namespace, &deployment).await {
-            tracing::warn!(%error, deployment, "failed to set the owner of the Lease and the webhook Secret");
-        }
-        tokio::time::sleep(RESYNC_INTERVAL).await;
-    }
+    Reconciles::of_cluster("uninstall", BACKOFF)
+        .repeat(RESYNC_INTERVAL, || adopt(&client, &namespace, &deployment))
+        .await;
 }
 
 async fn adopt(client: &Client, namespace: &str, deployment: &str) -> Result<(), kube::Error> {

@@ -1,4 +1,4 @@
-//! Watch caches of namespaces, Services, EndpointSlices and injected pods: one per kind, shared by all tasks of a replica.
+//! Watch caches of datacenters, namespaces, Services, EndpointSlices and injected pods: one per kind, shared by all tasks of a replica.
 //!
 //! Each object is trimmed to the fields that the operator reads, because a complete pod costs tens of kilobytes.
 //!
@@ -21,6 +21,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use kube::{Api, Client, Resource, ResourceExt};
+use lictor_crds::datacenter::ConsulDatacenter;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
@@ -38,6 +39,7 @@ const NOT_ENDED: &str = "status.phase!=Succeeded,status.phase!=Failed";
 /// The caches of one replica. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Caches {
+    pub datacenters: Cache<ConsulDatacenter>,
     pub namespaces: Cache<CachedNamespace>,
     pub services: Cache<CachedService>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
@@ -56,7 +58,23 @@ type Objects<T> = BTreeMap<(String, String), Arc<T>>;
 pub(crate) struct Changes<T>(watch::Receiver<Option<Objects<T>>>);
 
 impl Caches {
-    /// Fills the caches that admission needs. Runs on every replica and never returns.
+    /// The caches for one tenure of the leader. Those that it fills start empty, so nothing acts on an earlier list.
+    /// That includes the datacenters: a missing one has its mirrors deleted, and a paused one must not be written.
+    pub(crate) fn for_tenure(&self) -> Self {
+        Self { namespaces: self.namespaces.clone(), services: self.services.clone(), ..Self::default() }
+    }
+
+    /// Fills the datacenter cache. Never returns.
+    pub(crate) async fn watch_datacenters(&self, client: Client) {
+        let trim = |datacenter: &ConsulDatacenter| {
+            let mut datacenter = datacenter.clone();
+            datacenter.metadata.managed_fields = None;
+            Some(datacenter)
+        };
+        self.datacenters.follow(Api::all(client), watcher::Config::default(), trim).await;
+    }
+
+    /// Fills the namespace and Service caches. Runs on every replica and never returns.
     pub(crate) async fn watch_for_admission(&self, client: Client) {
         let all = watcher::Config::default;
         tokio::join!(
@@ -130,6 +148,13 @@ impl<T: PartialEq> Cache<T> {
                 Err(error) => tracing::warn!(resource, %error, "watch failed; retrying"),
             }
         }
+    }
+
+    /// Stores or deletes one object as a watch would, and marks the cache as listed.
+    #[cfg(test)]
+    pub(crate) fn seed(&self, namespace: &str, name: &str, object: Option<T>) {
+        self.0.send_modify(|objects| *objects = Some(objects.take().unwrap_or_default()));
+        self.set((namespace.to_owned(), name.to_owned()), object);
     }
 
     /// Applies one watch event. `listed` collects a list until it is complete.
@@ -217,6 +242,21 @@ mod tests {
         assert_eq!(names("a"), ["api", "web"]);
         feed(&cache, &mut listed, vec![Event::InitDone]);
         assert_eq!((names("a"), names("ab")), (vec!["web".to_owned()], vec![]));
+    }
+
+    #[test]
+    fn tenure_starts_without_the_lists_of_the_previous_one() {
+        let replica = Caches::default();
+        replica.services.seed("a", "web", None);
+        replica.datacenters.seed("a", "dc1", None);
+        let first = replica.for_tenure();
+        first.pods.seed("a", "web", None);
+        first.slices.seed("a", "web", None);
+        let second = replica.for_tenure();
+        assert!(
+            second.pods.listed().is_none() && second.slices.listed().is_none() && second.datacenters.listed().is_none()
+        );
+        assert!(second.services.listed().is_some());
     }
 
     #[test]

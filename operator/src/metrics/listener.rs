@@ -10,12 +10,12 @@ use futures_util::StreamExt;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use kube::runtime::reflector::Store;
 use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::AcceptFailures;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::METRICS;
+use crate::k8s::cache::Cache;
 use crate::leader_election::Tenure;
 
 /// The environment variable with the listen address. Without it there is no listener.
@@ -31,12 +31,12 @@ pub(crate) fn is_enabled() -> bool {
 }
 
 /// Serves the metrics if the listener is configured. Never returns: a failure must not take the webhook down with it.
-pub(crate) async fn serve(known: Store<ConsulDatacenter>, tenure: Tenure) {
+pub(crate) async fn serve(datacenters: Cache<ConsulDatacenter>, tenure: Tenure) {
     if let Some(address) = configured() {
         match bind(&address).await {
             Ok(listener) => {
                 tracing::info!(address, "serving metrics");
-                accept(listener, move || METRICS.render(tenure.is_held(), &known.state())).await;
+                accept(listener, move || METRICS.render(tenure.is_held(), &datacenters.all())).await;
             }
             Err(error) => tracing::error!(error, "failed to open the metrics listener; continuing without it"),
         }

@@ -59,12 +59,12 @@ pub(super) async fn serve(
         there = credential.wait_for(Option::is_some) => if there.is_err() { return Ok(()) },
     }
     // Wait for the caches to sync, or valid pods would be rejected or misnamed.
-    let Webhook { known, caches, .. } = &webhook;
+    let caches = &webhook.caches;
     let synced =
-        async { tokio::join!(known.wait_until_ready(), caches.namespaces.synced(), caches.services.synced()).0 };
+        async { tokio::join!(caches.datacenters.synced(), caches.namespaces.synced(), caches.services.synced()) };
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
-        ready = synced => if ready.is_err() { return Ok(()) },
+        _ = synced => {}
     }
     let address = settings.listen;
     let listener = TcpListener::bind(address).await.map_err(|source| InjectorError::Listen { address, source })?;

@@ -16,15 +16,15 @@ use kube::api::DynamicObject;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
 use lictor_crds::policy::CONSUL_GROUP;
 
+use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Owners, depends_on_owner, judge};
 use crate::controllers::policy::enforcement::not_implemented;
 use crate::controllers::policy::owners::OwnerLookup;
-use crate::controllers::policy::pass::PassError;
 use crate::controllers::policy::resource::{DATACENTER, Problem, Reason, Resource};
-use crate::controllers::policy::servers::{Connection, is_bootstrapped};
 use crate::controllers::policy::snapshot::{World, full_name};
 use crate::controllers::policy::watches::Watches;
 use crate::metrics::METRICS;
+use crate::servers::{Https, Pool, RequestPolicy, is_bootstrapped};
 
 /// Timeout for looking up a service's owner. Without the result, the controller decides later.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -104,10 +104,10 @@ fn changed(request: &AdmissionRequest<DynamicObject>) -> Option<Resource> {
     Resource::parse(new).filter(|resource| !resource.is_deleting)
 }
 
-async fn owners(client: &Client, world: &World, resource: &Resource) -> Result<Owners, PassError> {
+async fn owners(client: &Client, world: &World, resource: &Resource) -> Result<Owners, ReconcileError> {
     let datacenter = world.place(resource).ok().filter(|it| is_bootstrapped(it) && depends_on_owner(it, resource));
     let Some(datacenter) = datacenter else { return Ok(Owners::new()) };
-    let mut connection = Connection::default();
-    let servers = connection.servers(client, datacenter).await?;
+    let mut pool = Pool::new(client.clone(), Arc::new(Https), RequestPolicy::DEFAULT);
+    let servers = pool.servers(datacenter).await?;
     Ok(OwnerLookup::default().owners(datacenter, servers, BTreeSet::from([resource.target.as_str()])).await?)
 }

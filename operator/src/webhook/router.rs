@@ -11,9 +11,7 @@ use axum::{Json, Router};
 use k8s_openapi::api::core::v1::{Namespace, Pod, ResourceQuota};
 use kube::api::ListParams;
 use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview};
-use kube::runtime::reflector::Store;
 use kube::{Api, Client};
-use lictor_crds::datacenter::ConsulDatacenter;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::injector::annotations::INJECT;
@@ -30,7 +28,6 @@ const READ_LIMIT: Duration = Duration::from_secs(1);
 /// What the handlers share.
 pub(crate) struct Webhook {
     pub client: Client,
-    pub known: Store<ConsulDatacenter>,
     pub caches: Caches,
     pub policy: crate::controllers::policy::Watches,
     /// The sidecar's image, unless a datacenter names one.
@@ -90,7 +87,7 @@ impl Webhook {
     async fn review(&self, pod: &Pod, namespace: &CachedNamespace) -> Review {
         let has_cpu_quota =
             pod.spec.as_ref().is_some_and(depends_on_quota) && self.has_cpu_quota(&namespace.name).await;
-        let (datacenters, deadline) = (self.known.state(), Instant::now() + SERVICE_WAIT);
+        let (datacenters, deadline) = (self.caches.datacenters.all(), Instant::now() + SERVICE_WAIT);
         let mut changes = self.caches.services.changes();
         loop {
             let services = self.caches.services.in_namespace(&namespace.name);

@@ -6,14 +6,17 @@ use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client};
-use lictor_runtime::Cidr;
+use lictor_runtime::{Backoff, Cidr};
 use lictor_types::address_table::Header;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
+
+use crate::supervisor::Reconciles;
 
 /// Interval between two discoveries. Ranges change when a node joins.
 const INTERVAL: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Between failed discoveries.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(5) };
 const DISCOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Nodes per page of the list. A node object has tens of kilobytes.
 const PAGE_SIZE: u32 = 50;
@@ -22,7 +25,7 @@ const OUTSIDE_ADDRESSES: [(&str, &str); 2] = [("IPv4", "192.0.2.1"), ("IPv6", "1
 
 #[derive(Debug, thiserror::Error)]
 enum DiscoveryError {
-    #[error("{0}")]
+    #[error("failed to read the cluster's address ranges, which transparent pods need")]
     Kubernetes(#[from] kube::Error),
     #[error("the API server lists no ServiceCIDR, and names no range when it rejects a ClusterIP: {0}")]
     NoServiceRange(String),
@@ -31,23 +34,16 @@ enum DiscoveryError {
 }
 
 /// Keeps `header` current. `namespace` is one in which the operator may create Services. Never returns.
-pub(super) async fn keep(client: &Client, namespace: &str, header: &watch::Sender<Option<Header>>) {
-    loop {
-        let discover = async {
-            let service_ranges = service_ranges(client, namespace).await?;
-            Ok(Header { service_ranges, pod_ranges: pod_ranges(client).await? })
-        };
-        match timeout(DISCOVERY_LIMIT, discover).await.unwrap_or(Err(DiscoveryError::TimedOut)) {
-            Ok(found) => {
-                header.send_if_modified(|header| header.replace(found.clone()) != Some(found));
-                sleep(INTERVAL).await;
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to discover the cluster's address ranges, which transparent pods need");
-                sleep(RETRY_INTERVAL).await;
-            }
-        }
-    }
+pub(super) async fn run(client: &Client, namespace: &str, header: &watch::Sender<Option<Header>>) {
+    let discover = || async move {
+        let service_ranges = service_ranges(client, namespace).await?;
+        let observed = Header { service_ranges, pod_ranges: pod_ranges(client).await? };
+        header.send_if_modified(|header| header.replace(observed.clone()) != Some(observed));
+        Ok(())
+    };
+    let reconcile =
+        || async move { timeout(DISCOVERY_LIMIT, discover()).await.unwrap_or(Err(DiscoveryError::TimedOut)) };
+    Reconciles::of_cluster("address ranges", BACKOFF).repeat(INTERVAL, reconcile).await;
 }
 
 async fn service_ranges(client: &Client, namespace: &str) -> Result<Vec<String>, DiscoveryError> {

@@ -1,23 +1,18 @@
-//! The address table as one server stores it, and the writes that change it.
+//! The address table as the servers store it, and the writes that change it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use lictor_client::{Client, ClientError};
 use lictor_types::address_table::{HEADER_KEY, Header, PREFIX, Row, row_key};
 use lictor_types::encoding::encode;
 use lictor_types::transaction::OPERATIONS_MAX;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::build::Rows;
-use crate::servers::{Access, CallError, client};
+use crate::servers::{Request, ServerError, Servers};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit of a transaction's values, in base64. With keys and syntax it stays below the servers' 512 KiB.
 const TRANSACTION_BYTES_MAX: usize = 480 * 1024;
 /// The meta key with the namespace and name of the resource that wrote a config entry.
@@ -26,9 +21,9 @@ const OWNER_META: &str = "lictor.dev/owner";
 /// Values by key, in base64 as the HTTP API has them.
 pub(super) type Entries = BTreeMap<String, String>;
 
-/// A connection to one server, and what its table holds.
-pub(super) struct Stored {
-    server: Client,
+/// The servers, and what their table holds.
+pub(super) struct Stored<'a> {
+    servers: &'a Servers,
     entries: Entries,
     /// The index of a read of the header. A restore raises it.
     header_index: Option<u64>,
@@ -48,14 +43,14 @@ struct Resolver {
     meta: Option<BTreeMap<String, String>>,
 }
 
-impl Stored {
-    pub(super) async fn read(host: &str, access: &Access) -> Result<Self, CallError> {
-        let mut stored = Self { server: client(host, access)?, entries: Entries::new(), header_index: None };
+impl<'a> Stored<'a> {
+    pub(super) async fn read(servers: &'a Servers) -> Result<Self, ServerError> {
+        let mut stored = Self { servers, entries: Entries::new(), header_index: None };
         stored.header_index = stored.read_header_index().await?;
         let path = format!("/v1/kv/{PREFIX}");
-        let entries: Vec<KvEntry> = match within(stored.server.get_json(&path, &[("recurse", "")])).await {
-            Err(CallError::Client(error)) if error.is_not_found() => Vec::new(),
-            read => read?.0,
+        let entries: Vec<KvEntry> = match servers.get(&path, &[("recurse", "")]).await {
+            Err(ServerError::Refused { status: 404, .. }) => Vec::new(),
+            read => read?,
         };
         stored.entries = entries.into_iter().map(|it| (it.key, it.value.unwrap_or_default())).collect();
         Ok(stored)
@@ -66,23 +61,23 @@ impl Stored {
     }
 
     /// Whether the table was deleted, or restored from a snapshot, since it was read.
-    pub(super) async fn was_replaced(&self) -> Result<bool, CallError> {
+    pub(super) async fn was_replaced(&self) -> Result<bool, ServerError> {
         Ok(self.read_header_index().await? != self.header_index)
     }
 
     /// Namespace and name of each resolver that a resource has written.
-    pub(super) async fn resolvers(&self) -> Result<BTreeSet<(String, String)>, CallError> {
-        let (all, _): (Vec<Resolver>, _) = within(self.server.get_json("/v1/config/service-resolver", &[])).await?;
+    pub(super) async fn resolvers(&self) -> Result<BTreeSet<(String, String)>, ServerError> {
+        let all: Vec<Resolver> = self.servers.get("/v1/config/service-resolver", &[]).await?;
         let owned = |it: Resolver| Some((it.meta?.get(OWNER_META)?.split_once('/')?.0.to_owned(), it.name));
         Ok(all.into_iter().filter_map(owned).collect())
     }
 
     /// Writes what differs. After an error, what is stored is unknown and must be read again.
-    pub(super) async fn write(&mut self, rows: Rows, header: &Header) -> Result<(), CallError> {
+    pub(super) async fn write(&mut self, rows: Rows, header: &Header) -> Result<(), ServerError> {
         let wanted = entries(rows, header);
         let writes_header = self.entries.get(HEADER_KEY) != wanted.get(HEADER_KEY);
         for operations in transactions(&self.entries, &wanted) {
-            within(self.server.put_json::<_, IgnoredAny>("/v1/txn", &[], &operations)).await?;
+            self.servers.send(Request::put("/v1/txn", &[], Value::from(operations).to_string())).await?;
         }
         if !self.entries.contains_key(HEADER_KEY) {
             tracing::info!(addresses = wanted.len() - 1, "published the address table");
@@ -94,10 +89,10 @@ impl Stored {
         Ok(())
     }
 
-    async fn read_header_index(&self) -> Result<Option<u64>, CallError> {
-        match within(self.server.get_bytes(&format!("/v1/kv/{HEADER_KEY}"), &[])).await {
-            Err(CallError::Client(error)) if error.is_not_found() => Ok(None),
-            read => Ok(Some(read?.1.index)),
+    async fn read_header_index(&self) -> Result<Option<u64>, ServerError> {
+        match self.servers.send(Request::get(&format!("/v1/kv/{HEADER_KEY}"), &[])).await {
+            Err(ServerError::Refused { status: 404, .. }) => Ok(None),
+            read => Ok(Some(read?.index)),
         }
     }
 }
@@ -133,8 +128,4 @@ pub(super) fn transactions(stored: &Entries, wanted: &Entries) -> Vec<Vec<Value>
         }
     }
     transactions
-}
-
-async fn within<T>(call: impl Future<Output = Result<T, ClientError>>) -> Result<T, CallError> {
-    Ok(tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| CallError::TimedOut)??)
 }

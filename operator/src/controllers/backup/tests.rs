@@ -72,7 +72,7 @@ impl World {
     }
 
     async fn pass(&self) -> Duration {
-        reconcile(&self.context, "consul").await
+        reconcile(&self.context, "consul", &reconciles("consul")).await
     }
 
     /// Runs a pass, and returns the phase and the reason of a resource.

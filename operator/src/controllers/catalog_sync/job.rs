@@ -3,30 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube::runtime::reflector::ObjectRef;
-use kube::{Resource, ResourceExt};
-use lictor_client::ClientError;
+use kube::Resource;
 use lictor_crds::datacenter::{ConsulDatacenter, SyncProgress};
+use lictor_runtime::Backoff;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::report::{Outcome, Report};
 use super::{Context, SPEC_INTERVAL};
-use crate::controllers::node_gc::access;
 use crate::k8s::cache::slices::CachedSlice;
 use crate::k8s::cache::{Cache, CachedService};
 use crate::k8s::error::chain;
 use crate::k8s::names::Names;
-use crate::servers;
+use crate::servers::{Failover, Pool, RequestPolicy, ServerError, Servers, is_writable};
+use crate::supervisor::Reconciles;
 
-/// Timeout of a request to a server. A response can have megabytes.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A response can have megabytes. After a failed write the node must be read again, and its creation cannot be repeated.
+const REQUESTS: RequestPolicy = RequestPolicy { timeout: Duration::from_secs(10), failover: Failover::NextRequest };
 /// How long a job waits for the first list of a kind before it reports an error.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Failures in a row that are retried quickly and not reported. They are usually a server that restarts.
+/// Failures in a row that the status does not report. They are usually a server that restarts.
 const QUIET_FAILURES: u32 = 6;
-/// Backoff after those.
-const BACKOFF: Duration = Duration::from_secs(5);
+/// Between failed attempts. The quiet ones take 3 s.
+const BACKOFF: Backoff = Backoff { shortest: Duration::from_millis(50), longest: Duration::from_secs(5) };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -42,7 +41,7 @@ pub(super) enum SyncError {
     #[error("a request to the Kubernetes API failed")]
     Kubernetes(#[from] kube::Error),
     #[error("a request to the servers failed")]
-    Servers(#[from] ClientError),
+    Servers(#[source] ServerError),
     #[error("a request to the servers timed out")]
     TimedOut,
     #[error("failed to decode the catalog")]
@@ -59,12 +58,19 @@ pub(super) enum SyncError {
     NoNamespace(String),
 }
 
+impl From<ServerError> for SyncError {
+    fn from(error: ServerError) -> Self {
+        if matches!(error, ServerError::TimedOut(_)) { Self::TimedOut } else { Self::Servers(error) }
+    }
+}
+
 pub(super) struct Job<'a> {
     pub context: &'a Context,
     /// The resource as it was when the job started.
     pub datacenter: Arc<ConsulDatacenter>,
     pub direction: Direction,
     pub report: watch::Sender<Report>,
+    pub reconciles: Reconciles,
 }
 
 /// The Kubernetes objects that a pass reads.
@@ -118,12 +124,18 @@ impl Direction {
 impl<'a> Job<'a> {
     pub(super) fn new(context: &'a Context, datacenter: Arc<ConsulDatacenter>, direction: Direction) -> Self {
         let progress = direction.progress(&datacenter).cloned().unwrap_or_default();
-        Self { context, datacenter, direction, report: watch::Sender::new(Report::new(progress)) }
+        let controller = match direction {
+            Direction::ToCatalog => "sync to catalog",
+            Direction::ToKubernetes => "sync to Kubernetes",
+        };
+        let reconciles = Reconciles::of_datacenter(controller, BACKOFF, &Names::of(&datacenter));
+        Self { context, datacenter, direction, reconciles, report: watch::Sender::new(Report::new(progress)) }
     }
 
     /// The resource as it is now, unless that calls for another job.
     pub(super) fn current(&self) -> Option<Arc<ConsulDatacenter>> {
-        let (old, new) = (&self.datacenter, self.context.known.get(&ObjectRef::from_obj(&*self.datacenter))?);
+        let Names { namespace, name } = Names::of(&self.datacenter);
+        let (old, new) = (&self.datacenter, self.context.caches.datacenters.get(&namespace, &name)?);
         let is_same = match self.direction {
             Direction::ToCatalog => old.spec.sync_to_catalog() == new.spec.sync_to_catalog(),
             Direction::ToKubernetes => {
@@ -138,17 +150,23 @@ impl<'a> Job<'a> {
         self.current().is_some()
     }
 
-    /// A client of one server. Each failure selects the next one.
-    pub(super) async fn connect(&self) -> Result<lictor_client::Client, SyncError> {
+    /// The connections for all attempts of this job.
+    pub(super) fn pool(&self) -> Pool {
+        Pool::new(self.context.client.clone(), self.context.connector.clone(), REQUESTS)
+    }
+
+    /// The servers, once they have a leader.
+    pub(super) async fn connect<'p>(&self, pool: &'p mut Pool) -> Result<&'p Servers, SyncError> {
         let datacenter = self.current().unwrap_or_else(|| self.datacenter.clone());
-        let access = access(&self.context.client, &datacenter).await?.ok_or(SyncError::NoLeader)?;
-        let failures = i32::try_from(self.report.borrow().failures).unwrap_or_default();
-        let host = Names::of(&datacenter).pod_host(failures % datacenter.spec.servers.replicas.max(1));
-        Ok(servers::client(&host, &access)?)
+        if !is_writable(&datacenter) {
+            return Err(SyncError::NoLeader);
+        }
+        Ok(pool.servers(&datacenter).await?)
     }
 
     /// Reports a completed pass.
     pub(super) fn succeeded(&self, outcome: Outcome) {
+        self.reconciles.succeeded();
         self.report.send_modify(|report| report.succeed(outcome));
     }
 
@@ -157,29 +175,24 @@ impl<'a> Job<'a> {
         self.report.send_modify(|report| report.failures = report.failures.saturating_add(1));
         let is_persistent = self.report.borrow().failures > QUIET_FAILURES;
         let is_waiting = matches!(error, SyncError::NoLeader);
+        let message = chain(&error);
+        if !is_waiting {
+            self.reconciles.failed(&message);
+        }
         // The message names a server and a port, so only another kind of error replaces it.
         if is_persistent && self.report.borrow().error_kind != Some(std::mem::discriminant(&error)) {
-            let (message, datacenter) = (chain(&error), self.datacenter.name_any());
             self.report.send_modify(|report| report.fail(&error, message.clone()));
             if !is_waiting {
                 let direction = self.direction.key();
-                tracing::warn!(error = message, datacenter, direction, "catalog sync failed; retrying");
                 let note = format!("spec.sync.{direction}: {message}");
                 self.context.events.warning(&self.datacenter.object_ref(&()), "SyncFailed", &note).await;
             }
         }
-        sleep(if is_persistent && !is_waiting { BACKOFF } else { SPEC_INTERVAL }).await;
+        sleep(if is_waiting { SPEC_INTERVAL } else { self.reconciles.backoff() }).await;
     }
 }
 
 /// The complete list of `cache`, which holds objects of `kind`.
 pub(super) async fn listed<T: PartialEq>(cache: &Cache<T>, kind: &'static str) -> Result<Vec<Arc<T>>, SyncError> {
     timeout(LIST_TIMEOUT, cache.synced()).await.ok().and_then(|()| cache.listed()).ok_or(SyncError::NotListed(kind))
-}
-
-pub(super) async fn within<T>(
-    limit: Duration,
-    call: impl Future<Output = Result<T, ClientError>>,
-) -> Result<T, SyncError> {
-    Ok(timeout(limit, call).await.map_err(|_| SyncError::TimedOut)??)
 }

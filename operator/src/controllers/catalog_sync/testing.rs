@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use kube::runtime::{reflector, watcher};
 use lictor_crds::datacenter::ConsulDatacenter;
 use serde_json::{Value, json};
 
@@ -11,14 +10,16 @@ use super::Context;
 use super::report::Outcome;
 use crate::k8s::cache::{CachedService, Caches, OnDemand};
 use crate::k8s::events::Events;
+use crate::servers::testing::{Call, FakeServers, Fault};
 use crate::testing::FakeApi;
 
-/// A context that knows `datacenter`, and whose caches have no list yet.
+/// A context that has `datacenter`, and whose other caches have no list yet.
 pub(super) fn context(api: &FakeApi, datacenter: &ConsulDatacenter) -> Context {
-    let (known, mut writer) = reflector::store();
-    writer.apply_watcher_event(&watcher::Event::Apply(datacenter.clone()));
+    let caches = Caches::default();
+    caches.datacenters.seed("consul", "dc1", Some(datacenter.clone()));
+    let connector = FakeServers::connector(Arc::new(|_: Call<'_>| Err(Fault::Unreachable)));
     let events = Events::new(api.client(), "operator");
-    Context { client: api.client(), known, caches: Caches::default(), nodes: OnDemand::default(), events }
+    Context { client: api.client(), connector, caches, nodes: OnDemand::default(), events }
 }
 
 /// The datacenter `consul/dc1`.

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::testing::{context, datacenter};
 use super::{supervise, to_kubernetes};
-use crate::testing::FakeApi;
+use crate::testing::{FakeApi, run_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -38,6 +38,26 @@ async fn lasting_error_is_written_to_the_status_once() {
     let status = &api.object(PATH).unwrap()["status"]["sync"];
     assert_eq!(status["toCatalog"]["error"], "waiting for the servers to elect a leader");
     assert_eq!(status["toKubernetes"], Value::Null);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_servers_are_reported_after_three_seconds() {
+    const PATH: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
+    let api = FakeApi::default();
+    let mut ready = crate::servers::testing::datacenter(&api, "dc1");
+    ready.spec = datacenter(json!({ "sync": { "toKubernetes": {} } })).spec.clone();
+    api.hold(PATH, json!(ready));
+    let context = context(&api, &ready);
+    let error = || api.object(PATH).unwrap()["status"]["sync"]["toKubernetes"]["error"].take();
+    let mut running = Box::pin(supervise(&context));
+    run_for(Duration::from_secs(3), &mut running).await;
+    assert_eq!(error(), Value::Null);
+    run_for(Duration::from_secs(2), &mut running).await;
+    assert!(
+        error().as_str().is_some_and(|it| it.starts_with("a request to the servers failed: cannot reach")),
+        "{}",
+        error()
+    );
 }
 
 #[tokio::test(start_paused = true)]

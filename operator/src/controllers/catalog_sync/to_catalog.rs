@@ -14,7 +14,6 @@ mod tests;
 use std::time::Duration;
 
 use kube::Api;
-use lictor_client::Client;
 use lictor_crds::datacenter::{ConsulDatacenter, ToCatalog};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,6 +23,7 @@ use super::{DEBOUNCE, SPEC_INTERVAL, report};
 use crate::k8s::cache::sync_fields::ServiceKind;
 use crate::k8s::cache::{Caches, Demand};
 use crate::k8s::names::Names;
+use crate::servers::{Pool, Servers};
 pub(crate) use definition::review;
 use plan::{Namespaces, Owners, Sources, Taken};
 use store::Stored;
@@ -46,17 +46,22 @@ struct Memory {
 pub(super) async fn run(job: &Job<'_>) {
     let settings = job.datacenter.spec.sync_to_catalog();
     let _slices = settings.map(|_| job.context.caches.slices.demand());
-    let mut memory = Memory::default();
+    let (mut pool, mut memory) = (job.pool(), Memory::default());
     while job.is_current() {
-        match attempt(job, settings, &mut memory).await {
+        match attempt(job, &mut pool, settings, &mut memory).await {
             Ok(()) => return,
             Err(error) => job.failed(error).await,
         }
     }
 }
 
-async fn attempt(job: &Job<'_>, settings: Option<&ToCatalog>, memory: &mut Memory) -> Result<(), SyncError> {
-    let server = job.connect().await?;
+async fn attempt(
+    job: &Job<'_>,
+    pool: &mut Pool,
+    settings: Option<&ToCatalog>,
+    memory: &mut Memory,
+) -> Result<(), SyncError> {
+    let servers = job.connect(pool).await?;
     // The cache may lack what the previous job recorded.
     let Names { namespace, name } = Names::of(&job.datacenter);
     let live = Api::<ConsulDatacenter>::namespaced(job.context.client.clone(), &namespace).get(&name).await?;
@@ -64,23 +69,23 @@ async fn attempt(job: &Job<'_>, settings: Option<&ToCatalog>, memory: &mut Memor
     let wanted = settings.map(|settings| &settings.node_name);
     if recorded != wanted {
         if let Some(node) = recorded {
-            store::remove(&server, node).await?;
+            store::remove(servers, node).await?;
             tracing::info!(node, datacenter = name, "deregistered the instances of catalog sync");
         }
         report::patch(job, json!({ "nodeName": wanted })).await?;
     }
     match settings {
-        Some(settings) => sync(job, &server, settings, memory).await,
+        Some(settings) => sync(job, servers, settings, memory).await,
         None => Ok(()),
     }
 }
 
-async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut Memory) -> Result<(), SyncError> {
+async fn sync(job: &Job<'_>, servers: &Servers, settings: &ToCatalog, memory: &mut Memory) -> Result<(), SyncError> {
     let Caches { namespaces, services, slices, .. } = &job.context.caches;
     let nodes = &job.context.nodes;
     let mut changes = (namespaces.changes(), services.changes(), slices.changes(), nodes.changes());
-    let mut stored = read(server, settings, memory).await?;
-    let mut taken = stored.taken(server).await?;
+    let mut stored = read(servers, settings, memory).await?;
+    let mut taken = stored.taken(servers).await?;
     let (mut read_at, mut checked_at) = (Instant::now(), Instant::now());
     // The objects of the last pass; `None` after a change of any other input.
     let mut synced: Option<Objects> = None;
@@ -88,6 +93,7 @@ async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut
     while job.is_current() {
         let objects = if has_changed || synced.is_none() { Some(objects(job, settings, memory).await?) } else { None };
         if let Some(objects) = objects.filter(|objects| !objects.is_same_as(synced.as_ref())) {
+            job.reconciles.begin();
             let (services, slices, node) = (&objects.services, &objects.slices, |name: &str| nodes.get("", name));
             let plan_with = |taken: &Taken| {
                 plan::plan(&Sources { settings, services, slices, node: &node, taken, owners: &memory.owners })
@@ -95,12 +101,12 @@ async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut
             let mut plan = plan_with(&taken);
             if stored.lacks_name_of(&plan) {
                 // The name may have been taken since the last check.
-                let before = std::mem::replace(&mut taken, stored.taken(server).await?);
+                let before = std::mem::replace(&mut taken, stored.taken(servers).await?);
                 if before != taken {
                     plan = plan_with(&taken);
                 }
             }
-            is_busy |= stored.write(server, &plan).await?;
+            is_busy |= stored.write(servers, &plan).await?;
             (memory.owners, synced) = (plan.owners, Some(objects));
             job.succeeded(plan.outcome);
         }
@@ -118,10 +124,10 @@ async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut
         has_changed = timeout(SPEC_INTERVAL, change).await.is_ok();
         if checked_at.elapsed() >= CHECK_INTERVAL {
             let interval = if std::mem::take(&mut is_busy) { BUSY_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
-            if read_at.elapsed() >= interval && stored.has_changed(server).await? {
-                (stored, read_at, synced) = (read(server, settings, memory).await?, Instant::now(), None);
+            if read_at.elapsed() >= interval && stored.has_changed(servers).await? {
+                (stored, read_at, synced) = (read(servers, settings, memory).await?, Instant::now(), None);
             }
-            let before = std::mem::replace(&mut taken, stored.taken(server).await?);
+            let before = std::mem::replace(&mut taken, stored.taken(servers).await?);
             synced = synced.filter(|_| before == taken);
             checked_at = Instant::now();
         }
@@ -129,8 +135,8 @@ async fn sync(job: &Job<'_>, server: &Client, settings: &ToCatalog, memory: &mut
     Ok(())
 }
 
-async fn read(server: &Client, settings: &ToCatalog, memory: &mut Memory) -> Result<Stored, SyncError> {
-    let stored = Stored::read(server, &settings.node_name).await?;
+async fn read(servers: &Servers, settings: &ToCatalog, memory: &mut Memory) -> Result<Stored, SyncError> {
+    let stored = Stored::read(servers, &settings.node_name).await?;
     if stored.has_agent {
         // Its anti-entropy would deregister every instance again.
         return Err(SyncError::NodeTaken(settings.node_name.clone()));

@@ -16,18 +16,22 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use kube::ResourceExt;
 use lictor_crds::datacenter::{ConsulDatacenter, SyncedServiceType, ToKubernetes};
+use lictor_runtime::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::job::{Job, Objects, SyncError, listed};
 use super::{Context, DEBOUNCE, SPEC_INTERVAL};
 use crate::k8s::cache::{CachedService, Caches};
+use crate::k8s::error::ApiError;
+use crate::servers::Pool;
+use crate::supervisor::Reconciles;
 use catalog::Catalog;
 use plan::{Kind, Sources, Write};
 use writer::Writer;
 
 /// Backoff after a sweep that failed to delete a mirror.
-const SWEEP_BACKOFF: Duration = Duration::from_secs(30);
+const SWEEP_BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(2), longest: Duration::from_secs(30) };
 
 /// Where each datacenter, by `namespace/name`, may have mirrors.
 type Destinations = BTreeMap<String, Destination>;
@@ -44,18 +48,23 @@ pub(super) async fn run(job: &Job<'_>) {
     let Some(settings) = job.datacenter.spec.sync_to_kubernetes() else { return };
     let has_slices = settings.service_type == SyncedServiceType::ClusterIp;
     let _slices = has_slices.then(|| job.context.caches.slices.demand());
-    let mut writer = Writer::default();
+    let (mut pool, mut writer) = (job.pool(), Writer::default());
     while job.is_current() {
-        if let Err(error) = attempt(job, settings, &mut writer).await {
+        if let Err(error) = attempt(job, &mut pool, settings, &mut writer).await {
             job.failed(error).await;
         }
     }
 }
 
-async fn attempt(job: &Job<'_>, settings: &ToKubernetes, writer: &mut Writer) -> Result<(), SyncError> {
-    let (server, latest) = (job.connect().await?, watch::Sender::new(None));
+async fn attempt(
+    job: &Job<'_>,
+    pool: &mut Pool,
+    settings: &ToKubernetes,
+    writer: &mut Writer,
+) -> Result<(), SyncError> {
+    let (servers, latest) = (job.connect(pool).await?, watch::Sender::new(None));
     tokio::select! {
-        result = catalog::follow(&server, settings.service_type, job.datacenter.spec.sync_tag(), &latest) => result,
+        result = catalog::follow(servers, settings.service_type, job.datacenter.spec.sync_tag(), &latest) => result,
         result = mirror(job, settings, writer, latest.subscribe()) => result,
     }
 }
@@ -85,6 +94,7 @@ async fn mirror(
             objects.services.retain(|service| service.namespace == namespace);
             objects.slices.retain(|slice| slice.namespace == namespace);
             if !objects.is_same_as(previous) {
+                job.reconciles.begin();
                 let (datacenter, services, slices) = (&*datacenter, &objects.services[..], &objects.slices[..]);
                 let sources =
                     Sources { datacenter, settings, namespace: &namespace, catalog: &catalog, services, slices };
@@ -110,31 +120,36 @@ async fn mirror(
 pub(super) async fn sweep(context: &Context) {
     let services = &context.caches.services;
     services.synced().await;
-    let current = || destinations(&context.known.state());
+    let reconciles = Reconciles::of_cluster("sync sweep", SWEEP_BACKOFF);
+    let current = || destinations(&context.caches.datacenters.all());
     loop {
         let (mut changes, destinations) = (services.changes(), current());
-        let mut has_failed = false;
-        for service in services.all().into_iter().filter(|service| is_orphan(service, &destinations)) {
-            // The deletions so far took time, in which the sync may have been switched on again.
-            let Some(mirror) = service.sync.mirror.as_deref().filter(|_| is_orphan(&service, &current())) else {
-                continue;
-            };
-            let write = Write::delete(Kind::Service, &service.name, mirror);
-            match writer::send(&context.client, &service.namespace, &write).await {
-                // A changed or deleted Service starts another sweep.
-                Err(error) if !writer::is_outdated(&error) => {
-                    let (namespace, service) = (&service.namespace, &service.name);
-                    tracing::warn!(%error, namespace, service, "failed to delete a Service of catalog sync; retrying");
-                    has_failed = true;
-                }
-                _ => {}
-            }
-        }
-        sleep(if has_failed { SWEEP_BACKOFF } else { SPEC_INTERVAL }).await;
+        let has_failed = reconciles.run(delete_orphans(context, &destinations)).await.is_err();
+        sleep(if has_failed { reconciles.backoff() } else { SPEC_INTERVAL }).await;
         while !has_failed && destinations == current() && changes.next().now_or_never().is_none() {
             sleep(SPEC_INTERVAL).await;
         }
     }
+}
+
+/// Returns the first failed deletion.
+async fn delete_orphans(context: &Context, initial: &Destinations) -> Result<(), ApiError> {
+    let mut result = Ok(());
+    for service in context.caches.services.all().into_iter().filter(|service| is_orphan(service, initial)) {
+        // The deletions so far took time, in which the sync may have been switched on again.
+        let current = destinations(&context.caches.datacenters.all());
+        let Some(mirror) = service.sync.mirror.as_deref().filter(|_| is_orphan(&service, &current)) else { continue };
+        let write = Write::delete(Kind::Service, &service.name, mirror);
+        match writer::send(&context.client, &service.namespace, &write).await {
+            // A changed or deleted Service starts another sweep.
+            Err(error) if !writer::is_outdated(&error) => {
+                let name = format!("{}/{}", service.namespace, service.name);
+                result = result.and(Err(ApiError::of("delete the mirror Service", &name)(error)));
+            }
+            _ => {}
+        }
+    }
+    result
 }
 
 fn destinations(datacenters: &[Arc<ConsulDatacenter>]) -> Destinations {

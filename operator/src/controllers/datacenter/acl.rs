@@ -6,10 +6,9 @@
 use http::Method;
 use serde_json::{Value, json};
 
-use super::servers::Servers;
 use super::{Pass, federation};
 use crate::k8s::digest::digest;
-use crate::servers::CallError;
+use crate::servers::{ServerError, Servers};
 
 const ANONYMOUS_TOKEN: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";
 /// The accessor of the DNS token. It is fixed, so that the token can be found without its secret.
@@ -42,23 +41,23 @@ struct Policy<'a> {
 }
 
 /// The ACL API of the leader.
-pub(super) struct Acls<'a> {
-    servers: Servers<'a>,
+pub(super) struct Acls {
+    servers: Servers,
     leader: i32,
     is_secondary: bool,
 }
 
-impl<'a> Acls<'a> {
+impl Acls {
     /// `None` without a leader. A secondary uses its replication token, because only a global token can write a policy.
-    pub(super) fn of(pass: &'a Pass<'a>) -> Option<Self> {
+    pub(super) fn of(pass: &Pass<'_>) -> Option<Self> {
         let (servers, leader) = pass.leader()?;
         let replication = federation::replication_token(pass);
-        let servers = servers.with_token(replication.as_ref().unwrap_or(&servers.access.token));
+        let servers = servers.with_token(replication.as_deref().unwrap_or(servers.token()));
         Some(Self { servers, leader, is_secondary: replication.is_some() })
     }
 
     /// Attaches or detaches the read policy of the anonymous token. Its other policies stay.
-    pub(super) async fn sync_anonymous_read(&self, is_wanted: bool) -> Result<(), CallError> {
+    pub(super) async fn sync_anonymous_read(&self, is_wanted: bool) -> Result<(), ServerError> {
         // A secondary's anonymous token is a copy of the primary's.
         if self.is_secondary {
             return Ok(());
@@ -66,7 +65,7 @@ impl<'a> Acls<'a> {
         if is_wanted {
             self.sync_policy(&ANONYMOUS_READ).await?;
         }
-        let mut token = self.servers.get(self.leader, ANONYMOUS_TOKEN).await?;
+        let mut token = self.servers.at(self.leader).get(ANONYMOUS_TOKEN).await?;
         if links(&token, &ANONYMOUS_READ) == is_wanted {
             return Ok(());
         }
@@ -78,27 +77,31 @@ impl<'a> Acls<'a> {
     }
 
     /// Creates the DNS token with `secret`, or revokes it if there is none.
-    pub(super) async fn sync_dns_token(&self, secret: Option<&str>) -> Result<(), CallError> {
+    pub(super) async fn sync_dns_token(&self, secret: Option<&str>) -> Result<(), ServerError> {
         let accessor = if self.is_secondary { SECONDARY_DNS_ACCESSOR } else { DNS_ACCESSOR };
         self.sync_token(accessor, "DNS queries to the servers", &DNS, secret).await
     }
 
     /// Creates the token with which a secondary replicates, or revokes it if there is no `secret`.
-    pub(super) async fn sync_replication_token(&self, secondary: &str, secret: Option<&str>) -> Result<(), CallError> {
+    pub(super) async fn sync_replication_token(
+        &self,
+        secondary: &str,
+        secret: Option<&str>,
+    ) -> Result<(), ServerError> {
         let accessor = format!("6c696374-6f72-4002-8000-{:.12}", digest(&json!(secondary)));
         self.sync_token(&accessor, &format!("Replication to {secondary}"), &REPLICATION, secret).await
     }
 
     /// Creates the operator's own token in a secondary, whose servers ignore `acl.tokens.initial_management`.
-    pub(super) async fn sync_management_token(&self, secret: &str) -> Result<(), CallError> {
+    pub(super) async fn sync_management_token(&self, secret: &str) -> Result<(), ServerError> {
         self.sync_token(MANAGEMENT_ACCESSOR, "Management of this datacenter", &MANAGEMENT, Some(secret)).await
     }
 
     /// Creates the token that reads the servers' metrics, or removes it and its policy if there is no `secret`. Both
     /// are named after `datacenter`, because federated datacenters share their ACLs.
-    pub(super) async fn sync_metrics_token(&self, datacenter: &str, secret: Option<&str>) -> Result<(), CallError> {
+    pub(super) async fn sync_metrics_token(&self, datacenter: &str, secret: Option<&str>) -> Result<(), ServerError> {
         let accessor = format!("6c696374-6f72-4001-8000-{:.12}", digest(&json!(datacenter)));
-        let rules = format!("agent_prefix \"{}-\" {{ policy = \"read\" }}\n", self.servers.names.server());
+        let rules = format!("agent_prefix \"{}-\" {{ policy = \"read\" }}\n", self.servers.names().server());
         let name = format!("lictor-metrics-{datacenter}");
         if secret.is_none() {
             if self.find(&format!("/v1/acl/token/{accessor}")).await?.is_none() {
@@ -106,7 +109,7 @@ impl<'a> Acls<'a> {
             }
             if let Some(policy) = self.find(&format!("/v1/acl/policy/name/{name}")).await? {
                 let path = format!("/v1/acl/policy/{}", policy["ID"].as_str().unwrap_or_default());
-                self.servers.send(self.leader, Method::DELETE, &path, Value::Null).await?;
+                self.servers.at(self.leader).send(Method::DELETE, &path, Value::Null).await?;
             }
         }
         self.sync_token(&accessor, "Scrapes of the servers", &Policy { name: &name, rules: &rules }, secret).await
@@ -118,7 +121,7 @@ impl<'a> Acls<'a> {
         purpose: &str,
         policy: &Policy<'_>,
         secret: Option<&str>,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), ServerError> {
         if secret.is_some() && policy.name != MANAGEMENT.name {
             self.sync_policy(policy).await?;
         }
@@ -127,7 +130,7 @@ impl<'a> Acls<'a> {
             if token["SecretID"].as_str() == secret && links(&token, policy) {
                 return Ok(());
             }
-            self.servers.send(self.leader, Method::DELETE, &path, Value::Null).await?;
+            self.servers.at(self.leader).send(Method::DELETE, &path, Value::Null).await?;
         }
         let Some(secret) = secret else { return Ok(()) };
         let token = json!({
@@ -140,7 +143,7 @@ impl<'a> Acls<'a> {
         self.put("/v1/acl/token", token).await
     }
 
-    async fn sync_policy(&self, Policy { name, rules }: &Policy<'_>) -> Result<(), CallError> {
+    async fn sync_policy(&self, Policy { name, rules }: &Policy<'_>) -> Result<(), ServerError> {
         let path = match self.find(&format!("/v1/acl/policy/name/{name}")).await? {
             Some(found) if found["Rules"] == *rules => return Ok(()),
             Some(found) => format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default()),
@@ -150,15 +153,15 @@ impl<'a> Acls<'a> {
     }
 
     /// As in Consul, a missing token is a 403 and a missing policy a 404.
-    async fn find(&self, path: &str) -> Result<Option<Value>, CallError> {
-        match self.servers.get(self.leader, path).await {
+    async fn find(&self, path: &str) -> Result<Option<Value>, ServerError> {
+        match self.servers.at(self.leader).get(path).await {
             Err(error) if error.to_string().contains("ACL not found") => Ok(None),
             found => found.map(Some),
         }
     }
 
-    async fn put(&self, path: &str, body: Value) -> Result<(), CallError> {
-        self.servers.send(self.leader, Method::PUT, path, body).await.map(drop)
+    async fn put(&self, path: &str, body: Value) -> Result<(), ServerError> {
+        self.servers.at(self.leader).send(Method::PUT, path, body).await.map(drop)
     }
 }
 

@@ -9,15 +9,14 @@ use kube::api::{DeleteParams, DynamicObject, ListParams};
 use lictor_crds::datacenter::{TlsPhase, TlsStatus};
 
 use super::conditions::Row;
+use super::flow::Flow;
 use super::keys::KeysError;
 use super::server_ca::{Authority, Ca, Origin, Progress};
-use super::servers::Servers;
 use super::status::Outcome;
 use super::{Error, Pass, apply, certificate, federation};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::INJECTED_LABEL;
 use crate::k8s::time::whole_second;
-use crate::servers::Access;
 
 /// Minimum interval between two counts of the stale pods. A count lists every injected pod, and a rotation may wait
 /// for weeks.
@@ -27,8 +26,8 @@ const PAGE_SIZE: u32 = 100;
 /// How long before its expiry the CA is reported.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Returns the state of the CA that this reconcile should store, or `None` if a new datacenter has no CA yet.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Option<Authority>, Error> {
+/// Returns the state of the CA that this reconcile should store. Stops if a new datacenter has no CA yet.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<Authority>, Error> {
     let (spec, secret) = (&pass.datacenter.spec, pass.names.server_ca());
     let stored = pass.found.keys.server_ca.as_ref().map(|found| Authority::read(&found.data)).transpose();
     let stored = stored.map_err(|key| KeysError::Incomplete { secret: secret.clone(), key })?;
@@ -43,7 +42,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Optio
         (None, Err(why)) => {
             outcome.obstacle = Some(("CaUnusable", why));
             outcome.rows.extend(unusable);
-            return Ok(None);
+            return Ok(Flow::Stop { reason: "there is no usable server CA" });
         }
         (Some(mut authority), given) => {
             if let Some(next) = authority.next() {
@@ -66,7 +65,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Optio
     outcome.rows.push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging)));
     outcome.status.tls = Some(status);
     outcome.status.server_ca = Some(authority.bundle().trim().to_owned());
-    Ok(Some(authority))
+    Ok(Flow::Continue(authority))
 }
 
 /// Applies cert-manager's Certificate, or deletes it when the spec no longer names an issuer.
@@ -99,10 +98,8 @@ async fn progress(pass: &Pass<'_>, outcome: &Outcome, next: &Ca, phase: TlsPhase
 
 /// Whether every server completes a request from a client that trusts only `ca_pem`.
 pub(super) async fn is_served(pass: &Pass<'_>, ca_pem: &str) -> bool {
-    let Some(Servers { api, names, access }) = &pass.servers else { return false };
-    let access = Access { ca_pem: ca_pem.to_owned(), ..access.clone() };
-    let servers = Servers { api: *api, names: names.clone(), access };
-    let responses = join_all((0..pass.size).map(|ordinal| servers.get(ordinal, "/v1/status/leader"))).await;
+    let Some(servers) = pass.servers.as_ref().map(|servers| servers.with_ca(ca_pem)) else { return false };
+    let responses = join_all((0..pass.size).map(|ordinal| servers.at(ordinal).get("/v1/status/leader"))).await;
     responses.iter().all(Result::is_ok)
 }
 

@@ -29,6 +29,7 @@ pub(super) use self::primary::{gossip_blocker, lagging_secondaries};
 pub(super) use self::secondary::{is_joining, replication_token};
 pub(super) use self::state::State;
 use super::conditions::Row;
+use super::flow::Flow;
 use super::keys::{Keys, KeysError};
 use super::server_ca::Authority;
 use super::status::Outcome;
@@ -41,14 +42,14 @@ const FEDERATED: &str = "Federated";
 /// The reason and message of a `Federated` condition that is false.
 pub(super) type Problem = (&'static str, String);
 
-/// Adds what federation needs to `keys`, and returns the problems that it met. Returns `None` if the servers must not
+/// Adds what federation needs to `keys`, and returns the problems that it met. Stops if the servers must not
 /// start, because a new secondary has no credentials yet.
 pub(super) async fn prepare(
     pass: &Pass<'_>,
     authority: &Authority,
     keys: &mut Keys,
     outcome: &mut Outcome,
-) -> Result<Option<Vec<Problem>>, Error> {
+) -> Result<Flow<Vec<Problem>>, Error> {
     let (spec, stored) = (&pass.datacenter.spec.federation, pass.found.keys.wan_state.as_ref());
     let state = stored.map(|secret| State::read(&secret.data)).transpose();
     let state = state.map_err(|key| KeysError::Incomplete { secret: pass.names.wan_state(), key })?;
@@ -60,7 +61,7 @@ pub(super) async fn prepare(
         let Some(credentials) = &state.credentials else {
             outcome.rows.extend(unusable.iter().map(|(reason, message)| Row::new(FEDERATED, false, reason, message)));
             outcome.obstacle = unusable;
-            return Ok(None);
+            return Ok(Flow::Stop { reason: "the secondary has no credentials" });
         };
         problems.extend(unusable);
         secondary::extend_certificate(pass, authority, credentials, &mut keys.server_tls)
@@ -73,7 +74,7 @@ pub(super) async fn prepare(
         problems.extend(primary::issue(pass, authority, &mut state).await?);
     }
     keys.federation = state;
-    Ok(Some(problems))
+    Ok(Flow::Continue(problems))
 }
 
 /// Does the work that needs `state` to be stored, and reports on the other datacenters.
@@ -83,11 +84,11 @@ pub(super) async fn step(
     state: &State,
     mut problems: Vec<Problem>,
     outcome: &mut Outcome,
-) {
+) -> Flow {
     if !pass.datacenter.spec.federation.is_enabled() && problems.is_empty() {
         outcome.status.federation.clear();
         outcome.status.conditions.retain(|condition| condition.type_ != FEDERATED);
-        return;
+        return Flow::Continue(());
     }
     problems.extend(primary::publish(pass, authority, state).await);
     let report = health::check(pass).await;
@@ -96,6 +97,7 @@ pub(super) async fn step(
     }
     outcome.rows.push(report.condition(pass.datacenter, problems));
     outcome.status.federation = report.datacenters();
+    Flow::Continue(())
 }
 
 /// Reads the addresses of the servers' load balancers. A server keeps its last one while a Service is recreated.

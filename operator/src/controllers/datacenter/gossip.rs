@@ -14,13 +14,13 @@ use serde_json::json;
 
 use super::build::{Object, owned_secret};
 use super::conditions::Row;
+use super::flow::Flow;
 use super::keys::{self, text};
-use super::servers::Servers;
 use super::status::Outcome;
 use super::{Pass, apply, federation};
 use crate::k8s::error::ApiError;
 use crate::k8s::time::whole_second;
-use crate::servers::CallError;
+use crate::servers::{ServerError, Servers};
 
 const KEYRING: &str = "/v1/operator/keyring";
 
@@ -44,7 +44,7 @@ struct Pool {
 }
 
 /// Takes one step of a rotation that is due or in progress. `is_calm` says that no server is about to stop.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) -> Result<(), ApiError> {
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) -> Result<Flow, ApiError> {
     let stored = pass.found.keys.gossip.as_ref().map_or_else(State::default, |secret| State {
         rotation: text(&secret.data, "rotation").and_then(|number| number.parse().ok()).unwrap_or_default(),
         rotated_at: text(&secret.data, "rotated-at"),
@@ -85,7 +85,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) 
     let phase = if state.key.is_some() { phase } else { GossipPhase::Stable };
     let is_used = state.key.is_some() || state.rotated_at.is_some();
     outcome.status.gossip = is_used.then_some(GossipStatus { phase, rotated_at: state.rotated_at });
-    Ok(())
+    Ok(Flow::Continue(()))
 }
 
 fn is_due(pass: &Pass<'_>, state: &State) -> bool {
@@ -100,10 +100,10 @@ fn is_due(pass: &Pass<'_>, state: &State) -> bool {
 }
 
 /// Sends the request that brings the members closer to holding only `key`, and returns its phase.
-async fn rotate(servers: &Servers<'_>, leader: i32, key: &str) -> Result<GossipPhase, CallError> {
-    let pools: Vec<Pool> = serde_json::from_value(servers.get(leader, KEYRING).await?).map_err(|_| {
+async fn rotate(servers: &Servers, leader: i32, key: &str) -> Result<GossipPhase, ServerError> {
+    let pools: Vec<Pool> = serde_json::from_value(servers.at(leader).get(KEYRING).await?).map_err(|_| {
         // The decoder's message could quote a key.
-        lictor_client::ClientError::Reply { path: KEYRING.to_owned(), reason: "not a list of keyrings".to_owned() }
+        ServerError::Decode { path: KEYRING.to_owned(), reason: "not a list of keyrings".to_owned() }
     })?;
     let old = pools.iter().flat_map(|pool| pool.keys.keys()).find(|other| *other != key);
     let (phase, method, key) = if pools.iter().any(|pool| pool.keys.get(key) != Some(&pool.num_nodes)) {
@@ -115,7 +115,7 @@ async fn rotate(servers: &Servers<'_>, leader: i32, key: &str) -> Result<GossipP
     } else {
         return Ok(GossipPhase::Stable);
     };
-    servers.send(leader, method, KEYRING, json!({ "Key": key })).await?;
+    servers.at(leader).send(method, KEYRING, json!({ "Key": key })).await?;
     Ok(phase)
 }
 

@@ -16,7 +16,7 @@ use super::federation;
 use super::fetch::{FoundKeys, FoundSecret, SecretData};
 use super::server_ca::Authority;
 use crate::k8s::names::Names;
-use crate::servers::Access;
+use crate::servers::Credentials;
 
 /// Length of the seal key and of gossip keys.
 const KEY_BYTES: usize = 32;
@@ -61,9 +61,9 @@ pub(crate) enum KeysError {
 }
 
 /// Credentials for querying the servers, if the Secrets exist.
-pub(super) fn access(found: &FoundKeys) -> Option<Access> {
+pub(super) fn credentials(found: &FoundKeys) -> Option<Credentials> {
     let ca_pem = Authority::read(&found.server_ca.as_ref()?.data).ok()?.bundle();
-    Some(Access { ca_pem, token: text(&found.bootstrap_token.as_ref()?.data, "token")? })
+    Some(Credentials { ca_pem, token: text(&found.bootstrap_token.as_ref()?.data, "token")? })
 }
 
 /// The trimmed UTF-8 value of `key`, if it is not empty.

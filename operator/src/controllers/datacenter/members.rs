@@ -53,7 +53,7 @@ pub(super) async fn observe(pass: &Pass<'_>) -> Vec<Member> {
 }
 
 async fn version(pass: &Pass<'_>, ordinal: i32) -> Option<String> {
-    let agent = pass.servers.as_ref()?.get(ordinal, "/v1/agent/self").await;
+    let agent = pass.servers.as_ref()?.at(ordinal).get("/v1/agent/self").await;
     let agent =
         agent.inspect_err(|error| tracing::debug!(%error, ordinal, "failed to read a server's version")).ok()?;
     agent["Stats"]["build"]["lictor"].as_str().or(agent["Meta"]["lictor-version"].as_str()).map(str::to_owned)

@@ -41,7 +41,7 @@ impl From<ApiError> for Problem {
 }
 
 /// Applies or removes the monitoring objects and the token, and sets or removes the condition.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) {
+pub(super) async fn sync(pass: &Pass<'_>, outcome: &mut Outcome) {
     // The Secret holds the CA. Without one there are no servers either.
     let Some(ca_pem) = &outcome.status.server_ca else { return };
     let is_enabled = pass.datacenter.spec.monitoring.enabled;

@@ -1,12 +1,14 @@
 //! What the operator remembers between reconciles. It only saves work: a restart loses nothing that matters.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 use lictor_crds::datacenter::ConsulDatacenter;
+
+use crate::supervisor::Reconciles;
 
 /// The notes of all datacenters, by UID.
 #[derive(Default)]
@@ -15,8 +17,8 @@ pub(crate) struct Memory(Mutex<BTreeMap<String, Notes>>);
 /// The notes of one datacenter.
 #[derive(Default)]
 pub(super) struct Notes {
-    /// Consecutive reconcile failures, for backoff.
-    pub failures: u32,
+    /// Counts consecutive failures, for backoff.
+    pub reconciles: Option<Arc<Reconciles>>,
     /// The digest that each object was last applied with, and the resource version that resulted, by kind and name.
     pub applied: BTreeMap<String, (String, Option<String>)>,
     /// When a CA rotation last listed the injected pods.

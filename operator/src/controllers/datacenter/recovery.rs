@@ -18,13 +18,14 @@ use lictor_crds::datacenter::{ConsulDatacenter, RecoveryPhase, RecoveryStatus};
 use serde_json::json;
 
 use super::apply::same_uid;
+use super::flow::Flow;
 use super::rolling_update::is_ready;
-use super::servers::Servers;
 use super::status::Outcome;
 use super::{Pass, build};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
 use crate::k8s::time::whole_second;
+use crate::servers::Servers;
 
 /// What a running server with Raft data reports.
 struct Survivor {
@@ -40,8 +41,8 @@ pub(super) fn is_active(datacenter: &ConsulDatacenter) -> bool {
     datacenter.status.as_ref().and_then(|status| status.recovery.as_ref()?.phase).is_some()
 }
 
-/// Offers a challenge while the quorum is lost, or takes one step of a confirmed recovery.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), ApiError> {
+/// Offers a challenge while the quorum is lost, or takes one step of a confirmed recovery. Stops while no server may run.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow, ApiError> {
     let mut state = outcome.status.recovery.clone().unwrap_or_default();
     let stepped = match state.phase {
         None => await_confirmation(pass, &mut state).await.map(|()| None),
@@ -61,7 +62,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<(), A
         }
     }
     outcome.status.recovery = Some(state).filter(|state| *state != RecoveryStatus::default());
-    Ok(())
+    Ok(Flow::stop_if(pass.is_stopped(), "the datacenter recovers or hibernates"))
 }
 
 async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<(), String> {
@@ -86,14 +87,15 @@ async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Resu
     Ok(())
 }
 
-async fn survivor(servers: &Servers<'_>, ordinal: i32) -> Option<Survivor> {
+async fn survivor(servers: &Servers, ordinal: i32) -> Option<Survivor> {
     // A server with an empty volume knows no peers.
-    let voters = servers.get(ordinal, "/v1/status/peers").await.ok()?.as_array().map(Vec::len).filter(|it| *it > 0)?;
-    let last_entry = servers.get(ordinal, "/v1/agent/self").await.ok().and_then(|agent| {
+    let voters =
+        servers.at(ordinal).get("/v1/status/peers").await.ok()?.as_array().map(Vec::len).filter(|it| *it > 0)?;
+    let last_entry = servers.at(ordinal).get("/v1/agent/self").await.ok().and_then(|agent| {
         let number = |key: &str| agent["Stats"]["raft"][key].as_str()?.parse::<u64>().ok();
         number("last_log_term").zip(number("last_log_index"))
     });
-    Some(Survivor { name: servers.names.pod(ordinal), voters, last_entry })
+    Some(Survivor { name: servers.names().pod(ordinal), voters, last_entry })
 }
 
 fn check(name: &str, survivors: &[Survivor]) -> Result<(), String> {

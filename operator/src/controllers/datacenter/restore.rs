@@ -11,6 +11,7 @@ use lictor_crds::backup::RestoreFrom;
 use serde_json::json;
 
 use super::conditions::Row;
+use super::flow::Flow;
 use super::status::Outcome;
 use super::validate::ValidationError;
 use super::{Pass, federation};
@@ -39,10 +40,10 @@ pub(super) fn report(pass: &Pass<'_>, outcome: &mut Outcome) {
     }
 }
 
-/// Takes the next step of `spec.restoreFrom`. Returns whether the datacenter's objects may be applied.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<bool, ApiError> {
+/// Takes the next step of `spec.restoreFrom`. Stops until the datacenter's objects may be applied.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow, ApiError> {
     let Some(spec) = pass.datacenter.spec.restore_from.as_ref().filter(|_| awaits_restore(pass.datacenter)) else {
-        return Ok(true);
+        return Ok(Flow::Continue(()));
     };
     let has_servers = pass.found.stateful_set.as_ref().is_some_and(|set| pass.owns(&set.metadata));
     let progress = if has_servers { restore(pass, spec).await? } else { verify(pass, spec).await? };
@@ -50,7 +51,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<bool,
     let message = match progress {
         Progress::Waiting(problem) | Progress::Failed(problem) => {
             outcome.refusal = Some(ValidationError::Restore(problem));
-            return Ok(has_servers);
+            return Ok(Flow::stop_if(!has_servers, "the snapshot cannot be verified"));
         }
         Progress::Running(message) => message,
         Progress::Succeeded(report) if has_servers => {
@@ -65,7 +66,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<bool,
     let message = format!("spec.restoreFrom: {message}");
     outcome.rows.push(Row::new("Ready", false, "Restoring", &message));
     outcome.obstacle = Some(("Restoring", message));
-    Ok(has_servers || is_done)
+    Ok(Flow::stop_if(!has_servers && !is_done, "the snapshot is being verified"))
 }
 
 async fn verify(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiError> {

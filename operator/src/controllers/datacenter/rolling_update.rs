@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 use super::Pass;
 use super::conditions::{self, Row};
-use super::servers::Observation;
+use super::flow::Flow;
+use super::observation::Observation;
 use super::status::Outcome;
 use crate::k8s::error::brief;
 
@@ -32,17 +33,19 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 const CANNOT_START: [&str; 5] =
     ["CrashLoopBackOff", "ImagePullBackOff", "ErrImagePull", "InvalidImageName", "CreateContainerConfigError"];
 
-/// Evicts one outdated server, if that is approved and safe now. Returns whether the servers are left alone.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> bool {
+/// Evicts one outdated server, if that is approved and safe now. Stops unless the servers are left alone.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Flow {
     let Pass { datacenter, found, observation, .. } = pass;
-    let Some(revision) = outcome.stateful_set.as_ref().and_then(revision) else { return false };
+    let Some(revision) = outcome.stateful_set.as_ref().and_then(revision) else {
+        return Flow::Stop { reason: "the StatefulSet has no current revision" };
+    };
     let row = |reason, message| Row::new("RolloutComplete", reason == "Complete", reason, message);
     let outdated = found.pods.iter().filter(|pod| is_outdated(pod, &revision)).count();
     outcome.status.pending_revision = (outdated > 0).then(|| revision.clone());
     let was_rolling = conditions::previous(datacenter, "RolloutComplete").is_some_and(|it| it.status == "False");
     if outdated == 0 && (!was_rolling || outcome.is_rolled_out()) {
         outcome.rows.push(row("Complete", format!("all servers run revision {revision}")));
-        return true;
+        return Flow::Continue(());
     }
     let is_approved = datacenter.annotations().get(APPROVE) == Some(&revision);
     if outdated > 0 && datacenter.spec.update_policy == UpdatePolicy::OnApproval && !is_approved {
@@ -50,7 +53,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> bool {
         outcome
             .rows
             .push(row("AwaitingApproval", format!("to update the servers, annotate with {APPROVE}={revision}")));
-        return true;
+        return Flow::Continue(());
     }
     let mut updated = found.pods.iter().filter(|pod| !is_outdated(pod, &revision));
     let missing = observation.servers.iter().find(|server| found.pod(&server.name).is_none());
@@ -64,7 +67,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> bool {
     {
         outcome.obstacle = Some(("UpdateRefused", brief(&error)));
     }
-    false
+    Flow::Stop { reason: "a rolling update is in progress" }
 }
 
 pub(super) async fn evict(pass: &Pass<'_>, pod: &Pod, revision: &str) -> Result<(), kube::Error> {
@@ -135,7 +138,7 @@ pub(super) fn is_ready(pod: &Pod) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controllers::datacenter::servers::{Peer, ServerState};
+    use crate::controllers::datacenter::observation::{Peer, ServerState};
 
     fn next(pods: &[Pod], revision: &str, observation: &Observation) -> Option<String> {
         super::next(pods, revision, observation).map(ResourceExt::name_any)

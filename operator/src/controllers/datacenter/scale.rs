@@ -16,16 +16,17 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use lictor_crds::datacenter::ConsulDatacenter;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::apply::same_uid;
 use super::conditions::Row;
 use super::fetch::Observed;
+use super::flow::Flow;
+use super::status::Outcome;
 use super::{Error, Pass, volumes};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::{MANAGED_BY, Names};
 use crate::k8s::time::whole_second;
-use crate::servers::Call;
 
 /// The largest value of `spec.servers.replicas`.
 const REPLICAS_MAX: i32 = 5;
@@ -115,8 +116,15 @@ pub(super) fn next(pass: &Pass<'_>) -> Step {
     }
 }
 
+/// Takes the `next` step. Stops during a scale-in: one disruption at a time. A blocked scale-in continues, because it
+/// may be waiting for the update that repairs a server.
+pub(super) async fn step(pass: &Pass<'_>, next: &Step, outcome: &mut Outcome) -> Result<Flow, Error> {
+    outcome.rows.push(take(pass, next).await?);
+    Ok(Flow::stop_if(!matches!(next, Step::Done | Step::Blocked(_)), "a scale-in is in progress"))
+}
+
 /// Takes `step`, except for `RemovePod`, which is part of applying the StatefulSet. Returns the condition.
-pub(super) async fn take(pass: &Pass<'_>, step: &Step) -> Result<Row, Error> {
+async fn take(pass: &Pass<'_>, step: &Step) -> Result<Row, Error> {
     let (names, params) = (&pass.names, PatchParams::default());
     let note = match step {
         Step::Done => return Ok(idle(pass)),
@@ -186,8 +194,7 @@ fn obstacle(pass: &Pass<'_>, ordinal: i32) -> Option<String> {
 async fn at_leader(pass: &Pass<'_>, method: Method, path: &str, query: &[(&str, &str)]) -> Result<(), Error> {
     let failed = |source| Error::Servers { request: format!("{method} {path}"), source };
     let (servers, ordinal) = pass.leader().ok_or_else(|| failed(None))?;
-    let call = Call { ordinal, method: method.clone(), path, query, body: Value::Null };
-    servers.api.send(&servers.names, &servers.access, call).await.map(drop).map_err(|error| failed(Some(error)))
+    servers.at(ordinal).query(method.clone(), path, query).await.map(drop).map_err(|error| failed(Some(error)))
 }
 
 /// The highest ordinal with a marked claim.

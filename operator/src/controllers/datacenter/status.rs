@@ -12,7 +12,7 @@ use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus, Quorum};
 use serde_json::{Value, json};
 
 use super::conditions::{self, Row};
-use super::servers::Observation;
+use super::observation::Observation;
 use super::validate::ValidationError;
 use super::{Context, Pass};
 use crate::k8s::names::Names;

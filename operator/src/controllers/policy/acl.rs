@@ -21,7 +21,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::controllers::policy::pass::{Job, Pass, PassError, Progress};
+use crate::controllers::ReconcileError;
+use crate::controllers::policy::pass::{Job, Pass, Progress};
 use crate::controllers::policy::resource::{Desired, Problem, Resource};
 
 const KINDS: &[Kind] = &[Kind::AclPolicy, Kind::AclToken];
@@ -90,13 +91,13 @@ impl Job for Acls {
         Duration::from_secs(10)
     }
 
-    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>> {
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(self.sync(pass))
     }
 }
 
 impl Acls {
-    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, PassError> {
+    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
         let Pass { world, datacenter, servers, reporter } = *pass;
         let has_resources = world.resources_of(datacenter, KINDS).len() > 0;
         let listed = KINDS.iter().filter(|kind| world.manages(datacenter, **kind)).count();

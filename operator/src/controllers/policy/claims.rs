@@ -9,7 +9,8 @@ use lictor_crds::policy::Kind;
 use lictor_runtime::transport::Boxed;
 
 use super::owners::{CLAIMS, Claim, claims};
-use super::pass::{Job, Pass, PassError, Progress};
+use super::pass::{Job, Pass, Progress};
+use crate::controllers::ReconcileError;
 
 /// Compares the claims with the namespaces whenever a namespace changes.
 pub(super) struct Claims;
@@ -27,7 +28,7 @@ impl Job for Claims {
         Duration::from_secs(60)
     }
 
-    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>> {
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(async move {
             let namespaces = Api::<Namespace>::all(pass.reporter.client.clone());
             for Claim { service, namespace } in claims(pass.servers).await? {

@@ -10,10 +10,11 @@ use lictor_crds::policy::Kind;
 use lictor_runtime::transport::Boxed;
 use tokio::time::Instant;
 
-use super::pass::{Job, Pass, PassError, Progress};
+use super::catalog::{self, Instance};
+use super::pass::{Job, Pass, Progress};
 use super::plan::ENTRY_KINDS;
 use super::resource::{Problem, Reason, Resource};
-use super::servers::Instance;
+use crate::controllers::ReconcileError;
 
 /// Selects the proxies of pods that do not advertise HTTP support.
 const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and ("lictor-proxy-features" not in ServiceMeta or "http" not in ServiceMeta["lictor-proxy-features"])"#;
@@ -122,7 +123,7 @@ impl Job for Surveyor {
         SURVEY_TTL
     }
 
-    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>> {
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(async move {
             let mut resources: Vec<_> = pass.world.resources_of(pass.datacenter, ENTRY_KINDS).collect();
             resources.retain(|resource| resource.desired.is_ok());
@@ -132,11 +133,11 @@ impl Job for Surveyor {
             }
             let mut survey = Survey::default();
             if resources.iter().any(|it| it.desired.as_ref().is_ok_and(|desired| desired.http_field.is_some())) {
-                survey.old_sidecars = Some(OldSidecars::of(&pass.servers.search(OLD_SIDECARS).await?));
+                survey.old_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, OLD_SIDECARS).await?));
             }
             resources.retain(|resource| is_gateway(resource));
             for gateway in resources {
-                let is_running = !pass.servers.instances(&gateway.name, &[]).await?.is_empty();
+                let is_running = !catalog::instances(pass.servers, &gateway.name, &[]).await?.is_empty();
                 survey.gateways.insert(gateway.target.clone(), is_running);
             }
             *self.survey.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(survey);

@@ -15,11 +15,12 @@ use serde_json::value::RawValue;
 use super::authorize::depends_on_owner;
 use super::enforcement::SharedSurvey;
 use super::owners::OwnerLookup;
-use super::pass::{Job, Pass, PassError, Progress, refusal};
+use super::pass::{Job, Pass, Progress, refusal};
 use super::plan::{self, Delete, ENTRY_KINDS, Plan, Stored};
 use super::resource::Problem;
-use super::servers::{CallError, Method, decode};
 use super::status::{Outcome, stored_in};
+use crate::controllers::ReconcileError;
+use crate::servers::{Request, ServerError, decode};
 
 /// Maximum writes per pass, so that a backlog delays no deletion.
 const WRITES_MAX: usize = 25;
@@ -63,7 +64,7 @@ impl Job for Entries {
         Duration::from_secs(3)
     }
 
-    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>> {
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(self.sync(pass))
     }
 }
@@ -73,7 +74,7 @@ impl Entries {
         Self { cache: EntryCache::default(), owners: OwnerLookup::default(), attempts: Attempts::default(), survey }
     }
 
-    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, PassError> {
+    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
         let Pass { world, datacenter, servers, reporter } = *pass;
         self.cache.read(pass).await?;
         let restricted = world.resources_of(datacenter, ENTRY_KINDS).filter(|it| depends_on_owner(datacenter, it));
@@ -94,7 +95,7 @@ impl Entries {
 }
 
 impl EntryCache {
-    async fn read(&mut self, pass: &Pass<'_>) -> Result<(), CallError> {
+    async fn read(&mut self, pass: &Pass<'_>) -> Result<(), ServerError> {
         for kind in ENTRY_KINDS {
             if !pass.world.manages(pass.datacenter, *kind) {
                 self.entries.remove(kind);
@@ -102,7 +103,7 @@ impl EntryCache {
                 continue;
             }
             let path = format!("/v1/config/{}", kind.entry_kind().unwrap_or_default());
-            let list = pass.servers.call(Method::Get, &path, &[]).await?;
+            let list = pass.servers.send(Request::get(&path, &[])).await?.body;
             let list_hash = hash(&list);
             if self.hashes.get(kind).is_some_and(|(known, _)| *known == list_hash) {
                 continue;
@@ -129,7 +130,7 @@ impl EntryCache {
 
 impl Attempts {
     /// Carries out the deletions, and returns whether any succeeded.
-    async fn delete(&mut self, pass: &Pass<'_>, plan: &mut Plan<'_>) -> Result<bool, PassError> {
+    async fn delete(&mut self, pass: &Pass<'_>, plan: &mut Plan<'_>) -> Result<bool, ReconcileError> {
         let mut is_deleted = false;
         let before = std::mem::take(&mut self.deletes);
         for Delete { kind, target, stored, owner, tie } in &plan.deletes {
@@ -169,7 +170,11 @@ impl Attempts {
     }
 
     /// Carries out the next writes. Returns their outcomes, and whether another pass can make progress.
-    async fn write<'a>(&mut self, pass: &Pass<'_>, plan: &mut Plan<'a>) -> Result<(Vec<Outcome<'a>>, bool), CallError> {
+    async fn write<'a>(
+        &mut self,
+        pass: &Pass<'_>,
+        plan: &mut Plan<'a>,
+    ) -> Result<(Vec<Outcome<'a>>, bool), ServerError> {
         let before = std::mem::take(&mut self.writes);
         let keys = plan.writes.iter().map(|(resource, _)| (resource.kind, resource.target.clone()));
         self.writes = keys.filter_map(|key| before.get(&key).map(|attempt| (key, *attempt))).collect();

@@ -11,9 +11,10 @@ use serde::de::IgnoredAny;
 use tokio::time::Instant;
 
 use super::authorize::{Owner, Owners};
-use super::servers::{CallError, Servers};
+use super::catalog;
 use super::snapshot::reaches;
 use crate::k8s::labels::MARKER;
+use crate::servers::{ServerError, Servers};
 
 /// The endpoint that lists and releases claims.
 pub(crate) const CLAIMS: &str = "/v1/operator/service-claims";
@@ -44,9 +45,9 @@ impl OwnerLookup {
     pub(crate) async fn owners(
         &mut self,
         datacenter: &ConsulDatacenter,
-        servers: &dyn Servers,
+        servers: &Servers,
         mut names: BTreeSet<&str>,
-    ) -> Result<Owners, CallError> {
+    ) -> Result<Owners, ServerError> {
         let mut owners = Owners::new();
         if !names.is_empty() {
             let claimed = claims(servers).await?.into_iter().filter(|claim| names.remove(claim.service.as_str()));
@@ -74,7 +75,7 @@ impl OwnerLookup {
             let is_expired = self.registered.get(name).map(|(_, read)| read.elapsed() > CATALOG_TTL);
             refreshes += usize::from(is_expired == Some(true));
             if is_expired.is_none_or(|is_expired| is_expired && refreshes <= REFRESHES_MAX) {
-                let instances = servers.instances(name, &[]).await?;
+                let instances = catalog::instances(servers, name, &[]).await?;
                 let owner = match instances.iter().find_map(|instance| instance.pod()) {
                     Some((namespace, _)) => Some(Owner::Namespace(namespace.to_owned())),
                     // Deregistered since the list.
@@ -92,9 +93,9 @@ impl OwnerLookup {
 }
 
 /// Lists the claims; none on servers that lack the endpoint.
-pub(crate) async fn claims(servers: &dyn Servers) -> Result<Vec<Claim>, CallError> {
+pub(crate) async fn claims(servers: &Servers) -> Result<Vec<Claim>, ServerError> {
     match servers.get(CLAIMS, &[]).await {
-        Err(CallError::Refused { status: 404, .. }) => Ok(Vec::new()),
+        Err(ServerError::Refused { status: 404, .. }) => Ok(Vec::new()),
         listed => listed,
     }
 }

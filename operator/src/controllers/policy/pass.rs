@@ -9,13 +9,14 @@ use lictor_crds::policy::Kind;
 use lictor_runtime::transport::Boxed;
 
 use super::resource::{self, Problem, Reason, split_id};
-use super::servers::{CallError, Servers};
 use super::snapshot::{Tie, World};
 use super::status::Reporter;
+use crate::controllers::ReconcileError;
+use crate::servers::{ServerError, Servers};
 
 /// A task that repeats for each datacenter.
 pub(crate) trait Job: Send {
-    /// Its name in the log.
+    /// The value of the label `controller`.
     fn name(&self) -> &'static str;
 
     /// The kinds whose status it writes.
@@ -29,14 +30,14 @@ pub(crate) trait Job: Send {
     /// The time between passes while nothing changes in Kubernetes.
     fn interval(&self) -> Duration;
 
-    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>>;
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>>;
 }
 
 /// The inputs of a pass.
 pub(crate) struct Pass<'a> {
     pub world: &'a World,
     pub datacenter: &'a ConsulDatacenter,
-    pub servers: &'a dyn Servers,
+    pub servers: &'a Servers,
     pub reporter: &'a Reporter,
 }
 
@@ -47,19 +48,10 @@ pub(crate) enum Progress {
     More,
 }
 
-/// A pass ended early.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum PassError {
-    #[error("Kubernetes API request failed")]
-    Kubernetes(#[from] kube::Error),
-    #[error(transparent)]
-    Servers(#[from] CallError),
-}
-
 impl Pass<'_> {
     /// Whether what the resource `owner` wrote may be deleted. The API server must confirm that a resource is missing:
     /// a new leader's cache may lag, and a CRD's deletion may arrive after those of its resources.
-    pub(crate) async fn may_delete(&self, kind: Kind, owner: &str, tie: Tie) -> Result<bool, PassError> {
+    pub(crate) async fn may_delete(&self, kind: Kind, owner: &str, tie: Tie) -> Result<bool, ReconcileError> {
         if tie != Tie::Missing {
             return Ok(tie == Tie::Moved);
         }
@@ -81,11 +73,11 @@ impl Pass<'_> {
 }
 
 /// Separates the refusal of one write, which is that resource's problem, from a failure that ends the pass.
-pub(crate) fn refusal<T>(result: Result<T, CallError>) -> Result<Result<T, Problem>, CallError> {
+pub(crate) fn refusal<T>(result: Result<T, ServerError>) -> Result<Result<T, Problem>, ServerError> {
     match result {
         Ok(value) => Ok(Ok(value)),
-        Err(error @ CallError::Refused { status: 400 | 404.., .. }) => {
-            Ok(Err(Problem::new(Reason::ConsulAgentError, error.to_string())))
+        Err(ServerError::Refused { status: 400 | 404.., message }) => {
+            Ok(Err(Problem::new(Reason::ConsulAgentError, format!("the servers refused the request: {message}"))))
         }
         Err(error) => Err(error),
     }

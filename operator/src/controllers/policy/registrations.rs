@@ -14,10 +14,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::authorize::{Judgement, Owners, judge};
-use super::pass::{Job, Pass, PassError, Progress, refusal};
+use super::catalog::{self, Instance};
+use super::pass::{Job, Pass, Progress, refusal};
 use super::resource::{Desired, Problem, Resource};
-use super::servers::{CallError, Instance, Servers};
 use super::status::{Outcome, stored_in};
+use crate::controllers::ReconcileError;
+use crate::servers::{ServerError, Servers};
 
 const KINDS: &[Kind] = &[Kind::Registration];
 /// The meta key with the resource's name. Keys of service meta cannot contain `.` or `/`.
@@ -59,13 +61,13 @@ impl Job for Registrations {
         Duration::from_secs(10)
     }
 
-    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, PassError>> {
+    fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(self.sync(pass))
     }
 }
 
 impl Registrations {
-    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, PassError> {
+    async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
         let Pass { world, datacenter, servers, reporter } = *pass;
         let has_resources = world.resources_of(datacenter, KINDS).len() > 0;
         if !world.manages(datacenter, Kind::Registration) || self.is_idle && !has_resources {
@@ -73,7 +75,7 @@ impl Registrations {
         }
         self.is_idle = false;
         let target = |instance: &Instance| format!("{}/{}", instance.node, instance.service_id).to_ascii_lowercase();
-        let found = servers.search(&format!("{OWNER:?} in ServiceMeta")).await?;
+        let found = catalog::search(servers, &format!("{OWNER:?} in ServiceMeta")).await?;
         let instances: BTreeMap<_, _> = found.into_iter().map(|instance| (target(&instance), instance)).collect();
         for (target, instance) in &instances {
             let owner = instance.meta(OWNER).unwrap_or_default();
@@ -103,7 +105,7 @@ impl Registrations {
 }
 
 /// Registers the instance, and removes the checks that an earlier spec gave it.
-async fn register(servers: &dyn Servers, resource: &Resource) -> Result<(), CallError> {
+async fn register(servers: &Servers, resource: &Resource) -> Result<(), ServerError> {
     let mut request: Value = resource.body().and_then(|body| body.parse().ok()).unwrap_or_default();
     let meta = &mut request["Service"]["Meta"];
     meta["external-source"] = "kubernetes".into();

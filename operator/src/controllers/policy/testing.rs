@@ -4,26 +4,29 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
+use http::Method;
 use kube::api::DynamicObject;
 use lictor_crds::datacenter::FederatedDatacenter;
 use lictor_crds::policy::Kind;
 use lictor_runtime::Clock;
-use lictor_runtime::transport::Boxed;
 use serde_json::{Value, json};
 
-use super::pass::{Job, Pass, PassError, Progress};
+use super::pass::{Job, Pass, Progress};
 use super::resource::Resource;
-use super::servers::{CallError, Method, Query, Servers};
 use super::snapshot::{Listed, World};
 use super::status::Reporter;
+use crate::controllers::ReconcileError;
 use crate::k8s::cache::CachedNamespace;
 use crate::k8s::events::Events;
+use crate::k8s::names::Names;
+use crate::servers::testing::{Backend, Call, FakeServers, Fault};
+use crate::servers::{Credentials, RequestPolicy, Servers};
 use crate::testing::FakeApi;
 
 /// The datacenter `consul/dc1`, with the member namespaces `shop` and `blog`, and all of Lictor's CRDs.
 pub(crate) struct Cluster {
     pub api: FakeApi,
-    pub servers: FakeServers,
+    pub servers: Arc<Store>,
     /// Its resources are filled in from `api` for each pass.
     pub world: World,
     pub reporter: Reporter,
@@ -36,7 +39,7 @@ struct Ticking(Mutex<u64>);
 
 /// Stores config entries and ACL rows, and returns seeded responses for other paths.
 #[derive(Default)]
-pub(crate) struct FakeServers(Mutex<ServerState>);
+pub(crate) struct Store(Mutex<ServerState>);
 
 #[derive(Default)]
 pub(crate) struct ServerState {
@@ -87,7 +90,7 @@ impl Cluster {
         for name in ["consul", "shop", "blog", "other"].map(str::to_owned) {
             world.namespaces.insert(name.clone(), Arc::new(CachedNamespace { name, ..CachedNamespace::default() }));
         }
-        let mut cluster = Self { api, servers: FakeServers::default(), world, reporter, clock };
+        let mut cluster = Self { api, servers: Arc::default(), world, reporter, clock };
         let mut spec = yaml(spec);
         spec["inject"] = json!({ "namespaces": ["shop", "blog"] });
         cluster.add_datacenter("dc1", spec);
@@ -164,9 +167,12 @@ impl Cluster {
     }
 
     /// Runs one pass for `dc1`.
-    pub(crate) async fn pass(&self, job: &mut dyn Job, world: &World) -> Result<Progress, PassError> {
+    pub(crate) async fn pass(&self, job: &mut dyn Job, world: &World) -> Result<Progress, ReconcileError> {
         let datacenter = &world.datacenters[0];
-        job.run(&Pass { world, datacenter, servers: &self.servers, reporter: &self.reporter }).await
+        let (connector, credentials) =
+            (FakeServers::connector(self.servers.clone()), Credentials { ca_pem: String::new(), token: String::new() });
+        let servers = Servers::new(connector, Names::of(datacenter), credentials, 1, RequestPolicy::DEFAULT);
+        job.run(&Pass { world, datacenter, servers: &servers, reporter: &self.reporter }).await
     }
 
     /// Runs passes as long as the job or a change in Kubernetes starts another. Returns the writes to the servers.
@@ -190,7 +196,7 @@ impl Clock for Ticking {
     }
 }
 
-impl FakeServers {
+impl Store {
     pub(crate) fn state(&self) -> MutexGuard<'_, ServerState> {
         self.0.lock().unwrap()
     }
@@ -206,37 +212,31 @@ impl FakeServers {
     }
 }
 
-impl Servers for FakeServers {
-    fn call<'a>(
-        &'a self,
-        method: Method<'a>,
-        path: &'a str,
-        query: Query<'a>,
-    ) -> Boxed<'a, Result<Vec<u8>, CallError>> {
+impl Backend for Store {
+    fn respond(&self, Call { method, path, query, body, .. }: Call<'_>) -> Result<Value, Fault> {
         let cas = query.iter().find(|(key, _)| *key == "cas").map(|(_, index)| index.parse().unwrap());
         // Another datacenter's rows are seeded below its name.
         let remote = query.iter().find(|(key, _)| *key == "dc").map(|(_, name)| format!("/{name}{path}"));
         let path = remote.as_deref().unwrap_or(path);
         let mut state = self.state();
-        let response = match method {
-            _ if state.is_down => Err(CallError::Unavailable("down".to_owned())),
-            Method::Get => state.read(path),
-            Method::Put(body) => state.put(path, body, cas),
-            Method::Delete => Ok(state.delete(path, cas).into()),
-        };
-        Box::pin(std::future::ready(response.map(|body| body.to_string().into_bytes())))
+        match method {
+            _ if state.is_down => Err(Fault::Unreachable),
+            Method::GET => state.read(path),
+            Method::PUT => state.put(path, &body, cas),
+            _ => Ok(state.delete(path, cas).into()),
+        }
     }
 }
 
 impl ServerState {
-    fn read(&self, path: &str) -> Result<Value, CallError> {
+    fn read(&self, path: &str) -> Result<Value, Fault> {
         let prefix = match path {
             _ if self.rows.contains_key(path) => return Ok(self.rows[path].clone()),
             "/v1/catalog/services" => {
                 let services = self.rows.keys().filter_map(|path| path.strip_prefix("/v1/catalog/service/"));
                 return Ok(services.map(|name| (name, json!([]))).collect());
             }
-            "/v1/operator/service-claims" => return Err(CallError::Refused { status: 404, message: String::new() }),
+            "/v1/operator/service-claims" => return Err(Fault::Status(404, "")),
             "/v1/acl/policies" => "/v1/acl/policy/".to_owned(),
             "/v1/acl/roles" | "/v1/acl/tokens" => format!("{}/", path.trim_end_matches('s')),
             _ => format!("{path}/"),
@@ -244,8 +244,8 @@ impl ServerState {
         Ok(self.rows.iter().filter(|(at, _)| at.starts_with(&prefix)).map(|(_, row)| row.clone()).collect())
     }
 
-    fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, CallError> {
-        let refuse = |message: &str| Err(CallError::Refused { status: 500, message: message.to_owned() });
+    fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, Fault> {
+        let refuse = |message| Err(Fault::Status(500, message));
         let text = |key: &str| body[key].as_str().unwrap_or_default();
         let mut row = body.clone();
         let path = match path {

@@ -8,10 +8,12 @@ use lictor_crds::policy::Kind;
 use serde_json::json;
 
 use super::resource::{self, Problem, Reason, Resource};
-use super::servers::is_bootstrapped;
 use super::snapshot::{World, full_name};
 use super::status::{Outcome, Reporter};
 use super::watches::Watches;
+use crate::k8s::error::ApiError;
+use crate::servers::is_bootstrapped;
+use crate::supervisor::Reconciles;
 
 /// Every finalizer of consul-k8s ends with this.
 const THEIR_FINALIZERS: &str = ".consul.hashicorp.com";
@@ -19,19 +21,20 @@ const THEIR_FINALIZERS: &str = ".consul.hashicorp.com";
 const INTERVAL: Duration = Duration::from_secs(3);
 
 /// Runs a pass at every change. Never returns.
-pub(super) async fn keep(watches: &Watches, reporter: &Reporter) {
+pub(super) async fn run(watches: &Watches, reporter: &Reporter) {
     let mut changes = watches.changes(Kind::ALL);
+    let reconciles = Reconciles::of_cluster("unassigned resources", super::BACKOFF);
     loop {
-        run(&watches.world(), reporter).await;
+        let is_success = reconciles.run(reconcile(&watches.world(), reporter)).await.is_ok();
         tokio::select! {
             () = changes.next() => tokio::time::sleep(super::DEBOUNCE).await,
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(if is_success { INTERVAL } else { reconciles.backoff() }) => {}
         }
     }
 }
 
-pub(super) async fn run(world: &World, reporter: &Reporter) {
-    let mut outcomes = Vec::new();
+pub(super) async fn reconcile(world: &World, reporter: &Reporter) -> Result<(), ApiError> {
+    let (mut outcomes, mut result) = (Vec::new(), Ok(()));
     for (kind, listed) in &world.kinds {
         let is_managed = world.datacenters.iter().any(|datacenter| world.manages(datacenter, *kind))
             || listed.is_ours && world.datacenters.is_empty();
@@ -47,7 +50,7 @@ pub(super) async fn run(world: &World, reporter: &Reporter) {
             };
             // Without an explicit mode consul-k8s may still run, and would add its finalizer again.
             if resource.is_deleting || datacenter.spec.config.mode == Some(Mode::Manage) {
-                remove_finalizers(reporter, resource).await;
+                result = result.and(remove_finalizers(reporter, resource).await);
             }
             let state = match (datacenter.spec.paused, is_bootstrapped(datacenter)) {
                 (true, _) => "is paused",
@@ -61,18 +64,18 @@ pub(super) async fn run(world: &World, reporter: &Reporter) {
     }
     // Each update is a change that starts the next pass, so a backlog drains by itself.
     reporter.report(outcomes).await;
+    result
 }
 
-async fn remove_finalizers(reporter: &Reporter, resource: &Resource) {
+async fn remove_finalizers(reporter: &Reporter, resource: &Resource) -> Result<(), ApiError> {
     let others: Vec<_> = resource.finalizers.iter().filter(|name| !name.ends_with(THEIR_FINALIZERS)).collect();
     if others.len() == resource.finalizers.len() {
-        return;
+        return Ok(());
     }
     let patch = json!({ "metadata": { "resourceVersion": resource.resource_version, "finalizers": others } });
     let api = resource::api(&reporter.client, resource.kind, &resource.namespace);
     match api.patch(&resource.name, &PatchParams::default(), &Patch::Merge(&patch)).await {
-        Ok(_) => {}
-        Err(kube::Error::Api(status)) if status.is_conflict() || status.is_not_found() => {}
-        Err(error) => tracing::warn!(%error, resource = resource.id(), "failed to remove finalizers; retrying"),
+        Err(kube::Error::Api(status)) if status.is_conflict() || status.is_not_found() => Ok(()),
+        patched => patched.map(drop).map_err(ApiError::of("remove the finalizers of", &resource.id())),
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::future::{join_all, select_all};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::core::PartialObjectMeta;
-use kube::runtime::reflector::Store;
 use kube::runtime::watcher;
 use kube::{Api, Client, ResourceExt};
 use lictor_crds::datacenter::ConsulDatacenter;
@@ -19,7 +18,7 @@ use crate::k8s::cache::{self, Cache, CachedNamespace};
 /// The caches. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Watches {
-    datacenters: Store<ConsulDatacenter>,
+    pub(super) datacenters: Cache<ConsulDatacenter>,
     namespaces: Cache<CachedNamespace>,
     definitions: Cache<Definition>,
     resources: BTreeMap<Kind, Cache<Resource>>,
@@ -39,7 +38,7 @@ pub(crate) struct Changes {
 }
 
 impl Watches {
-    pub(crate) fn new(datacenters: Store<ConsulDatacenter>, namespaces: Cache<CachedNamespace>) -> Self {
+    pub(crate) fn new(datacenters: Cache<ConsulDatacenter>, namespaces: Cache<CachedNamespace>) -> Self {
         let resources = Kind::ALL.iter().map(|kind| (*kind, Cache::default())).collect();
         Self { datacenters, namespaces, definitions: Cache::default(), resources }
     }
@@ -55,14 +54,13 @@ impl Watches {
 
     /// Waits for the objects that decide where a resource belongs.
     pub(crate) async fn synced(&self) {
-        // Fails only after the watch of datacenters has ended, which ends the operator.
-        let _ = self.datacenters.wait_until_ready().await;
+        self.datacenters.synced().await;
         self.namespaces.synced().await;
     }
 
     /// The datacenters that are not being deleted.
-    pub(crate) fn datacenters(&self) -> Vec<Arc<ConsulDatacenter>> {
-        self.datacenters.state().into_iter().filter(|it| it.metadata.deletion_timestamp.is_none()).collect()
+    fn live_datacenters(&self) -> Vec<Arc<ConsulDatacenter>> {
+        self.datacenters.all().into_iter().filter(|it| it.metadata.deletion_timestamp.is_none()).collect()
     }
 
     pub(crate) fn world(&self) -> World {
@@ -71,7 +69,7 @@ impl Watches {
             Some((*kind, Listed { is_ours, resources: cache.listed()? }))
         };
         World {
-            datacenters: self.datacenters(),
+            datacenters: self.live_datacenters(),
             namespaces: self.namespaces.all().into_iter().map(|it| (it.name.clone(), it)).collect(),
             kinds: self.resources.iter().filter_map(listed).collect(),
         }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use lictor_client::Client;
 use lictor_types::check::SERF_HEALTH;
 use lictor_types::transaction::OPERATIONS_MAX;
 use serde::Deserialize;
@@ -12,9 +11,10 @@ use serde_json::{Value, json};
 
 use super::definition::{Definition, NAMESPACE_META, SOURCE_META};
 use super::plan::{Holder, Owners, Plan, Synced, Taken};
-use crate::controllers::catalog_sync::job::{CALL_TIMEOUT, SyncError, within};
-use crate::controllers::policy::owners::{CLAIMS, Claim};
+use crate::controllers::catalog_sync::job::SyncError;
+use crate::controllers::policy::owners::claims;
 use crate::k8s::labels::MARKER;
+use crate::servers::{Request, Servers, decode};
 
 /// The limit of a transaction's body: half of the servers' default.
 const TRANSACTION_BYTES_MAX: usize = 256 * 1024;
@@ -90,10 +90,10 @@ pub(super) struct CheckRow {
 }
 
 impl Stored {
-    pub(super) async fn read(server: &Client, node: &str) -> Result<Self, SyncError> {
+    pub(super) async fn read(servers: &Servers, node: &str) -> Result<Self, SyncError> {
         // The index comes from the first read, so a change between the two causes another.
-        let (checks, index) = get::<Vec<CheckRow>>(server, &format!("/v1/health/node/{node}"), &[]).await?;
-        let (listing, _) = get(server, &format!("/v1/catalog/node-services/{node}"), &[]).await?;
+        let (checks, index) = get::<Vec<CheckRow>>(servers, &format!("/v1/health/node/{node}"), &[]).await?;
+        let (listing, _) = get(servers, &format!("/v1/catalog/node-services/{node}"), &[]).await?;
         Ok(Self { index, ..Self::of(node, listing, &checks) })
     }
 
@@ -122,20 +122,20 @@ impl Stored {
     }
 
     /// Whether anything on the node has been written, or a snapshot restored, since it was read.
-    pub(super) async fn has_changed(&self, server: &Client) -> Result<bool, SyncError> {
+    pub(super) async fn has_changed(&self, servers: &Servers) -> Result<bool, SyncError> {
         let (path, nothing) = (format!("/v1/health/node/{}", self.node), "CheckID is empty");
-        Ok(get::<IgnoredAny>(server, &path, &[("filter", nothing)]).await?.1 != self.index)
+        Ok(get::<IgnoredAny>(servers, &path, &[("filter", nothing)]).await?.1 != self.index)
     }
 
     /// Reads the names that others have.
-    pub(super) async fn taken(&self, server: &Client) -> Result<Taken, SyncError> {
+    pub(super) async fn taken(&self, servers: &Servers) -> Result<Taken, SyncError> {
         let filter = format!("Node != {:?} or {MARKER:?} not in ServiceMeta", self.node);
         let (names, _) =
-            get::<BTreeMap<String, IgnoredAny>>(server, "/v1/catalog/services", &[("filter", &filter)]).await?;
+            get::<BTreeMap<String, IgnoredAny>>(servers, "/v1/catalog/services", &[("filter", &filter)]).await?;
         // Servers of release 0.1.0 do not list claims. Their mesh services still have instances.
-        let (claims, _) = within(CALL_TIMEOUT, server.find_json::<Vec<Claim>>(CLAIMS, &[])).await?;
+        let claims = claims(servers).await?;
         let registered = names.into_keys().map(|name| (name.to_ascii_lowercase(), Holder::Other));
-        let claimed = claims.into_iter().flatten().map(|claim| (claim.service, Holder::Mesh(claim.namespace)));
+        let claimed = claims.into_iter().map(|claim| (claim.service, Holder::Mesh(claim.namespace)));
         Ok(registered.chain(claimed).collect())
     }
 
@@ -145,7 +145,7 @@ impl Stored {
     }
 
     /// Writes what differs, and returns whether anything did. After an error the node must be read again.
-    pub(super) async fn write(&mut self, server: &Client, plan: &Plan) -> Result<bool, SyncError> {
+    pub(super) async fn write(&mut self, servers: &Servers, plan: &Plan) -> Result<bool, SyncError> {
         let changes = self.advance(plan);
         if changes.is_empty() {
             return Ok(false);
@@ -154,12 +154,12 @@ impl Stored {
             let meta = BTreeMap::from([SOURCE_META, (MARKER, "true")]);
             // The index 0 creates it only if it is absent. Every instance has an address of its own.
             let node = json!({ "Node": self.node, "Address": "127.0.0.1", "Meta": meta, "ModifyIndex": 0 });
-            transact(server, json!([{ "Node": { "Verb": "cas", "Node": node } }]).to_string()).await?;
+            transact(servers, json!([{ "Node": { "Verb": "cas", "Node": node } }]).to_string()).await?;
             (self.exists, self.is_marked) = (true, true);
         }
         let mut rest = changes.as_slice();
         while !rest.is_empty() {
-            transact(server, next_transaction(&self.node, &mut rest)).await?;
+            transact(servers, next_transaction(&self.node, &mut rest)).await?;
         }
         Ok(true)
     }
@@ -193,11 +193,11 @@ impl Stored {
 }
 
 /// Deregisters the sync's instances from `node`, and the node if the sync created it and nobody else uses it.
-pub(super) async fn remove(server: &Client, node: &str) -> Result<(), SyncError> {
-    Stored::read(server, node).await?.write(server, &Plan::default()).await?;
-    let left = Stored::read(server, node).await?;
+pub(super) async fn remove(servers: &Servers, node: &str) -> Result<(), SyncError> {
+    Stored::read(servers, node).await?.write(servers, &Plan::default()).await?;
+    let left = Stored::read(servers, node).await?;
     if left.is_marked && !left.has_agent && left.foreign.is_empty() {
-        transact(server, json!([{ "Node": { "Verb": "delete", "Node": { "Node": node } } }]).to_string()).await?;
+        transact(servers, json!([{ "Node": { "Verb": "delete", "Node": { "Node": node } } }]).to_string()).await?;
     }
     Ok(())
 }
@@ -259,11 +259,15 @@ fn digest(value: impl Hash) -> u64 {
 }
 
 /// The decoded response, and its index.
-async fn get<T: DeserializeOwned>(server: &Client, path: &str, query: &[(&str, &str)]) -> Result<(T, u64), SyncError> {
-    let (body, meta) = within(CALL_TIMEOUT, server.get_json(path, query)).await?;
-    Ok((body, meta.index))
+async fn get<T: DeserializeOwned>(
+    servers: &Servers,
+    path: &str,
+    query: &[(&str, &str)],
+) -> Result<(T, u64), SyncError> {
+    let response = servers.send(Request::get(path, query)).await?;
+    Ok((decode(path, &response.body)?, response.index))
 }
 
-async fn transact(server: &Client, body: String) -> Result<(), SyncError> {
-    within(CALL_TIMEOUT, server.put_bytes("/v1/txn", &[], body.into())).await.map(drop)
+async fn transact(servers: &Servers, body: String) -> Result<(), SyncError> {
+    Ok(servers.send(Request::put("/v1/txn", &[], body)).await.map(drop)?)
 }

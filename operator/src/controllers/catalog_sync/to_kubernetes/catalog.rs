@@ -5,7 +5,6 @@ use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_client::Client;
 use lictor_crds::datacenter::SyncedServiceType;
 use lictor_types::service::KIND_CONNECT_PROXY;
 use serde::Deserialize;
@@ -13,8 +12,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::controllers::catalog_sync::DEBOUNCE;
-use crate::controllers::catalog_sync::job::{CALL_TIMEOUT, SyncError, within};
+use crate::controllers::catalog_sync::job::SyncError;
 use crate::k8s::labels::MARKER;
+use crate::servers::{Request, Servers};
 
 /// How long a blocking query waits for a change.
 const WAIT: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ struct CheckRow {
 
 /// Sends each new catalog to `latest`, without the services that have `tag`. Returns only an error.
 pub(super) async fn follow(
-    server: &Client,
+    servers: &Servers,
     service_type: SyncedServiceType,
     tag: &str,
     latest: &watch::Sender<Option<Arc<Catalog>>>,
@@ -83,9 +83,10 @@ pub(super) async fn follow(
     loop {
         let after = index.to_string();
         let query = [("filter", filter.as_str()), ("index", &after), ("wait", &wait)];
-        let limit = if index == 0 { CALL_TIMEOUT } else { WAIT + CALL_TIMEOUT };
-        let (body, meta) = within(limit, server.get_bytes(path, &query)).await?;
-        index = meta.index;
+        let wait = if index == 0 { Duration::ZERO } else { WAIT };
+        let response = servers.send(Request { wait, ..Request::get(path, &query) }).await?;
+        let body = response.body;
+        index = response.index;
         // Writes to the sync node raise the index too.
         let mut hasher = DefaultHasher::new();
         hasher.write(&body);

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 
 use crate::controllers::datacenter::keys::Keys;
 use crate::k8s::cluster;
-use crate::k8s::digest::digest;
 use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 
 /// Mount paths in the server container. They cannot be under `/lictor`, which is the binary.
@@ -52,7 +51,7 @@ pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys) -> String {
         json!(keys.restarts),
     ];
     parts.extend(keys.federation.restart_key());
-    digest(&parts.into())
+    crate::k8s::digest::digest(&parts.into())
 }
 
 /// The configuration that all servers share.

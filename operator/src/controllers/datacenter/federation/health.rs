@@ -29,11 +29,11 @@ pub(super) async fn check(pass: &Pass<'_>) -> Report {
         return Report { has_leader: false, probes: probes.collect() };
     };
     let (servers, own) = (servers.anonymous(), &pass.datacenter.spec.datacenter);
-    let known = servers.get(leader, "/v1/catalog/datacenters").await.unwrap_or_default();
+    let known = servers.at(leader).get("/v1/catalog/datacenters").await.unwrap_or_default();
     let known = known.as_array().into_iter().flatten().filter_map(Value::as_str);
     names.extend(known.filter(|name| name != own).take(UNLISTED_MAX).map(str::to_owned));
     let root_of = async |name: &str| {
-        let roots = servers.query(leader, Method::GET, "/v1/connect/ca/roots", &[("dc", name)]).await;
+        let roots = servers.at(leader).query(Method::GET, "/v1/connect/ca/roots", &[("dc", name)]).await;
         roots.map(|mut roots| roots["ActiveRootID"].take()).map_err(|error| error.to_string())
     };
     let own_root = root_of(own).await;

@@ -22,11 +22,10 @@ use crate::controllers::datacenter::acl::Acls;
 use crate::controllers::datacenter::build::owned_secret;
 use crate::controllers::datacenter::keys::KeysError;
 use crate::controllers::datacenter::server_ca::{Authority, Ca, normalized};
-use crate::controllers::datacenter::servers::Servers;
 use crate::controllers::datacenter::{Pass, apply};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::names::{DNS_DOMAIN, FIELD_MANAGER, WAN_PORT};
-use crate::servers::CallError;
+use crate::servers::{ServerError, Servers};
 
 /// The annotation of a secondary's Secret that names the primary's resource.
 const ISSUED_BY: &str = "lictor.dev/issued-by";
@@ -103,7 +102,7 @@ pub(in crate::controllers::datacenter) async fn lagging_secondaries(pass: &Pass<
     let check = async |datacenter: &String| {
         let query = [("dc", datacenter.as_str()), ("raw", "")];
         let loaded = match pass.leader() {
-            Some((servers, leader)) => servers.query(leader, Method::GET, LOADED_CA, &query).await.ok(),
+            Some((servers, leader)) => servers.at(leader).query(Method::GET, LOADED_CA, &query).await.ok(),
             None => None,
         };
         loaded.is_none_or(|loaded| loaded != wanted).then(|| datacenter.clone())
@@ -115,7 +114,7 @@ pub(in crate::controllers::datacenter) async fn lagging_secondaries(pass: &Pass<
 /// Why a gossip key rotation must wait: a server that misses a step is locked out of the WAN pool.
 pub(in crate::controllers::datacenter) async fn gossip_blocker(
     pass: &Pass<'_>,
-    servers: &Servers<'_>,
+    servers: &Servers,
     leader: i32,
 ) -> Option<String> {
     let listed = &pass.datacenter.spec.federation.secondaries;
@@ -125,7 +124,7 @@ pub(in crate::controllers::datacenter) async fn gossip_blocker(
     let members = wan_members(servers, leader).await.unwrap_or_default();
     for datacenter in listed.iter().map(|secondary| secondary.datacenter.as_str()) {
         let alive = members.iter().filter(|it| it["Tags"]["dc"] == datacenter && it["Status"] == ALIVE).count();
-        let peers = servers.query(leader, Method::GET, "/v1/status/peers", &[("dc", datacenter)]).await.ok();
+        let peers = servers.at(leader).query(Method::GET, "/v1/status/peers", &[("dc", datacenter)]).await.ok();
         if peers.as_ref().and_then(Value::as_array).is_none_or(|peers| peers.is_empty() || peers.len() > alive) {
             return Some(format!("waiting for all servers of the secondary {datacenter} to be reachable"));
         }
@@ -164,20 +163,20 @@ async fn retire(pass: &Pass<'_>, state: &mut State) -> Vec<Problem> {
 /// fail on them until they are reaped.
 async fn revoke(pass: &Pass<'_>, datacenter: &str) -> Result<(), String> {
     let ((servers, leader), acls) = pass.leader().zip(Acls::of(pass)).ok_or("there is no leader")?;
-    let text = |error: CallError| error.to_string();
+    let text = |error: ServerError| error.to_string();
     acls.sync_replication_token(datacenter, None).await.map_err(text)?;
     for member in wan_members(servers, leader).await.map_err(text)?.iter().filter(|it| it["Tags"]["dc"] == datacenter) {
         if member["Status"] == ALIVE {
             return Err("its servers are still in the WAN pool; delete that datacenter".to_owned());
         }
         let path = format!("/v1/agent/force-leave/{}", encode_path(member["Name"].as_str().unwrap_or_default()));
-        servers.query(leader, Method::PUT, &path, &[("wan", "1")]).await.map_err(text)?;
+        servers.at(leader).query(Method::PUT, &path, &[("wan", "1")]).await.map_err(text)?;
     }
     Ok(())
 }
 
-async fn wan_members(servers: &Servers<'_>, leader: i32) -> Result<Vec<Value>, CallError> {
-    let members = servers.query(leader, Method::GET, "/v1/agent/members", &[("wan", "1")]).await?;
+async fn wan_members(servers: &Servers, leader: i32) -> Result<Vec<Value>, ServerError> {
+    let members = servers.at(leader).query(Method::GET, "/v1/agent/members", &[("wan", "1")]).await?;
     Ok(members.as_array().cloned().unwrap_or_default())
 }
 
@@ -185,7 +184,7 @@ async fn wan_members(servers: &Servers<'_>, leader: i32) -> Result<Vec<Value>, C
 /// be listed while a secondary is down.
 async fn gossip_key(pass: &Pass<'_>) -> Option<String> {
     let (servers, leader) = pass.leader()?;
-    let listed = servers.query(leader, Method::GET, "/v1/operator/keyring", &[("local-only", "true")]).await;
+    let listed = servers.at(leader).query(Method::GET, "/v1/operator/keyring", &[("local-only", "true")]).await;
     let pools = listed.inspect_err(|error| tracing::warn!(%error, "failed to list the gossip keys")).ok()?;
     pools[0]["PrimaryKeys"].as_object().filter(|keys| keys.len() == 1)?.keys().next().cloned()
 }

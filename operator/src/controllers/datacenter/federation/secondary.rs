@@ -17,11 +17,10 @@ use crate::controllers::datacenter::acl::Acls;
 use crate::controllers::datacenter::certificate::Certificate;
 use crate::controllers::datacenter::keys::text;
 use crate::controllers::datacenter::server_ca::{Authority, normalized};
-use crate::controllers::datacenter::servers::Servers;
 use crate::controllers::datacenter::{Pass, ca_rotation};
 use crate::k8s::digest::digest;
 use crate::k8s::time::whole_second;
-use crate::servers::CallError;
+use crate::servers::{ServerError, Servers};
 
 /// The KV entry in which a secondary confirms the primary's next CA. It is the only channel between two operators.
 pub(super) const LOADED_CA: &str = "/v1/kv/lictor/federation/loaded-ca";
@@ -98,8 +97,8 @@ pub(super) fn extend_certificate(
 /// That takes the replication token, so it succeeds only after the first replication.
 pub(super) async fn join(pass: &Pass<'_>, state: &mut State) -> Result<(), Problem> {
     let Some(((servers, leader), acls)) = pass.leader().zip(Acls::of(pass)) else { return Ok(()) };
-    let joined = match servers.get(leader, "/v1/acl/token/self").await {
-        Err(error) if error.status() == Some(403) => acls.sync_management_token(&servers.access.token).await,
+    let joined = match servers.at(leader).get("/v1/acl/token/self").await {
+        Err(error) if error.status() == Some(403) => acls.sync_management_token(servers.token()).await,
         known => known.map(drop),
     };
     joined.map_err(|error| match error.status() {
@@ -123,7 +122,7 @@ pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, is_reacha
     if let Err(error) = confirm_next_root(pass, servers, leader, credentials).await {
         problems.push(("RotationFailed", format!("failed to confirm the primary's new CA: {error}")));
     }
-    if let Ok(status) = servers.anonymous().get(leader, "/v1/acl/replication").await
+    if let Ok(status) = servers.anonymous().at(leader).get("/v1/acl/replication").await
         && time(&status["LastError"]) > time(&status["LastSuccess"])
     {
         let why = status["LastErrorMessage"].as_str().unwrap_or_default();
@@ -139,10 +138,10 @@ pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, is_reacha
 }
 
 /// Servers read `retry_join_wan` only at startup, and stop using it once they have joined.
-async fn rejoin(servers: &Servers<'_>, leader: i32, addresses: &[String]) {
+async fn rejoin(servers: &Servers, leader: i32, addresses: &[String]) {
     let attempts = addresses.iter().map(async |address| {
         let path = format!("/v1/agent/join/{}", encode_path(address));
-        if let Err(error) = servers.query(leader, Method::PUT, &path, &[("wan", "1")]).await {
+        if let Err(error) = servers.at(leader).query(Method::PUT, &path, &[("wan", "1")]).await {
             tracing::debug!(%error, address, "failed to join the primary's WAN pool");
         }
     });
@@ -151,18 +150,18 @@ async fn rejoin(servers: &Servers<'_>, leader: i32, addresses: &[String]) {
 
 async fn confirm_next_root(
     pass: &Pass<'_>,
-    servers: &Servers<'_>,
+    servers: &Servers,
     leader: i32,
     credentials: &Credentials,
-) -> Result<(), CallError> {
+) -> Result<(), ServerError> {
     let Some(root) = credentials.next_root() else { return Ok(()) };
     let wanted = json!(fingerprint(&root));
-    let stored = servers.query(leader, Method::GET, LOADED_CA, &[("raw", "")]).await;
+    let stored = servers.at(leader).query(Method::GET, LOADED_CA, &[("raw", "")]).await;
     // The chain and the roots are in one Secret, so servers that present the one have the other.
     if stored.is_ok_and(|stored| stored == wanted) || !ca_rotation::is_served(pass, &root).await {
         return Ok(());
     }
-    servers.send(leader, Method::PUT, LOADED_CA, wanted).await.map(drop)
+    servers.at(leader).send(Method::PUT, LOADED_CA, wanted).await.map(drop)
 }
 
 fn time(value: &Value) -> Option<SystemTime> {

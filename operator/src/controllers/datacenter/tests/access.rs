@@ -4,7 +4,7 @@ use base64::Engine as _;
 use serde_json::json;
 
 use super::cluster::World;
-use super::fake_servers::ANONYMOUS;
+use super::raft::ANONYMOUS;
 
 const DNS_TOKEN: &str = "/v1/acl/token/6c696374-6f72-4000-8000-000000000053";
 

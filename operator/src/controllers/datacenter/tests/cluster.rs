@@ -9,11 +9,12 @@ use kube::runtime::watcher::Event;
 use lictor_runtime::{Clock, SeededRng};
 use serde_json::{Value, json};
 
-use super::fake_servers::{FakeServers, State};
+use super::raft::{RaftCluster, State};
 use crate::controllers::datacenter::{Context, Error, Memory, reconcile};
 use crate::k8s::digest::digest;
 use crate::k8s::events::Events;
 use crate::k8s::time::whole_second;
+use crate::servers::testing::FakeServers;
 use crate::settings::OperatorSettings;
 use crate::testing::FakeApi;
 
@@ -39,7 +40,7 @@ impl Clock for TestClock {
 
 pub(super) struct World {
     pub api: FakeApi,
-    servers: Arc<FakeServers>,
+    servers: Arc<RaftCluster>,
     clock: Arc<TestClock>,
     context: Arc<Context>,
 }
@@ -60,7 +61,7 @@ impl World {
             "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "lictor-tokenreview" },
         }));
         let clock = Arc::new(TestClock(Mutex::new(SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000))));
-        let servers = Arc::new(FakeServers::new(api.clone(), clock.clone()));
+        let servers = Arc::new(RaftCluster::new(api.clone(), clock.clone()));
         let context = context(&api, &servers, &clock, 7);
         Self { api, servers, clock, context }
     }
@@ -259,7 +260,7 @@ impl World {
     }
 }
 
-fn context(api: &FakeApi, servers: &Arc<FakeServers>, clock: &Arc<TestClock>, seed: u64) -> Arc<Context> {
+fn context(api: &FakeApi, servers: &Arc<RaftCluster>, clock: &Arc<TestClock>, seed: u64) -> Arc<Context> {
     let (known, mut writer) = reflector::store();
     let datacenter = serde_json::from_value(api.object(RESOURCE).expect("stored")).expect("a legal resource");
     writer.apply_watcher_event(&Event::Apply(datacenter));
@@ -271,7 +272,7 @@ fn context(api: &FakeApi, servers: &Arc<FakeServers>, clock: &Arc<TestClock>, se
         client: api.client(),
         settings: Arc::new(settings.expect("legal")),
         known,
-        servers: servers.clone(),
+        connector: FakeServers::connector(servers.clone()),
         clock: clock.clone(),
         random: Arc::new(SeededRng::new(seed)),
         events: Events::new(api.client(), "operator-0"),

@@ -14,12 +14,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Row, spec};
-use crate::controllers::policy::pass::{Pass, PassError, refusal};
+use crate::controllers::ReconcileError;
+use crate::controllers::policy::pass::{Pass, refusal};
 use crate::controllers::policy::resource::{Problem, Reason};
-use crate::controllers::policy::servers::{CallError, Query};
 use crate::controllers::policy::snapshot::reaches;
 use crate::controllers::policy::status::Outcome;
 use crate::k8s::names::INJECTED_LABEL;
+use crate::servers::{Query, ServerError};
 
 /// A login token's description is this, followed by its node.
 const LOGIN_PREFIX: &str = "token created via login of ";
@@ -53,7 +54,7 @@ pub(super) async fn sync(
     outcomes: &mut [Outcome<'_>],
     existing: &BTreeSet<String>,
     tokens: &[Row],
-) -> Result<(), PassError> {
+) -> Result<(), ReconcileError> {
     let datacenter = &pass.datacenter.spec.datacenter;
     let description = format!("Grants of ConsulACLPolicy resources in {datacenter}");
     let stored: Vec<Row> = pass.servers.get("/v1/acl/roles", &[]).await?;
@@ -107,7 +108,7 @@ async fn write(
     role: &Role,
     description: &str,
     stored: Option<&Row>,
-) -> Result<Result<(), Problem>, CallError> {
+) -> Result<Result<(), Problem>, ServerError> {
     let path = match stored {
         None => "/v1/acl/role".to_owned(),
         Some(stored) if stored.description != description => {
@@ -152,7 +153,7 @@ async fn link_running_pods(
     Grantee { namespace, service_account }: &Grantee,
     tokens: &[Row],
     query: Query<'_>,
-) -> Result<Result<(), Problem>, PassError> {
+) -> Result<Result<(), Problem>, ReconcileError> {
     let (labels, fields) = (format!("{INJECTED_LABEL}=true"), format!("spec.serviceAccountName={service_account}"));
     let selector = ListParams::default().labels(&labels).fields(&fields);
     let pods = Api::<Pod>::namespaced(pass.reporter.client.clone(), namespace).list_metadata(&selector).await?;
@@ -163,8 +164,8 @@ async fn link_running_pods(
         }
         match link(pass, token, role, query).await {
             // The token is gone, because its pod has left since the list.
-            Ok(()) | Err(CallError::Refused { status: 403 | 404, .. }) => {}
-            Err(CallError::Refused { message, .. }) => {
+            Ok(()) | Err(ServerError::Refused { status: 403 | 404, .. }) => {}
+            Err(ServerError::Refused { message, .. }) => {
                 let message = format!(
                     "spec.grantTo: failed to update the token of a pod in {namespace:?}, which servers of release 0.1.0 \
                      cannot do: {message}"
@@ -177,7 +178,7 @@ async fn link_running_pods(
     Ok(Ok(()))
 }
 
-async fn link(pass: &Pass<'_>, token: &Row, role: &str, query: Query<'_>) -> Result<(), CallError> {
+async fn link(pass: &Pass<'_>, token: &Row, role: &str, query: Query<'_>) -> Result<(), ServerError> {
     let path = format!("/v1/acl/token/{}", token.accessor_id);
     let mut request: Value = pass.servers.get(&path, query).await?;
     let mut roles = request["Roles"].as_array().cloned().unwrap_or_default();

@@ -7,11 +7,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Row, description, spec};
+use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Judgement, Owners, judge};
-use crate::controllers::policy::pass::{Pass, PassError, refusal};
+use crate::controllers::policy::pass::{Pass, refusal};
 use crate::controllers::policy::resource::{Problem, Reason, Resource};
-use crate::controllers::policy::servers::CallError;
 use crate::controllers::policy::status::{Outcome, stored_in};
+use crate::servers::ServerError;
 
 const KINDS: &[Kind] = &[Kind::AclPolicy];
 
@@ -26,7 +27,7 @@ struct PolicySpec {
 pub(super) async fn sync<'a>(
     pass: &Pass<'a>,
     policies: &[Row],
-) -> Result<(Vec<Outcome<'a>>, BTreeSet<String>), PassError> {
+) -> Result<(Vec<Outcome<'a>>, BTreeSet<String>), ReconcileError> {
     let Pass { world, datacenter, servers, .. } = *pass;
     let named = |resource: &Resource| policies.iter().find(|policy| policy.name == resource.name);
     let holds = |it: &Resource| named(it).and_then(|policy| policy.owner(it.kind, datacenter)) == Some(&it.id());
@@ -55,7 +56,11 @@ pub(super) async fn sync<'a>(
 }
 
 /// Creates or updates the policy. Returns whether that was necessary.
-async fn write(pass: &Pass<'_>, resource: &Resource, stored: Option<&Row>) -> Result<Result<bool, Problem>, CallError> {
+async fn write(
+    pass: &Pass<'_>,
+    resource: &Resource,
+    stored: Option<&Row>,
+) -> Result<Result<bool, Problem>, ServerError> {
     let spec: PolicySpec = spec(resource);
     let description = description(&spec.description, resource, pass.datacenter);
     let mut path = "/v1/acl/policy".to_owned();

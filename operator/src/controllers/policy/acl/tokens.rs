@@ -13,8 +13,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Row, description, spec};
+use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Judgement, Owners, judge};
-use crate::controllers::policy::pass::{Pass, PassError, refusal};
+use crate::controllers::policy::pass::{Pass, refusal};
 use crate::controllers::policy::resource::{Problem, Reason, Resource, split_id};
 use crate::controllers::policy::status::{Outcome, stored_in};
 
@@ -36,7 +37,7 @@ pub(super) async fn sync<'a>(
     pass: &Pass<'a>,
     tokens: &[Row],
     policies: &BTreeSet<String>,
-) -> Result<Vec<Outcome<'a>>, PassError> {
+) -> Result<Vec<Outcome<'a>>, ReconcileError> {
     let Pass { world, datacenter, servers, .. } = *pass;
     for token in tokens {
         let Some(owner) = token.owner(Kind::AclToken, datacenter) else { continue };
@@ -52,11 +53,11 @@ pub(super) async fn sync<'a>(
     for Judgement { resource, verdict, .. } in judge(world, datacenter, KINDS, &Owners::new(), &holds) {
         let written = match verdict {
             Ok(()) => match write(pass, resource, holds(resource), policies).await {
-                Err(PassError::Kubernetes(kube::Error::Api(status))) => {
+                Err(ReconcileError::Kubernetes(kube::Error::Api(status))) => {
                     let message = format!("failed to access Secret {}: {}", resource.target, status.message);
                     Err(Problem::new(Reason::SecretError, message))
                 }
-                Err(PassError::Servers(error)) => refusal(Err(error))?,
+                Err(ReconcileError::Servers(error)) => refusal(Err(error))?,
                 written => written?,
             },
             Err(problem) => Err(problem),
@@ -73,7 +74,7 @@ async fn write(
     resource: &Resource,
     exists: bool,
     policies: &BTreeSet<String>,
-) -> Result<Result<bool, Problem>, PassError> {
+) -> Result<Result<bool, Problem>, ReconcileError> {
     let (namespace, name) = split_id(&resource.target);
     let secrets = Api::<Secret>::namespaced(pass.reporter.client.clone(), namespace);
     let secret = secrets.get_opt(name).await?;
@@ -137,7 +138,7 @@ async fn issue(
     resource: &Resource,
     mut request: Value,
     old: Option<Secret>,
-) -> Result<(), PassError> {
+) -> Result<(), ReconcileError> {
     let token = SystemRng.uuid();
     request["SecretID"] = token.as_str().into();
     pass.servers.put("/v1/acl/token", &[], &request).await?;

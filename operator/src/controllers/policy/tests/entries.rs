@@ -145,7 +145,7 @@ async fn entry_survives_a_lagging_cache_and_the_deletion_of_its_crd() {
 async fn ambiguous_datacenter_keeps_the_entry_and_another_datacenter_takes_it_away() {
     let mut cluster = synced().await;
     cluster.add_datacenter("dc2", yaml("inject: {namespaces: [shop]}"));
-    unassigned::run(&cluster.snapshot(), &cluster.reporter).await;
+    unassigned::reconcile(&cluster.snapshot(), &cluster.reporter).await.expect("a pass");
     cluster.assert_synced(ServiceIntentions, "shop/api", "NoDatacenter: several ConsulDatacenters match");
     assert!(cluster.settle(&mut job()).await.is_empty());
     cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["annotations"] = json!({ DATACENTER: "dc2" }));
@@ -160,7 +160,7 @@ async fn crds_of_consul_k8s_are_ignored_unless_the_mode_is_manage() {
         cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
         let finalizers = json!(["finalizers.consul.hashicorp.com", "example.com/backup"]);
         cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["finalizers"] = finalizers);
-        unassigned::run(&cluster.snapshot(), &cluster.reporter).await;
+        unassigned::reconcile(&cluster.snapshot(), &cluster.reporter).await.expect("a pass");
         assert_eq!(cluster.settle(&mut job()).await.len(), usize::from(is_managed));
         let object = cluster.object(ServiceIntentions, "shop/api");
         assert_eq!(object["status"].is_object(), is_managed);

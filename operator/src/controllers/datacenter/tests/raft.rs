@@ -1,4 +1,4 @@
-//! Fake Lictor servers behind their HTTP API. A server runs while its pod exists, and its Raft id is its volume.
+//! The Raft cluster behind the fake servers. A server runs while its pod exists, and its Raft id is its volume.
 //!
 //! They panic where real ones would fail a client: a voter that is removed while it leads or gets requests, a
 //! certificate that a pod rejects, a gossip key that a member lacks.
@@ -8,21 +8,18 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
 use k8s_openapi::api::core::v1::Secret;
-use lictor_client::ClientError;
 use lictor_identity::{KeyedChain, Roots, RpcTrust};
 use lictor_runtime::Clock;
-use lictor_runtime::transport::Boxed;
 use rustls_pki_types::UnixTime;
 use serde_json::{Value, json};
 
 use super::cluster::{BAD_IMAGE, CORE, TestClock, WORKLOAD, claim, pod};
-use crate::k8s::names::Names;
-use crate::servers::{Access, Call, CallError, ServerApi};
+use crate::servers::testing::{Backend, Call, Fault};
 use crate::testing::FakeApi;
 
 pub(super) const ANONYMOUS: &str = "/v1/acl/token/00000000-0000-0000-0000-000000000002";
 
-pub(super) struct FakeServers {
+pub(super) struct RaftCluster {
     api: FakeApi,
     clock: Arc<TestClock>,
     state: Mutex<State>,
@@ -63,7 +60,7 @@ pub(super) struct State {
     pub writes: Vec<String>,
 }
 
-impl FakeServers {
+impl RaftCluster {
     pub(super) fn new(api: FakeApi, clock: Arc<TestClock>) -> Self {
         let acl = BTreeMap::from([(ANONYMOUS.to_owned(), json!({}))]);
         Self { api, clock, state: Mutex::new(State { acl, keyring: vec!["derived".to_owned()], ..State::default() }) }
@@ -172,7 +169,10 @@ impl State {
         }
     }
 
-    fn answer(&mut self, Call { ordinal, method, path, query, body }: Call<'_>) -> Result<Value, (u16, &'static str)> {
+    fn answer(
+        &mut self,
+        Call { ordinal, method, path, query, body, .. }: Call<'_>,
+    ) -> Result<Value, (u16, &'static str)> {
         if method != http::Method::GET {
             self.writes.push(format!("{method} {path}"));
         }
@@ -237,19 +237,21 @@ impl State {
     }
 }
 
-impl ServerApi for FakeServers {
-    fn send<'a>(&'a self, _: &'a Names, access: &'a Access, call: Call<'a>) -> Boxed<'a, Result<Value, CallError>> {
-        assert!(access.token.len() == 36 || access.token == "anonymous");
+impl Backend for RaftCluster {
+    fn respond(&self, call: Call<'_>) -> Result<Value, Fault> {
+        assert!(call.credentials.token.len() == 36 || call.credentials.token == "anonymous");
         let mut state = self.state();
         if call.path == "/v1/operator/raft/peer" {
             assert!(!self.is_endpoint(state.voter(call.query)), "a server is removed while it gets requests");
         }
         let is_reachable = self.api.admits(call.method != http::Method::GET)
             && state.running.contains_key(&call.ordinal.into())
-            && state.is_trusted_by(&access.ca_pem, self.clock.now());
-        let rejected = |(status, body): (u16, &str)| ClientError::Status { status, body: body.to_owned() }.into();
-        let answer = if is_reachable { state.answer(call).map_err(rejected) } else { Err(CallError::TimedOut) };
-        Box::pin(std::future::ready(answer))
+            && state.is_trusted_by(&call.credentials.ca_pem, self.clock.now());
+        if is_reachable {
+            state.answer(call).map_err(|(status, body)| Fault::Status(status, body))
+        } else {
+            Err(Fault::Unreachable)
+        }
     }
 }
 

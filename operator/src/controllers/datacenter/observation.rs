@@ -1,0 +1,119 @@
+//! What the servers report about Raft.
+
+use futures_util::future::join_all;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::k8s::names::RPC_PORT;
+use crate::servers::Servers;
+
+/// The observed state of a datacenter's servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Observation {
+    /// One entry per server pod, by ordinal.
+    pub servers: Vec<ServerState>,
+    /// The leader's Raft configuration. Empty without a leader.
+    pub peers: Vec<Peer>,
+}
+
+/// The observed state of one server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct ServerState {
+    /// Server name, equal to the pod name.
+    pub name: String,
+    /// The server's RPC address.
+    pub address: String,
+    /// Whether the server responds and reports a leader.
+    pub has_leader: bool,
+}
+
+/// A member of the Raft configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Peer {
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The server's name.
+    pub node: String,
+    pub leader: bool,
+    pub voter: bool,
+}
+
+/// Queries the first `count` servers. Never fails: an unreachable server is part of the observation.
+pub(super) async fn observe(servers: &Servers, count: i32) -> Observation {
+    let states = join_all((0..count).map(|ordinal| state_of(servers, ordinal))).await;
+    // A second server covers one that is shutting down.
+    for (ordinal, _) in (0..).zip(&states).filter(|(_, server)| server.has_leader).take(2) {
+        match servers.at(ordinal).get("/v1/operator/raft/configuration").await {
+            Ok(mut configuration) => {
+                let peers = serde_json::from_value(configuration["Servers"].take()).unwrap_or_default();
+                return Observation { servers: states, peers };
+            }
+            Err(error) if error.status() == Some(403) => {
+                let peers = voters_without_token(servers, ordinal, &states).await.unwrap_or_default();
+                return Observation { servers: states, peers };
+            }
+            Err(error) => tracing::warn!(%error, ordinal, "failed to read the Raft configuration"),
+        }
+    }
+    Observation { servers: states, peers: Vec::new() }
+}
+
+/// The voters without their ids. A deleted management token must not look like a lost quorum.
+async fn voters_without_token(servers: &Servers, ordinal: i32, states: &[ServerState]) -> Option<Vec<Peer>> {
+    let leader = servers.at(ordinal).get("/v1/status/leader").await.ok()?;
+    let addresses = servers.at(ordinal).get("/v1/status/peers").await.ok()?;
+    let peer = |address: &Value| {
+        let known = states.iter().find(|server| *address == server.address);
+        let node = known.map_or_else(|| address.to_string(), |server| server.name.clone());
+        Peer { id: String::new(), node, leader: *address == leader, voter: true }
+    };
+    Some(addresses.as_array()?.iter().map(peer).collect())
+}
+
+async fn state_of(servers: &Servers, ordinal: i32) -> ServerState {
+    let (name, host) = (servers.names().pod(ordinal), servers.names().pod_host(ordinal));
+    let leader = servers.at(ordinal).get("/v1/status/leader").await;
+    if let Err(error) = &leader {
+        tracing::debug!(%error, host, "failed to query server for its leader");
+    }
+    let has_leader = leader.is_ok_and(|leader| leader.as_str().is_some_and(|address| !address.is_empty()));
+    ServerState { name, address: format!("{host}:{RPC_PORT}"), has_leader }
+}
+
+impl Observation {
+    /// The leader's name.
+    pub(super) fn leader(&self) -> Option<&str> {
+        self.peers.iter().find(|peer| peer.leader).map(|peer| peer.node.as_str())
+    }
+
+    /// The leader's ordinal, if it is one of the observed servers.
+    pub(super) fn leader_ordinal(&self) -> Option<i32> {
+        let leader = self.leader()?;
+        (0..).zip(&self.servers).find(|(_, server)| server.name == leader).map(|(ordinal, _)| ordinal)
+    }
+
+    /// The voting peers.
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Peer> {
+        self.peers.iter().filter(|peer| peer.voter)
+    }
+
+    /// Whether the named server responds and reports a leader.
+    pub(super) fn follows(&self, name: &str) -> bool {
+        self.servers.iter().any(|server| server.name == name && server.has_leader)
+    }
+
+    /// Whether the named server is a voter that [follows](Self::follows). A server with a new volume is not, while the
+    /// voter of its name is still the one of the lost volume.
+    pub(super) fn is_healthy_voter(&self, name: &str) -> bool {
+        let named = || self.peers.iter().filter(|peer| peer.node == name);
+        self.follows(name) && named().count() == 1 && named().all(|peer| peer.voter)
+    }
+
+    /// Whether the voters are exactly the observed servers, and all are healthy.
+    pub(super) fn all_vote(&self) -> bool {
+        self.leader().is_some()
+            && self.voters().count() == self.servers.len()
+            && self.servers.iter().all(|server| self.is_healthy_voter(&server.name))
+    }
+}
