@@ -8,7 +8,6 @@
 //! - Memory is bounded: no label comes from a request.
 
 mod datacenters;
-mod exposition;
 mod listener;
 
 use std::collections::BTreeMap;
@@ -17,14 +16,27 @@ use std::time::{Duration, SystemTime};
 
 use kube::core::admission::AdmissionResponse;
 use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::metrics::prometheus::{Encoder, Family, Histogram};
 use tokio::time::Instant;
 
-use self::exposition::{Exposition, Histogram};
 pub(crate) use self::listener::{is_enabled, serve};
 use crate::k8s::names::Names;
 
 /// The label that names a ConsulDatacenter, as `NAMESPACE/NAME`.
 pub(crate) const DATACENTER_LABEL: &str = "lictor_datacenter";
+
+const LEADER: Family = Family::new("lictor_operator_leader", "1 on the replica that holds the Lease.");
+const WEBHOOK_LISTENING: Family =
+    Family::new("lictor_operator_webhook_listening", "1 once the replica serves the webhook.");
+const WEBHOOK_CERTIFICATE_EXPIRY: Family = Family::new(
+    "lictor_operator_webhook_certificate_expiry_timestamp_seconds",
+    "Unix time at which the webhook's certificate expires.",
+);
+const RECONCILES: Family = Family::new("lictor_operator_reconciles_total", "Reconciles by controller and result.");
+const RECONCILE_DURATION: Family = Family::new("lictor_operator_reconcile_duration_seconds", "Duration of reconciles.");
+const ADMISSIONS: Family = Family::new("lictor_operator_admissions_total", "Admission requests by webhook and result.");
+const ADMISSION_DURATION: Family =
+    Family::new("lictor_operator_admission_duration_seconds", "Time to decide an admission request.");
 
 /// The registry of this process.
 pub(crate) static METRICS: Metrics = Metrics::new();
@@ -44,12 +56,13 @@ struct Values {
 }
 
 /// The count of each result, and the durations of all.
-#[derive(Default)]
 struct Operations {
     results: BTreeMap<&'static str, u64>,
     durations: Histogram,
 }
 
+/// Upper bounds in seconds, from a cached admission to a reconcile whose calls time out.
+const BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0];
 const RECONCILE_RESULTS: &[&str] = &["success", "error"];
 const ADMISSION_RESULTS: &[&str] = &["allowed", "patched", "denied"];
 
@@ -114,23 +127,23 @@ impl Metrics {
 
     /// All metrics in Prometheus' text format.
     fn render(&self, is_leader: bool, datacenters: &[Arc<ConsulDatacenter>]) -> String {
-        let (values, mut out) = (self.values(), Exposition::default());
-        out.gauge("lictor_operator_leader", &[], u8::from(is_leader));
-        out.gauge("lictor_operator_webhook_listening", &[], u8::from(values.is_webhook_listening));
+        let (values, mut out) = (self.values(), Encoder::default());
+        out.gauge(LEADER, &[], u8::from(is_leader));
+        out.gauge(WEBHOOK_LISTENING, &[], u8::from(values.is_webhook_listening));
         if let Some(Ok(expiry)) = values.webhook_certificate_expiry.map(|at| at.duration_since(SystemTime::UNIX_EPOCH))
         {
-            out.gauge("lictor_operator_webhook_certificate_expiry_timestamp_seconds", &[], expiry.as_secs());
+            out.gauge(WEBHOOK_CERTIFICATE_EXPIRY, &[], expiry.as_secs());
         }
         for (controller, operations) in &values.reconciles {
-            let names = ["lictor_operator_reconciles_total", "lictor_operator_reconcile_duration_seconds"];
-            operations.render(&mut out, names, ("controller", controller), RECONCILE_RESULTS);
+            let families = [RECONCILES, RECONCILE_DURATION];
+            operations.render(&mut out, families, ("controller", controller), RECONCILE_RESULTS);
         }
         // `rate` misses the first admission unless a zero was scraped before it.
         let idle = Operations::default();
         for webhook in ["inject", "validate"] {
-            let names = ["lictor_operator_admissions_total", "lictor_operator_admission_duration_seconds"];
+            let families = [ADMISSIONS, ADMISSION_DURATION];
             let operations = values.admissions.get(webhook).unwrap_or(&idle);
-            operations.render(&mut out, names, ("webhook", webhook), ADMISSION_RESULTS);
+            operations.render(&mut out, families, ("webhook", webhook), ADMISSION_RESULTS);
         }
         for datacenter in datacenters.iter().filter(|_| is_leader) {
             let ghost_nodes = values.ghost_nodes.get(&Names::of(datacenter).full_name());
@@ -144,14 +157,20 @@ impl Metrics {
     }
 }
 
+impl Default for Operations {
+    fn default() -> Self {
+        Self { results: BTreeMap::new(), durations: Histogram::new(BOUNDS) }
+    }
+}
+
 impl Operations {
     fn record(&mut self, result: &'static str, duration: Duration) {
         *self.results.entry(result).or_default() += 1;
         self.durations.record(duration);
     }
 
-    fn render(&self, out: &mut Exposition, names: [&'static str; 2], label: (&str, &str), results: &[&str]) {
-        let [counter, histogram] = names;
+    fn render(&self, out: &mut Encoder, families: [Family<'_>; 2], label: (&str, &str), results: &[&str]) {
+        let [counter, histogram] = families;
         for result in results {
             out.counter(counter, &[label, ("result", result)], self.results.get(*result).copied().unwrap_or_default());
         }

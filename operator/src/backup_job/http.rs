@@ -9,27 +9,22 @@ use std::time::Duration;
 
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
-use hyper_util::rt::TokioIo;
+use lictor_client::one_shot::{self, ConnectError, TlsError};
 use lictor_client::stream::SentBody;
 use lictor_identity::trust;
-use lictor_runtime::{Resolver, error_chain};
-use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use lictor_runtime::{Resolver, Stream, error_chain};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 /// Timeout of one TCP connect, and of the TLS handshake.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many of a host's addresses are tried.
+const ADDRESSES_MAX: usize = 3;
 /// How long a server may send nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The slowest upload that does not time out.
 const BYTES_PER_SECOND_MIN: u64 = 256 * 1024;
 /// The most that is read of an error response.
 const ERROR_BYTES_MAX: usize = 64 * 1024;
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
@@ -61,8 +56,7 @@ pub(super) async fn send(
         .header(header::CONTENT_LENGTH, length)
         .body(body)
         .map_err(|error| transport(&error))?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = handshake.map_err(|error| transport(&error))?;
+    let (mut sender, connection) = one_shot::handshake(stream).await.map_err(|error| transport(&error))?;
     let exchange = async {
         let limit = IDLE_TIMEOUT + Duration::from_secs(length / BYTES_PER_SECOND_MIN);
         let response = timeout(limit, sender.send_request(request)).await.map_err(|_| silent(limit))?;
@@ -80,15 +74,7 @@ pub(super) async fn send(
         }
         Ok(())
     };
-    let drive = async {
-        // The request or its response reports the connection's error.
-        let _ = connection.await;
-        std::future::pending().await
-    };
-    tokio::select! {
-        result = exchange => result,
-        result = drive => result,
-    }
+    connection.drive(exchange).await.map_err(|failed| failed.error)
 }
 
 /// A body that is in memory, with its length.
@@ -102,48 +88,37 @@ pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0.trim())
 }
 
-async fn connect(uri: &Uri, ca_file: Option<&Path>) -> Result<Box<dyn Stream>, String> {
+async fn connect(uri: &Uri, ca_file: Option<&Path>) -> Result<Stream, String> {
     let is_tls = uri.scheme_str() == Some("https");
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-    let addresses = match host.parse() {
-        Ok(address) => vec![address],
-        Err(_) => Resolver::from_system().resolve_host(host).await.map_err(|error| error.to_string())?,
-    };
-    let mut connected = Err(format!("{host} has no address"));
-    for address in addresses.into_iter().take(3) {
-        let dialed = timeout(DIAL_TIMEOUT, TcpStream::connect((address, port))).await;
-        let dialed = dialed.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        connected = dialed.map_err(|error| format!("failed to connect to {address} port {port}: {error}"));
-        if connected.is_ok() {
-            break;
-        }
-    }
-    let stream = connected?;
+    let mut addresses =
+        one_shot::resolve(&Resolver::from_system(), host, port).await.map_err(|error| error.to_string())?;
+    addresses.truncate(ADDRESSES_MAX);
+    let stream = one_shot::connect(&addresses, Some(DIAL_TIMEOUT)).await.map_err(
+        |ConnectError { address, cause, .. }| match address {
+            Some(address) => format!("failed to connect to {} port {port}: {cause}", address.ip()),
+            None => format!("{host} has no address"),
+        },
+    )?;
     if !is_tls {
         return Ok(Box::new(stream));
     }
-    let name = ServerName::try_from(host.to_owned()).map_err(|error| format!("{host:?}: {error}"))?;
-    match timeout(DIAL_TIMEOUT, tls(ca_file)?.connect(name, stream)).await {
-        Ok(Ok(stream)) => Ok(Box::new(stream)),
+    match timeout(DIAL_TIMEOUT, one_shot::tls(stream, tls(ca_file)?, host)).await {
+        Ok(Ok(stream)) => Ok(stream),
+        Ok(Err(TlsError::Name(error))) => Err(format!("{host:?}: {error}")),
         Ok(Err(error)) => Err(format!("TLS handshake failed: {error} (for a private CA, set caSecretName)")),
         Err(_) => Err(format!("TLS handshake timed out after {DIAL_TIMEOUT:?}")),
     }
 }
 
-fn tls(ca_file: Option<&Path>) -> Result<TlsConnector, String> {
+fn tls(ca_file: Option<&Path>) -> Result<Arc<rustls::ClientConfig>, String> {
     let mut roots = rustls::RootCertStore::empty();
     match ca_file {
         Some(file) => trust::add_file(&mut roots, file).map_err(|error| format!("failed to read the CA: {error}"))?,
         None => roots = trust::system_roots().map_err(|error| format!("{error}: set caSecretName"))?,
     }
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(trust::verifier(roots)?)
-        .with_no_client_auth();
-    Ok(TlsConnector::from(Arc::new(config)))
+    one_shot::tls_config(roots)
 }
 
 fn transport(error: &dyn std::error::Error) -> Error {

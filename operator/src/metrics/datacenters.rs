@@ -3,32 +3,44 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use k8s_openapi::jiff::Timestamp;
 use lictor_crds::datacenter::ConsulDatacenter;
+use lictor_runtime::metrics::prometheus::{Encoder, Family};
 
 use super::DATACENTER_LABEL;
-use super::exposition::Exposition;
 use crate::k8s::names::Names;
 
+const CONDITION: Family = Family::new("lictor_operator_datacenter_condition", "1 for each current condition.");
+const VOTERS: Family = Family::new("lictor_operator_datacenter_voters", "Voting servers.");
+const QUORUM_MARGIN: Family =
+    Family::new("lictor_operator_datacenter_quorum_margin", "Healthy voters beyond those that a quorum requires.");
+const CA_EXPIRY: Family =
+    Family::new("lictor_operator_datacenter_ca_expiry_timestamp_seconds", "Unix time at which the server CA expires.");
+const LAST_BACKUP: Family = Family::new(
+    "lictor_operator_datacenter_last_backup_timestamp_seconds",
+    "Unix time of the newest completed ConsulBackup.",
+);
+const GHOST_NODES: Family = Family::new("lictor_operator_datacenter_ghost_nodes", "Catalog nodes whose pod is gone.");
+
 /// Adds the gauges whose value is known.
-pub(super) fn render(out: &mut Exposition, datacenter: &ConsulDatacenter, ghost_nodes: Option<usize>) {
+pub(super) fn render(out: &mut Encoder, datacenter: &ConsulDatacenter, ghost_nodes: Option<usize>) {
     let Some(status) = &datacenter.status else { return };
     let name = Names::of(datacenter).full_name();
     let label = (DATACENTER_LABEL, name.as_str());
     for Condition { type_, status, reason, .. } in &status.conditions {
         let labels = [label, ("type", type_), ("status", status), ("reason", reason)];
-        out.gauge("lictor_operator_datacenter_condition", &labels, 1);
+        out.gauge(CONDITION, &labels, 1);
     }
     if let Some(quorum) = &status.quorum {
-        out.gauge("lictor_operator_datacenter_voters", &[label], quorum.voters);
-        out.gauge("lictor_operator_datacenter_quorum_margin", &[label], quorum.healthy - quorum.needed);
+        out.gauge(VOTERS, &[label], quorum.voters);
+        out.gauge(QUORUM_MARGIN, &[label], quorum.healthy - quorum.needed);
     }
     if let Some(expiry) = status.tls.as_ref().and_then(|tls| tls.ca_not_after.parse::<Timestamp>().ok()) {
-        out.gauge("lictor_operator_datacenter_ca_expiry_timestamp_seconds", &[label], expiry.as_second());
+        out.gauge(CA_EXPIRY, &[label], expiry.as_second());
     }
     if let Some(backup) = &status.last_backup {
         let completed = backup.completed_at.0.as_second();
-        out.gauge("lictor_operator_datacenter_last_backup_timestamp_seconds", &[label], completed);
+        out.gauge(LAST_BACKUP, &[label], completed);
     }
     if let Some(count) = ghost_nodes {
-        out.gauge("lictor_operator_datacenter_ghost_nodes", &[label], count);
+        out.gauge(GHOST_NODES, &[label], count);
     }
 }
