@@ -23,8 +23,8 @@ use sha2::{Digest, Sha256};
 
 use self::store::Store;
 use self::task::{
-    Action, CA_DIRECTORY, CA_KEY, Problem, Reason, Report, SPOOL_DIRECTORY, Servers, TASK_VARIABLE, Task,
-    VOLUME_DIRECTORY, Wanted,
+    Action, CA_DIRECTORY, CA_KEY, Problem, Reason, Report, SPOOL_DIRECTORY, Servers, SnapshotRef, TASK_VARIABLE, Task,
+    VOLUME_DIRECTORY,
 };
 use crate::k8s::time::whole_second;
 
@@ -34,7 +34,7 @@ const TERMINATION_LOG: &str = "/dev/termination-log";
 const REPORT_BYTES_MAX: usize = 4096;
 /// The size of one read from a file.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Attempts of a request that fails for a reason that may pass. The pauses between them double.
+/// Attempts of a request that fails for a reason that may pass. The backoff between them doubles.
 const ATTEMPTS: u32 = 4;
 
 /// What a valid snapshot file says about itself.
@@ -51,7 +51,7 @@ impl SnapshotInfo {
     }
 }
 
-/// The worker's surroundings.
+/// The worker's dependencies.
 struct Worker<'a> {
     variable: &'a dyn Fn(&str) -> Option<String>,
     inspect: fn(&Path) -> Result<SnapshotInfo, String>,
@@ -61,7 +61,7 @@ struct Worker<'a> {
     spool: PathBuf,
     ca_file: PathBuf,
     /// The pause before the second attempt of a request.
-    pause: Duration,
+    backoff: Duration,
 }
 
 /// A failed attempt.
@@ -86,7 +86,7 @@ pub async fn backup_job(inspect: fn(&Path) -> Result<SnapshotInfo, String>) -> R
         volume: VOLUME_DIRECTORY.into(),
         spool: Path::new(SPOOL_DIRECTORY).join("snapshot"),
         ca_file: Path::new(CA_DIRECTORY).join(CA_KEY),
-        pause: Duration::from_secs(2),
+        backoff: Duration::from_secs(2),
     };
     let result = worker.run(&task).await;
     let line = match &result {
@@ -121,7 +121,7 @@ impl Worker<'_> {
         let unchanged = |problem: Problem| Problem { message: problem.message + "; nothing was changed", ..problem };
         match &task.action {
             Action::Save { servers, datacenter } => self.save(&store, servers, datacenter).await,
-            Action::Verify(wanted) => self.fetch(&store, wanted).await.map_err(unchanged),
+            Action::Verify(snapshot) => self.fetch(&store, snapshot).await.map_err(unchanged),
             Action::Restore { servers, snapshot } => {
                 let report = self.fetch(&store, snapshot).await.map_err(unchanged)?;
                 let left_out = servers::restore(self, servers, report.seal_key_id.is_none()).await?;
@@ -157,20 +157,20 @@ impl Worker<'_> {
     }
 
     /// Downloads a snapshot to the spool and checks that the target can restore it.
-    async fn fetch(&self, store: &Store, wanted: &Wanted) -> Result<Report, Problem> {
-        let key = &wanted.key;
+    async fn fetch(&self, store: &Store, snapshot: &SnapshotRef) -> Result<Report, Problem> {
+        let key = &snapshot.key;
         self.retry(async || store.get(key, &self.spool).await).await?;
         let report = Report { key: key.clone(), ..self.verify(key)? };
-        if let Some(recorded) = wanted.sha256.as_ref().filter(|recorded| **recorded != report.sha256) {
+        if let Some(recorded) = snapshot.sha256.as_ref().filter(|recorded| **recorded != report.sha256) {
             let message = format!("{key} has the SHA-256 {}, but its ConsulBackup recorded {recorded}", report.sha256);
             return Err(Problem::new(Reason::Corrupt, message));
         }
-        let Some(needed) = report.seal_key_id.as_ref().filter(|id| wanted.seal_key_id.as_ref() != Some(*id)) else {
+        let Some(needed) = report.seal_key_id.as_ref().filter(|id| snapshot.seal_key_id.as_ref() != Some(*id)) else {
             return Ok(report);
         };
-        let found = wanted.seal_key_id.as_ref().map_or_else(|| "none".to_owned(), |id| format!("the key {id}"));
+        let actual = snapshot.seal_key_id.as_ref().map_or_else(|| "none".to_owned(), |id| format!("the key {id}"));
         let message = format!(
-            "{key} needs the seal key {needed}, but this datacenter has {found}: only a new datacenter with that key \
+            "{key} needs the seal key {needed}, but this datacenter has {actual}: only a new datacenter with that key \
              in spec.restoreFrom.sealKeySecretName can restore it"
         );
         Err(Problem::new(Reason::SealKeyMismatch, message))
@@ -192,7 +192,7 @@ impl Worker<'_> {
                 Err(Fault::Transient(_)) if failures + 1 < ATTEMPTS => failures += 1,
                 Err(Fault::Transient(problem) | Fault::Permanent(problem)) => return Err(problem),
             }
-            tokio::time::sleep(self.pause * (1 << (failures - 1))).await;
+            tokio::time::sleep(self.backoff * (1 << (failures - 1))).await;
         }
     }
 }

@@ -36,18 +36,18 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
     let (caches, events) = (caches.for_tenure(), Events::new(client.clone(), &settings.pod_name));
     let (connector, backups): (Arc<dyn Connector>, _) = (Arc::new(Https), backup::Watches::default());
     let controller = datacenter::controller(&client);
-    let known = controller.store();
+    let datacenters = controller.store();
     let (image, clock) = (settings.image.clone(), Arc::new(SystemClock));
     let backup_context = backup::Context { client: client.clone(), image, events: events.clone(), clock };
     let context = datacenter::Context {
         client: client.clone(),
         settings: settings.clone(),
-        known: known.clone(),
+        datacenters: datacenters.clone(),
         connector: connector.clone(),
         clock: Arc::new(SystemClock),
         random: Arc::new(SystemRng),
         events: events.clone(),
-        memory: datacenter::Memory::default(),
+        cache: datacenter::ReconcileCache::default(),
         serves_metrics: metrics::is_enabled(),
         backups: backups.clone(),
     };
@@ -64,7 +64,7 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         () = Box::pin(readiness::run(client.clone(), connector.clone(), caches.clone())) => {}
         () = Box::pin(node_gc::run(client.clone(), connector, caches.clone())) => {}
         () = Box::pin(pod_events::run(client.clone(), events, caches.clone())) => {}
-        () = Box::pin(token_review::run(client.clone(), settings.clone(), known)) => {}
+        () = Box::pin(token_review::run(client.clone(), settings.clone(), datacenters)) => {}
         () = Box::pin(uninstall::run(client.clone(), settings.namespace.clone())) => {}
     }
 }

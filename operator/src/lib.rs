@@ -22,6 +22,7 @@
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
 mod backup_job;
+mod compat;
 mod controllers;
 mod k8s;
 mod leader_election;
@@ -51,8 +52,10 @@ use k8s::{api_client, cache, cluster};
 
 /// The injector's decision, for tools that check manifests without a cluster.
 pub mod admission {
+    #[doc(hidden)]
+    pub use crate::compat::admission::*;
     pub use crate::k8s::cache::{CachedNamespace, CachedService, CachedServicePort, TargetPort};
-    pub use crate::webhook::injector::{Review, Surroundings, Verdict, review};
+    pub use crate::webhook::injector::{AdmissionContext, Review, Verdict, review};
 }
 
 /// Names and conventions that `kubectl lictor` must share with the operator.
@@ -163,13 +166,13 @@ mod tests {
     async fn exit_of_one_future_lets_other_finish() {
         let shutdown = CancellationToken::new();
         let mut finished = false;
-        let answering = async {
+        let serving = async {
             shutdown.cancelled().await;
             tokio::task::yield_now().await;
             finished = true;
             Ok(())
         };
-        let ended = both(&shutdown, answering, async { Err("the Lease is inaccessible") }).await;
+        let ended = both(&shutdown, serving, async { Err("the Lease is inaccessible") }).await;
         assert_eq!(ended, Err("the Lease is inaccessible"));
         assert!(finished);
     }

@@ -92,9 +92,10 @@ impl FakeApi {
                 let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };
                 // An Event changes no state.
                 let is_alive = api.admits(parts.method != Method::GET && !parts.uri.path().ends_with("/events"));
-                let (code, answer) = if is_alive { api.stored().answer(&parts, body) } else { refusal(503, "killed") };
-                let answer = Response::builder().status(code).body(Body::from(answer.to_string().into_bytes()));
-                Ok::<_, std::convert::Infallible>(answer.expect("a legal response"))
+                let (code, response) =
+                    if is_alive { api.stored().respond(&parts, body) } else { error_status(503, "killed") };
+                let response = Response::builder().status(code).body(Body::from(response.to_string().into_bytes()));
+                Ok::<_, std::convert::Infallible>(response.expect("a legal response"))
             }
         });
         Client::new(service, "default")
@@ -109,8 +110,8 @@ impl FakeApi {
     }
 
     /// Rejects further writes to `path` with the given message.
-    pub(crate) fn refuse(&self, path: &str, words: &str) {
-        self.stored().refused.insert(path.to_owned(), words.to_owned());
+    pub(crate) fn refuse(&self, path: &str, message: &str) {
+        self.stored().refused.insert(path.to_owned(), message.to_owned());
     }
 
     /// Never responds to requests whose path contains `part`.
@@ -162,42 +163,42 @@ impl FakeApi {
 }
 
 impl Stored {
-    fn answer(&mut self, request: &http::request::Parts, body: Value) -> (u16, Value) {
+    fn respond(&mut self, request: &http::request::Parts, body: Value) -> (u16, Value) {
         let (method, query) = (&request.method, request.uri.query().unwrap_or_default());
         let path = request.uri.path();
         let mut path = path.strip_suffix("/status").unwrap_or(path).to_owned();
         if method == Method::GET {
             return match self.objects.get(&path) {
                 Some(object) => (200, object.clone()),
-                None => self.list(&path, query).unwrap_or_else(|| refusal(404, "NotFound")),
+                None => self.list(&path, query).unwrap_or_else(|| error_status(404, "NotFound")),
             };
         }
         if method == Method::POST && !path.ends_with("/eviction") {
             path = format!("{path}/{}", body["metadata"]["name"].as_str().expect("a name"));
         }
         self.writes.push(format!("{method} {path}"));
-        if let Some(words) = self.refused.get(&path) {
-            return refusal(422, words);
+        if let Some(message) = self.refused.get(&path) {
+            return error_status(422, message);
         }
         let before = self.objects.get(&path);
         let version = &body["metadata"]["resourceVersion"];
         if version.is_string() && before.is_some_and(|before| before["metadata"]["resourceVersion"] != *version) {
-            return refusal(409, "Conflict");
+            return error_status(409, "Conflict");
         }
         match *method {
             Method::POST if path.ends_with("/eviction") => {
                 self.delete(path.trim_end_matches("/eviction"), &body["deleteOptions"])
             }
             Method::DELETE => self.delete(&path, &body),
-            Method::POST if before.is_some() => refusal(409, "AlreadyExists"),
+            Method::POST if before.is_some() => error_status(409, "AlreadyExists"),
             Method::POST => (201, self.store(path, body)),
-            Method::PUT if before.is_none() => refusal(404, "NotFound"),
+            Method::PUT if before.is_none() => error_status(404, "NotFound"),
             Method::PUT => (200, self.store(path, body)),
             Method::PATCH => {
                 let is_apply = request.headers[http::header::CONTENT_TYPE] == "application/apply-patch+yaml";
                 self.patch(path, is_apply.then_some(query), body)
             }
-            _ => refusal(405, "MethodNotAllowed"),
+            _ => error_status(405, "MethodNotAllowed"),
         }
     }
 
@@ -209,9 +210,9 @@ impl Stored {
         let selector = selector.replace("%2F", "/");
         let is_listed = |(at, object): &(&String, &Value)| {
             let parent = at.rsplit_once('/').map_or("", |(parent, _)| parent);
-            let mut wanted = selector.split("%2C").filter_map(|pair| pair.split_once("%3D"));
+            let mut required = selector.split("%2C").filter_map(|pair| pair.split_once("%3D"));
             (parent == path || segments.len() == 1 && parent.ends_with(&format!("/{plural}")))
-                && wanted.all(|(key, value)| object["metadata"]["labels"][key] == value)
+                && required.all(|(key, value)| object["metadata"]["labels"][key] == value)
         };
         let items: Vec<_> = self.objects.iter().filter(is_listed).map(|(_, object)| object).collect();
         let metadata = json!({ "resourceVersion": self.changes.to_string() });
@@ -219,10 +220,10 @@ impl Stored {
     }
 
     fn delete(&mut self, path: &str, options: &Value) -> (u16, Value) {
-        let Some(object) = self.objects.get(path) else { return refusal(404, "NotFound") };
+        let Some(object) = self.objects.get(path) else { return error_status(404, "NotFound") };
         let uid = &options["preconditions"]["uid"];
         if uid.is_string() && *uid != object["metadata"]["uid"] {
-            return refusal(409, "Conflict");
+            return error_status(409, "Conflict");
         }
         (200, self.objects.remove(path).expect("it is there"))
     }
@@ -251,7 +252,7 @@ impl Stored {
     }
 }
 
-fn refusal(code: u16, reason: &str) -> (u16, Value) {
+fn error_status(code: u16, reason: &str) -> (u16, Value) {
     (
         code,
         json!({ "apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": reason, "message": reason, "code": code }),

@@ -33,10 +33,10 @@ pub(crate) async fn run(
     let tasks = Tasks::new();
     let has_cni = std::env::var(CNI_VARIABLE).is_ok_and(|value| value == "true");
     let webhook = router::Webhook { client: client.clone(), caches, policy, image: settings.image.clone(), has_cni };
-    let keeping = certificate::keep(client, settings.clone(), Arc::new(SystemClock), published);
+    let renewing = certificate::run(client, settings.clone(), Arc::new(SystemClock), published);
     let serving = listener::serve(settings, webhook, credential, tasks.clone(), shutdown);
     let ended = tokio::select! {
-        () = keeping => Ok(()), // Returns only after the webhook server has stopped.
+        () = renewing => Ok(()), // Returns only after the webhook server has stopped.
         served = serving => served,
     };
     if !tasks.stop(listener::DRAIN_LIMIT).await {

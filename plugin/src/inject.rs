@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, ResourceQuota, Service};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use lictor_crds::datacenter::{ConsulDatacenter, Redirect};
-use lictor_operator::admission::{CachedNamespace, CachedService, Surroundings, Verdict, review};
+use lictor_operator::admission::{CachedNamespace, CachedService, AdmissionContext, Verdict, review};
 use lictor_operator::migrate::{self, Manifest};
 use lictor_operator::shared::assume_domain;
 use serde::{Deserialize, Serialize};
@@ -160,7 +160,7 @@ impl Input {
             let namespace = pod.namespace().unwrap_or_default();
             let undeclared = CachedNamespace { name: namespace.clone(), ..CachedNamespace::default() };
             let services: Vec<_> = self.services.values().filter(|it| it.namespace == namespace).cloned().collect();
-            let surroundings = Surroundings {
+            let context = AdmissionContext {
                 datacenters: &self.datacenters,
                 namespace: self.namespaces.get(&namespace).unwrap_or(&undeclared),
                 services: &services,
@@ -168,7 +168,7 @@ impl Input {
                 has_cni: self.datacenters.iter().any(|datacenter| datacenter.spec.inject.redirect == Redirect::Cni),
                 has_cpu_quota: self.limited.contains(&namespace),
             };
-            let review = review(pod, &surroundings);
+            let review = review(pod, &context);
             let (result, message) = match review.verdict {
                 Verdict::Leave => ("unchanged", "gets no new sidecar".to_owned()),
                 Verdict::Refuse(why) => ("refused", why),

@@ -53,7 +53,7 @@ pub(super) async fn restore(worker: &Worker<'_>, servers: &Servers, is_consul: b
         error => failed(format!("{error}; the restore may have taken effect, but never in part")),
     })?;
     let mut report = Vec::new();
-    // The status has already said that the restore took effect, so a broken report is no failure.
+    // The status has already reported that the restore took effect, so a broken report is no failure.
     while let Ok(Ok(Some(bytes))) = timeout(IDLE_TIMEOUT, reply.next()).await {
         report.extend_from_slice(&bytes);
     }

@@ -34,11 +34,11 @@ pub(crate) enum Action {
         datacenter: String,
     },
     /// Checks that a snapshot is intact and fits the seal key.
-    Verify(Wanted),
+    Verify(SnapshotRef),
     /// Verifies a snapshot and restores it.
     Restore {
         servers: Servers,
-        snapshot: Wanted,
+        snapshot: SnapshotRef,
     },
     Delete {
         key: String,
@@ -54,7 +54,7 @@ pub(crate) struct Servers {
 
 /// A snapshot to restore.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Wanted {
+pub(crate) struct SnapshotRef {
     pub key: String,
     /// The digest that the `ConsulBackup` recorded.
     pub sha256: Option<String>,

@@ -64,7 +64,7 @@ impl Bench {
 
     async fn restore(&self, store: &Value, key: &str, sha256: Option<&str>, id: &str) -> Result<Report, Problem> {
         let snapshot =
-            Wanted { key: key.to_owned(), sha256: sha256.map(str::to_owned), seal_key_id: Some(id.to_owned()) };
+            SnapshotRef { key: key.to_owned(), sha256: sha256.map(str::to_owned), seal_key_id: Some(id.to_owned()) };
         self.run(store, Action::Restore { servers: self.servers(), snapshot }).await
     }
 
@@ -79,8 +79,8 @@ impl Bench {
             None => Err("hash check failed".to_owned()),
         };
         let (volume, spool, ca_file) = (path.join("volume"), path.join("spool"), path.join("ca"));
-        let pause = Duration::ZERO;
-        let worker = Worker { variable: &variable, inspect, clock: &SystemClock, volume, spool, ca_file, pause };
+        let backoff = Duration::ZERO;
+        let worker = Worker { variable: &variable, inspect, clock: &SystemClock, volume, spool, ca_file, backoff };
         let task = Task { store: serde_json::from_value(store.clone()).unwrap(), action };
         tokio::select! {
             result = worker.run(&task) => result,
@@ -91,7 +91,7 @@ impl Bench {
     async fn serve(&self) {
         loop {
             let stream = TokioIo::new(self.listener.accept().await.unwrap().0);
-            let service = hyper::service::service_fn(|request| answer(self.fake.clone(), request));
+            let service = hyper::service::service_fn(|request| handle_request(self.fake.clone(), request));
             let mut builder = hyper::server::conn::http1::Builder::new();
             // The test's assertions cover a client that goes away.
             let _ = builder.keep_alive(false).serve_connection(stream, service).await;
@@ -99,7 +99,10 @@ impl Bench {
     }
 }
 
-async fn answer(fake: Arc<Mutex<Fake>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn handle_request(
+    fake: Arc<Mutex<Fake>>,
+    request: Request<Incoming>,
+) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = String::from_utf8(body.collect().await.unwrap().to_bytes().into()).unwrap();
     let (mut fake, path) = (fake.lock().unwrap(), head.uri.path());

@@ -45,7 +45,7 @@ use kube::{Api, Client, Resource};
 use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_runtime::{Backoff, Clock, Rng};
 
-pub(crate) use reconcile_cache::Memory;
+pub(crate) use reconcile_cache::ReconcileCache;
 
 use self::flow::{Flow, proceed};
 use self::observation::Observation;
@@ -74,7 +74,7 @@ pub(crate) struct Context {
     /// Operator settings.
     pub settings: Arc<OperatorSettings>,
     /// Cache of all `ConsulDatacenter` resources.
-    pub known: Store<ConsulDatacenter>,
+    pub datacenters: Store<ConsulDatacenter>,
     /// Connects to the Lictor servers.
     pub connector: Arc<dyn Connector>,
     /// Wall clock.
@@ -83,8 +83,8 @@ pub(crate) struct Context {
     pub random: Arc<dyn Rng>,
     /// Publishes Events.
     pub events: Events,
-    /// Notes from earlier reconciles.
-    pub memory: Memory,
+    /// Results of earlier reconciles.
+    pub cache: ReconcileCache,
     /// Whether the operator has a metrics listener.
     pub serves_metrics: bool,
     /// Caches of the backups and their schedules.
@@ -119,7 +119,7 @@ struct Pass<'a> {
     datacenter: &'a ConsulDatacenter,
     names: Names,
     now: SystemTime,
-    found: fetch::Observed,
+    observed: fetch::Observed,
     /// The number of servers; see [`scale::size`].
     size: i32,
     /// `None` until the Secrets with the credentials exist.
@@ -196,11 +196,11 @@ async fn reconcile(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Resu
 
 fn reconciles(datacenter: &ConsulDatacenter, context: &Context) -> Arc<Reconciles> {
     let create = || Arc::new(Reconciles::of_datacenter("datacenter", BACKOFF, &Names::of(datacenter)));
-    context.memory.with(datacenter, |notes| notes.reconciles.get_or_insert_with(create).clone())
+    context.cache.with(datacenter, |entry| entry.reconciles.get_or_insert_with(create).clone())
 }
 
 async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) -> Result<Action, Error> {
-    context.memory.prune(&context.known);
+    context.cache.prune(&context.datacenters);
     // The watch cache may lack `spec.paused`, or the status that the previous reconcile wrote.
     let Names { namespace, name } = Names::of(&cached);
     let datacenter = Api::<ConsulDatacenter>::namespaced(context.client.clone(), &namespace).get_opt(&name).await;
@@ -222,43 +222,43 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
 /// Does all the reading of a reconcile.
 async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> Result<Pass<'a>, ApiError> {
     let names = Names::of(datacenter);
-    let found = fetch::fetch(&context.client, datacenter).await?;
-    let size = scale::size(datacenter, &found);
-    let servers = keys::credentials(&found.keys).map(|credentials| {
+    let observed = fetch::fetch(&context.client, datacenter).await?;
+    let size = scale::size(datacenter, &observed);
+    let servers = keys::credentials(&observed.keys).map(|credentials| {
         Servers::new(context.connector.clone(), names.clone(), credentials, size, RequestPolicy::DEFAULT)
     });
     let observation = match &servers {
-        Some(servers) if found.replicas() > 0 => observation::observe(servers, size).await,
+        Some(servers) if observed.replicas() > 0 => observation::observe(servers, size).await,
         _ => Observation::default(),
     };
-    Ok(Pass { context, datacenter, names, now: context.clock.now(), found, size, servers, observation })
+    Ok(Pass { context, datacenter, names, now: context.clock.now(), observed, size, servers, observation })
 }
 
 async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
     let pass = observe(datacenter, context).await?;
     let checked =
-        validate::validate(datacenter, &pass.found).and_then(|()| build::check(datacenter, &context.settings));
+        validate::validate(datacenter, &pass.observed).and_then(|()| build::check(datacenter, &context.settings));
     if datacenter.status.as_ref().and_then(|status| status.observed_generation) != datacenter.metadata.generation {
         for warning in checked.iter().flatten() {
             pass.warning("ConfigIgnored", &format!("spec.servers.extraConfig: {warning}")).await;
         }
     }
     let mut outcome = Outcome {
-        refusal: checked.err(),
-        stateful_set: pass.found.stateful_set.clone(),
+        validation_error: checked.err(),
+        stateful_set: pass.observed.stateful_set.clone(),
         status: datacenter.status.clone().unwrap_or_default(),
         ..Outcome::default()
     };
-    match outcome.refusal {
+    match outcome.validation_error {
         None => {
             if let Flow::Stop { reason } = act(&pass, &mut outcome).await? {
                 tracing::debug!(reason, "skipped the remaining steps");
             }
         }
-        Some(_) => outcome.rows.push(volumes::condition(&pass)),
+        Some(_) => outcome.conditions.push(volumes::condition(&pass)),
     }
     outcome.status.members = members::observe(&pass).await;
-    if outcome.refusal.is_none() {
+    if outcome.validation_error.is_none() {
         monitoring::sync(&pass, &mut outcome).await;
     }
     restore::report(&pass, &mut outcome);
@@ -285,15 +285,15 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
 /// | 9. rolling update | servers are being replaced | the keyring changes of 10 |
 /// | 10. gossip key | never | |
 async fn act(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow, Error> {
-    let Pass { context, datacenter, found, .. } = pass;
+    let Pass { context, datacenter, observed, .. } = pass;
     proceed!(Box::pin(restore::step(pass, outcome)).await?);
-    let authority = proceed!(ca_rotation::step(pass, outcome).await?);
-    let mut keys = keys::complete(datacenter, &found.keys, &authority, context.random.as_ref(), pass.now)?;
-    let problems = proceed!(federation::prepare(pass, &authority, &mut keys, outcome).await?);
+    let ca_state = proceed!(ca_rotation::step(pass, outcome).await?);
+    let mut keys = keys::complete(datacenter, &observed.keys, &ca_state, context.random.as_ref(), pass.now)?;
+    let problems = proceed!(federation::prepare(pass, &ca_state, &mut keys, outcome).await?);
     let scaling = scale::next(pass);
     proceed!(apply_objects(pass, &keys, &scaling, outcome).await?);
     proceed!(sync_acls(pass, &keys, outcome).await);
-    proceed!(federation::step(pass, &authority, &keys.federation, problems, outcome).await);
+    proceed!(federation::step(pass, &ca_state, &keys.federation, problems, outcome).await);
     proceed!(recovery::step(pass, outcome).await?);
     let disruption = match scale::step(pass, &scaling, outcome).await? {
         Flow::Continue(()) => rolling_update::step(pass, outcome).await,
@@ -309,21 +309,21 @@ async fn apply_objects(
     scaling: &scale::Step,
     outcome: &mut Outcome,
 ) -> Result<Flow, Error> {
-    let Pass { context, datacenter, found, .. } = pass;
+    let Pass { context, datacenter, observed, .. } = pass;
     let size = match scaling {
         _ if pass.is_stopped() => build::Size { servers: pass.size, pods: 0 },
         scale::Step::RemovePod(ordinal) => build::Size { servers: *ordinal, pods: *ordinal },
         _ => build::Size { servers: pass.size, pods: pass.size },
     };
-    let wanted = build::build(datacenter, &context.settings, found, keys, size)?;
-    token_review::bind_servers(&context.client, &context.settings, &context.known).await?;
-    let applied = apply::apply(pass, &wanted).await?;
+    let desired = build::build(datacenter, &context.settings, observed, keys, size)?;
+    token_review::bind_servers(&context.client, &context.settings, &context.datacenters).await?;
+    let applied = apply::apply(pass, &desired).await?;
     outcome.stateful_set = Some(applied.stateful_set);
     outcome.status.dns_address = applied.dns_address;
     if let Some(alias) = applied.taken_alias {
-        outcome.obstacle = Some(("AliasTaken", format!("Service {alias} exists: delete it, or remove the alias")));
+        outcome.blocker = Some(("AliasTaken", format!("Service {alias} exists: delete it, or remove the alias")));
     }
-    outcome.rows.push(volumes::expand(pass).await);
+    outcome.conditions.push(volumes::expand(pass).await);
     Ok(Flow::Continue(()))
 }
 
@@ -332,7 +332,7 @@ async fn sync_acls(pass: &Pass<'_>, keys: &keys::Keys, outcome: &mut Outcome) ->
         let anonymous = acls.sync_anonymous_read(pass.datacenter.spec.acl.anonymous_read).await;
         if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
             let message = format!("failed to apply spec.acl and spec.dns: {error}");
-            outcome.obstacle.get_or_insert(("AclSyncFailed", message));
+            outcome.blocker.get_or_insert(("AclSyncFailed", message));
         }
     }
     Flow::Continue(())

@@ -1,7 +1,7 @@
 //! Syncs policy resources to the servers: config entries, catalog registrations and ACLs.
 //!
 //! ```text
-//! resource ─watch─> translate ─> World ─> place ─> judge ─> plan ─> write, delete ─> status, Events
+//! resource ─watch─> translate ─> Snapshot ─> assign ─> authorize ─> plan ─> write, delete ─> status, Events
 //!                                  └────> admission (every replica)
 //! ```
 //!
@@ -83,22 +83,22 @@ async fn run_job(mut job: Box<dyn Job>, watched: &Watched, mut pool: Pool, watch
     let reconciles = Reconciles::of_datacenter(job.name(), BACKOFF, watched.names());
     loop {
         let datacenter = watched.wait_for(|it| !it.spec.paused && is_bootstrapped(it)).await;
-        let world = watches.world();
+        let snapshot = watches.snapshot();
         let pass = async {
             let servers = pool.servers(&datacenter).await?;
-            job.run(&Pass { world: &world, datacenter: &datacenter, servers, reporter }).await
+            job.run(&Pass { snapshot: &snapshot, datacenter: &datacenter, servers, reporter }).await
         };
         let delay = match reconciles.run(pass).await {
             Ok(Progress::More) => Duration::ZERO,
             Ok(Progress::Done) => job.interval(),
             Err(error) => {
                 let problem = Problem::new(Reason::ConsulAgentError, error_chain::format(&error));
-                let resources = world.resources_of(&datacenter, job.kinds());
+                let resources = snapshot.resources_of(&datacenter, job.kinds());
                 reporter.report(resources.filter_map(|it| Outcome::postponed(it, &problem)).collect()).await;
                 reconciles.backoff()
             }
         };
-        drop(world);
+        drop(snapshot);
         tokio::select! {
             () = changes.next() => tokio::time::sleep(DEBOUNCE).await,
             () = tokio::time::sleep(delay) => {}

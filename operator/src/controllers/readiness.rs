@@ -33,7 +33,7 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 
 /// The catalog nodes of one datacenter, by whether they should have the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct Desired {
     not_ready: BTreeSet<String>,
     /// Nodes of terminating pods. Their sidecars are draining, so their check stays as it is.
     terminating: BTreeSet<String>,
@@ -58,14 +58,14 @@ async fn follow(watched: Watched, mut pool: Pool, pods: &Cache<CachedPod>) {
     let (mut changes, mut synced, mut resync_at) = (pods.changes(), None, Instant::now());
     loop {
         let datacenter = watched.wait_for(is_writable).await;
-        let wanted = wanted(&pods.all(), &key);
-        if synced.as_ref() != Some(&wanted.not_ready) || Instant::now() >= resync_at {
+        let desired = desired_checks(&pods.all(), &key);
+        if synced.as_ref() != Some(&desired.not_ready) || Instant::now() >= resync_at {
             synced = None;
-            if reconciles.run(async { write(pool.servers(&datacenter).await?, &wanted).await }).await.is_err() {
+            if reconciles.run(async { write(pool.servers(&datacenter).await?, &desired).await }).await.is_err() {
                 sleep(reconciles.backoff()).await;
                 continue;
             }
-            (synced, resync_at) = (Some(wanted.not_ready), Instant::now() + RESYNC_INTERVAL);
+            (synced, resync_at) = (Some(desired.not_ready), Instant::now() + RESYNC_INTERVAL);
         }
         sleep(DEBOUNCE).await;
         // Either outcome starts the next pass.
@@ -73,24 +73,24 @@ async fn follow(watched: Watched, mut pool: Pool, pods: &Cache<CachedPod>) {
     }
 }
 
-fn wanted(pods: &[Arc<CachedPod>], datacenter: &(String, String)) -> Wanted {
-    let mut wanted = Wanted::default();
+fn desired_checks(pods: &[Arc<CachedPod>], datacenter: &(String, String)) -> Desired {
+    let mut desired = Desired::default();
     for pod in pods.iter().filter(|pod| pod.datacenter.as_ref() == Some(datacenter) && !pod.services.is_empty()) {
         let node = || format!("{}.{}", pod.name, pod.namespace);
         if pod.is_terminating {
-            wanted.terminating.insert(node());
+            desired.terminating.insert(node());
         } else if !pod.is_ready && (pod.was_ready || pod.has_registered && !pod.probes_itself) {
-            wanted.not_ready.insert(node());
+            desired.not_ready.insert(node());
         }
     }
-    wanted
+    desired
 }
 
-async fn write(servers: &Servers, wanted: &Wanted) -> Result<(), ReconcileError> {
+async fn write(servers: &Servers, desired: &Desired) -> Result<(), ReconcileError> {
     let filter = format!("CheckID == {POD_READY_CHECK:?}");
     let checks: Vec<Check> = servers.get("/v1/health/state/critical", &[("filter", &filter)]).await?;
     let marked = checks.into_iter().map(|check| check.node).collect();
-    for operation in operations(wanted, &marked) {
+    for operation in operations(desired, &marked) {
         match servers.put("/v1/txn", &[], &json!([operation])).await {
             // 409: the node is not in the catalog, so it gets no traffic anyway.
             Ok(_) | Err(ServerError::Refused { status: 409, .. }) => {}
@@ -100,8 +100,8 @@ async fn write(servers: &Servers, wanted: &Wanted) -> Result<(), ReconcileError>
     Ok(())
 }
 
-/// The transaction operations that bring the nodes with the check from `marked` to `wanted`.
-fn operations(wanted: &Wanted, marked: &BTreeSet<String>) -> Vec<Value> {
+/// The transaction operations that bring the nodes with the check from `marked` to `desired`.
+fn operations(desired: &Desired, marked: &BTreeSet<String>) -> Vec<Value> {
     let operation = |verb: &str, node: &String| {
         let check = json!({
             "Node": node,
@@ -112,8 +112,8 @@ fn operations(wanted: &Wanted, marked: &BTreeSet<String>) -> Vec<Value> {
         });
         json!({ "Check": { "Verb": verb, "Check": check } })
     };
-    let added = wanted.not_ready.difference(marked).map(|node| operation("set", node));
-    let recovered = marked.difference(&wanted.not_ready).filter(|node| !wanted.terminating.contains(*node));
+    let added = desired.not_ready.difference(marked).map(|node| operation("set", node));
+    let recovered = marked.difference(&desired.not_ready).filter(|node| !desired.terminating.contains(*node));
     added.chain(recovered.map(|node| operation("delete", node))).collect()
 }
 
@@ -185,11 +185,11 @@ mod tests {
             CachedPod { is_terminating: true, ..pod("draining-marked", "sidecar", "False", 30) },
             CachedPod { datacenter: Some(("consul".into(), "dc2".into())), ..pod("elsewhere", "sidecar", "False", 30) },
         ];
-        let wanted = wanted(&pods.map(Arc::new), &("consul".to_owned(), "dc1".to_owned()));
+        let desired = desired_checks(&pods.map(Arc::new), &("consul".to_owned(), "dc1".to_owned()));
         let marked = ["recovered.apps", "already-marked.apps", "draining-marked.apps"].map(str::to_owned).into();
         let summary = |it: &Value| format!("{} {}", it["Check"]["Verb"], it["Check"]["Check"]["Node"]).replace('"', "");
         assert_eq!(
-            operations(&wanted, &marked).iter().map(summary).collect::<Vec<_>>(),
+            operations(&desired, &marked).iter().map(summary).collect::<Vec<_>>(),
             ["set failing.apps", "set starting-with-exec-probe.apps", "delete recovered.apps"]
         );
     }

@@ -26,13 +26,13 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
 /// Between failed reconciles.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
-/// Resyncs the subjects. `known` must be the datacenter controller's cache, or the two would undo each other's writes.
-pub(super) async fn run(client: Client, settings: Arc<OperatorSettings>, known: Store<ConsulDatacenter>) {
-    if known.wait_until_ready().await.is_err() {
+/// Resyncs the subjects. `datacenters` must be the datacenter controller's cache, or the two would undo each other's writes.
+pub(super) async fn run(client: Client, settings: Arc<OperatorSettings>, datacenters: Store<ConsulDatacenter>) {
+    if datacenters.wait_until_ready().await.is_err() {
         return;
     }
     Reconciles::of_cluster("token review", BACKOFF)
-        .repeat(REVIEW_INTERVAL, || bind_servers(&client, &settings, &known))
+        .repeat(REVIEW_INTERVAL, || bind_servers(&client, &settings, &datacenters))
         .await;
 }
 
@@ -41,10 +41,10 @@ pub(super) async fn run(client: Client, settings: Arc<OperatorSettings>, known: 
 pub(crate) async fn bind_servers(
     client: &Client,
     settings: &OperatorSettings,
-    known: &Store<ConsulDatacenter>,
+    datacenters: &Store<ConsulDatacenter>,
 ) -> Result<(), ApiError> {
     let failed = || ApiError::of("update the chart's ClusterRoleBinding", &settings.token_review_binding);
-    let accounts: BTreeSet<(String, String)> = known
+    let accounts: BTreeSet<(String, String)> = datacenters
         .state()
         .iter()
         .filter(|datacenter| !awaits_restore(datacenter))

@@ -103,12 +103,12 @@ mod tests {
             let _idle = TcpStream::connect(address).await.expect("listening");
             (request(address, "/metrics").await, request(address, "/other").await)
         };
-        let (found, missing) = tokio::select! {
+        let (scraped, missing) = tokio::select! {
             () = accept(listener, || "a 1\n".to_owned()) => panic!("the listener stopped"),
             responses = client => responses,
         };
-        assert!(found.starts_with("HTTP/1.1 200") && found.contains("version=0.0.4"), "{found}");
-        assert!(found.ends_with("\r\n\r\na 1\n"), "{found}");
+        assert!(scraped.starts_with("HTTP/1.1 200") && scraped.contains("version=0.0.4"), "{scraped}");
+        assert!(scraped.ends_with("\r\n\r\na 1\n"), "{scraped}");
         assert!(missing.starts_with("HTTP/1.1 404"), "{missing}");
     }
 

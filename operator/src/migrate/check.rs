@@ -12,13 +12,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Finding, Manifest, Outcome, Report};
-use crate::controllers::policy::authorize::{Judgement, Owner, Owners, judge};
+use crate::controllers::policy::authorize::{Decision, Owner, Owners, authorize};
 use crate::controllers::policy::enforcement::{is_gateway, not_implemented};
 use crate::controllers::policy::resource::{Reason, Resource};
-use crate::controllers::policy::snapshot::World;
+use crate::controllers::policy::snapshot::Snapshot;
 use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::labels::parse_bool;
-use crate::webhook::injector::{Surroundings, Verdict, review};
+use crate::webhook::injector::{AdmissionContext, Verdict, review};
 
 /// The kinds with pods, and the path of their pod template.
 const WORKLOADS: [(&str, &str); 9] = [
@@ -36,7 +36,7 @@ const WORKLOADS: [(&str, &str); 9] = [
 /// What the manifests define, and the findings so far.
 #[derive(Default)]
 struct Check {
-    world: World,
+    snapshot: Snapshot,
     services: Vec<Arc<CachedService>>,
     /// Each Service that requests catalog sync, pod template and policy resource, with the position of its finding.
     synced: Vec<(usize, Arc<CachedService>)>,
@@ -52,11 +52,11 @@ pub fn check(manifests: Vec<Manifest>, namespace: &str) -> Report {
     for manifest in manifests {
         check.add(manifest, namespace);
     }
-    let assumes_datacenter = check.world.datacenters.is_empty();
+    let assumes_datacenter = check.snapshot.datacenters.is_empty();
     if assumes_datacenter {
         let spec = json!({ "profile": "ConsulK8s", "inject": { "namespaceSelector": {} } });
         let assumed = json!({ "metadata": { "namespace": "consul", "name": "consul" }, "spec": spec });
-        check.world.datacenters.extend(datacenter(assumed).map(Arc::new));
+        check.snapshot.datacenters.extend(datacenter(assumed).map(Arc::new));
     }
     let owners = check.review_pods();
     check.review_resources(&owners);
@@ -99,7 +99,7 @@ impl Check {
         match (group, &*finding.kind) {
             ("", "Namespace") => {
                 let namespace = CachedNamespace::from(&Namespace::deserialize(&object)?);
-                self.world.namespaces.insert(namespace.name.clone(), Arc::new(namespace));
+                self.snapshot.namespaces.insert(namespace.name.clone(), Arc::new(namespace));
             }
             ("", "Service") => {
                 let service = Arc::new(CachedService::from(&Service::deserialize(&object)?));
@@ -108,7 +108,7 @@ impl Check {
                 }
                 self.services.push(service);
             }
-            (LICTOR_GROUP, "ConsulDatacenter") => self.world.datacenters.push(Arc::new(datacenter(object)?)),
+            (LICTOR_GROUP, "ConsulDatacenter") => self.snapshot.datacenters.push(Arc::new(datacenter(object)?)),
             (_, kind) if Kind::of(&api_version, kind).is_some() => {
                 let resource = Resource::parse(&DynamicObject::deserialize(&object)?).filter(|it| !it.is_deleting);
                 // As with `kubectl apply`, the last definition of an object wins.
@@ -128,16 +128,18 @@ impl Check {
     /// Runs admission on each pod, and returns who would own each service.
     fn review_pods(&mut self) -> Owners {
         let mut users: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-        let datacenters = &self.world.datacenters;
+        let datacenters = &self.snapshot.datacenters;
         let has_cni = datacenters.iter().any(|datacenter| datacenter.spec.inject.redirect == Redirect::Cni);
         for (at, pod) in &self.pods {
             let finding = &mut self.findings[*at];
             let undeclared = CachedNamespace { name: finding.namespace.clone(), ..CachedNamespace::default() };
-            let namespace = self.world.namespaces.get(&finding.namespace).map_or(&undeclared, |it| it.as_ref());
+            let namespace = self.snapshot.namespaces.get(&finding.namespace).map_or(&undeclared, |it| it.as_ref());
             let services: Vec<_> = self.services.iter().filter(|it| it.namespace == namespace.name).cloned().collect();
             let (services, image) = (&services[..], "lictor");
-            let review =
-                review(pod, &Surroundings { datacenters, namespace, services, image, has_cni, has_cpu_quota: false });
+            let review = review(
+                pod,
+                &AdmissionContext { datacenters, namespace, services, image, has_cni, has_cpu_quota: false },
+            );
             match review.verdict {
                 Verdict::Leave => {}
                 Verdict::Refuse(error) => finding.note(Outcome::Refused, error),
@@ -170,13 +172,15 @@ impl Check {
 
     fn review_resources(&mut self, owners: &Owners) {
         for (at, resource) in self.resources.values() {
-            self.world.kinds.entry(resource.kind).or_default().resources.push(resource.clone());
-            if let Err(problem) = self.world.place(resource) {
+            self.snapshot.kinds.entry(resource.kind).or_default().resources.push(resource.clone());
+            if let Err(problem) = self.snapshot.datacenter_for(resource) {
                 self.findings[*at].note(Outcome::Refused, problem.message);
             }
         }
-        for datacenter in &self.world.datacenters {
-            for Judgement { resource, verdict, .. } in judge(&self.world, datacenter, Kind::ALL, owners, &|_| false) {
+        for datacenter in &self.snapshot.datacenters {
+            for Decision { resource, verdict, .. } in
+                authorize(&self.snapshot, datacenter, Kind::ALL, owners, &|_| false)
+            {
                 let warnings = self.warnings(resource);
                 let finding = &mut self.findings[self.resources[&(resource.kind, resource.id())].0];
                 match verdict {
@@ -191,10 +195,10 @@ impl Check {
     }
 
     fn review_synced(&mut self, owners: &Owners) {
-        let settings: Vec<_> = self.world.datacenters.iter().filter_map(|it| it.spec.sync_to_catalog()).collect();
+        let settings: Vec<_> = self.snapshot.datacenters.iter().filter_map(|it| it.spec.sync_to_catalog()).collect();
         for (at, service) in &self.synced {
             let undeclared = CachedNamespace { name: service.namespace.clone(), ..CachedNamespace::default() };
-            let namespace = self.world.namespaces.get(&service.namespace).map_or(&undeclared, |it| it.as_ref());
+            let namespace = self.snapshot.namespaces.get(&service.namespace).map_or(&undeclared, |it| it.as_ref());
             let finding = &mut self.findings[*at];
             match settings
                 .iter()
@@ -232,7 +236,7 @@ impl Check {
 
     fn is_http(&self, service: &str) -> bool {
         let protocol = |kind: Kind, target: &str, pointer: &str| {
-            let resource = self.world.kinds.get(&kind)?.resources.iter().find(|it| it.target == target)?;
+            let resource = self.snapshot.kinds.get(&kind)?.resources.iter().find(|it| it.target == target)?;
             let body: Value = resource.body()?.parse().ok()?;
             body.pointer(pointer)?.as_str().filter(|protocol| !protocol.is_empty()).map(str::to_owned)
         };

@@ -51,7 +51,7 @@ enum CertificateError {
 }
 
 /// Renews and publishes the certificate until all receivers are dropped.
-pub(super) async fn keep(
+pub(super) async fn run(
     client: Client,
     settings: Arc<OperatorSettings>,
     clock: Arc<dyn Clock>,
@@ -63,9 +63,9 @@ pub(super) async fn keep(
             Ok(data) => take_over(&client, &settings, data, &mut serving, &published).await,
             Err(error) => warn("failed to reconcile the webhook certificate", &error),
         }
-        let pause = if serving.is_some() { CHECK_INTERVAL } else { RETRY_INTERVAL };
+        let delay = if serving.is_some() { CHECK_INTERVAL } else { RETRY_INTERVAL };
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(delay) => {}
             () = published.closed() => return,
         }
     }
@@ -115,12 +115,12 @@ async fn look(
     let secrets = Api::<Secret>::namespaced(client.clone(), &settings.namespace);
     let params = PostParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PostParams::default() };
     let written = match secrets.get_opt(CERTIFICATE_SECRET).await? {
-        Some(found) if !is_due(&found, now) => Ok(found),
-        Some(found) => {
-            let previous = found.data.as_ref().and_then(|data| data.get("ca.crt").cloned());
+        Some(stored) if !is_due(&stored, now) => Ok(stored),
+        Some(stored) => {
+            let previous = stored.data.as_ref().and_then(|data| data.get("ca.crt").cloned());
             let mut renewed = make(settings, previous, now)?;
-            renewed.metadata.resource_version = found.resource_version();
-            renewed.metadata.owner_references = found.metadata.owner_references;
+            renewed.metadata.resource_version = stored.resource_version();
+            renewed.metadata.owner_references = stored.metadata.owner_references;
             secrets.replace(CERTIFICATE_SECRET, &params, &renewed).await
         }
         None => secrets.create(&params, &make(settings, None, now)?).await,
@@ -138,10 +138,10 @@ async fn look(
 
 fn is_due(secret: &Secret, now: SystemTime) -> bool {
     let due = secret.annotations().get(RENEW_AFTER).and_then(|text| text.parse::<Timestamp>().ok());
-    let whole = ["bundle.crt", "tls.crt", "tls.key"]
+    let is_complete = ["bundle.crt", "tls.crt", "tls.key"]
         .iter()
         .all(|key| secret.data.as_ref().is_some_and(|data| data.contains_key(*key)));
-    !whole || due.is_none_or(|due| SystemTime::from(due) <= now)
+    !is_complete || due.is_none_or(|due| SystemTime::from(due) <= now)
 }
 
 /// Issues a new CA and certificate. The bundle retains the previous CA for replicas that have not reloaded yet.
@@ -207,8 +207,8 @@ async fn set_bundle(
     bundle: &ByteString,
 ) -> Result<(), CertificateError> {
     let configurations = Api::<DynamicObject>::all_with(client.clone(), &kind);
-    let found = configurations.get(name).await?;
-    let (webhooks, bundle) = (found.data["webhooks"].as_array().into_iter().flatten(), json!(bundle));
+    let stored = configurations.get(name).await?;
+    let (webhooks, bundle) = (stored.data["webhooks"].as_array().into_iter().flatten(), json!(bundle));
     if webhooks.clone().all(|webhook| webhook["clientConfig"]["caBundle"] == bundle) {
         return Ok(());
     }

@@ -21,4 +21,4 @@ mod spec;
 mod transparent;
 mod upstreams;
 
-pub use decide::{Review, Surroundings, Verdict, review};
+pub use decide::{AdmissionContext, Review, Verdict, review};

@@ -82,7 +82,8 @@ pub(super) async fn serve(
         match accepted {
             Ok((stream, _)) => {
                 let Some(config) = credential.borrow().clone() else { continue };
-                let connection = answer(stream, TlsAcceptor::from(config), service.clone(), permit, tasks.clone());
+                let connection =
+                    serve_connection(stream, TlsAcceptor::from(config), service.clone(), permit, tasks.clone());
                 tasks.spawn_to_end(connection);
             }
             Err(error) => failures.rest(&error).await,
@@ -90,7 +91,7 @@ pub(super) async fn serve(
     }
 }
 
-async fn answer(
+async fn serve_connection(
     stream: TcpStream,
     acceptor: TlsAcceptor,
     service: TowerToHyperService<Router>,

@@ -17,11 +17,11 @@ use kube::core::admission::{AdmissionRequest, AdmissionResponse, AdmissionReview
 use lictor_crds::policy::CONSUL_GROUP;
 
 use crate::controllers::ReconcileError;
-use crate::controllers::policy::authorize::{Owners, depends_on_owner, judge};
+use crate::controllers::policy::authorize::{Owners, authorize, depends_on_owner};
 use crate::controllers::policy::enforcement::not_implemented;
 use crate::controllers::policy::owners::OwnerLookup;
 use crate::controllers::policy::resource::{DATACENTER, Problem, Reason, Resource};
-use crate::controllers::policy::snapshot::{World, full_name};
+use crate::controllers::policy::snapshot::{Snapshot, full_name};
 use crate::controllers::policy::watches::Watches;
 use crate::metrics::METRICS;
 use crate::servers::{Https, Pool, RequestPolicy, is_bootstrapped};
@@ -38,26 +38,26 @@ pub(crate) fn route<S>(client: Client, watches: Watches) -> MethodRouter<S> {
 }
 
 /// Decides on a resource that is created or updated. Returns a warning, or why it is rejected. Pure.
-pub(crate) fn review(mut world: World, resource: Resource, owners: &Owners) -> Result<Option<String>, Problem> {
+pub(crate) fn review(mut snapshot: Snapshot, resource: Resource, owners: &Owners) -> Result<Option<String>, Problem> {
     let kinds = [resource.kind];
-    let Some(listed) = world.kinds.get_mut(&resource.kind) else { return Ok(None) };
+    let Some(listed) = snapshot.kinds.get_mut(&resource.kind) else { return Ok(None) };
     let is_ours = listed.is_ours;
     listed.resources.retain(|other| other.target == resource.target && other.id() != resource.id());
     let resource = Arc::new(resource);
     listed.resources.push(resource.clone());
-    let datacenter = match world.place(&resource) {
+    let datacenter = match snapshot.datacenter_for(&resource) {
         Ok(datacenter) => datacenter,
         Err(_) if !is_ours && resource.kind.group() == CONSUL_GROUP => return Ok(None),
         Err(problem) => return resource.desired.clone().map(|_| Some(problem.message)),
     };
-    if !world.manages(datacenter, resource.kind) {
+    if !snapshot.manages(datacenter, resource.kind) {
         let fix = format!("set spec.config.mode: Manage in ConsulDatacenter {}", full_name(datacenter));
         let is_implicit = datacenter.spec.config.mode.is_none();
         return Ok(is_implicit.then(|| format!("Lictor ignores this resource, because its CRD is consul-k8s': {fix}")));
     }
     let holds = |it: &Resource| it.status.was_stored_in(datacenter);
-    let judgements = judge(&world, datacenter, &kinds, owners, &holds);
-    judgements.into_iter().filter(|it| Arc::ptr_eq(it.resource, &resource)).try_for_each(|it| it.verdict)?;
+    let decisions = authorize(&snapshot, datacenter, &kinds, owners, &holds);
+    decisions.into_iter().filter(|it| Arc::ptr_eq(it.resource, &resource)).try_for_each(|it| it.verdict)?;
     Ok(not_implemented(&resource).map(|problem| problem.message))
 }
 
@@ -75,14 +75,14 @@ async fn validate(
     let (started, mut response) = (tokio::time::Instant::now(), AdmissionResponse::from(&request));
     if let Some(resource) = changed(&request) {
         watches.synced().await;
-        let owners = match tokio::time::timeout(LOOKUP_TIMEOUT, owners(&client, &watches.world(), &resource)).await {
+        let owners = match tokio::time::timeout(LOOKUP_TIMEOUT, owners(&client, &watches.snapshot(), &resource)).await {
             Ok(Ok(owners)) => owners,
             Ok(Err(_)) | Err(_) => Owners::new(),
         };
-        let mut verdict = review(watches.world(), resource.clone(), &owners);
+        let mut verdict = review(watches.snapshot(), resource.clone(), &owners);
         if verdict.as_ref().is_err_and(|problem| matches!(problem.reason, Reason::NotPermitted | Reason::Conflict)) {
             tokio::time::sleep(CACHE_GRACE).await;
-            verdict = review(watches.world(), resource, &owners);
+            verdict = review(watches.snapshot(), resource, &owners);
         }
         match verdict {
             Ok(warning) => response.warnings = warning.map(|warning| vec![warning]),
@@ -104,8 +104,9 @@ fn changed(request: &AdmissionRequest<DynamicObject>) -> Option<Resource> {
     Resource::parse(new).filter(|resource| !resource.is_deleting)
 }
 
-async fn owners(client: &Client, world: &World, resource: &Resource) -> Result<Owners, ReconcileError> {
-    let datacenter = world.place(resource).ok().filter(|it| is_bootstrapped(it) && depends_on_owner(it, resource));
+async fn owners(client: &Client, snapshot: &Snapshot, resource: &Resource) -> Result<Owners, ReconcileError> {
+    let datacenter =
+        snapshot.datacenter_for(resource).ok().filter(|it| is_bootstrapped(it) && depends_on_owner(it, resource));
     let Some(datacenter) = datacenter else { return Ok(Owners::new()) };
     let mut pool = Pool::new(client.clone(), Arc::new(Https), RequestPolicy::DEFAULT);
     let servers = pool.servers(datacenter).await?;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::injector::annotations::INJECT;
 use super::injector::resources::depends_on_quota;
-use super::injector::{Review, Surroundings, Verdict, review};
+use super::injector::{AdmissionContext, Review, Verdict, review};
 use crate::k8s::cache::{CachedNamespace, Caches};
 use crate::metrics::METRICS;
 
@@ -79,9 +79,9 @@ impl Webhook {
         if let Some(cached) = self.caches.namespaces.get("", name).filter(is_current) {
             return Ok(cached);
         }
-        let found = timeout(READ_LIMIT, Api::<Namespace>::all(self.client.clone()).get(name)).await;
-        let found = found.map_err(|elapsed| elapsed.to_string())?.map_err(|error| error.to_string())?;
-        Ok(Arc::new((&found).into()))
+        let live = timeout(READ_LIMIT, Api::<Namespace>::all(self.client.clone()).get(name)).await;
+        let live = live.map_err(|elapsed| elapsed.to_string())?.map_err(|error| error.to_string())?;
+        Ok(Arc::new((&live).into()))
     }
 
     async fn review(&self, pod: &Pod, namespace: &CachedNamespace) -> Review {
@@ -92,7 +92,7 @@ impl Webhook {
         loop {
             let services = self.caches.services.in_namespace(&namespace.name);
             let (image, has_cni) = (self.image.as_str(), self.has_cni);
-            let surroundings = Surroundings {
+            let context = AdmissionContext {
                 datacenters: &datacenters,
                 namespace,
                 services: &services,
@@ -100,7 +100,7 @@ impl Webhook {
                 has_cni,
                 has_cpu_quota,
             };
-            let review = review(pod, &surroundings);
+            let review = review(pod, &context);
             if !review.awaits_service
                 || Instant::now() >= deadline
                 || timeout_at(deadline, changes.next()).await.is_err()

@@ -74,15 +74,15 @@ impl<'a> Stored<'a> {
 
     /// Writes what differs. After an error, what is stored is unknown and must be read again.
     pub(super) async fn write(&mut self, rows: Rows, header: &Header) -> Result<(), ServerError> {
-        let wanted = entries(rows, header);
-        let writes_header = self.entries.get(HEADER_KEY) != wanted.get(HEADER_KEY);
-        for operations in transactions(&self.entries, &wanted) {
+        let desired = entries(rows, header);
+        let writes_header = self.entries.get(HEADER_KEY) != desired.get(HEADER_KEY);
+        for operations in transactions(&self.entries, &desired) {
             self.servers.send(Request::put("/v1/txn", &[], Value::from(operations).to_string())).await?;
         }
         if !self.entries.contains_key(HEADER_KEY) {
-            tracing::info!(addresses = wanted.len() - 1, "published the address table");
+            tracing::info!(addresses = desired.len() - 1, "published the address table");
         }
-        self.entries = wanted;
+        self.entries = desired;
         if writes_header {
             self.header_index = self.read_header_index().await?;
         }
@@ -109,10 +109,10 @@ pub(super) fn entries(rows: Rows, header: &Header) -> Entries {
     rows.into_iter().map(entry).chain([(HEADER_KEY.to_owned(), STANDARD.encode(encode(header)))]).collect()
 }
 
-/// The transactions that turn `stored` into `wanted`. The header comes last, because it marks the table as complete.
-pub(super) fn transactions(stored: &Entries, wanted: &Entries) -> Vec<Vec<Value>> {
-    let deleted = stored.keys().filter(|key| !wanted.contains_key(*key)).map(|key| ("delete", key, ""));
-    let changed = wanted.iter().filter(|(key, value)| stored.get(*key) != Some(value));
+/// The transactions that turn `stored` into `desired`. The header comes last, because it marks the table as complete.
+pub(super) fn transactions(stored: &Entries, desired: &Entries) -> Vec<Vec<Value>> {
+    let deleted = stored.keys().filter(|key| !desired.contains_key(*key)).map(|key| ("delete", key, ""));
+    let changed = desired.iter().filter(|(key, value)| stored.get(*key) != Some(value));
     let mut operations: Vec<_> = changed.map(|(key, value)| ("set", key, value.as_str())).chain(deleted).collect();
     operations.sort_by_key(|(_, key, _)| *key == HEADER_KEY);
     let (mut transactions, mut bytes) = (Vec::<Vec<Value>>::new(), 0);

@@ -39,8 +39,8 @@ pub(super) async fn reconcile(pass: &Pass<'_>) -> Vec<Result<Duration, ApiError>
             continue;
         } else {
             // Keys differ only by the second and the index, so two Jobs on one store could write the same file.
-            let ahead = running.iter().find(|other| other.spec.store == backup.spec.store).copied();
-            let advanced = advance(pass, backup, ahead).await;
+            let blocker = running.iter().find(|other| other.spec.store == backup.spec.store).copied();
+            let advanced = advance(pass, backup, blocker).await;
             if matches!(advanced, Ok(Phase::Running) | Err(_)) {
                 running.push(backup);
             }
@@ -68,11 +68,11 @@ fn is_held(backup: &ConsulBackup) -> bool {
     backup.finalizers().iter().any(|finalizer| finalizer == FINALIZER)
 }
 
-async fn advance(pass: &Pass<'_>, backup: &ConsulBackup, ahead: Option<&ConsulBackup>) -> Result<Phase, ApiError> {
+async fn advance(pass: &Pass<'_>, backup: &ConsulBackup, blocker: Option<&ConsulBackup>) -> Result<Phase, ApiError> {
     let (name, target) = (job::name(backup, "save"), &backup.spec.datacenter_name);
     let progress = match pass.follow(&name, phase(backup), target).await? {
         Some(progress) => progress,
-        None => pass.limit(backup, start(pass, backup, ahead).await?),
+        None => pass.limit(backup, start(pass, backup, blocker).await?),
     };
     let mut status = backup.status.clone().unwrap_or_default();
     let mut done = String::new();
@@ -96,13 +96,13 @@ async fn advance(pass: &Pass<'_>, backup: &ConsulBackup, ahead: Option<&ConsulBa
     Ok(status.phase)
 }
 
-async fn start(pass: &Pass<'_>, backup: &ConsulBackup, ahead: Option<&ConsulBackup>) -> Result<Progress, ApiError> {
+async fn start(pass: &Pass<'_>, backup: &ConsulBackup, blocker: Option<&ConsulBackup>) -> Result<Progress, ApiError> {
     let datacenter = match pass.serving(&backup.spec.datacenter_name) {
         Ok(datacenter) => datacenter,
         Err(problem) => return Ok(Progress::Waiting(problem)),
     };
-    if let Some(ahead) = ahead {
-        let message = format!("ConsulBackup {} is writing to the same store", ahead.name_any());
+    if let Some(blocker) = blocker {
+        let message = format!("ConsulBackup {} is writing to the same store", blocker.name_any());
         return Ok(Progress::Waiting(Problem::new(Reason::Queued, message)));
     }
     let action = Action::Save { servers: job::servers(datacenter), datacenter: datacenter.spec.datacenter.clone() };

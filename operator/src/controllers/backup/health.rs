@@ -16,7 +16,7 @@ const GRACE_SECONDS: i64 = 60 * 60;
 #[derive(Debug, PartialEq)]
 pub(crate) struct Health {
     pub last: Option<LastBackup>,
-    /// The status, reason and message of `BackupHealthy`, unless nobody has asked for a backup.
+    /// The status, reason and message of `BackupHealthy`, unless no backup is configured.
     pub condition: Option<(Option<bool>, &'static str, String)>,
 }
 

@@ -10,7 +10,7 @@ use lictor_identity::SealKey;
 
 use super::job::{self, Jobs, Progress};
 use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, awaits_restore, backups};
-use crate::backup_job::task::{Action, Problem, Reason, Task, Wanted};
+use crate::backup_job::task::{Action, Problem, Reason, SnapshotRef, Task};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::Names;
 
@@ -22,8 +22,8 @@ pub(super) async fn reconcile(pass: &Pass<'_>) -> Vec<Result<Duration, ApiError>
     let mut running: Vec<_> = pass.restores.iter().filter(|it| phase(it) == Phase::Running).collect();
     let mut results = Vec::new();
     for restore in pass.restores.iter().filter(|it| it.metadata.deletion_timestamp.is_none() && !phase(it).is_final()) {
-        let ahead = running.iter().find(|other| other.spec.datacenter_name == restore.spec.datacenter_name).copied();
-        let advanced = advance(pass, restore, ahead).await;
+        let blocker = running.iter().find(|other| other.spec.datacenter_name == restore.spec.datacenter_name).copied();
+        let advanced = advance(pass, restore, blocker).await;
         if matches!(advanced, Ok(Phase::Running) | Err(_)) {
             running.push(restore);
         }
@@ -49,10 +49,10 @@ pub(crate) async fn locate(
     jobs: &Jobs<'_>,
     source: &Source,
     seal_key_id: Option<String>,
-) -> Result<Result<(Store, Wanted), Problem>, ApiError> {
+) -> Result<Result<(Store, SnapshotRef), Problem>, ApiError> {
     let Some(name) = &source.backup_name else {
-        let wanted = Wanted { key: source.key.clone().unwrap_or_default(), sha256: None, seal_key_id };
-        return Ok(Ok((source.store.clone().unwrap_or_default(), wanted)));
+        let snapshot = SnapshotRef { key: source.key.clone().unwrap_or_default(), sha256: None, seal_key_id };
+        return Ok(Ok((source.store.clone().unwrap_or_default(), snapshot)));
     };
     let backup = jobs.api::<ConsulBackup>().get_opt(name).await.map_err(ApiError::of("read ConsulBackup", name))?;
     let state = match backup {
@@ -60,7 +60,7 @@ pub(crate) async fn locate(
         Some(backup) if backup.metadata.deletion_timestamp.is_some() => "is being deleted",
         Some(backup) if backups::phase(&backup) == Phase::Failed => "has failed",
         Some(backup) => match backup.status.and_then(|status| Some((status.key?, status.sha256))) {
-            Some((key, sha256)) => return Ok(Ok((backup.spec.store, Wanted { key, sha256, seal_key_id }))),
+            Some((key, sha256)) => return Ok(Ok((backup.spec.store, SnapshotRef { key, sha256, seal_key_id }))),
             None => "has not completed",
         },
     };
@@ -77,11 +77,11 @@ fn phase(restore: &ConsulRestore) -> Phase {
     restore.status.as_ref().map(|status| status.phase).unwrap_or_default()
 }
 
-async fn advance(pass: &Pass<'_>, restore: &ConsulRestore, ahead: Option<&ConsulRestore>) -> Result<Phase, ApiError> {
+async fn advance(pass: &Pass<'_>, restore: &ConsulRestore, blocker: Option<&ConsulRestore>) -> Result<Phase, ApiError> {
     let (name, target) = (job::name(restore, "restore"), &restore.spec.datacenter_name);
     let mut progress = match pass.follow(&name, phase(restore), target).await? {
         Some(progress) => progress,
-        None => pass.limit(restore, start(pass, restore, ahead).await?),
+        None => pass.limit(restore, start(pass, restore, blocker).await?),
     };
     let mut status = restore.status.clone().unwrap_or_default();
     let mut done = String::new();
@@ -109,7 +109,11 @@ async fn advance(pass: &Pass<'_>, restore: &ConsulRestore, ahead: Option<&Consul
     Ok(status.phase)
 }
 
-async fn start(pass: &Pass<'_>, restore: &ConsulRestore, ahead: Option<&ConsulRestore>) -> Result<Progress, ApiError> {
+async fn start(
+    pass: &Pass<'_>,
+    restore: &ConsulRestore,
+    blocker: Option<&ConsulRestore>,
+) -> Result<Progress, ApiError> {
     let target = &restore.spec.datacenter_name;
     let waiting = |reason, message: String| Ok(Progress::Waiting(Problem::new(reason, message)));
     let datacenter = match pass.serving(target) {
@@ -126,8 +130,8 @@ async fn start(pass: &Pass<'_>, restore: &ConsulRestore, ahead: Option<&ConsulRe
     if datacenter.spec.paused {
         return waiting(Reason::DatacenterNotReady, format!("ConsulDatacenter {target} is paused"));
     }
-    if let Some(ahead) = ahead {
-        return waiting(Reason::Queued, format!("ConsulRestore {} is running", ahead.name_any()));
+    if let Some(blocker) = blocker {
+        return waiting(Reason::Queued, format!("ConsulRestore {} is running", blocker.name_any()));
     }
     let secret = Names::of(datacenter).seal_key();
     let located = match pass.jobs.secret(&secret, SEAL_KEY).await?.and_then(|key| seal_key_id(&secret, &key)) {

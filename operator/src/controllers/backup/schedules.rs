@@ -65,7 +65,7 @@ impl Plan {
 
     /// The backups to delete, of `backups`, which are oldest first.
     fn expired<'a>(&self, backups: &[&'a ConsulBackup], now: Timestamp) -> Vec<&'a ConsulBackup> {
-        let newest_first = |wanted: Phase| backups.iter().rev().copied().filter(move |it| phase(it) == wanted);
+        let newest_first = |of_phase: Phase| backups.iter().rev().copied().filter(move |it| phase(it) == of_phase);
         let is_old = |backup: &ConsulBackup| {
             let age = completed_at(backup).and_then(|at| u64::try_from(now.as_second() - at.0.as_second()).ok());
             age.zip(self.max_age).is_some_and(|(age, limit)| age > limit.as_secs())

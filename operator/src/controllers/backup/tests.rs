@@ -28,23 +28,23 @@ impl Clock for TestClock {
 }
 
 /// A namespace with a datacenter that has a leader, and with the credentials of [`s3`].
-struct World {
+struct TestNamespace {
     api: FakeApi,
     clock: Arc<TestClock>,
     context: Context,
 }
 
-impl World {
+impl TestNamespace {
     fn new() -> Self {
         let (api, clock) = (FakeApi::default(), Arc::new(TestClock(Mutex::new(at("2030-03-01T00:30:00Z")))));
         let (image, events) = ("operator:2".to_owned(), Events::new(api.client(), "operator-0"));
         let context = Context { client: api.client(), image, events, clock: clock.clone() };
-        let world = Self { api, clock, context };
-        world.create("ConsulDatacenter", "dc1", json!({ "datacenter": "east", "image": "old:1" }));
-        world.patch("consuldatacenters/dc1", json!({ "status": { "leader": "dc1-server-0", "serverCa": "PEM" } }));
-        hold_secret(&world.api, "s3", json!({ "AWS_ACCESS_KEY_ID": "YQ==", "AWS_SECRET_ACCESS_KEY": "Yg==" }));
-        hold_secret(&world.api, "dc1-seal-key", json!({ "seal.key": SEAL_KEY_DATA }));
-        world
+        let fixture = Self { api, clock, context };
+        fixture.create("ConsulDatacenter", "dc1", json!({ "datacenter": "east", "image": "old:1" }));
+        fixture.patch("consuldatacenters/dc1", json!({ "status": { "leader": "dc1-server-0", "serverCa": "PEM" } }));
+        hold_secret(&fixture.api, "s3", json!({ "AWS_ACCESS_KEY_ID": "YQ==", "AWS_SECRET_ACCESS_KEY": "Yg==" }));
+        hold_secret(&fixture.api, "dc1-seal-key", json!({ "seal.key": SEAL_KEY_DATA }));
+        fixture
     }
 
     fn now(&self) -> Timestamp {

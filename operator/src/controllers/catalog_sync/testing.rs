@@ -46,7 +46,7 @@ pub(super) fn cached(service: Value) -> Arc<CachedService> {
 /// Asserts that the problems are exactly those that contain these strings, in order.
 #[track_caller]
 pub(super) fn assert_problems(outcome: &Outcome, expected: &[&str]) {
-    let found: Vec<String> = outcome.problems.iter().map(|it| format!("{:?} {}", it.severity, it.line())).collect();
-    let matches = found.len() == expected.len() && found.iter().zip(expected).all(|(line, part)| line.contains(part));
-    assert!(matches, "expected {expected:#?}, found {found:#?}");
+    let actual: Vec<String> = outcome.problems.iter().map(|it| format!("{:?} {}", it.severity, it.line())).collect();
+    let matches = actual.len() == expected.len() && actual.iter().zip(expected).all(|(line, part)| line.contains(part));
+    assert!(matches, "expected {expected:#?}, found {actual:#?}");
 }

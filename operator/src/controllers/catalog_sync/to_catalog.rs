@@ -37,7 +37,7 @@ const BUSY_RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What outlives a failed attempt.
 #[derive(Default)]
-struct Memory {
+struct JobState {
     owners: Owners,
     nodes: Option<Demand>,
 }
@@ -46,9 +46,9 @@ struct Memory {
 pub(super) async fn run(job: &Job<'_>) {
     let settings = job.datacenter.spec.sync_to_catalog();
     let _slices = settings.map(|_| job.context.caches.slices.demand());
-    let (mut pool, mut memory) = (job.pool(), Memory::default());
+    let (mut pool, mut state) = (job.pool(), JobState::default());
     while job.is_current() {
-        match attempt(job, &mut pool, settings, &mut memory).await {
+        match attempt(job, &mut pool, settings, &mut state).await {
             Ok(()) => return,
             Err(error) => job.failed(error).await,
         }
@@ -59,44 +59,44 @@ async fn attempt(
     job: &Job<'_>,
     pool: &mut Pool,
     settings: Option<&ToCatalog>,
-    memory: &mut Memory,
+    state: &mut JobState,
 ) -> Result<(), SyncError> {
     let servers = job.connect(pool).await?;
     // The cache may lack what the previous job recorded.
     let Names { namespace, name } = Names::of(&job.datacenter);
     let live = Api::<ConsulDatacenter>::namespaced(job.context.client.clone(), &namespace).get(&name).await?;
     let recorded = Direction::ToCatalog.progress(&live).and_then(|progress| progress.node_name.as_ref());
-    let wanted = settings.map(|settings| &settings.node_name);
-    if recorded != wanted {
+    let desired = settings.map(|settings| &settings.node_name);
+    if recorded != desired {
         if let Some(node) = recorded {
             store::remove(servers, node).await?;
             tracing::info!(node, datacenter = name, "deregistered the instances of catalog sync");
         }
-        report::patch(job, json!({ "nodeName": wanted })).await?;
+        report::patch(job, json!({ "nodeName": desired })).await?;
     }
     match settings {
-        Some(settings) => sync(job, servers, settings, memory).await,
+        Some(settings) => sync(job, servers, settings, state).await,
         None => Ok(()),
     }
 }
 
-async fn sync(job: &Job<'_>, servers: &Servers, settings: &ToCatalog, memory: &mut Memory) -> Result<(), SyncError> {
+async fn sync(job: &Job<'_>, servers: &Servers, settings: &ToCatalog, state: &mut JobState) -> Result<(), SyncError> {
     let Caches { namespaces, services, slices, .. } = &job.context.caches;
     let nodes = &job.context.nodes;
     let mut changes = (namespaces.changes(), services.changes(), slices.changes(), nodes.changes());
-    let mut stored = read(servers, settings, memory).await?;
+    let mut stored = read(servers, settings, state).await?;
     let mut taken = stored.taken(servers).await?;
     let (mut read_at, mut checked_at) = (Instant::now(), Instant::now());
     // The objects of the last pass; `None` after a change of any other input.
     let mut synced: Option<Objects> = None;
     let (mut has_changed, mut is_busy) = (true, false);
     while job.is_current() {
-        let objects = if has_changed || synced.is_none() { Some(objects(job, settings, memory).await?) } else { None };
+        let objects = if has_changed || synced.is_none() { Some(objects(job, settings, state).await?) } else { None };
         if let Some(objects) = objects.filter(|objects| !objects.is_same_as(synced.as_ref())) {
             job.reconciles.begin();
             let (services, slices, node) = (&objects.services, &objects.slices, |name: &str| nodes.get("", name));
             let plan_with = |taken: &Taken| {
-                plan::plan(&Sources { settings, services, slices, node: &node, taken, owners: &memory.owners })
+                plan::plan(&Sources { settings, services, slices, node: &node, taken, owners: &state.owners })
             };
             let mut plan = plan_with(&taken);
             if stored.lacks_name_of(&plan) {
@@ -107,7 +107,7 @@ async fn sync(job: &Job<'_>, servers: &Servers, settings: &ToCatalog, memory: &m
                 }
             }
             is_busy |= stored.write(servers, &plan).await?;
-            (memory.owners, synced) = (plan.owners, Some(objects));
+            (state.owners, synced) = (plan.owners, Some(objects));
             job.succeeded(plan.outcome);
         }
         if has_changed {
@@ -125,7 +125,7 @@ async fn sync(job: &Job<'_>, servers: &Servers, settings: &ToCatalog, memory: &m
         if checked_at.elapsed() >= CHECK_INTERVAL {
             let interval = if std::mem::take(&mut is_busy) { BUSY_RESYNC_INTERVAL } else { RESYNC_INTERVAL };
             if read_at.elapsed() >= interval && stored.has_changed(servers).await? {
-                (stored, read_at, synced) = (read(servers, settings, memory).await?, Instant::now(), None);
+                (stored, read_at, synced) = (read(servers, settings, state).await?, Instant::now(), None);
             }
             let before = std::mem::replace(&mut taken, stored.taken(servers).await?);
             synced = synced.filter(|_| before == taken);
@@ -135,20 +135,20 @@ async fn sync(job: &Job<'_>, servers: &Servers, settings: &ToCatalog, memory: &m
     Ok(())
 }
 
-async fn read(servers: &Servers, settings: &ToCatalog, memory: &mut Memory) -> Result<Stored, SyncError> {
+async fn read(servers: &Servers, settings: &ToCatalog, state: &mut JobState) -> Result<Stored, SyncError> {
     let stored = Stored::read(servers, &settings.node_name).await?;
     if stored.has_agent {
         // Its anti-entropy would deregister every instance again.
         return Err(SyncError::NodeTaken(settings.node_name.clone()));
     }
     for (name, namespace) in &stored.owners {
-        memory.owners.entry(name.clone()).or_insert_with(|| namespace.clone());
+        state.owners.entry(name.clone()).or_insert_with(|| namespace.clone());
     }
     Ok(stored)
 }
 
 /// The objects of the synced namespaces, without mirrors. Also starts or stops the watch of nodes.
-async fn objects(job: &Job<'_>, settings: &ToCatalog, memory: &mut Memory) -> Result<Objects, SyncError> {
+async fn objects(job: &Job<'_>, settings: &ToCatalog, state: &mut JobState) -> Result<Objects, SyncError> {
     let (caches, nodes) = (&job.context.caches, &job.context.nodes);
     let selector = Namespaces::of(settings).map_err(SyncError::Selector)?;
     let mut slices = listed(&caches.slices, "EndpointSlices").await?;
@@ -157,10 +157,10 @@ async fn objects(job: &Job<'_>, settings: &ToCatalog, memory: &mut Memory) -> Re
     services.retain(|service| service.sync.mirror.is_none() && namespaces.contains(&service.namespace));
     slices.retain(|slice| slice.mirror.is_none() && namespaces.contains(&slice.namespace));
     if services.iter().any(|it| it.sync.kind == ServiceKind::NodePort && definition::is_selected(it, settings)) {
-        memory.nodes.get_or_insert_with(|| nodes.demand());
+        state.nodes.get_or_insert_with(|| nodes.demand());
         listed(nodes, "nodes").await?;
     } else {
-        memory.nodes = None;
+        state.nodes = None;
     }
     Ok(Objects { services, slices })
 }

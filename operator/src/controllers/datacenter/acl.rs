@@ -57,21 +57,21 @@ impl Acls {
     }
 
     /// Attaches or detaches the read policy of the anonymous token. Its other policies stay.
-    pub(super) async fn sync_anonymous_read(&self, is_wanted: bool) -> Result<(), ServerError> {
+    pub(super) async fn sync_anonymous_read(&self, is_enabled: bool) -> Result<(), ServerError> {
         // A secondary's anonymous token is a copy of the primary's.
         if self.is_secondary {
             return Ok(());
         }
-        if is_wanted {
+        if is_enabled {
             self.sync_policy(&ANONYMOUS_READ).await?;
         }
         let mut token = self.servers.at(self.leader).get(ANONYMOUS_TOKEN).await?;
-        if links(&token, &ANONYMOUS_READ) == is_wanted {
+        if links(&token, &ANONYMOUS_READ) == is_enabled {
             return Ok(());
         }
         let mut policies = token["Policies"].as_array().cloned().unwrap_or_default();
         policies.retain(|link| link["Name"] != ANONYMOUS_READ.name);
-        policies.extend(is_wanted.then(|| json!({ "Name": ANONYMOUS_READ.name })));
+        policies.extend(is_enabled.then(|| json!({ "Name": ANONYMOUS_READ.name })));
         token["Policies"] = policies.into();
         self.put(ANONYMOUS_TOKEN, token).await
     }
@@ -145,8 +145,8 @@ impl Acls {
 
     async fn sync_policy(&self, Policy { name, rules }: &Policy<'_>) -> Result<(), ServerError> {
         let path = match self.find(&format!("/v1/acl/policy/name/{name}")).await? {
-            Some(found) if found["Rules"] == *rules => return Ok(()),
-            Some(found) => format!("/v1/acl/policy/{}", found["ID"].as_str().unwrap_or_default()),
+            Some(stored) if stored["Rules"] == *rules => return Ok(()),
+            Some(stored) => format!("/v1/acl/policy/{}", stored["ID"].as_str().unwrap_or_default()),
             None => "/v1/acl/policy".to_owned(),
         };
         self.put(&path, json!({ "Name": name, "Description": "Managed by the Lictor operator", "Rules": rules })).await
@@ -156,7 +156,7 @@ impl Acls {
     async fn find(&self, path: &str) -> Result<Option<Value>, ServerError> {
         match self.servers.at(self.leader).get(path).await {
             Err(error) if error.to_string().contains("ACL not found") => Ok(None),
-            found => found.map(Some),
+            stored => stored.map(Some),
         }
     }
 

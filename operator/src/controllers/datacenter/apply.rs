@@ -30,8 +30,8 @@ pub(super) struct Applied {
 }
 
 /// Applies all resources, Secrets first: a server must not start before its permanent keys are stored.
-pub(super) async fn apply(pass: &Pass<'_>, wanted: &Desired) -> Result<Applied, ApiError> {
-    let Desired { retained_secrets, objects, services, stateful_set } = wanted;
+pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied, ApiError> {
+    let Desired { retained_secrets, objects, services, stateful_set } = desired;
     for secret in retained_secrets {
         put_retained(pass, secret).await?;
     }
@@ -93,7 +93,7 @@ async fn is_foreign_alias(pass: &Pass<'_>, name: &String) -> Result<bool, ApiErr
 pub(super) async fn put(pass: &Pass<'_>, Object { resource, name, body }: &Object) -> Result<DynamicObject, ApiError> {
     let objects = Api::<DynamicObject>::namespaced_with(pass.context.client.clone(), &pass.names.namespace, resource);
     let (key, digest) = (format!("{} {name}", resource.kind), digest(body));
-    let last = pass.context.memory.with(pass.datacenter, |notes| notes.applied.get(&key).cloned());
+    let last = pass.context.cache.with(pass.datacenter, |entry| entry.applied.get(&key).cloned());
     if let Some((_, version)) = last.filter(|(applied, _)| *applied == digest)
         && let Some(stored) = objects.get_opt(name).await.map_err(ApiError::of("read", &key))?
         && stored.resource_version() == version
@@ -102,21 +102,21 @@ pub(super) async fn put(pass: &Pass<'_>, Object { resource, name, body }: &Objec
     }
     let params = PatchParams::apply(FIELD_MANAGER).force();
     let stored = objects.patch(name, &params, &Patch::Apply(body)).await.map_err(ApiError::of("apply", &key))?;
-    pass.context.memory.with(pass.datacenter, |notes| notes.applied.insert(key, (digest, stored.resource_version())));
+    pass.context.cache.with(pass.datacenter, |entry| entry.applied.insert(key, (digest, stored.resource_version())));
     Ok(stored)
 }
 
-/// Deletes the datacenter's Services that are no longer wanted, or that need another cluster IP, which is immutable.
-async fn prune_services(pass: &Pass<'_>, wanted: &[Service]) -> Result<(), ApiError> {
+/// Deletes the datacenter's Services that are no longer desired, or that need another cluster IP, which is immutable.
+async fn prune_services(pass: &Pass<'_>, desired: &[Service]) -> Result<(), ApiError> {
     let services = pass.api::<Service>();
     let stored = services.list(&ListParams::default().labels(&pass.names.selector_text())).await;
     let address = |service: &Service| service.spec.as_ref().and_then(|spec| spec.cluster_ip.clone());
     for service in stored.map_err(ApiError::of("list the Services of", &pass.names.name))? {
         let name = service.name_any();
-        let fits = |wanted: &Service| {
-            wanted.name_any() == name && address(wanted).is_none_or(|fixed| Some(fixed) == address(&service))
+        let fits = |desired: &Service| {
+            desired.name_any() == name && address(desired).is_none_or(|fixed| Some(fixed) == address(&service))
         };
-        if pass.owns(&service.metadata) && !wanted.iter().any(fits) {
+        if pass.owns(&service.metadata) && !desired.iter().any(fits) {
             let deleted = services.delete(&name, &same_uid(service.uid())).await;
             deleted.map_err(ApiError::of("delete Service", &name))?;
         }

@@ -21,7 +21,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 pub(super) use self::recovery_job::recovery_job;
-use super::fetch::{FoundSecret, Observed, SecretData};
+use super::fetch::{Observed, ObservedSecret, SecretData};
 use super::keys::{self, Keys};
 use super::validate::ValidationError;
 use crate::k8s::names::{Names, owned_metadata, retained_metadata};
@@ -50,7 +50,7 @@ pub(super) struct RetainedSecret {
     /// The data, if this reconcile generated or changed it.
     pub data: Option<BTreeMap<String, ByteString>>,
     /// The Secret as it was read.
-    pub stored: Option<FoundSecret>,
+    pub stored: Option<ObservedSecret>,
 }
 
 /// How many servers there are.
@@ -83,17 +83,17 @@ pub(super) fn check(
 pub(super) fn build(
     datacenter: &ConsulDatacenter,
     settings: &OperatorSettings,
-    found: &Observed,
+    observed: &Observed,
     keys: &Keys,
     size: Size,
 ) -> Result<Desired, ValidationError> {
     let names = Names::of(datacenter);
     let mut retained_secrets = vec![
-        retained_secret(datacenter, names.server_ca(), &keys.server_ca, &found.keys.server_ca),
-        retained_secret(datacenter, names.seal_key(), &keys.seal_key, &found.keys.seal_key),
-        retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &found.keys.bootstrap_token),
+        retained_secret(datacenter, names.server_ca(), &keys.server_ca, &observed.keys.server_ca),
+        retained_secret(datacenter, names.seal_key(), &keys.seal_key, &observed.keys.seal_key),
+        retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &observed.keys.bootstrap_token),
     ];
-    retained_secrets.extend(wan::secret(datacenter, &keys.federation, &found.keys.wan_state));
+    retained_secrets.extend(wan::secret(datacenter, &keys.federation, &observed.keys.wan_state));
     let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
     let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
     server_tls.annotations_mut().extend(annotations);
@@ -112,7 +112,7 @@ pub(super) fn build(
         objects.push(Object::of(&owned_secret(datacenter, names.dns_token(), &data)));
     }
     let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys))?;
-    let stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, found.stateful_set.as_ref());
+    let stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, observed.stateful_set.as_ref());
     let services = [network::services(datacenter), wan::services(datacenter, size.servers)].concat();
     Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
 }
@@ -127,7 +127,7 @@ fn retained_secret(
     datacenter: &ConsulDatacenter,
     name: String,
     data: &Option<SecretData>,
-    stored: &Option<FoundSecret>,
+    stored: &Option<ObservedSecret>,
 ) -> RetainedSecret {
     let metadata = match datacenter.spec.deletion_policy {
         DeletionPolicy::Retain => retained_metadata(datacenter, name),

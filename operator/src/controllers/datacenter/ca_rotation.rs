@@ -8,10 +8,10 @@ use kube::Api;
 use kube::api::{DeleteParams, DynamicObject, ListParams};
 use lictor_crds::datacenter::{TlsPhase, TlsStatus};
 
-use super::conditions::Row;
+use super::conditions::Condition;
 use super::flow::Flow;
 use super::keys::KeysError;
-use super::server_ca::{Authority, Ca, Origin, Progress};
+use super::server_ca::{Ca, CaState, Origin, Progress};
 use super::status::Outcome;
 use super::{Error, Pass, apply, certificate, federation};
 use crate::k8s::error::ApiError;
@@ -27,53 +27,55 @@ const PAGE_SIZE: u32 = 100;
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Returns the state of the CA that this reconcile should store. Stops if a new datacenter has no CA yet.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<Authority>, Error> {
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<CaState>, Error> {
     let (spec, secret) = (&pass.datacenter.spec, pass.names.server_ca());
-    let stored = pass.found.keys.server_ca.as_ref().map(|found| Authority::read(&found.data)).transpose();
+    let stored = pass.observed.keys.server_ca.as_ref().map(|observed| CaState::read(&observed.data)).transpose();
     let stored = stored.map_err(|key| KeysError::Incomplete { secret: secret.clone(), key })?;
-    let in_secret = |source| KeysError::Authority { secret: secret.clone(), source };
+    let in_secret = |source| KeysError::Ca { secret: secret.clone(), source };
     sync_cert_manager(pass, stored.as_ref()).await?;
-    let given = certificate::given_ca(pass.datacenter, &pass.found.keys, pass.now);
-    let unusable = given.as_ref().err().map(|why| Row::new("TLSReady", false, "CaUnusable", why));
+    let given = certificate::given_ca(pass.datacenter, &pass.observed.keys, pass.now);
+    let unusable = given.as_ref().err().map(|why| Condition::new("TLSReady", false, "CaUnusable", why));
     let mut stale_pods = outcome.status.tls.as_ref().map_or(0, |tls| tls.stale_pods);
     let mut lagging = Vec::new();
-    let authority = match (stored, given) {
-        (None, Ok(given)) => Authority::create(spec, given, pass.now).map_err(in_secret)?,
+    let ca_state = match (stored, given) {
+        (None, Ok(given)) => CaState::create(spec, given, pass.now).map_err(in_secret)?,
         (None, Err(why)) => {
-            outcome.obstacle = Some(("CaUnusable", why));
-            outcome.rows.extend(unusable);
+            outcome.blocker = Some(("CaUnusable", why));
+            outcome.conditions.extend(unusable);
             return Ok(Flow::Stop { reason: "there is no usable server CA" });
         }
-        (Some(mut authority), given) => {
-            if let Some(next) = authority.next() {
-                if authority.record.phase == TlsPhase::DropOld {
+        (Some(mut ca_state), given) => {
+            if let Some(next) = ca_state.next() {
+                if ca_state.record.phase == TlsPhase::DropOld {
                     lagging = federation::lagging_secondaries(pass, next).await;
                 }
-                let progress = progress(pass, outcome, next, authority.record.phase).await?;
+                let progress = progress(pass, outcome, next, ca_state.record.phase).await?;
                 let progress = Progress { is_federated: lagging.is_empty(), ..progress };
                 stale_pods = progress.stale_pods.unwrap_or(stale_pods);
-                authority.advance(progress);
+                ca_state.advance(progress);
             } else if let Ok(given) = given {
-                authority.start(spec, given, pass.now).map_err(in_secret)?;
+                ca_state.start(spec, given, pass.now).map_err(in_secret)?;
             }
-            authority
+            ca_state
         }
     };
-    let not_after = authority.issuing().0.not_after().map_err(in_secret)?;
+    let not_after = ca_state.issuing().0.not_after().map_err(in_secret)?;
     let status =
-        TlsStatus { phase: authority.record.phase, ca_not_after: whole_second(not_after).to_string(), stale_pods };
-    outcome.rows.push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging)));
+        TlsStatus { phase: ca_state.record.phase, ca_not_after: whole_second(not_after).to_string(), stale_pods };
+    outcome
+        .conditions
+        .push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging)));
     outcome.status.tls = Some(status);
-    outcome.status.server_ca = Some(authority.bundle().trim().to_owned());
-    Ok(Flow::Continue(authority))
+    outcome.status.server_ca = Some(ca_state.bundle().trim().to_owned());
+    Ok(Flow::Continue(ca_state))
 }
 
 /// Applies cert-manager's Certificate, or deletes it when the spec no longer names an issuer.
-async fn sync_cert_manager(pass: &Pass<'_>, stored: Option<&Authority>) -> Result<(), ApiError> {
+async fn sync_cert_manager(pass: &Pass<'_>, stored: Option<&CaState>) -> Result<(), ApiError> {
     if let Some(issuer) = &pass.datacenter.spec.tls.issuer_ref {
         return apply::put(pass, &certificate::cert_manager_object(pass.datacenter, issuer)).await.map(drop);
     }
-    if stored.is_none_or(|authority| authority.record.origin != Origin::Issuer) {
+    if stored.is_none_or(|ca_state| ca_state.record.origin != Origin::Issuer) {
         return Ok(());
     }
     let (client, resource) = (pass.context.client.clone(), certificate::cert_manager_resource());
@@ -86,11 +88,11 @@ async fn sync_cert_manager(pass: &Pass<'_>, stored: Option<&Authority>) -> Resul
 
 async fn progress(pass: &Pass<'_>, outcome: &Outcome, next: &Ca, phase: TlsPhase) -> Result<Progress, ApiError> {
     let is_published = outcome.status.server_ca.as_ref().is_some_and(|pem| pem.contains(next.certificate.trim()));
-    let counted_at = pass.context.memory.with(pass.datacenter, |notes| notes.stale_pods_counted_at);
+    let counted_at = pass.context.cache.with(pass.datacenter, |entry| entry.stale_pods_counted_at);
     let mut stale_pods = None;
     if is_published && counted_at.is_none_or(|at| at + RECOUNT_INTERVAL <= pass.now) {
         stale_pods = Some(count_stale_pods(pass, next).await?);
-        pass.context.memory.with(pass.datacenter, |notes| notes.stale_pods_counted_at = Some(pass.now));
+        pass.context.cache.with(pass.datacenter, |entry| entry.stale_pods_counted_at = Some(pass.now));
     }
     let is_served = phase == TlsPhase::IssueNew && is_served(pass, &next.certificate).await;
     Ok(Progress { is_published, is_rolled_out: outcome.is_rolled_out(), is_served, stale_pods, is_federated: false })
@@ -130,7 +132,11 @@ async fn count_stale_pods(pass: &Pass<'_>, ca: &Ca) -> Result<i32, ApiError> {
     }
 }
 
-fn condition(TlsStatus { phase, ca_not_after, stale_pods }: &TlsStatus, is_expiring: bool, lagging: &[String]) -> Row {
+fn condition(
+    TlsStatus { phase, ca_not_after, stale_pods }: &TlsStatus,
+    is_expiring: bool,
+    lagging: &[String],
+) -> Condition {
     let mut restart = match stale_pods {
         0 => String::new(),
         count => format!("; {count} injected pods trust only the old CA and need a restart"),
@@ -147,5 +153,5 @@ fn condition(TlsStatus { phase, ca_not_after, stale_pods }: &TlsStatus, is_expir
         TlsPhase::IssueNew => ("IssueNew", format!("waiting for the servers to load the new certificate{restart}")),
         TlsPhase::DropOld => ("DropOld", format!("the servers use the new CA{restart}")),
     };
-    Row::new("TLSReady", reason == "Stable", reason, message)
+    Condition::new("TLSReady", reason == "Stable", reason, message)
 }

@@ -11,9 +11,9 @@ use rustls_pki_types::UnixTime;
 use serde_json::json;
 
 use super::build::Object;
-use super::fetch::{FoundKeys, FoundSecret, SecretData};
+use super::fetch::{ObservedKeys, ObservedSecret, SecretData};
 use super::keys::{secret, text};
-use super::server_ca::{Authority, Ca, normalized};
+use super::server_ca::{Ca, CaState, normalized};
 use crate::k8s::digest::digest;
 use crate::k8s::names::{DNS_DOMAIN, Names, RENEW_AFTER, owned_metadata};
 use crate::k8s::time::whole_second;
@@ -37,17 +37,17 @@ pub(super) struct Certificate {
 /// The CA that the spec names, or `None` if the operator generates it. The error says why it cannot be used.
 pub(super) fn given_ca(
     datacenter: &ConsulDatacenter,
-    found: &FoundKeys,
+    observed: &ObservedKeys,
     now: SystemTime,
 ) -> Result<Option<Ca>, String> {
     if let Some(name) = &datacenter.spec.tls.ca_secret_name {
-        let own = own_ca(datacenter, found.own_ca.as_ref(), now);
+        let own = own_ca(datacenter, observed.own_ca.as_ref(), now);
         return own.map(Some).map_err(|cause| format!("cannot use the CA in Secret {name}: {cause}"));
     }
     if datacenter.spec.tls.issuer_ref.is_none() {
         return Ok(None);
     }
-    let issued = issued(datacenter, found, now).map(|(ca, _, _)| Some(Ca { certificate: ca, key: None }));
+    let issued = issued(datacenter, observed, now).map(|(ca, _, _)| Some(Ca { certificate: ca, key: None }));
     let names = Names::of(datacenter);
     issued.map_err(|cause| {
         format!("cannot use Secret {}: {cause}; check cert-manager's Certificate {}", names.issued(), names.server())
@@ -58,39 +58,39 @@ pub(super) fn given_ca(
 /// none and the operator has no key to issue one.
 pub(super) fn complete(
     datacenter: &ConsulDatacenter,
-    found: &FoundKeys,
-    authority: &Authority,
+    observed: &ObservedKeys,
+    ca_state: &CaState,
     now: SystemTime,
 ) -> Result<Option<Certificate>, CaError> {
-    let (ca, cross) = authority.issuing();
+    let (ca, cross) = ca_state.issuing();
     let with = |chain: &str, key: &str, annotations| {
-        let data = secret([("ca.crt", &authority.bundle()), ("tls.crt", chain), ("tls.key", key)]);
+        let data = secret([("ca.crt", &ca_state.bundle()), ("tls.crt", chain), ("tls.key", key)]);
         Some(Certificate { data, annotations })
     };
-    if let Ok((issuer, chain, key)) = issued(datacenter, found, now)
+    if let Ok((issuer, chain, key)) = issued(datacenter, observed, now)
         && issuer == ca.certificate
     {
         return Ok(with(&format!("{chain}{cross}"), &key, Vec::new()));
     }
-    let stored = found.server_tls.as_ref();
+    let stored = observed.server_tls.as_ref();
     let pair = stored.and_then(|stored| Some((pem(stored, "tls.crt").ok()?, pem(stored, "tls.key").ok()?)));
     let Some(signer) = ca.signer().transpose()? else {
         return Ok(pair.and_then(|(chain, key)| with(&chain, &key, Vec::new())));
     };
     let request = request(datacenter);
-    let wanted = digest(&json!([ca.certificate, cross, request.dns_names, request.ip_addresses, request.valid_for]));
+    let desired = digest(&json!([ca.certificate, cross, request.dns_names, request.ip_addresses, request.valid_for]));
     let annotation = |key: &str| stored.and_then(|stored| stored.annotations.get(key));
     let is_future = |due: &&String| due.parse::<Timestamp>().is_ok_and(|due| now < SystemTime::from(due));
     if let Some(((chain, key), due)) = pair.zip(annotation(RENEW_AFTER).filter(is_future))
-        && annotation(ISSUED_FOR) == Some(&wanted)
+        && annotation(ISSUED_FOR) == Some(&desired)
     {
-        return Ok(with(&chain, &key, vec![(RENEW_AFTER, due.clone()), (ISSUED_FOR, wanted)]));
+        return Ok(with(&chain, &key, vec![(RENEW_AFTER, due.clone()), (ISSUED_FOR, desired)]));
     }
     let issued = signer.sign_server(&request, now)?;
     let lifetime = request.valid_for.min(signer.not_after().duration_since(now).unwrap_or_default());
     let due = whole_second(now + lifetime * RENEW_AT_PERCENT / 100).to_string();
     let chain = format!("{}{cross}", normalized(&issued.chain_pem));
-    Ok(with(&chain, &normalized(&issued.key_pem), vec![(RENEW_AFTER, due), (ISSUED_FOR, wanted)]))
+    Ok(with(&chain, &normalized(&issued.key_pem), vec![(RENEW_AFTER, due), (ISSUED_FOR, desired)]))
 }
 
 /// cert-manager's `Certificate` kind.
@@ -144,7 +144,7 @@ pub(super) fn lifetime(datacenter: &ConsulDatacenter) -> Duration {
 }
 
 /// Only the first certificate counts: trusting its parents would let every CA below them appoint servers.
-fn own_ca(datacenter: &ConsulDatacenter, secret: Option<&FoundSecret>, now: SystemTime) -> Result<Ca, String> {
+fn own_ca(datacenter: &ConsulDatacenter, secret: Option<&ObservedSecret>, now: SystemTime) -> Result<Ca, String> {
     let secret = secret.ok_or("it does not exist")?;
     let (chain, key) = (pem(secret, "tls.crt")?, pem(secret, "tls.key")?);
     let first = chain.find("-----BEGIN CERTIFICATE").and_then(|at| chain[at..].split_inclusive(CERTIFICATE_END).next());
@@ -158,10 +158,10 @@ fn own_ca(datacenter: &ConsulDatacenter, secret: Option<&FoundSecret>, now: Syst
 /// The CA, chain and key from cert-manager.
 fn issued(
     datacenter: &ConsulDatacenter,
-    found: &FoundKeys,
+    observed: &ObservedKeys,
     now: SystemTime,
 ) -> Result<(String, String, String), String> {
-    let secret = found.issued.as_ref().ok_or("it does not exist yet")?;
+    let secret = observed.issued.as_ref().ok_or("it does not exist yet")?;
     let (ca, chain, key) = (pem(secret, "ca.crt")?, pem(secret, "tls.crt")?, pem(secret, "tls.key")?);
     verify(datacenter, &ca, &chain, &key, now)?;
     Ok((ca, chain, key))
@@ -183,6 +183,6 @@ pub(super) fn verify(
     verified().map(drop).map_err(|error| format!("the servers would reject its certificate: {error}"))
 }
 
-fn pem(secret: &FoundSecret, key: &str) -> Result<String, String> {
+fn pem(secret: &ObservedSecret, key: &str) -> Result<String, String> {
     text(&secret.data, key).map(|pem| normalized(&pem)).ok_or_else(|| format!("it has no {key}"))
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! primary ─issues─> Secret NAME-federation-DC ─(copied between clusters)─> secondary ─joins─> WAN pool
-//!    ^──── asks through its servers, with ?dc=: reachable? all servers up? new CA loaded? ────────┘
+//!    ^──── queries through its servers, with ?dc=: reachable? all servers up? new CA loaded? ────────┘
 //! ```
 //!
 //! A secondary keeps its own server CA. The primary gives it an intermediate that cross-signs that CA, so its servers
@@ -28,10 +28,10 @@ use lictor_crds::datacenter::Advertise;
 pub(super) use self::primary::{gossip_blocker, lagging_secondaries};
 pub(super) use self::secondary::{is_joining, replication_token};
 pub(super) use self::state::State;
-use super::conditions::Row;
+use super::conditions::Condition;
 use super::flow::Flow;
 use super::keys::{Keys, KeysError};
-use super::server_ca::Authority;
+use super::server_ca::CaState;
 use super::status::Outcome;
 use super::{Error, Pass};
 use crate::k8s::error::ApiError;
@@ -46,11 +46,11 @@ pub(super) type Problem = (&'static str, String);
 /// start, because a new secondary has no credentials yet.
 pub(super) async fn prepare(
     pass: &Pass<'_>,
-    authority: &Authority,
+    ca_state: &CaState,
     keys: &mut Keys,
     outcome: &mut Outcome,
 ) -> Result<Flow<Vec<Problem>>, Error> {
-    let (spec, stored) = (&pass.datacenter.spec.federation, pass.found.keys.wan_state.as_ref());
+    let (spec, stored) = (&pass.datacenter.spec.federation, pass.observed.keys.wan_state.as_ref());
     let state = stored.map(|secret| State::read(&secret.data)).transpose();
     let state = state.map_err(|key| KeysError::Incomplete { secret: pass.names.wan_state(), key })?;
     let mut problems = Vec::new();
@@ -59,19 +59,21 @@ pub(super) async fn prepare(
     if let Some(primary) = &spec.primary {
         let unusable = secondary::adopt_credentials(pass, primary, &mut state).err();
         let Some(credentials) = &state.credentials else {
-            outcome.rows.extend(unusable.iter().map(|(reason, message)| Row::new(FEDERATED, false, reason, message)));
-            outcome.obstacle = unusable;
+            outcome
+                .conditions
+                .extend(unusable.iter().map(|(reason, message)| Condition::new(FEDERATED, false, reason, message)));
+            outcome.blocker = unusable;
             return Ok(Flow::Stop { reason: "the secondary has no credentials" });
         };
         problems.extend(unusable);
-        secondary::extend_certificate(pass, authority, credentials, &mut keys.server_tls)
-            .map_err(|source| KeysError::Authority { secret: primary.secret_name.clone(), source })?;
-        if let Err(obstacle) = secondary::join(pass, &mut state).await {
-            outcome.obstacle = Some(obstacle);
+        secondary::extend_certificate(pass, ca_state, credentials, &mut keys.server_tls)
+            .map_err(|source| KeysError::Ca { secret: primary.secret_name.clone(), source })?;
+        if let Err(blocker) = secondary::join(pass, &mut state).await {
+            outcome.blocker = Some(blocker);
         }
     } else {
         (state.credentials, state.joined_with) = (None, None);
-        problems.extend(primary::issue(pass, authority, &mut state).await?);
+        problems.extend(primary::issue(pass, ca_state, &mut state).await?);
     }
     keys.federation = state;
     Ok(Flow::Continue(problems))
@@ -80,7 +82,7 @@ pub(super) async fn prepare(
 /// Does the work that needs `state` to be stored, and reports on the other datacenters.
 pub(super) async fn step(
     pass: &Pass<'_>,
-    authority: &Authority,
+    ca_state: &CaState,
     state: &State,
     mut problems: Vec<Problem>,
     outcome: &mut Outcome,
@@ -90,12 +92,12 @@ pub(super) async fn step(
         outcome.status.conditions.retain(|condition| condition.type_ != FEDERATED);
         return Flow::Continue(());
     }
-    problems.extend(primary::publish(pass, authority, state).await);
+    problems.extend(primary::publish(pass, ca_state, state).await);
     let report = health::check(pass).await;
     if let Some(credentials) = &state.credentials {
         problems.extend(secondary::follow(pass, credentials, report.reaches(&credentials.primary)).await);
     }
-    outcome.rows.push(report.condition(pass.datacenter, problems));
+    outcome.conditions.push(report.condition(pass.datacenter, problems));
     outcome.status.federation = report.datacenters();
     Flow::Continue(())
 }

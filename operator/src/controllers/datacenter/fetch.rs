@@ -18,7 +18,7 @@ const OBJECTS_MAX: u32 = 50;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Observed {
     /// The Secrets with keys.
-    pub keys: FoundKeys,
+    pub keys: ObservedKeys,
     /// The StatefulSet of the servers.
     pub stateful_set: Option<StatefulSet>,
     /// The server pods.
@@ -29,20 +29,20 @@ pub(super) struct Observed {
 
 /// Each Secret that exists.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FoundKeys {
-    pub server_ca: Option<FoundSecret>,
-    pub server_tls: Option<FoundSecret>,
-    pub seal_key: Option<FoundSecret>,
-    pub bootstrap_token: Option<FoundSecret>,
-    pub dns_token: Option<FoundSecret>,
+pub(super) struct ObservedKeys {
+    pub server_ca: Option<ObservedSecret>,
+    pub server_tls: Option<ObservedSecret>,
+    pub seal_key: Option<ObservedSecret>,
+    pub bootstrap_token: Option<ObservedSecret>,
+    pub dns_token: Option<ObservedSecret>,
     /// The Secret that `spec.tls.caSecretName` names.
-    pub own_ca: Option<FoundSecret>,
+    pub own_ca: Option<ObservedSecret>,
     /// The Secret that cert-manager fills.
-    pub issued: Option<FoundSecret>,
-    pub gossip: Option<FoundSecret>,
-    pub wan_state: Option<FoundSecret>,
+    pub issued: Option<ObservedSecret>,
+    pub gossip: Option<ObservedSecret>,
+    pub wan_state: Option<ObservedSecret>,
     /// The Secret that `spec.federation.primary.secretName` names.
-    pub federation: Option<FoundSecret>,
+    pub federation: Option<ObservedSecret>,
 }
 
 /// A Secret's data, by key.
@@ -50,7 +50,7 @@ pub(super) type SecretData = BTreeMap<String, Vec<u8>>;
 
 /// The parts of a Secret that a reconcile uses.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FoundSecret {
+pub(super) struct ObservedSecret {
     pub data: SecretData,
     pub annotations: BTreeMap<String, String>,
     pub resource_version: Option<String>,
@@ -76,7 +76,7 @@ pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Res
     let names = Names::of(datacenter);
     let secrets = Api::<Secret>::namespaced(client.clone(), &names.namespace);
     let primary = datacenter.spec.federation.primary.as_ref();
-    let keys = FoundKeys {
+    let keys = ObservedKeys {
         server_ca: secret(&secrets, Some(names.server_ca())).await?,
         server_tls: secret(&secrets, Some(names.server_tls())).await?,
         seal_key: secret(&secrets, Some(names.seal_key())).await?,
@@ -101,10 +101,10 @@ pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Res
 }
 
 /// Reads the Secret, unless the spec does not use it and `name` is `None`.
-async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<FoundSecret>, ApiError> {
+async fn secret(secrets: &Api<Secret>, name: Option<String>) -> Result<Option<ObservedSecret>, ApiError> {
     let Some(name) = name else { return Ok(None) };
     let secret = secrets.get_opt(&name).await.map_err(ApiError::of("read Secret", &name))?;
-    Ok(secret.map(|secret| FoundSecret {
+    Ok(secret.map(|secret| ObservedSecret {
         annotations: secret.annotations().clone(),
         resource_version: secret.resource_version(),
         data: secret.data.into_iter().flatten().map(|(key, value)| (key, value.0)).collect(),

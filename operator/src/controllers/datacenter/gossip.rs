@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::build::{Object, owned_secret};
-use super::conditions::Row;
+use super::conditions::Condition;
 use super::flow::Flow;
 use super::keys::{self, text};
 use super::status::Outcome;
@@ -43,9 +43,9 @@ struct Pool {
     num_nodes: u32,
 }
 
-/// Takes one step of a rotation that is due or in progress. `is_calm` says that no server is about to stop.
-pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) -> Result<Flow, ApiError> {
-    let stored = pass.found.keys.gossip.as_ref().map_or_else(State::default, |secret| State {
+/// Takes one step of a rotation that is due or in progress. `is_stable` says that no server is about to stop.
+pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_stable: bool) -> Result<Flow, ApiError> {
+    let stored = pass.observed.keys.gossip.as_ref().map_or_else(State::default, |secret| State {
         rotation: text(&secret.data, "rotation").and_then(|number| number.parse().ok()).unwrap_or_default(),
         rotated_at: text(&secret.data, "rotated-at"),
         key: text(&secret.data, "next.key"),
@@ -60,7 +60,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) 
     let waiting = if stored.key.is_some() { "waiting for all servers to be healthy" } else { "generated a new key" };
     let mut message = waiting.to_owned();
     if let (Some(key), Some((servers, leader))) = (&stored.key, pass.leader())
-        && is_calm
+        && is_stable
         && pass.observation.all_vote()
     {
         let rotated = match federation::gossip_blocker(pass, servers, leader).await {
@@ -78,9 +78,9 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_calm: bool) 
     if state != stored {
         store(pass, &state).await?;
     }
-    outcome.rows.push(match state.key {
-        Some(_) => Row::new("GossipConverged", false, "Rotating", message),
-        None => Row::new("GossipConverged", true, "Stable", "no gossip key rotation is in progress"),
+    outcome.conditions.push(match state.key {
+        Some(_) => Condition::new("GossipConverged", false, "Rotating", message),
+        None => Condition::new("GossipConverged", true, "Stable", "no gossip key rotation is in progress"),
     });
     let phase = if state.key.is_some() { phase } else { GossipPhase::Stable };
     let is_used = state.key.is_some() || state.rotated_at.is_some();

@@ -13,8 +13,8 @@ use serde_json::json;
 
 use super::certificate::{self, Certificate};
 use super::federation;
-use super::fetch::{FoundKeys, FoundSecret, SecretData};
-use super::server_ca::Authority;
+use super::fetch::{ObservedKeys, ObservedSecret, SecretData};
+use super::server_ca::CaState;
 use crate::k8s::names::Names;
 use crate::servers::Credentials;
 
@@ -23,7 +23,7 @@ const KEY_BYTES: usize = 32;
 
 /// All keys of a datacenter. The Secrets that outlive it have data here only if it must be written.
 pub(super) struct Keys {
-    /// See [`Authority`].
+    /// See [`CaState`].
     pub server_ca: Option<SecretData>,
     /// `seal.key`.
     pub seal_key: Option<SecretData>,
@@ -43,7 +43,7 @@ pub(super) struct Keys {
 pub(crate) enum KeysError {
     /// The CA could not be created or parsed, or failed to sign.
     #[error("failed to use the server CA in Secret {secret}")]
-    Authority {
+    Ca {
         /// Name of the Secret.
         secret: String,
         /// The CA error.
@@ -61,9 +61,9 @@ pub(crate) enum KeysError {
 }
 
 /// Credentials for querying the servers, if the Secrets exist.
-pub(super) fn credentials(found: &FoundKeys) -> Option<Credentials> {
-    let ca_pem = Authority::read(&found.server_ca.as_ref()?.data).ok()?.bundle();
-    Some(Credentials { ca_pem, token: text(&found.bootstrap_token.as_ref()?.data, "token")? })
+pub(super) fn credentials(observed: &ObservedKeys) -> Option<Credentials> {
+    let ca_pem = CaState::read(&observed.server_ca.as_ref()?.data).ok()?.bundle();
+    Some(Credentials { ca_pem, token: text(&observed.bootstrap_token.as_ref()?.data, "token")? })
 }
 
 /// The trimmed UTF-8 value of `key`, if it is not empty.
@@ -72,31 +72,31 @@ pub(super) fn text(data: &SecretData, key: &str) -> Option<String> {
     Some(std::str::from_utf8(value).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// Reuses the keys in `found` and generates the missing ones.
+/// Reuses the keys in `observed` and generates the missing ones.
 pub(super) fn complete(
     datacenter: &ConsulDatacenter,
-    found: &FoundKeys,
-    authority: &Authority,
+    observed: &ObservedKeys,
+    ca_state: &CaState,
     random: &dyn Rng,
     now: SystemTime,
 ) -> Result<Keys, KeysError> {
     let names = Names::of(datacenter);
     let is_stored =
-        found.server_ca.as_ref().is_some_and(|stored| Authority::read(&stored.data).as_ref() == Ok(authority));
-    let server_tls = certificate::complete(datacenter, found, authority, now)
-        .map_err(|source| KeysError::Authority { secret: names.server_ca(), source })?
+        observed.server_ca.as_ref().is_some_and(|stored| CaState::read(&stored.data).as_ref() == Ok(ca_state));
+    let server_tls = certificate::complete(datacenter, observed, ca_state, now)
+        .map_err(|source| KeysError::Ca { secret: names.server_ca(), source })?
         .ok_or_else(|| KeysError::Incomplete { secret: names.server_ca(), key: "ca.key" })?;
-    let seal_key = is_missing(found.seal_key.as_ref(), names.seal_key(), "seal.key")?
+    let seal_key = is_missing(observed.seal_key.as_ref(), names.seal_key(), "seal.key")?
         .then(|| secret([("seal.key", &random_key(random))]));
-    let bootstrap_token = is_missing(found.bootstrap_token.as_ref(), names.bootstrap_token(), "token")?.then(|| {
+    let bootstrap_token = is_missing(observed.bootstrap_token.as_ref(), names.bootstrap_token(), "token")?.then(|| {
         let token = random.uuid();
         let configuration = json!({ "acl": { "tokens": { "initial_management": token } } }).to_string();
         secret([("token", &token), ("acl.json", &configuration)])
     });
     let dns_token = datacenter.spec.dns.enabled.then(|| {
-        found.dns_token.as_ref().and_then(|secret| text(&secret.data, "token")).unwrap_or_else(|| random.uuid())
+        observed.dns_token.as_ref().and_then(|secret| text(&secret.data, "token")).unwrap_or_else(|| random.uuid())
     });
-    let (server_ca, restarts) = ((!is_stored).then(|| authority.data()), authority.record.restarts);
+    let (server_ca, restarts) = ((!is_stored).then(|| ca_state.data()), ca_state.record.restarts);
     Ok(Keys {
         server_ca,
         seal_key,
@@ -120,9 +120,9 @@ pub(super) fn secret<const N: usize>(entries: [(&str, &str); N]) -> SecretData {
 }
 
 /// Whether the Secret must be created. One that exists without `key` is an error.
-fn is_missing(found: Option<&FoundSecret>, secret: String, key: &'static str) -> Result<bool, KeysError> {
-    match found {
-        Some(found) if text(&found.data, key).is_none() => Err(KeysError::Incomplete { secret, key }),
-        found => Ok(found.is_none()),
+fn is_missing(observed: Option<&ObservedSecret>, secret: String, key: &'static str) -> Result<bool, KeysError> {
+    match observed {
+        Some(observed) if text(&observed.data, key).is_none() => Err(KeysError::Incomplete { secret, key }),
+        observed => Ok(observed.is_none()),
     }
 }

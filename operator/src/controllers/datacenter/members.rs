@@ -22,12 +22,12 @@ pub(super) struct PodFacts {
 /// The status of every server. One that is down keeps its last version and zone.
 pub(super) async fn observe(pass: &Pass<'_>) -> Vec<Member> {
     let Pass { context, datacenter, observation, .. } = pass;
-    let known = context.memory.with(datacenter, |notes| notes.pods.clone());
+    let cached = context.cache.with(datacenter, |entry| entry.pods.clone());
     let (mut members, mut pods) = (Vec::new(), BTreeMap::new());
     for (ordinal, server) in (0..).zip(&observation.servers) {
         let mut facts = PodFacts::default();
-        if let Some((pod, uid)) = pass.found.pod(&server.name).and_then(|pod| Some((pod, pod.uid()?))) {
-            facts = known.get(&uid).cloned().unwrap_or_default();
+        if let Some((pod, uid)) = pass.observed.pod(&server.name).and_then(|pod| Some((pod, pod.uid()?))) {
+            facts = cached.get(&uid).cloned().unwrap_or_default();
             // A terminating pod's successor has the same address.
             if facts.version.is_none() && server.has_leader && pod.metadata.deletion_timestamp.is_none() {
                 facts.version = version(pass, ordinal).await;
@@ -48,7 +48,7 @@ pub(super) async fn observe(pass: &Pass<'_>) -> Vec<Member> {
             zone: facts.zone.unwrap_or_else(|| before?.zone.clone()),
         });
     }
-    context.memory.with(datacenter, |notes| notes.pods = pods);
+    context.cache.with(datacenter, |entry| entry.pods = pods);
     members
 }
 

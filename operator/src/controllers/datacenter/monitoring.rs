@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::acl::Acls;
 use super::build::{Object, owned_secret};
-use super::conditions::{self, Row};
+use super::conditions::{self, Condition};
 use super::status::Outcome;
 use super::{Pass, apply, keys};
 use crate::k8s::error::{ApiError, chain};
@@ -48,14 +48,19 @@ pub(super) async fn sync(pass: &Pass<'_>, outcome: &mut Outcome) {
     let result = if is_enabled { install(pass, ca_pem).await } else { remove(pass).await };
     match result {
         Ok(()) if is_enabled => {
-            outcome.rows.push(Row::new(CONDITION, true, "Applied", "the monitors, alerts and dashboard are applied"));
+            outcome.conditions.push(Condition::new(
+                CONDITION,
+                true,
+                "Applied",
+                "the monitors, alerts and dashboard are applied",
+            ));
         }
         Ok(()) => outcome.status.conditions.retain(|condition| condition.type_ != CONDITION),
         Err(Problem(reason, message)) => {
             if conditions::previous(pass.datacenter, CONDITION).is_none_or(|before| before.reason != reason) {
                 pass.warning(reason, &message).await;
             }
-            outcome.rows.push(Row::new(CONDITION, false, reason, message));
+            outcome.conditions.push(Condition::new(CONDITION, false, reason, message));
         }
     }
 }
@@ -165,8 +170,10 @@ async fn is_defined(pass: &Pass<'_>, resource: &ApiResource) -> Result<bool, Api
         return Ok(true);
     }
     let name = format!("{}.{GROUP}", resource.plural);
-    let found = Api::<CustomResourceDefinition>::all(pass.context.client.clone()).get_metadata_opt(&name).await;
-    Ok(found.map_err(ApiError::of("read CRD", &name))?.is_some_and(|crd| crd.metadata.deletion_timestamp.is_none()))
+    let definition = Api::<CustomResourceDefinition>::all(pass.context.client.clone()).get_metadata_opt(&name).await;
+    Ok(definition
+        .map_err(ApiError::of("read CRD", &name))?
+        .is_some_and(|crd| crd.metadata.deletion_timestamp.is_none()))
 }
 
 async fn stored_secret(pass: &Pass<'_>) -> Result<Option<Secret>, ApiError> {

@@ -64,8 +64,8 @@ async fn voters_without_token(servers: &Servers, ordinal: i32, states: &[ServerS
     let leader = servers.at(ordinal).get("/v1/status/leader").await.ok()?;
     let addresses = servers.at(ordinal).get("/v1/status/peers").await.ok()?;
     let peer = |address: &Value| {
-        let known = states.iter().find(|server| *address == server.address);
-        let node = known.map_or_else(|| address.to_string(), |server| server.name.clone());
+        let matching = states.iter().find(|server| *address == server.address);
+        let node = matching.map_or_else(|| address.to_string(), |server| server.name.clone());
         Peer { id: String::new(), node, leader: *address == leader, voter: true }
     };
     Some(addresses.as_array()?.iter().map(peer).collect())

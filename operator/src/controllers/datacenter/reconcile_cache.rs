@@ -10,13 +10,13 @@ use lictor_crds::datacenter::ConsulDatacenter;
 
 use crate::supervisor::Reconciles;
 
-/// The notes of all datacenters, by UID.
+/// The entries of all datacenters, by UID.
 #[derive(Default)]
-pub(crate) struct Memory(Mutex<BTreeMap<String, Notes>>);
+pub(crate) struct ReconcileCache(Mutex<BTreeMap<String, Entry>>);
 
-/// The notes of one datacenter.
+/// The entry of one datacenter.
 #[derive(Default)]
-pub(super) struct Notes {
+pub(super) struct Entry {
     /// Counts consecutive failures, for backoff.
     pub reconciles: Option<Arc<Reconciles>>,
     /// The digest that each object was last applied with, and the resource version that resulted, by kind and name.
@@ -27,17 +27,17 @@ pub(super) struct Notes {
     pub pods: BTreeMap<String, super::members::PodFacts>,
 }
 
-impl Memory {
-    /// Reads or changes the notes of `datacenter`.
-    pub(super) fn with<T>(&self, datacenter: &ConsulDatacenter, access: impl FnOnce(&mut Notes) -> T) -> T {
-        let mut notes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        access(notes.entry(datacenter.uid().unwrap_or_default()).or_default())
+impl ReconcileCache {
+    /// Reads or changes the entry of `datacenter`.
+    pub(super) fn with<T>(&self, datacenter: &ConsulDatacenter, access: impl FnOnce(&mut Entry) -> T) -> T {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        access(entries.entry(datacenter.uid().unwrap_or_default()).or_default())
     }
 
-    /// Drops the notes of deleted datacenters.
-    pub(super) fn prune(&self, known: &Store<ConsulDatacenter>) {
-        let known = known.state();
-        let mut notes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        notes.retain(|uid, _| known.iter().any(|datacenter| datacenter.metadata.uid.as_ref() == Some(uid)));
+    /// Drops the entries of deleted datacenters.
+    pub(super) fn prune(&self, datacenters: &Store<ConsulDatacenter>) {
+        let datacenters = datacenters.state();
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        entries.retain(|uid, _| datacenters.iter().any(|datacenter| datacenter.metadata.uid.as_ref() == Some(uid)));
     }
 }

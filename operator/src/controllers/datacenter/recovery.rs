@@ -54,7 +54,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
         Ok(None) => {}
         Ok(Some(note)) => {
             pass.normal("Recovering", &note).await;
-            outcome.obstacle = Some(("Recovering", note));
+            outcome.blocker = Some(("Recovering", note));
         }
         Err(why) => {
             pass.warning("RecoveryFailed", &why).await;
@@ -66,9 +66,9 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
 }
 
 async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<(), String> {
-    let Pass { datacenter, found, observation, .. } = pass;
+    let Pass { datacenter, observed, observation, .. } = pass;
     // A ready pod knows a leader even if the operator cannot reach it.
-    let has_leader = observation.servers.iter().any(|server| server.has_leader) || found.pods.iter().any(is_ready);
+    let has_leader = observation.servers.iter().any(|server| server.has_leader) || observed.pods.iter().any(is_ready);
     let has_bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
     let is_lost = has_bootstrapped && !has_leader && !datacenter.spec.hibernate;
     let confirmed = datacenter.spec.recovery.as_ref().filter(|spec| state.challenge.as_ref() == Some(&spec.confirm));
@@ -114,7 +114,7 @@ fn stop(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, String> {
     if pass.datacenter.spec.recovery.as_ref().map(|spec| &spec.confirm) != state.challenge.as_ref() {
         return Err("the recovery was cancelled before it changed any data".to_owned());
     }
-    if pass.found.replicas() > 0 || !pass.found.pods.is_empty() {
+    if pass.observed.replicas() > 0 || !pass.observed.pods.is_empty() {
         return Ok("stopping all servers; force-delete a pod whose node is gone".to_owned());
     }
     state.phase = Some(RecoveryPhase::Recovering);
@@ -125,7 +125,7 @@ fn stop(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, String> {
 async fn run_job(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<Result<String, String>, ApiError> {
     let (jobs, name, member) = (pass.api::<Job>(), job_name(pass, state), member(state));
     let Some(job) = jobs.get_opt(&name).await.map_err(ApiError::of("read Job", &name))? else {
-        let job = build::recovery_job(pass.datacenter, &pass.found, name.clone(), &format!("data-{member}"));
+        let job = build::recovery_job(pass.datacenter, &pass.observed, name.clone(), &format!("data-{member}"));
         jobs.create(&PostParams::default(), &job).await.map_err(ApiError::of("create Job", &name))?;
         return Ok(Ok(format!("Job {name} is making {member} the only voter")));
     };
@@ -142,15 +142,16 @@ async fn run_job(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<Result<S
 }
 
 async fn rebuild(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, ApiError> {
-    let (name, kept) = (job_name(pass, state), format!("data-{}", member(state)));
+    let (name, retained) = (job_name(pass, state), format!("data-{}", member(state)));
     // The Job's finished pod would block a later deletion of the claim.
     match pass.api::<Job>().delete(&name, &DeleteParams::background()).await {
         Err(kube::Error::Api(status)) if status.code == 404 => {}
         deleted => drop(deleted.map_err(ApiError::of("delete Job", &name))?),
     }
     let prefix = format!("data-{}-", pass.names.server());
-    let is_lost = |claim: &&PersistentVolumeClaim| claim.name_any().starts_with(&prefix) && claim.name_any() != kept;
-    let others: Vec<_> = pass.found.claims.iter().filter(is_lost).collect();
+    let is_lost =
+        |claim: &&PersistentVolumeClaim| claim.name_any().starts_with(&prefix) && claim.name_any() != retained;
+    let others: Vec<_> = pass.observed.claims.iter().filter(is_lost).collect();
     for claim in others.iter().filter(|claim| claim.metadata.deletion_timestamp.is_none()) {
         let deleted = pass.api::<PersistentVolumeClaim>().delete(&claim.name_any(), &same_uid(claim.uid())).await;
         deleted.map_err(ApiError::of("delete PersistentVolumeClaim", &claim.name_any()))?;

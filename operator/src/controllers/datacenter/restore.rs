@@ -10,12 +10,12 @@ use kube::api::{DeleteParams, PostParams};
 use lictor_crds::backup::RestoreFrom;
 use serde_json::json;
 
-use super::conditions::Row;
+use super::conditions::Condition;
 use super::flow::Flow;
 use super::status::Outcome;
 use super::validate::ValidationError;
 use super::{Pass, federation};
-use crate::backup_job::task::{Action, Problem, Reason, Task, Wanted};
+use crate::backup_job::task::{Action, Problem, Reason, SnapshotRef, Task};
 use crate::controllers::backup::awaits_restore;
 use crate::controllers::backup::job::{self, Jobs, Progress};
 use crate::controllers::backup::restores::{SEAL_KEY, locate, seal_key_id};
@@ -35,7 +35,9 @@ pub(super) fn report(pass: &Pass<'_>, outcome: &mut Outcome) {
     let Some(health) = pass.context.backups.health(&pass.names, whole_second(pass.now)) else { return };
     outcome.status.last_backup = health.last;
     match health.condition {
-        Some((holds, reason, message)) => outcome.rows.push(Row { type_: "BackupHealthy", holds, reason, message }),
+        Some((holds, reason, message)) => {
+            outcome.conditions.push(Condition { type_: "BackupHealthy", holds, reason, message })
+        }
         None => outcome.status.conditions.retain(|condition| condition.type_ != "BackupHealthy"),
     }
 }
@@ -45,12 +47,12 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
     let Some(spec) = pass.datacenter.spec.restore_from.as_ref().filter(|_| awaits_restore(pass.datacenter)) else {
         return Ok(Flow::Continue(()));
     };
-    let has_servers = pass.found.stateful_set.as_ref().is_some_and(|set| pass.owns(&set.metadata));
+    let has_servers = pass.observed.stateful_set.as_ref().is_some_and(|set| pass.owns(&set.metadata));
     let progress = if has_servers { restore(pass, spec).await? } else { verify(pass, spec).await? };
     let is_done = matches!(progress, Progress::Succeeded(_));
     let message = match progress {
         Progress::Waiting(problem) | Progress::Failed(problem) => {
-            outcome.refusal = Some(ValidationError::Restore(problem));
+            outcome.validation_error = Some(ValidationError::Restore(problem));
             return Ok(Flow::stop_if(!has_servers, "the snapshot cannot be verified"));
         }
         Progress::Running(message) => message,
@@ -64,14 +66,14 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
         Progress::Succeeded(report) => format!("verified {}; starting the servers", report.key),
     };
     let message = format!("spec.restoreFrom: {message}");
-    outcome.rows.push(Row::new("Ready", false, "Restoring", &message));
-    outcome.obstacle = Some(("Restoring", message));
+    outcome.conditions.push(Condition::new("Ready", false, "Restoring", &message));
+    outcome.blocker = Some(("Restoring", message));
     Ok(Flow::stop_if(!has_servers && !is_done, "the snapshot is being verified"))
 }
 
 async fn verify(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiError> {
     // A manifest in Git keeps its restoreFrom, and applying it again must not roll the retained volumes back.
-    if let Some(claim) = pass.found.claims.first() {
+    if let Some(claim) = pass.observed.claims.first() {
         let message = format!(
             "PersistentVolumeClaim {} has the data of an earlier datacenter: remove spec.restoreFrom to use it, or \
              delete the servers' claims to restore the snapshot",
@@ -95,7 +97,7 @@ async fn verify(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiErro
         return Ok(Progress::Failed(Problem::new(Reason::SealKeyMismatch, message)));
     }
     let progress = run(pass, spec, id, Action::Verify).await?;
-    let (Progress::Succeeded(_), Some(key), None) = (&progress, key, &pass.found.keys.seal_key) else {
+    let (Progress::Succeeded(_), Some(key), None) = (&progress, key, &pass.observed.keys.seal_key) else {
         return Ok(progress);
     };
     let mut secret = Secret::default();
@@ -125,19 +127,19 @@ async fn run(
     pass: &Pass<'_>,
     spec: &RestoreFrom,
     seal_key_id: Option<String>,
-    action: impl FnOnce(Wanted) -> Action,
+    action: impl FnOnce(SnapshotRef) -> Action,
 ) -> Result<Progress, ApiError> {
     let jobs = jobs(pass);
     let task = match locate(&jobs, &spec.source, seal_key_id).await? {
-        Ok((store, wanted)) => Task { store, action: action(wanted) },
+        Ok((store, snapshot)) => Task { store, action: action(snapshot) },
         Err(problem) => return Ok(Progress::Waiting(problem)),
     };
-    let (mut wanted, digest) = (jobs.build(pass.datacenter, Some(pass.datacenter), &task), digest(&json!(task)));
-    wanted["metadata"]["annotations"] = json!({ TASK_DIGEST: digest });
-    wanted["spec"]["ttlSecondsAfterFinished"] = json!(RETAIN_SECONDS);
-    let name = wanted["metadata"]["name"].as_str().unwrap_or_default();
+    let (mut desired, digest) = (jobs.build(pass.datacenter, Some(pass.datacenter), &task), digest(&json!(task)));
+    desired["metadata"]["annotations"] = json!({ TASK_DIGEST: digest });
+    desired["spec"]["ttlSecondsAfterFinished"] = json!(RETAIN_SECONDS);
+    let name = desired["metadata"]["name"].as_str().unwrap_or_default();
     match jobs.get(name).await? {
-        None => jobs.start(&wanted, &task.store).await,
+        None => jobs.start(&desired, &task.store).await,
         Some(job) if job.annotations().get(TASK_DIGEST) == Some(&digest) => jobs.progress(&job).await,
         Some(_) => {
             // The Job stays until its pod has ended, so two restores never overlap.
@@ -152,5 +154,5 @@ fn jobs<'a>(pass: &'a Pass<'_>) -> Jobs<'a> {
 }
 
 fn stored_key<'a>(pass: &'a Pass<'_>) -> Option<&'a Vec<u8>> {
-    pass.found.keys.seal_key.as_ref()?.data.get(SEAL_KEY)
+    pass.observed.keys.seal_key.as_ref()?.data.get(SEAL_KEY)
 }

@@ -13,7 +13,7 @@ use lictor_crds::datacenter::UpdatePolicy;
 use serde_json::{Value, json};
 
 use super::Pass;
-use super::conditions::{self, Row};
+use super::conditions::{self, Condition};
 use super::flow::Flow;
 use super::observation::Observation;
 use super::status::Outcome;
@@ -35,37 +35,39 @@ const CANNOT_START: [&str; 5] =
 
 /// Evicts one outdated server, if that is approved and safe now. Stops unless the servers are left alone.
 pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Flow {
-    let Pass { datacenter, found, observation, .. } = pass;
+    let Pass { datacenter, observed, observation, .. } = pass;
     let Some(revision) = outcome.stateful_set.as_ref().and_then(revision) else {
         return Flow::Stop { reason: "the StatefulSet has no current revision" };
     };
-    let row = |reason, message| Row::new("RolloutComplete", reason == "Complete", reason, message);
-    let outdated = found.pods.iter().filter(|pod| is_outdated(pod, &revision)).count();
+    let rollout = |reason, message| Condition::new("RolloutComplete", reason == "Complete", reason, message);
+    let outdated = observed.pods.iter().filter(|pod| is_outdated(pod, &revision)).count();
     outcome.status.pending_revision = (outdated > 0).then(|| revision.clone());
     let was_rolling = conditions::previous(datacenter, "RolloutComplete").is_some_and(|it| it.status == "False");
     if outdated == 0 && (!was_rolling || outcome.is_rolled_out()) {
-        outcome.rows.push(row("Complete", format!("all servers run revision {revision}")));
+        outcome.conditions.push(rollout("Complete", format!("all servers run revision {revision}")));
         return Flow::Continue(());
     }
     let is_approved = datacenter.annotations().get(APPROVE) == Some(&revision);
     if outdated > 0 && datacenter.spec.update_policy == UpdatePolicy::OnApproval && !is_approved {
         outcome.awaits_approval = true;
         outcome
-            .rows
-            .push(row("AwaitingApproval", format!("to update the servers, annotate with {APPROVE}={revision}")));
+            .conditions
+            .push(rollout("AwaitingApproval", format!("to update the servers, annotate with {APPROVE}={revision}")));
         return Flow::Continue(());
     }
-    let mut updated = found.pods.iter().filter(|pod| !is_outdated(pod, &revision));
-    let missing = observation.servers.iter().find(|server| found.pod(&server.name).is_none());
-    outcome.rows.push(match (updated.find_map(|pod| failure(pod, pass.now)), missing) {
-        (Some(why), _) => row("Halted", format!("{why}; correct or revert the spec to resume")),
-        (None, Some(server)) => row("Progressing", format!("waiting for the StatefulSet to create {}", server.name)),
-        (None, None) => row("Progressing", format!("{outdated} servers do not run revision {revision} yet")),
+    let mut updated = observed.pods.iter().filter(|pod| !is_outdated(pod, &revision));
+    let missing = observation.servers.iter().find(|server| observed.pod(&server.name).is_none());
+    outcome.conditions.push(match (updated.find_map(|pod| failure(pod, pass.now)), missing) {
+        (Some(why), _) => rollout("Halted", format!("{why}; correct or revert the spec to resume")),
+        (None, Some(server)) => {
+            rollout("Progressing", format!("waiting for the StatefulSet to create {}", server.name))
+        }
+        (None, None) => rollout("Progressing", format!("{outdated} servers do not run revision {revision} yet")),
     });
-    if let Some(pod) = next(&found.pods, &revision, observation)
+    if let Some(pod) = next(&observed.pods, &revision, observation)
         && let Err(error) = evict(pass, pod, &revision).await
     {
-        outcome.obstacle = Some(("UpdateRefused", brief(&error)));
+        outcome.blocker = Some(("UpdateRefused", brief(&error)));
     }
     Flow::Stop { reason: "a rolling update is in progress" }
 }

@@ -19,7 +19,7 @@ use lictor_crds::datacenter::ConsulDatacenter;
 use serde_json::json;
 
 use super::apply::same_uid;
-use super::conditions::Row;
+use super::conditions::Condition;
 use super::fetch::Observed;
 use super::flow::Flow;
 use super::status::Outcome;
@@ -66,25 +66,26 @@ pub(super) enum Step {
 /// The number of servers that belong to the datacenter now. It exceeds the spec until a scale-in has removed them.
 ///
 /// A volume counts as a server, because its server may be a voter: after hibernation, or in a recreated datacenter.
-pub(super) fn size(datacenter: &ConsulDatacenter, found: &Observed) -> i32 {
-    let (names, running) = (Names::of(datacenter), found.replicas().min(ORDINALS_MAX));
-    let counts =
-        |claim: &PersistentVolumeClaim| claim.metadata.deletion_timestamp.is_none() && (running == 0 || !leaves(claim));
-    let highest = (0..REPLICAS_MAX).rfind(|ordinal| found.claim(&names.claim(*ordinal)).is_some_and(counts));
+pub(super) fn size(datacenter: &ConsulDatacenter, observed: &Observed) -> i32 {
+    let (names, running) = (Names::of(datacenter), observed.replicas().min(ORDINALS_MAX));
+    let counts = |claim: &PersistentVolumeClaim| {
+        claim.metadata.deletion_timestamp.is_none() && (running == 0 || !is_leaving(claim))
+    };
+    let highest = (0..REPLICAS_MAX).rfind(|ordinal| observed.claim(&names.claim(*ordinal)).is_some_and(counts));
     let present = running.max(highest.map_or(0, |ordinal| ordinal + 1));
-    let may_grow = running == 0 || leaving(&names, found).is_none();
+    let may_grow = running == 0 || leaving(&names, observed).is_none();
     if may_grow { present.max(datacenter.spec.servers.replicas) } else { present }
 }
 
 /// Decides the next step.
 pub(super) fn next(pass: &Pass<'_>) -> Step {
-    let Pass { names, found, observation, size, .. } = pass;
-    let ordinal = match leaving(names, found) {
+    let Pass { names, observed, observation, size, .. } = pass;
+    let ordinal = match leaving(names, observed) {
         None if *size <= pass.datacenter.spec.servers.replicas => return Step::Done,
         leaving => leaving.unwrap_or_default().max(size - 1),
     };
     let name = names.pod(ordinal);
-    let Some(claim) = found.claim(&names.claim(ordinal)) else {
+    let Some(claim) = observed.claim(&names.claim(ordinal)) else {
         return Step::Wait(format!("waiting for the StatefulSet to create the claim of {name}"));
     };
     let has_bootstrapped = pass.datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
@@ -92,13 +93,13 @@ pub(super) fn next(pass: &Pass<'_>) -> Step {
         return Step::Blocked(format!("removing {name} needs a leader"));
     }
     let peer = observation.peers.iter().find(|peer| peer.node == name);
-    if let Some(unhealthy) = peer.filter(|peer| peer.voter).and_then(|_| obstacle(pass, ordinal)) {
+    if let Some(unhealthy) = peer.filter(|peer| peer.voter).and_then(|_| blocker(pass, ordinal)) {
         return Step::Blocked(format!("removing {name} waits until {unhealthy} is a healthy voter"));
     }
-    if !leaves(claim) {
+    if !is_leaving(claim) {
         return Step::Mark(ordinal);
     }
-    let pod = found.pod(&name);
+    let pod = observed.pod(&name);
     let Some(peer) = peer else {
         return match pod {
             _ if ordinal < *size => Step::RemovePod(ordinal),
@@ -119,17 +120,19 @@ pub(super) fn next(pass: &Pass<'_>) -> Step {
 /// Takes the `next` step. Stops during a scale-in: one disruption at a time. A blocked scale-in continues, because it
 /// may be waiting for the update that repairs a server.
 pub(super) async fn step(pass: &Pass<'_>, next: &Step, outcome: &mut Outcome) -> Result<Flow, Error> {
-    outcome.rows.push(take(pass, next).await?);
+    outcome.conditions.push(take(pass, next).await?);
     Ok(Flow::stop_if(!matches!(next, Step::Done | Step::Blocked(_)), "a scale-in is in progress"))
 }
 
 /// Takes `step`, except for `RemovePod`, which is part of applying the StatefulSet. Returns the condition.
-async fn take(pass: &Pass<'_>, step: &Step) -> Result<Row, Error> {
+async fn take(pass: &Pass<'_>, step: &Step) -> Result<Condition, Error> {
     let (names, params) = (&pass.names, PatchParams::default());
     let note = match step {
         Step::Done => return Ok(idle(pass)),
-        Step::Wait(message) => return Ok(Row::new("ScaleOperationComplete", false, "ScalingIn", message)),
-        Step::Blocked(message) => return Ok(Row::new("ScaleOperationComplete", false, "ScaleInBlocked", message)),
+        Step::Wait(message) => return Ok(Condition::new("ScaleOperationComplete", false, "ScalingIn", message)),
+        Step::Blocked(message) => {
+            return Ok(Condition::new("ScaleOperationComplete", false, "ScaleInBlocked", message));
+        }
         Step::Mark(ordinal) => {
             let (claim, patch) = (names.claim(*ordinal), json!({ "metadata": { "annotations": { LEAVING: "true" } } }));
             let marked = pass.api::<PersistentVolumeClaim>().patch(&claim, &params, &Patch::Merge(patch)).await;
@@ -160,30 +163,35 @@ async fn take(pass: &Pass<'_>, step: &Step) -> Result<Row, Error> {
                 tracing::info!(error = super::chain(&error), "did not remove the server from the member list");
             }
             let claim = names.claim(*ordinal);
-            let uid = pass.found.claim(&claim).and_then(ResourceExt::uid);
+            let uid = pass.observed.claim(&claim).and_then(ResourceExt::uid);
             let deleted = pass.api::<PersistentVolumeClaim>().delete(&claim, &same_uid(uid)).await;
             deleted.map_err(ApiError::of("delete PersistentVolumeClaim", &claim))?;
             format!("deleted volume {claim}")
         }
     };
     pass.normal("ScalingIn", &note).await;
-    Ok(Row::new("ScaleOperationComplete", false, "ScalingIn", note))
+    Ok(Condition::new("ScaleOperationComplete", false, "ScalingIn", note))
 }
 
 /// The condition while no server is leaving. New servers join and are promoted by themselves.
-fn idle(pass: &Pass<'_>) -> Row {
-    let (voters, wanted) = (pass.observation.voters().count(), pass.observation.servers.len());
-    if (1..wanted).contains(&voters) {
-        return Row::new("ScaleOperationComplete", false, "ScalingOut", format!("{voters} of {wanted} servers vote"));
+fn idle(pass: &Pass<'_>) -> Condition {
+    let (voters, desired) = (pass.observation.voters().count(), pass.observation.servers.len());
+    if (1..desired).contains(&voters) {
+        return Condition::new(
+            "ScaleOperationComplete",
+            false,
+            "ScalingOut",
+            format!("{voters} of {desired} servers vote"),
+        );
     }
-    Row::new("ScaleOperationComplete", true, "NoScaleOperation", "no server is joining or leaving")
+    Condition::new("ScaleOperationComplete", true, "NoScaleOperation", "no server is joining or leaving")
 }
 
 /// An unhealthy server that forbids removing the voter `ordinal`: one that stays, or one that the next quorum needs.
-fn obstacle(pass: &Pass<'_>, ordinal: i32) -> Option<String> {
+fn blocker(pass: &Pass<'_>, ordinal: i32) -> Option<String> {
     let is_healthy = |ordinal: &i32| {
         let name = pass.names.pod(*ordinal);
-        let stays = pass.found.pod(&name).is_some_and(|pod| pod.metadata.deletion_timestamp.is_none());
+        let stays = pass.observed.pod(&name).is_some_and(|pod| pod.metadata.deletion_timestamp.is_none());
         stays && pass.observation.is_healthy_voter(&name)
     };
     let first = (0..ordinal).find(|ordinal| !is_healthy(ordinal))?;
@@ -198,11 +206,11 @@ async fn at_leader(pass: &Pass<'_>, method: Method, path: &str, query: &[(&str, 
 }
 
 /// The highest ordinal with a marked claim.
-fn leaving(names: &Names, found: &Observed) -> Option<i32> {
-    (1..ORDINALS_MAX).rfind(|ordinal| found.claim(&names.claim(*ordinal)).is_some_and(leaves))
+fn leaving(names: &Names, observed: &Observed) -> Option<i32> {
+    (1..ORDINALS_MAX).rfind(|ordinal| observed.claim(&names.claim(*ordinal)).is_some_and(is_leaving))
 }
 
-fn leaves(claim: &PersistentVolumeClaim) -> bool {
+fn is_leaving(claim: &PersistentVolumeClaim) -> bool {
     claim.annotations().contains_key(LEAVING)
 }
 

@@ -1,7 +1,7 @@
 //! The server CA and the state machine of its rotation. Pure, given time.
 //!
 //! ```text
-//! Stable ─another CA is wanted─> TrustBoth ─new pods get both─> IssueNew ─all servers serve it─> DropOld
+//! Stable ─the spec names another CA─> TrustBoth ─new pods get both─> IssueNew ─all servers serve it─> DropOld
 //!    ^──────────────────────────────── no pod trusts only the old CA ─────────────────────────────┘
 //! ```
 //!
@@ -23,7 +23,7 @@ use crate::k8s::names::DNS_DOMAIN;
 
 /// The content of the Secret `NAME-server-ca`.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Authority {
+pub(super) struct CaState {
     /// `ca.crt` and `ca.key`. During a rotation this is the old CA.
     current: Ca,
     /// `next.crt` and `next.key`, during a rotation.
@@ -102,7 +102,7 @@ impl Ca {
     }
 }
 
-impl Authority {
+impl CaState {
     /// The first CA of a datacenter: the `given` one, or a generated one.
     pub(super) fn create(spec: &ConsulDatacenterSpec, given: Option<Ca>, now: SystemTime) -> Result<Self, CaError> {
         let record = Record { origin: Origin::of(spec), rotation: spec.tls.rotation, ..Record::default() };

@@ -5,13 +5,13 @@
 use std::time::SystemTime;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition as StoredCondition;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Resource, ResourceExt};
 use lictor_crds::datacenter::{ConsulDatacenter, ConsulDatacenterStatus, Quorum};
 use serde_json::{Value, json};
 
-use super::conditions::{self, Row};
+use super::conditions::{self, Condition};
 use super::observation::Observation;
 use super::validate::ValidationError;
 use super::{Context, Pass};
@@ -33,14 +33,14 @@ const WARNINGS: &str = "PassFailed UpdateRefused AclSyncFailed GrowthRefused Ali
 #[derive(Default)]
 pub(super) struct Outcome {
     /// Why nothing was applied.
-    pub refusal: Option<ValidationError>,
+    pub validation_error: Option<ValidationError>,
     /// The reason and message of a step that failed without failing the reconcile.
-    pub obstacle: Option<(&'static str, String)>,
+    pub blocker: Option<(&'static str, String)>,
     pub stateful_set: Option<StatefulSet>,
     /// Whether outdated servers keep running until a user approves the update.
     pub awaits_approval: bool,
     /// The conditions of single operations. One that is absent keeps its previous value.
-    pub rows: Vec<Row>,
+    pub conditions: Vec<Condition>,
     /// The previous status, with the fields that the steps have changed.
     pub status: ConsulDatacenterStatus,
 }
@@ -70,8 +70,10 @@ pub(super) fn status(pass: &Pass<'_>, outcome: &Outcome) -> ConsulDatacenterStat
         quorum: Some(quorum(datacenter.spec.servers.replicas, observation)),
         ..outcome.status.clone()
     };
-    for row in conditions::summary(datacenter, &status, outcome).into_iter().chain(outcome.rows.iter().cloned()) {
-        set(&mut status, row.stamped(datacenter, pass.now));
+    for desired in
+        conditions::summary(datacenter, &status, outcome).into_iter().chain(outcome.conditions.iter().cloned())
+    {
+        set(&mut status, desired.stamped(datacenter, pass.now));
     }
     status
 }
@@ -79,13 +81,15 @@ pub(super) fn status(pass: &Pass<'_>, outcome: &Outcome) -> ConsulDatacenterStat
 /// The status after a failed reconcile: the previous status, with the error in the `Reconciling` condition.
 pub(super) fn failed(datacenter: &ConsulDatacenter, why: String, now: SystemTime) -> ConsulDatacenterStatus {
     let mut status = datacenter.status.clone().unwrap_or_default();
-    let updated = Row::new("Reconciling", true, "PassFailed", why).stamped(datacenter, now);
+    let updated = Condition::new("Reconciling", true, "PassFailed", why).stamped(datacenter, now);
     // Ignore digits: ports and resource versions in an error differ on every attempt.
-    let words = |condition: &Condition| {
+    let without_digits = |condition: &StoredCondition| {
         let message = condition.message.replace(|letter: char| letter.is_ascii_digit(), "");
         (condition.reason.clone(), condition.observed_generation, message)
     };
-    if conditions::previous(datacenter, "Reconciling").is_none_or(|before| words(before) != words(&updated)) {
+    if conditions::previous(datacenter, "Reconciling")
+        .is_none_or(|before| without_digits(before) != without_digits(&updated))
+    {
         set(&mut status, updated);
     }
     status
@@ -123,7 +127,7 @@ pub(super) async fn report(
         // `helm upgrade` does not upgrade CRDs, and the servers must be reconciled until someone does.
         Err(kube::Error::Api(error)) if error.message.contains("field not declared in schema") => {
             if let Some(fields) = patch["status"].as_object_mut() {
-                fields.retain(|field, _| FIRST_FIELDS.split(' ').any(|known| known == field));
+                fields.retain(|field, _| FIRST_FIELDS.split(' ').any(|it| it == field));
                 let members = fields.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten();
                 for member in members.filter_map(Value::as_object_mut) {
                     member.retain(|field, _| field != "version" && field != "zone");
@@ -135,7 +139,7 @@ pub(super) async fn report(
         }
         patched => drop(patched?),
     }
-    for Condition { type_, status, reason, message, .. } in &status.conditions {
+    for StoredCondition { type_, status, reason, message, .. } in &status.conditions {
         let before = conditions::previous(datacenter, type_);
         if before.is_some_and(|before| before.reason == *reason) {
             continue;
@@ -159,7 +163,7 @@ pub(super) async fn report(
     Ok(())
 }
 
-fn set(status: &mut ConsulDatacenterStatus, condition: Condition) {
+fn set(status: &mut ConsulDatacenterStatus, condition: StoredCondition) {
     match status.conditions.iter_mut().find(|before| before.type_ == condition.type_) {
         Some(before) => *before = condition,
         None => status.conditions.push(condition),

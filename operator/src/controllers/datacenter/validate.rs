@@ -52,7 +52,7 @@ impl ValidationError {
 }
 
 /// Checks that the datacenter is not paused, has valid aliases and has not lost a key.
-pub(super) fn validate(datacenter: &ConsulDatacenter, found: &Observed) -> Result<(), ValidationError> {
+pub(super) fn validate(datacenter: &ConsulDatacenter, observed: &Observed) -> Result<(), ValidationError> {
     if datacenter.spec.paused {
         return Err(ValidationError::Paused);
     }
@@ -64,14 +64,14 @@ pub(super) fn validate(datacenter: &ConsulDatacenter, found: &Observed) -> Resul
     let bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
     // Keys are created before the first volume, so a volume implies keys, possibly of an earlier resource with this
     // name.
-    let has_volumes = found.claims.iter().any(|claim| claim.metadata.deletion_timestamp.is_none());
+    let has_volumes = observed.claims.iter().any(|claim| claim.metadata.deletion_timestamp.is_none());
     if !bootstrapped && !has_volumes {
         return Ok(());
     }
     let needed = [
-        (found.keys.seal_key.is_none(), names.seal_key(), "the servers cannot decrypt their state with a new key"),
-        (found.keys.server_ca.is_none(), names.server_ca(), "agents would not trust a new CA"),
-        (found.keys.bootstrap_token.is_none(), names.bootstrap_token(), "the servers would reject a new token"),
+        (observed.keys.seal_key.is_none(), names.seal_key(), "the servers cannot decrypt their state with a new key"),
+        (observed.keys.server_ca.is_none(), names.server_ca(), "agents would not trust a new CA"),
+        (observed.keys.bootstrap_token.is_none(), names.bootstrap_token(), "the servers would reject a new token"),
     ];
     match needed.into_iter().find(|(missing, ..)| *missing) {
         Some((_, secret, consequence)) => Err(ValidationError::KeyLost { secret, consequence }),

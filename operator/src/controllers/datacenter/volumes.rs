@@ -6,17 +6,17 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
 use super::Pass;
-use super::conditions::Row;
+use super::conditions::Condition;
 use crate::k8s::error::brief;
 use crate::k8s::names::FIELD_MANAGER;
 use crate::k8s::quantity;
 
 /// Expands the bound claims that request less than the spec. A refusal must not block the reconcile, so it becomes the
 /// condition.
-pub(super) async fn expand(pass: &Pass<'_>) -> Row {
+pub(super) async fn expand(pass: &Pass<'_>) -> Condition {
     let size = &pass.datacenter.spec.servers.storage.size.0;
     let mut refused = None;
-    for claim in pass.found.claims.iter().filter(|claim| is_bound(claim) && is_smaller(claim, size)) {
+    for claim in pass.observed.claims.iter().filter(|claim| is_bound(claim) && is_smaller(claim, size)) {
         let name = claim.name_any();
         let patch = Patch::Merge(json!({ "spec": { "resources": { "requests": { "storage": size } } } }));
         let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
@@ -25,17 +25,17 @@ pub(super) async fn expand(pass: &Pass<'_>) -> Row {
             Err(error) => refused = Some(format!("failed to expand volume {name} to {size}: {}", brief(&error))),
         }
     }
-    refused.map_or_else(|| condition(pass), |message| Row::new("StorageReady", false, "GrowthRefused", message))
+    refused.map_or_else(|| condition(pass), |message| Condition::new("StorageReady", false, "GrowthRefused", message))
 }
 
 /// `StorageReady`, from the claims alone.
-pub(super) fn condition(pass: &Pass<'_>) -> Row {
+pub(super) fn condition(pass: &Pass<'_>) -> Condition {
     let claims = (0..pass.datacenter.spec.servers.replicas).map(|ordinal| pass.names.claim(ordinal));
-    let unbound: Vec<String> = claims.filter(|name| !pass.found.claim(name).is_some_and(is_bound)).collect();
+    let unbound: Vec<String> = claims.filter(|name| !pass.observed.claim(name).is_some_and(is_bound)).collect();
     if unbound.is_empty() {
-        return Row::new("StorageReady", true, "AsAsked", "");
+        return Condition::new("StorageReady", true, "AsAsked", "");
     }
-    Row::new("StorageReady", false, "ClaimsPending", format!("not bound: {}", unbound.join(", ")))
+    Condition::new("StorageReady", false, "ClaimsPending", format!("not bound: {}", unbound.join(", ")))
 }
 
 pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
@@ -45,5 +45,5 @@ pub(super) fn is_bound(claim: &PersistentVolumeClaim) -> bool {
 fn is_smaller(claim: &PersistentVolumeClaim, size: &str) -> bool {
     let requested = || quantity::parse(&claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?.0);
     // The API server rounds a request up to a whole byte.
-    requested().zip(quantity::parse(size)).is_some_and(|(requested, wanted)| requested.round() < wanted.floor())
+    requested().zip(quantity::parse(size)).is_some_and(|(requested, desired)| requested.round() < desired.floor())
 }

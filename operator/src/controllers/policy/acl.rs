@@ -1,6 +1,6 @@
 //! Syncs `ConsulACLPolicy` and `ConsulACLToken` resources, as one of the jobs of `crate::controllers::policy`.
 //!
-//! ACL rows have no meta, so the end of a row's description records its resource and datacenter.
+//! ACL entries have no meta, so the end of an entry's description records its resource and datacenter.
 //!
 //! Invariants
 //! - A policy, role or Secret that the operator did not create is never overwritten.
@@ -32,14 +32,14 @@ const POLICY_NAME_BYTES_MAX: usize = 128;
 /// The job.
 #[derive(Default)]
 pub(crate) struct Acls {
-    /// Whether the last pass found neither resources nor rows of theirs.
+    /// Whether the last pass found neither resources nor entries of theirs.
     is_idle: bool,
 }
 
 /// The fields of a listed policy, role or token that the operator reads.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Row {
+struct AclEntry {
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "AccessorID")]
@@ -98,29 +98,29 @@ impl Job for Acls {
 
 impl Acls {
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
-        let Pass { world, datacenter, servers, reporter } = *pass;
-        let has_resources = world.resources_of(datacenter, KINDS).len() > 0;
-        let listed = KINDS.iter().filter(|kind| world.manages(datacenter, **kind)).count();
+        let Pass { snapshot, datacenter, servers, reporter } = *pass;
+        let has_resources = snapshot.resources_of(datacenter, KINDS).len() > 0;
+        let listed = KINDS.iter().filter(|kind| snapshot.manages(datacenter, **kind)).count();
         if listed == 0 || self.is_idle && !has_resources {
             return Ok(Progress::Done);
         }
         self.is_idle = false;
-        let policies: Vec<Row> = servers.get("/v1/acl/policies", &[]).await?;
-        let tokens: Vec<Row> = servers.get("/v1/acl/tokens", &[]).await?;
+        let policies: Vec<AclEntry> = servers.get("/v1/acl/policies", &[]).await?;
+        let tokens: Vec<AclEntry> = servers.get("/v1/acl/tokens", &[]).await?;
         let (mut outcomes, existing) = policies::sync(pass, &policies).await?;
-        if world.manages(datacenter, Kind::AclPolicy) {
+        if snapshot.manages(datacenter, Kind::AclPolicy) {
             grants::sync(pass, &mut outcomes, &existing, &tokens).await?;
         }
         outcomes.extend(tokens::sync(pass, &tokens, &existing).await?);
-        let owns = |rows: &[Row], kind| rows.iter().any(|row| row.owner(kind, datacenter).is_some());
-        let has_rows = owns(&policies, Kind::AclPolicy) || owns(&tokens, Kind::AclToken);
-        self.is_idle = listed == KINDS.len() && !has_resources && !has_rows;
+        let owns = |entries: &[AclEntry], kind| entries.iter().any(|entry| entry.owner(kind, datacenter).is_some());
+        let has_entries = owns(&policies, Kind::AclPolicy) || owns(&tokens, Kind::AclToken);
+        self.is_idle = listed == KINDS.len() && !has_resources && !has_entries;
         Ok(reporter.report(outcomes).await)
     }
 }
 
-impl Row {
-    /// The resource of this kind that the operator of `datacenter` wrote the row for.
+impl AclEntry {
+    /// The resource of this kind that the operator of `datacenter` wrote the entry for.
     fn owner(&self, kind: Kind, datacenter: &ConsulDatacenter) -> Option<&str> {
         let rest =
             self.description.strip_suffix(']')?.strip_suffix(&datacenter.spec.datacenter)?.strip_suffix(" in ")?;
@@ -128,7 +128,7 @@ impl Row {
     }
 }
 
-/// A row's description: the user's `note`, followed by what [`Row::owner`] reads.
+/// An entry's description: the user's `note`, followed by what [`AclEntry::owner`] reads.
 fn description(note: &str, resource: &Resource, datacenter: &ConsulDatacenter) -> String {
     let marked = format!("{note} [{} {} in {}]", resource.kind.name(), resource.id(), datacenter.spec.datacenter);
     marked.trim_start().to_owned()

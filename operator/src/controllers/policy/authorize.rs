@@ -8,7 +8,7 @@ use lictor_crds::policy::Kind;
 use lictor_types::intention::WILDCARD;
 
 use super::resource::{Problem, Reason, Resource};
-use super::snapshot::{World, full_name, is_admin};
+use super::snapshot::{Snapshot, full_name, is_admin};
 
 /// Who a service name belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,29 +23,29 @@ pub(crate) enum Owner {
 pub(crate) type Owners = BTreeMap<String, Owner>;
 
 /// The decision on one resource.
-pub(crate) struct Judgement<'a> {
+pub(crate) struct Decision<'a> {
     pub resource: &'a Arc<Resource>,
     /// `Ok` if the resource is valid, permitted, and the winner for its target.
     pub verdict: Result<(), Problem>,
     /// Whether its target belongs to someone else, so that what it wrote earlier must be withdrawn.
-    pub is_trespassing: bool,
+    pub is_foreign_target: bool,
 }
 
-/// Judges the resources of these kinds that `datacenter` syncs. `holds` tests whether a resource wrote what the servers
+/// Decides on the resources of these kinds that `datacenter` syncs. `holds` tests whether a resource wrote what the servers
 /// have for its target: such a resource keeps the target through a bad update.
-pub(crate) fn judge<'a>(
-    world: &'a World,
+pub(crate) fn authorize<'a>(
+    snapshot: &'a Snapshot,
     datacenter: &'a ConsulDatacenter,
     kinds: &'a [Kind],
     owners: &Owners,
     holds: &dyn Fn(&Resource) -> bool,
-) -> Vec<Judgement<'a>> {
-    let mut judgements = Vec::new();
+) -> Vec<Decision<'a>> {
+    let mut decisions = Vec::new();
     let mut winners: BTreeMap<(Kind, &str), &Resource> = BTreeMap::new();
-    for resource in world.resources_of(datacenter, kinds) {
+    for resource in snapshot.resources_of(datacenter, kinds) {
         let trespass = check_owner(datacenter, resource, owners);
-        let is_trespassing = trespass.is_err();
-        let permitted = check_namespace(world, datacenter, resource).and(trespass);
+        let is_foreign_target = trespass.is_err();
+        let permitted = check_namespace(snapshot, datacenter, resource).and(trespass);
         let may_hold = permitted.is_ok();
         let verdict = permitted.and_then(|()| check_spec(datacenter, resource));
         if verdict.is_ok() || may_hold && holds(resource) {
@@ -56,9 +56,9 @@ pub(crate) fn judge<'a>(
                 *winner = resource;
             }
         }
-        judgements.push(Judgement { resource, verdict, is_trespassing });
+        decisions.push(Decision { resource, verdict, is_foreign_target });
     }
-    for Judgement { resource, verdict, .. } in judgements.iter_mut().filter(|it| it.verdict.is_ok()) {
+    for Decision { resource, verdict, .. } in decisions.iter_mut().filter(|it| it.verdict.is_ok()) {
         let winner = winners[&(resource.kind, resource.target.as_str())];
         if (&winner.namespace, &winner.name) != (&resource.namespace, &resource.name) {
             let (kind, id, target) = (winner.kind.name(), winner.id(), &winner.target);
@@ -66,7 +66,7 @@ pub(crate) fn judge<'a>(
             *verdict = Err(Problem::new(Reason::Conflict, message));
         }
     }
-    judgements
+    decisions
 }
 
 /// Whether the verdict on `resource` depends on who owns its target.
@@ -82,13 +82,13 @@ fn is_of_one_service(resource: &Resource) -> bool {
     resource.kind.entry_kind().is_some_and(|kind| kind.starts_with("service-")) && resource.target != WILDCARD
 }
 
-fn check_namespace(world: &World, datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
+fn check_namespace(snapshot: &Snapshot, datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
     let Resource { kind, namespace, .. } = resource;
     if !kind.is_namespaced() || is_admin(datacenter, namespace) {
         return Ok(());
     }
     let is_acl = matches!(kind, Kind::AclPolicy | Kind::AclToken);
-    if !is_acl && !world.is_member(datacenter, resource) {
+    if !is_acl && !snapshot.is_member(datacenter, resource) {
         let datacenter = full_name(datacenter);
         let message = format!(
             "namespace {namespace:?} is not a member of ConsulDatacenter {datacenter}: add it to spec.inject.namespaces"

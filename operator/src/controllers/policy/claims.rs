@@ -33,7 +33,8 @@ impl Job for Claims {
             let namespaces = Api::<Namespace>::all(pass.reporter.client.clone());
             for Claim { service, namespace } in claims(pass.servers).await? {
                 // The cache may lag behind a new namespace.
-                if pass.world.namespaces.contains_key(&namespace) || namespaces.get_opt(&namespace).await?.is_some() {
+                if pass.snapshot.namespaces.contains_key(&namespace) || namespaces.get_opt(&namespace).await?.is_some()
+                {
                     continue;
                 }
                 let path = format!("{CLAIMS}/{}", encode_path(&service));

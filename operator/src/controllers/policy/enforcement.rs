@@ -23,7 +23,7 @@ const SURVEY_TTL: Duration = Duration::from_secs(10);
 /// Maximum fields or pods that a message names.
 const NAMED_MAX: usize = 3;
 
-/// What the catalog said about sidecars and gateways.
+/// What the catalog reported about sidecars and gateways.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     /// `None` while no resource depends on them.
@@ -125,7 +125,7 @@ impl Job for Surveyor {
 
     fn run<'a>(&'a mut self, pass: &'a Pass<'a>) -> Boxed<'a, Result<Progress, ReconcileError>> {
         Box::pin(async move {
-            let mut resources: Vec<_> = pass.world.resources_of(pass.datacenter, ENTRY_KINDS).collect();
+            let mut resources: Vec<_> = pass.snapshot.resources_of(pass.datacenter, ENTRY_KINDS).collect();
             resources.retain(|resource| resource.desired.is_ok());
             let current = self.survey.get();
             if self.refreshed.elapsed() < SURVEY_TTL && resources.iter().all(|it| current.enforcement(it).is_some()) {

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use super::authorize::depends_on_owner;
 use super::enforcement::SharedSurvey;
 use super::owners::OwnerLookup;
-use super::pass::{Job, Pass, Progress, refusal};
+use super::pass::{Job, Pass, Progress, split_refusal};
 use super::plan::{self, Delete, ENTRY_KINDS, Plan, Stored};
 use super::resource::Problem;
 use super::status::{Outcome, stored_in};
@@ -75,12 +75,12 @@ impl Entries {
     }
 
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
-        let Pass { world, datacenter, servers, reporter } = *pass;
+        let Pass { snapshot, datacenter, servers, reporter } = *pass;
         self.cache.read(pass).await?;
-        let restricted = world.resources_of(datacenter, ENTRY_KINDS).filter(|it| depends_on_owner(datacenter, it));
+        let restricted = snapshot.resources_of(datacenter, ENTRY_KINDS).filter(|it| depends_on_owner(datacenter, it));
         let names = restricted.map(|resource| resource.target.as_str()).collect();
         let owners = self.owners.owners(datacenter, servers, names).await?;
-        let mut plan = plan::plan(world, datacenter, &self.cache.entries, &owners);
+        let mut plan = plan::plan(snapshot, datacenter, &self.cache.entries, &owners);
 
         let is_deleted = self.attempts.delete(pass, &mut plan).await?;
         let (mut outcomes, has_more) = self.attempts.write(pass, &mut plan).await?;
@@ -97,7 +97,7 @@ impl Entries {
 impl EntryCache {
     async fn read(&mut self, pass: &Pass<'_>) -> Result<(), ServerError> {
         for kind in ENTRY_KINDS {
-            if !pass.world.manages(pass.datacenter, *kind) {
+            if !pass.snapshot.manages(pass.datacenter, *kind) {
                 self.entries.remove(kind);
                 self.hashes.remove(kind);
                 continue;
@@ -105,7 +105,7 @@ impl EntryCache {
             let path = format!("/v1/config/{}", kind.entry_kind().unwrap_or_default());
             let list = pass.servers.send(Request::get(&path, &[])).await?.body;
             let list_hash = hash(&list);
-            if self.hashes.get(kind).is_some_and(|(known, _)| *known == list_hash) {
+            if self.hashes.get(kind).is_some_and(|(cached, _)| *cached == list_hash) {
                 continue;
             }
             let (_, mut old_names) = self.hashes.remove(kind).unwrap_or_default();
@@ -133,16 +133,18 @@ impl Attempts {
     async fn delete(&mut self, pass: &Pass<'_>, plan: &mut Plan<'_>) -> Result<bool, ReconcileError> {
         let mut is_deleted = false;
         let before = std::mem::take(&mut self.deletes);
-        for Delete { kind, target, stored, owner, tie } in &plan.deletes {
+        for Delete { kind, target, stored, owner, owner_state } in &plan.deletes {
             let key = (*kind, (*target).to_owned());
             // Another resource takes the entry over without a gap, unless the servers refuse its version.
             let successor = plan.writes.iter().position(|(it, _)| (it.kind, it.target.as_str()) == (*kind, target));
-            if successor.is_some() && !self.writes.contains_key(&key) || !pass.may_delete(*kind, owner, *tie).await? {
+            if successor.is_some() && !self.writes.contains_key(&key)
+                || !pass.may_delete(*kind, owner, *owner_state).await?
+            {
                 continue;
             }
             let entry_kind = kind.entry_kind().unwrap_or_default();
             let path = format!("/v1/config/{entry_kind}/{}", encode_path(&stored.name));
-            match refusal(pass.servers.delete(&path, &[("cas", &stored.modify_index.to_string())]).await)? {
+            match split_refusal(pass.servers.delete(&path, &[("cas", &stored.modify_index.to_string())]).await)? {
                 Ok(false) => {}
                 Ok(true) => {
                     tracing::info!(kind = entry_kind, name = stored.name, owner, "deleted config entry");
@@ -182,7 +184,7 @@ impl Attempts {
         let (mut outcomes, mut has_more) = (Vec::new(), false);
         for (resource, cas) in plan.writes.iter().take(WRITES_MAX) {
             let (key, request) = ((resource.kind, resource.target.clone()), plan::request(pass.datacenter, resource));
-            let result = refusal(pass.servers.put("/v1/config", &[("cas", &cas.to_string())], &request).await)?;
+            let result = split_refusal(pass.servers.put("/v1/config", &[("cas", &cas.to_string())], &request).await)?;
             self.count += 1;
             // A repeated write is no progress, even if it succeeds: another writer may undo it each time.
             has_more |= self.writes.insert(key, self.count).is_none();

@@ -54,14 +54,14 @@ impl OwnerLookup {
             owners.extend(claimed.map(|claim| (claim.service, Owner::Namespace(claim.namespace))));
         }
         for name in datacenter.spec.federation.secondaries.iter().map(|secondary| &secondary.datacenter) {
-            let known = self.remote.entry(name.clone()).or_default();
+            let cached = self.remote.entry(name.clone()).or_default();
             if !names.is_empty() && reaches(datacenter, name) {
                 match servers.get(CLAIMS, &[("dc", name)]).await {
-                    Ok(claims) => *known = claims,
+                    Ok(claims) => *cached = claims,
                     Err(error) => tracing::debug!(%error, secondary = name, "failed to list the service claims"),
                 }
             }
-            let claimed = known.iter().filter(|claim| names.remove(claim.service.as_str()));
+            let claimed = cached.iter().filter(|claim| names.remove(claim.service.as_str()));
             owners.extend(claimed.map(|claim| (claim.service.clone(), Owner::Namespace(claim.namespace.clone()))));
         }
         if !names.is_empty() {

@@ -9,7 +9,7 @@ use lictor_crds::policy::Kind;
 use lictor_runtime::transport::Boxed;
 
 use super::resource::{self, Problem, Reason, split_id};
-use super::snapshot::{Tie, World};
+use super::snapshot::{OwnerState, Snapshot};
 use super::status::Reporter;
 use crate::controllers::ReconcileError;
 use crate::servers::{ServerError, Servers};
@@ -35,7 +35,7 @@ pub(crate) trait Job: Send {
 
 /// The inputs of a pass.
 pub(crate) struct Pass<'a> {
-    pub world: &'a World,
+    pub snapshot: &'a Snapshot,
     pub datacenter: &'a ConsulDatacenter,
     pub servers: &'a Servers,
     pub reporter: &'a Reporter,
@@ -51,9 +51,14 @@ pub(crate) enum Progress {
 impl Pass<'_> {
     /// Whether what the resource `owner` wrote may be deleted. The API server must confirm that a resource is missing:
     /// a new leader's cache may lag, and a CRD's deletion may arrive after those of its resources.
-    pub(crate) async fn may_delete(&self, kind: Kind, owner: &str, tie: Tie) -> Result<bool, ReconcileError> {
-        if tie != Tie::Missing {
-            return Ok(tie == Tie::Moved);
+    pub(crate) async fn may_delete(
+        &self,
+        kind: Kind,
+        owner: &str,
+        owner_state: OwnerState,
+    ) -> Result<bool, ReconcileError> {
+        if owner_state != OwnerState::Missing {
+            return Ok(owner_state == OwnerState::Moved);
         }
         let client = &self.reporter.client;
         let (namespace, name) = split_id(owner);
@@ -62,8 +67,8 @@ impl Pass<'_> {
         if !is_name(namespace) || !is_name(name) || name.is_empty() || namespace.is_empty() == kind.is_namespaced() {
             return Ok(false);
         }
-        let found = resource::api(client, kind, namespace).get_metadata_opt(name).await?;
-        if found.is_some_and(|resource| resource.metadata.deletion_timestamp.is_none()) {
+        let live = resource::api(client, kind, namespace).get_metadata_opt(name).await?;
+        if live.is_some_and(|resource| resource.metadata.deletion_timestamp.is_none()) {
             return Ok(false);
         }
         let definitions = Api::<CustomResourceDefinition>::all(client.clone());
@@ -73,7 +78,7 @@ impl Pass<'_> {
 }
 
 /// Separates the refusal of one write, which is that resource's problem, from a failure that ends the pass.
-pub(crate) fn refusal<T>(result: Result<T, ServerError>) -> Result<Result<T, Problem>, ServerError> {
+pub(crate) fn split_refusal<T>(result: Result<T, ServerError>) -> Result<Result<T, Problem>, ServerError> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(ServerError::Refused { status: 400 | 404.., message }) => {

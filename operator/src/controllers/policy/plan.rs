@@ -6,10 +6,10 @@ use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_crds::policy::Kind;
 use serde_json::{Value, json};
 
-use super::authorize::{Judgement, Owners, judge};
+use super::authorize::{Decision, Owners, authorize};
 use super::entry;
 use super::resource::{MIGRATE_ENTRY, Problem, Reason, Resource};
-use super::snapshot::{Tie, World};
+use super::snapshot::{OwnerState, Snapshot};
 use super::status::stored_in;
 
 /// The kinds that become config entries.
@@ -51,7 +51,7 @@ pub(super) struct Delete<'a> {
     pub target: &'a str,
     pub stored: &'a Stored,
     pub owner: &'a str,
-    pub tie: Tie,
+    pub owner_state: OwnerState,
 }
 
 impl Stored {
@@ -75,7 +75,7 @@ impl Stored {
 
 /// Plans a pass for `datacenter`.
 pub(super) fn plan<'a>(
-    world: &'a World,
+    snapshot: &'a Snapshot,
     datacenter: &'a ConsulDatacenter,
     entries: &'a Entries,
     owners: &Owners,
@@ -84,9 +84,11 @@ pub(super) fn plan<'a>(
     let holds = |it: &Resource| stored(it).and_then(|stored| stored.owner_in(datacenter)) == Some(&it.id());
     let mut plan = Plan::default();
     let mut withdrawn = BTreeSet::new();
-    for Judgement { resource, verdict, is_trespassing } in judge(world, datacenter, ENTRY_KINDS, owners, &holds) {
+    for Decision { resource, verdict, is_foreign_target } in
+        authorize(snapshot, datacenter, ENTRY_KINDS, owners, &holds)
+    {
         let is_empty = verdict.is_ok() && resource.body().is_none();
-        if (is_trespassing || is_empty) && holds(resource) {
+        if (is_foreign_target || is_empty) && holds(resource) {
             withdrawn.insert((resource.kind, resource.target.as_str()));
         }
         let settled = match (verdict, stored(resource)) {
@@ -103,12 +105,13 @@ pub(super) fn plan<'a>(
     for (kind, entries) in entries.iter().rev() {
         for (target, stored) in entries {
             let Some(owner) = stored.owner_in(datacenter) else { continue };
-            let tie = match world.tie(datacenter, *kind, owner, &|resource| resource.target == *target) {
-                Tie::Held if withdrawn.contains(&(*kind, target.as_str())) => Tie::Moved,
-                Tie::Held => continue,
-                tie => tie,
-            };
-            plan.deletes.push(Delete { kind: *kind, target, stored, owner, tie });
+            let owner_state =
+                match snapshot.owner_state(datacenter, *kind, owner, &|resource| resource.target == *target) {
+                    OwnerState::Held if withdrawn.contains(&(*kind, target.as_str())) => OwnerState::Moved,
+                    OwnerState::Held => continue,
+                    owner_state => owner_state,
+                };
+            plan.deletes.push(Delete { kind: *kind, target, stored, owner, owner_state });
         }
     }
     plan

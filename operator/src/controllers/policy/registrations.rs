@@ -13,9 +13,9 @@ use lictor_types::Registration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::authorize::{Judgement, Owners, judge};
+use super::authorize::{Decision, Owners, authorize};
 use super::catalog::{self, Instance};
-use super::pass::{Job, Pass, Progress, refusal};
+use super::pass::{Job, Pass, Progress, split_refusal};
 use super::resource::{Desired, Problem, Resource};
 use super::status::{Outcome, stored_in};
 use crate::controllers::ReconcileError;
@@ -68,19 +68,20 @@ impl Job for Registrations {
 
 impl Registrations {
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
-        let Pass { world, datacenter, servers, reporter } = *pass;
-        let has_resources = world.resources_of(datacenter, KINDS).len() > 0;
-        if !world.manages(datacenter, Kind::Registration) || self.is_idle && !has_resources {
+        let Pass { snapshot, datacenter, servers, reporter } = *pass;
+        let has_resources = snapshot.resources_of(datacenter, KINDS).len() > 0;
+        if !snapshot.manages(datacenter, Kind::Registration) || self.is_idle && !has_resources {
             return Ok(Progress::Done);
         }
         self.is_idle = false;
         let target = |instance: &Instance| format!("{}/{}", instance.node, instance.service_id).to_ascii_lowercase();
-        let found = catalog::search(servers, &format!("{OWNER:?} in ServiceMeta")).await?;
-        let instances: BTreeMap<_, _> = found.into_iter().map(|instance| (target(&instance), instance)).collect();
+        let observed = catalog::search(servers, &format!("{OWNER:?} in ServiceMeta")).await?;
+        let instances: BTreeMap<_, _> = observed.into_iter().map(|instance| (target(&instance), instance)).collect();
         for (target, instance) in &instances {
             let owner = instance.meta(OWNER).unwrap_or_default();
-            let tie = world.tie(datacenter, Kind::Registration, owner, &|resource| resource.target == *target);
-            if pass.may_delete(Kind::Registration, owner, tie).await? {
+            let owner_state =
+                snapshot.owner_state(datacenter, Kind::Registration, owner, &|resource| resource.target == *target);
+            if pass.may_delete(Kind::Registration, owner, owner_state).await? {
                 let request = json!({ "Node": instance.node, "ServiceID": instance.service_id });
                 servers.put("/v1/catalog/deregister", &[], &request).await?;
                 tracing::info!(instance = target, owner, "deregistered instance");
@@ -89,10 +90,10 @@ impl Registrations {
         let meta = |resource: &Resource, key: &str| instances.get(&resource.target)?.meta(key);
         let holds = |resource: &Resource| meta(resource, OWNER) == Some(&resource.name);
         let mut outcomes = Vec::new();
-        for Judgement { resource, verdict, .. } in judge(world, datacenter, KINDS, &Owners::new(), &holds) {
+        for Decision { resource, verdict, .. } in authorize(snapshot, datacenter, KINDS, &Owners::new(), &holds) {
             let mut outcome = Outcome::new(resource, verdict.map(|()| stored_in(datacenter)));
             if outcome.synced.is_ok() && !(holds(resource) && meta(resource, HASH) == Some(&hash(resource))) {
-                match refusal(register(servers, resource).await)? {
+                match split_refusal(register(servers, resource).await)? {
                     Ok(()) => outcome.is_written = true,
                     Err(problem) => outcome.synced = Err(problem),
                 }
@@ -116,12 +117,12 @@ async fn register(servers: &Servers, resource: &Resource) -> Result<(), ServerEr
     let id_or_name = |of: &Value, id: &str, name: &str| {
         [id, name].into_iter().find_map(|key| of[key].as_str().filter(|text| !text.is_empty())).map(str::to_owned)
     };
-    let (service, wanted) =
+    let (service, desired_check) =
         (id_or_name(&request["Service"], "ID", "Service"), id_or_name(&request["Check"], "CheckID", "Name"));
     let node = request["Node"].as_str().unwrap_or_default();
     let checks: Vec<Value> = servers.get(&format!("/v1/health/node/{}", encode_path(node)), &[]).await?;
     for check in checks {
-        if check["ServiceID"].as_str() == service.as_deref() && check["CheckID"].as_str() != wanted.as_deref() {
+        if check["ServiceID"].as_str() == service.as_deref() && check["CheckID"].as_str() != desired_check.as_deref() {
             servers.put("/v1/catalog/deregister", &[], &json!({ "Node": node, "CheckID": check["CheckID"] })).await?;
         }
     }

@@ -12,7 +12,7 @@ use crate::k8s::cache::CachedNamespace;
 
 /// The watched objects at one moment.
 #[derive(Clone, Default)]
-pub(crate) struct World {
+pub(crate) struct Snapshot {
     /// The datacenters that are not being deleted.
     pub datacenters: Vec<Arc<ConsulDatacenter>>,
     pub namespaces: BTreeMap<String, Arc<CachedNamespace>>,
@@ -31,7 +31,7 @@ pub(crate) struct Listed {
 
 /// What became of the resource that owns something on the servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tie {
+pub(crate) enum OwnerState {
     /// It still describes that target, validly or not.
     Held,
     /// It now describes another target, or belongs to another datacenter.
@@ -40,10 +40,10 @@ pub(crate) enum Tie {
     Missing,
 }
 
-impl World {
+impl Snapshot {
     /// Selects the datacenter that the resource or its namespace names, else the only one that knows the namespace,
     /// else the only one. A primary stands for its secondaries, which replicate what it stores.
-    pub(crate) fn place(&self, resource: &Resource) -> Result<&Arc<ConsulDatacenter>, Problem> {
+    pub(crate) fn datacenter_for(&self, resource: &Resource) -> Result<&Arc<ConsulDatacenter>, Problem> {
         if self.datacenters.is_empty() {
             return Err(Problem::new(Reason::NoDatacenter, "no ConsulDatacenter exists: create one"));
         }
@@ -52,25 +52,25 @@ impl World {
         // The catalog is not replicated.
         let is_local = resource.kind == Kind::Registration;
         let stays = is_local && (named.is_some() || resource.consul_datacenter.is_some());
-        let matching = |matches: &dyn Fn(&ConsulDatacenter) -> bool| {
-            let mut found: Vec<&Arc<ConsulDatacenter>> = Vec::new();
-            for datacenter in self.datacenters.iter().filter(|datacenter| matches(datacenter)) {
+        let matching = |is_match: &dyn Fn(&ConsulDatacenter) -> bool| {
+            let mut matches: Vec<&Arc<ConsulDatacenter>> = Vec::new();
+            for datacenter in self.datacenters.iter().filter(|datacenter| is_match(datacenter)) {
                 let primary = self.datacenters.iter().find(|other| !stays && is_secondary_of(datacenter, other));
                 let datacenter = primary.unwrap_or(datacenter);
-                if !found.iter().any(|known| Arc::ptr_eq(known, datacenter)) {
-                    found.push(datacenter);
+                if !matches.iter().any(|other| Arc::ptr_eq(other, datacenter)) {
+                    matches.push(datacenter);
                 }
             }
-            found
+            matches
         };
-        let found = match (named, &resource.consul_datacenter) {
+        let matches = match (named, &resource.consul_datacenter) {
             (Some(name), _) => matching(&|it| it.name_any() == *name || full_name(it) == *name),
             (None, Some(name)) => matching(&|it| it.spec.datacenter == *name),
             (None, None) => Some(matching(&|_| true))
                 .filter(|all| all.len() == 1)
                 .unwrap_or_else(|| matching(&|it| is_admin(it, &resource.namespace) || self.is_member(it, resource))),
         };
-        if let [only] = found[..] {
+        if let [only] = matches[..] {
             let Some(primary) = only.spec.federation.primary.as_ref().filter(|_| !is_local) else { return Ok(only) };
             let (secondary, primary) = (full_name(only), &primary.datacenter);
             let message = format!(
@@ -80,7 +80,7 @@ impl World {
         }
         let mut names: Vec<_> = self.datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
         names.sort();
-        let count = if found.is_empty() { "no ConsulDatacenter matches" } else { "several ConsulDatacenters match" };
+        let count = if matches.is_empty() { "no ConsulDatacenter matches" } else { "several ConsulDatacenters match" };
         let message = format!("{count}: set the annotation {DATACENTER} to one of {}", names.join(", "));
         Err(Problem::new(Reason::NoDatacenter, message))
     }
@@ -122,7 +122,8 @@ impl World {
     ) -> std::vec::IntoIter<&'a Arc<Resource>> {
         let mut resources = Vec::new();
         for kind in kinds.iter().filter(|kind| self.manages(datacenter, **kind)) {
-            let is_here = |it: &&Arc<Resource>| self.place(it).is_ok_and(|placed| is_same(placed, datacenter));
+            let is_here =
+                |it: &&Arc<Resource>| self.datacenter_for(it).is_ok_and(|assigned| is_same(assigned, datacenter));
             resources.extend(self.kinds[kind].resources.iter().filter(|it| !it.is_deleting).filter(is_here));
         }
         resources.into_iter()
@@ -130,20 +131,26 @@ impl World {
 
     /// Looks up the resource `owner`, which wrote something to `datacenter`. `describes` tests whether it still
     /// describes that. A resource that no datacenter can be selected for keeps what it has.
-    pub(crate) fn tie(
+    pub(crate) fn owner_state(
         &self,
         datacenter: &ConsulDatacenter,
         kind: Kind,
         owner: &str,
         describes: &dyn Fn(&Resource) -> bool,
-    ) -> Tie {
-        let Some(listed) = self.kinds.get(&kind).filter(|_| self.manages(datacenter, kind)) else { return Tie::Held };
-        let found = listed.resources.binary_search_by_key(&split_id(owner), |it| (&it.namespace, &it.name));
-        let Some(resource) = found.ok().map(|at| &listed.resources[at]).filter(|it| !it.is_deleting) else {
-            return Tie::Missing;
+    ) -> OwnerState {
+        let Some(listed) = self.kinds.get(&kind).filter(|_| self.manages(datacenter, kind)) else {
+            return OwnerState::Held;
         };
-        let is_elsewhere = self.place(resource).is_ok_and(|placed| !is_same(placed, datacenter));
-        if is_elsewhere || resource.desired.is_ok() && !describes(resource) { Tie::Moved } else { Tie::Held }
+        let position = listed.resources.binary_search_by_key(&split_id(owner), |it| (&it.namespace, &it.name));
+        let Some(resource) = position.ok().map(|at| &listed.resources[at]).filter(|it| !it.is_deleting) else {
+            return OwnerState::Missing;
+        };
+        let is_reassigned = self.datacenter_for(resource).is_ok_and(|assigned| !is_same(assigned, datacenter));
+        if is_reassigned || resource.desired.is_ok() && !describes(resource) {
+            OwnerState::Moved
+        } else {
+            OwnerState::Held
+        }
     }
 }
 

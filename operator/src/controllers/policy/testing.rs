@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::pass::{Job, Pass, Progress};
 use super::resource::Resource;
-use super::snapshot::{Listed, World};
+use super::snapshot::{Listed, Snapshot};
 use super::status::Reporter;
 use crate::controllers::ReconcileError;
 use crate::k8s::cache::CachedNamespace;
@@ -28,7 +28,7 @@ pub(crate) struct Cluster {
     pub api: FakeApi,
     pub servers: Arc<Store>,
     /// Its resources are filled in from `api` for each pass.
-    pub world: World,
+    pub cached: Snapshot,
     pub reporter: Reporter,
     clock: Arc<Ticking>,
 }
@@ -37,14 +37,14 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 struct Ticking(Mutex<u64>);
 
-/// Stores config entries and ACL rows, and returns seeded responses for other paths.
+/// Stores config entries and ACL entries, and returns seeded responses for other paths.
 #[derive(Default)]
 pub(crate) struct Store(Mutex<ServerState>);
 
 #[derive(Default)]
 pub(crate) struct ServerState {
-    /// Entries, rows and seeded responses, by the path that reads them.
-    pub rows: BTreeMap<String, Value>,
+    /// Config entries, ACL entries and seeded responses, by the path that reads them.
+    pub entries: BTreeMap<String, Value>,
     /// `PUT path` and `DELETE path`, in order. Writes of the catalog are followed by their body.
     pub writes: Vec<String>,
     pub is_down: bool,
@@ -82,15 +82,15 @@ impl Cluster {
         let clock = Arc::new(Ticking::default());
         let events = Events::new(api.client(), "operator-0");
         let reporter = Reporter { client: api.client(), events, clock: clock.clone() };
-        let mut world = World::default();
+        let mut snapshot = Snapshot::default();
         for kind in Kind::ALL {
             api.hold(&definition_path(*kind), json!({ "metadata": { "name": kind.definition_name() } }));
-            world.kinds.insert(*kind, Listed { is_ours: true, resources: Vec::new() });
+            snapshot.kinds.insert(*kind, Listed { is_ours: true, resources: Vec::new() });
         }
         for name in ["consul", "shop", "blog", "other"].map(str::to_owned) {
-            world.namespaces.insert(name.clone(), Arc::new(CachedNamespace { name, ..CachedNamespace::default() }));
+            snapshot.namespaces.insert(name.clone(), Arc::new(CachedNamespace { name, ..CachedNamespace::default() }));
         }
-        let mut cluster = Self { api, servers: Arc::default(), world, reporter, clock };
+        let mut cluster = Self { api, servers: Arc::default(), cached: snapshot, reporter, clock };
         let mut spec = yaml(spec);
         spec["inject"] = json!({ "namespaces": ["shop", "blog"] });
         cluster.add_datacenter("dc1", spec);
@@ -101,7 +101,7 @@ impl Cluster {
         spec["datacenter"] = name.into();
         let status = json!({ "bootstrapped": true, "serverCa": "PEM" });
         let datacenter = json!({ "metadata": { "namespace": "consul", "name": name }, "spec": spec, "status": status });
-        self.world.datacenters.push(Arc::new(serde_json::from_value(datacenter).expect("a ConsulDatacenter")));
+        self.cached.datacenters.push(Arc::new(serde_json::from_value(datacenter).expect("a ConsulDatacenter")));
     }
 
     /// `dc1` as the primary of `dc2`, whose member namespace is `other`.
@@ -109,7 +109,7 @@ impl Cluster {
         let mut cluster = Self::new("federation: {secondaries: [{datacenter: dc2}]}");
         let spec = "{federation: {primary: {datacenter: dc1, secretName: s}}, inject: {namespaces: [other]}}";
         cluster.add_datacenter("dc2", yaml(spec));
-        let status = Arc::make_mut(&mut cluster.world.datacenters[0]).status.as_mut().expect("a status");
+        let status = Arc::make_mut(&mut cluster.cached.datacenters[0]).status.as_mut().expect("a status");
         status.federation = vec![FederatedDatacenter { datacenter: "dc2".to_owned(), reachable: true }];
         cluster
     }
@@ -153,26 +153,26 @@ impl Cluster {
         assert!(synced.starts_with(start), "{id}: {synced}");
     }
 
-    /// The world as an up-to-date cache has it.
-    pub(crate) fn snapshot(&self) -> World {
-        let mut world = self.world.clone();
+    /// The snapshot as an up-to-date cache has it.
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let mut snapshot = self.cached.clone();
         for object in self.api.objects().into_values() {
             let object = serde_json::from_value::<DynamicObject>(object).expect("an object");
             let Some(resource) = Resource::parse(&object) else { continue };
-            if let Some(listed) = world.kinds.get_mut(&resource.kind) {
+            if let Some(listed) = snapshot.kinds.get_mut(&resource.kind) {
                 listed.resources.push(Arc::new(resource));
             }
         }
-        world
+        snapshot
     }
 
     /// Runs one pass for `dc1`.
-    pub(crate) async fn pass(&self, job: &mut dyn Job, world: &World) -> Result<Progress, ReconcileError> {
-        let datacenter = &world.datacenters[0];
+    pub(crate) async fn pass(&self, job: &mut dyn Job, snapshot: &Snapshot) -> Result<Progress, ReconcileError> {
+        let datacenter = &snapshot.datacenters[0];
         let (connector, credentials) =
             (FakeServers::connector(self.servers.clone()), Credentials { ca_pem: String::new(), token: String::new() });
         let servers = Servers::new(connector, Names::of(datacenter), credentials, 1, RequestPolicy::DEFAULT);
-        job.run(&Pass { world, datacenter, servers: &servers, reporter: &self.reporter }).await
+        job.run(&Pass { snapshot, datacenter, servers: &servers, reporter: &self.reporter }).await
     }
 
     /// Runs passes as long as the job or a change in Kubernetes starts another. Returns the writes to the servers.
@@ -201,21 +201,21 @@ impl Store {
         self.0.lock().unwrap()
     }
 
-    /// Stores `row` as another client would.
-    pub(crate) fn seed(&self, path: &str, row: Value) {
-        self.state().store(path.to_owned(), row);
+    /// Stores `entry` as another client would.
+    pub(crate) fn seed(&self, path: &str, entry: Value) {
+        self.state().store(path.to_owned(), entry);
     }
 
     /// What is stored at `path`, or null.
-    pub(crate) fn row(&self, path: &str) -> Value {
-        self.state().rows.get(path).cloned().unwrap_or_default()
+    pub(crate) fn entry(&self, path: &str) -> Value {
+        self.state().entries.get(path).cloned().unwrap_or_default()
     }
 }
 
 impl Backend for Store {
     fn respond(&self, Call { method, path, query, body, .. }: Call<'_>) -> Result<Value, Fault> {
         let cas = query.iter().find(|(key, _)| *key == "cas").map(|(_, index)| index.parse().unwrap());
-        // Another datacenter's rows are seeded below its name.
+        // Another datacenter's entries are seeded below its name.
         let remote = query.iter().find(|(key, _)| *key == "dc").map(|(_, name)| format!("/{name}{path}"));
         let path = remote.as_deref().unwrap_or(path);
         let mut state = self.state();
@@ -231,9 +231,9 @@ impl Backend for Store {
 impl ServerState {
     fn read(&self, path: &str) -> Result<Value, Fault> {
         let prefix = match path {
-            _ if self.rows.contains_key(path) => return Ok(self.rows[path].clone()),
+            _ if self.entries.contains_key(path) => return Ok(self.entries[path].clone()),
             "/v1/catalog/services" => {
-                let services = self.rows.keys().filter_map(|path| path.strip_prefix("/v1/catalog/service/"));
+                let services = self.entries.keys().filter_map(|path| path.strip_prefix("/v1/catalog/service/"));
                 return Ok(services.map(|name| (name, json!([]))).collect());
             }
             "/v1/operator/service-claims" => return Err(Fault::Status(404, "")),
@@ -241,13 +241,13 @@ impl ServerState {
             "/v1/acl/roles" | "/v1/acl/tokens" => format!("{}/", path.trim_end_matches('s')),
             _ => format!("{path}/"),
         };
-        Ok(self.rows.iter().filter(|(at, _)| at.starts_with(&prefix)).map(|(_, row)| row.clone()).collect())
+        Ok(self.entries.iter().filter(|(at, _)| at.starts_with(&prefix)).map(|(_, entry)| entry.clone()).collect())
     }
 
     fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, Fault> {
         let refuse = |message| Err(Fault::Status(500, message));
         let text = |key: &str| body[key].as_str().unwrap_or_default();
-        let mut row = body.clone();
+        let mut entry = body.clone();
         let path = match path {
             "/v1/config" => format!("{path}/{}/{}", text("Kind"), text("Name")),
             "/v1/acl/token" => format!("{path}/{}", text("AccessorID")),
@@ -261,7 +261,7 @@ impl ServerState {
         if !self.is_at(&path, cas) {
             return Ok(false.into());
         }
-        let defaults = self.rows.get(&format!("/v1/config/service-defaults/{}", text("Name")));
+        let defaults = self.entries.get(&format!("/v1/config/service-defaults/{}", text("Name")));
         let needs_http = text("Kind") == "service-router" || body.to_string().contains("Permissions");
         if needs_http && defaults.is_none_or(|defaults| defaults["Protocol"] != "http") {
             return refuse("the protocol is tcp");
@@ -270,13 +270,13 @@ impl ServerState {
             return refuse("Failed to parse ACL rules: nonsense");
         }
         if path.starts_with("/v1/acl/") {
-            row["ID"] = text("Name").into();
+            entry["ID"] = text("Name").into();
         }
-        if let Some(secret) = self.rows.get(&path).and_then(|old| old.get("SecretID")) {
-            row["SecretID"] = secret.clone();
+        if let Some(secret) = self.entries.get(&path).and_then(|old| old.get("SecretID")) {
+            entry["SecretID"] = secret.clone();
         }
         self.writes.push(format!("PUT {path}"));
-        self.store(path, row);
+        self.store(path, entry);
         Ok(true.into())
     }
 
@@ -284,21 +284,21 @@ impl ServerState {
         let path = path.replace("%2A", "*");
         let is_applied = self.is_at(&path, cas);
         if is_applied {
-            self.rows.remove(&path);
+            self.entries.remove(&path);
             self.writes.push(format!("DELETE {path}"));
         }
         is_applied
     }
 
     fn is_at(&self, path: &str, cas: Option<u64>) -> bool {
-        cas.is_none_or(|cas| self.rows.get(path).and_then(|row| row["ModifyIndex"].as_u64()).unwrap_or(0) == cas)
+        cas.is_none_or(|cas| self.entries.get(path).and_then(|entry| entry["ModifyIndex"].as_u64()).unwrap_or(0) == cas)
     }
 
-    fn store(&mut self, path: String, mut row: Value) {
+    fn store(&mut self, path: String, mut entry: Value) {
         self.index += 1;
-        if row.is_object() {
-            row["ModifyIndex"] = self.index.into();
+        if entry.is_object() {
+            entry["ModifyIndex"] = self.index.into();
         }
-        self.rows.insert(path, row);
+        self.entries.insert(path, entry);
     }
 }

@@ -8,7 +8,7 @@ use lictor_crds::policy::Kind;
 use serde_json::json;
 
 use super::resource::{self, Problem, Reason, Resource};
-use super::snapshot::{World, full_name};
+use super::snapshot::{Snapshot, full_name};
 use super::status::{Outcome, Reporter};
 use super::watches::Watches;
 use crate::k8s::error::ApiError;
@@ -25,7 +25,7 @@ pub(super) async fn run(watches: &Watches, reporter: &Reporter) {
     let mut changes = watches.changes(Kind::ALL);
     let reconciles = Reconciles::of_cluster("unassigned resources", super::BACKOFF);
     loop {
-        let is_success = reconciles.run(reconcile(&watches.world(), reporter)).await.is_ok();
+        let is_success = reconciles.run(reconcile(&watches.snapshot(), reporter)).await.is_ok();
         tokio::select! {
             () = changes.next() => tokio::time::sleep(super::DEBOUNCE).await,
             () = tokio::time::sleep(if is_success { INTERVAL } else { reconciles.backoff() }) => {}
@@ -33,14 +33,14 @@ pub(super) async fn run(watches: &Watches, reporter: &Reporter) {
     }
 }
 
-pub(super) async fn reconcile(world: &World, reporter: &Reporter) -> Result<(), ApiError> {
+pub(super) async fn reconcile(snapshot: &Snapshot, reporter: &Reporter) -> Result<(), ApiError> {
     let (mut outcomes, mut result) = (Vec::new(), Ok(()));
-    for (kind, listed) in &world.kinds {
-        let is_managed = world.datacenters.iter().any(|datacenter| world.manages(datacenter, *kind))
-            || listed.is_ours && world.datacenters.is_empty();
+    for (kind, listed) in &snapshot.kinds {
+        let is_managed = snapshot.datacenters.iter().any(|datacenter| snapshot.manages(datacenter, *kind))
+            || listed.is_ours && snapshot.datacenters.is_empty();
         for resource in &listed.resources {
-            let datacenter = match world.place(resource) {
-                Ok(datacenter) if world.manages(datacenter, *kind) => datacenter,
+            let datacenter = match snapshot.datacenter_for(resource) {
+                Ok(datacenter) if snapshot.manages(datacenter, *kind) => datacenter,
                 Err(problem) if is_managed && !resource.is_deleting => {
                     let problem = resource.desired.as_ref().err().cloned().unwrap_or(problem);
                     outcomes.push(Outcome::new(resource, Err(problem)));

@@ -12,7 +12,7 @@ use lictor_crds::datacenter::ConsulDatacenter;
 use lictor_crds::policy::{Kind, REVISION_ANNOTATION};
 
 use super::resource::{self, Resource};
-use super::snapshot::{Listed, World};
+use super::snapshot::{Listed, Snapshot};
 use crate::k8s::cache::{self, Cache, CachedNamespace};
 
 /// The caches. Clones share them.
@@ -63,12 +63,12 @@ impl Watches {
         self.datacenters.all().into_iter().filter(|it| it.metadata.deletion_timestamp.is_none()).collect()
     }
 
-    pub(crate) fn world(&self) -> World {
+    pub(crate) fn snapshot(&self) -> Snapshot {
         let listed = |(kind, cache): (&Kind, &Cache<Resource>)| {
             let is_ours = self.definitions.get("", &kind.definition_name())?.is_ours;
             Some((*kind, Listed { is_ours, resources: cache.listed()? }))
         };
-        World {
+        Snapshot {
             datacenters: self.live_datacenters(),
             namespaces: self.namespaces.all().into_iter().map(|it| (it.name.clone(), it)).collect(),
             kinds: self.resources.iter().filter_map(listed).collect(),
@@ -96,9 +96,9 @@ impl Watches {
         }
     }
 
-    async fn until_defined(&self, kind: Kind, wanted: bool) {
+    async fn until_defined(&self, kind: Kind, is_defined: bool) {
         let mut changes = self.definitions.changes();
-        while self.definitions.get("", &kind.definition_name()).is_some() != wanted {
+        while self.definitions.get("", &kind.definition_name()).is_some() != is_defined {
             changes.next().await;
         }
     }

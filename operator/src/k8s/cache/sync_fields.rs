@@ -115,7 +115,7 @@ impl Mirror {
     pub(super) fn of(object: &impl Resource) -> Option<Box<Self>> {
         let (annotations, has) =
             (object.annotations(), |pairs: &BTreeMap<String, String>, (key, value): (&str, &str)| {
-                pairs.get(key).is_some_and(|found| found == value)
+                pairs.get(key).is_some_and(|actual| actual == value)
             });
         let (owner, name) = (annotations.get(MIRROR_OWNER)?.clone(), object.name_any());
         has(annotations, (MIRROR_NAME, &format!("{}/{name}", object.namespace()?))).then(|| {

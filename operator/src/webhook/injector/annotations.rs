@@ -76,15 +76,15 @@ impl<'a> Annotations<'a> {
 
     /// Uses every annotation whose name starts with `stem`. Returns them by the rest of their names.
     pub(super) fn starting_with(&mut self, stem: &str) -> BTreeMap<&'a str, Annotation<'a>> {
-        let (all, mut found) = (self.all, BTreeMap::new());
+        let (all, mut matches) = (self.all, BTreeMap::new());
         for prefix in [CONSUL, LICTOR] {
             for key in all.keys() {
                 if let Some(rest) = key.strip_prefix(prefix).and_then(|name| name.strip_prefix(stem)) {
-                    found.extend(self.exact(key).map(|annotation| (rest, annotation)));
+                    matches.extend(self.exact(key).map(|annotation| (rest, annotation)));
                 }
             }
         }
-        found
+        matches
     }
 
     /// Uses the boolean `name`. Any other value causes a warning.

@@ -29,7 +29,7 @@ const WORKERS_MAX: u8 = 64;
 
 /// Everything that the decision depends on, besides the pod.
 #[derive(Clone, Copy, Debug)]
-pub struct Surroundings<'a> {
+pub struct AdmissionContext<'a> {
     /// All datacenters of the cluster.
     pub datacenters: &'a [Arc<ConsulDatacenter>],
     /// The pod's namespace.
@@ -96,10 +96,10 @@ pub(super) struct Injection<'a> {
 }
 
 /// Decides on a pod that is being created.
-pub fn review(pod: &Pod, surroundings: &Surroundings<'_>) -> Review {
+pub fn review(pod: &Pod, context: &AdmissionContext<'_>) -> Review {
     let mut annotations = Annotations::new(pod.annotations());
     let injection = match &pod.spec {
-        Some(spec) if !has_sidecar(spec) => decide(pod, spec, &mut annotations, surroundings),
+        Some(spec) if !has_sidecar(spec) => decide(pod, spec, &mut annotations, context),
         _ => Ok(None),
     };
     let warnings = annotations.into_warnings();
@@ -124,22 +124,22 @@ fn decide<'a>(
     pod: &'a Pod,
     spec: &'a PodSpec,
     annotations: &mut Annotations<'a>,
-    surroundings: &Surroundings<'a>,
+    context: &AdmissionContext<'a>,
 ) -> Result<Option<Injection<'a>>, AdmissionError> {
-    if !is_selected(spec, annotations, surroundings.namespace)? {
+    if !is_selected(spec, annotations, context.namespace)? {
         return Ok(None);
     }
-    let wanted = annotations.exact(DATACENTER).map(|annotation| annotation.value);
-    let datacenter = choose_datacenter(wanted, surroundings.namespace, surroundings.datacenters)?;
+    let requested = annotations.exact(DATACENTER).map(|annotation| annotation.value);
+    let datacenter = choose_datacenter(requested, context.namespace, context.datacenters)?;
     annotations.is_strict = datacenter.spec.profile == Profile::ConsulK8s;
     for name in GATEWAY_KEYS {
         if let Some(annotation) = annotations.get(name) {
             annotations.reject(annotation.key, "the operator does not run gateways".to_owned())?;
         }
     }
-    let mut injection = identify(pod, spec, annotations, surroundings, datacenter)?;
-    configure_network(&mut injection, spec, annotations, surroundings)?;
-    configure_sidecar(&mut injection, spec, annotations, surroundings)?;
+    let mut injection = identify(pod, spec, annotations, context, datacenter)?;
+    configure_network(&mut injection, spec, annotations, context)?;
+    configure_sidecar(&mut injection, spec, annotations, context)?;
     annotations.warn_about_unused();
     Ok(Some(injection))
 }
@@ -173,19 +173,18 @@ fn identify<'a>(
     pod: &'a Pod,
     spec: &'a PodSpec,
     annotations: &mut Annotations<'a>,
-    surroundings: &Surroundings<'a>,
+    context: &AdmissionContext<'a>,
     datacenter: &'a ConsulDatacenter,
 ) -> Result<Injection<'a>, AdmissionError> {
     if datacenter.spec.hibernate {
         return Err(AdmissionError::Hibernated { datacenter: full_name(datacenter) });
     }
-    let (account, naming, namespace) = (service_account(spec), datacenter.spec.naming(), surroundings.namespace);
+    let (account, naming, namespace) = (service_account(spec), datacenter.spec.naming(), context.namespace);
     if account == "default" && naming == Naming::ServiceAccount {
         return Err(AdmissionError::DefaultAccount);
     }
     let upstreams = upstreams::read(annotations, spec)?;
-    let sources =
-        Sources { spec, labels: pod.labels(), naming, services: surroundings.services, upstreams: &upstreams };
+    let sources = Sources { spec, labels: pod.labels(), naming, services: context.services, upstreams: &upstreams };
     let services = services::read(annotations, &sources)?;
     let names: Vec<&str> = services.list.iter().map(|service| service.name.as_str()).collect();
     let audience = permit(&names, account, namespace, datacenter)?;
@@ -204,7 +203,7 @@ fn identify<'a>(
     }
     Ok(Injection {
         datacenter,
-        image: datacenter.spec.image.as_deref().unwrap_or(surroundings.image),
+        image: datacenter.spec.image.as_deref().unwrap_or(context.image),
         server_ca: server_ca.ok_or_else(|| AdmissionError::NotReady { datacenter: full_name(datacenter) })?,
         audience,
         services,
@@ -224,7 +223,7 @@ fn configure_network(
     injection: &mut Injection<'_>,
     spec: &PodSpec,
     annotations: &mut Annotations<'_>,
-    surroundings: &Surroundings<'_>,
+    context: &AdmissionContext<'_>,
 ) -> Result<(), AdmissionError> {
     let Injection { datacenter, services, upstreams, config, redirect, uid, .. } = injection;
     let main_ports: Vec<u16> = services.list.iter().filter_map(|service| service.port).collect();
@@ -232,10 +231,10 @@ fn configure_network(
     let mut taken: BTreeSet<u16> = tcp_ports(spec).chain(upstreams.iter().map(|upstream| upstream.port)).collect();
     taken.extend(main_ports.iter().chain(&mesh_ports));
 
-    let is_transparent = transparent::switch(annotations, surroundings.namespace, "transparent-proxy");
+    let is_transparent = transparent::switch(annotations, context.namespace, "transparent-proxy");
     if is_transparent.unwrap_or(datacenter.spec.transparent()) {
         let method = datacenter.spec.inject.redirect;
-        *redirect = Some(transparent::rules(annotations, spec, surroundings, method, &mut taken)?);
+        *redirect = Some(transparent::rules(annotations, spec, context, method, &mut taken)?);
     }
     let (is_default_on, main_port) = (datacenter.spec.inject.metrics, main_ports.first().copied());
     config.metrics = listeners::metrics(annotations, spec, is_default_on, main_port, &mut taken)?;
@@ -270,10 +269,10 @@ fn configure_sidecar<'a>(
     injection: &mut Injection<'a>,
     spec: &PodSpec,
     annotations: &mut Annotations<'a>,
-    surroundings: &Surroundings<'_>,
+    context: &AdmissionContext<'_>,
 ) -> Result<(), AdmissionError> {
     let configured = injection.datacenter.spec.inject.resources.as_ref();
-    injection.resources = resources::read(annotations, spec, configured, surroundings.has_cpu_quota)?;
+    injection.resources = resources::read(annotations, spec, configured, context.has_cpu_quota)?;
     let workers = |text: &str| text.parse().ok().filter(|count| *count <= WORKERS_MAX);
     let expected = format!("a number from 1 to {WORKERS_MAX}");
     injection.workers = annotations.parse("consul-envoy-proxy-concurrency", &expected, workers)?;

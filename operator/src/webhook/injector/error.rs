@@ -21,8 +21,8 @@ pub(crate) enum AdmissionError {
     HostNetwork,
     #[error("no ConsulDatacenter found: create one (see 'kubectl explain consuldatacenter.spec')")]
     NoDatacenter,
-    #[error("ConsulDatacenter {wanted:?} not found: set the annotation {DATACENTER} to one of: {there}")]
-    UnknownDatacenter { wanted: String, there: String },
+    #[error("ConsulDatacenter {requested:?} not found: set the annotation {DATACENTER} to one of: {there}")]
+    UnknownDatacenter { requested: String, there: String },
     #[error("multiple ConsulDatacenters match: set the annotation {DATACENTER} to one of: {there}")]
     Ambiguous { there: String },
     #[error("ConsulDatacenter {datacenter} is not ready: it has no server CA yet; the pod's controller will retry")]

@@ -147,11 +147,11 @@ pub(super) fn why_unused(key: &str) -> Option<String> {
     if let Some((reason, _)) = KEYS.iter().find(|(reason, names)| *reason != ALWAYS_USED && names.contains(&name)) {
         return Some((*reason).to_owned());
     }
-    let shared = KEYS.iter().flat_map(|(_, names)| names.iter()).map(|known| (prefix, *known));
-    let known = shared.chain(OWN_KEYS.map(|known| (LICTOR, known)));
-    let nearest = known.map(|(prefix, known)| (strsim::levenshtein(name, known), prefix, known)).min();
+    let shared = KEYS.iter().flat_map(|(_, names)| names.iter()).map(|candidate| (prefix, *candidate));
+    let candidates = shared.chain(OWN_KEYS.map(|candidate| (LICTOR, candidate)));
+    let nearest = candidates.map(|(prefix, candidate)| (strsim::levenshtein(name, candidate), prefix, candidate)).min();
     Some(match nearest.filter(|(distance, ..)| *distance <= TYPO_DISTANCE_MAX.min(name.len() / 2)) {
-        Some((_, prefix, known)) => format!("unknown key; did you mean {prefix}{known}?"),
+        Some((_, prefix, candidate)) => format!("unknown key; did you mean {prefix}{candidate}?"),
         None => "unknown key".to_owned(),
     })
 }

@@ -10,15 +10,15 @@ use super::error::AdmissionError;
 use crate::k8s::cache::CachedNamespace;
 use crate::k8s::names::Names;
 
-/// Selects the datacenter that `wanted` or the namespace's annotation names, else the only one that the namespace is a
+/// Selects the datacenter that `requested` or the namespace's annotation names, else the only one that the namespace is a
 /// member of, else the only one.
 pub(crate) fn choose_datacenter<'a>(
-    wanted: Option<&str>,
+    requested: Option<&str>,
     namespace: &CachedNamespace,
-    known: &'a [Arc<ConsulDatacenter>],
+    all: &'a [Arc<ConsulDatacenter>],
 ) -> Result<&'a ConsulDatacenter, AdmissionError> {
     let live: Vec<&ConsulDatacenter> =
-        known.iter().map(AsRef::as_ref).filter(|datacenter| datacenter.metadata.deletion_timestamp.is_none()).collect();
+        all.iter().map(AsRef::as_ref).filter(|datacenter| datacenter.metadata.deletion_timestamp.is_none()).collect();
     let list = |datacenters: &[&ConsulDatacenter]| {
         let mut there: Vec<_> = datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
         there.sort();
@@ -27,12 +27,13 @@ pub(crate) fn choose_datacenter<'a>(
     if live.is_empty() {
         return Err(AdmissionError::NoDatacenter);
     }
-    if let Some(wanted) = wanted.or(namespace.annotations.get(DATACENTER).map(|name| name.trim())) {
-        let named = |datacenter: &&ConsulDatacenter| full_name(datacenter) == wanted || datacenter.name_any() == wanted;
+    if let Some(requested) = requested.or(namespace.annotations.get(DATACENTER).map(|name| name.trim())) {
+        let named =
+            |datacenter: &&ConsulDatacenter| full_name(datacenter) == requested || datacenter.name_any() == requested;
         let matching: Vec<&ConsulDatacenter> = live.iter().copied().filter(named).collect();
         return match matching[..] {
             [one] => Ok(one),
-            [] => Err(AdmissionError::UnknownDatacenter { wanted: wanted.to_owned(), there: list(&live) }),
+            [] => Err(AdmissionError::UnknownDatacenter { requested: requested.to_owned(), there: list(&live) }),
             _ => Err(AdmissionError::Ambiguous { there: list(&matching) }),
         };
     }

@@ -15,7 +15,7 @@ const POST_START_SECONDS: i32 = 600;
 /// The probes that the sidecar runs itself, and whether they are all that readiness depends on.
 pub(super) fn readiness(spec: &PodSpec) -> Readiness {
     let is_alone = running_containers(spec).count() == 1;
-    let mut found =
+    let mut probes =
         Readiness { containers: Vec::new(), needs_operator: spec.readiness_gates.iter().flatten().count() > 0 };
     for container in running_containers(spec) {
         let declared = [&container.startup_probe, &container.readiness_probe];
@@ -23,21 +23,21 @@ pub(super) fn readiness(spec: &PodSpec) -> Readiness {
         let count = [&startup, &readiness].into_iter().flatten().count();
         // The sidecar does not know when a container started, and an open port does not show that a delay has passed.
         let has_delay = |probe: &Probe| probe.action == Action::Tcp && probe.initial_delay_seconds > 0;
-        found.needs_operator |= count < declared.into_iter().flatten().count()
+        probes.needs_operator |= count < declared.into_iter().flatten().count()
             || [&startup, &readiness].into_iter().flatten().any(has_delay)
             // Without a probe, a container is ready while it runs. The service's TCP check shows that for only one.
             || readiness.is_none() && !is_alone;
         if count > 0 {
-            found.containers.push(ContainerProbes { name: container.name.clone(), startup, readiness });
+            probes.containers.push(ContainerProbes { name: container.name.clone(), startup, readiness });
         }
     }
-    found
+    probes
 }
 
 /// The probes and hooks that the kubelet would send to the pod's address, by their path on the health port.
 pub(super) fn relayed(spec: &PodSpec) -> BTreeMap<String, Probe> {
     let grace = i32::try_from(grace_seconds(spec)).unwrap_or(i32::MAX);
-    let mut found = BTreeMap::new();
+    let mut probes = BTreeMap::new();
     for container in running_containers(spec) {
         let hooks = container.lifecycle.clone().unwrap_or_default();
         let as_probe = |hook: Option<LifecycleHandler>, seconds| {
@@ -55,10 +55,10 @@ pub(super) fn relayed(spec: &PodSpec) -> BTreeMap<String, Probe> {
             ("prestop", as_probe(hooks.pre_stop, grace)),
         ] {
             let probe = probe.and_then(|probe| convert(container, &probe));
-            found.extend(probe.map(|probe| (path(&container.name, name), probe)));
+            probes.extend(probe.map(|probe| (path(&container.name, name), probe)));
         }
     }
-    found
+    probes
 }
 
 /// Points the container's probes and hooks that are in `relayed` at the health port.

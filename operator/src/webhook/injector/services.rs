@@ -64,40 +64,41 @@ pub(super) struct Sources<'a> {
 pub(super) fn read(annotations: &mut Annotations<'_>, sources: &Sources<'_>) -> Result<Services, AdmissionError> {
     let by_service = sources.naming == Naming::Service;
     let selecting = selecting(sources.services, sources.labels);
-    let wanted = if by_service { annotations.get("kubernetes-service") } else { None };
-    let chosen = match wanted {
-        Some(wanted) => selecting.iter().copied().find(|service| service.name == wanted.value),
+    let requested = if by_service { annotations.get("kubernetes-service") } else { None };
+    let chosen = match requested {
+        Some(requested) => selecting.iter().copied().find(|service| service.name == requested.value),
         None => choose(&selecting, service_account(sources.spec)).filter(|_| by_service),
     };
-    let mut found = Services {
+    let mut provided = Services {
         target_ports: selecting.iter().flat_map(|service| target_ports(service, sources.spec)).collect(),
         kubernetes_service: chosen.map(|service| service.name.clone()),
         ..Services::default()
     };
     let key = match annotations.exact(SERVICES) {
         Some(listed) => {
-            found.list =
+            provided.list =
                 listed.entries().map(|entry| entry_of(listed, entry, sources.spec)).collect::<Result<_, _>>()?;
             listed.key
         }
-        None => read_consul(annotations, sources, wanted, &mut found)?,
+        None => read_consul(annotations, sources, requested, &mut provided)?,
     };
-    if found.list.is_empty() {
+    if provided.list.is_empty() {
         return Err(AdmissionError::annotation(key, "the list is empty: name at least one service"));
     }
-    let lacks_port = found.list.iter().any(|service| service.port.is_none());
-    let is_alone = found.list.len() == 1;
-    for service in found.list.iter_mut().filter(|service| service.port.is_none()) {
+    let lacks_port = provided.list.iter().any(|service| service.port.is_none());
+    let is_alone = provided.list.len() == 1;
+    for service in provided.list.iter_mut().filter(|service| service.port.is_none()) {
         let namesake = selecting.iter().copied().find(|it| by_service && it.name == service.name);
-        service.port = default_port(wanted.and(chosen).or(namesake).or(chosen), &selecting, sources);
+        service.port = default_port(requested.and(chosen).or(namesake).or(chosen), &selecting, sources);
         if service.port.is_none() && !is_alone {
             return Err(AdmissionError::NoPort { service: service.name.clone() });
         }
     }
-    let would_change = if by_service { lacks_port || found.is_name_derived } else { found.list[0].port.is_none() };
-    found.awaits_service = selecting.is_empty() && would_change;
-    check(key, &found, sources.upstreams)?;
-    Ok(found)
+    let would_change =
+        if by_service { lacks_port || provided.is_name_derived } else { provided.list[0].port.is_none() };
+    provided.awaits_service = selecting.is_empty() && would_change;
+    check(key, &provided, sources.upstreams)?;
+    Ok(provided)
 }
 
 /// Reads `service-tags`.
@@ -152,19 +153,19 @@ fn entry_of(listed: Annotation<'_>, entry: &str, spec: &PodSpec) -> Result<Servi
     Ok(Service { name, port: port.map(|port| port_of(listed, port, spec)).transpose()? })
 }
 
-/// Reads consul-k8s' annotations for names and ports into `found`. Returns the key to name in errors.
+/// Reads consul-k8s' annotations for names and ports into `provided`. Returns the key to name in errors.
 fn read_consul<'a>(
     annotations: &mut Annotations<'a>,
     sources: &Sources<'_>,
-    wanted: Option<Annotation<'a>>,
-    found: &mut Services,
+    requested: Option<Annotation<'a>>,
+    provided: &mut Services,
 ) -> Result<&'a str, AdmissionError> {
-    let named = annotations.get("connect-service").filter(|it| it.entries().next().is_some()).or(wanted);
+    let named = annotations.get("connect-service").filter(|it| it.entries().next().is_some()).or(requested);
     let names = match named {
         Some(named) => named.entries().map(|name| service_name(named.key, name)).collect::<Result<_, _>>()?,
-        None => vec![default_name(sources, found.kubernetes_service.as_deref())?],
+        None => vec![default_name(sources, provided.kubernetes_service.as_deref())?],
     };
-    found.is_name_derived = named.is_none() && sources.naming == Naming::Service;
+    provided.is_name_derived = named.is_none() && sources.naming == Naming::Service;
     let listed = annotations.get("connect-service-port");
     let mut ports: Vec<u16> = match listed {
         Some(listed) => listed.entries().map(|port| port_of(listed, port, sources.spec)).collect::<Result<_, _>>()?,
@@ -181,11 +182,11 @@ fn read_consul<'a>(
         let parse = |port: &str| resolve_port(sources.spec, port).filter(is_candidate);
         let main = annotations.parse("connect-service-default-port", "one of the service's ports", parse)?;
         let main = main.or(ports.first().copied());
-        found.extra_ports = ports.iter().copied().filter(|port| Some(*port) != main).collect();
+        provided.extra_ports = ports.iter().copied().filter(|port| Some(*port) != main).collect();
         ports = main.into_iter().collect();
     }
     let service = |(position, name)| Service { name, port: ports.get(position).copied() };
-    found.list = names.into_iter().enumerate().map(service).collect();
+    provided.list = names.into_iter().enumerate().map(service).collect();
     Ok(key)
 }
 
@@ -220,15 +221,15 @@ fn target_ports(service: &CachedService, spec: &PodSpec) -> impl Iterator<Item =
     targets.filter(|port| !is_reserved(*port) && *port != METRICS_PORT)
 }
 
-fn check(key: &str, found: &Services, upstreams: &[Upstream]) -> Result<(), AdmissionError> {
-    if found.list.len() > SERVICES_MAX {
+fn check(key: &str, provided: &Services, upstreams: &[Upstream]) -> Result<(), AdmissionError> {
+    if provided.list.len() > SERVICES_MAX {
         return Err(AdmissionError::annotation(key, format!("a pod may have at most {SERVICES_MAX} services")));
     }
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    if let Some(twice) = found.list.iter().find(|service| !names.insert(&service.name)) {
+    if let Some(twice) = provided.list.iter().find(|service| !names.insert(&service.name)) {
         return Err(used_twice(key, &format!("service {:?}", twice.name)));
     }
-    for port in found.list.iter().filter_map(|service| service.port).chain(found.extra_ports.iter().copied()) {
+    for port in provided.list.iter().filter_map(|service| service.port).chain(provided.extra_ports.iter().copied()) {
         check_unreserved(key, port)?;
         if !ports.insert(port) {
             return Err(used_twice(key, &format!("port {port}")));

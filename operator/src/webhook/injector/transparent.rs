@@ -10,7 +10,7 @@ use lictor_crds::datacenter::Redirect;
 use lictor_redirect::{OUTBOUND_PORT, PLAIN_INBOUND_PORT, PROXY_UID, RedirectConfig};
 
 use super::annotations::{Annotation, Annotations, CONSUL, LICTOR, parse_port};
-use super::decide::Surroundings;
+use super::decide::AdmissionContext;
 use super::error::AdmissionError;
 use super::spec::{all_containers, resolve_port};
 use crate::k8s::cache::CachedNamespace;
@@ -42,20 +42,20 @@ pub(super) fn assigned_uid(namespace: &CachedNamespace) -> Option<u32> {
 pub(super) fn rules(
     annotations: &mut Annotations<'_>,
     spec: &PodSpec,
-    surroundings: &Surroundings<'_>,
+    context: &AdmissionContext<'_>,
     method: Redirect,
     taken: &mut BTreeSet<u16>,
 ) -> Result<RedirectConfig, AdmissionError> {
     let mut rules = RedirectConfig::default();
-    rules.proxy_uid = assigned_uid(surroundings.namespace).unwrap_or(PROXY_UID);
-    if let Some(problem) = obstacle(spec, surroundings, method, rules.proxy_uid) {
+    rules.proxy_uid = assigned_uid(context.namespace).unwrap_or(PROXY_UID);
+    if let Some(problem) = blocker(spec, context, method, rules.proxy_uid) {
         return Err(AdmissionError::Redirection { problem });
     }
     if let Some(port) = [OUTBOUND_PORT, PLAIN_INBOUND_PORT].into_iter().find(|port| !taken.insert(*port)) {
         let problem = format!("the sidecar needs port {port}, which the pod uses; choose another port");
         return Err(AdmissionError::Redirection { problem });
     }
-    if switch(annotations, surroundings.namespace, "consul-dns") == Some(false) {
+    if switch(annotations, context.namespace, "consul-dns") == Some(false) {
         rules.dns_port = None;
     }
     rules.exclude_inbound_ports = excluded(annotations, "inbound-ports", "a port", |it| resolve_port(spec, it))?;
@@ -69,8 +69,8 @@ pub(super) fn rules(
 }
 
 /// Why the pod cannot be redirected, and the fix.
-fn obstacle(spec: &PodSpec, surroundings: &Surroundings<'_>, method: Redirect, proxy_uid: u32) -> Option<String> {
-    let level = surroundings.namespace.labels.get(POD_SECURITY).filter(|level| *level != "privileged");
+fn blocker(spec: &PodSpec, context: &AdmissionContext<'_>, method: Redirect, proxy_uid: u32) -> Option<String> {
+    let level = context.namespace.labels.get(POD_SECURITY).filter(|level| *level != "privileged");
     match (method, level) {
         (Redirect::InitContainer, Some(level)) => {
             return Some(format!(
@@ -78,13 +78,13 @@ fn obstacle(spec: &PodSpec, surroundings: &Surroundings<'_>, method: Redirect, p
                  install the chart with cni.enabled=true and set spec.inject.redirect: CNI in the ConsulDatacenter"
             ));
         }
-        (Redirect::Cni, _) if !surroundings.has_cni => {
+        (Redirect::Cni, _) if !context.has_cni => {
             let fix = "upgrade the chart with cni.enabled=true";
             return Some(format!("spec.inject.redirect is CNI, but the CNI plugin is not installed; {fix}"));
         }
         _ => {}
     }
-    let pod_uid = spec.security_context.as_ref().and_then(|context| context.run_as_user);
+    let pod_uid = spec.security_context.as_ref().and_then(|it| it.run_as_user);
     let sharing = all_containers(spec).find(|container| {
         container.security_context.as_ref().and_then(|it| it.run_as_user).or(pod_uid) == Some(proxy_uid.into())
     });

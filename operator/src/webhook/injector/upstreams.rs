@@ -42,13 +42,13 @@ pub(super) fn read(annotations: &mut Annotations<'_>, spec: &PodSpec) -> Result<
         annotations.warn(format!("annotation {} has no effect: {UPSTREAMS} takes precedence", theirs.key));
     }
     let Some(listed) = ours.or(theirs) else { return Ok(Vec::new()) };
-    let found: Vec<Upstream> =
+    let parsed: Vec<Upstream> =
         listed.entries().map(|entry| parse(annotations, listed, entry, spec)).collect::<Result<_, _>>()?;
-    if found.len() > UPSTREAMS_MAX {
+    if parsed.len() > UPSTREAMS_MAX {
         return Err(listed.error(format!("a pod may have at most {UPSTREAMS_MAX} upstreams")));
     }
     let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    for upstream in &found {
+    for upstream in &parsed {
         check_unreserved(listed.key, upstream.port)?;
         if !names.insert((&upstream.name, &upstream.datacenter)) {
             return Err(used_twice(listed.key, &format!("service {:?}", upstream.name)));
@@ -57,7 +57,7 @@ pub(super) fn read(annotations: &mut Annotations<'_>, spec: &PodSpec) -> Result<
             return Err(used_twice(listed.key, &format!("port {}", upstream.port)));
         }
     }
-    Ok(found)
+    Ok(parsed)
 }
 
 /// Parses `[prepared_query:]TARGET:PORT[:DATACENTER][:OPTION=VALUE]...`.

@@ -5,71 +5,71 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::{World, finish, report, s3};
+use super::{TestNamespace, finish, report, s3};
 use crate::backup_job::task::{Problem, Reason};
 use crate::controllers::backup::health::assess;
 use crate::controllers::backup::{Pass, read};
 
 const SCHEDULE: &str = "consulbackupschedules/s";
 
-fn world(patch: Value) -> World {
-    let world = World::new();
-    world.create(
+fn fixture(patch: Value) -> TestNamespace {
+    let fixture = TestNamespace::new();
+    fixture.create(
         "ConsulBackupSchedule",
         "s",
         json!({ "datacenterName": "dc1", "store": s3(), "schedule": "0 * * * *" }),
     );
-    world.patch(SCHEDULE, json!({ "spec": patch }));
-    world
+    fixture.patch(SCHEDULE, json!({ "spec": patch }));
+    fixture
 }
 
-fn backups(world: &World) -> Vec<String> {
-    let paths = world.api.objects().into_keys();
+fn backups(fixture: &TestNamespace) -> Vec<String> {
+    let paths = fixture.api.objects().into_keys();
     paths.filter_map(|path| Some(path.split_once("/consulbackups/s-20300301-")?.1.to_owned())).collect()
 }
 
 /// Runs the backup of this hour to its end.
-async fn run(world: &World, hour: u32, succeeds: bool) {
-    world.set_time(&format!("2030-03-01T{hour:02}:00:00Z"));
-    world.pass().await;
-    let created = json!({ "metadata": { "creationTimestamp": Time(world.now()) } });
-    world.patch(&format!("consulbackups/s-20300301-{hour:02}00"), created);
-    world.pass().await;
-    finish(&world.api, if succeeds { Ok(report("s")) } else { Err(Problem::new(Reason::StoreUnreachable, "down")) });
-    world.pass().await;
-    world.pass().await;
+async fn run(fixture: &TestNamespace, hour: u32, succeeds: bool) {
+    fixture.set_time(&format!("2030-03-01T{hour:02}:00:00Z"));
+    fixture.pass().await;
+    let created = json!({ "metadata": { "creationTimestamp": Time(fixture.now()) } });
+    fixture.patch(&format!("consulbackups/s-20300301-{hour:02}00"), created);
+    fixture.pass().await;
+    finish(&fixture.api, if succeeds { Ok(report("s")) } else { Err(Problem::new(Reason::StoreUnreachable, "down")) });
+    fixture.pass().await;
+    fixture.pass().await;
 }
 
-async fn health(world: &World) -> Option<&'static str> {
-    let Pass { backups, schedules, now, .. } = read(&world.context, "consul").await.unwrap();
+async fn health(fixture: &TestNamespace) -> Option<&'static str> {
+    let Pass { backups, schedules, now, .. } = read(&fixture.context, "consul").await.unwrap();
     assess(backups.iter().collect(), &schedules.iter().collect::<Vec<_>>(), now).condition.map(|(_, reason, _)| reason)
 }
 
 #[tokio::test]
 async fn only_the_latest_missed_run_is_made_up_and_runs_do_not_overlap() {
-    let world = world(json!({}));
-    world.set_time("2030-03-01T00:59:00Z");
-    assert_eq!(world.pass().await, Duration::from_secs(60));
-    assert_eq!(backups(&world), [""; 0]);
-    world.set_time("2030-03-01T05:10:00Z");
-    world.pass().await;
-    world.pass().await;
-    world.set_time("2030-03-01T07:00:00Z");
-    world.pass().await;
-    assert_eq!(backups(&world), ["0500"]);
-    finish(&world.api, Ok(report("s")));
-    world.pass().await;
-    world.pass().await;
-    assert_eq!(backups(&world), ["0500", "0700"]);
+    let fixture = fixture(json!({}));
+    fixture.set_time("2030-03-01T00:59:00Z");
+    assert_eq!(fixture.pass().await, Duration::from_secs(60));
+    assert_eq!(backups(&fixture), [""; 0]);
+    fixture.set_time("2030-03-01T05:10:00Z");
+    fixture.pass().await;
+    fixture.pass().await;
+    fixture.set_time("2030-03-01T07:00:00Z");
+    fixture.pass().await;
+    assert_eq!(backups(&fixture), ["0500"]);
+    finish(&fixture.api, Ok(report("s")));
+    fixture.pass().await;
+    fixture.pass().await;
+    assert_eq!(backups(&fixture), ["0500", "0700"]);
 }
 
 #[tokio::test]
 async fn schedule_follows_its_time_zone_across_daylight_saving() {
-    let world = world(json!({ "schedule": "0 4 * * *", "timeZone": "Europe/Berlin" }));
+    let fixture = fixture(json!({ "schedule": "0 4 * * *", "timeZone": "Europe/Berlin" }));
     for (now, next) in [("03-29T12", "2030-03-30T03:00:00Z"), ("03-30T12", "2030-03-31T02:00:00Z")] {
-        world.set_time(&format!("2030-{now}:00:00Z"));
-        world.pass().await;
-        assert_eq!(world.get(SCHEDULE)["status"]["nextScheduleTime"], next);
+        fixture.set_time(&format!("2030-{now}:00:00Z"));
+        fixture.pass().await;
+        assert_eq!(fixture.get(SCHEDULE)["status"]["nextScheduleTime"], next);
     }
 }
 
@@ -82,42 +82,42 @@ async fn invalid_or_suspended_schedule_creates_nothing_and_says_why() {
         (json!({ "timeZone": "Mars/Olympus" }), "InvalidSchedule", "spec.timeZone"),
         (json!({ "suspend": true }), "Suspended", "spec.suspend"),
     ] {
-        let world = world(patch);
-        world.set_time("2030-03-01T09:00:00Z");
-        world.pass().await;
-        let ready = world.get(SCHEDULE)["status"]["conditions"][0].take();
+        let fixture = fixture(patch);
+        fixture.set_time("2030-03-01T09:00:00Z");
+        fixture.pass().await;
+        let ready = fixture.get(SCHEDULE)["status"]["conditions"][0].take();
         assert!(ready["reason"] == reason && ready["message"].as_str().unwrap().contains(message), "{ready}");
-        assert_eq!(backups(&world), [""; 0]);
+        assert_eq!(backups(&fixture), [""; 0]);
     }
 }
 
 #[tokio::test]
 async fn retention_keeps_the_count_and_always_the_newest_completed_backup() {
-    let world = world(json!({ "retain": { "count": 2, "maxAge": "3h" } }));
-    world.back_up("manual", "Retain").await;
+    let fixture = fixture(json!({ "retain": { "count": 2, "maxAge": "3h" } }));
+    fixture.back_up("manual", "Retain").await;
     for hour in 1..=3 {
-        run(&world, hour, true).await;
+        run(&fixture, hour, true).await;
     }
-    assert_eq!(backups(&world), ["0200", "0300"]);
+    assert_eq!(backups(&fixture), ["0200", "0300"]);
     for hour in 4..=8 {
-        run(&world, hour, false).await;
+        run(&fixture, hour, false).await;
     }
-    assert_eq!(backups(&world), ["0300", "0600", "0700", "0800"]);
-    assert!(!world.get("consulbackups/manual").is_null());
+    assert_eq!(backups(&fixture), ["0300", "0600", "0700", "0800"]);
+    assert!(!fixture.get("consulbackups/manual").is_null());
 }
 
 #[tokio::test]
 async fn health_reports_failed_and_overdue_backups() {
-    assert_eq!(health(&World::new()).await, None);
-    let world = world(json!({}));
-    assert_eq!(health(&world).await, Some("NoBackupYet"));
-    run(&world, 1, false).await;
-    world.set_time("2030-03-01T01:30:00Z");
-    world.back_up("manual", "Retain").await;
-    assert_eq!(health(&world).await, Some("BackupFailed"));
-    run(&world, 2, true).await;
-    world.set_time("2030-03-01T04:00:00Z");
-    assert_eq!(health(&world).await, Some("BackedUp"));
-    world.set_time("2030-03-01T04:00:01Z");
-    assert_eq!(health(&world).await, Some("BackupOverdue"));
+    assert_eq!(health(&TestNamespace::new()).await, None);
+    let fixture = fixture(json!({}));
+    assert_eq!(health(&fixture).await, Some("NoBackupYet"));
+    run(&fixture, 1, false).await;
+    fixture.set_time("2030-03-01T01:30:00Z");
+    fixture.back_up("manual", "Retain").await;
+    assert_eq!(health(&fixture).await, Some("BackupFailed"));
+    run(&fixture, 2, true).await;
+    fixture.set_time("2030-03-01T04:00:00Z");
+    assert_eq!(health(&fixture).await, Some("BackedUp"));
+    fixture.set_time("2030-03-01T04:00:01Z");
+    assert_eq!(health(&fixture).await, Some("BackupOverdue"));
 }

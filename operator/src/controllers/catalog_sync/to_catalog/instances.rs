@@ -32,7 +32,7 @@ pub(super) fn targets(
         Port::Number(number) => number,
     };
     let fixed = |address: &str| (address.to_owned(), Target { port: declared(|it| it.port), is_ready: None });
-    let found: Vec<(String, Target)> = match &service.sync.kind {
+    let candidates: Vec<(String, Target)> = match &service.sync.kind {
         _ if !service.sync.external_ips.is_empty() => service.sync.external_ips.iter().map(|it| fixed(it)).collect(),
         ServiceKind::ExternalName(target) => vec![fixed(target)],
         ServiceKind::LoadBalancer(ingress) if !sources.settings.load_balancer_endpoints => {
@@ -42,7 +42,7 @@ pub(super) fn targets(
         ServiceKind::ClusterIp | ServiceKind::LoadBalancer(_) => endpoints(service, slices, port),
     };
     let mut targets: BTreeMap<String, Target> = BTreeMap::new();
-    for (address, target) in found {
+    for (address, target) in candidates {
         if address.is_empty() || check_address(&address).is_err() {
             warnings.push(format!("the address {address:?} is left out: it cannot be dialed"));
         } else if targets.get(&address).is_none_or(|other| other.is_ready < target.is_ready) {
@@ -54,7 +54,7 @@ pub(super) fn targets(
 }
 
 fn endpoints(service: &CachedService, slices: &[&CachedSlice], port: Port) -> Vec<(String, Target)> {
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     for slice in slices {
         // A named target port can have another number in each slice.
         let port = match port {
@@ -66,9 +66,9 @@ fn endpoints(service: &CachedService, slices: &[&CachedSlice], port: Port) -> Ve
         };
         let Some(port) = port else { continue };
         let endpoints = slice.endpoints.iter();
-        found.extend(endpoints.map(|it| (it.address.to_string(), Target { port, is_ready: Some(it.is_ready) })));
+        candidates.extend(endpoints.map(|it| (it.address.to_string(), Target { port, is_ready: Some(it.is_ready) })));
     }
-    found
+    candidates
 }
 
 /// The nodes that run the endpoints.
@@ -78,7 +78,7 @@ fn nodes(
     sources: &Sources<'_>,
     warnings: &mut Vec<String>,
 ) -> Vec<(String, Target)> {
-    let (mut found, mut lacks_address) = (Vec::new(), false);
+    let (mut candidates, mut lacks_address) = (Vec::new(), false);
     for endpoint in slices.iter().flat_map(|slice| &slice.endpoints) {
         let Some(node) = endpoint.node.as_deref().and_then(sources.node) else { continue };
         let address = match sources.settings.node_port_address {
@@ -87,10 +87,10 @@ fn nodes(
             NodePortAddress::InternalOnly => node.internal_ip.as_ref(),
         };
         lacks_address |= address.is_none();
-        found.extend(address.map(|address| (address.clone(), Target { port, is_ready: Some(endpoint.is_ready) })));
+        candidates.extend(address.map(|address| (address.clone(), Target { port, is_ready: Some(endpoint.is_ready) })));
     }
     if lacks_address {
         warnings.push("a node is left out: it has no address for spec.sync.toCatalog.nodePortAddress".to_owned());
     }
-    found
+    candidates
 }

@@ -57,20 +57,20 @@ pub(super) enum Change<'a> {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Listing {
-    node: Option<NodeRow>,
-    services: Vec<ServiceRow>,
+    node: Option<CatalogNode>,
+    services: Vec<CatalogService>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct NodeRow {
+struct CatalogNode {
     node: String,
     meta: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ServiceRow {
+struct CatalogService {
     #[serde(rename = "ID")]
     id: String,
     service: String,
@@ -82,7 +82,7 @@ struct ServiceRow {
 }
 
 #[derive(Deserialize)]
-pub(super) struct CheckRow {
+pub(super) struct CatalogCheck {
     #[serde(rename = "CheckID")]
     id: String,
     #[serde(rename = "Status")]
@@ -92,22 +92,22 @@ pub(super) struct CheckRow {
 impl Stored {
     pub(super) async fn read(servers: &Servers, node: &str) -> Result<Self, SyncError> {
         // The index comes from the first read, so a change between the two causes another.
-        let (checks, index) = get::<Vec<CheckRow>>(servers, &format!("/v1/health/node/{node}"), &[]).await?;
+        let (checks, index) = get::<Vec<CatalogCheck>>(servers, &format!("/v1/health/node/{node}"), &[]).await?;
         let (listing, _) = get(servers, &format!("/v1/catalog/node-services/{node}"), &[]).await?;
         Ok(Self { index, ..Self::of(node, listing, &checks) })
     }
 
-    pub(super) fn of(node: &str, listing: Listing, checks: &[CheckRow]) -> Self {
+    pub(super) fn of(node: &str, listing: Listing, checks: &[CatalogCheck]) -> Self {
         let checks: BTreeMap<&str, bool> = checks.iter().map(|it| (it.id.as_str(), it.status == "passing")).collect();
         let mut stored = Self {
             // A filter must spell the name as it is stored.
-            node: listing.node.as_ref().map_or(node, |row| &row.node).to_owned(),
+            node: listing.node.as_ref().map_or(node, |entry| &entry.node).to_owned(),
             exists: listing.node.is_some(),
-            is_marked: listing.node.and_then(|row| row.meta).is_some_and(|meta| meta.contains_key(MARKER)),
+            is_marked: listing.node.and_then(|entry| entry.meta).is_some_and(|meta| meta.contains_key(MARKER)),
             has_agent: checks.contains_key(SERF_HEALTH),
             ..Self::default()
         };
-        for ServiceRow { id, service: name, tags, meta, address, port, weights } in listing.services {
+        for CatalogService { id, service: name, tags, meta, address, port, weights } in listing.services {
             let Some(meta) = meta.filter(|meta| meta.contains_key(MARKER)) else {
                 stored.foreign.insert(id);
                 continue;
@@ -221,29 +221,29 @@ pub(super) fn next_transaction(node: &str, rest: &mut &[Change<'_>]) -> String {
 
 impl Change<'_> {
     fn operations(&self, node: &str) -> Vec<Value> {
-        let service = |verb: &str, row: Value| json!({ "Service": { "Verb": verb, "Node": node, "Service": row } });
+        let service = |verb: &str, entry: Value| json!({ "Service": { "Verb": verb, "Node": node, "Service": entry } });
         let (id, synced, address, had_check) = match self {
             Self::Delete(id) => return vec![service("delete", json!({ "ID": id }))],
             Self::Set { id, synced, address, had_check } => (id, synced, *address, *had_check),
         };
         let (Definition { name, tags, meta, weight }, target) = (&synced.definition, synced.targets[address]);
-        let row = json!({
+        let entry = json!({
             "ID": id, "Service": name, "Tags": tags, "Meta": meta, "Address": address, "Port": target.port,
             "Weights": { "Passing": weight, "Warning": 1 },
         });
         let check = |verb: &str, status: &str, output: &str| {
-            let row = json!({
+            let entry = json!({
                 "Node": node, "CheckID": check_id(id), "ServiceID": id, "Name": "Kubernetes readiness", "Type": CHECK,
                 "Status": status, "Output": output,
             });
-            json!({ "Check": { "Verb": verb, "Check": row } })
+            json!({ "Check": { "Verb": verb, "Check": entry } })
         };
         let check = match target.is_ready {
             Some(true) => Some(check("set", "passing", "the endpoint is ready")),
             Some(false) => Some(check("set", "critical", "the endpoint is not ready")),
             None => had_check.then(|| check("delete", "critical", "")),
         };
-        [service("set", row)].into_iter().chain(check).collect()
+        [service("set", entry)].into_iter().chain(check).collect()
     }
 }
 

@@ -246,7 +246,7 @@ async fn there_is_no_plan_before_every_list_is_complete() {
     let job = Job::new(&context, datacenter.clone(), Direction::ToCatalog);
     let missing = async || {
         let settings = datacenter.spec.sync_to_catalog().unwrap();
-        match super::objects(&job, settings, &mut super::Memory::default()).await {
+        match super::objects(&job, settings, &mut super::JobState::default()).await {
             Err(SyncError::NotListed(kind)) => kind,
             other => panic!("{other:?}"),
         }

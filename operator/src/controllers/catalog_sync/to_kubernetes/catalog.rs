@@ -34,15 +34,15 @@ pub(super) struct Instance {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct NodeRow {
+struct CatalogNode {
     address: String,
-    services: Vec<ServiceRow>,
-    checks: Vec<CheckRow>,
+    services: Vec<CatalogService>,
+    checks: Vec<CatalogCheck>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ServiceRow {
+struct CatalogService {
     #[serde(default)]
     kind: String,
     #[serde(rename = "ID")]
@@ -55,7 +55,7 @@ struct ServiceRow {
 }
 
 #[derive(Deserialize)]
-struct CheckRow {
+struct CatalogCheck {
     #[serde(rename = "ServiceID")]
     service_id: String,
     #[serde(rename = "Status")]
@@ -116,10 +116,10 @@ pub(super) fn decode(body: &[u8], service_type: SyncedServiceType, tag: &str) ->
             services.into_iter().for_each(|(name, tags)| add(&name, tags, None));
         }
         SyncedServiceType::ClusterIp => {
-            for node in serde_json::from_slice::<Vec<NodeRow>>(body)? {
+            for node in serde_json::from_slice::<Vec<CatalogNode>>(body)? {
                 let failing = node.checks.iter().filter(|check| check.status != "passing");
                 let failing: BTreeSet<&str> = failing.map(|check| check.service_id.as_str()).collect();
-                for ServiceRow { kind, id, service, tags, meta, address, port } in node.services {
+                for CatalogService { kind, id, service, tags, meta, address, port } in node.services {
                     if kind != KIND_CONNECT_PROXY && !meta.is_some_and(|meta| meta.contains_key(MARKER)) {
                         let is_passing = !failing.contains("") && !failing.contains(id.as_str());
                         let address = if address.is_empty() { node.address.clone() } else { address };

@@ -12,12 +12,12 @@ const SERVICES: &str = "/api/v1/namespaces/consul/services";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/consul/endpointslices";
 
 #[derive(Default)]
-struct World {
+struct Mirrors {
     api: FakeApi,
     writer: Writer,
 }
 
-impl World {
+impl Mirrors {
     /// Plans from the stored objects.
     fn plan(&self, settings: &Value, catalog: &Catalog) -> plan::Plan {
         let objects = self.api.objects();
@@ -83,66 +83,66 @@ fn db(instances: &[(&str, u16, bool)]) -> Catalog {
 
 #[tokio::test]
 async fn external_names_follow_the_catalog() {
-    let (mut world, settings) = (World::default(), json!({ "prefix": "vm-" }));
-    let (writes, outcome) = world.settle(&settings, &names(&["db", "9lives", "no_label"])).await;
+    let (mut mirrors, settings) = (Mirrors::default(), json!({ "prefix": "vm-" }));
+    let (writes, outcome) = mirrors.settle(&settings, &names(&["db", "9lives", "no_label"])).await;
     assert_eq!((writes.as_str(), outcome.services), ("POST vm-9lives, POST vm-db", 2));
     assert_problems(
         &outcome,
         &["Skipped catalog service \"no_label\": not synced to Kubernetes: \"vm-no_label\" is not"],
     );
-    let Value::Object(mirror) = world.service("vm-db") else { panic!() };
+    let Value::Object(mirror) = mirrors.service("vm-db") else { panic!() };
     assert_eq!(mirror["spec"]["externalName"], "db.service.consul");
     assert_eq!(mirror["metadata"]["labels"], json!({ "consul": "true" }));
     assert_eq!(mirror["metadata"]["annotations"]["consul.hashicorp.com/service-sync"], "false");
     assert_eq!(mirror["metadata"]["ownerReferences"][0]["uid"], "dc1-uid");
 
     for edit in [json!({ "spec": { "externalName": "other.example" } }), json!({ "metadata": { "labels": null } })] {
-        world.edit("vm-db", edit);
-        assert_eq!(world.settle(&settings, &names(&["db", "9lives"])).await.0, "PATCH vm-db");
+        mirrors.edit("vm-db", edit);
+        assert_eq!(mirrors.settle(&settings, &names(&["db", "9lives"])).await.0, "PATCH vm-db");
     }
-    assert_eq!(world.settle(&settings, &names(&["db"])).await.0, "DELETE vm-9lives");
-    assert_eq!(world.settle(&json!({}), &names(&["db"])).await.0, "DELETE vm-db, POST db");
+    assert_eq!(mirrors.settle(&settings, &names(&["db"])).await.0, "DELETE vm-9lives");
+    assert_eq!(mirrors.settle(&json!({}), &names(&["db"])).await.0, "DELETE vm-db, POST db");
 }
 
 #[tokio::test]
 async fn foreign_services_are_never_written() {
-    let (mut world, settings) = (World::default(), json!({}));
-    world.settle(&settings, &names(&["adopted"])).await;
-    let marks = world.service("adopted")["metadata"]["annotations"].clone();
-    world.edit("adopted", json!({ "spec": { "selector": { "app": "web" } } }));
-    world.edit("copy", json!({ "metadata": { "annotations": marks } }));
-    world.edit("theirs", json!({ "metadata": { "labels": { "consul": "true" } } }));
+    let (mut mirrors, settings) = (Mirrors::default(), json!({}));
+    mirrors.settle(&settings, &names(&["adopted"])).await;
+    let marks = mirrors.service("adopted")["metadata"]["annotations"].clone();
+    mirrors.edit("adopted", json!({ "spec": { "selector": { "app": "web" } } }));
+    mirrors.edit("copy", json!({ "metadata": { "annotations": marks } }));
+    mirrors.edit("theirs", json!({ "metadata": { "labels": { "consul": "true" } } }));
     let other = json!({ "lictor.dev/sync-owner": "consul/dc2", "lictor.dev/sync-object": "consul/other" });
-    world.edit("other", json!({ "metadata": { "annotations": other } }));
+    mirrors.edit("other", json!({ "metadata": { "annotations": other } }));
 
-    let (writes, outcome) = world.settle(&settings, &names(&["adopted", "copy", "dc1-dns", "other", "theirs"])).await;
+    let (writes, outcome) = mirrors.settle(&settings, &names(&["adopted", "copy", "dc1-dns", "other", "theirs"])).await;
     assert_eq!((writes.as_str(), outcome.services), ("", 0));
     assert_problems(&outcome, &["is another Service's"; 5]);
-    assert_eq!(world.settle(&settings, &names(&[])).await.0, "");
+    assert_eq!(mirrors.settle(&settings, &names(&[])).await.0, "");
 }
 
 #[tokio::test]
 async fn service_that_changed_since_the_plan_is_not_overwritten() {
-    let (mut world, settings) = (World::default(), json!({}));
-    let plan = world.plan(&settings, &names(&["db"]));
-    world.edit("db", json!({ "spec": { "selector": { "app": "db" } } }));
-    let before = world.service("db");
-    assert_problems(&world.apply(plan).await.1, &[]);
-    assert_eq!(world.service("db"), before);
+    let (mut mirrors, settings) = (Mirrors::default(), json!({}));
+    let plan = mirrors.plan(&settings, &names(&["db"]));
+    mirrors.edit("db", json!({ "spec": { "selector": { "app": "db" } } }));
+    let before = mirrors.service("db");
+    assert_problems(&mirrors.apply(plan).await.1, &[]);
+    assert_eq!(mirrors.service("db"), before);
 
-    world.settle(&settings, &names(&["web"])).await;
-    world.edit("web", json!({ "metadata": { "labels": null } }));
-    let plan = world.plan(&settings, &names(&["web"]));
-    world.edit("web", json!({ "spec": { "selector": { "app": "web" } } }));
-    let before = world.service("web");
-    assert_eq!(world.apply(plan).await.0, ["PATCH web"]);
-    assert_eq!(world.service("web"), before);
+    mirrors.settle(&settings, &names(&["web"])).await;
+    mirrors.edit("web", json!({ "metadata": { "labels": null } }));
+    let plan = mirrors.plan(&settings, &names(&["web"]));
+    mirrors.edit("web", json!({ "spec": { "selector": { "app": "web" } } }));
+    let before = mirrors.service("web");
+    assert_eq!(mirrors.apply(plan).await.0, ["PATCH web"]);
+    assert_eq!(mirrors.service("web"), before);
 }
 
 #[tokio::test]
 async fn cluster_ip_has_slices_of_the_passing_instances() {
-    let (mut world, settings) = (World::default(), json!({ "type": "ClusterIP" }));
-    world.settle(&json!({}), &names(&["db"])).await;
+    let (mut mirrors, settings) = (Mirrors::default(), json!({ "type": "ClusterIP" }));
+    mirrors.settle(&json!({}), &names(&["db"])).await;
     let mut instances = vec![
         ("10.0.0.2", 5432, true),
         ("10.0.0.1", 5432, true),
@@ -151,48 +151,48 @@ async fn cluster_ip_has_slices_of_the_passing_instances() {
         ("db.example", 5432, true),
         ("127.0.0.1", 5432, true),
     ];
-    let (writes, outcome) = world.settle(&settings, &db(&instances)).await;
+    let (writes, outcome) = mirrors.settle(&settings, &db(&instances)).await;
     assert_eq!(writes, "DELETE db, POST db, POST db.ipv4-5432-0, POST db.ipv6-15-0");
     assert_problems(&outcome, &["Incomplete catalog service \"db\": an instance is left out"]);
-    assert_eq!(world.service("db")["spec"]["ports"], json!([{ "port": 5432 }]));
-    let slice = world.api.object(&format!("{SLICES}/db.ipv4-5432-0")).unwrap();
+    assert_eq!(mirrors.service("db")["spec"]["ports"], json!([{ "port": 5432 }]));
+    let slice = mirrors.api.object(&format!("{SLICES}/db.ipv4-5432-0")).unwrap();
     let addresses = Vec::from_iter(slice["endpoints"].as_array().unwrap().iter().map(|it| &it["addresses"][0]));
     assert_eq!(addresses, ["10.0.0.1", "10.0.0.2"]);
-    assert_eq!(slice["metadata"]["ownerReferences"][0]["uid"], world.service("db")["metadata"]["uid"]);
+    assert_eq!(slice["metadata"]["ownerReferences"][0]["uid"], mirrors.service("db")["metadata"]["uid"]);
 
     (instances[2].2, instances[3].2) = (true, false);
-    assert_eq!(world.settle(&settings, &db(&instances)).await.0, "DELETE db.ipv6-15-0, PATCH db.ipv4-5432-0");
+    assert_eq!(mirrors.settle(&settings, &db(&instances)).await.0, "DELETE db.ipv6-15-0, PATCH db.ipv4-5432-0");
     let moving = [("10.0.0.1", 5432, false), ("10.0.0.2", 6432, true), ("10.0.0.3", 6432, true)];
-    assert_eq!(world.settle(&settings, &db(&moving)).await.0, "DELETE db.ipv4-5432-0, POST db.ipv4-6432-0");
-    assert_eq!(world.settle(&settings, &db(&moving[1..])).await.0, "PATCH db", "no instance has the old port");
+    assert_eq!(mirrors.settle(&settings, &db(&moving)).await.0, "DELETE db.ipv4-5432-0, POST db.ipv4-6432-0");
+    assert_eq!(mirrors.settle(&settings, &db(&moving[1..])).await.0, "PATCH db", "no instance has the old port");
 
-    world.edit("db", json!({ "spec": { "selector": { "app": "db" } } }));
-    assert_eq!(world.settle(&settings, &db(&moving)).await.0, "DELETE db.ipv4-6432-0", "a user has taken it over");
+    mirrors.edit("db", json!({ "spec": { "selector": { "app": "db" } } }));
+    assert_eq!(mirrors.settle(&settings, &db(&moving)).await.0, "DELETE db.ipv4-6432-0", "a user has taken it over");
     assert_problems(
-        &World::default().plan(&settings, &db(&[("10.0.0.1", 0, true)])).outcome,
+        &Mirrors::default().plan(&settings, &db(&[("10.0.0.1", 0, true)])).outcome,
         &["no instance has a port"],
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn rejected_write_is_reported_and_retried_after_a_backoff() {
-    let (mut world, settings, catalog) = (World::default(), json!({}), names(&["db", "web"]));
-    world.api.refuse(&format!("{SERVICES}/db"), "exceeded quota");
-    let (writes, outcome) = world.settle(&settings, &catalog).await;
+    let (mut mirrors, settings, catalog) = (Mirrors::default(), json!({}), names(&["db", "web"]));
+    mirrors.api.refuse(&format!("{SERVICES}/db"), "exceeded quota");
+    let (writes, outcome) = mirrors.settle(&settings, &catalog).await;
     assert_eq!((writes.as_str(), outcome.services), ("POST db, POST web", 1));
     assert_problems(&outcome, &["Skipped catalog service \"db\": failed to write Service consul/db: exceeded quota"]);
-    assert!(!world.writer.is_due(Instant::now()));
+    assert!(!mirrors.writer.is_due(Instant::now()));
     tokio::time::advance(Duration::from_secs(30)).await;
-    assert!(world.writer.is_due(Instant::now()));
-    assert_eq!(world.settle(&settings, &catalog).await.0, "POST db");
+    assert!(mirrors.writer.is_due(Instant::now()));
+    assert_eq!(mirrors.settle(&settings, &catalog).await.0, "POST db");
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_is_not_repeated_while_the_cache_is_behind() {
-    let mut world = World::default();
-    let [first, stale] = [(); 2].map(|()| world.plan(&json!({}), &names(&["db"])));
-    assert_eq!(world.apply(first).await.0, ["POST db"]);
-    assert_eq!(world.apply(stale).await.0, [""; 0]);
+    let mut mirrors = Mirrors::default();
+    let [first, stale] = [(); 2].map(|()| mirrors.plan(&json!({}), &names(&["db"])));
+    assert_eq!(mirrors.apply(first).await.0, ["POST db"]);
+    assert_eq!(mirrors.apply(stale).await.0, [""; 0]);
 }
 
 #[test]
@@ -226,9 +226,9 @@ fn catalog_omits_tagged_services_and_proxies_and_is_never_empty() {
 
 #[tokio::test]
 async fn mirror_is_an_orphan_unless_its_datacenter_wants_it_or_is_paused() {
-    let mut world = World::default();
-    world.settle(&json!({}), &names(&["db"])).await;
-    let mirror = cached(world.service("db"));
+    let mut mirrors = Mirrors::default();
+    mirrors.settle(&json!({}), &names(&["db"])).await;
+    let mirror = cached(mirrors.service("db"));
     for (spec, expected) in [
         (json!({ "sync": { "toKubernetes": {} } }), false),
         (json!({ "sync": { "toKubernetes": { "namespace": "vms" } } }), true),
@@ -238,6 +238,6 @@ async fn mirror_is_an_orphan_unless_its_datacenter_wants_it_or_is_paused() {
         assert_eq!(is_orphan(&mirror, &destinations(&[datacenter(spec.clone())])), expected, "{spec}");
     }
     assert!(is_orphan(&mirror, &Destinations::new()));
-    world.edit("db", json!({ "metadata": { "namespace": "copied" } }));
-    assert!(!is_orphan(&cached(world.service("db")), &Destinations::new()));
+    mirrors.edit("db", json!({ "metadata": { "namespace": "copied" } }));
+    assert!(!is_orphan(&cached(mirrors.service("db")), &Destinations::new()));
 }

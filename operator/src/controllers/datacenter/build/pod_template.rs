@@ -87,8 +87,8 @@ fn changed_field(base: &Value, merged: &Value) -> Option<String> {
     }
     for (at, list) in [(pod, "volumes"), (server, "volumeMounts"), (server, "env"), (server, "ports")] {
         let items = |template: &Value| template.pointer(&format!("{at}/{list}"))?.as_array().cloned();
-        let kept = items(merged).unwrap_or_default();
-        let lost = items(base).unwrap_or_default().into_iter().filter(|item| !kept.contains(item));
+        let retained = items(merged).unwrap_or_default();
+        let lost = items(base).unwrap_or_default().into_iter().filter(|item| !retained.contains(item));
         changed.extend(lost.map(|item| format!("{at}/{list}[{}]", item["name"].as_str().unwrap_or_default())));
     }
     // The StatefulSet would silently replace such a volume with the claim.

@@ -18,11 +18,12 @@ const RETAIN_SECONDS: i32 = 24 * 60 * 60;
 /// The pod has the servers' image, user and scheduling, but neither their labels nor their Secrets.
 pub(in crate::controllers::datacenter) fn recovery_job(
     datacenter: &ConsulDatacenter,
-    found: &Observed,
+    observed: &Observed,
     name: String,
     claim: &str,
 ) -> Job {
-    let pod = found.stateful_set.as_ref().and_then(|set| set.spec.as_ref()?.template.spec.clone()).unwrap_or_default();
+    let pod =
+        observed.stateful_set.as_ref().and_then(|set| set.spec.as_ref()?.template.spec.clone()).unwrap_or_default();
     let server = pod.containers.iter().find(|container| container.name == "server").cloned().unwrap_or_default();
     let arguments = ["operator", "recover", "-yes", &format!("-data-dir={DATA_DIRECTORY}")].map(str::to_owned);
     let container = Container {

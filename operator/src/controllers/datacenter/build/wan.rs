@@ -10,7 +10,7 @@ use lictor_crds::datacenter::{Advertise, ConsulDatacenter};
 use super::policies::matching;
 use super::{RetainedSecret, retained_secret};
 use crate::controllers::datacenter::federation::State;
-use crate::controllers::datacenter::fetch::FoundSecret;
+use crate::controllers::datacenter::fetch::ObservedSecret;
 use crate::k8s::names::{Names, RPC_PORT, WAN_PORT, owned_metadata};
 
 /// The ports that the servers of other datacenters use.
@@ -28,7 +28,7 @@ pub(super) fn has_config(datacenter: &ConsulDatacenter) -> bool {
 pub(super) fn secret(
     datacenter: &ConsulDatacenter,
     state: &State,
-    stored: &Option<FoundSecret>,
+    stored: &Option<ObservedSecret>,
 ) -> Option<RetainedSecret> {
     let names = Names::of(datacenter);
     let is_used = stored.is_some() || has_config(datacenter) || datacenter.spec.federation.is_enabled();

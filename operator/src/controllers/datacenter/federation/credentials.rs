@@ -37,7 +37,7 @@ impl Credentials {
     /// Parses the Secret. The error names the key that is missing.
     pub(super) fn read(data: &SecretData) -> Result<Self, String> {
         let get = |key: &str| text(data, key).ok_or_else(|| format!("it has no {key}"));
-        let words = |text: String| -> Vec<String> { text.split_whitespace().map(str::to_owned).collect() };
+        let split = |text: String| -> Vec<String> { text.split_whitespace().map(str::to_owned).collect() };
         Ok(Self {
             datacenter: get("datacenter")?,
             primary: get("primary")?,
@@ -46,8 +46,8 @@ impl Credentials {
             intermediate_key: normalized(&get("intermediate.key")?),
             gossip_key: get("gossip.key")?,
             replication_token: get("replication-token")?,
-            join: words(get("join")?),
-            namespaces: words(get("namespaces").unwrap_or_default()),
+            join: split(get("join")?),
+            namespaces: split(get("namespaces").unwrap_or_default()),
         })
     }
 

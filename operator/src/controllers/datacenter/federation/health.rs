@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::{FEDERATED, Problem};
 use crate::controllers::datacenter::Pass;
-use crate::controllers::datacenter::conditions::Row;
+use crate::controllers::datacenter::conditions::Condition;
 
 /// The `maxItems` of `status.federation`, less those of `spec.federation.secondaries`.
 const UNLISTED_MAX: usize = 32;
@@ -29,9 +29,9 @@ pub(super) async fn check(pass: &Pass<'_>) -> Report {
         return Report { has_leader: false, probes: probes.collect() };
     };
     let (servers, own) = (servers.anonymous(), &pass.datacenter.spec.datacenter);
-    let known = servers.at(leader).get("/v1/catalog/datacenters").await.unwrap_or_default();
-    let known = known.as_array().into_iter().flatten().filter_map(Value::as_str);
-    names.extend(known.filter(|name| name != own).take(UNLISTED_MAX).map(str::to_owned));
+    let in_catalog = servers.at(leader).get("/v1/catalog/datacenters").await.unwrap_or_default();
+    let in_catalog = in_catalog.as_array().into_iter().flatten().filter_map(Value::as_str);
+    names.extend(in_catalog.filter(|name| name != own).take(UNLISTED_MAX).map(str::to_owned));
     let root_of = async |name: &str| {
         let roots = servers.at(leader).query(Method::GET, "/v1/connect/ca/roots", &[("dc", name)]).await;
         roots.map(|mut roots| roots["ActiveRootID"].take()).map_err(|error| error.to_string())
@@ -48,33 +48,36 @@ impl Report {
     }
 
     pub(super) fn datacenters(&self) -> Vec<FederatedDatacenter> {
-        let row = |name: &String| FederatedDatacenter { datacenter: name.clone(), reachable: self.reaches(name) };
-        self.probes.keys().map(row).collect()
+        let entry = |name: &String| FederatedDatacenter { datacenter: name.clone(), reachable: self.reaches(name) };
+        self.probes.keys().map(entry).collect()
     }
 
     /// The first of `problems`, else what is wrong with a datacenter that the spec names.
-    pub(super) fn condition(&self, datacenter: &ConsulDatacenter, problems: Vec<Problem>) -> Row {
+    pub(super) fn condition(&self, datacenter: &ConsulDatacenter, problems: Vec<Problem>) -> Condition {
         if let Some((reason, message)) = problems.into_iter().next() {
-            return Row::new(FEDERATED, false, reason, message);
+            return Condition::new(FEDERATED, false, reason, message);
         }
         if !self.has_leader {
-            return Row { holds: None, ..Row::new(FEDERATED, false, "NoLeader", "no server reports a leader") };
+            return Condition {
+                holds: None,
+                ..Condition::new(FEDERATED, false, "NoLeader", "no server reports a leader")
+            };
         }
         let probes: Vec<_> = listed(datacenter).filter_map(|name| self.probes.get_key_value(name)).collect();
         if let Some((name, Err(why))) = probes.iter().find(|(_, probe)| probe.is_err()) {
             let fix = "check that it runs, and that the servers reach each other on ports 8300 and 8302";
-            return Row::new(FEDERATED, false, "Unreachable", format!("{name} does not respond ({why}): {fix}"));
+            return Condition::new(FEDERATED, false, "Unreachable", format!("{name} does not respond ({why}): {fix}"));
         }
         if let Some((name, _)) = probes.iter().find(|(_, probe)| **probe == Ok(false)) {
             let message = format!("{name} and this datacenter do not share a mesh root yet");
-            return Row::new(FEDERATED, false, "MeshRootDiffers", message);
+            return Condition::new(FEDERATED, false, "MeshRootDiffers", message);
         }
         let names: Vec<_> = probes.iter().map(|(name, _)| name.as_str()).collect();
         let mut message = format!("federated with {}", names.join(", "));
         if datacenter.spec.federation.primary.is_none() && !datacenter.spec.acl.anonymous_read {
             message.push_str("; upstreams in other datacenters need spec.acl.anonymousRead");
         }
-        Row::new(FEDERATED, true, "AllReachable", message)
+        Condition::new(FEDERATED, true, "AllReachable", message)
     }
 }
 

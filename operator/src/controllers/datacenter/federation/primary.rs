@@ -21,7 +21,7 @@ use super::state::{Issued, State};
 use crate::controllers::datacenter::acl::Acls;
 use crate::controllers::datacenter::build::owned_secret;
 use crate::controllers::datacenter::keys::KeysError;
-use crate::controllers::datacenter::server_ca::{Authority, Ca, normalized};
+use crate::controllers::datacenter::server_ca::{Ca, CaState, normalized};
 use crate::controllers::datacenter::{Pass, apply};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::names::{DNS_DOMAIN, FIELD_MANAGER, WAN_PORT};
@@ -35,11 +35,7 @@ const RENEW_BEFORE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const ALIVE: i32 = 1;
 
 /// Brings `state` in line with `spec.federation.secondaries`.
-pub(super) async fn issue(
-    pass: &Pass<'_>,
-    authority: &Authority,
-    state: &mut State,
-) -> Result<Vec<Problem>, KeysError> {
+pub(super) async fn issue(pass: &Pass<'_>, ca_state: &CaState, state: &mut State) -> Result<Vec<Problem>, KeysError> {
     let mut problems = retire(pass, state).await;
     let listed = &pass.datacenter.spec.federation.secondaries;
     if listed.is_empty() {
@@ -49,8 +45,8 @@ pub(super) async fn issue(
     if let Some(key) = gossip_key(pass).await {
         state.gossip_key = Some(key);
     }
-    let in_secret = |source| KeysError::Authority { secret: pass.names.server_ca(), source };
-    let (ca, _) = authority.issuing();
+    let in_secret = |source| KeysError::Ca { secret: pass.names.server_ca(), source };
+    let (ca, _) = ca_state.issuing();
     let Some(signer) = ca.signer().transpose().map_err(in_secret)? else {
         let message = "the operator cannot sign for the secondaries until it has the key of the server CA";
         problems.push(("CaKeyMissing", message.to_owned()));
@@ -68,7 +64,7 @@ pub(super) async fn issue(
 }
 
 /// Creates each secondary's replication token, and writes its Secret.
-pub(super) async fn publish(pass: &Pass<'_>, authority: &Authority, state: &State) -> Vec<Problem> {
+pub(super) async fn publish(pass: &Pass<'_>, ca_state: &CaState, state: &State) -> Vec<Problem> {
     let Some(gossip_key) = &state.gossip_key else { return Vec::new() };
     let namespaces: BTreeSet<_> = state.peer_namespaces().into_iter().chain([&pass.names.namespace]).collect();
     let mut problems = Vec::new();
@@ -83,8 +79,8 @@ pub(super) async fn publish(pass: &Pass<'_>, authority: &Authority, state: &Stat
         let credentials = Credentials {
             datacenter: datacenter.clone(),
             primary: pass.datacenter.spec.datacenter.clone(),
-            roots: authority.bundle(),
-            intermediate: format!("{}{}", issued.intermediate, authority.issuing().1),
+            roots: ca_state.bundle(),
+            intermediate: format!("{}{}", issued.intermediate, ca_state.issuing().1),
             intermediate_key: issued.intermediate_key.clone(),
             gossip_key: gossip_key.clone(),
             replication_token: issued.replication_token.clone(),
@@ -98,14 +94,14 @@ pub(super) async fn publish(pass: &Pass<'_>, authority: &Authority, state: &Stat
 
 /// The secondaries that have not confirmed that their servers trust `ca` and present a chain to it.
 pub(in crate::controllers::datacenter) async fn lagging_secondaries(pass: &Pass<'_>, ca: &Ca) -> Vec<String> {
-    let wanted = fingerprint(&ca.certificate);
+    let desired = fingerprint(&ca.certificate);
     let check = async |datacenter: &String| {
         let query = [("dc", datacenter.as_str()), ("raw", "")];
         let loaded = match pass.leader() {
             Some((servers, leader)) => servers.at(leader).query(Method::GET, LOADED_CA, &query).await.ok(),
             None => None,
         };
-        loaded.is_none_or(|loaded| loaded != wanted).then(|| datacenter.clone())
+        loaded.is_none_or(|loaded| loaded != desired).then(|| datacenter.clone())
     };
     let listed = &pass.datacenter.spec.federation.secondaries;
     join_all(listed.iter().map(|secondary| check(&secondary.datacenter))).await.into_iter().flatten().collect()
@@ -137,13 +133,13 @@ async fn retire(pass: &Pass<'_>, state: &mut State) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (datacenter, issued) in state.secondaries.clone() {
         let listed = pass.datacenter.spec.federation.secondaries.iter().find(|it| it.datacenter == datacenter);
-        let wanted = listed.map(|secondary| secondary.namespace.as_ref().unwrap_or(&pass.names.namespace));
-        if wanted == Some(&issued.namespace) {
+        let desired = listed.map(|secondary| secondary.namespace.as_ref().unwrap_or(&pass.names.namespace));
+        if desired == Some(&issued.namespace) {
             continue;
         }
-        let revoked = if wanted.is_some() { Ok(()) } else { revoke(pass, &datacenter).await };
+        let revoked = if desired.is_some() { Ok(()) } else { revoke(pass, &datacenter).await };
         let deleted = delete_secret(pass, &issued.namespace, &datacenter).await.map_err(|error| chain(&error));
-        match (revoked.and(deleted), wanted) {
+        match (revoked.and(deleted), desired) {
             (Err(why), _) => {
                 problems.push(("RemovalPending", format!("cannot finish removing {datacenter}: {why}")));
             }
@@ -211,7 +207,7 @@ fn join_addresses(pass: &Pass<'_>, state: &State) -> Vec<String> {
     let addresses: Vec<IpAddr> = match pass.datacenter.spec.federation.advertise {
         Advertise::LoadBalancer => state.addresses.values().copied().collect(),
         Advertise::PodIp => {
-            pass.found.pods.iter().filter_map(|pod| pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()).collect()
+            pass.observed.pods.iter().filter_map(|pod| pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()).collect()
         }
     };
     let addresses = addresses.into_iter().map(|address| SocketAddr::new(address, WAN_PORT).to_string());

@@ -16,7 +16,7 @@ use super::state::State;
 use crate::controllers::datacenter::acl::Acls;
 use crate::controllers::datacenter::certificate::Certificate;
 use crate::controllers::datacenter::keys::text;
-use crate::controllers::datacenter::server_ca::{Authority, normalized};
+use crate::controllers::datacenter::server_ca::{CaState, normalized};
 use crate::controllers::datacenter::{Pass, ca_rotation};
 use crate::k8s::digest::digest;
 use crate::k8s::time::whole_second;
@@ -48,13 +48,13 @@ pub(in crate::controllers::datacenter) fn is_joining(pass: &Pass<'_>) -> bool {
 
 fn stored_state(pass: &Pass<'_>) -> Option<State> {
     pass.datacenter.spec.federation.primary.as_ref()?;
-    State::read(&pass.found.keys.wan_state.as_ref()?.data).ok()
+    State::read(&pass.observed.keys.wan_state.as_ref()?.data).ok()
 }
 
 /// Copies the primary's Secret into `state`. An invalid one leaves the last valid copy in place.
 pub(super) fn adopt_credentials(pass: &Pass<'_>, primary: &Primary, state: &mut State) -> Result<(), Problem> {
     let Primary { datacenter, secret_name } = primary;
-    let Some(secret) = &pass.found.keys.federation else {
+    let Some(secret) = &pass.observed.keys.federation else {
         let own = &pass.datacenter.spec.datacenter;
         let fix = format!("list {own} in spec.federation.secondaries of {datacenter}, or copy it from that cluster");
         return Err(("SecretMissing", format!("Secret {secret_name} does not exist: {fix}")));
@@ -71,15 +71,15 @@ pub(super) fn adopt_credentials(pass: &Pass<'_>, primary: &Primary, state: &mut 
 /// Makes the servers trust the primary's CA, and extends their chain to it.
 pub(super) fn extend_certificate(
     pass: &Pass<'_>,
-    authority: &Authority,
+    ca_state: &CaState,
     credentials: &Credentials,
     certificate: &mut Certificate,
 ) -> Result<(), CaError> {
-    let own = &authority.issuing().0.certificate;
-    let wanted = digest(&json!([own, credentials.intermediate]));
-    let stored = pass.found.keys.server_tls.as_ref();
+    let own = &ca_state.issuing().0.certificate;
+    let desired = digest(&json!([own, credentials.intermediate]));
+    let stored = pass.observed.keys.server_tls.as_ref();
     let previous = stored.and_then(|stored| text(&stored.data, SUFFIX)).map(|pem| normalized(&pem));
-    let is_current = stored.is_some_and(|stored| stored.annotations.get(SUFFIX_FOR) == Some(&wanted));
+    let is_current = stored.is_some_and(|stored| stored.annotations.get(SUFFIX_FOR) == Some(&desired));
     let suffix = match previous.clone().filter(|_| is_current) {
         Some(suffix) => suffix,
         None => normalized(&credentials.signer()?.cross_sign(own, pass.now)?) + &credentials.intermediate,
@@ -89,7 +89,7 @@ pub(super) fn extend_certificate(
     let chain = previous.and_then(|previous| chain.strip_suffix(&previous)).unwrap_or(&chain);
     let entries = [("tls.crt", format!("{chain}{suffix}")), ("ca.crt", roots + &credentials.roots), (SUFFIX, suffix)];
     certificate.data.extend(entries.map(|(key, value)| (key.to_owned(), value.into_bytes())));
-    certificate.annotations.push((SUFFIX_FOR, wanted));
+    certificate.annotations.push((SUFFIX_FOR, desired));
     Ok(())
 }
 
@@ -99,7 +99,7 @@ pub(super) async fn join(pass: &Pass<'_>, state: &mut State) -> Result<(), Probl
     let Some(((servers, leader), acls)) = pass.leader().zip(Acls::of(pass)) else { return Ok(()) };
     let joined = match servers.at(leader).get("/v1/acl/token/self").await {
         Err(error) if error.status() == Some(403) => acls.sync_management_token(servers.token()).await,
-        known => known.map(drop),
+        result => result.map(drop),
     };
     joined.map_err(|error| match error.status() {
         Some(403) => ("Joining", "waiting for the primary's ACLs; see the condition Federated".to_owned()),
@@ -155,13 +155,13 @@ async fn confirm_next_root(
     credentials: &Credentials,
 ) -> Result<(), ServerError> {
     let Some(root) = credentials.next_root() else { return Ok(()) };
-    let wanted = json!(fingerprint(&root));
+    let desired = json!(fingerprint(&root));
     let stored = servers.at(leader).query(Method::GET, LOADED_CA, &[("raw", "")]).await;
     // The chain and the roots are in one Secret, so servers that present the one have the other.
-    if stored.is_ok_and(|stored| stored == wanted) || !ca_rotation::is_served(pass, &root).await {
+    if stored.is_ok_and(|stored| stored == desired) || !ca_rotation::is_served(pass, &root).await {
         return Ok(());
     }
-    servers.at(leader).send(Method::PUT, LOADED_CA, wanted).await.map(drop)
+    servers.at(leader).send(Method::PUT, LOADED_CA, desired).await.map(drop)
 }
 
 fn time(value: &Value) -> Option<SystemTime> {

@@ -65,8 +65,8 @@ impl State {
 
     /// The namespaces in which the servers of other datacenters may run.
     pub(in crate::controllers::datacenter) fn peer_namespaces(&self) -> BTreeSet<&String> {
-        let told = self.credentials.iter().flat_map(|credentials| &credentials.namespaces);
-        told.chain(self.secondaries.values().map(|issued| &issued.namespace)).collect()
+        let of_primary = self.credentials.iter().flat_map(|credentials| &credentials.namespaces);
+        of_primary.chain(self.secondaries.values().map(|issued| &issued.namespace)).collect()
     }
 
     /// A digest of the settings with which a secondary's servers first reach the primary.

@@ -10,7 +10,7 @@ use lictor_runtime::{Clock, SeededRng};
 use serde_json::{Value, json};
 
 use super::raft::{RaftCluster, State};
-use crate::controllers::datacenter::{Context, Error, Memory, reconcile};
+use crate::controllers::datacenter::{Context, Error, ReconcileCache, reconcile};
 use crate::k8s::digest::digest;
 use crate::k8s::events::Events;
 use crate::k8s::time::whole_second;
@@ -38,14 +38,14 @@ impl Clock for TestClock {
     }
 }
 
-pub(super) struct World {
+pub(super) struct TestCluster {
     pub api: FakeApi,
     servers: Arc<RaftCluster>,
     clock: Arc<TestClock>,
     context: Arc<Context>,
 }
 
-impl World {
+impl TestCluster {
     pub(super) fn new(spec: Value) -> Self {
         let api = FakeApi::default();
         api.hold(RESOURCE, json!({
@@ -68,9 +68,9 @@ impl World {
 
     /// A datacenter that is Ready.
     pub(super) async fn ready(spec: Value) -> Self {
-        let world = Self::new(spec);
-        world.settle().await;
-        world
+        let cluster = Self::new(spec);
+        cluster.settle().await;
+        cluster
     }
 
     /// Replaces the operator with one that remembers nothing and generates other keys.
@@ -261,7 +261,7 @@ impl World {
 }
 
 fn context(api: &FakeApi, servers: &Arc<RaftCluster>, clock: &Arc<TestClock>, seed: u64) -> Arc<Context> {
-    let (known, mut writer) = reflector::store();
+    let (datacenters, mut writer) = reflector::store();
     let datacenter = serde_json::from_value(api.object(RESOURCE).expect("stored")).expect("a legal resource");
     writer.apply_watcher_event(&Event::Apply(datacenter));
     let settings = OperatorSettings::from_environment(|name| match name {
@@ -271,12 +271,12 @@ fn context(api: &FakeApi, servers: &Arc<RaftCluster>, clock: &Arc<TestClock>, se
     Arc::new(Context {
         client: api.client(),
         settings: Arc::new(settings.expect("legal")),
-        known,
+        datacenters,
         connector: FakeServers::connector(servers.clone()),
         clock: clock.clone(),
         random: Arc::new(SeededRng::new(seed)),
         events: Events::new(api.client(), "operator-0"),
-        memory: Memory::default(),
+        cache: ReconcileCache::default(),
         serves_metrics: true,
         backups: crate::controllers::backup::Watches::default(),
     })

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::cluster::{TICKS_MAX, WORKLOAD, World};
+use super::cluster::{TICKS_MAX, TestCluster, WORKLOAD};
 use super::recovery::{confirm, volumes, without_volumes};
 use super::rotation::cas;
 
@@ -51,66 +51,66 @@ async fn check(operation: Operation) -> Value {
 
 /// Returns the end state, and whether the operation had enough writes for the kill.
 async fn run(operation: Operation, kill_after: Option<usize>) -> (Value, bool) {
-    let mut world = begin(operation).await;
-    let (old_ca, volumes) = (cas(&world), volumes(&world));
+    let mut cluster = begin(operation).await;
+    let (old_ca, volumes) = (cas(&cluster), volumes(&cluster));
     let mut was_killed = false;
-    world.api.kill_after(kill_after);
+    cluster.api.kill_after(kill_after);
     for _ in 0..TICKS_MAX {
-        let passed = world.pass().await;
-        if world.api.admits(false) {
+        let passed = cluster.pass().await;
+        if cluster.api.admits(false) {
             passed.expect("a reconcile");
         } else {
             was_killed = true;
-            world.restart_operator();
-            world.tick();
-            world.pass().await.expect("the successor's first reconcile");
+            cluster.restart_operator();
+            cluster.tick();
+            cluster.pass().await.expect("the successor's first reconcile");
         }
-        world.tick();
-        if world.condition("TLSReady")["reason"] == "DropOld" {
-            world.admit_workload();
-        } else if world.condition("Reconciling")["reason"] == "Settled" {
-            return (end_state(&world, &old_ca, &volumes), was_killed);
+        cluster.tick();
+        if cluster.condition("TLSReady")["reason"] == "DropOld" {
+            cluster.admit_workload();
+        } else if cluster.condition("Reconciling")["reason"] == "Settled" {
+            return (end_state(&cluster, &old_ca, &volumes), was_killed);
         }
     }
-    panic!("{operation:?}, killed after {kill_after:?} writes, did not end: {:#}", world.status());
+    panic!("{operation:?}, killed after {kill_after:?} writes, did not end: {:#}", cluster.status());
 }
 
-async fn begin(operation: Operation) -> World {
-    let world = match operation {
-        Operation::ScaleIn => World::ready(json!({ "servers": { "replicas": 5 } })).await,
-        Operation::Rotation => World::ready(json!({})).await,
+async fn begin(operation: Operation) -> TestCluster {
+    let cluster = match operation {
+        Operation::ScaleIn => TestCluster::ready(json!({ "servers": { "replicas": 5 } })).await,
+        Operation::Rotation => TestCluster::ready(json!({})).await,
         Operation::Recovery => without_volumes(3, &[0, 2]).await,
     };
-    world.admit_workload();
+    cluster.admit_workload();
     match operation {
         Operation::ScaleIn => {
-            world.servers().leader = Some(4);
-            world.edit(json!({ "servers": { "replicas": 3 } }));
+            cluster.servers().leader = Some(4);
+            cluster.edit(json!({ "servers": { "replicas": 3 } }));
         }
-        Operation::Rotation => world.edit(json!({ "tls": { "rotation": 1 }, "gossip": { "rotation": 1 } })),
-        Operation::Recovery => confirm(&world, "dc1-server-1"),
+        Operation::Rotation => cluster.edit(json!({ "tls": { "rotation": 1 }, "gossip": { "rotation": 1 } })),
+        Operation::Recovery => confirm(&cluster, "dc1-server-1"),
     }
-    world
+    cluster
 }
 
 /// Everything but timestamps, UIDs and generated keys.
-fn end_state(world: &World, old_ca: &str, old_volumes: &[Value]) -> Value {
+fn end_state(cluster: &TestCluster, old_ca: &str, old_volumes: &[Value]) -> Value {
     let keys = |map: &Value| json!(map.as_object().map(|map| map.keys().collect::<Vec<_>>()));
-    let objects = world.api.objects().into_iter().filter(|(path, _)| !path.contains("/events/") && path != WORKLOAD);
+    let objects = cluster.api.objects().into_iter().filter(|(path, _)| !path.contains("/events/") && path != WORKLOAD);
     let objects = objects.map(|(path, object)| {
         let metadata = &object["metadata"];
         (path, json!([keys(&object["data"]), keys(&metadata["labels"]), keys(&metadata["annotations"])]))
     });
-    let (status, servers) = (world.status(), world.servers());
+    let (status, servers) = (cluster.status(), cluster.servers());
     let conditions = status["conditions"].as_array().expect("conditions").iter();
     json!({
         "objects": objects.collect::<Value>(),
         "conditions": conditions.map(|it| json!([it["type"], it["status"], it["reason"]])).collect::<Value>(),
         "recovery": keys(&status["recovery"]),
         "voters": servers.voters.keys().collect::<Vec<_>>(),
-        "volumesKept": volumes(world).iter().map(|uid| old_volumes.contains(uid)).collect::<Vec<_>>(),
-        "cas": cas(world).matches("BEGIN").count(),
-        "oldCaTrusted": servers.is_trusted_by(old_ca, world.now()),
+        "volumesKept": volumes(cluster).iter().map(|uid| old_volumes.contains(uid)).collect::<Vec<_>>(),
+        "cas": cas(cluster).matches("BEGIN").count(),
+        "oldCaTrusted": servers.is_trusted_by(old_ca, cluster.now()),
         "gossipKeysKept": servers.keyring.iter().map(|key| key == "derived").collect::<Vec<_>>(),
     })
 }

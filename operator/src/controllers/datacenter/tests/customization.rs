@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::cluster::{CORE, World};
+use super::cluster::{CORE, TestCluster};
 
 /// The reason and message of `Stalled` for this `spec.servers`. Nothing may have been created.
 async fn stall(servers: Value) -> String {
-    let world = World::new(json!({ "servers": servers }));
-    world.step().await;
-    assert!(world.core("secrets/dc1-seal-key").is_null(), "{servers} was applied");
-    let text = |field: &str| world.condition("Stalled")[field].as_str().expect("text").to_owned();
+    let cluster = TestCluster::new(json!({ "servers": servers }));
+    cluster.step().await;
+    assert!(cluster.core("secrets/dc1-seal-key").is_null(), "{servers} was applied");
+    let text = |field: &str| cluster.condition("Stalled")[field].as_str().expect("text").to_owned();
     format!("{}: {}", text("reason"), text("message"))
 }
 
@@ -22,8 +22,8 @@ async fn pod_template_merges_lists_by_key() {
         "topologySpreadConstraints": [{ "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule" }],
         "containers": [{ "name": "server", "env": [{ "name": "TZ", "value": "UTC" }] }],
     } });
-    let world = World::ready(json!({ "servers": { "podTemplate": patch } })).await;
-    let pod = world.pod_spec();
+    let cluster = TestCluster::ready(json!({ "servers": { "podTemplate": patch } })).await;
+    let pod = cluster.pod_spec();
     assert_eq!(pod["priorityClassName"], "high");
     assert_eq!(pod["nodeSelector"], json!({ "kubernetes.io/os": "linux", "pool": "mesh" }));
     assert!(pod["securityContext"]["fsGroup"].is_null());
@@ -74,40 +74,40 @@ async fn invalid_extra_config_stalls_and_names_the_key() {
 
 #[tokio::test]
 async fn extra_config_is_rolled_out() {
-    let world = World::ready(json!({})).await;
+    let cluster = TestCluster::ready(json!({})).await;
     let config = "log_level = \"debug\"\nacl { down_policy = \"deny\" }";
-    world.edit(json!({ "servers": { "extraConfig": config } }));
-    world.step().await;
-    world.settle().await;
-    assert_eq!(world.core("configmaps/dc1-server-config")["data"]["extra.hcl"], config);
-    assert_eq!(world.take_evicted().len(), 3);
+    cluster.edit(json!({ "servers": { "extraConfig": config } }));
+    cluster.step().await;
+    cluster.settle().await;
+    assert_eq!(cluster.core("configmaps/dc1-server-config")["data"]["extra.hcl"], config);
+    assert_eq!(cluster.take_evicted().len(), 3);
 }
 
 #[tokio::test]
 async fn exposed_api_has_listener_ports_and_aliases() {
     let expose =
         json!({ "ui": true, "http": true, "type": "NodePort", "annotations": { "a": "b" }, "aliases": ["consul-ui"] });
-    let world = World::ready(json!({ "expose": expose })).await;
-    let config = world.file("dc1-server-config", "server.json");
+    let cluster = TestCluster::ready(json!({ "expose": expose })).await;
+    let config = cluster.file("dc1-server-config", "server.json");
     assert_eq!((&config["ui_config"]["enabled"], &config["addresses"]["http"]), (&json!(true), &json!("0.0.0.0")));
     let ports = |name: &str| {
-        let ports = world.core(name)["spec"]["ports"].as_array().cloned().unwrap_or_default();
+        let ports = cluster.core(name)["spec"]["ports"].as_array().cloned().unwrap_or_default();
         ports.iter().map(|port| format!("{}:{}", port["port"], port["targetPort"]).replace('"', "")).collect::<Vec<_>>()
     };
     assert_eq!(ports("services/dc1-client"), ["8501:https", "8500:http"]);
     assert_eq!(ports("services/consul-ui"), ["8501:https", "443:https", "8500:http", "80:http"]);
-    let client = world.core("services/dc1-client");
+    let client = cluster.core("services/dc1-client");
     assert_eq!([&client["spec"]["type"], &client["metadata"]["annotations"]["a"]], ["NodePort", "b"]);
-    world.edit(json!({ "expose": null }));
-    world.step().await;
+    cluster.edit(json!({ "expose": null }));
+    cluster.step().await;
     assert_eq!((ports("services/dc1-client").len(), ports("services/consul-ui").len()), (1, 0));
 }
 
 #[tokio::test]
 async fn alias_never_takes_over_another_service() {
-    let world = World::new(json!({ "expose": { "aliases": ["consul-server"] } }));
-    world.api.hold(&format!("{CORE}/services/consul-server"), json!({ "metadata": { "name": "consul-server" } }));
-    world.until("Ready", "AllServersVote").await;
-    assert_eq!(world.condition("Reconciling")["reason"], "AliasTaken");
-    assert!(world.core("services/consul-server")["spec"].is_null());
+    let cluster = TestCluster::new(json!({ "expose": { "aliases": ["consul-server"] } }));
+    cluster.api.hold(&format!("{CORE}/services/consul-server"), json!({ "metadata": { "name": "consul-server" } }));
+    cluster.until("Ready", "AllServersVote").await;
+    assert_eq!(cluster.condition("Reconciling")["reason"], "AliasTaken");
+    assert!(cluster.core("services/consul-server")["spec"].is_null());
 }

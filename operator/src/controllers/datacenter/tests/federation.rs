@@ -4,34 +4,35 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
-use super::cluster::{CORE, STATEFUL_SET, World};
+use super::cluster::{CORE, STATEFUL_SET, TestCluster};
 
 const EXPORTED: &str = "/api/v1/namespaces/west/secrets/dc1-federation-dc2";
 const POLICY: &str = "/apis/networking.k8s.io/v1/namespaces/consul/networkpolicies/dc1-server";
 const LOADED_CA: &str = "/v1/kv/lictor/federation/loaded-ca";
 const GOSSIP_KEY: &str = "c2l4dGVlbiBieXRlcyA6KQ==";
 
-async fn primary() -> World {
-    let world = World::new(json!({ "federation": { "secondaries": [{ "datacenter": "dc2", "namespace": "west" }] } }));
-    world.servers().keyring = vec![GOSSIP_KEY.to_owned()];
-    world.settle().await;
-    world
+async fn primary() -> TestCluster {
+    let cluster =
+        TestCluster::new(json!({ "federation": { "secondaries": [{ "datacenter": "dc2", "namespace": "west" }] } }));
+    cluster.servers().keyring = vec![GOSSIP_KEY.to_owned()];
+    cluster.settle().await;
+    cluster
 }
 
 /// A secondary without its Secret.
-fn secondary(datacenter: &str) -> World {
+fn secondary(datacenter: &str) -> TestCluster {
     let federation = json!({ "primary": { "datacenter": "dc1", "secretName": "copy" } });
-    World::new(json!({ "datacenter": datacenter, "dns": { "enabled": true }, "federation": federation }))
+    TestCluster::new(json!({ "datacenter": datacenter, "dns": { "enabled": true }, "federation": federation }))
 }
 
-async fn pair() -> (World, World) {
+async fn pair() -> (TestCluster, TestCluster) {
     let (primary, secondary) = (primary().await, secondary("dc2"));
     copy(&primary, &secondary);
     secondary.settle().await;
     (primary, secondary)
 }
 
-fn copy(primary: &World, secondary: &World) {
+fn copy(primary: &TestCluster, secondary: &TestCluster) {
     let data = primary.api.object(EXPORTED).expect("exported")["data"].take();
     secondary.api.hold(&format!("{CORE}/secrets/copy"), json!({ "metadata": { "name": "copy" }, "data": data }));
 }
@@ -40,21 +41,24 @@ fn text(secret: &Value, key: &str) -> String {
     String::from_utf8(BASE64.decode(secret["data"][key].as_str().expect(key)).expect("base64")).expect("text")
 }
 
-fn connect(world: &World, roots: [&str; 2]) {
+fn connect(cluster: &TestCluster, roots: [&str; 2]) {
     for (datacenter, root) in ["dc1", "dc2"].into_iter().zip(roots) {
-        world.servers().remote.insert(format!("/v1/connect/ca/roots?dc={datacenter}"), json!({ "ActiveRootID": root }));
+        cluster
+            .servers()
+            .remote
+            .insert(format!("/v1/connect/ca/roots?dc={datacenter}"), json!({ "ActiveRootID": root }));
     }
 }
 
-fn assert_mutual_trust(one: &World, other: &World) {
+fn assert_mutual_trust(one: &TestCluster, other: &TestCluster) {
     for (client, server) in [(one, other), (other, one)] {
         let roots = text(&client.core("secrets/dc1-server-tls"), "ca.crt");
         assert!(server.servers().is_trusted_by(&roots, server.now()), "{:#}", one.condition("TLSReady"));
     }
 }
 
-fn template(world: &World) -> Value {
-    world.api.object(STATEFUL_SET).expect("applied")["spec"]["template"].take()
+fn template(cluster: &TestCluster) -> Value {
+    cluster.api.object(STATEFUL_SET).expect("applied")["spec"]["template"].take()
 }
 
 #[tokio::test]
@@ -70,8 +74,8 @@ async fn servers_trust_each_other_and_the_primarys_key_stays_home() {
     assert_eq!(config["retry_join_wan"], json!(["dc1-server.consul.svc.cluster.local:8302"]));
     assert!(primary.servers().acl.values().any(|token| token["SecretID"] == config["acl"]["tokens"]["replication"]));
     assert_eq!(secondary.file("dc1-server-config", "server.json")["primary_datacenter"], "dc1");
-    for (world, peer) in [(&primary, "west"), (&secondary, "consul")] {
-        let rules = world.api.object(POLICY).expect("applied")["spec"]["ingress"].take();
+    for (cluster, peer) in [(&primary, "west"), (&secondary, "consul")] {
+        let rules = cluster.api.object(POLICY).expect("applied")["spec"]["ingress"].take();
         let rule = rules.as_array().and_then(|rules| rules.last()).expect("a rule");
         assert_eq!(rule["from"][0]["namespaceSelector"]["matchLabels"]["kubernetes.io/metadata.name"], peer);
     }
@@ -82,13 +86,13 @@ async fn settled_federation_causes_no_write() {
     let (primary, secondary) = pair().await;
     // The fake servers do not know whose token is asking.
     secondary.servers().acl.insert("/v1/acl/token/self".to_owned(), json!({}));
-    for world in [primary, secondary] {
-        connect(&world, ["root", "root"]);
-        world.until("Federated", "AllReachable").await;
-        world.api.take_writes();
-        world.servers().writes.clear();
-        world.step().await;
-        assert_eq!((world.api.take_writes(), world.servers().writes.clone()), (Vec::new(), Vec::new()));
+    for cluster in [primary, secondary] {
+        connect(&cluster, ["root", "root"]);
+        cluster.until("Federated", "AllReachable").await;
+        cluster.api.take_writes();
+        cluster.servers().writes.clear();
+        cluster.step().await;
+        assert_eq!((cluster.api.take_writes(), cluster.servers().writes.clone()), (Vec::new(), Vec::new()));
     }
 }
 
@@ -169,7 +173,7 @@ async fn ca_rotation_waits_for_the_secondary_and_never_breaks_trust() {
         primary.step().await;
         assert_mutual_trust(&primary, &secondary);
     }
-    assert_eq!([&primary, &secondary].map(|world| world.condition("TLSReady")["reason"].take()), ["Stable"; 2]);
+    assert_eq!([&primary, &secondary].map(|cluster| cluster.condition("TLSReady")["reason"].take()), ["Stable"; 2]);
     assert_eq!(template(&secondary), before, "a rotation restarts no server");
 }
 
@@ -192,7 +196,7 @@ async fn gossip_rotation_waits_for_every_server_of_the_secondary() {
 
 #[tokio::test]
 async fn listing_a_secondary_restarts_nothing_and_removing_it_revokes_its_token() {
-    let primary = World::ready(json!({})).await;
+    let primary = TestCluster::ready(json!({})).await;
     let before = template(&primary);
     primary.api.hold(EXPORTED, json!({ "metadata": { "name": "dc1-federation-dc2" } }));
     primary.edit(json!({ "federation": { "secondaries": [{ "datacenter": "dc2", "namespace": "west" }] } }));

@@ -3,164 +3,165 @@
 use base64::Engine as _;
 use serde_json::{Value, json};
 
-use super::cluster::{CORE, World};
+use super::cluster::{CORE, TestCluster};
 
 const PROMETHEUS: &str = "/apis/monitoring.coreos.com/v1/namespaces/consul";
 const PLURALS: [&str; 3] = ["servicemonitors", "podmonitors", "prometheusrules"];
 const RUNBOOK: &str = include_str!("../../../../../docs/how-to/kubernetes/runbook.md");
 
-fn define(world: &World, plurals: &[&str]) {
+fn define(cluster: &TestCluster, plurals: &[&str]) {
     for plural in plurals {
         let name = format!("{plural}.monitoring.coreos.com");
         let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
-        world.api.hold(&path, json!({ "metadata": { "name": name } }));
+        cluster.api.hold(&path, json!({ "metadata": { "name": name } }));
     }
 }
 
 /// A Ready datacenter with monitoring, in a cluster with the CRDs.
-async fn monitored(mut spec: Value) -> World {
+async fn monitored(mut spec: Value) -> TestCluster {
     spec["monitoring"]["enabled"] = json!(true);
-    let world = World::new(spec);
-    define(&world, &PLURALS);
-    world.settle().await;
-    world
+    let cluster = TestCluster::new(spec);
+    define(&cluster, &PLURALS);
+    cluster.settle().await;
+    cluster
 }
 
-fn prometheus(world: &World, path: &str) -> Value {
-    world.api.object(&format!("{PROMETHEUS}/{path}")).unwrap_or_default()
+fn prometheus(cluster: &TestCluster, path: &str) -> Value {
+    cluster.api.object(&format!("{PROMETHEUS}/{path}")).unwrap_or_default()
 }
 
-fn alerts(world: &World) -> Vec<Value> {
-    let rule = prometheus(world, "prometheusrules/dc1-alerts");
+fn alerts(cluster: &TestCluster) -> Vec<Value> {
+    let rule = prometheus(cluster, "prometheusrules/dc1-alerts");
     let groups = rule["spec"]["groups"].as_array().expect("groups").iter();
     groups.flat_map(|group| group["rules"].as_array().expect("rules").clone()).collect()
 }
 
 /// The paths of all objects but Events, and of all tokens and policies.
-fn inventory(world: &World) -> Vec<String> {
-    let objects = world.api.objects().into_keys().filter(|path| !path.contains("/events/"));
-    objects.chain(world.servers().acl.keys().cloned()).collect()
+fn inventory(cluster: &TestCluster) -> Vec<String> {
+    let objects = cluster.api.objects().into_keys().filter(|path| !path.contains("/events/"));
+    objects.chain(cluster.servers().acl.keys().cloned()).collect()
 }
 
-fn secret_value(world: &World, key: &str) -> String {
-    let encoded = world.core("secrets/dc1-metrics-token")["data"][key].take();
+fn secret_value(cluster: &TestCluster, key: &str) -> String {
+    let encoded = cluster.core("secrets/dc1-metrics-token")["data"][key].take();
     let bytes = base64::engine::general_purpose::STANDARD.decode(encoded.as_str().expect("stored")).expect("base64");
     String::from_utf8(bytes).expect("UTF-8")
 }
 
 #[tokio::test]
 async fn objects_and_token_come_and_go_with_the_switch() {
-    let mut world = World::ready(json!({})).await;
-    define(&world, &PLURALS);
-    let before = inventory(&world);
-    world.edit(json!({ "monitoring": { "enabled": true, "labels": { "release": "kps" } } }));
-    world.step().await;
-    assert_eq!(world.condition("MonitoringReady")["reason"], "Applied");
+    let mut cluster = TestCluster::ready(json!({})).await;
+    define(&cluster, &PLURALS);
+    let before = inventory(&cluster);
+    cluster.edit(json!({ "monitoring": { "enabled": true, "labels": { "release": "kps" } } }));
+    cluster.step().await;
+    assert_eq!(cluster.condition("MonitoringReady")["reason"], "Applied");
     let labelled = ["servicemonitors/dc1-servers", "podmonitors/dc1-sidecars", "prometheusrules/dc1-alerts"];
-    for object in labelled.map(|path| prometheus(&world, path)).iter().chain([&world.core("configmaps/dc1-dashboard")])
+    for object in
+        labelled.map(|path| prometheus(&cluster, path)).iter().chain([&cluster.core("configmaps/dc1-dashboard")])
     {
         assert_eq!(object["metadata"]["labels"]["release"], "kps", "{object}");
     }
-    assert_eq!(world.status()["serverCa"], secret_value(&world, "ca.crt"));
-    let acl = world.servers().acl.clone();
-    let token = acl.values().find(|it| it["SecretID"] == secret_value(&world, "token")).expect("the token is stored");
+    assert_eq!(cluster.status()["serverCa"], secret_value(&cluster, "ca.crt"));
+    let acl = cluster.servers().acl.clone();
+    let token = acl.values().find(|it| it["SecretID"] == secret_value(&cluster, "token")).expect("the token is stored");
     assert_eq!(token["Policies"], json!([{ "Name": "lictor-metrics-dc1" }]));
     let rules = &acl["/v1/acl/policy/name/lictor-metrics-dc1"]["Rules"];
     assert_eq!(rules, "agent_prefix \"dc1-server-\" { policy = \"read\" }\n");
 
-    world.api.take_writes();
-    world.servers().writes.clear();
-    world.step().await;
-    assert_eq!(world.api.take_writes(), [""; 0]);
-    assert_eq!(world.servers().writes, [""; 0]);
+    cluster.api.take_writes();
+    cluster.servers().writes.clear();
+    cluster.step().await;
+    assert_eq!(cluster.api.take_writes(), [""; 0]);
+    assert_eq!(cluster.servers().writes, [""; 0]);
 
-    world.restart_operator();
-    world.edit(json!({ "monitoring": null }));
-    world.step().await;
-    assert_eq!(inventory(&world), before);
-    assert!(world.condition("MonitoringReady").is_null());
+    cluster.restart_operator();
+    cluster.edit(json!({ "monitoring": null }));
+    cluster.step().await;
+    assert_eq!(inventory(&cluster), before);
+    assert!(cluster.condition("MonitoringReady").is_null());
 }
 
 #[tokio::test]
 async fn removal_covers_objects_that_the_status_never_recorded() {
-    let mut world = World::ready(json!({})).await;
-    define(&world, &PLURALS);
-    let before = inventory(&world);
-    world.edit(json!({ "monitoring": { "enabled": true } }));
+    let mut cluster = TestCluster::ready(json!({})).await;
+    define(&cluster, &PLURALS);
+    let before = inventory(&cluster);
+    cluster.edit(json!({ "monitoring": { "enabled": true } }));
     // The Secret, the policy, the token, the dashboard and one monitor.
-    world.api.kill_after(Some(5));
-    world.pass().await.expect_err("killed");
-    assert!(prometheus(&world, "servicemonitors/dc1-servers").is_object());
-    world.restart_operator();
-    world.edit(json!({ "monitoring": null }));
-    world.step().await;
-    assert_eq!(inventory(&world), before);
+    cluster.api.kill_after(Some(5));
+    cluster.pass().await.expect_err("killed");
+    assert!(prometheus(&cluster, "servicemonitors/dc1-servers").is_object());
+    cluster.restart_operator();
+    cluster.edit(json!({ "monitoring": null }));
+    cluster.step().await;
+    assert_eq!(inventory(&cluster), before);
 }
 
 #[tokio::test]
 async fn missing_crds_are_reported_without_writes_until_they_exist() {
-    let world = World::ready(json!({ "monitoring": { "enabled": true } })).await;
-    assert!(world.core("configmaps/dc1-dashboard").is_object());
-    assert_eq!(world.condition("Ready")["status"], "True");
-    let notes = world.events("CrdsMissing");
-    assert!(matches!(&notes[..], [it] if it.contains("ServiceMonitor, PodMonitor, PrometheusRule")), "{notes:?}");
-    world.step().await;
-    world.api.take_writes();
-    world.step().await;
-    assert_eq!(world.api.take_writes(), [""; 0]);
+    let cluster = TestCluster::ready(json!({ "monitoring": { "enabled": true } })).await;
+    assert!(cluster.core("configmaps/dc1-dashboard").is_object());
+    assert_eq!(cluster.condition("Ready")["status"], "True");
+    let entry = cluster.events("CrdsMissing");
+    assert!(matches!(&entry[..], [it] if it.contains("ServiceMonitor, PodMonitor, PrometheusRule")), "{entry:?}");
+    cluster.step().await;
+    cluster.api.take_writes();
+    cluster.step().await;
+    assert_eq!(cluster.api.take_writes(), [""; 0]);
 
-    define(&world, &PLURALS[..2]);
-    world.step().await;
-    assert!(prometheus(&world, "podmonitors/dc1-operator").is_object());
-    let message = world.condition("MonitoringReady")["message"].to_string();
+    define(&cluster, &PLURALS[..2]);
+    cluster.step().await;
+    assert!(prometheus(&cluster, "podmonitors/dc1-operator").is_object());
+    let message = cluster.condition("MonitoringReady")["message"].to_string();
     assert!(message.contains("no CRD for PrometheusRule of"), "{message}");
-    define(&world, &PLURALS);
-    world.step().await;
-    assert_eq!(world.condition("MonitoringReady")["status"], "True");
+    define(&cluster, &PLURALS);
+    cluster.step().await;
+    assert_eq!(cluster.condition("MonitoringReady")["status"], "True");
 }
 
 #[tokio::test]
 async fn foreign_objects_are_neither_overwritten_nor_deleted() {
     for path in [format!("{CORE}/secrets/dc1-metrics-token"), format!("{PROMETHEUS}/podmonitors/dc1-sidecars")] {
-        let world = World::new(json!({ "monitoring": { "enabled": true } }));
-        define(&world, &PLURALS);
-        world.api.hold(&path, json!({ "metadata": { "name": path.rsplit('/').next() } }));
-        let foreign = world.api.object(&path);
-        world.step().await;
-        assert_eq!(world.condition("MonitoringReady")["reason"], "NameTaken");
-        world.edit(json!({ "monitoring": null }));
-        world.step().await;
-        assert_eq!(world.api.object(&path), foreign);
+        let cluster = TestCluster::new(json!({ "monitoring": { "enabled": true } }));
+        define(&cluster, &PLURALS);
+        cluster.api.hold(&path, json!({ "metadata": { "name": path.rsplit('/').next() } }));
+        let foreign = cluster.api.object(&path);
+        cluster.step().await;
+        assert_eq!(cluster.condition("MonitoringReady")["reason"], "NameTaken");
+        cluster.edit(json!({ "monitoring": null }));
+        cluster.step().await;
+        assert_eq!(cluster.api.object(&path), foreign);
     }
 }
 
 #[tokio::test]
 async fn rejected_object_is_reported_and_does_not_hold_back_the_servers() {
-    let world = World::new(json!({ "monitoring": { "enabled": true } }));
-    world.api.refuse(&format!("{CORE}/configmaps/dc1-dashboard"), "metadata.labels: Invalid value");
-    world.settle().await;
-    let condition = world.condition("MonitoringReady");
+    let cluster = TestCluster::new(json!({ "monitoring": { "enabled": true } }));
+    cluster.api.refuse(&format!("{CORE}/configmaps/dc1-dashboard"), "metadata.labels: Invalid value");
+    cluster.settle().await;
+    let condition = cluster.condition("MonitoringReady");
     assert_eq!(condition["reason"], "MonitoringFailed");
     assert_eq!(condition["message"], "failed to apply ConfigMap dc1-dashboard: metadata.labels: Invalid value");
 }
 
 #[tokio::test]
 async fn deleted_secret_replaces_the_token() {
-    let world = monitored(json!({})).await;
-    let is_valid = |token: &str| world.servers().acl.values().any(|it| it["SecretID"] == token);
-    let old = secret_value(&world, "token");
-    world.api.lose(&format!("{CORE}/secrets/dc1-metrics-token"));
-    world.step().await;
-    assert!(!is_valid(&old) && is_valid(&secret_value(&world, "token")));
+    let cluster = monitored(json!({})).await;
+    let is_valid = |token: &str| cluster.servers().acl.values().any(|it| it["SecretID"] == token);
+    let old = secret_value(&cluster, "token");
+    cluster.api.lose(&format!("{CORE}/secrets/dc1-metrics-token"));
+    cluster.step().await;
+    assert!(!is_valid(&old) && is_valid(&secret_value(&cluster, "token")));
 }
 
 #[tokio::test]
 async fn sidecar_monitor_follows_the_member_namespaces() {
-    let world = monitored(json!({ "inject": { "namespaces": ["b", "a"] } })).await;
-    let spec = || prometheus(&world, "podmonitors/dc1-sidecars")["spec"].take();
+    let cluster = monitored(json!({ "inject": { "namespaces": ["b", "a"] } })).await;
+    let spec = || prometheus(&cluster, "podmonitors/dc1-sidecars")["spec"].take();
     assert_eq!(spec()["namespaceSelector"], json!({ "matchNames": ["a", "b"] }));
-    world.edit(json!({ "inject": { "namespaceSelector": {} } }));
-    world.step().await;
+    cluster.edit(json!({ "inject": { "namespaceSelector": {} } }));
+    cluster.step().await;
     assert_eq!(spec()["namespaceSelector"], json!({ "any": true }));
     assert_eq!(spec()["podMetricsEndpoints"][0]["relabelings"][0]["regex"], "consul/dc1;.*|;(a|b)");
 }

@@ -131,19 +131,19 @@ impl State {
     fn keyring(&mut self, method: &str, key: &str) -> Value {
         match method {
             "POST" => {
-                if !self.keyring.iter().any(|known| known == key) {
+                if !self.keyring.iter().any(|it| it == key) {
                     self.keyring.push(key.to_owned());
                 }
                 self.missed = self.drops_gossip.then(|| key.to_owned()).into_iter().collect();
             }
             "PUT" => {
                 assert!(!self.missed.contains(key), "a member cannot decrypt the new primary key");
-                let position = self.keyring.iter().position(|known| known == key).expect("installed");
+                let position = self.keyring.iter().position(|it| it == key).expect("installed");
                 self.keyring.swap(0, position);
             }
             "DELETE" => {
                 assert_ne!(self.keyring[0], key, "the primary key is removed");
-                self.keyring.retain(|known| known != key);
+                self.keyring.retain(|it| it != key);
             }
             _ => {}
         }
@@ -169,7 +169,7 @@ impl State {
         }
     }
 
-    fn answer(
+    fn handle(
         &mut self,
         Call { ordinal, method, path, query, body, .. }: Call<'_>,
     ) -> Result<Value, (u16, &'static str)> {
@@ -248,7 +248,7 @@ impl Backend for RaftCluster {
             && state.running.contains_key(&call.ordinal.into())
             && state.is_trusted_by(&call.credentials.ca_pem, self.clock.now());
         if is_reachable {
-            state.answer(call).map_err(|(status, body)| Fault::Status(status, body))
+            state.handle(call).map_err(|(status, body)| Fault::Status(status, body))
         } else {
             Err(Fault::Unreachable)
         }

@@ -2,22 +2,22 @@
 
 use serde_json::json;
 
-use super::cluster::{World, claim, pod};
+use super::cluster::{TestCluster, claim, pod};
 
-async fn five_servers() -> World {
-    World::ready(json!({ "servers": { "replicas": 5 } })).await
+async fn five_servers() -> TestCluster {
+    TestCluster::ready(json!({ "servers": { "replicas": 5 } })).await
 }
 
-fn scale(world: &World, replicas: i32) {
-    world.edit(json!({ "servers": { "replicas": replicas } }));
+fn scale(cluster: &TestCluster, replicas: i32) {
+    cluster.edit(json!({ "servers": { "replicas": replicas } }));
 }
 
 #[tokio::test]
 async fn voter_goes_before_pod_and_pod_before_claim() {
-    let world = five_servers().await;
-    world.servers().leader = Some(3);
-    scale(&world, 3);
-    world.settle().await;
+    let cluster = five_servers().await;
+    cluster.servers().leader = Some(3);
+    scale(&cluster, 3);
+    cluster.settle().await;
     let steps = [
         "removing server dc1-server-4",
         "took dc1-server-4 out of the client Services",
@@ -31,67 +31,67 @@ async fn voter_goes_before_pod_and_pod_before_claim() {
         "stopping pod dc1-server-3",
         "deleted volume data-dc1-server-3",
     ];
-    assert_eq!(world.events("ScalingIn"), steps);
-    assert_eq!(world.take_evicted(), [""; 0]);
-    assert_eq!(world.file("dc1-server-config", "server.json")["bootstrap_expect"], 3);
-    scale(&world, 1);
-    world.settle().await;
-    assert_eq!(world.status()["quorum"]["summary"], "1/1");
+    assert_eq!(cluster.events("ScalingIn"), steps);
+    assert_eq!(cluster.take_evicted(), [""; 0]);
+    assert_eq!(cluster.file("dc1-server-config", "server.json")["bootstrap_expect"], 3);
+    scale(&cluster, 1);
+    cluster.settle().await;
+    assert_eq!(cluster.status()["quorum"]["summary"], "1/1");
 }
 
 #[tokio::test]
 async fn drained_server_stays_a_voter_until_clients_have_left() {
-    let world = five_servers().await;
-    scale(&world, 3);
+    let cluster = five_servers().await;
+    scale(&cluster, 3);
     for _ in 0..5 {
-        world.pass().await.expect("a reconcile");
+        cluster.pass().await.expect("a reconcile");
     }
-    assert_eq!(world.condition("ScaleOperationComplete")["message"], "waiting for clients to leave dc1-server-4");
-    assert_eq!(world.servers().voters.len(), 5);
+    assert_eq!(cluster.condition("ScaleOperationComplete")["message"], "waiting for clients to leave dc1-server-4");
+    assert_eq!(cluster.servers().voters.len(), 5);
 }
 
 #[tokio::test]
 async fn unhealthy_server_blocks_only_if_it_stays() {
-    let world = five_servers().await;
-    world.servers().down.insert(1);
-    world.tick();
-    scale(&world, 3);
+    let cluster = five_servers().await;
+    cluster.servers().down.insert(1);
+    cluster.tick();
+    scale(&cluster, 3);
     for _ in 0..3 {
-        world.step().await;
+        cluster.step().await;
     }
-    assert_eq!(world.events("ScaleInBlocked"), ["removing dc1-server-4 waits until dc1-server-1 is a healthy voter"]);
-    assert_eq!(world.servers().voters.len(), 5);
-    world.servers().down = [3, 4].into();
-    world.settle().await;
-    assert_eq!(world.status()["quorum"]["summary"], "3/3");
+    assert_eq!(cluster.events("ScaleInBlocked"), ["removing dc1-server-4 waits until dc1-server-1 is a healthy voter"]);
+    assert_eq!(cluster.servers().voters.len(), 5);
+    cluster.servers().down = [3, 4].into();
+    cluster.settle().await;
+    assert_eq!(cluster.status()["quorum"]["summary"], "3/3");
 }
 
 #[tokio::test]
 async fn reverted_scale_in_replaces_the_removed_server() {
-    let world = five_servers().await;
-    let volume = |ordinal| world.api.object(&claim(ordinal)).expect("a claim")["metadata"]["uid"].take();
+    let cluster = five_servers().await;
+    let volume = |ordinal| cluster.api.object(&claim(ordinal)).expect("a claim")["metadata"]["uid"].take();
     let before = [volume(3), volume(4)];
-    scale(&world, 3);
+    scale(&cluster, 3);
     for _ in 0..3 {
-        world.step().await;
+        cluster.step().await;
     }
-    assert_eq!(world.servers().voters.len(), 4);
-    scale(&world, 5);
-    world.settle().await;
-    assert_eq!(world.status()["quorum"]["summary"], "5/5");
+    assert_eq!(cluster.servers().voters.len(), 4);
+    scale(&cluster, 5);
+    cluster.settle().await;
+    assert_eq!(cluster.status()["quorum"]["summary"], "5/5");
     assert_eq!(volume(3), before[0]);
     assert_ne!(volume(4), before[1], "a removed id never returns");
 }
 
 #[tokio::test]
 async fn nothing_is_removed_without_a_leader() {
-    let world = five_servers().await;
-    world.servers().down.extend([2, 3, 4]);
-    world.tick();
-    scale(&world, 3);
+    let cluster = five_servers().await;
+    cluster.servers().down.extend([2, 3, 4]);
+    cluster.tick();
+    scale(&cluster, 3);
     for _ in 0..6 {
-        world.step().await;
+        cluster.step().await;
     }
-    assert_eq!(world.condition("ScaleOperationComplete")["message"], "removing dc1-server-4 needs a leader");
-    assert!(world.api.object(&pod(4)).is_some() && world.api.object(&claim(4)).is_some());
+    assert_eq!(cluster.condition("ScaleOperationComplete")["message"], "removing dc1-server-4 needs a leader");
+    assert!(cluster.api.object(&pod(4)).is_some() && cluster.api.object(&claim(4)).is_some());
 }

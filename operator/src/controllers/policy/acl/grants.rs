@@ -13,9 +13,9 @@ use lictor_types::acl::service_account_role;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Row, spec};
+use super::{AclEntry, spec};
 use crate::controllers::ReconcileError;
-use crate::controllers::policy::pass::{Pass, refusal};
+use crate::controllers::policy::pass::{Pass, split_refusal};
 use crate::controllers::policy::resource::{Problem, Reason};
 use crate::controllers::policy::snapshot::reaches;
 use crate::controllers::policy::status::Outcome;
@@ -53,17 +53,17 @@ pub(super) async fn sync(
     pass: &Pass<'_>,
     outcomes: &mut [Outcome<'_>],
     existing: &BTreeSet<String>,
-    tokens: &[Row],
+    tokens: &[AclEntry],
 ) -> Result<(), ReconcileError> {
     let datacenter = &pass.datacenter.spec.datacenter;
     let description = format!("Grants of ConsulACLPolicy resources in {datacenter}");
-    let stored: Vec<Row> = pass.servers.get("/v1/acl/roles", &[]).await?;
+    let stored: Vec<AclEntry> = pass.servers.get("/v1/acl/roles", &[]).await?;
     let mut roles: BTreeMap<String, Role> = BTreeMap::new();
     let mut synced = BTreeSet::new();
     for resource in outcomes.iter().filter(|outcome| outcome.synced.is_ok()).map(|outcome| outcome.resource) {
         synced.insert(resource.name.as_str());
         for grantee in spec::<GrantSpec>(resource).grant_to {
-            let secondaries = pass.world.secondaries_with(pass.datacenter, &grantee.namespace);
+            let secondaries = pass.snapshot.secondaries_with(pass.datacenter, &grantee.namespace);
             for secondary in secondaries.into_iter().map(Some).chain([None]) {
                 let home = secondary.unwrap_or(datacenter);
                 let name = service_account_role(home, &grantee.namespace, &grantee.service_account);
@@ -74,7 +74,7 @@ pub(super) async fn sync(
         }
     }
     // A resource that is not synced keeps its last good grants.
-    let listed = &pass.world.kinds[&lictor_crds::policy::Kind::AclPolicy].resources;
+    let listed = &pass.snapshot.kinds[&lictor_crds::policy::Kind::AclPolicy].resources;
     let is_retained = |policy: &String| {
         existing.contains(policy) && !synced.contains(policy.as_str()) && listed.iter().any(|it| it.name == *policy)
     };
@@ -107,7 +107,7 @@ async fn write(
     name: &str,
     role: &Role,
     description: &str,
-    stored: Option<&Row>,
+    stored: Option<&AclEntry>,
 ) -> Result<Result<(), Problem>, ServerError> {
     let path = match stored {
         None => "/v1/acl/role".to_owned(),
@@ -123,7 +123,7 @@ async fn write(
     };
     let policies: Vec<_> = role.policies.iter().map(|policy| json!({ "Name": policy })).collect();
     let request = json!({ "Name": name, "Description": description, "Policies": policies });
-    Ok(refusal(pass.servers.put(&path, &[], &request).await)?.map(drop))
+    Ok(split_refusal(pass.servers.put(&path, &[], &request).await)?.map(drop))
 }
 
 /// A secondary that is down does not fail the pass. Its pods get the role once it is back.
@@ -134,11 +134,11 @@ async fn link_remote_pods(pass: &Pass<'_>, role: &str, grantee: &Grantee, second
     let query = [("dc", secondary)];
     let linked = async {
         // Until the role is replicated, the secondary refuses a link to it.
-        let roles: Vec<Row> = pass.servers.get("/v1/acl/roles", &query).await?;
+        let roles: Vec<AclEntry> = pass.servers.get("/v1/acl/roles", &query).await?;
         if !roles.iter().any(|it| it.name == role) {
             return Ok(Ok(()));
         }
-        let tokens: Vec<Row> = pass.servers.get("/v1/acl/tokens", &query).await?;
+        let tokens: Vec<AclEntry> = pass.servers.get("/v1/acl/tokens", &query).await?;
         link_running_pods(pass, role, grantee, &tokens, &query).await
     };
     linked.await.unwrap_or_else(|error| {
@@ -151,7 +151,7 @@ async fn link_running_pods(
     pass: &Pass<'_>,
     role: &str,
     Grantee { namespace, service_account }: &Grantee,
-    tokens: &[Row],
+    tokens: &[AclEntry],
     query: Query<'_>,
 ) -> Result<Result<(), Problem>, ReconcileError> {
     let (labels, fields) = (format!("{INJECTED_LABEL}=true"), format!("spec.serviceAccountName={service_account}"));
@@ -178,7 +178,7 @@ async fn link_running_pods(
     Ok(Ok(()))
 }
 
-async fn link(pass: &Pass<'_>, token: &Row, role: &str, query: Query<'_>) -> Result<(), ServerError> {
+async fn link(pass: &Pass<'_>, token: &AclEntry, role: &str, query: Query<'_>) -> Result<(), ServerError> {
     let path = format!("/v1/acl/token/{}", token.accessor_id);
     let mut request: Value = pass.servers.get(&path, query).await?;
     let mut roles = request["Roles"].as_array().cloned().unwrap_or_default();

@@ -6,10 +6,10 @@ use lictor_crds::policy::Kind;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Row, description, spec};
+use super::{AclEntry, description, spec};
 use crate::controllers::ReconcileError;
-use crate::controllers::policy::authorize::{Judgement, Owners, judge};
-use crate::controllers::policy::pass::{Pass, refusal};
+use crate::controllers::policy::authorize::{Decision, Owners, authorize};
+use crate::controllers::policy::pass::{Pass, split_refusal};
 use crate::controllers::policy::resource::{Problem, Reason, Resource};
 use crate::controllers::policy::status::{Outcome, stored_in};
 use crate::servers::ServerError;
@@ -26,14 +26,14 @@ struct PolicySpec {
 /// Returns the outcomes, and the names of all policies that exist afterwards.
 pub(super) async fn sync<'a>(
     pass: &Pass<'a>,
-    policies: &[Row],
+    policies: &[AclEntry],
 ) -> Result<(Vec<Outcome<'a>>, BTreeSet<String>), ReconcileError> {
-    let Pass { world, datacenter, servers, .. } = *pass;
+    let Pass { snapshot, datacenter, servers, .. } = *pass;
     let named = |resource: &Resource| policies.iter().find(|policy| policy.name == resource.name);
     let holds = |it: &Resource| named(it).and_then(|policy| policy.owner(it.kind, datacenter)) == Some(&it.id());
     let mut existing: BTreeSet<_> = policies.iter().map(|policy| policy.name.clone()).collect();
     let mut outcomes = Vec::new();
-    for Judgement { resource, verdict, .. } in judge(world, datacenter, KINDS, &Owners::new(), &holds) {
+    for Decision { resource, verdict, .. } in authorize(snapshot, datacenter, KINDS, &Owners::new(), &holds) {
         let written = match verdict {
             Ok(()) => write(pass, resource, named(resource)).await?,
             Err(problem) => Err(problem),
@@ -45,8 +45,9 @@ pub(super) async fn sync<'a>(
     for policy in policies {
         let Some(owner) = policy.owner(Kind::AclPolicy, datacenter) else { continue };
         let is_taken_over = outcomes.iter().any(|it| it.synced.is_ok() && it.resource.name == policy.name);
-        let tie = world.tie(datacenter, Kind::AclPolicy, owner, &|resource| resource.name == policy.name);
-        if !is_taken_over && pass.may_delete(Kind::AclPolicy, owner, tie).await? {
+        let owner_state =
+            snapshot.owner_state(datacenter, Kind::AclPolicy, owner, &|resource| resource.name == policy.name);
+        if !is_taken_over && pass.may_delete(Kind::AclPolicy, owner, owner_state).await? {
             servers.delete(&format!("/v1/acl/policy/{}", policy.id), &[]).await?;
             existing.remove(&policy.name);
             tracing::info!(policy = policy.name, owner, "deleted ACL policy");
@@ -59,7 +60,7 @@ pub(super) async fn sync<'a>(
 async fn write(
     pass: &Pass<'_>,
     resource: &Resource,
-    stored: Option<&Row>,
+    stored: Option<&AclEntry>,
 ) -> Result<Result<bool, Problem>, ServerError> {
     let spec: PolicySpec = spec(resource);
     let description = description(&spec.description, resource, pass.datacenter);
@@ -77,7 +78,7 @@ async fn write(
         }
     }
     let request = json!({ "Name": resource.name, "Description": description, "Rules": spec.rules });
-    let written = refusal(pass.servers.put(&path, &[], &request).await)?;
+    let written = split_refusal(pass.servers.put(&path, &[], &request).await)?;
     Ok(written.map(|_| true).map_err(|problem| match problem.message.split_once("Failed to parse ACL rules: ") {
         Some((_, cause)) => Problem::invalid(format!("spec.rules: {cause}")),
         None => problem,

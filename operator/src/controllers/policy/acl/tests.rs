@@ -23,7 +23,7 @@ fn token_path(cluster: &Cluster) -> String {
 fn delivered(cluster: &Cluster) -> Value {
     let secret = cluster.api.object(SECRET).unwrap();
     let token = json!(String::from_utf8(STANDARD.decode(secret["data"]["token"].as_str().unwrap()).unwrap()).unwrap());
-    assert_eq!(cluster.servers.row(&token_path(cluster))["SecretID"], token);
+    assert_eq!(cluster.servers.entry(&token_path(cluster))["SecretID"], token);
     token
 }
 
@@ -39,7 +39,7 @@ async fn grant_reaches_running_pods_and_survives_a_bad_update() {
     cluster.apply(AclPolicy, "consul/settings", GRANTED);
     let writes = [POLICY, ROLE, "/v1/acl/token/api-1.shop"].map(|path| format!("PUT {path}"));
     assert_eq!(cluster.settle(&mut job).await, writes);
-    assert_eq!(cluster.servers.row(ROLE)["Policies"], json!([{ "Name": "settings" }]));
+    assert_eq!(cluster.servers.entry(ROLE)["Policies"], json!([{ "Name": "settings" }]));
 
     cluster.apply(AclPolicy, "consul/settings", "rules: nonsense");
     assert!(cluster.settle(&mut job).await.is_empty());
@@ -64,7 +64,7 @@ async fn grant_reaches_the_pods_of_a_secondary_once_its_role_is_replicated() {
     assert_eq!(cluster.settle(&mut job).await.last(), Some(&format!("PUT /v1/acl/role/{NAME}")));
     cluster.servers.seed("/dc2/v1/acl/roles", json!([{ "Name": NAME }]));
     assert_eq!(cluster.settle(&mut job).await, ["PUT /dc2/v1/acl/token/a"]);
-    assert_eq!(cluster.servers.row("/dc2/v1/acl/token/a")["Roles"], json!([{ "Name": NAME }]));
+    assert_eq!(cluster.servers.entry("/dc2/v1/acl/token/a")["Roles"], json!([{ "Name": NAME }]));
 }
 
 #[tokio::test]
@@ -92,12 +92,12 @@ async fn token_waits_for_its_policy_and_is_replaced_when_its_secret_or_itself_is
 
     cluster.apply(AclToken, "consul/deploy", &TOKEN.replace("policies: [settings]", "serviceIdentities: [ci]"));
     assert_eq!(cluster.settle(&mut job).await, [format!("PUT {token}")]);
-    assert_eq!((delivered(&cluster), &cluster.servers.row(&token)["Policies"]), (first.clone(), &json!([])));
+    assert_eq!((delivered(&cluster), &cluster.servers.entry(&token)["Policies"]), (first.clone(), &json!([])));
 
     cluster.api.lose(SECRET);
     assert_eq!(cluster.settle(&mut job).await, [format!("DELETE {token}"), format!("PUT {token}")]);
     let second = delivered(&cluster);
-    cluster.servers.state().rows.remove(&token);
+    cluster.servers.state().entries.remove(&token);
     cluster.settle(&mut job).await;
     assert!(first != second && second != delivered(&cluster));
 

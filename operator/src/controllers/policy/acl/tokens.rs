@@ -12,10 +12,10 @@ use lictor_runtime::{Rng, SystemRng};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Row, description, spec};
+use super::{AclEntry, description, spec};
 use crate::controllers::ReconcileError;
-use crate::controllers::policy::authorize::{Judgement, Owners, judge};
-use crate::controllers::policy::pass::{Pass, refusal};
+use crate::controllers::policy::authorize::{Decision, Owners, authorize};
+use crate::controllers::policy::pass::{Pass, split_refusal};
 use crate::controllers::policy::resource::{Problem, Reason, Resource, split_id};
 use crate::controllers::policy::status::{Outcome, stored_in};
 
@@ -35,14 +35,15 @@ struct TokenSpec {
 /// Syncs all tokens. `policies` names the policies that exist.
 pub(super) async fn sync<'a>(
     pass: &Pass<'a>,
-    tokens: &[Row],
+    tokens: &[AclEntry],
     policies: &BTreeSet<String>,
 ) -> Result<Vec<Outcome<'a>>, ReconcileError> {
-    let Pass { world, datacenter, servers, .. } = *pass;
+    let Pass { snapshot, datacenter, servers, .. } = *pass;
     for token in tokens {
         let Some(owner) = token.owner(Kind::AclToken, datacenter) else { continue };
-        let tie = world.tie(datacenter, Kind::AclToken, owner, &|resource| resource.uid == token.accessor_id);
-        if pass.may_delete(Kind::AclToken, owner, tie).await? {
+        let owner_state =
+            snapshot.owner_state(datacenter, Kind::AclToken, owner, &|resource| resource.uid == token.accessor_id);
+        if pass.may_delete(Kind::AclToken, owner, owner_state).await? {
             servers.delete(&format!("/v1/acl/token/{}", token.accessor_id), &[]).await?;
             tracing::info!(accessor_id = token.accessor_id, owner, "revoked ACL token");
         }
@@ -50,14 +51,14 @@ pub(super) async fn sync<'a>(
     let accessors: BTreeSet<_> = tokens.iter().map(|token| token.accessor_id.as_str()).collect();
     let holds = |resource: &Resource| accessors.contains(resource.uid.as_str());
     let mut outcomes = Vec::new();
-    for Judgement { resource, verdict, .. } in judge(world, datacenter, KINDS, &Owners::new(), &holds) {
+    for Decision { resource, verdict, .. } in authorize(snapshot, datacenter, KINDS, &Owners::new(), &holds) {
         let written = match verdict {
             Ok(()) => match write(pass, resource, holds(resource), policies).await {
                 Err(ReconcileError::Kubernetes(kube::Error::Api(status))) => {
                     let message = format!("failed to access Secret {}: {}", resource.target, status.message);
                     Err(Problem::new(Reason::SecretError, message))
                 }
-                Err(ReconcileError::Servers(error)) => refusal(Err(error))?,
+                Err(ReconcileError::Servers(error)) => split_refusal(Err(error))?,
                 written => written?,
             },
             Err(problem) => Err(problem),
@@ -97,12 +98,13 @@ async fn write(
         let message = format!("spec.policies: the ACL policy {missing:?} does not exist: create it");
         return Ok(Err(Problem::new(Reason::ConsulAgentError, message)));
     }
-    let rows = |key: &str, names: &BTreeSet<String>| names.iter().map(|name| json!({ key: name })).collect::<Value>();
+    let entries =
+        |key: &str, names: &BTreeSet<String>| names.iter().map(|name| json!({ key: name })).collect::<Value>();
     let request = json!({
         "AccessorID": resource.uid,
         "Description": description("", resource, pass.datacenter),
-        "Policies": rows("Name", &spec.policies),
-        "ServiceIdentities": rows("ServiceName", &spec.service_identities),
+        "Policies": entries("Name", &spec.policies),
+        "ServiceIdentities": entries("ServiceName", &spec.service_identities),
     });
     if is_delivered {
         if is_current(&token, &request) {
@@ -118,7 +120,7 @@ async fn write(
 /// Whether `token` grants what `request` does, and no more.
 fn is_current(token: &Value, request: &Value) -> bool {
     let names = |of: &Value, list: &str, key: &str| -> BTreeSet<String> {
-        of[list].as_array().into_iter().flatten().map(|row| row[key].to_string()).collect()
+        of[list].as_array().into_iter().flatten().map(|entry| entry[key].to_string()).collect()
     };
     let lists = [
         ("Policies", "Name"),

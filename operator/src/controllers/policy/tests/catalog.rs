@@ -36,7 +36,7 @@ async fn enforced_names_the_field_and_the_pods_until_they_are_replaced() {
     assert!(intentions.ends_with("them: shop/api-1") && router.ends_with("them: shop/web-1"), "{intentions} {router}");
     assert!(gateway.starts_with("NotImplemented: no instance of gateway"), "{gateway}");
 
-    cluster.servers.state().rows.remove("/v1/catalog/service/proxies");
+    cluster.servers.state().entries.remove("/v1/catalog/service/proxies");
     cluster.servers.seed("/v1/catalog/service/egress", json!([{ "Node": "vm" }]));
     tokio::time::advance(std::time::Duration::from_secs(11)).await;
     cluster.settle(&mut surveyor).await;

@@ -10,7 +10,7 @@ use crate::controllers::policy::testing::{Cluster, definition_path, path, yaml};
 use crate::controllers::policy::unassigned;
 
 fn action(cluster: &Cluster) -> serde_json::Value {
-    cluster.servers.row(API)["Sources"][0]["Action"].clone()
+    cluster.servers.entry(API)["Sources"][0]["Action"].clone()
 }
 
 /// A cluster in which `shop/api` allows `web`.
@@ -29,7 +29,7 @@ async fn entry_follows_its_resource_and_an_unchanged_one_causes_no_write() {
         "consul.hashicorp.com/source-datacenter": "dc1",
         "lictor.dev/owner": "shop/api",
     });
-    assert_eq!(cluster.servers.row(API)["Meta"], meta);
+    assert_eq!(cluster.servers.entry(API)["Meta"], meta);
     cluster.assert_synced(ServiceIntentions, "shop/api", STORED);
     assert_eq!(cluster.condition(ServiceIntentions, "shop/api", "Enforced"), "Enforced: ");
     let before = cluster.api.objects();
@@ -96,7 +96,7 @@ async fn changes_through_the_api_are_undone() {
     cluster.servers.seed(API, json!({ "Name": "api", "Sources": [{ "Name": "web", "Action": "deny" }] }));
     cluster.settle(&mut job).await;
     assert_eq!(action(&cluster), "allow");
-    cluster.servers.state().rows.remove(API);
+    cluster.servers.state().entries.remove(API);
     assert_eq!(cluster.settle(&mut job).await, [format!("PUT {API}")]);
 }
 
@@ -128,7 +128,7 @@ async fn existing_entry_is_adopted_only_from_this_datacenter_or_on_request() {
 #[tokio::test]
 async fn entry_survives_a_lagging_cache_and_the_deletion_of_its_crd() {
     let mut cluster = synced().await;
-    cluster.pass(&mut job(), &cluster.world).await.unwrap();
+    cluster.pass(&mut job(), &cluster.cached).await.unwrap();
     assert_eq!(action(&cluster), "allow", "the cache lacks a resource that exists");
 
     cluster.api.lose(&path(ServiceIntentions, "shop/api"));
@@ -137,7 +137,7 @@ async fn entry_survives_a_lagging_cache_and_the_deletion_of_its_crd() {
     assert!(cluster.settle(&mut job()).await.is_empty(), "the cache has not seen the CRD's deletion");
     cluster.api.lose(&definition_path(ServiceIntentions));
     assert!(cluster.settle(&mut job()).await.is_empty());
-    cluster.world.kinds.clear();
+    cluster.cached.kinds.clear();
     assert!(cluster.settle(&mut job()).await.is_empty());
 }
 
@@ -156,7 +156,7 @@ async fn ambiguous_datacenter_keeps_the_entry_and_another_datacenter_takes_it_aw
 async fn crds_of_consul_k8s_are_ignored_unless_the_mode_is_manage() {
     for (spec, is_managed) in [("{}", false), ("config: {mode: Ignore}", false), ("config: {mode: Manage}", true)] {
         let mut cluster = Cluster::new(spec);
-        cluster.world.kinds.values_mut().for_each(|listed| listed.is_ours = false);
+        cluster.cached.kinds.values_mut().for_each(|listed| listed.is_ours = false);
         cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
         let finalizers = json!(["finalizers.consul.hashicorp.com", "example.com/backup"]);
         cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["finalizers"] = finalizers);
@@ -173,10 +173,10 @@ async fn outage_is_reported_only_on_resources_that_wait_for_the_servers() {
     let cluster = synced().await;
     cluster.apply(ServiceDefaults, "shop/api", "protocol: http");
     cluster.servers.state().is_down = true;
-    let world = cluster.snapshot();
-    let error = cluster.pass(&mut job(), &world).await.unwrap_err();
+    let snapshot = cluster.snapshot();
+    let error = cluster.pass(&mut job(), &snapshot).await.unwrap_err();
     let problem = Problem::new(Reason::ConsulAgentError, error.to_string());
-    let resources = world.resources_of(&world.datacenters[0], Kind::ALL);
+    let resources = snapshot.resources_of(&snapshot.datacenters[0], Kind::ALL);
     cluster.reporter.report(resources.filter_map(|it| Outcome::postponed(it, &problem)).collect()).await;
     cluster.assert_synced(ServiceIntentions, "shop/api", STORED);
     cluster.assert_synced(ServiceDefaults, "shop/api", "ConsulAgentError: no server completed the request");

@@ -12,12 +12,15 @@ use crate::controllers::policy::resource::DATACENTER;
 use crate::controllers::policy::testing::{Cluster, manifest, parse};
 
 /// The name of the chosen datacenter, or why there is none.
-fn place(cluster: &Cluster, kind: Kind, id: &str, annotation: Option<&str>) -> String {
+fn datacenter_for(cluster: &Cluster, kind: Kind, id: &str, annotation: Option<&str>) -> String {
     let mut object = manifest(kind, id, "{}");
     if let Some(name) = annotation {
         object["metadata"]["annotations"] = json!({ DATACENTER: name });
     }
-    cluster.world.place(&parse(object)).map_or_else(|problem| problem.message, |datacenter| datacenter.name_any())
+    cluster
+        .cached
+        .datacenter_for(&parse(object))
+        .map_or_else(|problem| problem.message, |datacenter| datacenter.name_any())
 }
 
 #[tokio::test]
@@ -30,13 +33,15 @@ async fn resources_go_to_the_primary_except_for_registrations() {
         (Registration, "vm", None, "dc1"),
         (Registration, "vm", Some("dc2"), "dc2"),
     ] {
-        assert_eq!(place(&cluster, kind, id, annotation), chosen, "{id} {annotation:?}");
+        assert_eq!(datacenter_for(&cluster, kind, id, annotation), chosen, "{id} {annotation:?}");
     }
     // A secondary that the primary does not list is that of a primary in another cluster.
-    Arc::make_mut(&mut cluster.world.datacenters[0]).spec.federation.secondaries.clear();
-    assert!(place(&cluster, ServiceDefaults, "other/api", None).contains("in the cluster of its primary, dc1"));
-    cluster.world.datacenters.remove(0);
-    assert_eq!(place(&cluster, Registration, "vm", None), "dc2");
+    Arc::make_mut(&mut cluster.cached.datacenters[0]).spec.federation.secondaries.clear();
+    assert!(
+        datacenter_for(&cluster, ServiceDefaults, "other/api", None).contains("in the cluster of its primary, dc1")
+    );
+    cluster.cached.datacenters.remove(0);
+    assert_eq!(datacenter_for(&cluster, Registration, "vm", None), "dc2");
 }
 
 #[tokio::test]
@@ -49,7 +54,7 @@ async fn claim_in_a_secondary_protects_the_service_also_while_it_is_down() {
     for _ in ["up", "down"] {
         cluster.assert_synced(ServiceIntentions, "other/api", STORED);
         cluster.assert_synced(ServiceIntentions, "blog/api", "NotPermitted: service \"api\" belongs to namespace");
-        Arc::make_mut(&mut cluster.world.datacenters[0]).status.as_mut().unwrap().federation.clear();
+        Arc::make_mut(&mut cluster.cached.datacenters[0]).status.as_mut().unwrap().federation.clear();
         assert!(cluster.settle(&mut job).await.is_empty());
     }
 }

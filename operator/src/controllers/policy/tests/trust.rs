@@ -54,9 +54,9 @@ async fn admission_rejects_conflicts_and_only_warns_without_a_datacenter() {
     let limits = "rateLimits: {instanceLevel: {requestsPerSecond: 5}}";
     assert!(admit(&cluster, ServiceDefaults, "shop/api", limits).starts_with("warning: spec.rateLimits: not"));
 
-    cluster.world.kinds.get_mut(&ServiceIntentions).unwrap().is_ours = false;
+    cluster.cached.kinds.get_mut(&ServiceIntentions).unwrap().is_ours = false;
     assert!(admit(&cluster, ServiceIntentions, "shop/bad", "{}").starts_with("warning: Lictor ignores"));
-    cluster.world.datacenters.clear();
+    cluster.cached.datacenters.clear();
     assert!(admit(&cluster, ServiceDefaults, "shop/api", "{}").starts_with("warning: no ConsulDatacenter"));
     assert!(admit(&cluster, ServiceDefaults, "shop/api", "protocol: ftp").starts_with("Invalid: spec.protocol"));
 }

@@ -111,7 +111,7 @@ impl Case {
         let service =
             |it: &Value| Arc::new((&serde_json::from_value::<Service>(it.clone()).expect("a Service")).into());
         let namespace: Namespace = serde_json::from_value(self.namespace.clone()).expect("a namespace");
-        let surroundings = Surroundings {
+        let context = AdmissionContext {
             datacenters: &self.datacenters.iter().map(datacenter).collect::<Vec<_>>(),
             namespace: &(&namespace).into(),
             services: &self.services.iter().map(service).collect::<Vec<_>>(),
@@ -119,7 +119,7 @@ impl Case {
             has_cni: self.has_cni,
             has_cpu_quota: self.has_cpu_quota,
         };
-        review(&serde_json::from_value(self.pod.clone()).expect("a pod"), &surroundings)
+        review(&serde_json::from_value(self.pod.clone()).expect("a pod"), &context)
     }
 
     #[track_caller]
@@ -161,8 +161,8 @@ impl Admitted {
 
     /// The JSON in one of the sidecar's variables, or null.
     fn document(&self, name: &str) -> Value {
-        let found = self.sidecar()["env"].as_array().expect("a sidecar").iter().find(|it| it["name"] == name);
-        found.map_or(Value::Null, |it| serde_json::from_str(it["value"].as_str().expect("a value")).expect("JSON"))
+        let actual = self.sidecar()["env"].as_array().expect("a sidecar").iter().find(|it| it["name"] == name);
+        actual.map_or(Value::Null, |it| serde_json::from_str(it["value"].as_str().expect("a value")).expect("JSON"))
     }
 
     fn config(&self) -> Value {

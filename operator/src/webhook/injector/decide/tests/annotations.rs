@@ -123,7 +123,7 @@ fn resources_fit_the_pod_and_yield_to_settings() {
     ] {
         let admitted = case.admit();
         let value = |(side, name): (&str, &str)| admitted.sidecar()["resources"][side][name].as_str().unwrap_or("-");
-        let found = [("requests", "cpu"), ("limits", "cpu"), ("requests", "memory"), ("limits", "memory")].map(value);
-        assert_eq!(found.join(" "), expected, "{}", case.pod);
+        let actual = [("requests", "cpu"), ("limits", "cpu"), ("requests", "memory"), ("limits", "memory")].map(value);
+        assert_eq!(actual.join(" "), expected, "{}", case.pod);
     }
 }
