@@ -147,11 +147,11 @@ async fn both<E>(
     other: impl Future<Output = Result<(), E>>,
 ) -> Result<(), E> {
     let one = async {
-        let _ends_the_other = shutdown.clone().drop_guard();
+        let _stops_the_other = shutdown.clone().drop_guard();
         one.await
     };
     let other = async {
-        let _ends_the_other = shutdown.clone().drop_guard();
+        let _stops_the_other = shutdown.clone().drop_guard();
         other.await
     };
     let (one, other) = tokio::join!(one, other);

@@ -185,9 +185,9 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn assert_has(text: &str, lines: &[&str]) {
+    fn assert_has(string: &str, lines: &[&str]) {
         for line in lines {
-            assert!(text.lines().any(|it| it == *line), "{line} in\n{text}");
+            assert!(string.lines().any(|it| it == *line), "{line} in\n{string}");
         }
     }
 
@@ -234,9 +234,9 @@ mod tests {
         let metrics = Metrics::new();
         metrics.set_ghost_nodes(&Names::of(&datacenters[0]), Some(2));
         assert!(!metrics.render(false, &datacenters).contains(DATACENTER_LABEL));
-        let text = metrics.render(true, &datacenters).replace(r#"lictor_datacenter="consul/dc1""#, "DC");
+        let string = metrics.render(true, &datacenters).replace(r#"lictor_datacenter="consul/dc1""#, "DC");
         assert_has(
-            &text,
+            &string,
             &[
                 "lictor_operator_leader 1",
                 "lictor_operator_datacenter_voters{DC} 3",

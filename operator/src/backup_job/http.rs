@@ -62,10 +62,10 @@ pub(super) async fn send(
         let response = timeout(limit, sender.send_request(request)).await.map_err(|_| silent(limit))?;
         let (head, mut body) = response.map_err(|error| transport(&error))?.into_parts();
         if !head.status.is_success() {
-            let text = timeout(IDLE_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect()).await;
+            let string = timeout(IDLE_TIMEOUT, Limited::new(body, ERROR_BYTES_MAX).collect()).await;
             // Without the body, the status alone describes the error.
-            let text = text.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
-            return Err(refused(head.status, &String::from_utf8_lossy(&text)));
+            let string = string.ok().and_then(Result::ok).map(|body| body.to_bytes()).unwrap_or_default();
+            return Err(refused(head.status, &String::from_utf8_lossy(&string)));
         }
         while let Some(frame) = timeout(IDLE_TIMEOUT, body.frame()).await.map_err(|_| silent(IDLE_TIMEOUT))? {
             if let Some(bytes) = frame.map_err(|error| transport(&error))?.data_ref() {
@@ -78,9 +78,9 @@ pub(super) async fn send(
 }
 
 /// A body that is in memory, with its length.
-pub(super) fn text(text: String) -> (SentBody, u64) {
-    let length = text.len() as u64;
-    (http_body_util::Full::new(text.into()).map_err(|never| match never {}).boxed_unsync(), length)
+pub(super) fn string(string: String) -> (SentBody, u64) {
+    let length = string.len() as u64;
+    (http_body_util::Full::new(string.into()).map_err(|never| match never {}).boxed_unsync(), length)
 }
 
 /// The text of the first XML element of this name. The elements that are read have no attributes and no children.

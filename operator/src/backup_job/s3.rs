@@ -74,13 +74,13 @@ impl Bucket {
     pub(super) async fn get(&self, key: &str, to: &mut File) -> Result<(), Fault> {
         let object = self.object(key);
         let url = self.bucket.get_object(Some(&self.credentials), &object).sign(SIGNATURE_LIFETIME);
-        self.send(Method::GET, url.as_str(), &object, http::text(String::new()), to).await
+        self.send(Method::GET, url.as_str(), &object, http::string(String::new()), to).await
     }
 
     pub(super) async fn delete(&self, key: &str) -> Result<(), Fault> {
         let object = self.object(key);
         let url = self.bucket.delete_object(Some(&self.credentials), &object).sign(SIGNATURE_LIFETIME);
-        match self.send(Method::DELETE, url.as_str(), &object, http::text(String::new()), &mut io::sink()).await {
+        match self.send(Method::DELETE, url.as_str(), &object, http::string(String::new()), &mut io::sink()).await {
             Err(Fault::Permanent(Problem { reason: Reason::SnapshotNotFound, .. })) => Ok(()),
             deleted => deleted,
         }

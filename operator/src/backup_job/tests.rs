@@ -107,7 +107,7 @@ async fn handle_request(
     let body = String::from_utf8(body.collect().await.unwrap().to_bytes().into()).unwrap();
     let (mut fake, path) = (fake.lock().unwrap(), head.uri.path());
     fake.requests.push(format!("{} {} {body}", head.method, head.uri));
-    let (status, text) = match fake.responses.get(&format!("{} {path}", head.method)).or(fake.responses.get("*")) {
+    let (status, string) = match fake.responses.get(&format!("{} {path}", head.method)).or(fake.responses.get("*")) {
         Some(response) => response.clone(),
         None if head.method == "GET" => (404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
         None => (200, String::new()),
@@ -116,7 +116,7 @@ async fn handle_request(
         let stored = if fake.corrupts { body + "!" } else { body };
         fake.responses.insert(format!("GET {path}"), (200, stored));
     }
-    Ok(Response::builder().status(status).body(text.into()).unwrap())
+    Ok(Response::builder().status(status).body(string.into()).unwrap())
 }
 
 #[tokio::test]

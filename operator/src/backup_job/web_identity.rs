@@ -37,7 +37,7 @@ pub(super) async fn assume_role(
     let attempt = async || {
         let request = Request::post(endpoint).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
         let mut response = Vec::new();
-        match http::send(request, http::text(form.clone()), ca_file, &mut response).await {
+        match http::send(request, http::string(form.clone()), ca_file, &mut response).await {
             Ok(()) => Ok(String::from_utf8_lossy(&response).into_owned()),
             Err(error) if error.is_transient() => Err(Fault::Transient(failed(format!("{endpoint}: {error}")))),
             Err(error) => Err(Fault::Permanent(failed(format!("{endpoint}: {error}")))),

@@ -33,8 +33,8 @@ pub(crate) fn is_reserved(port: u16) -> bool {
 }
 
 /// Parses a boolean as Go's `strconv.ParseBool` does.
-pub fn parse_bool(text: &str) -> Option<bool> {
-    match text {
+pub fn parse_bool(string: &str) -> Option<bool> {
+    match string {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,

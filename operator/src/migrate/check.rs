@@ -74,13 +74,13 @@ pub fn check(manifests: Vec<Manifest>, namespace: &str) -> Report {
 impl Check {
     fn add(&mut self, Manifest { source, object }: Manifest, default_namespace: &str) {
         let at = self.findings.len();
-        let text = |pointer: &str| object.as_ref().ok()?.pointer(pointer)?.as_str().filter(|it| !it.is_empty());
-        let kind = text("/kind").unwrap_or("File").to_owned();
+        let string = |pointer: &str| object.as_ref().ok()?.pointer(pointer)?.as_str().filter(|it| !it.is_empty());
+        let kind = string("/kind").unwrap_or("File").to_owned();
         let namespace = match &*kind {
             "File" | "Namespace" | "Registration" | "GatewayClassConfig" => "",
-            _ => text("/metadata/namespace").unwrap_or(default_namespace),
+            _ => string("/metadata/namespace").unwrap_or(default_namespace),
         };
-        let name = text("/metadata/name").or(text("/metadata/generateName")).unwrap_or_default().to_owned();
+        let name = string("/metadata/name").or(string("/metadata/generateName")).unwrap_or_default().to_owned();
         let (namespace, messages) = (namespace.to_owned(), Vec::new());
         self.findings.push(Finding { result: Outcome::Works, kind, namespace, name, source, messages });
         if let Err(problem) = object.and_then(|object| self.read(at, object).map_err(|error| error.to_string())) {

@@ -30,8 +30,8 @@ metadata: {name: storefront, namespace: blog}
 spec: {destination: {name: storefront}, sources: [{name: "*", action: allow}]}
 "#;
 
-fn report(text: &str) -> Report {
-    check(parse("all.yaml", text.as_bytes()), "shop")
+fn report(string: &str) -> Report {
+    check(parse("all.yaml", string.as_bytes()), "shop")
 }
 
 fn cron_job(namespace: &str, annotations: &str) -> String {
@@ -48,16 +48,16 @@ fn resource(kind: &str, spec: &str) -> String {
 }
 
 #[track_caller]
-fn assert_worst(text: &str, result: Outcome, message: &str) {
-    let worst = &report(text).findings[0];
+fn assert_worst(string: &str, result: Outcome, message: &str) {
+    let worst = &report(string).findings[0];
     assert!(worst.result == result && worst.messages.iter().any(|it| it.contains(message)), "{worst:?}");
 }
 
 #[test]
 fn manifests_of_consul_k8s_work_under_the_assumed_datacenter() {
     let windows = format!("\u{feff}{}", SHOP.replace('\n', "\r\n"));
-    for text in [SHOP, &windows] {
-        let Report { assumes_datacenter, findings, unaffected } = report(text);
+    for string in [SHOP, &windows] {
+        let Report { assumes_datacenter, findings, unaffected } = report(string);
         let results: Vec<_> = findings.iter().map(|it| (it.result, &*it.namespace, &*it.name)).collect();
         assert_eq!(results, [(Works, "shop", "web"), (Works, "blog", "storefront")], "{findings:?}");
         assert_eq!(findings[0].messages, ["joins the mesh as storefront, with transparent mode"]);
@@ -81,7 +81,7 @@ fn datacenter_among_the_manifests_sets_the_rules() {
 #[test]
 fn each_problem_is_reported_with_its_cause() {
     let router = resource("ServiceRouter", "{routes: [{destination: {service: v2}}]}");
-    for (text, result, message) in [
+    for (string, result, message) in [
         (cron_job("shop", "consul.hashicorp.com/envoy-extra-args: x"), Warning, "envoy-extra-args"),
         (cron_job("shop", "consul.hashicorp.com/gateway-kind: mesh"), Refused, "gateways"),
         (cron_job("shop", "consul.hashicorp.com/transparent-proxy: true"), Refused, "cannot be read"),
@@ -93,7 +93,7 @@ fn each_problem_is_reported_with_its_cause() {
         (router.clone(), Warning, "an HTTP protocol"),
         ("{{- if .Values.enabled }}\nkind: Service\n{{- end }}\n".to_owned(), Refused, "helm template"),
     ] {
-        assert_worst(&text, result, message);
+        assert_worst(&string, result, message);
     }
     let findings = report(&(router + &resource("ServiceDefaults", "{protocol: grpc}"))).findings;
     assert_eq!(findings.iter().map(|finding| finding.result).collect::<Vec<_>>(), [Works, Works]);

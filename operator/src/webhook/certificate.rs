@@ -45,7 +45,7 @@ enum CertificateError {
     #[error("Kubernetes API request failed")]
     Kubernetes(#[from] kube::Error),
     #[error("failed to issue a certificate")]
-    Authority(#[from] CaError),
+    Ca(#[from] CaError),
     #[error("Secret {CERTIFICATE_SECRET} has no valid certificate and key: delete it to have it regenerated")]
     Unusable,
 }
@@ -137,7 +137,7 @@ async fn look(
 }
 
 fn is_due(secret: &Secret, now: SystemTime) -> bool {
-    let due = secret.annotations().get(RENEW_AFTER).and_then(|text| text.parse::<Timestamp>().ok());
+    let due = secret.annotations().get(RENEW_AFTER).and_then(|string| string.parse::<Timestamp>().ok());
     let is_complete = ["bundle.crt", "tls.crt", "tls.key"]
         .iter()
         .all(|key| secret.data.as_ref().is_some_and(|data| data.contains_key(*key)));
@@ -150,7 +150,7 @@ fn make(
     previous: Option<ByteString>,
     now: SystemTime,
 ) -> Result<Secret, CertificateError> {
-    let authority = ServerCa::create(REALM, &settings.namespace, now)?;
+    let ca = ServerCa::create(REALM, &settings.namespace, now)?;
     let mut request = ServerCertificateRequest::new(REALM, &settings.namespace);
     let service = &settings.webhook_service;
     request.dns_names = vec![
@@ -158,13 +158,13 @@ fn make(
         format!("{service}.{}.svc.{}", settings.namespace, crate::k8s::cluster::current().domain),
     ];
     request.valid_for = LIFETIME;
-    let issued = authority.sign_server(&request, now)?;
-    let mut bundle = authority.certificate_pem().as_bytes().to_vec();
+    let issued = ca.sign_server(&request, now)?;
+    let mut bundle = ca.certificate_pem().as_bytes().to_vec();
     if let Some(previous) = previous {
         bundle.push(b'\n');
         bundle.extend(previous.0);
     }
-    let text = |text: &str| ByteString(text.as_bytes().to_vec());
+    let string = |string: &str| ByteString(string.as_bytes().to_vec());
     let due = Timestamp::try_from(now + RENEW_AFTER_PART).unwrap_or(Timestamp::MAX);
     Ok(Secret {
         metadata: ObjectMeta {
@@ -174,10 +174,10 @@ fn make(
             ..ObjectMeta::default()
         },
         data: Some(BTreeMap::from([
-            ("ca.crt".to_owned(), text(authority.certificate_pem())),
+            ("ca.crt".to_owned(), string(ca.certificate_pem())),
             ("bundle.crt".to_owned(), ByteString(bundle)),
-            ("tls.crt".to_owned(), text(&issued.chain_pem)),
-            ("tls.key".to_owned(), text(&issued.key_pem)),
+            ("tls.crt".to_owned(), string(&issued.chain_pem)),
+            ("tls.key".to_owned(), string(&issued.key_pem)),
         ])),
         ..Secret::default()
     })

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::build::Object;
 use super::fetch::{ObservedKeys, ObservedSecret, SecretData};
-use super::keys::{secret, text};
+use super::keys::{secret, string};
 use super::server_ca::{Ca, CaState, normalized};
 use crate::k8s::digest::digest;
 use crate::k8s::names::{DNS_DOMAIN, Names, RENEW_AFTER, owned_metadata};
@@ -139,7 +139,8 @@ fn request(datacenter: &ConsulDatacenter) -> ServerCertificateRequest {
 /// The lifetime of the servers' certificate.
 pub(super) fn lifetime(datacenter: &ConsulDatacenter) -> Duration {
     // The CRD's schema admits only valid durations.
-    let lifetime = datacenter.spec.tls.lifetime.as_deref().and_then(|text| lictor_types::duration::parse(text).ok());
+    let lifetime =
+        datacenter.spec.tls.lifetime.as_deref().and_then(|string| lictor_types::duration::parse(string).ok());
     lifetime.unwrap_or(DEFAULT_LIFETIME)
 }
 
@@ -184,5 +185,5 @@ pub(super) fn verify(
 }
 
 fn pem(secret: &ObservedSecret, key: &str) -> Result<String, String> {
-    text(&secret.data, key).map(|pem| normalized(&pem)).ok_or_else(|| format!("it has no {key}"))
+    string(&secret.data, key).map(|pem| normalized(&pem)).ok_or_else(|| format!("it has no {key}"))
 }

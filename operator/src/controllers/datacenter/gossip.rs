@@ -15,7 +15,7 @@ use serde_json::json;
 use super::build::{Object, owned_secret};
 use super::conditions::Condition;
 use super::flow::Flow;
-use super::keys::{self, text};
+use super::keys::{self, string};
 use super::status::Outcome;
 use super::{Pass, apply, federation};
 use crate::k8s::error::ApiError;
@@ -46,9 +46,9 @@ struct Pool {
 /// Takes one step of a rotation that is due or in progress. `is_stable` says that no server is about to stop.
 pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_stable: bool) -> Result<Flow, ApiError> {
     let stored = pass.observed.keys.gossip.as_ref().map_or_else(State::default, |secret| State {
-        rotation: text(&secret.data, "rotation").and_then(|number| number.parse().ok()).unwrap_or_default(),
-        rotated_at: text(&secret.data, "rotated-at"),
-        key: text(&secret.data, "next.key"),
+        rotation: string(&secret.data, "rotation").and_then(|number| number.parse().ok()).unwrap_or_default(),
+        rotated_at: string(&secret.data, "rotated-at"),
+        key: string(&secret.data, "next.key"),
     });
     let mut state = stored.clone();
     if state.key.is_none() {

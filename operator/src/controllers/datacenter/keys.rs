@@ -63,13 +63,13 @@ pub(crate) enum KeysError {
 /// Credentials for querying the servers, if the Secrets exist.
 pub(super) fn credentials(observed: &ObservedKeys) -> Option<Credentials> {
     let ca_pem = CaState::read(&observed.server_ca.as_ref()?.data).ok()?.bundle();
-    Some(Credentials { ca_pem, token: text(&observed.bootstrap_token.as_ref()?.data, "token")? })
+    Some(Credentials { ca_pem, token: string(&observed.bootstrap_token.as_ref()?.data, "token")? })
 }
 
 /// The trimmed UTF-8 value of `key`, if it is not empty.
-pub(super) fn text(data: &SecretData, key: &str) -> Option<String> {
+pub(super) fn string(data: &SecretData, key: &str) -> Option<String> {
     let value = data.get(key)?;
-    Some(std::str::from_utf8(value).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
+    Some(std::str::from_utf8(value).ok()?.trim().to_owned()).filter(|string| !string.is_empty())
 }
 
 /// Reuses the keys in `observed` and generates the missing ones.
@@ -94,7 +94,7 @@ pub(super) fn complete(
         secret([("token", &token), ("acl.json", &configuration)])
     });
     let dns_token = datacenter.spec.dns.enabled.then(|| {
-        observed.dns_token.as_ref().and_then(|secret| text(&secret.data, "token")).unwrap_or_else(|| random.uuid())
+        observed.dns_token.as_ref().and_then(|secret| string(&secret.data, "token")).unwrap_or_else(|| random.uuid())
     });
     let (server_ca, restarts) = ((!is_stored).then(|| ca_state.data()), ca_state.record.restarts);
     Ok(Keys {
@@ -122,7 +122,7 @@ pub(super) fn secret<const N: usize>(entries: [(&str, &str); N]) -> SecretData {
 /// Whether the Secret must be created. One that exists without `key` is an error.
 fn is_missing(observed: Option<&ObservedSecret>, secret: String, key: &'static str) -> Result<bool, KeysError> {
     match observed {
-        Some(observed) if text(&observed.data, key).is_none() => Err(KeysError::Incomplete { secret, key }),
+        Some(observed) if string(&observed.data, key).is_none() => Err(KeysError::Incomplete { secret, key }),
         observed => Ok(observed.is_none()),
     }
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::fetch::SecretData;
-use super::keys::text;
+use super::keys::string;
 use crate::k8s::names::DNS_DOMAIN;
 
 /// The content of the Secret `NAME-server-ca`.
@@ -111,9 +111,9 @@ impl CaState {
 
     /// Parses the Secret. The error is the key that is missing or invalid.
     pub(super) fn read(data: &SecretData) -> Result<Self, &'static str> {
-        let pem = |key: &str| text(data, key).map(|pem| normalized(&pem));
+        let pem = |key: &str| string(data, key).map(|pem| normalized(&pem));
         let ca = |certificate: &str, key: &str| Some(Ca { certificate: pem(certificate)?, key: pem(key) });
-        let record: Record = match text(data, "rotation.json") {
+        let record: Record = match string(data, "rotation.json") {
             Some(record) => serde_json::from_str(&record).map_err(|_| "rotation.json")?,
             None => Record::default(),
         };

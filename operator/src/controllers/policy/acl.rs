@@ -70,7 +70,7 @@ pub(crate) fn check(kind: Kind, name: &str, body: &Value, desired: Desired) -> R
     let secret = [("secretName", "SecretName"), ("secretNamespace", "SecretNamespace")];
     for (field, value) in grantees.chain(secret.map(|(field, key)| (field.to_owned(), &body[key]))) {
         let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
-        if value.as_str().is_some_and(|text| !text.bytes().all(is_allowed) || text.starts_with(['.', '-'])) {
+        if value.as_str().is_some_and(|string| !string.bytes().all(is_allowed) || string.starts_with(['.', '-'])) {
             return Err(Problem::invalid(format!("spec.{field}: {value} is not the name of a Kubernetes object")));
         }
     }

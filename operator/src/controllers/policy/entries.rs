@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use super::authorize::depends_on_owner;
 use super::enforcement::SharedSurvey;
 use super::owners::OwnerLookup;
-use super::pass::{Job, Pass, Progress, split_refusal};
+use super::pass::{Job, Pass, Progress, split_rejection};
 use super::plan::{self, Delete, ENTRY_KINDS, Plan, Stored};
 use super::resource::Problem;
 use super::status::{Outcome, stored_in};
@@ -144,7 +144,7 @@ impl Attempts {
             }
             let entry_kind = kind.entry_kind().unwrap_or_default();
             let path = format!("/v1/config/{entry_kind}/{}", encode_path(&stored.name));
-            match split_refusal(pass.servers.delete(&path, &[("cas", &stored.modify_index.to_string())]).await)? {
+            match split_rejection(pass.servers.delete(&path, &[("cas", &stored.modify_index.to_string())]).await)? {
                 Ok(false) => {}
                 Ok(true) => {
                     tracing::info!(kind = entry_kind, name = stored.name, owner, "deleted config entry");
@@ -184,7 +184,7 @@ impl Attempts {
         let (mut outcomes, mut has_more) = (Vec::new(), false);
         for (resource, cas) in plan.writes.iter().take(WRITES_MAX) {
             let (key, request) = ((resource.kind, resource.target.clone()), plan::request(pass.datacenter, resource));
-            let result = split_refusal(pass.servers.put("/v1/config", &[("cas", &cas.to_string())], &request).await)?;
+            let result = split_rejection(pass.servers.put("/v1/config", &[("cas", &cas.to_string())], &request).await)?;
             self.count += 1;
             // A repeated write is no progress, even if it succeeds: another writer may undo it each time.
             has_more |= self.writes.insert(key, self.count).is_none();

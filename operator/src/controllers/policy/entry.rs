@@ -41,29 +41,29 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
     body["Name"] = name.into();
     let entry = parse(kind, &body).and_then(|entry| entry.admit().map(|()| entry));
     let entry = entry.map_err(|problem| Problem::invalid(format!("spec: {}", problem.trim())))?;
-    Ok(Desired { body: Some(text_of(&entry)), ..desired })
+    Ok(Desired { body: Some(json_of(&entry)), ..desired })
 }
 
 /// The normalized form of an entry that the servers returned, or `None` if this release cannot parse it.
 pub(super) fn normalize_stored(kind: Kind, stored: &Value) -> Option<String> {
     if kind != Kind::ServiceIntentions {
-        return parse(kind, stored).ok().map(|entry| text_of(&entry));
+        return parse(kind, stored).ok().map(|entry| json_of(&entry));
     }
     let sources = Vec::<SourceIntention>::deserialize(&stored["Sources"]).ok()?;
-    Some(intentions_text(stored["Name"].as_str()?, sources))
+    Some(intentions_json(stored["Name"].as_str()?, sources))
 }
 
 fn parse(kind: Kind, written: &Value) -> Result<ConfigEntry, String> {
     ConfigEntry::parse(kind.entry_kind().unwrap_or_default().parse::<ConfigKind>()?, written)
 }
 
-fn text_of(entry: &ConfigEntry) -> String {
+fn json_of(entry: &ConfigEntry) -> String {
     let mut body = json!(entry.body);
     body["Name"] = entry.name.as_str().into();
     body.to_string()
 }
 
-fn intentions_text(destination: &str, mut sources: Vec<SourceIntention>) -> String {
+fn intentions_json(destination: &str, mut sources: Vec<SourceIntention>) -> String {
     for source in &mut sources {
         source.precedence = precedence(&source.name, destination);
     }
@@ -95,7 +95,7 @@ fn intentions(mut body: Value, mut desired: Desired) -> Result<Desired, Problem>
         }
         sources.push(source);
     }
-    let body = (!sources.is_empty()).then(|| intentions_text(&destination, sources));
+    let body = (!sources.is_empty()).then(|| intentions_json(&destination, sources));
     Ok(Desired { body, ..desired })
 }
 

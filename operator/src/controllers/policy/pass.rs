@@ -63,7 +63,7 @@ impl Pass<'_> {
         let client = &self.reporter.client;
         let (namespace, name) = split_id(owner);
         // The owner comes from the servers, where any writer can set it.
-        let is_name = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
+        let is_name = |string: &str| string.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
         if !is_name(namespace) || !is_name(name) || name.is_empty() || namespace.is_empty() == kind.is_namespaced() {
             return Ok(false);
         }
@@ -77,8 +77,8 @@ impl Pass<'_> {
     }
 }
 
-/// Separates the refusal of one write, which is that resource's problem, from a failure that ends the pass.
-pub(crate) fn split_refusal<T>(result: Result<T, ServerError>) -> Result<Result<T, Problem>, ServerError> {
+/// Separates the rejection of one write, which is that resource's problem, from a failure that ends the pass.
+pub(crate) fn split_rejection<T>(result: Result<T, ServerError>) -> Result<Result<T, Problem>, ServerError> {
     match result {
         Ok(value) => Ok(Ok(value)),
         Err(ServerError::Refused { status: 400 | 404.., message }) => {

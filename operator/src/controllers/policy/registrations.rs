@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::authorize::{Decision, Owners, authorize};
 use super::catalog::{self, Instance};
-use super::pass::{Job, Pass, Progress, split_refusal};
+use super::pass::{Job, Pass, Progress, split_rejection};
 use super::resource::{Desired, Problem, Resource};
 use super::status::{Outcome, stored_in};
 use crate::controllers::ReconcileError;
@@ -93,7 +93,7 @@ impl Registrations {
         for Decision { resource, verdict, .. } in authorize(snapshot, datacenter, KINDS, &Owners::new(), &holds) {
             let mut outcome = Outcome::new(resource, verdict.map(|()| stored_in(datacenter)));
             if outcome.synced.is_ok() && !(holds(resource) && meta(resource, HASH) == Some(&hash(resource))) {
-                match split_refusal(register(servers, resource).await)? {
+                match split_rejection(register(servers, resource).await)? {
                     Ok(()) => outcome.is_written = true,
                     Err(problem) => outcome.synced = Err(problem),
                 }
@@ -115,7 +115,7 @@ async fn register(servers: &Servers, resource: &Resource) -> Result<(), ServerEr
     servers.put("/v1/catalog/register", &[], &request).await?;
 
     let id_or_name = |of: &Value, id: &str, name: &str| {
-        [id, name].into_iter().find_map(|key| of[key].as_str().filter(|text| !text.is_empty())).map(str::to_owned)
+        [id, name].into_iter().find_map(|key| of[key].as_str().filter(|string| !string.is_empty())).map(str::to_owned)
     };
     let (service, desired_check) =
         (id_or_name(&request["Service"], "ID", "Service"), id_or_name(&request["Check"], "CheckID", "Name"));

@@ -96,8 +96,8 @@ impl Resource {
         let kind = Kind::of(&types.api_version, &types.kind)?;
         let namespace = object.namespace().filter(|_| kind.is_namespaced()).unwrap_or_default();
         let (name, spec) = (object.name_any(), &object.data["spec"]);
-        let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-        let or = |value: &Value, default: &str| text(value).unwrap_or_else(|| default.to_owned());
+        let string = |value: &Value| value.as_str().filter(|string| !string.is_empty()).map(str::to_owned);
+        let or = |value: &Value, default: &str| string(value).unwrap_or_else(|| default.to_owned());
         let target = match kind {
             Kind::ServiceIntentions => or(&spec["destination"]["name"], ""),
             Kind::Registration => {
@@ -124,7 +124,7 @@ impl Resource {
             is_deleting: metadata.deletion_timestamp.is_some(),
             finalizers: object.finalizers().to_vec(),
             datacenter: object.annotations().get(DATACENTER).cloned(),
-            consul_datacenter: text(&spec["datacenter"]).filter(|_| kind == Kind::Registration),
+            consul_datacenter: string(&spec["datacenter"]).filter(|_| kind == Kind::Registration),
             migrates: object.annotations().get(MIGRATE_ENTRY).is_some_and(|value| value == "true"),
             target: target.to_ascii_lowercase(),
             desired,

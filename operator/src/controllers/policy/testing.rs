@@ -51,8 +51,8 @@ pub(crate) struct ServerState {
     index: u64,
 }
 
-pub(crate) fn yaml(text: &str) -> Value {
-    serde_saphyr::from_str(text).expect("YAML")
+pub(crate) fn yaml(string: &str) -> Value {
+    serde_saphyr::from_str(string).expect("YAML")
 }
 
 /// A manifest of the resource `id`, with a spec in YAML.
@@ -246,12 +246,12 @@ impl ServerState {
 
     fn put(&mut self, path: &str, body: &Value, cas: Option<u64>) -> Result<Value, Fault> {
         let refuse = |message| Err(Fault::Status(500, message));
-        let text = |key: &str| body[key].as_str().unwrap_or_default();
+        let string = |key: &str| body[key].as_str().unwrap_or_default();
         let mut entry = body.clone();
         let path = match path {
-            "/v1/config" => format!("{path}/{}/{}", text("Kind"), text("Name")),
-            "/v1/acl/token" => format!("{path}/{}", text("AccessorID")),
-            "/v1/acl/policy" | "/v1/acl/role" => format!("{path}/{}", text("Name")),
+            "/v1/config" => format!("{path}/{}/{}", string("Kind"), string("Name")),
+            "/v1/acl/token" => format!("{path}/{}", string("AccessorID")),
+            "/v1/acl/policy" | "/v1/acl/role" => format!("{path}/{}", string("Name")),
             _ if path.starts_with("/v1/catalog/") => {
                 self.writes.push(format!("PUT {path} {body}"));
                 return Ok(true.into());
@@ -261,16 +261,16 @@ impl ServerState {
         if !self.is_at(&path, cas) {
             return Ok(false.into());
         }
-        let defaults = self.entries.get(&format!("/v1/config/service-defaults/{}", text("Name")));
-        let needs_http = text("Kind") == "service-router" || body.to_string().contains("Permissions");
+        let defaults = self.entries.get(&format!("/v1/config/service-defaults/{}", string("Name")));
+        let needs_http = string("Kind") == "service-router" || body.to_string().contains("Permissions");
         if needs_http && defaults.is_none_or(|defaults| defaults["Protocol"] != "http") {
             return refuse("the protocol is tcp");
         }
-        if text("Rules").contains("nonsense") {
+        if string("Rules").contains("nonsense") {
             return refuse("Failed to parse ACL rules: nonsense");
         }
         if path.starts_with("/v1/acl/") {
-            entry["ID"] = text("Name").into();
+            entry["ID"] = string("Name").into();
         }
         if let Some(secret) = self.entries.get(&path).and_then(|old| old.get("SecretID")) {
             entry["SecretID"] = secret.clone();

@@ -20,13 +20,13 @@ pub(super) fn translate(kind: Kind, spec: &Value) -> Result<(Value, Desired), Pr
 fn shaped(value: &Value, shape: Shape, path: &str, notes: &mut Desired) -> Result<Value, Problem> {
     let expected = |what: &str| Err(Problem::invalid(format!("{path}: must be {what}")));
     match (shape, value) {
-        (Shape::OneOf(values), Value::String(text)) if !text.is_empty() && !values.contains(&text.as_str()) => {
-            expected(&format!("one of {}, not {text:?}", values.join(", ")))
+        (Shape::OneOf(values), Value::String(string)) if !string.is_empty() && !values.contains(&string.as_str()) => {
+            expected(&format!("one of {}, not {string:?}", values.join(", ")))
         }
-        (Shape::Duration, Value::String(text))
-            if !text.is_empty() && duration::parse(text.strip_prefix('-').unwrap_or(text)).is_err() =>
+        (Shape::Duration, Value::String(string))
+            if !string.is_empty() && duration::parse(string.strip_prefix('-').unwrap_or(string)).is_err() =>
         {
-            expected(&format!("a duration with a unit, such as \"5s\", not {text:?}"))
+            expected(&format!("a duration with a unit, such as \"5s\", not {string:?}"))
         }
         (Shape::Integer, Value::Number(number)) if number.is_f64() => expected("an integer"),
         (Shape::Text | Shape::OneOf(_) | Shape::Duration, Value::String(_))
@@ -111,7 +111,7 @@ fn is_empty(value: &Value) -> bool {
         Value::Null => true,
         Value::Bool(set) => !set,
         Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
+        Value::String(string) => string.is_empty(),
         Value::Array(items) => items.is_empty(),
         Value::Object(fields) => fields.values().all(is_empty),
     }

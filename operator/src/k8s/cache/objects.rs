@@ -179,7 +179,7 @@ impl From<&Pod> for CachedPod {
             pod.spec.as_ref().and_then(|it| it.init_containers.iter().flatten().find(|it| it.name == SIDECAR));
         let variable = |name: &str| container?.env.iter().flatten().find(|it| it.name == name)?.value.as_deref();
         // A pod of release 0.1.0 has no such variable.
-        let config = variable(lictor_pod::CONFIG_VARIABLE).and_then(|text| serde_json::from_str(text).ok());
+        let config = variable(lictor_pod::CONFIG_VARIABLE).and_then(|string| serde_json::from_str(string).ok());
         let config: PodConfig = config.unwrap_or_default();
         let flags = container.filter(|_| !config.is_client_only).into_iter().flat_map(|it| it.args.iter().flatten());
         let ips = status.into_iter().flat_map(|status| status.pod_ips.iter().flatten());

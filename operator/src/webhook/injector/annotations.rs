@@ -151,6 +151,6 @@ impl<'a> Annotations<'a> {
 }
 
 /// Parses a port number from 1 to 65535.
-pub(super) fn parse_port(text: &str) -> Option<u16> {
-    text.parse().ok().filter(|port| *port > 0)
+pub(super) fn parse_port(string: &str) -> Option<u16> {
+    string.parse().ok().filter(|port| *port > 0)
 }

@@ -273,7 +273,7 @@ fn configure_sidecar<'a>(
 ) -> Result<(), AdmissionError> {
     let configured = injection.datacenter.spec.inject.resources.as_ref();
     injection.resources = resources::read(annotations, spec, configured, context.has_cpu_quota)?;
-    let workers = |text: &str| text.parse().ok().filter(|count| *count <= WORKERS_MAX);
+    let workers = |string: &str| string.parse().ok().filter(|count| *count <= WORKERS_MAX);
     let expected = format!("a number from 1 to {WORKERS_MAX}");
     injection.workers = annotations.parse("consul-envoy-proxy-concurrency", &expected, workers)?;
     if injection.workers.take_if(|count| *count == 0).is_some() {

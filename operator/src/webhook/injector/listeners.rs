@@ -38,7 +38,7 @@ pub(super) fn metrics(
     let mut metrics =
         Metrics { port, path: path(annotations, "prometheus-scrape-path", "/metrics")?, application: None };
     if annotations.flag("enable-metrics-merging") == Some(true) {
-        let parse = |text: &str| resolve_port(spec, text).filter(|application| *application != port);
+        let parse = |string: &str| resolve_port(spec, string).filter(|application| *application != port);
         let application = annotations.parse("service-metrics-port", "a port of the application", parse)?;
         let path = path(annotations, "service-metrics-path", "/metrics")?;
         metrics.application = application.or(service_port).map(|port| (port, path));
@@ -67,7 +67,7 @@ fn own_port(
     default: u16,
     taken: &mut BTreeSet<u16>,
 ) -> Result<Option<u16>, AdmissionError> {
-    let unprivileged = |text: &str| parse_port(text).filter(|port| *port >= 1024);
+    let unprivileged = |string: &str| parse_port(string).filter(|port| *port >= 1024);
     let port = annotations.parse(name, "a port from 1024 to 65535", unprivileged)?.unwrap_or(default);
     if is_reserved(port) || !taken.insert(port) {
         annotations
@@ -78,7 +78,7 @@ fn own_port(
 }
 
 fn path(annotations: &mut Annotations<'_>, name: &str, default: &str) -> Result<String, AdmissionError> {
-    let is_path = |text: &&str| text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic());
-    let path = annotations.parse(name, "a path that starts with /", |text| Some(text).filter(is_path))?;
+    let is_path = |string: &&str| string.starts_with('/') && string.bytes().all(|byte| byte.is_ascii_graphic());
+    let path = annotations.parse(name, "a path that starts with /", |string| Some(string).filter(is_path))?;
     Ok(path.unwrap_or(default).to_owned())
 }

@@ -28,7 +28,7 @@ pub(super) fn read(
     let cpu_limit = cpu_limit(spec).filter(|_| is_guaranteed || has_cpu_quota);
     for (resource, default_request, default_limit) in [("cpu", "20m", cpu_limit), ("memory", "32Mi", Some("128Mi"))] {
         let mut annotated = |side: &str| {
-            let parse = |text: &str| thousandths(text).map(|_| text.to_owned());
+            let parse = |string: &str| thousandths(string).map(|_| string.to_owned());
             annotations.parse(&format!("sidecar-proxy-{resource}-{side}"), "a quantity such as 100m or 64Mi", parse)
         };
         let (own_request, mut own_limit) = (annotated("request")?, annotated("limit")?);

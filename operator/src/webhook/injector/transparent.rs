@@ -106,8 +106,8 @@ fn excluded<T>(
     listed.entries().map(|entry| parse(entry).ok_or_else(|| invalid(entry))).collect()
 }
 
-fn parse_cidr(text: &str) -> Option<String> {
+fn parse_cidr(string: &str) -> Option<String> {
     let mut only = RedirectConfig::default();
-    only.exclude_outbound_cidrs = vec![text.to_owned()];
-    only.validate().ok().map(|()| text.to_owned())
+    only.exclude_outbound_cidrs = vec![string.to_owned()];
+    only.validate().ok().map(|()| string.to_owned())
 }

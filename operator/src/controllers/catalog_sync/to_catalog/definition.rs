@@ -20,7 +20,7 @@ pub(super) const NAMESPACE_META: &str = "external-k8s-ns";
 /// The meta pair by which the web UI shows the source of an instance.
 pub(super) const SOURCE_META: (&str, &str) = ("external-source", "kubernetes");
 /// Maximum length of a name or a tag.
-const TEXT_BYTES_MAX: usize = 255;
+const STRING_BYTES_MAX: usize = 255;
 const TAGS_MAX: usize = 64;
 /// The catalog's limit.
 const META_PAIRS_MAX: usize = 64;
@@ -83,9 +83,9 @@ pub(super) fn name(service: &CachedService, settings: &ToCatalog) -> Result<Stri
     match service.sync.annotations.get("service-name") {
         None if settings.namespace_suffix => Ok(format!("{}{}-{}", settings.prefix, service.name, service.namespace)),
         None => Ok(format!("{}{}", settings.prefix, service.name)),
-        Some(name) if (1..=TEXT_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_legal) => Ok(name.clone()),
+        Some(name) if (1..=STRING_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_legal) => Ok(name.clone()),
         Some(_) => Err(format!(
-            "the annotation service-name must have 1 to {TEXT_BYTES_MAX} letters, digits, dashes, underscores and dots"
+            "the annotation service-name must have 1 to {STRING_BYTES_MAX} letters, digits, dashes, underscores and dots"
         )),
     }
 }
@@ -99,8 +99,8 @@ pub(super) fn define(
 ) -> Definition {
     let annotation = |key: &str| service.sync.annotations.get(key).filter(|value| !value.is_empty());
     let mut tags = annotation("service-tags").map(|value| parse_tags(value)).unwrap_or_default();
-    if tags.len() > TAGS_MAX || tags.iter().any(|tag| tag.len() > TEXT_BYTES_MAX) {
-        warnings.push(ignored("service-tags", &format!("the limit is {TAGS_MAX} tags of {TEXT_BYTES_MAX} bytes")));
+    if tags.len() > TAGS_MAX || tags.iter().any(|tag| tag.len() > STRING_BYTES_MAX) {
+        warnings.push(ignored("service-tags", &format!("the limit is {TAGS_MAX} tags of {STRING_BYTES_MAX} bytes")));
         tags.clear();
     }
     tags.retain(|tag| *tag != settings.tag);

@@ -277,8 +277,8 @@ fn transactions(services: &[Value], checks: &[Value], plan: &Plan) -> Vec<Vec<Va
 fn only_own_instances_that_differ_are_written() {
     let plan = Case::web(json!({})).plan();
     let first = transactions(&[], &[], &plan).concat();
-    let rows = |kind: &str| Vec::from_iter(first.iter().filter_map(|it| Some(it.get(kind)?[kind].clone())));
-    let (mut services, mut checks) = (rows("Service"), rows("Check"));
+    let entries = |kind: &str| Vec::from_iter(first.iter().filter_map(|it| Some(it.get(kind)?[kind].clone())));
+    let (mut services, mut checks) = (entries("Service"), entries("Check"));
     let shown = |services: &[Value], checks: &[Value], plan: &Plan| {
         let show = |operation: &Value| match operation.get("Service") {
             Some(it) => format!("{} {}", it["Verb"], it["Service"]["ID"]).replace('"', ""),

@@ -201,17 +201,17 @@ fn catalog_omits_tagged_services_and_proxies_and_is_never_empty() {
     let listed = decode(json!({ "DB": [], "web": ["v1", "K8S"] }), SyncedServiceType::ExternalName);
     assert_eq!(listed.unwrap(), names(&["db"]));
 
-    let row = |id: &str, name: &str, more: Value| {
-        let mut row = json!({ "ID": id, "Service": name, "Address": "", "Port": 5432 });
-        json_patch::merge(&mut row, &more);
-        row
+    let entry = |id: &str, name: &str, more: Value| {
+        let mut entry = json!({ "ID": id, "Service": name, "Address": "", "Port": 5432 });
+        json_patch::merge(&mut entry, &more);
+        entry
     };
     let services = [
-        row("a", "db", json!({})),
-        row("b", "db", json!({ "Address": "10.0.0.9" })),
-        row("c", "db-proxy", json!({ "Kind": "connect-proxy" })),
-        row("d", "synced", json!({ "Meta": { "lictor-sync": "true" } })),
-        row("e", "tagged", json!({ "Tags": ["k8s"] })),
+        entry("a", "db", json!({})),
+        entry("b", "db", json!({ "Address": "10.0.0.9" })),
+        entry("c", "db-proxy", json!({ "Kind": "connect-proxy" })),
+        entry("d", "synced", json!({ "Meta": { "lictor-sync": "true" } })),
+        entry("e", "tagged", json!({ "Tags": ["k8s"] })),
     ];
     let nodes = json!([
         { "Address": "10.0.0.1", "Services": services, "Checks": [{ "ServiceID": "b", "Status": "warning" }] },

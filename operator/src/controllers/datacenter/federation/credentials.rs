@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::controllers::datacenter::certificate::{self, CERTIFICATE_END};
 use crate::controllers::datacenter::fetch::SecretData;
-use crate::controllers::datacenter::keys::{secret, text};
+use crate::controllers::datacenter::keys::{secret, string};
 use crate::controllers::datacenter::server_ca::normalized;
 use crate::k8s::names::{DNS_DOMAIN, WAN_PORT};
 
@@ -36,8 +36,8 @@ pub(in crate::controllers::datacenter) struct Credentials {
 impl Credentials {
     /// Parses the Secret. The error names the key that is missing.
     pub(super) fn read(data: &SecretData) -> Result<Self, String> {
-        let get = |key: &str| text(data, key).ok_or_else(|| format!("it has no {key}"));
-        let split = |text: String| -> Vec<String> { text.split_whitespace().map(str::to_owned).collect() };
+        let get = |key: &str| string(data, key).ok_or_else(|| format!("it has no {key}"));
+        let split = |string: String| -> Vec<String> { string.split_whitespace().map(str::to_owned).collect() };
         Ok(Self {
             datacenter: get("datacenter")?,
             primary: get("primary")?,

@@ -159,14 +159,15 @@ async fn retire(pass: &Pass<'_>, state: &mut State) -> Vec<Problem> {
 /// fail on them until they are reaped.
 async fn revoke(pass: &Pass<'_>, datacenter: &str) -> Result<(), String> {
     let ((servers, leader), acls) = pass.leader().zip(Acls::of(pass)).ok_or("there is no leader")?;
-    let text = |error: ServerError| error.to_string();
-    acls.sync_replication_token(datacenter, None).await.map_err(text)?;
-    for member in wan_members(servers, leader).await.map_err(text)?.iter().filter(|it| it["Tags"]["dc"] == datacenter) {
+    let string = |error: ServerError| error.to_string();
+    acls.sync_replication_token(datacenter, None).await.map_err(string)?;
+    for member in wan_members(servers, leader).await.map_err(string)?.iter().filter(|it| it["Tags"]["dc"] == datacenter)
+    {
         if member["Status"] == ALIVE {
             return Err("its servers are still in the WAN pool; delete that datacenter".to_owned());
         }
         let path = format!("/v1/agent/force-leave/{}", encode_path(member["Name"].as_str().unwrap_or_default()));
-        servers.at(leader).query(Method::PUT, &path, &[("wan", "1")]).await.map_err(text)?;
+        servers.at(leader).query(Method::PUT, &path, &[("wan", "1")]).await.map_err(string)?;
     }
     Ok(())
 }

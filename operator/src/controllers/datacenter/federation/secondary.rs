@@ -15,7 +15,7 @@ use super::credentials::Credentials;
 use super::state::State;
 use crate::controllers::datacenter::acl::Acls;
 use crate::controllers::datacenter::certificate::Certificate;
-use crate::controllers::datacenter::keys::text;
+use crate::controllers::datacenter::keys::string;
 use crate::controllers::datacenter::server_ca::{CaState, normalized};
 use crate::controllers::datacenter::{Pass, ca_rotation};
 use crate::k8s::digest::digest;
@@ -78,13 +78,13 @@ pub(super) fn extend_certificate(
     let own = &ca_state.issuing().0.certificate;
     let desired = digest(&json!([own, credentials.intermediate]));
     let stored = pass.observed.keys.server_tls.as_ref();
-    let previous = stored.and_then(|stored| text(&stored.data, SUFFIX)).map(|pem| normalized(&pem));
+    let previous = stored.and_then(|stored| string(&stored.data, SUFFIX)).map(|pem| normalized(&pem));
     let is_current = stored.is_some_and(|stored| stored.annotations.get(SUFFIX_FOR) == Some(&desired));
     let suffix = match previous.clone().filter(|_| is_current) {
         Some(suffix) => suffix,
         None => normalized(&credentials.signer()?.cross_sign(own, pass.now)?) + &credentials.intermediate,
     };
-    let pem = |key: &str| normalized(&text(&certificate.data, key).unwrap_or_default());
+    let pem = |key: &str| normalized(&string(&certificate.data, key).unwrap_or_default());
     let (chain, roots) = (pem("tls.crt"), pem("ca.crt"));
     let chain = previous.and_then(|previous| chain.strip_suffix(&previous)).unwrap_or(&chain);
     let entries = [("tls.crt", format!("{chain}{suffix}")), ("ca.crt", roots + &credentials.roots), (SUFFIX, suffix)];

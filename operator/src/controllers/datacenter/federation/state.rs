@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::credentials::Credentials;
 use crate::controllers::datacenter::fetch::SecretData;
-use crate::controllers::datacenter::keys::text;
+use crate::controllers::datacenter::keys::string;
 use crate::k8s::digest::digest;
 use crate::k8s::names::{Names, SERVERS_MAX};
 
@@ -45,7 +45,7 @@ pub(super) struct Issued {
 impl State {
     /// Parses the Secret. The error is the key that is missing or invalid.
     pub(super) fn read(data: &SecretData) -> Result<Self, &'static str> {
-        text(data, STATE).and_then(|state| serde_json::from_str(&state).ok()).ok_or(STATE)
+        string(data, STATE).and_then(|state| serde_json::from_str(&state).ok()).ok_or(STATE)
     }
 
     /// The state, and a configuration file for each server that there can be.

@@ -78,8 +78,8 @@ impl Panel {
         // A stat shows only the present, so that a series that has ended is not mistaken for a current one.
         let target = json!({ "refId": "A", "expr": query, "legendFormat": legend, "instant": stat, "range": !stat });
         let options = if *stat {
-            let text = if legend.is_empty() { "value" } else { "name" };
-            json!({ "colorMode": "none", "graphMode": "none", "textMode": text })
+            let string = if legend.is_empty() { "value" } else { "name" };
+            json!({ "colorMode": "none", "graphMode": "none", "textMode": string })
         } else {
             json!({ "tooltip": { "mode": "multi", "sort": "desc" } })
         };

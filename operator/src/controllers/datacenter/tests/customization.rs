@@ -9,8 +9,8 @@ async fn stall(servers: Value) -> String {
     let cluster = TestCluster::new(json!({ "servers": servers }));
     cluster.step().await;
     assert!(cluster.core("secrets/dc1-seal-key").is_null(), "{servers} was applied");
-    let text = |field: &str| cluster.condition("Stalled")[field].as_str().expect("text").to_owned();
-    format!("{}: {}", text("reason"), text("message"))
+    let string = |field: &str| cluster.condition("Stalled")[field].as_str().expect("text").to_owned();
+    format!("{}: {}", string("reason"), string("message"))
 }
 
 #[tokio::test]

@@ -37,7 +37,7 @@ fn copy(primary: &TestCluster, secondary: &TestCluster) {
     secondary.api.hold(&format!("{CORE}/secrets/copy"), json!({ "metadata": { "name": "copy" }, "data": data }));
 }
 
-fn text(secret: &Value, key: &str) -> String {
+fn string(secret: &Value, key: &str) -> String {
     String::from_utf8(BASE64.decode(secret["data"][key].as_str().expect(key)).expect("base64")).expect("text")
 }
 
@@ -52,7 +52,7 @@ fn connect(cluster: &TestCluster, roots: [&str; 2]) {
 
 fn assert_mutual_trust(one: &TestCluster, other: &TestCluster) {
     for (client, server) in [(one, other), (other, one)] {
-        let roots = text(&client.core("secrets/dc1-server-tls"), "ca.crt");
+        let roots = string(&client.core("secrets/dc1-server-tls"), "ca.crt");
         assert!(server.servers().is_trusted_by(&roots, server.now()), "{:#}", one.condition("TLSReady"));
     }
 }
@@ -69,7 +69,7 @@ async fn servers_trust_each_other_and_the_primarys_key_stays_home() {
     assert!(exported["data"].as_object().expect("data").values().all(|value| *value != ca["data"]["ca.key"]));
     assert!(exported["metadata"]["ownerReferences"].is_null(), "the garbage collector would delete it");
 
-    let config: Value = text(&secondary.core("secrets/dc1-wan-state"), "dc1-server-2.json").parse().expect("JSON");
+    let config: Value = string(&secondary.core("secrets/dc1-wan-state"), "dc1-server-2.json").parse().expect("JSON");
     assert_eq!(config["encrypt"], GOSSIP_KEY);
     assert_eq!(config["retry_join_wan"], json!(["dc1-server.consul.svc.cluster.local:8302"]));
     assert!(primary.servers().acl.values().any(|token| token["SecretID"] == config["acl"]["tokens"]["replication"]));
@@ -99,7 +99,7 @@ async fn settled_federation_causes_no_write() {
 #[tokio::test]
 async fn tokens_of_a_secondary_are_local() {
     let (_, secondary) = pair().await;
-    let management = text(&secondary.core("secrets/dc1-bootstrap-token"), "token");
+    let management = string(&secondary.core("secrets/dc1-bootstrap-token"), "token");
     let tokens: Vec<Value> =
         secondary.servers().acl.values().filter(|it| it["SecretID"].is_string()).cloned().collect();
     assert!(tokens.len() == 2 && tokens.iter().all(|token| token["Local"] == true), "{tokens:?}");
@@ -189,7 +189,7 @@ async fn gossip_rotation_waits_for_every_server_of_the_secondary() {
             primary.step().await;
         }
         let keys = primary.servers().keyring.clone();
-        assert_eq!(keys, [text(&primary.api.object(EXPORTED).expect("exported"), "gossip.key")]);
+        assert_eq!(keys, [string(&primary.api.object(EXPORTED).expect("exported"), "gossip.key")]);
         assert_eq!(keys != [GOSSIP_KEY], is_rotated);
     }
 }
@@ -206,7 +206,7 @@ async fn listing_a_secondary_restarts_nothing_and_removing_it_revokes_its_token(
     primary.until("Federated", "Unreachable").await;
     assert_eq!(template(&primary), before);
 
-    let token = text(&primary.api.object(EXPORTED).expect("exported"), "replication-token");
+    let token = string(&primary.api.object(EXPORTED).expect("exported"), "replication-token");
     let member = |status: i32| json!([{ "Name": "dc2-server-0.dc2", "Tags": { "dc": "dc2" }, "Status": status }]);
     primary.servers().remote.insert("/v1/agent/members?wan=1".to_owned(), member(1));
     primary.edit(json!({ "federation": null }));
@@ -230,9 +230,11 @@ async fn each_server_advertises_its_load_balancer() {
     }
     primary.until("Federated", "Unreachable").await;
     assert_ne!(template(&primary), pending, "the servers read the address at startup");
-    let config = text(&primary.core("secrets/dc1-wan-state"), "dc1-server-1.json");
+    let config = string(&primary.core("secrets/dc1-wan-state"), "dc1-server-1.json");
     assert_eq!(config, r#"{"advertise_addr_wan":"192.0.2.1"}"#);
-    assert!(text(&primary.api.object(EXPORTED).expect("exported"), "join").ends_with("192.0.2.1:8302\n192.0.2.2:8302"));
+    assert!(
+        string(&primary.api.object(EXPORTED).expect("exported"), "join").ends_with("192.0.2.1:8302\n192.0.2.2:8302")
+    );
 
     primary.edit(json!({ "servers": { "extraConfig": "advertise_addr_wan = \"192.0.2.9\"" } }));
     primary.until("Stalled", "InvalidConfig").await;

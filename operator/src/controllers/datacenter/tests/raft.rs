@@ -81,11 +81,12 @@ impl RaftCluster {
         state.running = (0..7).filter_map(id).collect();
         let tls = self.api.object(&format!("{CORE}/secrets/dc1-server-tls")).expect("applied before the servers");
         let tls = serde_json::from_value::<Secret>(tls).expect("a Secret").data.expect("data");
-        let text = |key: &str| std::str::from_utf8(&tls[key].0).expect("PEM");
+        let string = |key: &str| std::str::from_utf8(&tls[key].0).expect("PEM");
         if !state.keeps_certificate {
-            state.chain = Some(KeyedChain::from_pem(text("tls.crt"), text("tls.key")).expect("a chain and its key"));
+            state.chain =
+                Some(KeyedChain::from_pem(string("tls.crt"), string("tls.key")).expect("a chain and its key"));
         }
-        assert!(state.is_trusted_by(text("ca.crt"), self.clock.now()), "the servers reject each other");
+        assert!(state.is_trusted_by(string("ca.crt"), self.clock.now()), "the servers reject each other");
         if let Some(workload) = self.api.object(WORKLOAD) {
             let ca_pem = workload["spec"]["initContainers"][0]["env"][0]["value"].as_str().expect("PEM");
             assert!(state.is_trusted_by(ca_pem, self.clock.now()), "a sidecar rejects the servers");

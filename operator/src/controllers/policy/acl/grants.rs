@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{AclEntry, spec};
 use crate::controllers::ReconcileError;
-use crate::controllers::policy::pass::{Pass, split_refusal};
+use crate::controllers::policy::pass::{Pass, split_rejection};
 use crate::controllers::policy::resource::{Problem, Reason};
 use crate::controllers::policy::snapshot::reaches;
 use crate::controllers::policy::status::Outcome;
@@ -123,7 +123,7 @@ async fn write(
     };
     let policies: Vec<_> = role.policies.iter().map(|policy| json!({ "Name": policy })).collect();
     let request = json!({ "Name": name, "Description": description, "Policies": policies });
-    Ok(split_refusal(pass.servers.put(&path, &[], &request).await)?.map(drop))
+    Ok(split_rejection(pass.servers.put(&path, &[], &request).await)?.map(drop))
 }
 
 /// A secondary that is down does not fail the pass. Its pods get the role once it is back.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{AclEntry, description, spec};
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Decision, Owners, authorize};
-use crate::controllers::policy::pass::{Pass, split_refusal};
+use crate::controllers::policy::pass::{Pass, split_rejection};
 use crate::controllers::policy::resource::{Problem, Reason, Resource};
 use crate::controllers::policy::status::{Outcome, stored_in};
 use crate::servers::ServerError;
@@ -78,7 +78,7 @@ async fn write(
         }
     }
     let request = json!({ "Name": resource.name, "Description": description, "Rules": spec.rules });
-    let written = split_refusal(pass.servers.put(&path, &[], &request).await)?;
+    let written = split_rejection(pass.servers.put(&path, &[], &request).await)?;
     Ok(written.map(|_| true).map_err(|problem| match problem.message.split_once("Failed to parse ACL rules: ") {
         Some((_, cause)) => Problem::invalid(format!("spec.rules: {cause}")),
         None => problem,

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{AclEntry, description, spec};
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Decision, Owners, authorize};
-use crate::controllers::policy::pass::{Pass, split_refusal};
+use crate::controllers::policy::pass::{Pass, split_rejection};
 use crate::controllers::policy::resource::{Problem, Reason, Resource, split_id};
 use crate::controllers::policy::status::{Outcome, stored_in};
 
@@ -58,7 +58,7 @@ pub(super) async fn sync<'a>(
                     let message = format!("failed to access Secret {}: {}", resource.target, status.message);
                     Err(Problem::new(Reason::SecretError, message))
                 }
-                Err(ReconcileError::Servers(error)) => split_refusal(Err(error))?,
+                Err(ReconcileError::Servers(error)) => split_rejection(Err(error))?,
                 written => written?,
             },
             Err(problem) => Err(problem),

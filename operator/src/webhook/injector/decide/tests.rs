@@ -134,7 +134,7 @@ impl Case {
     #[track_caller]
     fn assert_refused(&self, expected: &str) {
         let verdict = self.review().verdict;
-        assert!(matches!(&verdict, Verdict::Refuse(text) if text.contains(expected)), "{expected}: {verdict:?}");
+        assert!(matches!(&verdict, Verdict::Refuse(string) if string.contains(expected)), "{expected}: {verdict:?}");
     }
 }
 

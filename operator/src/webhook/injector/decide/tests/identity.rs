@@ -66,12 +66,11 @@ fn invalid_names_and_ports_are_rejected_with_fix() {
 
 #[test]
 fn identity_depends_on_service_account_and_namespace() {
-    let elsewhere =
-        Case::new().namespace(json!({ "name": "elsewhere", "labels": { "mesh": "on", INJECT: "enabled" } }));
-    elsewhere.assert_refused("add it to spec.inject.namespaces");
-    elsewhere.assert_refused("{namespace: elsewhere, serviceAccount: web, services: [web]}");
+    let outsider = Case::new().namespace(json!({ "name": "elsewhere", "labels": { "mesh": "on", INJECT: "enabled" } }));
+    outsider.assert_refused("add it to spec.inject.namespaces");
+    outsider.assert_refused("{namespace: elsewhere, serviceAccount: web, services: [web]}");
     let selected =
-        elsewhere.datacenter(json!({ "inject": { "namespaceSelector": { "matchLabels": { "mesh": "on" } } } }));
+        outsider.datacenter(json!({ "inject": { "namespaceSelector": { "matchLabels": { "mesh": "on" } } } }));
     assert_eq!(selected.admit().flags("-service"), ["web:8080"]);
 
     let other = Case::new().namespace(json!({ "name": "other" }));
