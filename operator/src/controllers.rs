@@ -68,3 +68,37 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         () = Box::pin(uninstall::run(client.clone(), settings.namespace.clone())) => {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::metrics::METRICS;
+    use crate::testing::{FakeApi, run_for};
+
+    const BINDING: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/lictor-tokenreview";
+
+    #[tokio::test(start_paused = true)]
+    async fn controllers_stop_with_their_tenure_and_start_again_in_the_next() {
+        let (api, caches, minutes) = (FakeApi::default(), Caches::default(), Duration::from_secs(150));
+        caches.datacenters.seed("consul", "deleted", None);
+        caches.namespaces.seed("", "apps", None);
+        caches.services.seed("apps", "web", None);
+        let read = |name: &str| ["POD_NAMESPACE", "POD_NAME", "LICTOR_IMAGE"].contains(&name).then(|| "a".to_owned());
+        let settings = Arc::new(OperatorSettings::from_environment(read).expect("valid"));
+        let policy = policy::Watches::new(caches.datacenters.clone(), caches.namespaces.clone());
+        for _ in 0..2 {
+            api.hold(BINDING, json!({ "metadata": {}, "subjects": [{ "kind": "ServiceAccount", "name": "old" }] }));
+            run_for(minutes, std::future::pending::<()>()).await;
+            assert_eq!(api.take_writes(), [""; 0]);
+            run_for(minutes, Box::pin(run(api.client(), settings.clone(), &caches, policy.clone()))).await;
+            assert_eq!(api.take_writes(), [format!("PATCH {BINDING}")]);
+        }
+        for controller in ["token review", "pod events", "sync sweep", "unassigned resources"] {
+            assert!(matches!(METRICS.reconcile_counts(controller), [successes, 0] if successes >= 2), "{controller}");
+        }
+    }
+}

@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::k8s::cache::{CachedPod, slices};
+use crate::metrics::METRICS;
+use crate::servers::testing::{Call, FakeServers, Fault, datacenter};
+use crate::testing::{FakeApi, run_for};
 
 const CLUSTER_IP: &str = "10.96.0.1";
 
@@ -139,4 +142,33 @@ fn service_range_is_read_from_the_rejection() {
         The range of valid IPs is 10.96.0.0/12";
     assert_eq!(ranges::range_in(message).as_deref(), Some("10.96.0.0/12"));
     assert_eq!(ranges::range_in("spec.ipFamilies[0]: Invalid value: \"IPv6\": not configured on this cluster"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_write_is_not_repeated_before_the_table_is_read_from_the_next_server() {
+    let (api, caches) = (FakeApi::default(), Caches::default());
+    let mut datacenter = datacenter(&api, "dc1");
+    datacenter.spec.inject.transparent = Some(true);
+    caches.datacenters.seed("consul", "dc1", Some(datacenter));
+    caches.namespaces.seed("", "apps", None);
+    caches.services.seed("apps", "web", None);
+    caches.slices.seed("apps", "web", None);
+    caches.pods.seed("apps", "web", None);
+    api.hold("/apis/networking.k8s.io/v1/servicecidrs/a", json!({ "spec": { "cidrs": ["10.96.0.0/16"] } }));
+    let calls = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let record = calls.clone();
+    let backend = move |call: Call<'_>| {
+        if call.path == "/v1/txn" || !call.query.is_empty() {
+            record.lock().unwrap().push(format!("{} {}", call.method, call.ordinal));
+        }
+        match call.path {
+            "/v1/txn" if call.ordinal == 0 => Err(Fault::Hang),
+            path if path.starts_with("/v1/kv/") => Err(Fault::Status(404, "")),
+            _ => Ok(json!([])),
+        }
+    };
+    run_for(Duration::from_secs(7), run(api.client(), FakeServers::connector(Arc::new(backend)), caches)).await;
+    assert_eq!(*calls.lock().unwrap(), ["GET 0", "PUT 0", "GET 1", "PUT 1"]);
+    let [successes, errors] = METRICS.reconcile_counts("address table");
+    assert!(successes > 0 && errors == 1, "{successes} {errors}");
 }
