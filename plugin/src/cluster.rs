@@ -186,14 +186,15 @@ mod tests {
 
     #[tokio::test]
     async fn datacenter_is_found_near_the_context_then_anywhere_and_never_guessed() {
-        let named =
-            |namespace: &str, name: &str| json!({"metadata": {"namespace": namespace, "name": name}, "spec": {}});
         let api = FakeApi::default();
-        api.list("/consuldatacenters", [named("east", "a"), named("west", "b")]);
-        api.list("/namespaces/default/consuldatacenters", []);
-        api.list("/namespaces/east/consuldatacenters", [named("east", "a")]);
+        let create = |namespace: &str, name: &str| {
+            let resource = json!({"metadata": {"namespace": namespace, "name": name}, "spec": {}});
+            api.hold(&format!("/apis/lictor.dev/v1alpha1/namespaces/{namespace}/consuldatacenters/{name}"), resource);
+        };
+        create("east", "a");
+        create("west", "b");
         let choose = async |namespace: Option<&str>, name: Option<&str>| {
-            let mut cluster = api.cluster();
+            let mut cluster = testing::cluster(&api);
             (cluster.chosen_namespace, cluster.chosen_datacenter) = (namespace.map(Into::into), name.map(Into::into));
             cluster.datacenter().await.map_or_else(|error| error.to_string(), |datacenter| datacenter.to_string())
         };
@@ -202,7 +203,7 @@ mod tests {
         assert_eq!(choose(Some("east"), None).await, "east/a");
         testing::assert_has(&choose(Some("east"), Some("b")).await, "no ConsulDatacenter named b in namespace east");
         testing::assert_has(&choose(Some("default"), None).await, "no ConsulDatacenter in namespace default");
-        api.list("/namespaces/default/consuldatacenters", [named("default", "c")]);
+        create("default", "c");
         assert_eq!(choose(None, None).await, "default/c");
     }
 }

@@ -194,7 +194,7 @@ fn stub_domain(file: &str) -> Option<Vec<&str>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::FakeApi;
+    use crate::testing::{FakeApi, cluster};
 
     const COREFILE: &str = ".:53 {\n    # consul {\n    forward . /etc/resolv.conf {\n       except consul\n    }\n}\n";
 
@@ -219,11 +219,14 @@ mod tests {
     async fn corefile_that_imports_custom_servers_is_not_the_target() {
         let api = FakeApi::default();
         let store = |name: &str, data| {
-            api.object(&format!("/namespaces/kube-system/configmaps/{name}"), json!({"metadata": {}, "data": data}));
+            api.hold(
+                &format!("/api/v1/namespaces/kube-system/configmaps/{name}"),
+                json!({"metadata": {}, "data": data}),
+            );
         };
         store("coredns", json!({"Corefile": format!("{COREFILE}import /etc/coredns/custom/*.server\n")}));
         store("coredns-custom", json!({"theirs.server": "consul:53 {\n forward . 10.0.0.1:53\n}"}));
-        let coredns = CoreDns::read(&api.cluster(), COREDNS).await.unwrap().unwrap();
+        let coredns = CoreDns::read(&cluster(&api), COREDNS).await.unwrap().unwrap();
         assert_eq!((coredns.config_map.as_str(), coredns.key), ("kube-system/coredns-custom", "lictor.server"));
         assert!(coredns.forwards_to("10.0.0.1") && !coredns.forwards_to("10.0.0.11"));
     }

@@ -102,12 +102,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stale_status_is_not_evaluated_and_the_wait_times_out() {
         let (api, wait) = (FakeApi::default(), Wait { timeout: Duration::from_secs(90) });
-        let (cluster, datacenter) = (api.cluster(), testing::datacenter(json!({}), json!({})));
+        let (cluster, datacenter) = (testing::cluster(&api), testing::datacenter(json!({}), json!({})));
         let follow = async || wait.follow_datacenter(&cluster, &datacenter, &|_| Progress::Done("done".into())).await;
         let store = |observed: i64| {
             let metadata = json!({"name": "dc1", "namespace": "consul", "generation": 2});
             let resource = json!({"metadata": metadata, "spec": {}, "status": {"observedGeneration": observed}});
-            api.object("/namespaces/consul/consuldatacenters/dc1", resource);
+            api.hold("/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1", resource);
         };
         assert!(follow().await.unwrap_err().is_not_found(), "a deleted datacenter ends the wait");
         store(1);

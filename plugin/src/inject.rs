@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, ResourceQuota, Service};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use lictor_crds::datacenter::{ConsulDatacenter, Redirect};
-use lictor_operator::admission::{CachedNamespace, CachedService, AdmissionContext, Verdict, review};
+use lictor_operator::admission::{AdmissionContext, CachedNamespace, CachedService, Verdict, review};
 use lictor_operator::migrate::{self, Manifest};
 use lictor_operator::shared::assume_domain;
 use serde::{Deserialize, Serialize};

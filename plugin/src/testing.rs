@@ -1,51 +1,24 @@
-//! Fixtures, and a read-only fake of the API server.
+//! Fixtures.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use http::{Request, Response};
 use k8s_openapi::api::core::v1::Pod;
-use kube::Client;
-use kube::client::Body;
 use lictor_crds::datacenter::ConsulDatacenter;
+pub(crate) use lictor_fake_api::FakeApi;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::datacenter::Datacenter;
 
-/// Responses by path, without the prefix of the API group and version.
-#[derive(Clone, Default)]
-pub(crate) struct FakeApi(Arc<Mutex<BTreeMap<String, Value>>>);
-
-impl FakeApi {
-    pub(crate) fn object(&self, path: &str, object: Value) {
-        self.0.lock().unwrap().insert(path.to_owned(), object);
-    }
-
-    pub(crate) fn list(&self, path: &str, items: impl IntoIterator<Item = Value>) {
-        self.object(path, json!({"metadata": {}, "items": Vec::from_iter(items)}));
-    }
-
-    pub(crate) fn cluster(&self) -> Cluster {
-        let objects = self.0.clone();
-        let service = tower::service_fn(move |request: Request<Body>| {
-            let path = request.uri().path();
-            let parts = if path.starts_with("/apis/") { 4 } else { 3 };
-            let path = format!("/{}", path.splitn(parts + 1, '/').last().unwrap());
-            let missing = json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound", "message": "not found"});
-            let (status, body) = objects.lock().unwrap().get(&path).map_or((404, missing), |it| (200, it.clone()));
-            std::future::ready(Response::builder().status(status).body(Body::from(body.to_string().into_bytes())))
-        });
-        let client = Client::new(service, "default");
-        Cluster {
-            streaming: client.clone(),
-            client,
-            request_timeout: Duration::from_secs(30),
-            chosen_namespace: None,
-            chosen_datacenter: None,
-            note: |_| {},
-        }
+/// A connection to the fake API server.
+pub(crate) fn cluster(api: &FakeApi) -> Cluster {
+    Cluster {
+        streaming: api.client(),
+        client: api.client(),
+        request_timeout: Duration::from_secs(30),
+        chosen_namespace: None,
+        chosen_datacenter: None,
+        note: |_| {},
     }
 }
 

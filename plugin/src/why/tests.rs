@@ -8,10 +8,10 @@ use lictor_types::address_table::{EndpointGroup, HEADER_KEY, Header, MeshPod, Po
 use serde_json::{Value, json};
 
 use super::*;
-use crate::testing::{FakeApi, assert_has, condition, datacenter, pod};
+use crate::testing::{FakeApi, assert_has, cluster, condition, datacenter, pod};
 
 const MATCH: &str = "/v1/connect/intentions/match";
-const INTENTIONS: &str = "/serviceintentions";
+const INTENTIONS: &str = "/apis/consul.hashicorp.com/v1alpha1/namespaces/demo/serviceintentions/callers";
 
 /// `web` may call `api`, which has one healthy pod at 10.0.0.1 and a Service at 10.96.0.1:80.
 struct Fixture {
@@ -25,11 +25,11 @@ impl Fixture {
         let mut fixture =
             Self { api: FakeApi::default(), servers: BTreeMap::new(), caller: pod("web", upstreams, redirect) };
         let spec = json!({"selector": {"app": "api"}, "clusterIPs": ["10.96.0.1"], "ports": [{"port": 80}]});
-        fixture.api.object(
-            "/namespaces/demo/services/api",
+        fixture.api.hold(
+            "/api/v1/namespaces/demo/services/api",
             json!({"metadata": {"name": "api", "namespace": "demo"}, "spec": spec}),
         );
-        fixture.api.object("/namespaces/demo/pods/api-1", json!(pod("api", &[], None)));
+        fixture.api.hold("/api/v1/namespaces/demo/pods/api-1", json!(pod("api", &[], None)));
         fixture.set("/v1/catalog/services", json!({"api": [], "api-sidecar-proxy": []}));
         fixture.set("/v1/discovery-chain/api", json!({"Chain": {"Default": true}}));
         fixture.set("/v1/health/connect/api", json!([instance(1, "passing")]));
@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     async fn checks(&self, target: &str) -> Vec<Check> {
-        let (cluster, servers) = (self.api.cluster(), Servers::fake(self.servers.clone()));
+        let (cluster, servers) = (cluster(&self.api), Servers::fake(self.servers.clone()));
         let (datacenter, caller) = (datacenter(json!({}), json!({})), Sidecar::of(self.caller.clone()).unwrap());
         let mut checks = Vec::new();
         let mut trace = Trace {
@@ -226,7 +226,7 @@ async fn unready_sidecar_at_either_end_stops_at_the_certificate() {
         pod
     };
     let mut fixture = Fixture::explicit();
-    fixture.api.object("/namespaces/demo/pods/api-1", json!(unready(pod("api", &[], None))));
+    fixture.api.hold("/api/v1/namespaces/demo/pods/api-1", json!(unready(pod("api", &[], None))));
     fixture.assert_last_step("api", "certificate", Outcome::Failed, "logs api-5d-x -c lictor-sidecar").await;
     fixture.caller = unready(fixture.caller);
     fixture.assert_last_step("api", "certificate", Outcome::Failed, "logs web-5d-x -c lictor-sidecar").await;
@@ -257,14 +257,14 @@ async fn denied_call_gets_the_fix_that_fits_who_manages_the_intentions() {
         let metadata = json!({"name": "callers", "namespace": "demo", "annotations": annotations});
         json!({"metadata": metadata, "spec": spec, "status": {"conditions": [synced]}})
     };
-    fixture.api.list(INTENTIONS, [resource(condition("Synced", "True", "Synced"))]);
+    fixture.api.hold(INTENTIONS, resource(condition("Synced", "True", "Synced")));
     let amended = manifest(&fixture.assert_last_step("api", "intention", Outcome::Failed, "WEB => api denies").await);
     assert_eq!(amended["metadata"], json!({"name": "callers", "namespace": "demo", "annotations": {"team": "a"}}));
     assert_eq!(
         amended["spec"]["sources"],
         json!([{"name": "db", "action": "allow"}, {"name": "web", "action": "allow"}])
     );
-    fixture.api.list(INTENTIONS, [resource(condition("Synced", "False", "Invalid"))]);
+    fixture.api.hold(INTENTIONS, resource(condition("Synced", "False", "Invalid")));
     fixture.assert_last_step("api", "intention", Outcome::Failed, "demo/callers is not synced: Invalid").await;
 }
 
