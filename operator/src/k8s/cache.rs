@@ -1,4 +1,5 @@
-//! Watch caches of datacenters, namespaces, Services, EndpointSlices and injected pods: one per kind, shared by all tasks of a replica.
+//! Watch caches of datacenters, namespaces, Services, EndpointSlices and injected pods: one per kind, shared by all
+//! tasks of a replica.
 //!
 //! Each object is trimmed to the fields that the operator reads, because a complete pod costs tens of kilobytes.
 //!

@@ -9,7 +9,8 @@ use crate::testing::FakeApi;
 
 const NO_LEADER: Fault = Fault::Status(500, "No cluster leader");
 
-/// A pool of three servers that fail as `faults` says, and the ordinals that got a request. A server responds with the token.
+/// A pool of three servers that fail as `faults` says, and the ordinals that got a request. A server responds with
+/// the token.
 fn pool(api: &FakeApi, failover: Failover, faults: [Option<Fault>; 3]) -> (Pool, impl Fn() -> Vec<i32> + use<>) {
     let tried = Arc::new(Mutex::new(Vec::new()));
     let record = tried.clone();

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! primary ─issues─> Secret NAME-federation-DC ─(copied between clusters)─> secondary ─joins─> WAN pool
-//!    ^──── queries through its servers, with ?dc=: reachable? all servers up? new CA loaded? ────────┘
+//!    ^──── queries through its servers, with ?dc=: reachable? all servers up? new CA loaded? ─────┘
 //! ```
 //!
 //! A secondary keeps its own server CA. The primary gives it an intermediate that cross-signs that CA, so its servers
