@@ -2,6 +2,7 @@
 
 mod architecture;
 mod docs;
+mod imports;
 mod manifests;
 mod metrics;
 mod public_api;

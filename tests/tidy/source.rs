@@ -49,6 +49,19 @@ fn is_test_code(path: &str) -> bool {
         || ["/tests/", "/testing/"].iter().any(|directory| path.contains(directory))
 }
 
+/// The Rust files below `directory` that the product compiles, as (path, code without comments and test modules).
+pub(crate) fn production_code(directory: &str) -> Vec<(String, String)> {
+    let sources = files(directory, &["rs"]).into_iter().filter(|(path, _)| !is_test_code(path));
+    let code = |text: &str| {
+        production_lines(text).iter().map(|(_, line)| without_comment(line)).collect::<Vec<_>>().join("\n")
+    };
+    sources.map(|(path, text)| (path, code(&text))).collect()
+}
+
+fn without_comment(line: &str) -> &str {
+    line.split("//").next().unwrap_or_default()
+}
+
 /// The production lines below `directories` that hold one of `words` outside of comments.
 fn uses(directories: &[&str], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
@@ -57,7 +70,7 @@ fn uses(directories: &[&str], words: &[&str]) -> Vec<String> {
             continue;
         }
         for (number, line) in production_lines(&text) {
-            let line = line.split("//").next().unwrap_or_default();
+            let line = without_comment(line);
             if words.iter().any(|word| line.contains(word)) {
                 found.push(format!("{path}:{number}: {}", line.trim()));
             }
