@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use crate::process::{self, run, which};
 use crate::workspace::Workspace;
 
+const ACTIONLINT_VERSION: &str = "1.7.12";
 const CARGO_DENY_VERSION: &str = "0.19.0";
 const HELM_VERSION: &str = "4.2.0";
 const SHELLCHECK_VERSION: &str = "0.11.0";
@@ -75,6 +76,21 @@ pub(crate) fn shellcheck(workspace: &Workspace) -> Result<PathBuf> {
         Some(path) => Ok(path),
         None => debian(&["shellcheck"], &["shellcheck"]).map(|()| "shellcheck".into()),
     }
+}
+
+/// Returns the path of actionlint: conda-forge's build if possible, else one compiled from source.
+pub(crate) fn actionlint(workspace: &Workspace) -> Result<PathBuf> {
+    let compiled = workspace.cache.join(format!("tools/actionlint-{ACTIONLINT_VERSION}-source/actionlint"));
+    if compiled.exists() {
+        return Ok(compiled);
+    }
+    if let Some(path) = conda_forge(workspace, "actionlint", ACTIONLINT_VERSION, "actionlint") {
+        return Ok(path);
+    }
+    let mut install = Command::new(go(workspace)?);
+    install.current_dir(&workspace.cache).env("GOBIN", compiled.with_file_name(""));
+    run(install.args(["install", &format!("github.com/rhysd/actionlint/cmd/actionlint@v{ACTIONLINT_VERSION}")]))?;
+    Ok(compiled)
 }
 
 /// Installs a requirements file into the virtual environment `home`.

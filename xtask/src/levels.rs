@@ -21,7 +21,7 @@ pub(crate) const KUBERNETES: &str = "kubernetes";
 /// All levels, in the order they run. The system tests that mostly wait come first, so that clippy, the unit tests and
 /// rustdoc compile meanwhile.
 pub(crate) const LEVELS: &[Level] = &[
-    Level::new("scripts", "linters and type checkers for new TypeScript, Go, Python and shell files", scripts::lint),
+    Level::new("scripts", "linters and type checkers for workflows, TypeScript, Go, Python and shell", scripts::lint),
     Level::new("dependencies", "cargo-deny: bans, licenses and sources", lint::dependencies),
     Level::new("advisories", "cargo-deny: security advisories", lint::advisories).full_only(),
     Level::new("build", "the optimised binaries and system tests, in one cargo invocation", unit::build),

@@ -1,4 +1,4 @@
-//! The `scripts` level: lints and type-checks TypeScript, JavaScript, Go, Python and shell files.
+//! The `scripts` level: lints and type-checks TypeScript, JavaScript, Go, Python and shell files, and lints the workflows.
 //!
 //! Invariants
 //! - A file in `xtask/lint/exempt.txt` never causes a failure, even when a checked file imports it.
@@ -39,8 +39,9 @@ pub(crate) fn lint(context: &Context) -> Result<Outcome> {
         };
         errors.extend(result.err().map(|error| format!("{error:#}")));
     }
+    errors.extend(workflows(workspace).err().map(|error| format!("{error:#}")));
     ensure!(errors.is_empty(), "{}", errors.join("; "));
-    Ok(Outcome::Passed(format!("files checked: {}", counts.join(", "))))
+    Ok(Outcome::Passed(format!("files checked: {}, the workflows", counts.join(", "))))
 }
 
 fn python(workspace: &Workspace, files: &[&str]) -> Result<()> {
@@ -65,4 +66,9 @@ fn shell(workspace: &Workspace, files: &[&str]) -> Result<()> {
     // `--external-sources` reads sourced files without reporting on them.
     let mut shellcheck = Command::new(install::shellcheck(workspace)?);
     run(shellcheck.current_dir(&workspace.root).args(["--external-sources", "--source-path=SCRIPTDIR"]).args(files))
+}
+
+fn workflows(workspace: &Workspace) -> Result<()> {
+    let mut actionlint = Command::new(install::actionlint(workspace)?);
+    run(actionlint.current_dir(&workspace.root).arg("-shellcheck").arg(install::shellcheck(workspace)?))
 }
