@@ -269,10 +269,10 @@ impl Driver {
                         let _ = results.send((id, result)).await;
                     });
                 }
-                Output::KeepKeys { keys, asked } => {
+                Output::KeepKeys { keys, asked: query } => {
                     let persisted = self.files.persist_keys(&keys);
                     let now = self.now();
-                    self.core.keys_kept(now, asked, persisted);
+                    self.core.keys_kept(now, query, persisted);
                 }
                 Output::Event(event) => self.event(event),
             }

@@ -99,8 +99,8 @@ fn feed(keyring: Option<Keyring>, packet: Option<&[u8]>, stream: Option<&[u8]>) 
                 packets += 1;
             }
             Output::Exchange { .. } => exchanges += 1,
-            Output::KeepKeys { asked, .. } => {
-                core.keys_kept(Duration::from_secs(1), asked, Ok(()));
+            Output::KeepKeys { asked: query, .. } => {
+                core.keys_kept(Duration::from_secs(1), query, Ok(()));
                 events += 1;
             }
             Output::Event(_) => events += 1,

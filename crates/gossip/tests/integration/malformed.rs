@@ -119,7 +119,7 @@ fn member_survives_malformed_packets_and_streams() {
                     let result = if rng.below(2) == 0 { Ok(packet.clone()) } else { Err("gone".into()) };
                     core.exchange_ended(now, id, result);
                 }
-                Output::KeepKeys { asked, .. } => core.keys_kept(now, asked, Ok(())),
+                Output::KeepKeys { asked: query, .. } => core.keys_kept(now, query, Ok(())),
                 Output::Event(_) => {}
             }
         }

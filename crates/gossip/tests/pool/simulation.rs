@@ -231,9 +231,9 @@ impl Simulation {
                     let (from, to) = (number as u32, to as u32);
                     self.agenda.push(at, Message::Request { from, to, id, bytes });
                 }
-                Output::KeepKeys { asked, .. } => {
+                Output::KeepKeys { asked: query, .. } => {
                     if let Some(core) = &mut self.cores[number] {
-                        core.keys_kept(self.now, asked, Ok(()));
+                        core.keys_kept(self.now, query, Ok(()));
                     }
                 }
                 Output::Event(event) => self.events.push(RecordedEvent { at: self.now, by: number, event }),
