@@ -22,7 +22,7 @@ use tracing_subscriber::{Layer, Registry, reload};
 
 use crate::output::Failure;
 use budget::Budgeted;
-use json::JsonLines;
+use json::{JsonLines, SpanFields};
 use sinks::Sinks;
 use throttle::Throttled;
 
@@ -135,7 +135,7 @@ fn begin_with(targets: Targets, json: bool, outlets: Sinks) -> Result<LevelHandl
     let colours = std::io::stdout().is_terminal() && outlets.is_empty();
     let lines = tracing_subscriber::fmt::layer().with_writer(Budgeted::new(outlets, json));
     let lines = if json {
-        lines.event_format(Throttled::new(JsonLines, true)).with_filter(targets).boxed()
+        lines.fmt_fields(SpanFields).event_format(Throttled::new(JsonLines, true)).with_filter(targets).boxed()
     } else {
         let lines = lines.with_ansi(colours);
         lines.map_event_format(|format| Throttled::new(format, false)).with_filter(targets).boxed()

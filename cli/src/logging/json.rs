@@ -8,23 +8,41 @@ use lictor_types::Timestamp;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
-use tracing_subscriber::fmt::FmtContext;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{FormatEvent, FormatFields, Writer};
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::fmt::{FmtContext, FormattedFields};
+use tracing_subscriber::registry::{LookupSpan, Scope};
 
-/// Formats each event as one JSON line.
+/// Formats each event as one JSON line. Its keys include the fields of Lictor's enclosing spans.
 pub(super) struct JsonLines;
+
+/// Stores the fields of a span as a JSON object, for [`JsonLines`].
+pub(super) struct SpanFields;
 
 impl<S, N> FormatEvent<S, N> for JsonLines
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let mut event_fields = EventFields::default();
+        let spans = context.event_scope().into_iter().flat_map(Scope::from_root);
+        for span in spans.filter(|span| span.metadata().target().starts_with("lictor")) {
+            if let Some(fields) = span.extensions().get::<FormattedFields<SpanFields>>() {
+                event_fields.fields.extend(serde_json::from_str::<Map<String, Value>>(fields).into_iter().flatten());
+            }
+        }
         event.record(&mut event_fields);
         let metadata = event.metadata();
         writeln!(writer, "{}", line(*metadata.level(), metadata.target(), &event_fields.message, event_fields.fields))
+    }
+}
+
+impl<'writer> FormatFields<'writer> for SpanFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut span_fields = EventFields::default();
+        fields.record(&mut span_fields);
+        write!(writer, "{}", Value::Object(span_fields.fields))
     }
 }
 
@@ -94,5 +112,17 @@ mod tests {
             "peer": "a \"b\"",
         });
         assert_eq!(Value::Object(line), expected);
+    }
+
+    #[test]
+    fn line_has_the_fields_of_our_spans() {
+        let lines = lines_of(true, || {
+            let _library = tracing::warn_span!(target: "kube_runtime", "reconciling", reason = "updated").entered();
+            let _ours = tracing::warn_span!("reconcile", controller = "readiness", failures = 0).entered();
+            tracing::warn!(failures = 3, "reconcile keeps failing");
+        });
+        let line: Value = serde_json::from_str(&lines[0]).unwrap();
+        let fields = serde_json::json!([line["controller"], line["failures"], line["reason"]]);
+        assert_eq!(fields, serde_json::json!(["readiness", 3, null]));
     }
 }

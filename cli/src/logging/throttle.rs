@@ -112,7 +112,7 @@ pub(super) mod tests {
     use tracing_subscriber::fmt::MakeWriter;
     use tracing_subscriber::layer::SubscriberExt;
 
-    use super::super::json::JsonLines;
+    use super::super::json::{JsonLines, SpanFields};
     use super::*;
 
     /// Captures written output.
@@ -142,7 +142,7 @@ pub(super) mod tests {
         let written = Written::default();
         let lines = tracing_subscriber::fmt::layer().with_writer(written.clone()).with_ansi(false);
         let lines = if json {
-            lines.event_format(Throttled::new(JsonLines, true)).boxed()
+            lines.fmt_fields(SpanFields).event_format(Throttled::new(JsonLines, true)).boxed()
         } else {
             lines.map_event_format(|format| Throttled::new(format, false)).boxed()
         };
