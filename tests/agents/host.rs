@@ -13,7 +13,7 @@ use lictor_tests::TestCluster;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::world;
+use crate::simulation;
 
 /// Agents that one process starts at a time.
 const AT_ONCE: usize = 32;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::host::AgentHost;
 use crate::pool::SimulatedPool;
-use crate::{client_of, get, world};
+use crate::{client_of, get, simulation};
 
 /// Agents in one process.
 const HELD_MAX: usize = 1_000;

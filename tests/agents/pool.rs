@@ -45,7 +45,7 @@ struct PoolHandle(mpsc::Sender<Work>);
 impl PoolHandle {
     async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut Simulation) -> T + Send + 'static) -> T {
         let (reply, result) = oneshot::channel();
-        let sent = self.0.send(Box::new(move |world| drop(reply.send(work(world))))).await;
+        let sent = self.0.send(Box::new(move |pool| drop(reply.send(work(pool))))).await;
         assert!(sent.is_ok(), "the simulated pool has ended");
         result.await.expect("the simulated pool runs")
     }
@@ -77,14 +77,14 @@ impl SimulatedPool {
                 }
             });
         });
-        handle.with(move |world| world.with(0, |core, now| core.join(now, &others, false))).await;
+        handle.with(move |pool| pool.with(0, |core, now| core.join(now, &others, false))).await;
         Self { handle, behind, _running: running }
     }
 
     /// Whether every member sees `expected` live members.
     pub(crate) async fn all_know(&self, expected: usize) -> Result<(), String> {
-        let others = move |world: &mut Simulation| {
-            world.cores.iter().flatten().filter(|it| it.living_count() != expected).count()
+        let others = move |pool: &mut Simulation| {
+            pool.cores.iter().flatten().filter(|it| it.living_count() != expected).count()
         };
         match self.handle.with(others).await {
             0 => Ok(()),
@@ -109,9 +109,9 @@ fn formed(count: usize) -> Simulation {
 }
 
 /// Advances time and relays traffic between simulated and real members.
-async fn run(mut world: Simulation, handle: PoolHandle, mut waiting: mpsc::Receiver<Work>, behind: &Mutex<Duration>) {
+async fn run(mut pool: Simulation, handle: PoolHandle, mut waiting: mpsc::Receiver<Work>, behind: &Mutex<Duration>) {
     let (mut tasks, mut sockets) = (JoinSet::new(), Vec::new());
-    for member in 0..world.cores.len() {
+    for member in 0..pool.cores.len() {
         let packets = Arc::new(UdpSocket::bind(simulation::address(member)).await.expect("a port for packets"));
         let streams = TcpListener::bind(simulation::address(member)).await.expect("a port for streams");
         tasks.spawn(take_packets(member, Arc::clone(&packets), handle.clone()));
@@ -119,7 +119,7 @@ async fn run(mut world: Simulation, handle: PoolHandle, mut waiting: mpsc::Recei
         sockets.push(packets);
     }
     let mut beat = tokio::time::interval(STEP);
-    world.outside = Some(Vec::new());
+    pool.outside = Some(Vec::new());
     loop {
         let late = beat.tick().await.elapsed();
         let most = late.max(*behind.lock());
@@ -127,10 +127,10 @@ async fn run(mut world: Simulation, handle: PoolHandle, mut waiting: mpsc::Recei
         // Let the sockets run even while catching up.
         tokio::task::yield_now().await;
         while let Ok(work) = waiting.try_recv() {
-            work(&mut world);
+            work(&mut pool);
         }
-        world.run(STEP);
-        for (member, output) in world.outside.replace(Vec::new()).into_iter().flatten() {
+        pool.run(STEP);
+        for (member, output) in pool.outside.replace(Vec::new()).into_iter().flatten() {
             match output {
                 // A failed send is treated as packet loss.
                 Output::Packet { to, bytes } => drop(sockets[member].send_to(&bytes, to).await),
@@ -141,7 +141,7 @@ async fn run(mut world: Simulation, handle: PoolHandle, mut waiting: mpsc::Recei
                         let response =
                             response.unwrap_or_else(|late| Err(late.into())).map_err(|error| error.to_string());
                         handle
-                            .with(move |world| world.with(member, |core, now| core.exchange_ended(now, id, response)))
+                            .with(move |pool| pool.with(member, |core, now| core.exchange_ended(now, id, response)))
                             .await;
                     });
                 }
@@ -159,7 +159,7 @@ async fn take_packets(member: usize, socket: Arc<UdpSocket>, handle: PoolHandle)
     loop {
         let (length, from) = socket.recv_from(&mut buffer).await.expect("a packet");
         let packet = buffer[..length].to_vec();
-        handle.with(move |world| world.with(member, |core, now| core.handle_packet(now, from, &packet))).await;
+        handle.with(move |pool| pool.with(member, |core, now| core.handle_packet(now, from, &packet))).await;
     }
 }
 
@@ -170,7 +170,7 @@ async fn take_streams(member: usize, listener: TcpListener, handle: PoolHandle) 
         // The peer may be killed at any time.
         let Ok(message) = read_message(&mut stream).await else { continue };
         let serve =
-            move |world: &mut Simulation| world.with(member, |core, now| core.serve_stream(now, from, &message));
+            move |pool: &mut Simulation| pool.with(member, |core, now| core.serve_stream(now, from, &message));
         if let Some(response) = handle.with(serve).await {
             drop(stream.write_all(&response).await);
         }
