@@ -83,9 +83,8 @@ impl SimulatedPool {
 
     /// Whether every member sees `expected` live members.
     pub(crate) async fn all_know(&self, expected: usize) -> Result<(), String> {
-        let others = move |pool: &mut Simulation| {
-            pool.cores.iter().flatten().filter(|it| it.living_count() != expected).count()
-        };
+        let others =
+            move |pool: &mut Simulation| pool.cores.iter().flatten().filter(|it| it.living_count() != expected).count();
         match self.handle.with(others).await {
             0 => Ok(()),
             others => Err(format!("{others} simulated members do not hold {expected} for alive")),
@@ -169,8 +168,7 @@ async fn take_streams(member: usize, listener: TcpListener, handle: PoolHandle) 
         let (mut stream, from) = listener.accept().await.expect("a stream");
         // The peer may be killed at any time.
         let Ok(message) = read_message(&mut stream).await else { continue };
-        let serve =
-            move |pool: &mut Simulation| pool.with(member, |core, now| core.serve_stream(now, from, &message));
+        let serve = move |pool: &mut Simulation| pool.with(member, |core, now| core.serve_stream(now, from, &message));
         if let Some(response) = handle.with(serve).await {
             drop(stream.write_all(&response).await);
         }

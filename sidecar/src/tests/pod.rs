@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use lictor_eventually::{eventually, holds};
 use lictor_runtime::Tasks;
 use lictor_types::Action;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::lifecycle::{FakeServer, any_port, parts, probe, settings};
 use crate::testing::{LIMIT, Servers, intention};
@@ -64,15 +65,6 @@ async fn start(settings: SidecarSettings, config: Value) -> Sidecar {
     sidecar
 }
 
-async fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let waiting = async {
-        while !condition() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(LIMIT, waiting).await.expect(what);
-}
-
 #[tokio::test]
 async fn instance_is_healthy_only_while_its_readiness_probe_passes() {
     let (servers, tasks) = (Servers::new(), Tasks::new());
@@ -80,11 +72,14 @@ async fn instance_is_healthy_only_while_its_readiness_probe_passes() {
     let readiness = application.probe(json!({ "http": { "path": "/ready" } }));
     let config = json!({ "readiness": { "containers": [{ "name": "main", "readiness": readiness }] } });
     let web = start(settings(&server, "web", application.port), config).await;
-    eventually("the TCP check passes", || servers.passing_checks().contains(&"service:web-sidecar-proxy".into())).await;
+    eventually("the TCP check passes", LIMIT, || {
+        holds(servers.passing_checks().contains(&"service:web-sidecar-proxy".into()))
+    })
+    .await;
     assert_eq!(servers.healthy_count("web"), 0, "the port is open, but the application is warming up");
     for (status, healthy) in [(200, 1), (500, 0)] {
         application.ready.store(status, Ordering::SeqCst);
-        eventually("health follows the probe", || servers.healthy_count("web") == healthy).await;
+        eventually("health follows the probe", LIMIT, || holds(servers.healthy_count("web") == healthy)).await;
     }
     web.stop(LIMIT).await;
     assert!(tasks.stop(LIMIT).await);
@@ -155,7 +150,7 @@ async fn hook_holds_the_application_until_a_pure_clients_call_has_ended() {
     let mut hook = std::pin::pin!(probe(health, lictor_pod::HOLD_PATH));
     let calling = async {
         assert!(web.drain().now_or_never().is_none());
-        eventually("web deregisters", || servers.registered() == ["batch"]).await;
+        eventually("web deregisters", LIMIT, || holds(servers.registered() == ["batch"])).await;
         call.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
         let mut reply = String::new();
         call.read_to_string(&mut reply).await.unwrap();
