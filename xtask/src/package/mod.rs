@@ -23,7 +23,7 @@ use crate::process;
 use crate::workspace::Workspace;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const PROFILE: &str = "image";
+const PROFILE: &str = "release";
 const REPOSITORY: &str = "lictor";
 /// Mozilla's roots on Debian and Alpine. Unlike the system bundle, they exclude the build machine's private CAs.
 const MOZILLA_ROOTS: &str = "/usr/share/ca-certificates/mozilla";
