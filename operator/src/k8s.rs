@@ -7,6 +7,7 @@ pub(crate) mod container;
 pub(crate) mod digest;
 pub(crate) mod error;
 pub(crate) mod events;
+pub(crate) mod json;
 pub(crate) mod labels;
 pub(crate) mod names;
 pub(crate) mod quantity;

@@ -63,8 +63,8 @@ pub mod shared {
     pub use crate::k8s::api_client::with_deadline;
     pub use crate::k8s::cache::datacenter_of;
     pub use crate::k8s::cluster::assume_domain;
-    pub use crate::k8s::labels::parse_bool;
-    pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR};
+    pub use crate::k8s::json::typed;
+    pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR, parse_bool};
     pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
 }
 

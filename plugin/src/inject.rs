@@ -11,8 +11,8 @@ use kube::{Api, ResourceExt};
 use lictor_crds::datacenter::{ConsulDatacenter, Redirect};
 use lictor_operator::admission::{AdmissionContext, CachedNamespace, CachedService, Verdict, review};
 use lictor_operator::migrate::{self, Manifest};
-use lictor_operator::shared::assume_domain;
-use serde::{Deserialize, Serialize};
+use lictor_operator::shared::{assume_domain, typed};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, list};
@@ -100,12 +100,12 @@ impl Input {
             metadata.insert("namespace".to_owned(), namespace.as_str().into());
         }
         match (version.as_str(), kind.as_str()) {
-            ("v1", "Namespace") => drop(self.namespaces.insert(name, (&Namespace::deserialize(&object)?).into())),
+            ("v1", "Namespace") => drop(self.namespaces.insert(name, (&typed::<Namespace>(&object)?).into())),
             ("v1", "Service") => {
-                self.services.insert((namespace, name), Arc::new((&Service::deserialize(&object)?).into()));
+                self.services.insert((namespace, name), Arc::new((&typed::<Service>(&object)?).into()));
             }
             (_, "ConsulDatacenter") => {
-                let mut datacenter = ConsulDatacenter::deserialize(&object)?;
+                let mut datacenter = typed::<ConsulDatacenter>(&object)?;
                 datacenter.status.get_or_insert_default().server_ca.get_or_insert_with(|| PLACEHOLDER_CA.to_owned());
                 self.datacenters.push(Arc::new(datacenter));
             }

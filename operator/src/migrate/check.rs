@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use kube::api::DynamicObject;
 use lictor_crds::datacenter::{ConsulDatacenter, Mode, Redirect};
 use lictor_crds::policy::{CONSUL_GROUP, Kind, LICTOR_GROUP};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Finding, Manifest, Outcome, Report};
@@ -17,6 +16,7 @@ use crate::controllers::policy::enforcement::{is_gateway, not_implemented};
 use crate::controllers::policy::resource::{Reason, Resource};
 use crate::controllers::policy::snapshot::Snapshot;
 use crate::k8s::cache::{CachedNamespace, CachedService};
+use crate::k8s::json::typed;
 use crate::k8s::labels::parse_bool;
 use crate::webhook::injector::{AdmissionContext, Verdict, review};
 
@@ -98,11 +98,11 @@ impl Check {
         let class = object["spec"]["gatewayClassName"].as_str().unwrap_or_default();
         match (group, &*finding.kind) {
             ("", "Namespace") => {
-                let namespace = CachedNamespace::from(&Namespace::deserialize(&object)?);
+                let namespace = CachedNamespace::from(&typed::<Namespace>(&object)?);
                 self.snapshot.namespaces.insert(namespace.name.clone(), Arc::new(namespace));
             }
             ("", "Service") => {
-                let service = Arc::new(CachedService::from(&Service::deserialize(&object)?));
+                let service = Arc::new(CachedService::from(&typed::<Service>(&object)?));
                 if service.sync.annotations.get("service-sync").and_then(|value| parse_bool(value)) == Some(true) {
                     self.synced.push((at, service.clone()));
                 }
@@ -110,7 +110,7 @@ impl Check {
             }
             (LICTOR_GROUP, "ConsulDatacenter") => self.snapshot.datacenters.push(Arc::new(datacenter(object)?)),
             (_, kind) if Kind::of(&api_version, kind).is_some() => {
-                let resource = Resource::parse(&DynamicObject::deserialize(&object)?).filter(|it| !it.is_deleting);
+                let resource = Resource::parse(&typed::<DynamicObject>(&object)?).filter(|it| !it.is_deleting);
                 // As with `kubectl apply`, the last definition of an object wins.
                 self.resources.extend(resource.map(|it| ((it.kind, it.id()), (at, Arc::new(it)))));
             }
@@ -255,7 +255,7 @@ impl Finding {
 /// The datacenter as it is once it runs and has taken over from consul-k8s.
 fn datacenter(mut object: Value) -> Result<ConsulDatacenter, serde_json::Error> {
     object["status"] = json!({ "bootstrapped": true, "serverCa": "PEM" });
-    let mut datacenter = ConsulDatacenter::deserialize(&object)?;
+    let mut datacenter = typed::<ConsulDatacenter>(&object)?;
     datacenter.spec.config.mode = Some(Mode::Manage);
     Ok(datacenter)
 }
@@ -273,7 +273,7 @@ fn pod(mut template: Value) -> Result<Pod, serde_json::Error> {
         *volume = json!({ "name": volume["name"] });
     }
     quote_quantities(&mut template);
-    Pod::deserialize(&template)
+    typed::<Pod>(&template)
 }
 
 /// The API server accepts `cpu: 0.5`, and returns it as a string.

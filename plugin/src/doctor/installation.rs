@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PostParams};
 use kube::{Api, ResourceExt};
 use lictor_crds::policy::{CONSUL_GROUP, REVISION_ANNOTATION};
+use lictor_operator::shared::typed;
 use serde_json::{Value, json};
 
 use crate::checks::{Check, Outcome};
@@ -105,7 +106,7 @@ pub(super) async fn webhook(cluster: &Cluster) -> Result<Vec<Check>> {
         "metadata": { "generateName": "lictor-doctor-", "annotations": annotations },
         "spec": { "containers": [{ "name": "probe", "image": "probe" }] },
     });
-    let pod: Pod = serde_json::from_value(pod).map_err(Error::during("build the probe"))?;
+    let pod: Pod = typed(&pod).map_err(Error::during("build the probe"))?;
     let params = PostParams { dry_run: true, ..PostParams::default() };
     let created = Api::<Pod>::namespaced(cluster.client.clone(), "default").create(&params, &pod).await;
     Ok(vec![evaluate_probe(

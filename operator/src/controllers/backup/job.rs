@@ -17,6 +17,7 @@ use crate::k8s::cluster;
 use crate::k8s::container::{BINARY, USER_ID, confined};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
+use crate::k8s::json::typed;
 use crate::k8s::names::{FIELD_MANAGER, HTTPS_PORT, MANAGED_BY, Names};
 
 /// The label with the name of a pod's Job.
@@ -87,7 +88,7 @@ impl Jobs<'_> {
             return Ok(Progress::Waiting(problem));
         }
         let name = job["metadata"]["name"].as_str().unwrap_or_default();
-        let job = serde_json::from_value(job.clone()).map_err(kube::Error::SerdeError);
+        let job = typed(job).map_err(kube::Error::SerdeError);
         let job: Job = job.map_err(ApiError::of("build Job", name))?;
         self.api::<Job>().create(&PostParams::default(), &job).await.map_err(ApiError::of("create Job", name))?;
         Ok(Progress::Running(format!("Job {name} is starting")))

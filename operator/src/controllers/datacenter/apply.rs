@@ -12,6 +12,7 @@ use super::Pass;
 use super::build::{Desired, Object, RetainedSecret};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
+use crate::k8s::json::typed;
 use crate::k8s::names::FIELD_MANAGER;
 
 /// Field manager for the data of retained Secrets. It differs from the manager that applies, so applying such a
@@ -50,7 +51,7 @@ pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied,
             dns_address = applied.data["spec"]["clusterIP"].as_str().map(str::to_owned);
         }
     }
-    let stateful_set = serde_json::from_value(json!(put(pass, stateful_set).await?))
+    let stateful_set = typed(&json!(put(pass, stateful_set).await?))
         .map_err(|error| ApiError::of("decode StatefulSet", &stateful_set.name)(kube::Error::SerdeError(error)))?;
     Ok(Applied { stateful_set, dns_address, taken_alias })
 }

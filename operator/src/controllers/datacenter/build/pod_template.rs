@@ -1,5 +1,6 @@
 //! Merges `spec.servers.podTemplate` over the operator's pod template.
 
+use crate::k8s::json::typed;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde_json::{Value, json};
 
@@ -21,7 +22,7 @@ pub(super) fn merged(base: &PodTemplateSpec, patch: &Value) -> Result<PodTemplat
     let base = json!(base);
     let mut merged = base.clone();
     merge(&mut merged, patch, "");
-    let template: PodTemplateSpec = serde_json::from_value(merged.clone()).map_err(|error| error.to_string())?;
+    let template: PodTemplateSpec = typed(&merged).map_err(|error| error.to_string())?;
     if let Some(path) = unknown_field(&merged, &json!(template)) {
         return Err(format!("{} is not a field of a pod template", path.trim_start_matches('.')));
     }
