@@ -311,9 +311,12 @@ async fn apply_objects(
 ) -> Result<Flow, Error> {
     let Pass { context, datacenter, observed, .. } = pass;
     let size = match scaling {
-        _ if pass.is_stopped() => build::Size { servers: pass.size, pods: 0 },
-        scale::Step::RemovePod(ordinal) => build::Size { servers: *ordinal, pods: *ordinal },
-        _ => build::Size { servers: pass.size, pods: pass.size },
+        _ if pass.is_stopped() => {
+            let pods = recovery::starting_survivor(pass).map_or(build::Pods::First(0), build::Pods::Only);
+            build::Size { servers: pass.size, pods }
+        }
+        scale::Step::RemovePod(ordinal) => build::Size { servers: *ordinal, pods: build::Pods::First(*ordinal) },
+        _ => build::Size { servers: pass.size, pods: build::Pods::First(pass.size) },
     };
     let desired = build::build(datacenter, &context.settings, observed, keys, size)?;
     token_review::bind_servers(&context.client, &context.settings, &context.datacenters).await?;

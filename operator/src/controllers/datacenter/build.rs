@@ -58,8 +58,16 @@ pub(super) struct RetainedSecret {
 pub(super) struct Size {
     /// The members of the datacenter.
     pub servers: i32,
-    /// The pods that run: 0 during hibernation and recovery.
-    pub pods: i32,
+    pub pods: Pods,
+}
+
+/// The server pods that run.
+#[derive(Clone, Copy)]
+pub(super) enum Pods {
+    /// This many, from ordinal 0. Hibernation and most of a recovery run none.
+    First(i32),
+    /// The pod with this ordinal: the survivor of a recovery.
+    Only(i32),
 }
 
 impl Object {

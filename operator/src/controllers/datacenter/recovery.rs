@@ -1,12 +1,14 @@
 //! Recovers a lost quorum from one surviving server, when the spec confirms the status's challenge.
 //!
 //! ```text
-//! challenge ─confirmed and checked─> Stopping ─no pods─> Recovering ─the Job succeeded─> Rebuilding ─no other claims─> done
+//! challenge ─confirmed and checked─> Stopping ─no pods─> Recovering ─the Job succeeded─> Rebuilding ─> done
 //! ```
 //!
 //! Invariants
 //! - A phase acts only after it has been stored in the status.
 //! - No volume is deleted before the survivor has become the only voter.
+//! - Rebuilding deletes the other claims and starts the survivor alone. The empty servers start once it has a node: with local
+//!   volumes and at most one server per node, one of them could take the only node that the survivor can run on.
 //! - A challenge counts once, also if the attempt is refused or fails.
 
 use futures_util::future::join_all;
@@ -36,9 +38,16 @@ struct Survivor {
     last_entry: Option<(u64, u64)>,
 }
 
-/// Whether a recovery is in progress, so that no server may run.
+/// Whether a recovery is in progress, so that no server may run but the [`starting_survivor`].
 pub(super) fn is_active(datacenter: &ConsulDatacenter) -> bool {
     datacenter.status.as_ref().and_then(|status| status.recovery.as_ref()?.phase).is_some()
+}
+
+/// The ordinal of the survivor, once it is the only voter and until the recovery is done.
+pub(super) fn starting_survivor(pass: &Pass<'_>) -> Option<i32> {
+    let state = pass.datacenter.status.as_ref()?.recovery.as_ref()?;
+    let may_start = state.phase == Some(RecoveryPhase::Rebuilding) && !pass.datacenter.spec.hibernate;
+    (0..pass.size).find(|ordinal| may_start && pass.names.pod(*ordinal) == member(state))
 }
 
 /// Offers a challenge while the quorum is lost, or takes one step of a confirmed recovery. Stops while no server may run.
@@ -158,6 +167,10 @@ async fn rebuild(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Result<String, 
     }
     if !others.is_empty() {
         return Ok("deleting the volumes of the other servers".to_owned());
+    }
+    let node = pass.observed.pod(&member(state)).and_then(|pod| pod.spec.as_ref()?.node_name.as_ref());
+    if starting_survivor(pass).is_some() && node.is_none() {
+        return Ok(format!("waiting for pod {} to be scheduled", member(state)));
     }
     (state.phase, state.challenge, state.recovered_at) = (None, None, Some(whole_second(pass.now).to_string()));
     Ok(format!("recovered from {}; starting the servers", member(state)))

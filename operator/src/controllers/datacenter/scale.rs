@@ -67,7 +67,10 @@ pub(super) enum Step {
 ///
 /// A volume counts as a server, because its server may be a voter: after hibernation, or in a recreated datacenter.
 pub(super) fn size(datacenter: &ConsulDatacenter, observed: &Observed) -> i32 {
-    let (names, running) = (Names::of(datacenter), observed.replicas().min(ORDINALS_MAX));
+    // While a recovery runs the survivor alone, the replicas say nothing about the other ordinals.
+    let runs_survivor = observed.stateful_set.iter().flat_map(|set| &set.spec).any(|spec| spec.ordinals.is_some());
+    let (names, running) =
+        (Names::of(datacenter), if runs_survivor { 0 } else { observed.replicas().min(ORDINALS_MAX) });
     let counts = |claim: &PersistentVolumeClaim| {
         claim.metadata.deletion_timestamp.is_none() && (running == 0 || !is_leaving(claim))
     };

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{
-    StatefulSet, StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec, StatefulSetUpdateStrategy,
+    StatefulSet, StatefulSetOrdinals, StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec,
+    StatefulSetUpdateStrategy,
 };
 use k8s_openapi::api::core::v1::{
     ConfigMapVolumeSource, Container, ContainerPort, HTTPGetAction, KeyToPath, Lifecycle, LifecycleHandler,
@@ -19,6 +20,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use lictor_crds::datacenter::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy};
 
+use super::Pods;
 use super::config::{
     CONFIG_DIRECTORY, DATA_DIRECTORY, DNS_CONFIG_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY, SECRET_CONFIG_DIRECTORY,
     TLS_DIRECTORY, WAN_CONFIG_DIRECTORY,
@@ -44,7 +46,7 @@ const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi"
 pub(super) fn stateful_set(
     datacenter: &ConsulDatacenter,
     template: PodTemplateSpec,
-    replicas: i32,
+    pods: Pods,
     existing: Option<&StatefulSet>,
 ) -> StatefulSet {
     let names = Names::of(datacenter);
@@ -52,11 +54,16 @@ pub(super) fn stateful_set(
         DeletionPolicy::Retain => "Retain",
         DeletionPolicy::Delete => "Delete",
     };
+    let (replicas, ordinals) = match pods {
+        Pods::First(count) => (count, None),
+        Pods::Only(ordinal) => (1, Some(StatefulSetOrdinals { start: Some(ordinal) })),
+    };
     StatefulSet {
         metadata: owned_metadata(datacenter, names.server()),
         spec: Some(StatefulSetSpec {
             service_name: Some(names.server()),
             replicas: Some(replicas),
+            ordinals,
             pod_management_policy: Some("Parallel".to_owned()),
             update_strategy: Some(StatefulSetUpdateStrategy {
                 type_: Some("OnDelete".to_owned()),

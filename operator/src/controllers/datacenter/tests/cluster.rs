@@ -112,18 +112,20 @@ impl TestCluster {
         self.advance(TICK);
         let Some(mut set) = self.api.object(STATEFUL_SET) else { return };
         let replicas = set["spec"]["replicas"].as_i64().expect("replicas");
+        let start = set["spec"]["ordinals"]["start"].as_i64().unwrap_or_default();
+        let ordinals = start..start + replicas;
         let revision = digest(&set["spec"]["template"]);
         for ordinal in 0..7 {
             match self.api.object(&pod(ordinal)) {
-                Some(_) if ordinal >= replicas => self.api.lose(&pod(ordinal)),
-                None if ordinal < replicas => self.create_pod(&set, ordinal, &revision),
+                Some(_) if !ordinals.contains(&ordinal) => self.api.lose(&pod(ordinal)),
+                None if ordinals.contains(&ordinal) => self.create_pod(&set, ordinal, &revision),
                 _ => {}
             }
         }
         self.run_jobs();
         self.servers.tick();
         let (mut ready, mut updated) = (0, 0);
-        for ordinal in 0..replicas {
+        for ordinal in ordinals {
             let mut object = self.api.object(&pod(ordinal)).expect("created");
             let is_ready = self.servers().has_leader(ordinal);
             ready += i32::from(is_ready);
@@ -189,6 +191,7 @@ impl TestCluster {
         object["metadata"]["name"] = json!(format!("dc1-server-{ordinal}"));
         object["metadata"]["creationTimestamp"] = json!(whole_second(self.clock.now()).to_string());
         object["metadata"]["labels"]["controller-revision-hash"] = json!(revision);
+        object["spec"]["nodeName"] = json!(format!("n{ordinal}"));
         self.api.hold(&pod(ordinal), object);
     }
 

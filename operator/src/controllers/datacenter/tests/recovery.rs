@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::cluster::{TestCluster, claim};
+use super::cluster::{TestCluster, claim, pod};
 
 /// A datacenter that has lost these volumes, and offers a challenge.
 pub(super) async fn without_volumes(replicas: i32, lost: &[i64]) -> TestCluster {
@@ -46,6 +46,26 @@ async fn recovery_needs_the_current_challenge() {
     }
     let recovery = cluster.status()["recovery"].take();
     assert!(recovery["challenge"].is_string() && recovery["phase"].is_null(), "the old field counts again: {recovery}");
+}
+
+#[tokio::test]
+async fn empty_servers_start_only_after_the_survivor_has_a_node() {
+    for survivor in 0..3 {
+        let lost: Vec<i64> = (0..3).filter(|ordinal| *ordinal != survivor).collect();
+        let cluster = without_volumes(3, &lost).await;
+        let pods = || (0..3).filter(|ordinal| cluster.api.object(&pod(*ordinal)).is_some()).collect::<Vec<_>>();
+        confirm(&cluster, &format!("dc1-server-{survivor}"));
+        for _ in 0..12 {
+            cluster.step().await;
+            if pods() == [survivor] {
+                cluster.patch(&pod(survivor), json!({ "spec": { "nodeName": null } }));
+            }
+        }
+        assert_eq!((pods(), &cluster.status()["recovery"]["phase"]), (vec![survivor], &json!("Rebuilding")));
+        cluster.patch(&pod(survivor), json!({ "spec": { "nodeName": "n1" } }));
+        cluster.settle().await;
+        assert_eq!(pods(), [0, 1, 2]);
+    }
 }
 
 #[tokio::test]
