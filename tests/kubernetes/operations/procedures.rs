@@ -32,7 +32,10 @@ pub(crate) fn scale(fixture: &Fixture) -> Outcome {
 
 /// The size of the WAN and the LAN pool. The request fails unless every member responds.
 fn gossip_members(datacenter: Datacenter<'_>) -> Outcome<Value> {
-    let pools = datacenter.request("GET", "/v1/operator/keyring", "")?;
+    // The WAN pool keeps a stopped server for 3 s longer than the LAN pool (decision 0048), and a failing request takes 8 s.
+    // Its own failure detector would need 45 s.
+    let request = || datacenter.request("GET", "/v1/operator/keyring", "");
+    let pools = datacenter.0.eventually("a response from every member", seconds(15), request)?;
     Ok(pools.as_array().into_iter().flatten().map(|pool| pool["NumNodes"].clone()).collect())
 }
 
