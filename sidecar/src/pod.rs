@@ -3,6 +3,7 @@
 mod admin;
 pub(crate) mod certificate;
 mod client_agent;
+mod default_intention;
 mod drain;
 mod handover;
 mod listeners;

@@ -62,6 +62,13 @@ struct FakeState {
     signatures_to_refuse: usize,
     /// The protocol of every service; empty for TCP.
     protocol: String,
+    /// The roots before the last rotations.
+    old_roots: Vec<CaRoot>,
+    /// The number of logins so far. Each gets the token `token-NUMBER`.
+    logins: usize,
+    /// The tokens up to this number are unknown.
+    forgotten_logins: usize,
+    default_intention_allow: bool,
 }
 
 impl FakeState {
@@ -185,12 +192,48 @@ impl Servers {
 
     /// Rotates the root CA.
     pub(crate) fn rotate(&self) {
+        let old = CaRoot { active: false, ..self.roots().roots.remove(0) };
+        self.state.lock().old_roots.push(old);
         self.replace(|present| present.with_new_root(CaShape::default(), "dc1", self.clock.now(), &SystemRng));
     }
 
     /// Replaces the CA with one for another trust domain.
     pub(crate) fn change_domain(&self, domain: &TrustDomain) {
         self.replace(|_| MeshCa::create(domain.clone(), "dc1", self.clock.now(), &SystemRng));
+    }
+
+    pub(crate) fn trust_domain(&self) -> TrustDomain {
+        self.ca.lock().trust_domain().clone()
+    }
+
+    /// Grants a login its token.
+    pub(crate) fn log_in(&self) -> Credential {
+        let mut state = self.state.lock();
+        state.logins += 1;
+        Credential::new(format!("token-{}", state.logins))
+    }
+
+    pub(crate) fn logins(&self) -> usize {
+        self.state.lock().logins
+    }
+
+    /// Restores a backup with an empty catalog, and with or without the tokens of the logins so far.
+    pub(crate) fn restore(&self, has_tokens: bool) {
+        self.change(|state| {
+            state.nodes.clear();
+            state.checks.clear();
+            if !has_tokens {
+                state.forgotten_logins = state.logins;
+            }
+        });
+    }
+
+    pub(crate) fn set_default_intention(&self, allow: bool) {
+        self.state.lock().default_intention_allow = allow;
+    }
+
+    pub(crate) fn allows_by_default(&self) -> bool {
+        self.state.lock().default_intention_allow
     }
 
     /// Rotates the intermediate CA.
@@ -284,7 +327,11 @@ impl Servers {
                 Answer::DiscoveryChain(Some(ChainAnswer::Compiled(Box::new(chain))))
             }
             Query::ConfigEntry(_) => Answer::ConfigEntry(None),
-            Query::CaRoots => Answer::CaRoots(Some(self.roots())),
+            Query::CaRoots => {
+                let mut roots = self.roots();
+                roots.roots.extend(state.old_roots.iter().cloned());
+                Answer::CaRoots(Some(roots))
+            }
             other => return Err(ApiError::failed(format!("the fake does not support {other:?}"))),
         })
     }
@@ -325,15 +372,21 @@ impl Servers {
         })
     }
 
+    fn authenticate(&self, token: &Credential) -> Result<(), ApiError> {
+        let mut forgotten = (1..=self.state.lock().forgotten_logins).map(|it| Credential::new(format!("token-{it}")));
+        if forgotten.any(|it| it == *token) { Err(ApiError::acl_not_found()) } else { Ok(()) }
+    }
+
     fn reachable(&self) -> Result<(), ApiError> {
         if *self.away.borrow() { Err(ApiError::no_leader()) } else { Ok(()) }
     }
 }
 
 impl Datacenter for Servers {
-    fn write<'a>(&'a self, _: &'a Credential, command: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
+    fn write<'a>(&'a self, token: &'a Credential, command: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
         Box::pin(async move {
             self.reachable()?;
+            self.authenticate(token)?;
             self.change(|state| state.apply(command));
             Ok(Outcome { index: Index(*self.index.borrow()), effect: Effect::Applied })
         })
@@ -341,7 +394,7 @@ impl Datacenter for Servers {
 
     fn read<'a>(
         &'a self,
-        _: &'a Credential,
+        token: &'a Credential,
         query: Query,
         freshness: QueryOptions,
     ) -> Boxed<'a, Result<Read, ApiError>> {
@@ -357,13 +410,14 @@ impl Datacenter for Servers {
                     }
                 }
             }
+            self.authenticate(token)?;
             let index = Index(*self.index.borrow());
             let answer = self.respond(&query)?;
             Ok(Read { index, answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true })
         })
     }
 
-    fn operate<'a>(&'a self, _: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
+    fn operate<'a>(&'a self, token: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(async move {
             self.reachable()?;
             self.state.lock().operations.push(operation.clone());
@@ -379,7 +433,7 @@ impl Datacenter for Servers {
                     self.sign(&spiffe_id(request.service.as_str()), &request.csr).map(Report::Leaf)
                 }
                 Operation::Keepalive(_) => Ok(Report::Servers(Vec::new(), None)),
-                _ => Ok(Report::Done),
+                _ => self.authenticate(token).map(|()| Report::Done),
             }
         })
     }

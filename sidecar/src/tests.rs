@@ -8,3 +8,5 @@ mod pod;
 mod ports;
 #[cfg(test)]
 mod proxy;
+#[cfg(test)]
+mod restore;

@@ -331,12 +331,11 @@ async fn start(
                 clock,
                 rng,
             };
-            let agent = Arc::clone(&agent);
+            let (agent, forwarder) = (Arc::clone(&agent), Arc::clone(&forwarder));
             tasks.spawn(async move {
                 let chain = session.login_or_resume().await;
                 begin();
-                let datacenter = Arc::clone(&agent.datacenter);
-                session.keep(chain, datacenter, move || agent.tokens.agent(), |_| {}).await;
+                session.run((chain, None), forwarder, move || agent.tokens.agent(), |_| {}).await;
             });
         }
     }

@@ -87,7 +87,11 @@ impl QueryWatcher {
                         tokio::time::sleep(SPURIOUS_WAKE_DELAY).await;
                     }
                 }
-                Err(error) => self.back_off(what, &error, &mut failures).await,
+                Err(error) => {
+                    // The next response may come from a restored cluster, whose indexes are unrelated to this one.
+                    seen = Index(0);
+                    self.back_off(what, &error, &mut failures).await;
+                }
             }
         }
     }
@@ -139,6 +143,19 @@ mod tests {
 
     use super::*;
     use crate::testing::{FakeDatacenter, at};
+
+    #[tokio::test(start_paused = true)]
+    async fn result_after_an_outage_is_delivered_at_the_same_index() {
+        let datacenter = FakeDatacenter::answering(at(7, Answer::Intentions(Vec::new())));
+        datacenter.reads.lock().extend([Err(ApiError::no_leader()), at(7, Answer::CaRoots(None))]);
+        let token = Arc::new(ArcSwap::from_pointee(Credential::anonymous()));
+        let watcher = QueryWatcher { datacenter, token, rng: Arc::new(SeededRng::new(1)) };
+        let mut results = Vec::new();
+        let observe = |read: Read| results.push(read.answer);
+        let following = watcher.follow("intentions", Query::Intentions, Consistency::Default, observe);
+        assert!(tokio::time::timeout(WAIT * 4, following).await.is_err(), "the watch never returns");
+        assert_eq!(results, [Answer::Intentions(Vec::new()), Answer::CaRoots(None)]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn acl_filtered_result_is_delivered_again_at_same_index() {

@@ -23,9 +23,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use lictor_runtime::transport::{ALPN_RPC, Boxed, SharedTransport};
 use lictor_runtime::{PeerIdentity, Stream, Tasks};
 use lictor_types::error::ErrorKind;
-use lictor_types::rpc::{Request, Response};
+use lictor_types::rpc::{Operation, Request, RequestBody, Response};
 use lictor_types::{ApiError, encoding};
 use minicbor::Decode;
+use parking_lot::Mutex;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
@@ -37,6 +38,8 @@ use response::ResponseBody;
 
 /// Path of the gRPC method for requests.
 pub const METHOD: &str = "/lictor.Rpc/Call";
+/// The header of a keepalive's response that carries the server's `default_intention_policy`: `allow` or `deny`.
+const DEFAULT_INTENTION_HEADER: &str = "lictor-default-intention";
 /// Maximum request size: a large KV value plus overhead.
 pub const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum response size: a long list.
@@ -103,6 +106,12 @@ pub enum RpcError {
 }
 
 impl RpcError {
+    /// Whether the server aborted the TLS session. With TLS 1.3 that is how a client learns, at its first read, that
+    /// its certificate was rejected. HTTP/2 preserves only the message of that error.
+    pub(crate) fn is_tls_alert(&self) -> bool {
+        matches!(self, Self::Dial { reason, .. } | Self::Broken { reason, .. } if reason.contains("received fatal alert"))
+    }
+
     /// Whether the connection must not be used again.
     pub fn breaks_connection(&self) -> bool {
         !matches!(self, Self::Message { .. })
@@ -124,6 +133,7 @@ impl RpcError {
 pub struct RpcConnection {
     address: Arc<str>,
     channel: Channel,
+    default_intention_allow: Arc<Mutex<Option<bool>>>,
 }
 
 impl RpcConnection {
@@ -148,7 +158,7 @@ impl RpcConnection {
         let connected = tokio::time::timeout(DIAL_LIMIT, endpoint.connect_with_connector(connector)).await;
         let failed = |reason: String| RpcError::Dial { address: address.into(), reason };
         match connected {
-            Ok(Ok(channel)) => Ok(Self { address: shared, channel }),
+            Ok(Ok(channel)) => Ok(Self { address: shared, channel, default_intention_allow: Arc::default() }),
             Ok(Err(error)) => Err(failed(innermost(&error))),
             Err(_) => Err(failed(format!("dial {address}: timed out after {} ms", DIAL_LIMIT.as_millis()))),
         }
@@ -165,6 +175,11 @@ impl RpcConnection {
     /// Like [`Self::call`], for a message of the relay.
     pub(crate) async fn relay(&self, request: RelayRequest, limit: Duration) -> Result<RelayResponse, RpcError> {
         self.exchange(relay::METHOD, encoding::encode(&request), limit).await
+    }
+
+    /// What the server reported with its last keepalive response.
+    pub(crate) fn default_intention_allow(&self) -> Option<bool> {
+        *self.default_intention_allow.lock()
     }
 
     async fn exchange<R>(&self, method: &'static str, bytes: Vec<u8>, limit: Duration) -> Result<R, RpcError>
@@ -187,6 +202,9 @@ impl RpcConnection {
             let response = result.map_err(|status| self.failure(&status))?;
             if let Some(via) = response.metadata().get(relay::HEADER).and_then(|via| via.to_str().ok()) {
                 relay::mark(via.into());
+            }
+            if let Some(policy) = response.metadata().get(DEFAULT_INTENTION_HEADER) {
+                *self.default_intention_allow.lock() = Some(policy == "allow");
             }
             Ok(response.into_inner())
         };
@@ -222,6 +240,11 @@ pub fn innermost(error: &(dyn Error + 'static)) -> String {
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request from `peer`. The future is dropped if the client disconnects.
     fn handle(&self, peer: PeerIdentity, request: Request) -> Boxed<'_, Response>;
+
+    /// Whether calls that match no intention are allowed. Every keepalive's response reports it.
+    fn default_intention_allow(&self) -> Option<bool> {
+        None
+    }
 
     /// Handles one message of the relay through another datacenter.
     fn relay(&self, _peer: PeerIdentity, _request: RelayRequest) -> Boxed<'_, RelayResponse> {
@@ -289,11 +312,16 @@ async fn respond<H: Handler>(
         Ok(request) => request,
         Err(status) => return status.into_http(),
     };
+    let is_keepalive = matches!(request.body, RequestBody::Operate(Operation::Keepalive(_)));
     let (response, via) = relay::observe(in_span(call_span(&peer), handler.handle(peer, request))).await;
     let mut response = http::Response::new(tonic::body::Body::new(ResponseBody::new(response)));
     response.headers_mut().insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
     if let Some(via) = via.and_then(|via| via.parse().ok()) {
         response.headers_mut().insert(relay::HEADER, via);
+    }
+    if is_keepalive && let Some(allow) = handler.default_intention_allow() {
+        let policy = http::HeaderValue::from_static(if allow { "allow" } else { "deny" });
+        response.headers_mut().insert(DEFAULT_INTENTION_HEADER, policy);
     }
     response
 }

@@ -3,9 +3,11 @@
 //! Invariants
 //! - The private key is generated here and never leaves the machine. If it is persisted, only the agent can read the
 //!   file.
-//! - Renewal authenticates with the current certificate. The login credential is sent again only at startup or after
-//!   the certificate has expired.
+//! - Renewal authenticates with the current certificate. The login credential is sent again only at startup, after
+//!   the certificate has expired, or after the servers have rejected the certificate or the token.
 //! - Attempts are retried forever, with a capped exponential backoff.
+
+mod rejection;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,6 +27,7 @@ use zeroize::Zeroizing;
 
 use crate::datacenter::SharedDatacenter;
 use crate::login::{self, LoginError};
+use rejection::Origin;
 
 /// Maximum size of a login credential. A ServiceAccount token is 1 to 2 KB.
 const CREDENTIAL_BYTES_MAX: u64 = 64 * 1024;
@@ -69,6 +72,12 @@ enum AttemptError {
     /// The login request failed.
     #[error(transparent)]
     Login(#[from] LoginError),
+    /// The servers started empty in place of the client's cluster.
+    #[error(
+        "the servers hold a new, empty state, which this agent does not join: restore a backup, or restart the agent \
+         or its pod to join that state"
+    )]
+    EmptyCluster,
     /// The issued certificate is invalid.
     #[error("the issued agent certificate is invalid: {0}")]
     Unusable(#[from] MaterialError),
@@ -129,6 +138,11 @@ pub struct Granted {
 impl Session {
     /// Logs in, retrying until it succeeds.
     pub async fn login(&self) -> Granted {
+        self.login_to_cluster().await.0
+    }
+
+    /// Like [`Session::login`], and also returns the cluster's ID, for [`Session::run`].
+    pub async fn login_to_cluster(&self) -> (Granted, Option<String>) {
         let mut failures = 0;
         loop {
             if let Ok(granted) = self.try_next(&mut failures).await {
@@ -142,7 +156,7 @@ impl Session {
         let mut failures = 0;
         loop {
             let is_refused = match self.try_next(&mut failures).await {
-                Ok(granted) => return granted.chain,
+                Ok((granted, _)) => return granted.chain,
                 Err(error) => error.is_some_and(|error| error.is_final()),
             };
             if is_refused && let Some(chain) = self.persisted_certificate() {
@@ -155,17 +169,17 @@ impl Session {
     }
 
     /// Tries the next server in round-robin order, and backs off on failure. The error is `None` if no server is known.
-    async fn try_next(&self, failures: &mut u32) -> Result<Granted, Option<AttemptError>> {
+    async fn try_next(&self, failures: &mut u32) -> Result<(Granted, Option<String>), Option<AttemptError>> {
         let servers = (self.servers)();
         let Some(server) = servers.get(*failures as usize % servers.len().max(1)) else {
             tokio::time::sleep(NO_SERVER_INTERVAL).await;
             return Err(None);
         };
-        match self.attempt(server).await {
-            Ok(granted) => {
+        match self.attempt(server, None).await {
+            Ok((granted, cluster_id)) => {
                 tracing::info!(node = %self.node, server, datacenter = granted.grant.datacenter,
                     not_after = %shown(&granted.chain), "logged in");
-                Ok(granted)
+                Ok((granted, cluster_id))
             }
             Err(error) => {
                 tracing::warn!(node = %self.node, server, %error, attempt = *failures + 1, "login failed; retrying");
@@ -197,20 +211,42 @@ impl Session {
         relogged: impl Fn(Credential) + Send + Sync,
     ) {
         loop {
-            if self.until_renewal(&chain, &datacenter, &credential).await == Due::Renewal {
-                chain = self.renew(&chain, &datacenter, &credential, &relogged).await;
-            } else {
-                tracing::warn!(node = %self.node, "login token no longer exists on the servers; logging in again");
-                chain = self.login_again(&relogged).await;
-            }
-            tracing::info!(node = %self.node, not_after = %shown(&chain), "renewed the agent's certificate");
+            chain = self.next_certificate(&chain, &datacenter, &credential, &relogged).await;
         }
     }
 
-    async fn attempt(&self, server: &str) -> Result<Granted, AttemptError> {
+    /// Waits until `present` is due for renewal or the token is gone, and obtains its successor.
+    async fn next_certificate(
+        &self,
+        present: &KeyedChain,
+        datacenter: &SharedDatacenter,
+        credential: &(impl Fn() -> Credential + Sync),
+        relogged: &(impl Fn(Credential) + Sync),
+    ) -> KeyedChain {
+        let chain = if self.until_renewal(present, datacenter, credential).await == Due::Renewal {
+            self.renew(present, datacenter, credential, relogged).await
+        } else {
+            tracing::warn!(node = %self.node, "login token no longer exists on the servers; logging in again");
+            self.login_again(relogged).await
+        };
+        tracing::info!(node = %self.node, not_after = %shown(&chain), "renewed the agent's certificate");
+        chain
+    }
+
+    /// Logs in at `server`, unless it has replaced `origin` with an empty state. Also returns the cluster's ID.
+    async fn attempt(
+        &self,
+        server: &str,
+        origin: Option<&Origin<'_>>,
+    ) -> Result<(Granted, Option<String>), AttemptError> {
         let proof = read_login_credential(&self.proof)?;
-        let mut key_pem = None;
+        let (mut key_pem, mut cluster_id, mut is_empty) = (None, None, false);
         let build_request = |hello: &LoginHello| {
+            is_empty = origin.is_some_and(|origin| origin.is_replaced_by_empty_cluster(hello));
+            if is_empty {
+                return Err(AttemptError::EmptyCluster.to_string());
+            }
+            cluster_id.clone_from(&hello.cluster_id);
             let id = self.agent_id(&hello.trust_domain, &hello.datacenter)?;
             let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
             key_pem = Some(request.key_pem);
@@ -218,11 +254,12 @@ impl Session {
             let node_id = Some(self.node_id.clone());
             Ok(Login { proof, node, services, csr: request.csr_pem.into_bytes(), node_id })
         };
-        let grant = login::login(&*self.transport, server, build_request).await?;
+        let grant = login::login(&*self.transport, server, build_request).await;
+        let grant = grant.map_err(|error| if is_empty { AttemptError::EmptyCluster } else { error.into() })?;
         let key_pem =
             key_pem.ok_or_else(|| LoginError::Request("the server granted a login that was not requested".into()))?;
         let chain = self.take(&grant.chain_pem, &key_pem).await?;
-        Ok(Granted { trust_domain: grant.trust_domain.parse()?, grant, chain })
+        Ok((Granted { trust_domain: grant.trust_domain.parse()?, grant, chain }, cluster_id))
     }
 
     fn agent_id(&self, trust_domain: &str, datacenter: &str) -> Result<SpiffeId, String> {
@@ -342,7 +379,7 @@ async fn is_lost(datacenter: &SharedDatacenter, credential: &Credential) -> bool
 }
 
 /// Whether an error message means "ACL not found". Forwarded errors carry a prefix.
-fn is_not_found(text: &str) -> bool {
+pub(crate) fn is_not_found(text: &str) -> bool {
     text.ends_with(&ApiError::acl_not_found().text)
 }
 

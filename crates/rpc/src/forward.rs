@@ -35,6 +35,7 @@ use tokio::time::Instant;
 
 use crate::connection::{CONCURRENT_CALLS_MAX, RpcError};
 use crate::datacenter::{Datacenter, SharedDatacenter};
+use crate::enrollment::is_not_found;
 use crate::limits::blocking_limit::BlockingLimit;
 use crate::limits::token_bucket::{Exceeded, TokenBucket};
 use crate::request_ids::RequestIds;
@@ -58,6 +59,13 @@ const BLOCKING_QUERIES_MAX: usize = (CONCURRENT_CALLS_MAX - CONCURRENT_CALLS_MAX
 /// Prefix of every error that originates on a server.
 const PREFIX: &str = "rpc error making call: ";
 
+/// Which of a call's credentials a server did not know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    Token,
+    Certificate,
+}
+
 /// Forwards requests to servers, with retries and failover.
 pub struct Forwarder {
     pool: RpcPool,
@@ -72,6 +80,9 @@ pub struct Forwarder {
     members: watch::Sender<usize>,
     /// Whether the last keepalive was acknowledged. Initially true.
     is_reachable: watch::Sender<bool>,
+    /// The last rejection. The initial value is never read.
+    rejections: watch::Sender<Rejection>,
+    default_intention_allow: watch::Sender<Option<bool>>,
     leaving: AtomicBool,
     own: DatacenterRoute,
     others: Others,
@@ -123,6 +134,8 @@ impl Forwarder {
             reconnections: watch::channel(0).0,
             members: watch::channel(0).0,
             is_reachable: watch::channel(true).0,
+            rejections: watch::channel(Rejection::Token).0,
+            default_intention_allow: watch::channel(None).0,
             leaving: AtomicBool::new(false),
             own: DatacenterRoute::default(),
             others: Others::default(),
@@ -178,6 +191,31 @@ impl Forwarder {
     /// Returns the cluster size as last reported by the servers; 0 until then.
     pub fn members(&self) -> watch::Receiver<usize> {
         self.members.subscribe()
+    }
+
+    /// Reports a reconnection, and so starts a full anti-entropy sync, because the servers' state may have been replaced.
+    pub fn resync(&self) {
+        self.reconnections.send_modify(|count| *count += 1);
+    }
+
+    /// Returns whether the servers allow calls that match no intention, as of the last keepalive. It is `None` until
+    /// then, and with servers of 0.2.0 or older.
+    pub fn default_intention_allow(&self) -> watch::Receiver<Option<bool>> {
+        self.default_intention_allow.subscribe()
+    }
+
+    /// Returns a channel that changes at every later rejection.
+    pub(crate) fn rejections(&self) -> watch::Receiver<Rejection> {
+        self.rejections.subscribe()
+    }
+
+    fn record_rejection(&self, result: &Result<Response, RpcError>) {
+        let rejection = match result {
+            Ok(Response::Refused(error)) if is_not_found(&error.text) => Rejection::Token,
+            Err(error) if error.is_tls_alert() => Rejection::Certificate,
+            _ => return,
+        };
+        self.rejections.send_replace(rejection);
     }
 
     /// Returns the known servers, the preferred one first.
@@ -266,6 +304,7 @@ impl Forwarder {
             self.calls.increment();
             let call = self.pool.call(&address, request, limit);
             let result = if wait.is_zero() { self.watched(&address, SILENCE, call).await } else { call.await };
+            self.record_rejection(&result);
             let (error, from_server) = match result {
                 Ok(Response::Refused(error)) if error.may_retry() => (prefixed(error), true),
                 Ok(Response::Refused(error)) => return Err(prefixed(error)),

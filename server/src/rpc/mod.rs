@@ -122,6 +122,10 @@ impl Handler for RpcHandler {
         })
     }
 
+    fn default_intention_allow(&self) -> Option<bool> {
+        Some(self.0.settings.default_intention_allow)
+    }
+
     fn relay(&self, peer: PeerIdentity, request: RelayRequest) -> Boxed<'_, RelayResponse> {
         Box::pin(self.0.serve_relay(peer, request))
     }

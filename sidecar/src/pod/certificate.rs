@@ -4,7 +4,7 @@
 //! - The private key is generated locally and never leaves the process.
 //! - A new credential replaces the old one only if it is complete and has the expected SPIFFE ID.
 //! - Renewals are jittered over 35% to 65% of the lifetime, and over [`ROOT_SPREAD`] after a root rotation, to avoid a
-//!   thundering herd.
+//!   thundering herd. A certificate whose root is gone, as after a restore, is replaced at once: no peer accepts it.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -48,10 +48,19 @@ pub(crate) enum LeafError {
 /// The mesh CA roots; `None` until first fetched.
 pub(crate) type Roots = watch::Receiver<Option<Arc<CaRoots>>>;
 
-/// Watches the CA roots and publishes changes until cancelled.
-pub(crate) async fn watch_roots(watcher: QueryWatcher, publisher: watch::Sender<Option<Arc<CaRoots>>>) {
-    watcher
-        .follow("mesh roots", Query::CaRoots, Consistency::Default, |Read { answer, .. }| match answer {
+/// Watches the CA roots and publishes changes until cancelled. A restore raises the index of every query, and this one
+/// rarely changes otherwise, so `maybe_restored` is called at each new index.
+pub(crate) async fn watch_roots(
+    watcher: QueryWatcher,
+    publisher: watch::Sender<Option<Arc<CaRoots>>>,
+    maybe_restored: impl Fn(),
+) {
+    let mut last_index = None;
+    let observe = move |Read { answer, index, .. }| {
+        if last_index.replace(index).is_some_and(|last| last != index) {
+            maybe_restored();
+        }
+        match answer {
             Answer::CaRoots(Some(roots)) => {
                 publisher.send_if_modified(|current| {
                     // Writes to other tables also wake the query, so publish only actual changes.
@@ -64,8 +73,9 @@ pub(crate) async fn watch_roots(watcher: QueryWatcher, publisher: watch::Sender<
             }
             Answer::CaRoots(None) => tracing::info!("mesh CA is not initialized yet"),
             _ => tracing::error!("unexpected response to CA roots query"),
-        })
-        .await;
+        }
+    };
+    watcher.follow("mesh roots", Query::CaRoots, Consistency::Default, observe).await;
 }
 
 /// The renewal task for one service's leaf certificate.
@@ -143,6 +153,10 @@ impl Leaf {
                     self.trust(active, &roots);
                     if roots.active_root_id == root {
                         continue;
+                    }
+                    if roots.roots.iter().all(|it| it.id != root) {
+                        tracing::warn!(service = %self.service, "the leaf certificate's root is gone; replacing it");
+                        return;
                     }
                     let spread = self.watcher.rng.below(ROOT_SPREAD.as_millis() as u64);
                     moment = moment.min(now + Duration::from_millis(spread));
@@ -224,7 +238,7 @@ mod tests {
             roots,
             publisher,
         };
-        tasks.spawn(watch_roots(servers.watcher(), roots_publisher));
+        tasks.spawn(watch_roots(servers.watcher(), roots_publisher, || {}));
         tasks.spawn(leaf.run());
         credentials
     }
@@ -339,9 +353,11 @@ mod tests {
         next(&mut credentials, LIMIT).await;
         let domain = "99999999-2222-3333-4444-555555555555.consul".parse().unwrap();
         servers.change_domain(&domain);
-        next(&mut credentials, Duration::from_secs(1)).await;
-        let leaf = next(&mut credentials, ROOT_SPREAD + LIMIT).await;
-        assert_eq!(*leaf.id(), spiffe_id("web").in_domain(&domain));
+        let expected = spiffe_id("web").in_domain(&domain);
+        let replaced = async { while *next(&mut credentials, LIMIT).await.id() != expected {} };
+        tokio::time::timeout(Duration::from_millis(10), replaced)
+            .await
+            .expect("a leaf without a root is replaced at once");
         assert!(tasks.stop(LIMIT).await);
     }
 }

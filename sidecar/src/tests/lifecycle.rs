@@ -15,9 +15,11 @@ use lictor_rpc::{Datacenter, login};
 use lictor_runtime::transport::{ALPN_LOGIN, Accepted, Boxed};
 use lictor_runtime::{Clock, PeerIdentity, Resolver, Stream, SystemClock, SystemRng, Tasks, Transport};
 use lictor_types::rpc::{Login, LoginGrant, LoginHello, LoginReply, RelayedWrite, Request, RequestBody, Response};
-use lictor_types::{Action, ApiError, Credential, Operation, encoding};
+use lictor_types::{Action, ApiError, Operation, encoding};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::testing::{LIMIT, Servers, intention, trust_domain};
@@ -25,6 +27,8 @@ use crate::{ServiceSpec, Sidecar, SidecarSettings, StartError, UpstreamSpec};
 
 /// The only login credential that the fake accepts.
 const LOGIN_TOKEN: &str = "a join token";
+/// The ID of the cluster that replaces the first one.
+pub(super) const CLUSTER_ID: &str = "99999999-2222-3333-4444-555555555555";
 
 impl Handler for Servers {
     fn handle(&self, _: PeerIdentity, request: Request) -> Boxed<'_, Response> {
@@ -45,12 +49,21 @@ impl Handler for Servers {
             response.unwrap_or_else(Response::Refused)
         })
     }
+
+    fn default_intention_allow(&self) -> Option<bool> {
+        Some(self.allows_by_default())
+    }
 }
 
 /// The fake RPC listener.
 pub(super) struct FakeServer {
     address: String,
     ca_pem: String,
+    trust: Arc<RpcTrust>,
+    /// The owner of the open connections.
+    connections: Arc<Mutex<Tasks>>,
+    /// The number of login connections so far.
+    pub(super) hellos: watch::Receiver<usize>,
 }
 
 impl FakeServer {
@@ -59,45 +72,58 @@ impl FakeServer {
         let ca = ServerCa::create("dc1", "consul", now).unwrap();
         let own = ca.sign_server(&ServerCertificateRequest::new("dc1", "consul"), now).unwrap();
         let ca_pem = ca.certificate_pem().to_owned();
-        let trust = RpcTrust::new(Roots::from_pem(&ca_pem).unwrap(), "dc1", "consul").unwrap();
+        let trust = Arc::new(RpcTrust::new(Roots::from_pem(&ca_pem).unwrap(), "dc1", "consul").unwrap());
         trust.set_mesh_roots(trust_domain(), &servers.root_pem()).unwrap();
         let chain = KeyedChain::from_pem(&own.chain_pem, &own.key_pem).unwrap();
-        let material = RpcMaterial::new(Tls::new(Arc::new(SystemClock)), Arc::new(trust), Some(chain));
+        let material = RpcMaterial::new(Tls::new(Arc::new(SystemClock)), Arc::clone(&trust), Some(chain));
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let transport = TlsTransport::listening(any, material, Resolver::from_system(), tasks).await.unwrap();
         let address = transport.local_address().unwrap().to_string();
-        let (servers, owner) = (Arc::clone(servers), tasks.clone());
+        let (connections, (greeted, hellos)) = (Arc::new(Mutex::new(tasks.child())), watch::channel(0));
+        let (servers, owners) = (Arc::clone(servers), Arc::clone(&connections));
         tasks.spawn(async move {
             while let Ok(accepted) = transport.accept().await {
+                let (owner, greeted) = (owners.lock().clone(), greeted.clone());
                 let (servers, connection_owner) = (Arc::clone(&servers), owner.clone());
                 owner.spawn(async move {
                     let Accepted { protocol, stream, peer, valid_for, .. } = accepted;
                     if protocol == ALPN_LOGIN {
                         grant(&servers, stream).await;
+                        greeted.send_modify(|count| *count += 1);
                     } else {
                         connection::serve_connection(stream, peer, valid_for, servers, &connection_owner).await;
                     }
                 });
             }
         });
-        Self { address, ca_pem }
+        Self { address, ca_pem, trust, connections, hellos }
+    }
+
+    /// Closes all connections, and accepts only certificates of the current mesh CA from now on.
+    pub(super) async fn restart(&self, servers: &Servers, tasks: &Tasks) {
+        self.trust.set_mesh_roots(servers.trust_domain(), &servers.root_pem()).unwrap();
+        let open = std::mem::replace(&mut *self.connections.lock(), tasks.child());
+        assert!(open.stop(LIMIT).await);
     }
 }
 
 async fn grant(servers: &Servers, mut stream: Stream) {
-    let hello = LoginHello { trust_domain: trust_domain().to_string(), datacenter: "dc1".into(), cluster_id: None };
+    let (domain, cluster_id) = (servers.trust_domain(), Some(CLUSTER_ID.to_owned()));
+    // The first trust domain is that of a cluster whose ID is unknown.
+    let cluster_id = cluster_id.filter(|_| domain != trust_domain());
+    let hello = LoginHello { trust_domain: domain.to_string(), datacenter: "dc1".into(), cluster_id };
     login::write_frame(&mut stream, &hello).await.unwrap();
     let Ok(request) = login::read_frame::<Login, _>(&mut stream).await else { return };
     let reply = if request.proof == LOGIN_TOKEN {
-        let id = SpiffeId::client(&trust_domain(), "dc1", request.node.as_str()).unwrap();
+        let id = SpiffeId::client(&domain, "dc1", request.node.as_str()).unwrap();
         LoginReply::Granted(LoginGrant {
-            token: Credential::new("token"),
+            token: servers.log_in(),
             chain_pem: servers.sign(&id, &request.csr).unwrap().chain_pem,
             roots_pem: servers.root_pem(),
-            trust_domain: trust_domain().to_string(),
+            trust_domain: domain.to_string(),
             datacenter: "dc1".into(),
             servers: Vec::new(),
-            default_intention_allow: false,
+            default_intention_allow: servers.allows_by_default(),
         })
     } else {
         LoginReply::Refused(ApiError::permission_denied("invalid login credential"))
@@ -134,14 +160,14 @@ pub(super) fn parts() -> ClientDeps {
     ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver: Resolver::from_system() }
 }
 
-async fn start(settings: SidecarSettings) -> Sidecar {
+pub(super) async fn start(settings: SidecarSettings) -> Sidecar {
     let sidecar = Sidecar::start(settings, parts()).await.unwrap();
     timeout(LIMIT, sidecar.started()).await.expect("it starts in time").unwrap();
     sidecar
 }
 
 /// Starts an application that writes `hello` to each connection and closes it.
-async fn application(tasks: &Tasks) -> u16 {
+pub(super) async fn application(tasks: &Tasks) -> u16 {
     let listener = TcpListener::bind(any_port()).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tasks.spawn(async move {
@@ -153,7 +179,7 @@ async fn application(tasks: &Tasks) -> u16 {
     port
 }
 
-async fn call(address: SocketAddr) -> std::io::Result<String> {
+pub(super) async fn call(address: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     let mut response = String::new();
     timeout(LIMIT, stream.read_to_string(&mut response)).await.expect("a call ends")?;
@@ -223,7 +249,7 @@ async fn rejected_login_is_reported_refuses_connections_and_stops() {
 async fn untrusted_server_receives_no_login_credential() {
     let (servers, tasks) = (Servers::new(), Tasks::new());
     let (server, other) = (FakeServer::open(&servers, &tasks).await, FakeServer::open(&servers, &tasks).await);
-    let wrong = FakeServer { address: server.address, ca_pem: other.ca_pem };
+    let wrong = FakeServer { ca_pem: other.ca_pem, ..server };
     let web = Sidecar::start(settings(&wrong, "web", 1), parts()).await.unwrap();
     let started = timeout(Duration::from_millis(500), web.started()).await;
     assert!(started.is_err(), "it does not start");

@@ -108,7 +108,7 @@ async fn datadog_2023_calls_are_carried_for_24_hours_without_servers() {
         servers.set_instances("web", &[web.address.to_string()]);
         web.follow(plans(&servers), &tasks);
         let (roots_publisher, roots) = watch::channel(None);
-        tasks.spawn(watch_roots(servers.watcher(), roots_publisher));
+        tasks.spawn(watch_roots(servers.watcher(), roots_publisher, || {}));
         for (service, publisher) in [("web", web.credentials), ("api", publisher)] {
             let watcher = QueryWatcher { rng: Arc::new(Latest), ..servers.watcher() };
             let (id, service) = (spiffe_id(service), service.parse().unwrap());

@@ -91,6 +91,8 @@ pub(super) async fn run(watcher: QueryWatcher, table: watch::Sender<Table>, coun
                 }
                 sleep(retry_pause(failures, &*watcher.rng)).await;
                 failures = failures.saturating_add(1);
+                // The next response may come from a restored cluster, whose indexes are unrelated to this one.
+                seen = None;
                 continue;
             }
         };

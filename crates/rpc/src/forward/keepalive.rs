@@ -128,8 +128,12 @@ impl Forwarder {
         let request = Request::new(credential.clone(), body);
         let begun = Instant::now();
         let result = self.watched(address, KEEPALIVE_SILENCE, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
+        self.record_rejection(&result);
         if matches!(result, Ok(Response::Report(_))) {
             self.pool.set_pace(address, begun.elapsed());
+            if let allow @ Some(_) = self.pool.default_intention_allow(address) {
+                self.default_intention_allow.send_if_modified(|current| std::mem::replace(current, allow) != allow);
+            }
         }
         let problem = match result {
             Ok(Response::Report(Report::Servers(servers, members))) => {

@@ -188,6 +188,12 @@ impl RpcPool {
         }
     }
 
+    /// What the server at `address` reported with its last keepalive response.
+    pub(super) fn default_intention_allow(&self, address: &str) -> Option<bool> {
+        let slot = self.slots.lock().get(address).map(|slot| Arc::clone(&slot.connection))?;
+        slot.lock().open.as_ref()?.default_intention_allow()
+    }
+
     fn slot(&self, address: &str, now: Instant) -> Arc<Mutex<Connection>> {
         let mut slots = self.slots.lock();
         slots.retain(|other, slot| other == address || now.duration_since(slot.last_used) < IDLE_LIMIT);

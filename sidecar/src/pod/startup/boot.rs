@@ -23,6 +23,7 @@ use super::{Member, Ports, Shared};
 use crate::pod::admin::Step;
 use crate::pod::certificate::{Leaf, watch_roots};
 use crate::pod::client_agent::{self, AgentError};
+use crate::pod::default_intention::Plans;
 use crate::pod::port_health::ListeningPorts;
 use crate::pod::register::Registrations;
 use crate::transparent::Transparent;
@@ -57,7 +58,8 @@ impl Shared {
 
     async fn try_boot(self: &Arc<Self>, ports: Ports) -> Result<(), BootError> {
         let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent } = ports;
-        let (session, granted) = self.login(Arc::clone(&transport), material).await;
+        let session = self.session(Arc::clone(&transport), material);
+        let (granted, cluster_id) = session.login_to_cluster().await;
         let (trust_domain, workers) = (granted.trust_domain.clone(), &self.pod.workers);
         let default_allow = granted.grant.default_intention_allow;
 
@@ -66,9 +68,9 @@ impl Shared {
         listeners::open(&member.agent, None, &self.agent_tasks).await.map_err(AgentError::Listeners)?;
         let (present, relogged, agent) =
             (Arc::clone(&watcher.token), Arc::clone(&watcher.token), Arc::clone(&member.agent));
-        self.upkeep_tasks.spawn(session.keep(
-            granted.chain,
-            Arc::clone(&watcher.datacenter),
+        self.upkeep_tasks.spawn(session.run(
+            (granted.chain, cluster_id),
+            Arc::clone(&member.forwarder),
             move || lictor_types::Credential::clone(&present.load()),
             move |token| {
                 agent.tokens.set_all(&token);
@@ -80,9 +82,14 @@ impl Shared {
         let identity = |service: &str, datacenter: Option<&str>| {
             SpiffeId::service(&trust_domain, datacenter.unwrap_or(&self.settings.datacenter), service)
         };
-        self.renew_certificates(&watcher, publishers, &identity)?;
+        self.renew_certificates(member, publishers, &identity)?;
         let datacenter = self.settings.datacenter.clone();
-        let plans: Arc<dyn PlanSource> = Arc::new(PlanWatcher { queries: watcher.clone(), datacenter, default_allow });
+        let plans = Arc::new(Plans {
+            watcher: PlanWatcher { queries: watcher.clone(), datacenter, default_allow },
+            reported: member.forwarder.default_intention_allow(),
+        });
+        self.upkeep_tasks.spawn(Arc::clone(&plans).configure(Arc::clone(&member.agent)));
+        let plans: Arc<dyn PlanSource> = plans;
         let listening = member.registrations.lists_sockets.then(|| ListeningPorts::new(self.application.clone()));
         let inbounds = self.watch_intentions(&plans, &credentials, transparent.as_ref(), listening.as_ref());
         if let Some(transparent) = &transparent {
@@ -127,8 +134,8 @@ impl Shared {
         Ok(())
     }
 
-    async fn login(&self, transport: SharedTransport, material: Arc<RpcMaterial>) -> (Session, Granted) {
-        let session = Session {
+    fn session(&self, transport: SharedTransport, material: Arc<RpcMaterial>) -> Session {
+        Session {
             transport,
             material,
             servers: Box::new({
@@ -143,9 +150,7 @@ impl Shared {
             services: self.settings.services.iter().map(|service| service.name.clone()).collect(),
             clock: Arc::clone(&self.deps.clock),
             rng: Arc::clone(&self.deps.rng),
-        };
-        let granted = session.login().await;
-        (session, granted)
+        }
     }
 
     /// Becomes a member of the datacenter.
@@ -176,12 +181,13 @@ impl Shared {
 
     fn renew_certificates(
         &self,
-        watcher: &QueryWatcher,
+        Member { watcher, forwarder, .. }: &Member,
         publishers: Vec<CredentialsPublisher>,
         identity: &impl Fn(&str, Option<&str>) -> Result<SpiffeId, SpiffeError>,
     ) -> Result<(), SpiffeError> {
         let (publisher, roots) = watch::channel(None);
-        self.upkeep_tasks.spawn(watch_roots(watcher.clone(), publisher));
+        let forwarder = Arc::clone(forwarder);
+        self.upkeep_tasks.spawn(watch_roots(watcher.clone(), publisher, move || forwarder.resync()));
         for (service, publisher) in self.settings.services.iter().zip(publishers) {
             let leaf = Leaf {
                 service: service.name.clone(),

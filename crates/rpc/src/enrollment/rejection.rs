@@ -1,0 +1,137 @@
+//! Logs a client in again when the servers reject its token or its certificate, as they do after a restore.
+//!
+//! Invariants
+//! - A rejection is only a hint: the token may be an application's, and one server may still be starting. The session
+//!   verifies it before it logs in.
+//! - While its certificate is valid, a client never logs in to a cluster that started empty in place of its own. That
+//!   cluster's roots, intentions and catalog would replace the ones that the client still works with.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_identity::{KeyedChain, peer_spiffe_id};
+use lictor_runtime::Backoff;
+use lictor_types::Credential;
+use lictor_types::rpc::{LoginHello, Operation};
+use tokio::time::{sleep, timeout};
+
+use super::{Granted, RETRY, SIGN_LIMIT, Session, is_not_found, shown};
+use crate::datacenter::{Datacenter, SharedDatacenter};
+use crate::forward::{Forwarder, Rejection, retry_spread};
+
+/// The delay after a login or a false alarm, in which calls with the previous credentials end.
+const SETTLE: Duration = Duration::from_secs(1);
+/// How long the other servers have to accept a certificate that one has rejected.
+const FAILOVER_LIMIT: Duration = Duration::from_secs(1);
+/// The longest backoff in a small cluster. It is short because the client's services are out of the catalog meanwhile.
+const RETRY_LONGEST: Duration = Duration::from_secs(3);
+
+/// The state that a client belongs to.
+pub(super) struct Origin<'a> {
+    trust_domain: String,
+    cluster_id: Option<&'a str>,
+}
+
+impl Origin<'_> {
+    /// Whether `hello` comes from another cluster that has made a mesh CA of its own. A trust domain is named after the
+    /// cluster that made it, so a restored state or a primary's has another cluster's.
+    pub(super) fn is_replaced_by_empty_cluster(&self, hello: &LoginHello) -> bool {
+        let Some(cluster) = hello.cluster_id.as_deref() else { return false };
+        hello.trust_domain != self.trust_domain
+            && self.cluster_id != Some(cluster)
+            && hello.trust_domain.strip_suffix(".consul") == Some(cluster)
+    }
+}
+
+impl Session {
+    /// Like [`Session::keep`], and logs in again as soon as the servers reject a call of `forwarder`. `cluster_id` is
+    /// from [`Session::login_to_cluster`], if known.
+    pub async fn run(
+        self,
+        (mut chain, mut cluster_id): (KeyedChain, Option<String>),
+        forwarder: Arc<Forwarder>,
+        credential: impl Fn() -> Credential + Send + Sync,
+        relogged: impl Fn(Credential) + Send + Sync,
+    ) {
+        let datacenter = Arc::clone(&forwarder) as SharedDatacenter;
+        loop {
+            let trust_domain = peer_spiffe_id(chain.certificates()).map(|id| id.trust_domain().to_string());
+            let origin = Origin { trust_domain: trust_domain.unwrap_or_default(), cluster_id: cluster_id.as_deref() };
+            (chain, cluster_id) = tokio::select! {
+                next = self.next_certificate(&chain, &datacenter, &credential, &relogged) => (next, cluster_id.clone()),
+                (granted, cluster_id) = self.login_after_rejection(&forwarder, &origin, &credential) => {
+                    relogged(granted.grant.token);
+                    (granted.chain, cluster_id)
+                }
+            };
+        }
+    }
+
+    /// Makes one attempt per verified rejection, because the servers may accept the old credentials again.
+    async fn login_after_rejection(
+        &self,
+        forwarder: &Forwarder,
+        origin: &Origin<'_>,
+        credential: &(impl Fn() -> Credential + Sync),
+    ) -> (Granted, Option<String>) {
+        sleep(SETTLE).await;
+        let (mut rejections, mut failures) = (forwarder.rejections(), 0_u32);
+        loop {
+            // Cannot fail: `forwarder` holds the sender.
+            let _ = rejections.changed().await;
+            let hint = *rejections.borrow_and_update();
+            let Some(rejection) = self.verify(forwarder, hint, &credential()).await else {
+                sleep(SETTLE).await;
+                continue;
+            };
+            let servers = (self.servers)();
+            let Some(server) = servers.get(failures as usize % servers.len().max(1)) else { continue };
+            // Servers that reject only the token have accepted the certificate, so they are the client's own.
+            match self.attempt(server, (rejection == Rejection::Certificate).then_some(origin)).await {
+                Ok((granted, cluster_id)) => {
+                    tracing::info!(node = %self.node, server, ?rejection, not_after = %shown(&granted.chain),
+                        "logged in again after a rejection");
+                    return (granted, cluster_id);
+                }
+                Err(error) => tracing::warn!(node = %self.node, server, ?rejection, %error, "login failed; retrying"),
+            }
+            let longest = RETRY_LONGEST.max(retry_spread(*forwarder.members().borrow()));
+            sleep(Backoff { longest, ..RETRY }.after(failures, &*self.rng)).await;
+            failures = failures.saturating_add(1);
+        }
+    }
+
+    /// What the servers reject of this session's own credentials, if anything.
+    async fn verify(&self, forwarder: &Forwarder, hint: Rejection, credential: &Credential) -> Option<Rejection> {
+        let limit = match hint {
+            Rejection::Token if !self.watches_token => return None,
+            Rejection::Token => SIGN_LIMIT,
+            Rejection::Certificate => FAILOVER_LIMIT,
+        };
+        match timeout(limit, forwarder.operate(credential, Operation::Authorize(Vec::new()))).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(error)) if !error.may_retry() => {
+                (self.watches_token && is_not_found(&error.text)).then_some(Rejection::Token)
+            }
+            Ok(Err(_)) | Err(_) => Some(hint).filter(|hint| *hint == Rejection::Certificate),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_cluster_with_its_own_mesh_ca_is_empty() {
+        // The client logged in to the cluster `b` while that held a backup of `a`.
+        let origin = Origin { trust_domain: "a.consul".into(), cluster_id: Some("b") };
+        for (domain, cluster, is_empty) in
+            [("c", "c", true), ("a", "c", false), ("d", "c", false), ("b", "b", false), ("a", "a", false)]
+        {
+            let (trust_domain, cluster_id) = (format!("{domain}.consul"), Some(cluster.into()));
+            let hello = LoginHello { trust_domain, datacenter: "dc1".into(), cluster_id };
+            assert_eq!(origin.is_replaced_by_empty_cluster(&hello), is_empty, "{hello:?}");
+        }
+    }
+}

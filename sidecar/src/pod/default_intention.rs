@@ -1,0 +1,72 @@
+//! Follows the servers' decision for calls that match no intention.
+
+use std::sync::Arc;
+
+use lictor_agent_core::Agent;
+use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_config::Config;
+use lictor_proxy::PlanSource;
+use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_runtime::transport::Boxed;
+use lictor_types::service::Upstream;
+use lictor_types::{NodeService, ServiceName};
+use tokio::sync::watch;
+
+/// Plans whose default follows the servers.
+pub(crate) struct Plans {
+    /// Its default is the login's, which holds until a keepalive reports one.
+    pub(crate) watcher: PlanWatcher,
+    pub(crate) reported: watch::Receiver<Option<bool>>,
+}
+
+impl Plans {
+    /// Applies the default to the agent's HTTP API, which authorizes calls too. Runs until dropped.
+    pub(crate) async fn configure(self: Arc<Self>, agent: Arc<Agent>) {
+        let mut reported = self.reported.clone();
+        loop {
+            let default_intention_allow = reported.borrow_and_update().unwrap_or(self.watcher.default_allow);
+            if agent.config.load().default_intention_allow != default_intention_allow {
+                tracing::info!(allow = default_intention_allow, "applying the servers' default intention policy");
+                agent.config.rcu(|config| Config { default_intention_allow, ..Config::clone(config) });
+            }
+            if reported.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+impl PlanSource for Plans {
+    fn inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(InboundPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let (latest, mut plans) = watch::channel(None);
+            let mut store = |plan: InboundPlan| drop(latest.send_replace(Some(plan)));
+            let mut watching = std::pin::pin!(self.watcher.inbound(service, proxy, &mut store));
+            let mut reported = self.reported.clone();
+            loop {
+                tokio::select! {
+                    () = &mut watching => return,
+                    Ok(()) = plans.changed() => {}
+                    Ok(()) = reported.changed() => {}
+                }
+                let Some(plan) = plans.borrow_and_update().clone() else { continue };
+                let default_allow = reported.borrow_and_update().unwrap_or(plan.default_allow);
+                publish(InboundPlan { default_allow, ..plan });
+            }
+        })
+    }
+
+    fn upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(self.watcher.upstream(proxy, upstream, publish))
+    }
+}
