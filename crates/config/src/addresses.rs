@@ -12,7 +12,7 @@ use crate::{Addresses, Host, Ports, Sockets, UnixSockets, join};
 pub(crate) fn ports(keys: &mut Keys<'_>, server: bool, dev: bool) -> Ports {
     let port = |name: &str, default: Option<u16>| match keys.get(&format!("ports.{name}")).and_then(Value::as_i64) {
         None => default,
-        // As in Consul, both 0 and -1 disable a port.
+        // As in Consul, 0 and negative numbers disable a port.
         Some(port) => u16::try_from(port).ok().filter(|port| *port != 0),
     };
     let (http, https, dns) = (port("http", Some(8500)), port("https", None), port("dns", Some(8600)));
@@ -88,7 +88,7 @@ pub(crate) fn addresses(keys: &mut Keys<'_>, dev: bool, ports: &Ports, host: &Ho
         keys.invalid(problem);
     }
     let advertise = advertised(keys, bind, host)?;
-    let advertise_wan = address(keys, "advertise_addr_wan", host).unwrap_or(advertise);
+    let advertise_wan = advertised_address(keys, "advertise_addr_wan", host).unwrap_or(advertise);
     if advertise_wan.is_unspecified() {
         keys.invalid("Advertise WAN address cannot be 0.0.0.0, :: or [::]".into());
     }
@@ -115,7 +115,7 @@ fn tagged(keys: &mut Keys<'_>, lan: IpAddr, wan: IpAddr, host: &Host) -> BTreeMa
         tagged.insert(purpose.to_owned(), plain.to_string());
         for (family, is_of_it) in [("ipv4", IpAddr::is_ipv4 as fn(&IpAddr) -> bool), ("ipv6", IpAddr::is_ipv6)] {
             let key = format!("{key}_{family}");
-            let Some(address) = address(keys, &key, host).or(Some(plain).filter(is_of_it)) else { continue };
+            let Some(address) = advertised_address(keys, &key, host).or(Some(plain).filter(is_of_it)) else { continue };
             if !is_of_it(&address) {
                 keys.invalid(format!("{key} must be an {family} address"));
             }
@@ -125,10 +125,21 @@ fn tagged(keys: &mut Keys<'_>, lan: IpAddr, wan: IpAddr, host: &Host) -> BTreeMa
     tagged
 }
 
-/// Returns the IP address at `key`, if set.
+/// Returns the IP address to bind at `key`, if set.
 pub(crate) fn address(keys: &mut Keys<'_>, key: &str, host: &Host) -> Option<IpAddr> {
     let text = keys.text(key)?;
     let text = rendered(keys, key, text, host);
+    parsed_address(keys, key, &text)
+}
+
+/// Returns the IP address to advertise at `key`, if it is set and matches an address.
+fn advertised_address(keys: &mut Keys<'_>, key: &str, host: &Host) -> Option<IpAddr> {
+    let text = keys.text(key)?;
+    let text = rendered_if_any(keys, key, text, host)?;
+    parsed_address(keys, key, &text)
+}
+
+fn parsed_address(keys: &mut Keys<'_>, key: &str, text: &str) -> Option<IpAddr> {
     let parsed = text.parse();
     if parsed.is_err() {
         keys.invalid(format!("{key} {text:?} must be an IP address"));
@@ -171,8 +182,9 @@ fn id_in(text: &str, name: &str) -> Option<u32> {
 }
 
 fn advertised(keys: &mut Keys<'_>, bind: IpAddr, host: &Host) -> Option<IpAddr> {
-    if let Some(text) = keys.text("advertise_addr") {
-        let text = rendered(keys, "advertise_addr", text, host);
+    if let Some(text) = keys.text("advertise_addr")
+        && let Some(text) = rendered_if_any(keys, "advertise_addr", text, host)
+    {
         let address = one_address(keys, "advertise_addr", &text)?;
         if address.is_unspecified() {
             keys.invalid("Advertise address cannot be 0.0.0.0, :: or [::]".into());
@@ -196,15 +208,25 @@ fn advertised(keys: &mut Keys<'_>, bind: IpAddr, host: &Host) -> Option<IpAddr> 
     None
 }
 
-/// Renders the go-sockaddr templates in `text`. On failure, reports the error and returns `text` unchanged.
-pub(crate) fn rendered(keys: &mut Keys<'_>, key: &str, text: String, host: &Host) -> String {
-    match host.render(&text) {
-        Ok(rendered) => rendered,
-        Err(problem) => {
-            keys.invalid(format!("{key}: {problem}"));
-            text
-        }
+/// Renders the go-sockaddr templates in `text`. On failure, reports the error and returns `text` unchanged. No match is
+/// a failure, so that the agent never binds an unintended address.
+fn rendered(keys: &mut Keys<'_>, key: &str, text: String, host: &Host) -> String {
+    let problem = match host.render(&text) {
+        Ok(rendered) if rendered.is_empty() => format!("{text}: this machine has no such address"),
+        Ok(rendered) => return rendered,
+        Err(problem) => problem,
+    };
+    keys.invalid(format!("{key}: {problem}"));
+    text
+}
+
+/// Like [`rendered`], but a template that matches no address is skipped with a warning.
+fn rendered_if_any(keys: &mut Keys<'_>, key: &str, text: String, host: &Host) -> Option<String> {
+    if host.render(&text).is_ok_and(|rendered| rendered.is_empty()) {
+        keys.warnings.push(format!("{key}: {text} is skipped: this machine has no such address"));
+        return None;
     }
+    Some(rendered(keys, key, text, host))
 }
 
 /// Renders the templates in a list. An entry that yields several addresses becomes several entries.
@@ -213,7 +235,7 @@ pub(crate) fn rendered_texts(keys: &mut Keys<'_>, key: &str, host: &Host) -> Vec
     for text in keys.texts(key) {
         if text.contains("{{") {
             // Skip entries that failed to render; their errors are already reported.
-            let rendered = rendered(keys, key, text, host);
+            let rendered = rendered_if_any(keys, key, text, host).unwrap_or_default();
             texts.extend(rendered.split_whitespace().filter(|_| !rendered.contains("{{")).map(str::to_owned));
         } else {
             texts.push(text);

@@ -138,7 +138,7 @@ fn session_ttl_min(keys: &mut Keys<'_>) -> Duration {
 
 fn raft(keys: &mut Keys<'_>) -> RaftLog {
     let usual = RaftLog::default();
-    let snapshot_threshold = keys.count("raft_snapshot_threshold").unwrap_or(usual.snapshot_threshold);
+    let snapshot_threshold = keys.count_unless_negative("raft_snapshot_threshold").unwrap_or(usual.snapshot_threshold);
     if snapshot_threshold < SNAPSHOT_ENTRIES_MIN {
         keys.invalid(format!("raft_snapshot_threshold must be at least {SNAPSHOT_ENTRIES_MIN} entries"));
     }
@@ -150,7 +150,7 @@ fn raft(keys: &mut Keys<'_>) -> RaftLog {
             [interval, SNAPSHOT_INTERVAL_MIN, SNAPSHOT_INTERVAL_MAX].map(lictor_types::duration::format);
         keys.invalid(format!("raft_snapshot_interval {shown} must be between {from} and {to}"));
     }
-    let trailing_logs = keys.count("raft_trailing_logs").unwrap_or(usual.trailing_logs);
+    let trailing_logs = keys.count_unless_negative("raft_trailing_logs").unwrap_or(usual.trailing_logs);
     RaftLog { snapshot_threshold, trailing_logs, snapshot_interval }
 }
 
@@ -255,6 +255,6 @@ fn join_config(keys: &mut Keys<'_>, server_port: u16, host: &Host) -> Join {
         servers,
         retry_join,
         retry_interval: keys.duration("retry_interval").unwrap_or(Duration::from_secs(30)),
-        retry_max: keys.count("retry_max").unwrap_or(0),
+        retry_max: keys.limit("retry_max").unwrap_or(0),
     }
 }

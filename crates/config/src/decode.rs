@@ -204,11 +204,17 @@ impl<'de> Deserializer<'de> for Loose {
 
     plain! {
         deserialize_any deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_u8
-        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32 deserialize_char deserialize_bytes
+        deserialize_u32 deserialize_u64 deserialize_f32 deserialize_char deserialize_bytes
         deserialize_byte_buf deserialize_unit deserialize_identifier deserialize_ignored_any
     }
     zero_if_null!("" => deserialize_str deserialize_string);
     zero_if_null!(0.0 => deserialize_f64);
+
+    /// Every `u16` is a port. Frameworks send -1 for an application without one, which is 0 here.
+    fn deserialize_u16<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        let is_negative = self.value.as_i64().is_some_and(i64::is_negative);
+        Ok(if is_negative { Value::from(0) } else { self.value }.deserialize_u16(visitor)?)
+    }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }

@@ -153,7 +153,7 @@ pub(crate) fn gossip(
         rejoin_after_leave: keys.flag("rejoin_after_leave").unwrap_or(false),
         retry_join_wan,
         retry_interval_wan: keys.duration("retry_interval_wan").unwrap_or(Duration::from_secs(30)),
-        retry_max_wan: keys.count("retry_max_wan").unwrap_or(0),
+        retry_max_wan: keys.limit("retry_max_wan").unwrap_or(0),
     }
 }
 
@@ -192,7 +192,7 @@ fn timing(keys: &mut Keys<'_>, pool: &str, reconnect: &str, default: Timing) -> 
     };
     let count = |keys: &mut Keys<'_>, name: &str, default: u32| {
         let key = format!("{pool}.{name}");
-        match keys.count(&key) {
+        match keys.count_unless_negative(&key) {
             Some(number @ (0 | 101..)) => {
                 keys.invalid(format!("{key} must be from 1 to 100, not {number}"));
                 default

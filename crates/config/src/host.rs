@@ -46,7 +46,7 @@ impl Host {
     /// Renders the go-sockaddr templates in `text`.
     ///
     /// # Errors
-    /// A template is unsupported or matches no address.
+    /// A template is malformed or unsupported.
     pub(crate) fn render(&self, text: &str) -> Result<String, String> {
         template::render(text, &self.addresses)
     }
@@ -190,11 +190,8 @@ mod tests {
         let config = config.unwrap();
         assert_eq!(config.join.retry_join, ["10.1.2.3", "10.1.2.4", "10.1.2.3:8302", "s"]);
         assert_eq!(config.dns.recursors, ["10.1.2.3:53".parse().unwrap(), "8.8.8.8:53".parse().unwrap()]);
-        let problem = load("retry_join = [\"{{ GetInterfaceIP `eth9` }}\"]").unwrap_err().to_string();
-        assert!(
-            problem.contains("retry_join: {{ GetInterfaceIP `eth9` }}: this machine has no such address"),
-            "{problem}"
-        );
+        let problem = load("retry_join = [\"{{ GetInterfaceIP }}\"]").unwrap_err().to_string();
+        assert!(problem.contains("retry_join: {{ GetInterfaceIP }}: a template begins with"), "{problem}");
         assert_eq!(problem.matches("retry_join").count(), 1, "{problem}");
     }
 

@@ -9,9 +9,11 @@ pub(crate) enum Kind {
     Flag,
     /// A non-negative integer.
     Count,
+    /// An integer that Consul also accepts when it is negative.
+    Integer,
     /// A number, -1 for no limit.
     Number,
-    /// A port; -1 disables it.
+    /// A port; a negative number disables it.
     Port,
     /// A Go duration.
     Duration,
@@ -29,7 +31,7 @@ pub(crate) enum Kind {
     Definitions,
 }
 
-use Kind::{Count, Definitions, Duration, DurationMap, Flag, Map, Number, Object, Port, Text, TextMap, Texts};
+use Kind::{Count, Definitions, Duration, DurationMap, Flag, Integer, Map, Number, Object, Port, Text, TextMap, Texts};
 
 const TLS: Kind = Object(&[
     ("ca_file", Text),
@@ -47,11 +49,11 @@ const INTERNAL_TLS: Kind = Object(&[("ca_file", Text), ("ca_path", Text), ("cert
 /// Timing of a gossip pool.
 const GOSSIP: Kind = Object(&[
     ("gossip_interval", Duration),
-    ("gossip_nodes", Count),
+    ("gossip_nodes", Integer),
     ("probe_interval", Duration),
     ("probe_timeout", Duration),
-    ("retransmit_mult", Count),
-    ("suspicion_mult", Count),
+    ("retransmit_mult", Integer),
+    ("suspicion_mult", Integer),
 ]);
 
 /// The top-level keys.
@@ -157,7 +159,7 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
         Object(&[
             ("allow_write_http_from", Texts),
             ("block_endpoints", Texts),
-            ("max_header_bytes", Count),
+            ("max_header_bytes", Integer),
             ("response_headers", TextMap),
             ("use_cache", Flag),
         ]),
@@ -170,14 +172,14 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
         Object(&[
             ("dns_max_amplification", Count),
             ("dns_max_queries_per_client", Count),
-            ("http_max_conns_per_client", Count),
+            ("http_max_conns_per_client", Integer),
             ("https_handshake_timeout", Duration),
             ("kv_max_value_size", Count),
             ("request_limits", Object(&[("mode", Text), ("read_rate", Number), ("write_rate", Number)])),
             ("rpc_client_timeout", Duration),
             ("rpc_handshake_timeout", Duration),
-            ("rpc_max_conns_per_client", Count),
-            ("rpc_max_burst", Count),
+            ("rpc_max_conns_per_client", Integer),
+            ("rpc_max_burst", Integer),
             ("rpc_rate", Number),
             ("txn_max_req_len", Count),
         ]),
@@ -220,8 +222,8 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("primary_datacenter", Text),
     ("programs", Object(&[("new_privileges", Flag), ("user", Text)])),
     ("raft_snapshot_interval", Duration),
-    ("raft_snapshot_threshold", Count),
-    ("raft_trailing_logs", Count),
+    ("raft_snapshot_threshold", Integer),
+    ("raft_trailing_logs", Integer),
     ("read_replica", Flag),
     ("reconnect_timeout", Duration),
     ("reconnect_timeout_wan", Duration),
@@ -231,8 +233,8 @@ pub(crate) const KEYS: &[(&str, Kind)] = &[
     ("retry_interval_wan", Duration),
     ("retry_join", Texts),
     ("retry_join_wan", Texts),
-    ("retry_max", Count),
-    ("retry_max_wan", Count),
+    ("retry_max", Integer),
+    ("retry_max_wan", Integer),
     ("seal_key_file", Text),
     ("serf_lan", Text),
     ("serf_lan_allowed_cidrs", Texts),

@@ -179,12 +179,9 @@ impl Checker<'_> {
             (Kind::Count, Value::Number(number)) if number.as_u64().is_some_and(|number| number <= u32::MAX.into()) => {
                 true
             }
+            (Kind::Integer, Value::Number(number)) if number.is_i64() => true,
             (Kind::Number, Value::Number(_)) => true,
-            (Kind::Port, Value::Number(number))
-                if number.as_i64().is_some_and(|port| (-1..=i64::from(u16::MAX)).contains(&port)) =>
-            {
-                true
-            }
+            (Kind::Port, Value::Number(number)) if number.as_i64().is_some_and(|port| port <= u16::MAX.into()) => true,
             (Kind::Duration, Value::String(text)) => match lictor_types::duration::parse(text) {
                 Ok(_) => true,
                 Err(_) => self.wrong(path, "a duration with a unit, for example \"10s\"", value),
@@ -253,6 +250,7 @@ fn expected(kind: Kind) -> &'static str {
         Kind::Text => "a string",
         Kind::Flag => "true or false",
         Kind::Count => "a non-negative integer",
+        Kind::Integer => "an integer",
         Kind::Number => "a number, or -1 for no limit",
         Kind::Port => "a port from 1 to 65535, or -1 to disable",
         Kind::Duration => "a duration with a unit, for example \"10s\"",

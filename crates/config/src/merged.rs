@@ -49,6 +49,19 @@ impl Keys<'_> {
         self.get(path)?.as_u64().map(|number| u32::try_from(number).unwrap_or(u32::MAX))
     }
 
+    /// A limit for which 0 means none. As in Consul, so does a negative number.
+    pub(crate) fn limit(&self, path: &str) -> Option<u32> {
+        self.get(path).map(|_| self.count(path).unwrap_or(0))
+    }
+
+    /// A count for which Consul accepts a negative number that has no useful meaning. That selects the default.
+    pub(crate) fn count_unless_negative(&mut self, path: &str) -> Option<u32> {
+        if let Some(number @ ..0) = self.get(path)?.as_i64() {
+            self.warnings.push(format!("{path} = {number} is negative; using the default"));
+        }
+        self.count(path)
+    }
+
     pub(crate) fn duration(&self, path: &str) -> Option<Duration> {
         lictor_types::duration::parse(self.get(path)?.as_str()?).ok()
     }

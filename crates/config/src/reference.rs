@@ -110,7 +110,7 @@ fn type_name(kind: Kind) -> &'static str {
     match kind {
         Kind::Text => "string",
         Kind::Flag => "boolean",
-        Kind::Count => "integer",
+        Kind::Count | Kind::Integer => "integer",
         Kind::Number => "number",
         Kind::Port => "port",
         Kind::Duration => "duration",

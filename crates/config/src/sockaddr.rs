@@ -4,15 +4,15 @@
 //! {{ GetPrivateInterfaces | include "network" "10.0.0.0/8" | limit 1 | attr "address" }}
 //! ```
 //!
-//! Invariants
-//! - Unsupported syntax is an error that lists the alternatives; nothing is silently skipped.
-//! - A template that matches no address is an error, so the agent never binds an unintended one.
+//! An unsupported function or argument is an error that lists the alternatives; nothing is silently skipped.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
 
 use lictor_runtime::Cidr;
 use regex::Regex;
+
+use crate::template::Value;
 
 /// An address of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,22 +172,14 @@ const RFCS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// The output of a pipeline step.
-#[derive(Clone)]
-pub(crate) enum Value {
-    Addresses(Vec<HostAddress>),
-    Text(String),
-}
-
-/// Calls the function and arguments in `step` on the previous step's output, for a host with the addresses `all`.
+/// Calls the function and arguments in `step` on the list `input`, if any, for a host with the addresses `all`.
 ///
 /// # Errors
 /// The function or an argument is unsupported.
-pub(crate) fn call(step: &[String], input: Option<Value>, all: &[HostAddress]) -> Result<Value, String> {
+pub(crate) fn call(step: &[String], input: Option<Vec<HostAddress>>, all: &[HostAddress]) -> Result<Value, String> {
     match input {
         None => source(step, all),
-        Some(Value::Addresses(addresses)) => applied(addresses, step),
-        Some(Value::Text(_)) => Err("attr or join must be the last step".into()),
+        Some(addresses) => applied(addresses, step),
     }
 }
 
@@ -221,6 +213,9 @@ fn source(step: &[String], all: &[HostAddress]) -> Result<Value, String> {
             }
             of_it.sort_by(|one, other| by("type", one, other).then(by("size", one, other)));
             text(of_it, name.ends_with('s'))
+        }
+        [name @ ("include" | "exclude" | "sort" | "limit" | "offset" | "unique" | "math" | "attr" | "join"), ..] => {
+            return Err(format!("{name} needs a list of addresses, for example from GetAllInterfaces"));
         }
         _ => {
             return Err("a template begins with GetAllInterfaces, GetDefaultInterfaces, GetPrivateInterfaces, \
@@ -416,15 +411,12 @@ mod tests {
     #[test]
     fn unsupported_template_is_explained() {
         for (template, wrong) in [
-            ("", "begins with"),
+            ("", "is missing"),
             ("GetInterfaceIP", "begins with"),
-            ("GetInterfaceIP \"eth9\"", "no such address"),
-            ("GetAllInterfaces | include \"name\" \"eth9\" | attr \"address\"", "no such address"),
             ("GetAllInterfaces", "must end in an attribute"),
             ("GetAllInterfaces | math \"mask\" \"+5\"", "is not supported"),
             ("range GetAllInterfaces", "{{ end }} is missing"),
             ("attr \"address\" (GetAllInterfaces", "is not closed"),
-            ("(((((GetPrivateIP)))))", "nested too deeply"),
             ("$none", "is not defined"),
             ("GetAllInterfaces | include \"rfc\" \"9999\" | attr \"address\"", "RFC 9999"),
             ("GetAllInterfaces | include \"colour\" \"red\" | attr \"address\"", "unknown selector"),
@@ -433,7 +425,7 @@ mod tests {
             ("GetAllInterfaces | sort \"age\" | attr \"address\"", "unknown sort key"),
             ("GetAllInterfaces | limit \"x\" | attr \"address\"", "not a number"),
             ("GetAllInterfaces | attr \"mac\"", "unknown attribute"),
-            ("GetPrivateIP | attr \"address\"", "must be the last step"),
+            ("GetPrivateIP | attr \"address\"", "needs a list of addresses"),
             ("GetInterfaceIP \"eth0", "a quote"),
         ] {
             let problem = evaluate(template, &machine()).unwrap_err();

@@ -1,178 +1,229 @@
-//! The part of Go's template language that address templates use: pipelines, parentheses, variables, `range` and
-//! `with`. [`crate::sockaddr`] supplies the functions.
+//! Go's template language, for address templates: pipelines, variables, `if`, `range` and `with`. [`crate::sockaddr`]
+//! supplies the functions on addresses.
 //!
 //! ```text
-//! {{ range GetPrivateInterfaces | include "name" "^eth" }}{{ . | attr "address" }} {{ end }}
+//! {{ with GetInterfaceIP "tun0" }}{{ . }}{{ else }}{{ GetPrivateIP }}{{ end }}
 //! ```
 
-use std::collections::BTreeMap;
+mod builtins;
+mod syntax;
+#[cfg(test)]
+mod tests;
 
-use crate::sockaddr::{self, HostAddress, Value};
+use syntax::{Block, Keyword, Node, Operand, Pipeline};
 
-/// Maximum nesting of blocks, and of parentheses.
-const DEPTH_MAX: usize = 4;
+use crate::sockaddr::{self, HostAddress};
 
-enum Piece<'a> {
-    Text(&'a str),
-    /// What is between `{{` and `}}`.
-    Action(&'a str),
+/// Maximum number of nodes that one template evaluates. Nested loops multiply.
+const STEPS_MAX: usize = 100_000;
+/// Maximum length of a string that a template builds.
+const STRING_BYTES_MAX: usize = 64 * 1024;
+
+/// The result of a function or a pipeline.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Value {
+    Addresses(Vec<HostAddress>),
+    Address(HostAddress),
+    Text(String),
+    Integer(i64),
+    Boolean(bool),
+    Nil,
 }
 
-/// The values of `.` and of the variables.
-type Scope<'a> = BTreeMap<&'a str, Value>;
+impl Value {
+    fn is_true(&self) -> bool {
+        match self {
+            Self::Addresses(all) => !all.is_empty(),
+            Self::Address(_) => true,
+            Self::Text(text) => !text.is_empty(),
+            Self::Integer(number) => *number != 0,
+            Self::Boolean(value) => *value,
+            Self::Nil => false,
+        }
+    }
 
-/// Renders `text` for a host with the addresses `all`.
+    fn printed(&self) -> Result<String, String> {
+        match self {
+            Self::Text(text) => Ok(text.clone()),
+            Self::Integer(number) => Ok(number.to_string()),
+            Self::Boolean(value) => Ok(value.to_string()),
+            Self::Nil => Err("there is no value to print".into()),
+            Self::Addresses(_) | Self::Address(_) => {
+                Err("it must end in an attribute, for example `| attr \"address\"`".into())
+            }
+        }
+    }
+}
+
+/// Renders `text` for a host with the addresses `all`. The result is empty if no lookup matches.
 ///
 /// # Errors
-/// The template is unsupported or matches no address.
+/// The template is malformed or uses something unsupported.
 pub(crate) fn render(text: &str, all: &[HostAddress]) -> Result<String, String> {
-    let rendered = block(&pieces(text)?, Scope::new(), all, 0)?;
     if !text.contains("{{") {
-        return Ok(rendered);
+        return Ok(text.to_owned());
     }
-    match rendered.trim() {
-        "" => Err(format!("{text}: this machine has no such address")),
-        trimmed => Ok(trimmed.to_owned()),
-    }
+    // As in go-sockaddr, `.` and `$` start as all addresses.
+    let root = Value::Addresses(all.to_vec());
+    let mut renderer = Renderer { all, variables: vec![("$".into(), root.clone())], output: String::new(), steps: 0 };
+    let rendered = syntax::parse(text).and_then(|nodes| renderer.nodes(&nodes, &root));
+    rendered.map_err(|problem| format!("{text}: {problem}"))?;
+    Ok(renderer.output.trim().to_owned())
 }
 
-fn pieces(text: &str) -> Result<Vec<Piece<'_>>, String> {
-    let (mut pieces, mut rest) = (Vec::new(), text);
-    while let Some((before, after)) = rest.split_once("{{") {
-        let (action, after) = after.split_once("}}").ok_or_else(|| format!("{text:?}: unterminated template"))?;
-        // `{{-` and `-}}` remove the whitespace beside them.
-        pieces.push(Piece::Text(if action.starts_with('-') { before.trim_end() } else { before }));
-        rest = if action.ends_with('-') { after.trim_start() } else { after };
-        let action = action.trim_matches('-').trim();
-        if !action.starts_with("/*") {
-            pieces.push(Piece::Action(action));
+/// How a list of nodes ended.
+#[derive(Clone, Copy, PartialEq)]
+enum Flow {
+    Done,
+    Break,
+    Continue,
+}
+
+struct Renderer<'a> {
+    all: &'a [HostAddress],
+    /// A stack: a later variable shadows an earlier one.
+    variables: Vec<(String, Value)>,
+    output: String,
+    steps: usize,
+}
+
+impl Renderer<'_> {
+    fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<Flow, String> {
+        self.steps += 1 + nodes.len();
+        if self.steps > STEPS_MAX || self.output.len() > STRING_BYTES_MAX {
+            return Err("the template loops too often or prints too much".into());
         }
-    }
-    pieces.push(Piece::Text(rest));
-    Ok(pieces)
-}
-
-fn block<'a>(
-    mut rest: &[Piece<'a>],
-    mut scope: Scope<'a>,
-    all: &[HostAddress],
-    depth: usize,
-) -> Result<String, String> {
-    let mut rendered = String::new();
-    while let Some((piece, after)) = rest.split_first() {
-        rest = after;
-        let action = match *piece {
-            Piece::Text(text) => {
-                rendered.push_str(text);
-                continue;
-            }
-            Piece::Action(action) => action,
-        };
-        let wrong = |problem: &str| format!("{{{{ {action} }}}}: {problem}");
-        let (keyword, expression) = opening(action).unwrap_or(("", action));
-        let (variable, expression) = match expression.split_once(":=").filter(|_| expression.starts_with('$')) {
-            // `range $index, $element` binds the element last.
-            Some((names, expression)) => (names.rsplit(',').next().map(str::trim), expression),
-            None => (None, expression),
-        };
-        let value = match pipeline(expression, &scope, all, 0).map_err(|problem| wrong(&problem))? {
-            (value, "") => value,
-            _ => return Err(wrong("a parenthesis is not opened")),
-        };
-        if keyword.is_empty() {
-            match (variable, value) {
-                (Some(variable), value) => drop(scope.insert(variable, value)),
-                (None, Value::Text(text)) if text.is_empty() => return Err(wrong("this machine has no such address")),
-                (None, Value::Text(text)) => rendered.push_str(&text),
-                (None, _) => return Err(wrong("it must end in an attribute, for example `| attr \"address\"`")),
-            }
-            continue;
-        }
-        if depth == DEPTH_MAX {
-            return Err(wrong("blocks are nested too deeply"));
-        }
-        let end = end_of_block(rest).ok_or_else(|| wrong("{{ end }} is missing"))?;
-        for value in iterations(keyword, value) {
-            let mut scope = scope.clone();
-            scope.extend(variable.into_iter().chain(["."]).map(|name| (name, value.clone())));
-            rendered.push_str(&block(&rest[..end], scope, all, depth + 1)?);
-        }
-        rest = &rest[end + 1..];
-    }
-    Ok(rendered)
-}
-
-/// Splits an action that opens a block into its keyword and expression.
-fn opening(action: &str) -> Option<(&str, &str)> {
-    let (keyword, expression) = action.split_once(char::is_whitespace)?;
-    matches!(keyword, "range" | "with").then(|| (keyword, expression.trim_start()))
-}
-
-fn end_of_block(pieces: &[Piece<'_>]) -> Option<usize> {
-    let mut open = 1;
-    pieces.iter().position(|piece| {
-        match piece {
-            Piece::Action("end") => open -= 1,
-            Piece::Action(action) if opening(action).is_some() => open += 1,
-            _ => {}
-        }
-        open == 0
-    })
-}
-
-/// The value of `.` for each run of a block.
-fn iterations(keyword: &str, value: Value) -> Vec<Value> {
-    match value {
-        Value::Addresses(all) if keyword == "range" => all.into_iter().map(|one| Value::Addresses(vec![one])).collect(),
-        Value::Addresses(all) if all.is_empty() => Vec::new(),
-        Value::Text(text) if text.is_empty() => Vec::new(),
-        value => vec![value],
-    }
-}
-
-/// Evaluates a pipeline up to an unmatched `)` or the end, and returns the rest of `text` too.
-fn pipeline<'a>(
-    text: &'a str,
-    scope: &Scope<'_>,
-    all: &[HostAddress],
-    depth: usize,
-) -> Result<(Value, &'a str), String> {
-    // A step has words and at most one value: that of the previous step, a variable or a parenthesis.
-    let (mut words, mut value, mut rest) = (Vec::<String>::new(), None, text.trim_start());
-    loop {
-        let first = rest.chars().next();
-        match first {
-            None | Some('|' | ')') => {
-                let result = match value.take() {
-                    Some(value) if words.is_empty() => value,
-                    input => sockaddr::call(&std::mem::take(&mut words), input, all)?,
-                };
-                if first != Some('|') {
-                    return Ok((result, rest));
+        for node in nodes {
+            match node {
+                Node::Text(text) => self.output.push_str(text),
+                Node::Action(pipeline) => {
+                    let value = self.pipeline(pipeline, dot)?;
+                    if pipeline.variables.is_empty() {
+                        self.output.push_str(&value.printed()?);
+                    }
+                    self.bind(pipeline, &[value])?;
                 }
-                (value, rest) = (Some(result), &rest[1..]);
-            }
-            Some('(') if depth == DEPTH_MAX => return Err("parentheses are nested too deeply".into()),
-            Some('(') => {
-                let (inner, after) = pipeline(&rest[1..], scope, all, depth + 1)?;
-                (value, rest) = (Some(inner), after.strip_prefix(')').ok_or("a parenthesis is not closed")?);
-            }
-            Some(quote @ ('"' | '`')) => {
-                let (word, after) = rest[1..].split_once(quote).ok_or("a quote is not closed")?;
-                words.push(if quote == '"' { word.replace("\\\\", "\\") } else { word.to_owned() });
-                rest = after;
-            }
-            Some(first) => {
-                let end = rest.find(|c: char| c.is_whitespace() || matches!(c, '|' | '(' | ')'));
-                let (word, after) = rest.split_at(end.unwrap_or(rest.len()));
-                if matches!(first, '.' | '$') {
-                    value = Some(scope.get(word).cloned().ok_or_else(|| format!("{word} is not defined"))?);
-                } else {
-                    words.push(word.to_owned());
+                Node::Block(block) => {
+                    let outer = self.variables.len();
+                    let flow = self.block(block, dot)?;
+                    self.variables.truncate(outer);
+                    if flow != Flow::Done {
+                        return Ok(flow);
+                    }
                 }
-                rest = after;
+                Node::Break => return Ok(Flow::Break),
+                Node::Continue => return Ok(Flow::Continue),
             }
         }
-        rest = rest.trim_start();
+        Ok(Flow::Done)
+    }
+
+    fn block(&mut self, block: &Block, dot: &Value) -> Result<Flow, String> {
+        let value = self.pipeline(&block.pipeline, dot)?;
+        if block.keyword != Keyword::Range {
+            self.bind(&block.pipeline, std::slice::from_ref(&value))?;
+        }
+        match block.keyword {
+            _ if !value.is_true() => self.nodes(&block.otherwise, dot),
+            Keyword::If => self.nodes(&block.body, dot),
+            Keyword::With => self.nodes(&block.body, &value),
+            Keyword::Range => self.range(block, value).map(|()| Flow::Done),
+        }
+    }
+
+    fn range(&mut self, block: &Block, over: Value) -> Result<(), String> {
+        let elements: Box<dyn Iterator<Item = Value>> = match over {
+            Value::Addresses(all) => Box::new(all.into_iter().map(Value::Address)),
+            Value::Integer(count) => Box::new((0..count).map(Value::Integer)),
+            _ => return Err("range needs a list of addresses or a number".into()),
+        };
+        let outer = self.variables.len();
+        for (index, element) in (0..).zip(elements) {
+            self.bind(&block.pipeline, &[Value::Integer(index), element.clone()])?;
+            let flow = self.nodes(&block.body, &element)?;
+            self.variables.truncate(outer);
+            if flow == Flow::Break {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the pipeline's variables the last of `values`: `range $element` has no index.
+    fn bind(&mut self, pipeline: &Pipeline, values: &[Value]) -> Result<(), String> {
+        for (name, value) in pipeline.variables.iter().rev().zip(values.iter().rev()) {
+            if pipeline.is_assignment {
+                *self.variable(name)? = value.clone();
+            } else {
+                self.variables.push((name.clone(), value.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    fn variable(&mut self, name: &str) -> Result<&mut Value, String> {
+        let variable = self.variables.iter_mut().rev().find(|(declared, _)| declared == name);
+        variable.map(|(_, value)| value).ok_or_else(|| format!("{name} is not defined"))
+    }
+
+    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, String> {
+        let mut piped = None;
+        for command in &pipeline.commands {
+            piped = Some(match (command.as_slice(), piped) {
+                ([Operand::Function(name), arguments @ ..], piped) => self.call(name, arguments, piped, dot)?,
+                ([operand], None) => self.operand(operand, dot)?,
+                _ => return Err("only a function takes arguments".into()),
+            });
+        }
+        Ok(piped.unwrap_or(Value::Nil))
+    }
+
+    fn operand(&mut self, operand: &Operand, dot: &Value) -> Result<Value, String> {
+        match operand {
+            Operand::Literal(value) => Ok(value.clone()),
+            Operand::Dot => Ok(dot.clone()),
+            Operand::Variable(name) => self.variable(name).cloned(),
+            Operand::Function(name) => self.call(name, &[], None, dot),
+            Operand::Pipeline(pipeline) => self.pipeline(pipeline, dot),
+            Operand::Field(of, name) => match (self.operand(of, dot)?, name.as_str()) {
+                (Value::Address(address), "Name" | "Interface.Name") => Ok(Value::Text(address.interface)),
+                _ => Err(format!("the field .{name} is not supported: use attr, for example `attr \"address\" .`")),
+            },
+        }
+    }
+
+    /// Calls a function. The result of the previous command, `piped`, is its last argument.
+    fn call(&mut self, name: &str, operands: &[Operand], piped: Option<Value>, dot: &Value) -> Result<Value, String> {
+        let mut arguments = Vec::new();
+        for operand in operands {
+            let value = self.operand(operand, dot)?;
+            // `and` and `or` evaluate no argument after the one that decides.
+            if matches!((name, value.is_true()), ("and", false) | ("or", true)) {
+                return Ok(value);
+            }
+            arguments.push(value);
+        }
+        arguments.extend(piped);
+        let result = match builtins::call(name, &arguments) {
+            Some(result) => result?,
+            None => self.call_sockaddr(name, arguments)?,
+        };
+        match result {
+            Value::Text(text) if text.len() > STRING_BYTES_MAX => Err(format!("the result of {name} is too long")),
+            result => Ok(result),
+        }
+    }
+
+    fn call_sockaddr(&self, name: &str, mut arguments: Vec<Value>) -> Result<Value, String> {
+        let input = match arguments.pop() {
+            Some(Value::Addresses(all)) => Some(all),
+            Some(Value::Address(one)) => Some(vec![one]),
+            other => {
+                arguments.extend(other);
+                None
+            }
+        };
+        let step = std::iter::once(Ok(name.to_owned())).chain(arguments.iter().map(Value::printed));
+        sockaddr::call(&step.collect::<Result<Vec<_>, _>>()?, input, self.all)
     }
 }

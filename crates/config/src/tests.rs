@@ -256,7 +256,7 @@ fn unsupported_settings_are_rejected() {
         ),
         ("unix_sockets { mode = \"999\" }", "must be octal"),
         ("bind_addr = \"{{ GetEverything | attr \\\"address\\\" }}\"", "a template begins with GetAllInterfaces"),
-        ("advertise_addr = \"{{ GetInterfaceIP \\\"none0\\\" }}\"", "this machine has no such address"),
+        ("bind_addr = \"{{ GetInterfaceIP \\\"none0\\\" }}\"", "this machine has no such address"),
         (
             "service { name = \"a\"\nconnect { sidecar_service { id = \"b\" } } }",
             "A SidecarService cannot specify an ID",

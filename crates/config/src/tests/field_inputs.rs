@@ -93,3 +93,58 @@ fn weak_initial_token_is_rejected_without_showing_it() {
     let text = errors(&[LOOPBACK, r#"initial_tokens { join { web = "hunter2" } }"#]);
     assert!(text.contains("at least 16 characters") && !text.contains("hunter2"), "{text}");
 }
+
+#[test]
+fn negative_limit_means_no_limit() {
+    let limits = "limits { rpc_max_conns_per_client = -1 http_max_conns_per_client = -5 rpc_max_burst = -1 }";
+    let rest = "retry_max = -1 retry_max_wan = -1 http_config { max_header_bytes = -1 } ports { dns = -2 }";
+    let (config, usual) = (load(&[LOOPBACK, limits, rest]).unwrap(), load(&[LOOPBACK]).unwrap());
+    assert_eq!((config.limits.rpc_max_conns_per_client, config.limits.http_max_conns_per_client), (0, 0));
+    assert_eq!((config.join.retry_max, config.gossip.retry_max_wan, config.ports.dns), (0, 0, None));
+    assert_eq!((config.limits.rpc_max_burst, config.http.head_bytes_max), (1000, usual.http.head_bytes_max));
+}
+
+/// The keys of both lists are those for which `consul validate` of 1.22.7 does the same.
+#[test]
+fn other_negative_numbers_are_accepted_where_consul_accepts_them() {
+    let negative = |key: &str| match key.split_once('.') {
+        Some((block, key)) => format!("{block} {{ {key} = -1 }}"),
+        None => format!("{key} = -1"),
+    };
+    for key in [
+        "raft_snapshot_threshold",
+        "raft_trailing_logs",
+        "gossip_lan.gossip_nodes",
+        "gossip_lan.retransmit_mult",
+        "gossip_lan.suspicion_mult",
+    ] {
+        let warnings = load(&[LOOPBACK, &negative(key)]).unwrap().warnings;
+        assert!(warnings.contains(&format!("{key} = -1 is negative; using the default")), "{warnings:?}");
+    }
+    for key in [
+        "autopilot.max_trailing_logs",
+        "autopilot.min_quorum",
+        "bootstrap_expect",
+        "check_output_max_size",
+        "dns_config.a_record_limit",
+        "dns_config.udp_answer_limit",
+        "limits.kv_max_value_size",
+        "limits.txn_max_req_len",
+        "performance.raft_multiplier",
+    ] {
+        let error = errors(&[LOOPBACK, &negative(key)]);
+        assert!(error.contains(key) && error.contains("non-negative"), "{error}");
+    }
+}
+
+#[test]
+fn template_without_a_match_is_skipped_unless_the_agent_would_bind_it() {
+    let none = r#""{{ GetInterfaceIP `tun0` }}""#;
+    let optional = format!(r#"advertise_addr_wan = {none} retry_join = [{none}, "a"]"#);
+    let config = load(&[LOOPBACK, &optional]).unwrap();
+    assert_eq!(config.join.retry_join, ["a"]);
+    assert_eq!(config.warnings.iter().filter(|it| it.contains("is skipped")).count(), 2, "{:?}", config.warnings);
+    for key in ["bind_addr", "client_addr"] {
+        assert!(errors(&[LOOPBACK, &format!("{key} = {none}")]).contains("no such address"), "{key}");
+    }
+}
