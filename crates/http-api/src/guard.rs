@@ -31,7 +31,7 @@ pub(crate) fn refused(config: &HttpConfig, request: &Request) -> Option<Response
     // Match on the decoded path, as handlers do: `%73` must not bypass a rule for `s`.
     let path = request.uri().path();
     let path = if path.contains('%') { percent_decode_str(path).decode_utf8_lossy() } else { path.into() };
-    if !config.unprintable_paths && !path.chars().all(is_printable) {
+    if !config.unprintable_paths && !path.chars().all(is_printable) && !is_deletion(request.method(), &path) {
         return Some(text(StatusCode::BAD_REQUEST, "the path contains unprintable characters"));
     }
     if config.block_endpoints.iter().any(|blocked| path.starts_with(blocked.as_str())) {
@@ -44,6 +44,12 @@ pub(crate) fn refused(config: &HttpConfig, request: &Request) -> Option<Response
     let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
     let may_write = client.is_some_and(|client| config.allow_write_from.iter().any(|block| block.holds(client)));
     (!may_write).then(|| text(StatusCode::FORBIDDEN, "Access is restricted"))
+}
+
+/// A request body can give an object any name, so the request that deletes it must accept any path.
+fn is_deletion(method: &Method, path: &str) -> bool {
+    const DEREGISTER: [&str; 2] = ["/v1/agent/service/deregister/", "/v1/agent/check/deregister/"];
+    method == Method::DELETE || method == Method::PUT && DEREGISTER.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// Go's `unicode.IsPrint`: no control characters, and no spaces except the ASCII one.

@@ -11,6 +11,7 @@
 
 mod body;
 mod cache;
+mod central_config;
 mod dispatch;
 mod endpoints;
 mod error;
@@ -50,6 +51,7 @@ struct HttpState {
     agent: Arc<Agent>,
     cache: Arc<cache::Cache>,
     leaves: LeafCerts,
+    merged_proxies: central_config::MergedProxies,
     acl: Arc<AclResolver>,
     /// Limits blocking queries that the agent serves without a server.
     blocking: BlockingLimit,
@@ -64,6 +66,7 @@ impl HttpState {
             agent,
             cache: Arc::default(),
             leaves: LeafCerts::default(),
+            merged_proxies: central_config::MergedProxies::default(),
             blocking,
         }
     }

@@ -7,6 +7,7 @@ use lictor_types::{CheckStatus, HealthCheck, Requirement, Resource};
 use serde::Serialize;
 
 use super::agent_services::AgentService;
+use crate::central_config;
 use crate::error::{HandlerResult, HttpError, text};
 use crate::extract::{Caller, PathSuffix};
 
@@ -40,11 +41,14 @@ pub(crate) async fn by_id(caller: Caller, headers: HeaderMap, PathSuffix(id): Pa
     if id.is_empty() {
         return Err(HttpError::bad_request("Missing serviceID"));
     }
-    let Some(health) = caller.state.agent.local.service_health(&id) else {
+    let Some(mut health) = caller.state.agent.local.service_health(&id) else {
         let missing = Info { aggregated_status: CheckStatus::Critical.as_str(), service: None, checks: None };
         return shown(&caller, as_text, StatusCode::NOT_FOUND, &format!("ServiceId {id} not found"), &missing);
     };
     caller.require(Requirement::read(Resource::Service, health.service.name.as_str())).await?;
+    if !as_text {
+        (_, health.service) = central_config::merge(&caller, health.service).await;
+    }
     let info = Info::of(&health, &caller.state.agent.identity.datacenter);
     shown(&caller, as_text, status_code(health.status), health.status, &info)
 }
@@ -56,7 +60,11 @@ pub(crate) async fn by_name(caller: Caller, headers: HeaderMap, PathSuffix(name)
         return Err(HttpError::bad_request("Missing service Name"));
     }
     caller.require(Requirement::read(Resource::Service, name.as_str())).await?;
-    let found = caller.state.agent.local.service_health_by_name(&name);
+    let mut found = caller.state.agent.local.service_health_by_name(&name);
+    if !as_text {
+        let merged = central_config::merge_all(&caller, found.iter().map(|it| it.service.clone()).collect()).await;
+        found.iter_mut().zip(merged).for_each(|(health, service)| health.service = service);
+    }
     let datacenter = &caller.state.agent.identity.datacenter;
     let infos: Vec<Info<'_>> = found.iter().map(|health| Info::of(health, datacenter)).collect();
     let badness =

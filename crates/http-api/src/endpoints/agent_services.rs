@@ -10,18 +10,15 @@ use lictor_config::{ServiceDefinition, decode};
 use lictor_filter::rows;
 use lictor_types::ports::ServicePort;
 use lictor_types::service::{ConnectProxy, KIND_CONNECT_PROXY, ServiceAddress, ServiceConnect, Weights};
-use lictor_types::{
-    Answer, ApiError, Block, Consistency, Index, Locality, NodeService, Query, QueryOptions, Requirement, Resource,
-    ServiceId,
-};
+use lictor_types::{ApiError, Consistency, Locality, NodeService, QueryOptions, Requirement, Resource, ServiceId};
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::agent_checks::{require_aliased, require_replaced};
 use crate::body::JsonBody;
-use crate::error::{HandlerResult, HttpError, text, unexpected};
+use crate::error::{HandlerResult, HttpError, text};
 use crate::extract::{Caller, PathSuffix};
-use crate::filter_params;
+use crate::{central_config, filter_params};
 
 /// An instance as the agent's API shows it.
 #[derive(Serialize)]
@@ -86,6 +83,7 @@ pub(crate) async fn list(caller: Caller) -> HandlerResult {
     let needed = |service: &NodeService| Requirement::read(Resource::Service, service.name.as_str());
     let services = caller.state.agent.local.services().into_values().collect();
     let (services, filtered) = caller.visible(services, needed).await?;
+    let services = central_config::merge_all(&caller, services).await;
     let datacenter = &caller.state.agent.identity.datacenter;
     filter_params::evaluate(&caller.params, || {
         let matching = services.iter().filter(|service| chosen.as_ref().is_none_or(|it| it.matches(service)));
@@ -95,7 +93,7 @@ pub(crate) async fn list(caller: Caller) -> HandlerResult {
     .await?
 }
 
-/// `GET /v1/agent/service/ID`. With `merge-central-config`, merges in the servers' config entries.
+/// `GET /v1/agent/service/ID`. With `merge-central-config`, fails unless the merge is current.
 pub(crate) async fn one(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerResult {
     if id.is_empty() {
         return Err(HttpError::bad_request("Missing service ID"));
@@ -104,9 +102,8 @@ pub(crate) async fn one(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerRe
     let agent = &caller.state.agent;
     let seen_hash = caller.params.text("hash");
     let deadline = Instant::now() + caller.params.wait(&caller.state.limits())?;
-    let merged = caller.params.flag("merge-central-config")?;
-    // A merged read blocks on the servers and takes its permit there.
-    let _permit = if seen_hash.is_none() || merged { None } else { Some(caller.state.blocking.park()?) };
+    let must_be_current = caller.params.flag("merge-central-config")?;
+    let _permit = if seen_hash.is_none() { None } else { Some(caller.state.blocking.park()?) };
     // Subscribe before the first read, so that a change between the read and the wait is not missed.
     let mut changed = agent.local.changed();
     loop {
@@ -115,17 +112,22 @@ pub(crate) async fn one(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerRe
         };
         // Authorize on every iteration: permissions may be revoked while blocking.
         caller.require(Requirement::read(Resource::Service, service.name.as_str())).await?;
-        let (index, service) = if merged { completed(&caller, service, None).await? } else { (Index(0), service) };
-        let shown = AgentService::of(&service, &agent.identity.datacenter);
+        let (index, merged) = if must_be_current {
+            let options = QueryOptions { consistency: Consistency::Default, block: None };
+            let (index, merged) = central_config::read(&caller, service.clone(), options).await?;
+            (Some(index), merged)
+        } else {
+            central_config::merge(&caller, service.clone()).await
+        };
+        let shown = AgentService::of(&merged, &agent.identity.datacenter);
         let hash = content_hash(&shown)?;
         let left = deadline.saturating_duration_since(Instant::now());
         if seen_hash == Some(hash.as_str()) && !left.is_zero() {
-            let block = Block { after: index, wait_millis: left.as_millis() as u64 };
             // At the deadline the loop returns the unchanged instance. Agent shutdown closes the connection.
             tokio::select! {
                 _ = changed.changed() => {}
                 () = tokio::time::sleep(left) => {}
-                read = completed(&caller, service.clone(), Some(block)), if merged => drop(read?),
+                () = central_config::changed(&caller, service, index, left) => {}
             }
             continue;
         }
@@ -134,22 +136,6 @@ pub(crate) async fn one(caller: Caller, PathSuffix(id): PathSuffix) -> HandlerRe
             response.headers_mut().insert(X_CONSUL_CONTENT_HASH, value);
         }
         return Ok(response);
-    }
-}
-
-/// Returns the instance merged with central config, and the config entries' index. With `block`, waits for them to
-/// change.
-async fn completed(
-    caller: &Caller,
-    service: NodeService,
-    block: Option<Block>,
-) -> Result<(Index, NodeService), HttpError> {
-    let freshness = QueryOptions { consistency: Consistency::Default, block };
-    let query = Query::Completed(Box::new(service));
-    let read = caller.state.agent.datacenter.read(&caller.credential, query, freshness).await?;
-    match read.answer {
-        Answer::Completed(service) => Ok((read.index, *service)),
-        _ => unexpected(),
     }
 }
 
@@ -245,6 +231,7 @@ async fn changeable(caller: &Caller, id: &str) -> Result<ServiceId, HttpError> {
 #[cfg(test)]
 mod tests {
     use lictor_rpc::testing::at;
+    use lictor_types::Answer;
 
     use super::*;
     use crate::testing::Tested;

@@ -96,7 +96,6 @@ async fn local_instance_merges_central_config() {
     let api = Tested::responding(at(8, Answer::Completed(Box::new(completed))));
     let body = r#"{"Name":"p","Kind":"connect-proxy","Port":1,"Proxy":{"DestinationServiceName":"web"}}"#;
     assert_eq!(api.call("PUT", "/v1/agent/service/register", body).await.status, StatusCode::OK);
-    assert!(api.get("/v1/agent/service/p").await.body.contains(r#""Mode":"""#));
     let merged = api.get("/v1/agent/service/p?merge-central-config").await;
     assert!(merged.body.contains(r#""Mode":"transparent""#), "{}", merged.body);
     let hash = merged.header("x-consul-contenthash").to_owned();
