@@ -67,7 +67,6 @@ async fn establish(
     config_entries: &[Command],
 ) -> Result<(), ApiError> {
     datacenter.fresh().await?;
-    let now = datacenter.now();
     if datacenter.published.load().cluster().is_none() {
         let identity =
             ClusterIdentity { cluster_id: datacenter.rng.uuid(), seal_key_id: datacenter.seal.id().to_owned() };
@@ -98,18 +97,8 @@ async fn establish(
             datacenter.carry_out(LeaderTask::Initialize, Command::AclSet(Box::new(set))).await?;
         }
     }
-    if datacenter.published.load().token_of(ANONYMOUS_ACCESSOR).is_none() {
-        // The anonymous token cannot be deleted, so this happens only in a new cluster.
+    if !datacenter.is_set_up() {
         initial_tokens::create(datacenter).await?;
-        let token = Token {
-            accessor_id: ANONYMOUS_ACCESSOR.into(),
-            lookup: datacenter.seal.token_lookup(ANONYMOUS_SECRET),
-            sealed_secret: seal_secret(&datacenter.seal, ANONYMOUS_SECRET)?,
-            description: "Anonymous Token".into(),
-            create_time: now,
-            ..Token::default()
-        };
-        datacenter.carry_out(LeaderTask::Initialize, Command::TokenSet(Box::new(token))).await?;
     }
     if let Some(secret) = &founding.loopback_join_token {
         let token = JoinToken {
@@ -133,7 +122,23 @@ async fn establish(
             datacenter.carry_out(LeaderTask::Initialize, Command::JoinTokenSet(ended)).await?;
         }
     }
-    if is_primary { write_config_entries(datacenter, config_entries).await } else { Ok(()) }
+    if is_primary {
+        write_config_entries(datacenter, config_entries).await?;
+    }
+    // Last, because requests wait for this token as the sign that the setup is complete.
+    if datacenter.is_set_up() { Ok(()) } else { create_anonymous_token(datacenter).await }
+}
+
+async fn create_anonymous_token(datacenter: &ServerDatacenter) -> Result<(), ApiError> {
+    let token = Token {
+        accessor_id: ANONYMOUS_ACCESSOR.into(),
+        lookup: datacenter.seal.token_lookup(ANONYMOUS_SECRET),
+        sealed_secret: seal_secret(&datacenter.seal, ANONYMOUS_SECRET)?,
+        description: "Anonymous Token".into(),
+        create_time: datacenter.now(),
+        ..Token::default()
+    };
+    datacenter.carry_out(LeaderTask::Initialize, Command::TokenSet(Box::new(token))).await
 }
 
 /// Creates missing config entries. One that conflicts with the state is logged and skipped.

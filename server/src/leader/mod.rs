@@ -1,6 +1,7 @@
 //! The leader tasks, which run while this server is the leader.
 //!
 //! - `establish`: creates the cluster id, the mesh CA and the management token.
+//! - `setup`: holds requests back until `establish` has done so.
 //! - `ca`: rotates the mesh CA.
 //! - `coordinates`: writes network coordinates in batches.
 //! - `state_hash`: detects state divergence between servers.
@@ -23,6 +24,7 @@ mod mass_failure;
 pub mod members;
 pub mod raft_peers;
 pub mod sessions;
+mod setup;
 pub mod state_hash;
 mod voters;
 
