@@ -27,6 +27,7 @@ mod manifests;
 mod mesh;
 mod old_sidecar;
 mod operations;
+mod platforms;
 mod plugin;
 mod routing;
 mod shop;
@@ -203,6 +204,24 @@ fn backup() {
 
 #[test]
 #[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn disasters() {
+    use operations::disasters;
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        OPS_START,
+        phase("lost-volumes", 800, disasters::lose_all_volumes),
+        phase("server-injection", 300, disasters::servers_get_no_sidecar),
+        phase("drill", 600, disasters::drill_disturbs_nothing),
+        phase("default-deny", 500, disasters::default_deny_closes_the_mesh),
+    ];
+    suite::run("disasters", DOMAIN, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
 fn federation() {
     let phases = [
         IMAGES,
@@ -215,10 +234,43 @@ fn federation() {
         phase("fed-machine", 300, federation::machine_joins),
         phase("fed-outage", 500, federation::secondary_outlives_the_primary),
         phase("fed-rotate", 700, federation::keys_rotate_everywhere),
+        phase("fed-restore", 1200, federation::primary_is_restored),
         phase("fed-balancer", 500, federation::servers_advertise_load_balancers),
         phase("fed-stop", 300, federation::stop),
     ];
     suite::run("federation", DOMAIN, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn ipv6() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        phase("cert-manager", 1200, platforms::cert_manager::issues_the_server_certificate),
+        phase("addresses", 300, platforms::families::every_address_is_in_the_mesh),
+        phase("rollout", 200, platforms::families::rollout_loses_no_call),
+    ];
+    suite::run_in_families("ipv6", DOMAIN, "6", &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn dual_stack() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("multus", 1000, platforms::multus::install),
+        CRDS,
+        phase("chart", 120, |it| install::chart_with(it, &["--set", "cni.multus=true"])),
+        phase("datacenter", 120, install::datacenter),
+        phase("addresses", 300, platforms::families::every_address_is_in_the_mesh),
+        phase("unchained", 30, platforms::multus::plugin_is_not_chained),
+        phase("rollout", 200, platforms::families::rollout_loses_no_call),
+    ];
+    suite::run_in_families("dual_stack", DOMAIN, "4 6", &phases);
 }
 
 #[test]

@@ -5,12 +5,14 @@
 mod calls;
 mod machine;
 mod operations;
+mod restore;
 
 use serde_json::{Value, json};
 
 pub(crate) use calls::{calls_cross_datacenters, resolver_fails_over, secondary_outlives_the_primary};
 pub(crate) use machine::machine_joins;
 pub(crate) use operations::{keys_rotate_everywhere, servers_advertise_load_balancers};
+pub(crate) use restore::primary_is_restored;
 
 use crate::{
     Fixture,

@@ -30,7 +30,7 @@ impl Fixture {
 
     /// The same request to one particular server.
     pub(crate) fn consul_at(&self, server: &Pod, method: &str, path: &str, body: Option<&str>) -> Outcome<Response> {
-        self.request(&["--connect-to", &format!("::{}:", server.address)], method, path, body)
+        self.request(&["--connect-to", &format!("::{}:", server.host())], method, path, body)
     }
 
     /// The server pods that have a container.
@@ -90,7 +90,7 @@ impl Fixture {
         self.token.get().cloned().ok_or_else(|| "there is no bootstrap token".to_owned())
     }
 
-    fn secret(&self, name: &str, key: &str) -> Outcome<String> {
+    pub(crate) fn secret(&self, name: &str, key: &str) -> Outcome<String> {
         let template = format!("{{{{index .data {key:?} | base64decode}}}}");
         self.harness.kubectl(&["get", "secret", name, "-n", SYSTEM, "-o", &format!("go-template={template}")])
     }
@@ -132,13 +132,18 @@ pub(crate) fn custom_resources(fixture: &Fixture) -> Outcome {
 }
 
 pub(crate) fn chart(fixture: &Fixture) -> Outcome {
+    chart_with(fixture, &[])
+}
+
+/// Installs the chart with further arguments of Helm.
+pub(crate) fn chart_with(fixture: &Fixture, arguments: &[&str]) -> Outcome {
     let harness = &fixture.harness;
     harness.apply(&manifests::namespace(SYSTEM))?;
     let chart = repository().join("charts/lictor").display().to_string();
     let image = LictorImage::from_env()?.helm_values()?;
     let install = ["helm", "install", RELEASE, &chart, "-n", SYSTEM, "--create-namespace", "--set", &image];
     let cni = format!("cni.enabled=true,cni.namespace={CNI_NAMESPACE}");
-    harness.run(seconds(100), &[&install[..], &["--set", &cni, "--wait", "--timeout", "90s"]].concat())?;
+    harness.run(seconds(100), &[&install[..], arguments, &["--set", &cni, "--wait", "--timeout", "90s"]].concat())?;
     let webhooks = harness.kubectl(&["get", "mutatingwebhookconfigurations", "-o", "name"])?;
     if webhooks.trim().is_empty() {
         return Err("the chart installed no webhook".to_owned());
@@ -279,8 +284,9 @@ pub(crate) fn uninstall(fixture: &Fixture) -> Outcome {
         return Err(format!("helm uninstall left roles behind: {ours:?}"));
     }
     for node in harness.node_names() {
-        let is_clean = "test ! -e /opt/cni/bin/lictor-cni && ! grep -r lictor-cni /etc/cni/net.d";
-        harness.eventually("the CNI plugin's removal", seconds(15), || {
+        // The binary stays, because a runtime may have cached a list that names it.
+        let is_clean = "test -x /opt/cni/bin/lictor-cni && ! grep -r lictor-cni /etc/cni/net.d";
+        harness.eventually("the removal of the CNI plugin's entry", seconds(15), || {
             harness.run_on(&node, seconds(5), &["sh", "-c", is_clean])
         })?;
     }

@@ -15,7 +15,7 @@ mod traffic;
 
 use serde_json::{Value, json};
 
-pub(crate) use backup::{back_up, survive_loss_of_namespace};
+pub(crate) use backup::{S3, back_up, disasters, survive_loss_of_namespace};
 pub(crate) use idle::writes_nothing_and_stays_small;
 pub(crate) use install::{cel_rules_hold, helm_test_passes, rbac_is_minimal, start, stop};
 pub(crate) use lease::operator_survives_loss_of_lease;
@@ -55,10 +55,15 @@ impl Datacenter<'_> {
 
     /// Waits until the status describes the current spec and its conditions have these reasons. Returns the status.
     fn wait(self, reasons: &[(&str, &str)]) -> Outcome<Value> {
+        self.wait_in(NAME, reasons)
+    }
+
+    /// Like [`wait`](Self::wait), for the datacenter of this name in `namespace`.
+    fn wait_in(self, namespace: &str, reasons: &[(&str, &str)]) -> Outcome<Value> {
         self.0.eventually(&format!("the conditions {reasons:?}"), seconds(300), || {
             // The operator reconciles every 2 s at most, so polling faster only takes its CPU.
             std::thread::sleep(seconds(1));
-            let mut resource = self.get(RESOURCE)?;
+            let mut resource = self.0.kubectl_json(&["-n", namespace, "get", RESOURCE])?;
             let status = resource["status"].take();
             let conditions = status["conditions"].as_array().cloned().unwrap_or_default();
             let holds = |(type_, reason): &(&str, &str)| {

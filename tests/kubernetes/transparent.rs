@@ -71,16 +71,19 @@ pub(crate) fn pod_without_rules_does_not_start(fixture: &Fixture) -> Outcome {
     let installed = format!("grep -q lictor-cni {CNI_LIST} && test -x /opt/cni/bin/lictor-cni");
     let mut list = crate::harness::parse(&shell(&format!("cat {CNI_LIST}"))?)?;
     list["plugins"].as_array_mut().ok_or("the list has no plugins")?.retain(|plugin| plugin["type"] != "lictor-cni");
-    shell(&format!(
-        "cp {} {CNI_LIST}.new; mv {CNI_LIST}.new {CNI_LIST}",
-        harness.write("cni.json", &list.to_string())?
-    ))?;
+    let list = harness.write("cni.json", &list.to_string())?;
+    let remove_plugin = format!("cp {list} {CNI_LIST}.new; mv {CNI_LIST}.new {CNI_LIST}");
+    shell(&remove_plugin)?;
     harness.eventually("the installer to repair the list", seconds(5), || shell(&installed))?;
 
     select_installer_nodes(harness, "none")?;
-    harness.eventually("the installer to remove the plugin", seconds(20), || {
-        shell(&format!("test ! -e /opt/cni/bin/lictor-cni && ! grep lictor-cni {CNI_LIST}"))
+    harness.eventually("the installer to stop", seconds(40), || {
+        let pods = harness.kubectl(&["get", "pods", "-n", CNI_NAMESPACE, "-o", "name"])?;
+        if pods.contains("lictor-cni") { Err(pods) } else { Ok(()) }
     })?;
+    // A stopped installer leaves the plugin in place, so that pods still start.
+    shell(&installed)?;
+    shell(&remove_plugin)?;
     let workload = Workload::transparent("early", API);
     let mut deployment = workload.deployment(1);
     deployment["spec"]["template"]["spec"]["nodeName"] = CONTROL_PLANE_NODE.into();

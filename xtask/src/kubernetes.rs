@@ -18,7 +18,10 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("applications", "PostgreSQL, MariaDB, etcd, Redis, nginx and ordinary manifests, unchanged").full_only(),
     Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
     Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),
-    Suite::new("federation", "two datacenters: failover, rotation, a machine that joins").full_only(),
+    Suite::new("disasters", "the loss of all volumes, a restore drill, settings off the manual's path").full_only(),
+    Suite::new("federation", "two datacenters: failover, rotation, restore, a machine that joins").full_only(),
+    Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
+    Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
     Suite::new("upgrade_0_2_0", "`helm upgrade` from release 0.2.0").full_only().uses(&[V0_2_0]),
 ];

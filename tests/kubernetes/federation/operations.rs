@@ -58,7 +58,7 @@ pub(crate) fn servers_advertise_load_balancers(fixture: &Fixture) -> Outcome {
 }
 
 /// The first letters of each key of the datacenter's LAN pool, so that a failure prints no key.
-fn gossip_keys(site: Site<'_>) -> Outcome<Value> {
+pub(super) fn gossip_keys(site: Site<'_>) -> Outcome<Value> {
     let pools = site.request("GET", "/v1/operator/keyring?local-only=true", "")?;
     let keys = pools[0]["Keys"].as_object().ok_or("no keys are listed")?.keys();
     Ok(keys.map(|key| key.chars().take(6).collect::<String>()).collect())

@@ -1,12 +1,13 @@
 //! Backups, schedules and restores, with a volume and with a real S3 server.
 
+pub(crate) mod disasters;
 mod s3;
 
 use std::{collections::BTreeSet, fs};
 
 use serde_json::{Value, json};
 
-use self::s3::S3;
+pub(crate) use self::s3::S3;
 use super::{
     Datacenter, NAME, RESOURCE, WORKLOADS, expect,
     install::{confine, set_intention, wait_for_call},
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     Fixture,
-    harness::{Outcome, tail},
+    harness::{Harness, Outcome, tail},
     images,
     manifests::{self, SYSTEM},
     seconds,
@@ -29,7 +30,7 @@ pub(crate) fn back_up(fixture: &Fixture) -> Outcome {
     let datacenter = Datacenter(&fixture.harness);
     datacenter.kubectl(&["delete", "consulbackupschedules,consulrestores,consulbackups", "--all"])?;
     let mut s3 = S3::start(datacenter.0)?;
-    s3.create_secret(datacenter)?;
+    s3.create_secret(NAME)?;
     let spec = json!({"store": s3.store("minutely"), "schedule": "* * * * *", "retain": {"count": 1}});
     create(datacenter, "ConsulBackupSchedule", "minutely", spec)?;
     rules_hold(datacenter)?;
@@ -66,7 +67,7 @@ pub(crate) fn back_up(fixture: &Fixture) -> Outcome {
 pub(crate) fn survive_loss_of_namespace(fixture: &Fixture) -> Outcome {
     let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
     let s3 = S3::start(harness)?;
-    s3.create_secret(datacenter)?;
+    s3.create_secret(NAME)?;
     let token = datacenter.request("PUT", "/v1/acl/token", r#"{"ServiceIdentities": [{"ServiceName": "db"}]}"#)?;
     let (mut before, mut key) = (Value::Null, Value::Null);
     without_failures(datacenter, "backup", || {
@@ -85,12 +86,12 @@ pub(crate) fn survive_loss_of_namespace(fixture: &Fixture) -> Outcome {
     harness.apply(&manifests::namespace(NAME))?;
     // The RoleBindings went with the namespace.
     confine(harness, &format!("{{{SYSTEM},{NAME}}}"))?;
-    s3.create_secret(datacenter)?;
+    s3.create_secret(NAME)?;
     for (name, secret) in ["old-seal-key", SAVED_SECRETS[1], SAVED_SECRETS[2]].into_iter().zip(secrets) {
         let metadata = json!({"name": name, "namespace": NAME});
         harness.apply(&json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": secret?["data"]}))?;
     }
-    create_secret(datacenter, "wrong-seal-key", json!({"seal.key": "k".repeat(32)}))?;
+    create_secret(harness, NAME, "wrong-seal-key", json!({"seal.key": "k".repeat(32)}))?;
     spec["restoreFrom"] =
         json!({"source": {"store": s3.store("a b/c"), "key": key}, "sealKeySecretName": "wrong-seal-key"});
     harness.apply(&object("ConsulDatacenter", NAME, spec))?;
@@ -244,9 +245,9 @@ fn create(datacenter: Datacenter<'_>, kind: &str, name: &str, mut spec: Value) -
     datacenter.0.apply(&object(kind, name, spec))
 }
 
-fn create_secret(datacenter: Datacenter<'_>, name: &str, data: Value) -> Outcome {
-    let metadata = json!({"name": name, "namespace": NAME});
-    datacenter.0.apply(&json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data}))
+fn create_secret(harness: &Harness, namespace: &str, name: &str, data: Value) -> Outcome {
+    let metadata = json!({"name": name, "namespace": namespace});
+    harness.apply(&json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": data}))
 }
 
 fn object(kind: &str, name: &str, spec: Value) -> Value {

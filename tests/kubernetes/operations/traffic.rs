@@ -30,7 +30,7 @@ pub(super) fn without_loss(datacenter: Datacenter<'_>, name: &str, fault: impl F
     Ok(())
 }
 
-fn start_calls(datacenter: Datacenter<'_>) -> Outcome<Load<'_>> {
+pub(super) fn start_calls(datacenter: Datacenter<'_>) -> Outcome<Load<'_>> {
     // curl does not send the fragment.
     let web = format!("http://{}:8080/api#[1-99999]", datacenter.0.pod(WORKLOADS, "web")?.address);
     Load::start(datacenter.0, "calls", &[&web])

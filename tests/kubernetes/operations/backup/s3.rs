@@ -5,7 +5,6 @@ use std::fs;
 use lictor_tests::conda;
 use serde_json::{Value, json};
 
-use super::super::Datacenter;
 use crate::{
     harness::{Background, CONTROL_PLANE_NODE, Harness, Outcome, Response, cache, parse},
     seconds,
@@ -19,7 +18,7 @@ const FILES: &str = "http://10.240.0.1:8888/buckets/backups";
 const SCRIPT: &str = r#"cd "$1"; echo $$ >pid; exec 3<"$0"; mount -t tmpfs tmpfs /tmp; shift
     exec /proc/self/fd/3 "$@" >log 2>&1"#;
 
-pub(super) struct S3<'a> {
+pub(crate) struct S3<'a> {
     harness: &'a Harness,
     directory: String,
     process: Background,
@@ -27,7 +26,7 @@ pub(super) struct S3<'a> {
 
 impl<'a> S3<'a> {
     /// Starts the server with an empty bucket `backups`.
-    pub(super) fn start(harness: &'a Harness) -> Outcome<Self> {
+    pub(crate) fn start(harness: &'a Harness) -> Outcome<Self> {
         let weed = conda::program(&cache(), "seaweedfs", VERSION, "weed")?.display().to_string();
         let directory = harness.scratch("s3")?.display().to_string();
         let openssl = format!(
@@ -57,14 +56,14 @@ impl<'a> S3<'a> {
     }
 
     /// Creates the Secret `s3`, with the credentials and the CA.
-    pub(super) fn create_secret(&self, datacenter: Datacenter<'_>) -> Outcome {
+    pub(crate) fn create_secret(&self, namespace: &str) -> Outcome {
         let ca = fs::read_to_string(format!("{}/tls.crt", self.directory)).map_err(|error| error.to_string())?;
         let data = json!({"AWS_ACCESS_KEY_ID": "lictor", "AWS_SECRET_ACCESS_KEY": "test/secret+1\n", "ca.crt": ca});
-        super::create_secret(datacenter, "s3", data)
+        super::create_secret(self.harness, namespace, "s3", data)
     }
 
     /// The `store` of a resource.
-    pub(super) fn store(&self, prefix: &str) -> Value {
+    pub(crate) fn store(&self, prefix: &str) -> Value {
         json!({"s3": {
             "bucket": "backups", "prefix": prefix, "endpoint": format!("https://{ADDRESS}:8334"), "forcePathStyle": true,
             "caSecretName": "s3", "credentialsSecretName": "s3",
