@@ -23,6 +23,7 @@
 //! - The operator creates no cluster-scoped resources. It only patches ones that the chart installs and removes.
 
 mod backup_job;
+mod cni_daemon_set;
 mod compat;
 mod controllers;
 mod k8s;
@@ -43,6 +44,7 @@ use lictor_runtime::transport::Boxed;
 use tokio_util::sync::CancellationToken;
 
 pub use backup_job::{SnapshotInfo, backup_job};
+pub use cni_daemon_set::is_daemon_set_deleted;
 pub use k8s::cluster::{ClusterError, detect_cluster};
 pub use self_test::self_test;
 pub use settings::{OperatorSettings, SettingsError};

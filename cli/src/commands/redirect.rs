@@ -16,8 +16,10 @@ use crate::runtime::{Signals, run_here};
 
 /// How often the installer checks that the plugin is still in the list.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
-/// Time for the container runtime to reload the list, and for calls under the old list to finish.
-const RELOAD_DELAY: Duration = Duration::from_secs(2);
+/// The chart sets this variable to `true` if Multus calls the plugin.
+const MULTUS_VARIABLE: &str = "LICTOR_CNI_MULTUS";
+/// The name of the installer's DaemonSet, in the namespace `POD_NAMESPACE`.
+const DAEMON_SET_VARIABLE: &str = "LICTOR_CNI_DAEMON_SET";
 /// Limit of a plugin call's input. A pod's annotations take up to 256 KiB before escaping.
 const MAX_INPUT: u64 = 4 << 20;
 
@@ -26,7 +28,7 @@ const MAX_INPUT: u64 = 4 << 20;
 pub(crate) enum RedirectCommand {
     /// Apply the rules that LICTOR_REDIRECT describes to this network namespace; requires CAP_NET_ADMIN
     Apply,
-    /// Keep the CNI plugin installed on this node, and remove it at SIGTERM
+    /// Keep the CNI plugin installed on this node, until its DaemonSet is deleted
     InstallCni(CniFlags),
     /// Exit with 0 if the CNI plugin is installed on this node
     CheckCni(CniFlags),
@@ -51,7 +53,10 @@ pub(super) fn run(command: RedirectCommand) -> Result<Output, Failure> {
             run_here(install(Installer { bin_dir, conf_dir }))
         }
         RedirectCommand::CheckCni(CniFlags { bin_dir, conf_dir }) => {
-            let is_installed = Installer { bin_dir, conf_dir }.is_installed().map_err(|error| Failure::of(&error))?;
+            let installer = Installer { bin_dir, conf_dir };
+            let is_installed =
+                if uses_multus() { installer.is_installed_for_multus() } else { installer.is_installed() };
+            let is_installed = is_installed.map_err(|error| Failure::of(&error))?;
             let output = is_installed.then(|| Output::line(format!("{PLUGIN_NAME} is installed")));
             output.ok_or_else(|| Failure::new(format!("{PLUGIN_NAME} is not installed")))
         }
@@ -96,7 +101,12 @@ async fn install(installer: Installer) -> Result<Output, Failure> {
     installer.install_binary(&binary).map_err(|error| Failure::of(&error))?;
     let mut last_error = None;
     loop {
-        let result = installer.reconcile(&binary).map_err(|error| error.to_string());
+        let result = if uses_multus() {
+            installer.reconcile_for_multus(&binary).map(|()| None)
+        } else {
+            installer.reconcile(&binary)
+        };
+        let result = result.map_err(|error| error.to_string());
         match &result {
             Ok(Some(list)) => tracing::info!(list = %list.display(), "installed CNI plugin"),
             Err(error) if last_error.as_ref() != Some(error) => {
@@ -109,9 +119,23 @@ async fn install(installer: Installer) -> Result<Output, Failure> {
             break;
         }
     }
-    installer.remove_from_lists().map_err(|error| Failure::of(&error))?;
-    tokio::time::sleep(RELOAD_DELAY).await;
-    installer.remove_binary().map_err(|error| Failure::of(&error))?;
-    tracing::info!("removed CNI plugin");
+    // The binary stays in any case: CRI-O and Multus call it to tear down every pod that was created with it.
+    if !uses_multus() && is_uninstall().await {
+        installer.remove_from_lists().map_err(|error| Failure::of(&error))?;
+        tracing::info!("removed CNI plugin");
+    }
     Ok(Output::default())
+}
+
+fn uses_multus() -> bool {
+    env::var(MULTUS_VARIABLE).is_ok_and(|value| value == "true")
+}
+
+/// Whether no other installer follows this one. In doubt the plugin stays, since it works without an installer.
+async fn is_uninstall() -> bool {
+    let (Ok(namespace), Ok(name)) = (env::var("POD_NAMESPACE"), env::var(DAEMON_SET_VARIABLE)) else { return true };
+    lictor_operator::is_daemon_set_deleted(namespace, name).await.unwrap_or_else(|error| {
+        tracing::warn!(error, "failed to read the DaemonSet; leaving the CNI plugin installed");
+        false
+    })
 }

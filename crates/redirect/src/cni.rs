@@ -1,6 +1,7 @@
 //! The chained CNI plugin, which applies a pod's rules when the container runtime creates its sandbox.
 //!
 //! The runtime passes the pod's annotations in `runtimeConfig`, so the plugin needs no access to the Kubernetes API.
+//! Multus passes none; it calls the plugin on its own, with the same document in `args`.
 //! The protocol is described in <https://www.cni.dev/docs/spec/>.
 //!
 //! Invariants
@@ -66,7 +67,9 @@ pub fn handle(request: &Request<'_>) -> Result<String, String> {
 }
 
 fn add(request: &Request<'_>, config: &Value, version: &str) -> Result<String, (Code, String)> {
-    let Some(mut result) = config["prevResult"].as_object().cloned() else {
+    // As a network of Multus, the plugin adds no interface.
+    let of_multus = || multus_argument(config).map(|_| serde_json::Map::new());
+    let Some(mut result) = config["prevResult"].as_object().cloned().or_else(of_multus) else {
         return Err((
             Code::InvalidConfig,
             format!("no prevResult: {PLUGIN_NAME} must follow the pod network's plugin"),
@@ -89,7 +92,8 @@ fn in_pod(
     config: &Value,
     step: fn(&RedirectConfig) -> Result<(), Error>,
 ) -> Result<(), (Code, String)> {
-    let Some(annotation) = config["runtimeConfig"][POD_ANNOTATIONS][CONFIG_ANNOTATION].as_str() else { return Ok(()) };
+    let annotation = config["runtimeConfig"][POD_ANNOTATIONS][CONFIG_ANNOTATION].as_str();
+    let Some(annotation) = annotation.or_else(|| multus_argument(config)) else { return Ok(()) };
     let name_servers = name_servers(&config["runtimeConfig"][DNS]);
     let mut config = RedirectConfig::from_json(annotation)
         .map_err(|error| (Code::InvalidConfig, format!("pod annotation {CONFIG_ANNOTATION}: {error}")))?;
@@ -102,6 +106,11 @@ fn in_pod(
         step(&config).map_err(|error| (Code::Rules, error.to_string()))
     };
     thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The rules from the `cni-args` of the pod's network selection.
+fn multus_argument(config: &Value) -> Option<&str> {
+    config["args"]["cni"][CONFIG_ANNOTATION].as_str()
 }
 
 /// The CNI conventions spell the key `servers`, and containerd spells it `Servers`.
@@ -138,6 +147,8 @@ mod tests {
             ("ADD", "{}".to_owned(), 7, "must follow"),
             ("ADD", annotated("yes"), 7, CONFIG_ANNOTATION),
             ("ADD", annotated("{}"), 4, "CNI_NETNS"),
+            ("ADD", json!({"args": {"cni": {CONFIG_ANNOTATION: "yes"}}}).to_string(), 7, CONFIG_ANNOTATION),
+            ("ADD", json!({"args": {"cni": {CONFIG_ANNOTATION: "{}"}}}).to_string(), 4, "CNI_NETNS"),
             ("", "{}".to_owned(), 4, "CNI_COMMAND"),
         ] {
             let error = call(command, &config).unwrap_err();

@@ -2,7 +2,8 @@
 //!
 //! Invariants
 //! - Files change by atomic rename, so the runtime never reads a partial one.
-//! - The binary exists whenever a list names the plugin. Otherwise no pod could start on the node.
+//! - The binary exists whenever a list names the plugin. Otherwise no pod could start on the node. So the plugin is only
+//!   chained if the pod network's own binary is beside it, which shows that the runtime searches that directory.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -15,6 +16,8 @@ use super::{DNS, PLUGIN_NAME, POD_ANNOTATIONS};
 
 /// The extensions of the files that container runtimes load.
 const EXTENSIONS: [&str; 3] = ["conf", "conflist", "json"];
+/// The types of Multus' thin and thick plugins.
+const MULTUS: [&str; 2] = ["multus", "multus-shim"];
 
 /// A node's CNI directories.
 #[derive(Clone, Debug)]
@@ -45,6 +48,15 @@ pub enum InstallError {
     /// The configuration is not a list that can take another plugin.
     #[error("{} is not a .conflist with a \"plugins\" array, so no plugin can be chained to it", .0.display())]
     NotAList(PathBuf),
+    /// The configuration is that of Multus, which is no list.
+    #[error("{} configures Multus, to which no plugin can be chained; set the chart's cni.multus to true", .0.display())]
+    Multus(PathBuf),
+    /// The binary directory lacks the pod network's own plugin, so it is not the one that the runtime searches.
+    #[error(
+        "the pod network's plugin {0:?} is not in the binary directory; set the chart's platform, or set cni.binDir to \
+         the directory that holds it"
+    )]
+    WrongBinDir(String),
 }
 
 impl Installer {
@@ -61,12 +73,17 @@ impl Installer {
     /// if it changed.
     ///
     /// # Errors
-    /// There is no list yet, or a file operation fails.
+    /// There is no list yet, the binary directory is not the runtime's, or a file operation fails.
     pub fn reconcile(&self, binary: &Path) -> Result<Option<PathBuf>, InstallError> {
+        let mut list = self.active_list()?;
+        if let Err(error) = self.check_bin_dir(&list) {
+            // An earlier installer may have chained a binary that the runtime cannot find.
+            self.remove_from_lists()?;
+            return Err(error);
+        }
         if !self.binary_path().exists() {
             self.install_binary(binary)?;
         }
-        let mut list = self.active_list()?;
         if list.has_plugin() {
             return Ok(None);
         }
@@ -78,9 +95,30 @@ impl Installer {
     /// Whether the runtime will call the plugin for new pods.
     ///
     /// # Errors
-    /// The active list cannot be read.
+    /// The active list cannot be read, or the binary directory is not the runtime's.
     pub fn is_installed(&self) -> Result<bool, InstallError> {
-        Ok(self.active_list()?.has_plugin() && self.binary_path().exists())
+        let list = self.active_list()?;
+        self.check_bin_dir(&list)?;
+        Ok(list.has_plugin() && self.binary_path().exists())
+    }
+
+    /// Restores a deleted binary. Multus needs nothing else on the node.
+    ///
+    /// # Errors
+    /// The binary directory is not that of Multus, or a file operation fails.
+    pub fn reconcile_for_multus(&self, binary: &Path) -> Result<(), InstallError> {
+        if self.is_installed_for_multus()? { Ok(()) } else { self.install_binary(binary) }
+    }
+
+    /// Whether Multus will find the plugin.
+    ///
+    /// # Errors
+    /// The binary directory is not that of Multus.
+    pub fn is_installed_for_multus(&self) -> Result<bool, InstallError> {
+        if !MULTUS.iter().any(|name| self.has_binary(name)) {
+            return Err(InstallError::WrongBinDir(MULTUS[0].to_owned()));
+        }
+        Ok(self.binary_path().exists())
     }
 
     /// Removes the plugin from every list, including those that another file now precedes.
@@ -94,14 +132,14 @@ impl Installer {
                     list.plugins.retain(|plugin| !is_ours(plugin));
                     list.write()?;
                 }
-                Ok(_) | Err(InstallError::NotAList(_)) => {}
+                Ok(_) | Err(InstallError::NotAList(_) | InstallError::Multus(_)) => {}
                 Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    /// Deletes the binary. Call it after the runtime has reloaded the lists.
+    /// Deletes the binary. CRI-O and Multus cannot then tear down the pods that were created with the plugin.
     ///
     /// # Errors
     /// The file exists and cannot be deleted.
@@ -111,6 +149,16 @@ impl Installer {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed("delete", &path)(error)),
             _ => Ok(()),
         }
+    }
+
+    fn check_bin_dir(&self, list: &List) -> Result<(), InstallError> {
+        let first = list.plugins[0]["type"].as_str().unwrap_or_default();
+        if self.has_binary(first) { Ok(()) } else { Err(InstallError::WrongBinDir(first.to_owned())) }
+    }
+
+    /// A link counts without its target: those of k3s lead out of the mounted directory.
+    fn has_binary(&self, name: &str) -> bool {
+        self.bin_dir.join(name).symlink_metadata().is_ok_and(|it| !it.is_dir())
     }
 
     fn binary_path(&self) -> PathBuf {
@@ -147,6 +195,7 @@ impl List {
         };
         match document.get_mut("plugins").map(Value::take) {
             Some(Value::Array(plugins)) if !plugins.is_empty() => Ok(Self { path, document, plugins }),
+            _ if MULTUS.iter().any(|name| document["type"] == *name) => Err(InstallError::Multus(path)),
             _ => Err(InstallError::NotAList(path)),
         }
     }
@@ -214,6 +263,8 @@ mod tests {
             let [bin_dir, conf_dir, source] = ["bin", "net.d", "lictor"].map(|name| directory.path().join(name));
             fs::create_dir(&bin_dir).unwrap();
             fs::create_dir(&conf_dir).unwrap();
+            // Like k3s' links, as the installer's container sees them.
+            std::os::unix::fs::symlink("../absent/cni", bin_dir.join("bridge")).unwrap();
             fs::write(&source, "binary").unwrap();
             Self { installer: Installer { bin_dir, conf_dir }, source, _directory: directory }
         }
@@ -265,7 +316,32 @@ mod tests {
         let original: Value = serde_json::from_str(LIST).unwrap();
         assert_eq!([read(&old), read(&new)], [original.clone(), original]);
         let count = |directory: &Path| fs::read_dir(directory).unwrap().count();
-        assert_eq!((count(&node.installer.bin_dir), count(&node.installer.conf_dir)), (0, 3));
+        assert_eq!((count(&node.installer.bin_dir), count(&node.installer.conf_dir)), (1, 3));
+    }
+
+    #[test]
+    fn wrong_binary_directory_is_reported_and_the_list_is_left_working() {
+        let node = Node::new();
+        let list = node.write("10-pods.conflist", LIST);
+        node.reconcile().unwrap();
+        fs::remove_file(node.installer.bin_dir.join("bridge")).unwrap();
+        assert!(matches!(node.installer.is_installed(), Err(InstallError::WrongBinDir(_))));
+        for _ in 0..2 {
+            assert!(node.reconcile().unwrap_err().contains("\"bridge\" is not in the binary directory"));
+            assert_eq!(read(&list), serde_json::from_str::<Value>(LIST).unwrap());
+        }
+    }
+
+    #[test]
+    fn multus_needs_only_the_binary_beside_its_own() {
+        let node = Node::new();
+        node.write("00-multus.conf", r#"{"type":"multus-shim"}"#);
+        assert!(node.reconcile().unwrap_err().contains("cni.multus"));
+        assert!(matches!(node.installer.reconcile_for_multus(&node.source), Err(InstallError::WrongBinDir(_))));
+        fs::write(node.installer.bin_dir.join("multus-shim"), "").unwrap();
+        assert!(!node.installer.is_installed_for_multus().unwrap());
+        node.installer.reconcile_for_multus(&node.source).unwrap();
+        assert!(node.installer.is_installed_for_multus().unwrap());
     }
 
     #[test]
