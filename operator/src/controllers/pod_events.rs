@@ -3,21 +3,21 @@
 //! Admission warnings go to the client that creates a pod, which is usually a controller. The injector therefore also
 //! writes them into an annotation, and the leader publishes that as an Event once the pod exists.
 
+mod replacement;
 mod startup;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{DeleteParams, EvictParams, Preconditions};
-use kube::{Api, Client};
-use lictor_redirect::RULES_MISSING_EXIT_CODE;
+use kube::Client;
 use lictor_runtime::Backoff;
 use lictor_types::namespaced;
 use tracing::Instrument;
 
+use self::replacement::Replacements;
 use super::lookup::Lookup;
 use crate::k8s::cache::{CachedPod, CachedService, Caches};
 use crate::k8s::error::ApiError;
@@ -31,8 +31,6 @@ const DEBOUNCE: Duration = Duration::from_secs(1);
 const NAME_INTERVAL: Duration = Duration::from_secs(10);
 /// A new leader does not repeat the warnings of pods that are older than this.
 const WARNING_AGE_MAX_SECONDS: i64 = 10 * 60;
-/// Age before which a pod without rules is not replaced. It limits the churn while the plugin is missing.
-const REPLACE_AFTER_SECONDS: i64 = 10;
 /// Between failed reconciles.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(10) };
 
@@ -48,9 +46,10 @@ pub(super) async fn run(client: Client, lookup: &Lookup, events: Events, caches:
 
 async fn follow_pods(client: &Client, events: &Events, caches: &Caches) {
     let reconciles = Reconciles::of_cluster("pod events", BACKOFF);
-    let (mut changes, mut warned) = (caches.pods.changes(), BTreeSet::new());
+    let (mut changes, mut warned, mut replacements) = (caches.pods.changes(), BTreeSet::new(), Replacements::default());
     loop {
-        let is_success = reconciles.run(check_pods(client, events, caches, &mut warned)).await.is_ok();
+        let is_success =
+            reconciles.run(check_pods(client, events, caches, &mut warned, &mut replacements)).await.is_ok();
         tokio::time::sleep(DEBOUNCE).await;
         // A pod also becomes due for replacement by its age alone.
         let delay = if is_success { NAME_INTERVAL } else { reconciles.backoff() };
@@ -58,12 +57,13 @@ async fn follow_pods(client: &Client, events: &Events, caches: &Caches) {
     }
 }
 
-/// `warned` has the UIDs of the pods whose warnings are published. Returns the first failed eviction.
+/// `warned` has the UIDs of the pods whose warnings are published. Returns the first failed deletion.
 async fn check_pods(
     client: &Client,
     events: &Events,
     caches: &Caches,
     warned: &mut BTreeSet<String>,
+    replacements: &mut Replacements,
 ) -> Result<(), ApiError> {
     let (pods, now) = (caches.pods.all(), Timestamp::now().as_second());
     let before = std::mem::take(warned);
@@ -74,11 +74,7 @@ async fn check_pods(
             events.warning(&reference(pod), "InjectionWarning", warning).await;
         }
     }
-    let mut result = Ok(());
-    for pod in pods.iter().filter(|pod| lacks_rules(pod, now)) {
-        result = result.and(replace(client, events, pod).await);
-    }
-    result
+    replacements.check(client, events, &pods, now).await
 }
 
 async fn follow_names(events: &Events, caches: &Caches) {
@@ -110,28 +106,6 @@ async fn check_names(events: &Events, caches: &Caches, reported: &mut BTreeSet<S
     }
 }
 
-/// Whether the pod's sidecar found no redirection rules. Restarts cannot fix that: only a new pod runs the CNI plugin.
-fn lacks_rules(pod: &CachedPod, now: i64) -> bool {
-    let has_failed = pod.is_transparent && pod.sidecar_exit_code == Some(RULES_MISSING_EXIT_CODE.into());
-    has_failed && !pod.is_terminating && now - pod.created_at >= REPLACE_AFTER_SECONDS
-}
-
-async fn replace(client: &Client, events: &Events, pod: &CachedPod) -> Result<(), ApiError> {
-    let problem = "the pod has no redirection rules, because it started before the CNI plugin was ready on its node";
-    let action = if pod.is_controlled { "evicting it" } else { "delete it and create it again" };
-    events.warning(&reference(pod), "RedirectionMissing", &format!("{problem}; {action}")).await;
-    if !pod.is_controlled {
-        return Ok(());
-    }
-    let preconditions = Some(Preconditions { uid: Some(pod.uid.clone()), resource_version: None });
-    let delete_options = Some(DeleteParams { preconditions, ..DeleteParams::default() });
-    let pods = Api::<Pod>::namespaced(client.clone(), &pod.namespace);
-    let evicted = pods.evict(&pod.name, &EvictParams { delete_options, ..EvictParams::default() }).await;
-    evicted
-        .map(drop)
-        .map_err(ApiError::of("evict the pod without redirection", &format!("{}/{}", pod.namespace, pod.name)))
-}
-
 /// The note for a pod that would get another service name today.
 fn stale_name(pod: &CachedPod, services: &[Arc<CachedService>]) -> Option<String> {
     let derived = pod.derived_name.as_ref().filter(|_| !pod.is_terminating)?;
@@ -159,31 +133,13 @@ fn reference(pod: &CachedPod) -> ObjectReference {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
 
     use super::*;
 
     fn cached(pod: Value) -> CachedPod {
         (&serde_json::from_value::<Pod>(pod).expect("a pod")).into()
-    }
-
-    #[test]
-    fn only_a_pod_whose_sidecar_found_no_rules_is_replaced() {
-        let pod = |exit_code: u8, started: bool| {
-            cached(json!({
-                "spec": { "containers": [], "initContainers": [
-                    { "name": "lictor-sidecar", "env": [{ "name": "LICTOR_REDIRECT", "value": "{}" }] },
-                ] },
-                "status": { "initContainerStatuses": [{
-                    "name": "lictor-sidecar", "image": "", "imageID": "", "ready": false, "restartCount": 1,
-                    "started": started, "lastState": { "terminated": { "exitCode": exit_code } },
-                }] },
-            }))
-        };
-        assert!(lacks_rules(&pod(RULES_MISSING_EXIT_CODE, false), 60));
-        assert!(!lacks_rules(&pod(RULES_MISSING_EXIT_CODE, false), 1), "too young");
-        assert!(!lacks_rules(&pod(RULES_MISSING_EXIT_CODE, true), 60), "it has started since");
-        assert!(!lacks_rules(&pod(1, false), 60), "another failure");
     }
 
     #[test]
