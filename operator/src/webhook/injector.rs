@@ -13,6 +13,7 @@ mod error;
 mod keys;
 mod listeners;
 mod membership;
+mod multus;
 mod network;
 mod patch;
 mod platform;

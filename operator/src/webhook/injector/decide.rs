@@ -45,6 +45,8 @@ pub struct AdmissionContext<'a> {
     pub image: &'a str,
     /// Whether the CNI plugin is installed.
     pub has_cni: bool,
+    /// Whether Multus calls that plugin, for the pods that select its network.
+    pub uses_multus: bool,
     /// Whether a ResourceQuota of the namespace limits `limits.cpu`.
     pub has_cpu_quota: bool,
 }
@@ -101,6 +103,8 @@ pub(super) struct Injection<'a> {
     pub config: PodConfig,
     /// The rules of a transparent pod.
     pub redirect: Option<RedirectConfig>,
+    /// The pod's Multus networks, if they must include the CNI plugin.
+    pub networks: Option<String>,
     /// The warnings about callers that the pod resets unless its services are permissive.
     pub exposures: Vec<String>,
     /// The sysctl that an upstream's port needs.
@@ -129,7 +133,7 @@ impl<'a> AdmissionContext<'a> {
         services: &'a [Arc<CachedService>],
         image: &'a str,
     ) -> Self {
-        Self { datacenters, namespace, services, image, has_cni: false, has_cpu_quota: false }
+        Self { datacenters, namespace, services, image, has_cni: false, uses_multus: false, has_cpu_quota: false }
     }
 }
 
@@ -283,6 +287,7 @@ fn identify<'a>(
         upstreams,
         config,
         redirect: None,
+        networks: None,
         exposures: Vec::new(),
         sysctl: None,
         resources: ResourceRequirements::default(),

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use kube::ResourceExt;
-use lictor_crds::v1alpha1::Profile;
+use lictor_crds::v1alpha1::{Profile, Redirect};
 use lictor_redirect::{DNS_PORT, RedirectConfig};
 
 use super::annotations::{Annotations, SOURCE_ADDRESS};
@@ -13,7 +13,7 @@ use super::decide::{AdmissionContext, Injection};
 use super::error::AdmissionError;
 use super::listeners::{self, MetricsDefaults};
 use super::scrape::Scrape;
-use super::{ports, probes, transparent};
+use super::{multus, ports, probes, transparent};
 use crate::k8s::cache::CachedService;
 use crate::k8s::cluster;
 use crate::k8s::exposure::{is_redirected, plain_callers, reset_warning};
@@ -30,7 +30,8 @@ pub(super) fn configure(
     context: &AdmissionContext<'_>,
     is_transparent: bool,
 ) -> Result<(), AdmissionError> {
-    let Injection { datacenter, services, upstreams, config, redirect, uid, sysctl, exposures, .. } = injection;
+    let Injection { datacenter, services, upstreams, config, redirect, networks, uid, sysctl, exposures, .. } =
+        injection;
     let main_ports: Vec<u16> = services.list.iter().filter_map(|service| service.port).collect();
     let mut mesh_ports = services.extra_ports.clone();
     let mut taken: BTreeSet<u16> = tcp_ports(spec).chain(upstreams.iter().map(|upstream| upstream.port)).collect();
@@ -89,6 +90,9 @@ pub(super) fn configure(
             annotations.warn(format!("probes are not rewritten, so the kubelet cannot reach port {port}; {fix}"));
         }
         *exposures = cut_off(spec, &selecting, scrape.filter(|_| metrics_port.is_none()), rules);
+        if context.uses_multus && datacenter.spec.inject.redirect == Redirect::Cni {
+            *networks = Some(multus::networks(pod.annotations(), rules)?);
+        }
     }
     config.mesh_ports = mesh_ports.into_iter().collect();
     Ok(())

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::containers::{self, read_only_mount, variable};
 use super::decide::Injection;
-use super::{ports, probes};
+use super::{multus, ports, probes};
 use crate::k8s::labels::{DERIVED_NAME, IDENTITY_VOLUME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
 use crate::k8s::names::{INJECTED_LABEL, Names};
 
@@ -95,6 +95,7 @@ fn mark(pod: &mut Pod, injection: &Injection<'_>, warnings: &[String]) {
             None => pod.annotations_mut().remove(key),
         };
     }
+    pod.annotations_mut().extend(injection.networks.clone().map(|networks| (multus::NETWORKS.to_owned(), networks)));
     if let Some(metrics) = &config.metrics {
         let scrape =
             [("scrape", "true".to_owned()), ("port", metrics.port.to_string()), ("path", metrics.path.clone())];

@@ -52,6 +52,14 @@ pub(super) fn rules(
     if let Some(problem) = blocker(spec, context, method, rules.proxy_uid) {
         return Err(AdmissionError::Redirection { problem });
     }
+    // Only a warning, because the pod's ServiceAccount may have been granted a constraint that allows it.
+    if method == Redirect::InitContainer && assigned_uid(context.namespace).is_some() {
+        annotations.warn(
+            "OpenShift's restricted SCCs reject the init container, which needs root and NET_ADMIN; install the chart \
+             with cni.enabled=true and set spec.inject.redirect: CNI in the ConsulDatacenter"
+                .to_owned(),
+        );
+    }
     if let Some(port) = [OUTBOUND_PORT, PLAIN_INBOUND_PORT].into_iter().find(|port| !taken.insert(*port)) {
         let problem = format!("the sidecar needs port {port}, which the pod uses; choose another port");
         return Err(AdmissionError::Redirection { problem });

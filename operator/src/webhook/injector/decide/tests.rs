@@ -22,6 +22,7 @@ struct Case {
     datacenters: Vec<Value>,
     services: Vec<Value>,
     has_cni: bool,
+    uses_multus: bool,
     has_cpu_quota: bool,
     observed: Observed,
 }
@@ -59,6 +60,7 @@ impl Case {
             datacenters: vec![datacenter("dc1", &json!({ "namespaces": ["apps"], "bindings": bindings }))],
             services: Vec::new(),
             has_cni: false,
+            uses_multus: false,
             has_cpu_quota: false,
             observed: Observed::default(),
         }
@@ -127,6 +129,7 @@ impl Case {
             services: &self.services.iter().map(service).collect::<Vec<_>>(),
             image: "lictor:1",
             has_cni: self.has_cni,
+            uses_multus: self.uses_multus,
             has_cpu_quota: self.has_cpu_quota,
         };
         review_with(&serde_json::from_value(self.pod.clone()).expect("a pod"), &context, &self.observed).review

@@ -94,7 +94,9 @@ fn datacenter_is_selected_by_annotation_or_namespace() {
         |datacenters: &[&Value]| Case { datacenters: datacenters.iter().copied().cloned().collect(), ..Case::new() };
     assert_eq!(among(&[&east, &west]).admit().audience(), "lictor://consul/east");
     let ambiguous = among(&[&east, &both]);
-    ambiguous.assert_refused("consul/both, consul/east");
+    assert_eq!(ambiguous.admit().audience(), "lictor://consul/both", "of equal age, the first by name");
+    let other = datacenter("other", &json!({}));
+    among(&[&west, &other]).assert_refused("consul/other, consul/west");
     let by_namespace = ambiguous.namespace(json!({ "annotations": { DATACENTER: "east" } }));
     assert_eq!(by_namespace.admit().audience(), "lictor://consul/east");
     assert_eq!(

@@ -58,6 +58,35 @@ fn cni_mode_needs_no_privileges_and_uses_assigned_uids() {
 }
 
 #[test]
+fn init_container_on_openshift_gets_a_warning() {
+    let namespace = json!({ "annotations": { "openshift.io/sa.scc.uid-range": "1000660000/10000" } });
+    transparent().namespace(namespace).admit().assert_warns("restricted SCCs reject the init container");
+}
+
+#[test]
+fn multus_gets_the_rules_after_the_networks_of_the_pod() {
+    const NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
+    let case = transparent().datacenter(json!({ "inject": { "redirect": "CNI" } }));
+    let chained = Case { has_cni: true, ..case };
+    assert!(chained.admit().pod["metadata"]["annotations"][NETWORKS].is_null());
+    let case = Case { uses_multus: true, ..chained };
+    let with_mac = json!({ "name": "a", "mac": "02:00:00:00:00:01" });
+    for (own, expected) in [
+        (Value::Null, json!([])),
+        (json!("a, net/b@eth1"), json!([{ "name": "a" }, { "namespace": "net", "name": "b", "interface": "eth1" }])),
+        (json!([{ "name": "lictor-cni", "namespace": "default" }, with_mac]).to_string().into(), json!([with_mac])),
+    ] {
+        let admitted = case.clone().annotations(json!({ NETWORKS: own })).admit();
+        let annotation = admitted.pod["metadata"]["annotations"][NETWORKS].as_str().unwrap();
+        let mut networks: Vec<Value> = serde_json::from_str(annotation).unwrap();
+        let arguments = json!({ "lictor.dev/redirect-config": admitted.document("LICTOR_REDIRECT").to_string() });
+        let ours = json!({ "name": "lictor-cni", "namespace": "default", "cni-args": arguments });
+        assert_eq!((networks.pop(), json!(networks)), (Some(ours), expected));
+    }
+    case.annotations(json!({ NETWORKS: "[{" })).assert_refused("expected a JSON list");
+}
+
+#[test]
 fn pod_that_cannot_be_redirected_is_rejected() {
     let baseline = json!({ "labels": { "pod-security.kubernetes.io/enforce": "baseline" } });
     let shared_uid = json!({ "securityContext": { "runAsUser": 13370 } });
