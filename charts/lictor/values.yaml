@@ -1,5 +1,9 @@
 # docs/reference/helm-values.md is generated from the comments in this file.
 
+# The Kubernetes distribution, which sets the [defaults](../how-to/kubernetes/platforms.md) of `cni` and `assignedUIDs`.
+# `auto` detects GKE and OpenShift, except under `helm template`. Set `k3s` only if it runs its own Flannel.
+platform: auto
+
 image:
   # Image repository, including the registry. Servers and sidecars run the operator's image unless their
   # ConsulDatacenter sets `spec.image`.
@@ -23,6 +27,7 @@ datacenter:
 
 # Namespaces that may hold a ConsulDatacenter. If set, the operator can access Secrets and write workloads only there,
 # and in the release's namespace if `datacenter.name` is set. The namespaces must exist. If empty, it can in all.
+# A ConsulDatacenter in another namespace is ignored.
 datacenterNamespaces: []
 # Further namespaces in which the operator may write the Secret of a ConsulACLToken, if `datacenterNamespaces` is set.
 secretNamespaces: []
@@ -31,8 +36,7 @@ syncNamespaces: []
 
 # The cluster's DNS domain. If empty, the operator reads it from its pod's DNS search list.
 clusterDomain: ""
-# Whether admission assigns UIDs, so that pods must not set one. `auto` is true on OpenShift; `helm template` cannot
-# detect that.
+# Whether admission assigns UIDs, so that pods must not set one. `auto` is true on OpenShift.
 assignedUIDs: auto
 
 # Number of operator replicas. Every replica serves the webhook; only the elected leader reconciles.
@@ -51,6 +55,9 @@ injector:
   excludedNamespaces: []
   # Port of the webhook in the operator pods. The API server must be able to reach it.
   port: 9443
+  # Run the operator in the nodes' network, for an API server that cannot reach pod addresses. `injector.port` and
+  # `metrics.port` must be free on the nodes, and each replica needs its own node.
+  hostNetwork: false
   # Timeout of the admission webhook, in seconds.
   timeoutSeconds: 5
 
@@ -69,10 +76,14 @@ cni:
   # Namespace of the installer's DaemonSet, which must allow `hostPath` volumes and `hostNetwork`. Defaults to the
   # release's namespace.
   namespace: ""
-  # The nodes' directory of CNI plugin binaries.
-  binDir: /opt/cni/bin
-  # The nodes' directory of CNI network configurations.
-  confDir: /etc/cni/net.d
+  # The nodes' directory of CNI plugin binaries. If empty, `/opt/cni/bin` or that of `platform`.
+  binDir: ""
+  # The nodes' directory of CNI network configurations. If empty, `/etc/cni/net.d` or that of `platform`.
+  confDir: ""
+  # Let Multus call the plugin through a NetworkAttachmentDefinition, instead of chaining it. `auto` is true on OpenShift.
+  multus: auto
+  # SELinux options of the installer. If empty, `type: spc_t` on OpenShift.
+  seLinuxOptions: {}
   # PriorityClass of the installer pods.
   priorityClassName: system-node-critical
 

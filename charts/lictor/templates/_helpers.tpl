@@ -34,10 +34,42 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | include "lictor.la
 {{- else }}{{ printf "%s:%s" .Values.image.repository (default .Chart.AppVersion .Values.image.tag) }}{{ end }}
 {{- end }}
 
+{{/* The platform. `auto` detects only those whose defaults hold for every cluster: the paths of k3s depend on its pod
+network. With --reuse-values, the values of an older release lack the key. */}}
+{{- define "lictor.platform" -}}
+{{- $value := default "auto" .Values.platform }}
+{{- if ne $value "auto" }}{{ $value }}
+{{- else if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}openshift
+{{- else if contains "-gke" .Capabilities.KubeVersion.Version }}gke
+{{- end }}
+{{- end }}
+
+{{/* "true" if Multus calls the CNI plugin, otherwise "false". */}}
+{{- define "lictor.multus" -}}
+{{- $value := toString (dig "multus" "auto" (default (dict) .Values.cni)) }}
+{{- if eq $value "auto" }}{{ eq (include "lictor.platform" .) "openshift" }}{{ else }}{{ $value }}{{ end }}
+{{- end }}
+
+{{/* AKS otherwise edits every namespaceSelector and takes the field over, so that a server-side apply conflicts. Other
+platforms ignore the annotation. */}}
+{{- define "lictor.webhookAnnotations" -}}
+admissions.enforcer/disabled: "true"
+{{- end }}
+
+{{/* The namespaces that may hold a datacenter, separated by commas; empty for all. */}}
+{{- define "lictor.datacenterNamespaces" -}}
+{{- with .Values.datacenterNamespaces }}
+{{- $namespaces := . }}
+{{- if (default (dict) $.Values.datacenter).name }}{{ $namespaces = append $namespaces $.Release.Namespace }}{{ end }}
+{{- uniq $namespaces | join "," }}
+{{- end }}
+{{- end }}
+
 {{/* "true" if admission assigns UIDs, otherwise "false". */}}
 {{- define "lictor.assignedUIDs" -}}
 {{- $value := toString (default "auto" (toString .Values.assignedUIDs | replace "<nil>" "")) }}
-{{- if eq $value "auto" }}{{ .Capabilities.APIVersions.Has "security.openshift.io/v1" }}{{ else }}{{ $value }}{{ end }}
+{{- $isOpenShift := or (eq (include "lictor.platform" .) "openshift") (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+{{- if eq $value "auto" }}{{ $isOpenShift }}{{ else }}{{ $value }}{{ end }}
 {{- end }}
 
 {{- define "lictor.podSecurityContext" -}}

@@ -14,8 +14,14 @@ spec:
   strategy:
     type: RollingUpdate
     rollingUpdate:
+      {{- if .Values.injector.hostNetwork }}
+      # An additional replica may find no node on which its ports are free.
+      maxUnavailable: 1
+      maxSurge: 0
+      {{- else }}
       maxUnavailable: 0
       maxSurge: 1
+      {{- end }}
   selector:
     matchLabels: {{- include "lictor.selector" . | nindent 6 }}
   template:
@@ -23,6 +29,11 @@ spec:
       labels: {{- include "lictor.labels" . | nindent 8 }}
     spec:
       serviceAccountName: {{ include "lictor.name" . }}-operator
+      {{- if .Values.injector.hostNetwork }}
+      hostNetwork: true
+      # The operator reads the cluster's domain from the search list, and resolves the servers' names.
+      dnsPolicy: ClusterFirstWithHostNet
+      {{- end }}
       {{- with .Values.image.pullSecrets }}
       imagePullSecrets:
         {{- range . }}
@@ -72,6 +83,10 @@ spec:
             - name: LICTOR_CLUSTER_DOMAIN
               value: {{ . | quote }}
             {{- end }}
+            {{- with include "lictor.datacenterNamespaces" . }}
+            - name: LICTOR_DATACENTER_NAMESPACES
+              value: {{ . | quote }}
+            {{- end }}
             - name: LICTOR_ASSIGNED_UIDS
               value: {{ include "lictor.assignedUIDs" . | quote }}
             - name: LICTOR_DEPLOYMENT
@@ -80,6 +95,8 @@ spec:
               value: {{ include "lictor.image" . | quote }}
             - name: LICTOR_CNI
               value: {{ (.Values.cni).enabled | default false | quote }}
+            - name: LICTOR_CNI_MULTUS
+              value: {{ include "lictor.multus" . | quote }}
             - name: LICTOR_WEBHOOK_SERVICE
               value: {{ include "lictor.name" . }}-injector
             - name: LICTOR_WEBHOOK_CONFIGURATION

@@ -20,6 +20,7 @@ kind: MutatingWebhookConfiguration
 metadata:
   name: {{ include "lictor.clusterName" . }}-injector
   labels: {{- include "lictor.labels" . | nindent 4 }}
+  annotations: {{- include "lictor.webhookAnnotations" . | nindent 4 }}
 webhooks:
 {{- range $byLabel := list false true }}
   - name: {{ if $byLabel }}namespace.{{ end }}injector.lictor.dev

@@ -52,6 +52,7 @@ kind: ValidatingWebhookConfiguration
 metadata:
   name: {{ include "lictor.clusterName" . }}-injector
   labels: {{- include "lictor.labels" . | nindent 4 }}
+  annotations: {{- include "lictor.webhookAnnotations" . | nindent 4 }}
 webhooks:
   - name: policy.lictor.dev
     admissionReviewVersions: [v1]

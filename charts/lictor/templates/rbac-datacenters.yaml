@@ -77,9 +77,8 @@ rules:
     verbs: [create, patch, delete]
 {{- /* The namespaces in which each role is bound; "" stands for all. */}}
 {{- $bound := dict $name (list "") $secrets (list "") $sync (list "") }}
-{{- with .Values.datacenterNamespaces }}
-{{- $namespaces := . }}
-{{- if (default (dict) $.Values.datacenter).name }}{{ $namespaces = append $namespaces $.Release.Namespace }}{{ end }}
+{{- with include "lictor.datacenterNamespaces" . }}
+{{- $namespaces := splitList "," . }}
 {{- $bound = dict $name $namespaces $secrets (concat $namespaces (default (list) $.Values.secretNamespaces)) }}
 {{- $_ := set $bound $sync (concat $namespaces (default (list) $.Values.syncNamespaces)) }}
 {{- end }}

@@ -35,10 +35,10 @@ rules:
     resources: [resourcequotas]
     verbs: [list]
   {{- if (.Values.cni).enabled }}
-  # A pod that started before the CNI plugin is replaced.
+  # A pod that started before the CNI plugin is replaced. An eviction would not do: such a pod uses up its budget.
   - apiGroups: [""]
-    resources: [pods/eviction]
-    verbs: [create]
+    resources: [pods]
+    verbs: [delete]
   {{- end }}
   # The address table of transparent mode: endpoints, and the cluster's Service and pod ranges.
   - apiGroups: [discovery.k8s.io]
