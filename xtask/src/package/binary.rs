@@ -1,11 +1,12 @@
 //! Builds the static binary and verifies its linkage.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::install;
-use crate::process::run;
+use crate::process::{self, run};
 use crate::workspace::Workspace;
 
 /// The type of the ELF program header that names the dynamic loader.
@@ -14,19 +15,49 @@ const PT_INTERP: usize = 3;
 /// The arguments of `cargo rustc` that link statically. They apply to the last crate alone.
 pub(super) const LINK_STATICALLY: [&str; 3] = ["--", "-C", "target-feature=+crt-static"];
 
+/// The supported architecture that is not this machine's.
+pub(super) struct Cross {
+    target: &'static str,
+    /// The C compiler, which also links. The `cc` crate finds it under this name.
+    compiler: &'static str,
+}
+
+impl Cross {
+    /// Returns the other architecture if its toolchain is installed, and otherwise prints what is missing.
+    pub(super) fn detect(workspace: &Workspace) -> Result<Option<Self>> {
+        let (target, compiler) = match std::env::consts::ARCH {
+            "aarch64" => ("x86_64-unknown-linux-gnu", "x86_64-linux-gnu-gcc"),
+            _ => ("aarch64-unknown-linux-gnu", "aarch64-linux-gnu-gcc"),
+        };
+        let mut rustc = Command::new("rustc");
+        rustc.current_dir(&workspace.root).args(["--print", "target-libdir", "--target", target]);
+        if process::which(compiler).is_some() && Path::new(process::stdout(&mut rustc)?.trim()).is_dir() {
+            return Ok(Some(Self { target, compiler }));
+        }
+        println!("    the image gets one architecture; for both, install {compiler} and `rustup target add {target}`");
+        Ok(None)
+    }
+}
+
 /// Builds a statically linked `lictor` and returns its path.
-pub(super) fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf> {
+pub(super) fn build(workspace: &Workspace, profile: &str, cross: Option<&Cross>) -> Result<PathBuf> {
     install::c_toolchain()?;
     // Not `--workspace`: feature unification with the tests would enable `fault-injection`.
     let mut command = workspace.cargo();
     command.args(["rustc", "-p", "lictor-cli", "--bin", "lictor", "--profile", profile, "--locked"]);
+    let mut output = workspace.target_directory();
+    if let Some(Cross { target, compiler }) = cross {
+        let linker = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
+        command.args(["--target", target]).env(linker, compiler);
+        output.push(target);
+    }
     run(command.args(LINK_STATICALLY))?;
     let directory = match profile {
         "dev" | "test" => "debug",
         "bench" => "release",
         other => other,
     };
-    Ok(workspace.target_directory().join(directory).join("lictor"))
+    Ok(output.join(directory).join("lictor"))
 }
 
 /// Returns the OCI name of the binary's architecture; fails unless the binary is statically linked.
@@ -51,11 +82,11 @@ pub(super) fn static_architecture(elf: &[u8]) -> Result<&'static str> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     /// Returns an x86-64 ELF header followed by one program header of this type.
-    fn elf(kind: u8) -> Vec<u8> {
+    pub(in crate::package) fn elf(kind: u8) -> Vec<u8> {
         let mut bytes = vec![0; 120];
         bytes[..6].copy_from_slice(b"\x7fELF\x02\x01");
         (bytes[18], bytes[32], bytes[54], bytes[56], bytes[64]) = (62, 64, 56, 1, kind);

@@ -30,11 +30,21 @@ pub(super) fn install_manifest(workspace: &Workspace, image: &Reference) -> Resu
             documents.push(String::from_utf8(read(&path)?)?);
         }
     }
-    let mut helm = Command::new(install::helm(workspace)?);
-    helm.current_dir(&workspace.root).args(["template", "lictor", CHART, "--namespace", NAMESPACE]);
-    helm.args(["--kube-version", KUBE_VERSION, "--skip-tests", "--set-string"]);
+    let mut helm = template(workspace)?;
+    helm.arg("--set-string");
     documents
         .push(process::stdout(helm.arg(format!("image.repository={},image.tag={}", image.repository, image.tag)))?);
     let documents: Vec<_> = documents.iter().map(|document| document.trim_start_matches("---\n").trim_end()).collect();
     Ok(format!("# Install with: kubectl apply --server-side -f FILE\n{}\n", documents.join("\n---\n")))
 }
+
+/// Returns the command that renders the chart.
+fn template(workspace: &Workspace) -> Result<Command> {
+    let mut helm = Command::new(install::helm(workspace)?);
+    helm.current_dir(&workspace.root).args(["template", "lictor", CHART, "--namespace", NAMESPACE]);
+    helm.args(["--kube-version", KUBE_VERSION, "--skip-tests"]);
+    Ok(helm)
+}
+
+#[cfg(test)]
+mod tests;

@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use self::archive::Archive;
+use self::binary::Cross;
 use self::oci::{Contents, Layer, Reference};
 use crate::process;
 use crate::workspace::Workspace;
@@ -40,9 +41,13 @@ pub(crate) struct PackageOptions {
     /// The Cargo profile to build with.
     #[arg(long, default_value = PROFILE)]
     profile: String,
-    /// Packages this statically linked binary instead of building one.
+    /// Packages this statically linked binary instead of building one. Repeat it for another architecture; the first
+    /// must run on this machine.
     #[arg(long, value_name = "PATH", conflicts_with = "profile")]
-    binary: Option<PathBuf>,
+    binary: Vec<PathBuf>,
+    /// Builds only this machine's architecture, even if a cross toolchain is installed.
+    #[arg(long, conflicts_with = "binary")]
+    native_only: bool,
     /// The repository of the image, with its registry; the install manifest uses it too.
     #[arg(long, default_value = REPOSITORY)]
     image_repository: String,
@@ -64,7 +69,8 @@ impl Default for PackageOptions {
     fn default() -> Self {
         Self {
             profile: PROFILE.into(),
-            binary: None,
+            binary: Vec::new(),
+            native_only: true,
             image_repository: REPOSITORY.into(),
             image_tag: VERSION.into(),
             ca_bundle: None,
@@ -78,23 +84,17 @@ pub(crate) fn write(workspace: &Workspace, options: &PackageOptions, directory: 
     let reference = Reference::new(&options.image_repository, &options.image_tag)?;
     let roots = root_certificates(options.ca_bundle.as_deref())?;
     let manifest = chart::install_manifest(workspace, &reference)?;
-    let path = match &options.binary {
-        Some(path) => std::path::absolute(path)?,
-        None => binary::build(workspace, &options.profile)?,
-    };
-    let executable = read(&path)?;
-    let architecture =
-        binary::static_architecture(&executable).with_context(|| format!("failed to package {}", path.display()))?;
+    let paths = binaries(workspace, options)?;
+    let executables = executables(&paths)?;
+    let native = stem(executables[0].0);
 
-    let stem = format!("lictor-{VERSION}-linux-{architecture}");
-    let (image_name, tarball_name) = (format!("{stem}.oci.tar"), format!("{stem}.tar.gz"));
-    let contents = Contents { name: "lictor", binary: executable.clone(), roots: Some(roots) };
-    let files = [
-        (image_name.clone(), oci::image(&reference, architecture, contents, Layer::Gzip)?),
-        (tarball_name.clone(), tarball(workspace, &path, executable)?.below(&stem).to_tar_gz()?),
-        (format!("lictor-{VERSION}.tgz"), chart::archive(workspace)?),
-        (format!("lictor-{VERSION}.yaml"), manifest.into_bytes()),
-    ];
+    let mut files = images(&reference, &executables, &roots)?;
+    for (architecture, executable) in executables {
+        let stem = stem(architecture);
+        files.push((format!("{stem}.tar.gz"), tarball(workspace, &paths[0], executable)?.below(&stem).to_tar_gz()?));
+    }
+    files.push((format!("lictor-{VERSION}.tgz"), chart::archive(workspace)?));
+    files.push((format!("lictor-{VERSION}.yaml"), manifest.into_bytes()));
     let sums: String = files.iter().map(|(name, bytes)| format!("{}  {name}\n", archive::sha256(bytes))).collect();
     fs::create_dir_all(directory).with_context(|| format!("failed to create {}", directory.display()))?;
     for (name, bytes) in files.into_iter().chain([("SHA256SUMS".into(), sums.into_bytes())]) {
@@ -102,7 +102,51 @@ pub(crate) fn write(workspace: &Workspace, options: &PackageOptions, directory: 
         fs::write(&path, &bytes).with_context(|| format!("failed to write {}", path.display()))?;
         println!("    {:>10} bytes  {}", bytes.len(), path.display());
     }
-    Ok(Artifacts { image: directory.join(image_name), tarball: directory.join(tarball_name) })
+    let path = |extension: &str| directory.join(format!("{native}.{extension}"));
+    Ok(Artifacts { image: path("oci.tar"), tarball: path("tar.gz") })
+}
+
+/// Returns the binaries to package, the one for this machine first.
+fn binaries(workspace: &Workspace, options: &PackageOptions) -> Result<Vec<PathBuf>> {
+    if !options.binary.is_empty() {
+        return options.binary.iter().map(|path| Ok(std::path::absolute(path)?)).collect();
+    }
+    let cross = if options.native_only { None } else { Cross::detect(workspace)? };
+    let targets = [None].into_iter().chain(cross.as_ref().map(Some));
+    targets.map(|cross| binary::build(workspace, &options.profile, cross)).collect()
+}
+
+/// Reads the binaries, and returns each with its architecture.
+fn executables(paths: &[PathBuf]) -> Result<Vec<(&'static str, Vec<u8>)>> {
+    let mut executables: Vec<(&str, Vec<u8>)> = Vec::new();
+    for path in paths {
+        let bytes = read(path)?;
+        let architecture =
+            binary::static_architecture(&bytes).with_context(|| format!("failed to package {}", path.display()))?;
+        let is_first = executables.iter().all(|(other, _)| *other != architecture);
+        ensure!(is_first, "{} is a second binary for {architecture}; pass one per architecture", path.display());
+        executables.push((architecture, bytes));
+    }
+    Ok(executables)
+}
+
+/// Returns the image of each architecture and, if there are several, their index, by file name.
+fn images(reference: &Reference, executables: &[(&str, Vec<u8>)], roots: &[u8]) -> Result<Vec<(String, Vec<u8>)>> {
+    let contents = |binary: &[u8]| Contents { name: "lictor", binary: binary.to_vec(), roots: Some(roots.to_vec()) };
+    let mut files = Vec::new();
+    for (architecture, binary) in executables {
+        let image = oci::image(reference, architecture, contents(binary), Layer::Gzip)?;
+        files.push((format!("{}.oci.tar", stem(architecture)), image));
+    }
+    if executables.len() > 1 {
+        let all = executables.iter().map(|(architecture, binary)| (*architecture, contents(binary))).collect();
+        files.push((format!("lictor-{VERSION}.oci.tar"), oci::index(reference, all)?));
+    }
+    Ok(files)
+}
+
+fn stem(architecture: &str) -> String {
+    format!("lictor-{VERSION}-linux-{architecture}")
 }
 
 fn root_certificates(bundle: Option<&Path>) -> Result<Vec<u8>> {
@@ -117,7 +161,7 @@ fn root_certificates(bundle: Option<&Path>) -> Result<Vec<u8>> {
     Ok(pem)
 }
 
-/// Lays out the tarball like an installation prefix. The binary generates its own man pages and completions.
+/// Lays out the tarball like an installation prefix. `binary` generates the man pages and completions.
 fn tarball(workspace: &Workspace, binary: &Path, executable: Vec<u8>) -> Result<Archive> {
     let mut archive = Archive::default();
     archive.executable("bin/lictor", executable);
@@ -143,4 +187,28 @@ fn list(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     paths.sort();
     Ok(paths)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_architectures_add_an_index_and_one_twice_is_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let [amd64, arm64] = [62, 183].map(|machine: u8| {
+            let (mut bytes, path) = (binary::tests::elf(1), directory.path().join(machine.to_string()));
+            bytes[18] = machine;
+            fs::write(&path, bytes).unwrap();
+            path
+        });
+        let names = |paths: &[PathBuf]| {
+            let files = images(&Reference::new(REPOSITORY, VERSION)?, &executables(paths)?, b"PEM")?;
+            anyhow::Ok(files.iter().map(|(name, _)| name.replace(VERSION, "V")).collect::<Vec<_>>())
+        };
+        assert_eq!(names(std::slice::from_ref(&arm64)).unwrap(), ["lictor-V-linux-arm64.oci.tar"]);
+        let expected = ["lictor-V-linux-amd64.oci.tar", "lictor-V-linux-arm64.oci.tar", "lictor-V.oci.tar"];
+        assert_eq!(names(&[amd64.clone(), arm64]).unwrap(), expected);
+        assert!(names(&[amd64.clone(), amd64]).unwrap_err().to_string().contains("second binary for amd64"));
+    }
 }

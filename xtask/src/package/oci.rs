@@ -10,6 +10,7 @@ const CA_BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 const USER: &str = "65532";
 const CREATED: &str = "1970-01-01T00:00:00Z";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
+const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// A validated image name.
@@ -69,20 +70,49 @@ pub(super) fn image(
     contents: Contents<'_>,
     layer: Layer,
 ) -> Result<Vec<u8>> {
+    let mut archive = Archive::default();
+    let Image { manifest, config_path, layer_path } = add_image(&mut archive, architecture, contents, layer)?;
+    // Docker's classic image store and `crane push` read this file instead of the index.
+    let name = format!("{}:{}", reference.repository, reference.tag);
+    let docker = json!([{ "Config": config_path, "RepoTags": [name], "Layers": [layer_path] }]);
+    archive.file("manifest.json", encode(&docker));
+    finish(archive, reference, manifest)
+}
+
+/// Returns the archive of an index with one image per architecture, from which each node pulls its own.
+pub(super) fn index(reference: &Reference, images: Vec<(&str, Contents<'_>)>) -> Result<Vec<u8>> {
+    let (mut archive, mut manifests) = (Archive::default(), Vec::new());
+    for (architecture, contents) in images {
+        manifests.push(add_image(&mut archive, architecture, contents, Layer::Gzip)?.manifest);
+    }
+    // The entries of `index.json` are separate images, so the name must refer to a nested index.
+    let (_, index) = add_blob(&mut archive, INDEX_TYPE, encode_index(&manifests));
+    finish(archive, reference, index)
+}
+
+/// An image within an archive.
+struct Image {
+    /// The descriptor of its manifest.
+    manifest: Value,
+    config_path: String,
+    layer_path: String,
+}
+
+fn add_image(archive: &mut Archive, architecture: &str, contents: Contents<'_>, layer: Layer) -> Result<Image> {
     let Contents { name, binary, roots } = contents;
     let mut files = Archive::default();
     files.executable(name, binary);
     if let Some(roots) = roots {
         files.file(CA_BUNDLE, roots);
     }
-    let (tar, mut archive) = (files.to_tar()?, Archive::default());
+    let tar = files.to_tar()?;
     let (diff_id, (layer_path, layer)) = match layer {
         Layer::Gzip => {
-            let blob = add_blob(&mut archive, &format!("{LAYER_TYPE}+gzip"), gzip(&tar)?);
+            let blob = add_blob(archive, &format!("{LAYER_TYPE}+gzip"), gzip(&tar)?);
             (json!(format!("sha256:{}", sha256(&tar))), blob)
         }
         Layer::Plain => {
-            let blob = add_blob(&mut archive, LAYER_TYPE, tar);
+            let blob = add_blob(archive, LAYER_TYPE, tar);
             (blob.1["digest"].clone(), blob)
         }
     };
@@ -94,23 +124,26 @@ pub(super) fn image(
         "rootfs": { "type": "layers", "diff_ids": [diff_id] },
         "history": [{ "created": CREATED, "created_by": "cargo xtask package" }],
     });
-    let (config_path, config) = add_blob(&mut archive, "application/vnd.oci.image.config.v1+json", encode(&config));
+    let (config_path, config) = add_blob(archive, "application/vnd.oci.image.config.v1+json", encode(&config));
     let manifest = json!({ "schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": [layer] });
-    let (_, mut manifest) = add_blob(&mut archive, MANIFEST_TYPE, encode(&manifest));
+    let (_, mut manifest) = add_blob(archive, MANIFEST_TYPE, encode(&manifest));
     manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
-    manifest["annotations"] = json!({
+    Ok(Image { manifest, config_path, layer_path })
+}
+
+/// Gives `descriptor` the image's name, and completes the OCI layout.
+fn finish(mut archive: Archive, reference: &Reference, mut descriptor: Value) -> Result<Vec<u8>> {
+    descriptor["annotations"] = json!({
         "io.containerd.image.name": reference.qualified(),
         "org.opencontainers.image.ref.name": reference.tag,
     });
-    let index =
-        json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [manifest] });
-    archive.file("index.json", encode(&index));
+    archive.file("index.json", encode_index(&[descriptor]));
     archive.file("oci-layout", encode(&json!({ "imageLayoutVersion": "1.0.0" })));
-    // Docker's classic image store and `crane push` read this file instead of the index.
-    let name = format!("{}:{}", reference.repository, reference.tag);
-    let docker = json!([{ "Config": config_path, "RepoTags": [name], "Layers": [layer_path] }]);
-    archive.file("manifest.json", encode(&docker));
     archive.to_tar()
+}
+
+fn encode_index(manifests: &[Value]) -> Vec<u8> {
+    encode(&json!({ "schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests }))
 }
 
 /// Splits off the first component if it is a host name.
@@ -177,6 +210,25 @@ mod tests {
         assert_eq!(docker["RepoTags"], json!(["lictor:1.2.3"]));
         assert_eq!(parse(&files[docker["Config"].as_str().unwrap()]), config);
         assert_eq!(decode(&files[docker["Layers"][0].as_str().unwrap()]), layer);
+    }
+
+    #[test]
+    fn one_name_leads_to_the_binary_of_each_architecture() {
+        let contents = |name: &'static str| (name, Contents { name: "lictor", binary: name.into(), roots: None });
+        let archive = index(&Reference::new("lictor", "1.2.3").unwrap(), ["amd64", "arm64"].map(contents).into());
+        let files: BTreeMap<_, _> = entries(&archive.unwrap()).into_iter().map(|(path, _, it)| (path, it)).collect();
+        let blob = |it: &Value| &files[&format!("blobs/{}", it["digest"].as_str().unwrap().replace(':', "/"))];
+        let parse = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
+        let named = parse(&files["index.json"])["manifests"].take();
+        assert_eq!((named.as_array().unwrap().len(), &named[0]["mediaType"]), (1, &json!(INDEX_TYPE)));
+        assert_eq!(named[0]["annotations"]["org.opencontainers.image.ref.name"], "1.2.3");
+        for (position, architecture) in ["amd64", "arm64"].into_iter().enumerate() {
+            let descriptor = &parse(blob(&named[0]))["manifests"][position];
+            assert_eq!(descriptor["platform"], json!({ "architecture": architecture, "os": "linux" }));
+            let manifest = parse(blob(descriptor));
+            assert_eq!(parse(blob(&manifest["config"]))["architecture"], architecture);
+            assert_eq!(entries(&gunzip(blob(&manifest["layers"][0]))), [("lictor".into(), 0o755, architecture.into())]);
+        }
     }
 
     #[test]
