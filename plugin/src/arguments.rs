@@ -6,7 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::connection::KubeFlags;
 use crate::output::OutputFlags;
-use crate::{approve, backup, dns, inject, migrate, recover, release, rotate, run, ui, why};
+use crate::{approve, backup, dns, doctor, inject, migrate, recover, release, rotate, run, ui, why};
 
 const NAME: &str = "kubectl lictor";
 
@@ -28,7 +28,7 @@ pub(crate) enum Verb {
     /// Check the installation, and print the fix for each problem
     ///
     /// Changes nothing. Exits with 1 if a check fails. A check that you lack the permission for is skipped.
-    Doctor(OutputFlags),
+    Doctor(doctor::DoctorFlags),
     /// Follow one call through the mesh, and print the first thing that stops it
     ///
     /// Examines the name, the endpoints, their health, the certificates, the intention, the application's port and the

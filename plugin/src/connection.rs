@@ -1,8 +1,11 @@
 //! The Kubernetes client, from kubectl's flags and the kubeconfig.
 
-use std::io;
+mod kubeconfig;
+mod proxy;
+
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{env, io};
 
 use clap::Args;
 use http::Uri;
@@ -12,9 +15,11 @@ use kube::client::{Body, ConfigExt};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use lictor_runtime::Resolver;
+use lictor_runtime::transport::Boxed;
 use tokio::net::TcpStream;
 use tower::{BoxError, ServiceBuilder};
 
+use self::proxy::Proxy;
 use crate::{Error, Note, Result};
 
 /// The flags of every verb.
@@ -39,6 +44,9 @@ pub(crate) struct KubeFlags {
     /// The kubeconfig user to use.
     #[arg(long, global = true, value_name = "NAME")]
     user: Option<String>,
+    /// Bearer token for the API server, instead of the kubeconfig's.
+    #[arg(long, global = true, value_name = "TOKEN")]
+    token: Option<String>,
     /// User to impersonate.
     #[arg(long = "as", global = true, value_name = "USER")]
     as_user: Option<String>,
@@ -59,40 +67,55 @@ pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
 impl KubeFlags {
     /// A client without deadlines.
     pub(crate) async fn client(&self, note: Note) -> Result<Client> {
-        let mut config = self.config().await?;
+        let (mut config, proxy_url) = self.config().await?;
+        let credentials = &mut config.auth_info;
+        if let Some(token) = &self.token {
+            credentials.token = Some(token.clone().into());
+            // The client would prefer these to a token.
+            (credentials.auth_provider, credentials.username, credentials.exec) = (None, None, None);
+        }
         if let Some(user) = &self.as_user {
-            config.auth_info.impersonate = Some(user.clone());
-            config.auth_info.impersonate_groups = Some(self.as_group.clone());
+            credentials.impersonate = Some(user.clone());
+            credentials.impersonate_groups = Some(self.as_group.clone());
         }
-        if config.proxy_url.is_some() {
-            note("warning: proxy-url and HTTPS_PROXY are not supported; connecting to the API server directly");
+        let proxy_url = proxy_url.or_else(|| proxy::from_environment(&config.cluster_url, |name| env::var(name).ok()));
+        let proxy = proxy_url.as_deref().map(Proxy::parse).transpose()?.flatten();
+        if proxy_url.is_some() && proxy.is_none() {
+            note("warning: only http:// and socks5:// proxies are supported; connecting to the API server directly");
         }
-        build(config).map_err(Error::during("set up the kubeconfig's credentials"))
+        build(config, proxy).map_err(Error::during("set up the kubeconfig's credentials"))
     }
 
-    async fn config(&self) -> Result<Config> {
+    /// Also returns the cluster's `proxy-url`.
+    async fn config(&self) -> Result<(Config, Option<String>)> {
         const LOAD: &str = "load the kubeconfig";
-        let (context, cluster, user) = (self.context.clone(), self.cluster.clone(), self.user.clone());
         let file = match &self.kubeconfig {
             Some(path) => Kubeconfig::read_from(path),
-            // This also finds a pod's ServiceAccount.
-            None if context.is_none() && cluster.is_none() && user.is_none() => {
-                return match Config::from_kubeconfig(&KubeConfigOptions::default()).await {
-                    Ok(config) => Ok(config),
-                    Err(error) => Config::incluster().map_err(|_| Error::during(LOAD)(error)),
-                };
-            }
-            None => Kubeconfig::read(),
+            None => kubeconfig::merged(env::var_os("KUBECONFIG"), env::home_dir().as_deref()),
         };
+        let file = file.map_err(Error::during(LOAD))?;
+        let (context, cluster, user) = (self.context.clone(), self.cluster.clone(), self.user.clone());
+        let is_selected = self.kubeconfig.is_some() || context.is_some() || cluster.is_some() || user.is_some();
+        if !is_selected && file.current_context.is_none() {
+            let error = "found no kubeconfig with a current context: check KUBECONFIG, or pass --context";
+            // In a pod, this finds its ServiceAccount.
+            return Config::incluster().map(|config| (config, None)).map_err(|_| Error::new(error));
+        }
         let options = KubeConfigOptions { context, cluster, user };
-        Config::from_custom_kubeconfig(file.map_err(Error::during(LOAD))?, &options).await.map_err(Error::during(LOAD))
+        let proxy_url = kubeconfig::proxy_url(&file, &options);
+        Ok((Config::from_custom_kubeconfig(file, &options).await.map_err(Error::during(LOAD))?, proxy_url))
     }
 }
 
 /// Not `Client::try_from`, which resolves the API server's name with `getaddrinfo`: the packaged binary is static.
-fn build(config: Config) -> Result<Client, kube::Error> {
+fn build(config: Config, proxy: Option<Proxy>) -> Result<Client, kube::Error> {
     let resolver = Resolver::from_system();
-    let dialer = tower::service_fn(move |uri: Uri| dial(resolver.clone(), uri));
+    let dialer = tower::service_fn(move |uri: Uri| -> Boxed<'static, _> {
+        match proxy.clone() {
+            Some(proxy) => Box::pin(proxy.connect(resolver.clone(), uri)),
+            None => Box::pin(dial(resolver.clone(), uri, "the API server")),
+        }
+    });
     let pool: Pool<_, Body> =
         Pool::builder(TokioExecutor::new()).build(config.rustls_https_connector_with_connector(dialer)?);
     let service = ServiceBuilder::new()
@@ -104,12 +127,65 @@ fn build(config: Config) -> Result<Client, kube::Error> {
     Ok(Client::new(service, config.default_namespace))
 }
 
-async fn dial(resolver: Resolver, uri: Uri) -> io::Result<TokioIo<TcpStream>> {
-    let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 });
-    let address = format!("{}:{port}", uri.host().unwrap_or_default());
-    let unreachable = |error: io::Error| io::Error::other(format!("cannot reach the API server at {address}: {error}"));
+async fn dial(resolver: Resolver, uri: Uri, peer: &'static str) -> io::Result<TokioIo<TcpStream>> {
+    let address = format!("{}:{}", uri.host().unwrap_or_default(), port(&uri));
+    let unreachable = |error: io::Error| io::Error::other(format!("cannot reach {peer} at {address}: {error}"));
     let addresses = resolver.resolve(&address).await.map_err(unreachable)?;
     let stream = TcpStream::connect(&addresses[..]).await.map_err(unreachable)?;
     stream.set_nodelay(true)?;
     Ok(TokioIo::new(stream))
+}
+
+fn port(uri: &Uri) -> u16 {
+    uri.port_u16().unwrap_or(if uri.scheme_str() == Some("http") { 80 } else { 443 })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::testing::assert_has;
+
+    /// Reads the head of a request, and sends a response.
+    async fn exchange(stream: &mut TcpStream, response: &str) -> String {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        stream.write_all(response.as_bytes()).await.unwrap();
+        String::from_utf8(head).unwrap()
+    }
+
+    #[tokio::test]
+    async fn request_passes_the_proxy_of_the_kubeconfig_with_the_token_of_the_flag() {
+        // One listener is both the proxy and the API server.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, file) = (listener.local_addr().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let cluster =
+            json!({"server": format!("http://{address}"), "proxy-url": format!("http://me:p%40ss@{address}")});
+        let kubeconfig = json!({
+            "current-context": "a",
+            "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+            "clusters": [{"name": "a", "cluster": cluster}],
+            "users": [{"name": "a", "user": {"username": "old", "password": "old"}}],
+        });
+        std::fs::write(&file, kubeconfig.to_string()).unwrap();
+        let line = ["kubectl-lictor", "status", "--token=new", "--kubeconfig", file.path().to_str().unwrap()];
+        let flags = crate::arguments::parse(line.map(Into::into).into()).unwrap().kube;
+        let client = flags.client(|_| {}).await.unwrap();
+        let serving = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let connect = exchange(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await;
+            assert_has(&connect, &format!("CONNECT {address} "));
+            assert_has(&connect, "Basic bWU6cEBzcw==");
+            let body = r#"{"minor":"35"}"#;
+            exchange(&mut stream, &format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len())).await
+        };
+        let (request, version) = tokio::join!(serving, client.apiserver_version());
+        assert_has(&request, "authorization: Bearer new");
+        assert_eq!(version.unwrap().minor, "35");
+    }
 }

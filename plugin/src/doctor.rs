@@ -6,7 +6,10 @@ mod exposure;
 mod installation;
 mod pods;
 mod policies;
+mod preflight;
+mod settings;
 
+use clap::Args;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Api;
 
@@ -17,16 +20,35 @@ use crate::dns::{COREDNS, CoreDns};
 use crate::output::OutputFlags;
 use crate::{Error, Report, Result, status};
 
-pub(crate) async fn run(cluster: &Cluster, output: OutputFlags) -> Result<Report> {
+#[derive(Args)]
+pub(crate) struct DoctorFlags {
+    /// Check a cluster before the install, and print the chart values that it needs.
+    #[arg(long)]
+    pre: bool,
+    #[command(flatten)]
+    output: OutputFlags,
+}
+
+pub(crate) async fn run(cluster: &Cluster, DoctorFlags { pre, output }: DoctorFlags) -> Result<Report> {
     // Without an API server, every check would fail for the same reason.
-    cluster.client.apiserver_version().await.map_err(Error::during("call the API server"))?;
+    let server = cluster.client.apiserver_version().await.map_err(Error::during("call the API server"))?;
+    let checks = if pre { preflight::check(cluster, &server).await } else { check_installation(cluster).await };
+    let count = |result| checks.iter().filter(|check| check.result == result).count();
+    let [ok, warnings, failed, skipped] = [Outcome::Ok, Outcome::Warning, Outcome::Failed, Outcome::Skipped].map(count);
+    checks::report(output, &checks, &format!("ok: {ok}, warnings: {warnings}, failed: {failed}, skipped: {skipped}"))
+}
+
+/// Turns the error of a check into its result.
+fn outcome(name: &'static str, results: Result<Vec<Check>>) -> Vec<Check> {
+    results.unwrap_or_else(|error| {
+        let result = if error.is_forbidden() { Outcome::Skipped } else { Outcome::Failed };
+        vec![Check::new(name, result, error.to_string())]
+    })
+}
+
+async fn check_installation(cluster: &Cluster) -> Vec<Check> {
     let mut checks = Vec::new();
-    let mut add = |name: &'static str, results: Result<Vec<Check>>| {
-        checks.extend(results.unwrap_or_else(|error| {
-            let result = if error.is_forbidden() { Outcome::Skipped } else { Outcome::Failed };
-            vec![Check::new(name, result, error.to_string())]
-        }));
-    };
+    let mut add = |name, results| checks.extend(outcome(name, results));
     add("crds", installation::definitions(cluster).await);
     add("operator", installation::operator(cluster).await);
     add("webhook", installation::webhook(cluster).await);
@@ -37,6 +59,7 @@ pub(crate) async fn run(cluster: &Cluster, output: OutputFlags) -> Result<Report
         add("backups", backups(cluster, datacenter).await);
         add("dns", dns(cluster, datacenter).await);
         add("sidecars", pods::sidecars(cluster, datacenter).await);
+        add("settings", settings::check(cluster, datacenter).await);
         add("catalog", pods::catalog(cluster, datacenter).await);
         add("exposure", exposure::check(cluster, datacenter).await);
         add("cilium", cilium::check(cluster, datacenter).await);
@@ -44,10 +67,7 @@ pub(crate) async fn run(cluster: &Cluster, output: OutputFlags) -> Result<Report
     add("datacenter", datacenters.map(|_| Vec::new()));
     add("injection", pods::uninjected(cluster).await);
     add("policies", policies::check(cluster).await);
-
-    let count = |result| checks.iter().filter(|check| check.result == result).count();
-    let [ok, warnings, failed, skipped] = [Outcome::Ok, Outcome::Warning, Outcome::Failed, Outcome::Skipped].map(count);
-    checks::report(output, &checks, &format!("ok: {ok}, warnings: {warnings}, failed: {failed}, skipped: {skipped}"))
+    checks
 }
 
 async fn seal_key(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
@@ -61,7 +81,7 @@ async fn seal_key(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Chec
         None if datacenter.status.bootstrapped => Check::failed(
             "seal-key",
             format!("Secret {namespace}/{name} is missing, so no server can restart"),
-            "restore it from your copy; the operator never regenerates it",
+            "apply only this Secret from your copy; the operator never regenerates it",
         ),
         None => Check::new("seal-key", Outcome::Skipped, format!("{datacenter} has not started yet")),
     }])

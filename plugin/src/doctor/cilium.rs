@@ -17,12 +17,21 @@ const CONFIG_MAP: &str = "cilium-config";
 
 /// Reports nothing without Cilium, or without transparent mode.
 pub(super) async fn check(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
-    let params = ListParams::default().fields(&format!("metadata.name={CONFIG_MAP}"));
-    let listed = list(&Api::<ConfigMap>::all(cluster.client.clone()), params, "ConfigMaps").await?;
-    let Some(config) = listed.iter().find(|it| it.name_any() == CONFIG_MAP) else { return Ok(Vec::new()) };
+    let Some(config) = &read(cluster).await? else { return Ok(Vec::new()) };
     let is_transparent = datacenter.spec.transparent()
         || Sidecar::all(cluster, datacenter).await?.iter().any(|it| it.redirect().is_some());
     Ok(if is_transparent { evaluate(config, datacenter.spec.inject.redirect == Redirect::Cni) } else { Vec::new() })
+}
+
+/// Assumes transparent mode with the CNI plugin, since no datacenter says otherwise yet.
+pub(super) async fn check_before_install(cluster: &Cluster) -> Result<Vec<Check>> {
+    Ok(read(cluster).await?.map(|config| evaluate(&config, true)).unwrap_or_default())
+}
+
+async fn read(cluster: &Cluster) -> Result<Option<ConfigMap>> {
+    let params = ListParams::default().fields(&format!("metadata.name={CONFIG_MAP}"));
+    let listed = list(&Api::<ConfigMap>::all(cluster.client.clone()), params, "ConfigMaps").await?;
+    Ok(listed.into_iter().find(|it| it.name_any() == CONFIG_MAP))
 }
 
 fn evaluate(config: &ConfigMap, uses_cni: bool) -> Vec<Check> {

@@ -20,8 +20,7 @@ const PROBE_DATACENTER: &str = "doctor's probe";
 
 /// Compares the installed CRDs with those of this release.
 pub(super) async fn definitions(cluster: &Cluster) -> Result<Vec<Check>> {
-    let kind = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
-    let api = Api::<DynamicObject>::all_with(cluster.client.clone(), &ApiResource::from_gvk(&kind));
+    let api = definition_api(cluster);
     let read = async |ours: Value| {
         let name = ours["metadata"]["name"].as_str().unwrap_or_default();
         let installed = api.get_opt(name).await.map_err(Error::during(format!("read the CRD {name}")))?;
@@ -30,6 +29,11 @@ pub(super) async fn definitions(cluster: &Cluster) -> Result<Vec<Check>> {
     let ours = lictor_crds::files().into_iter().map(|(_, yaml)| serde_saphyr::from_str::<Value>(&yaml));
     let ours: Vec<Value> = ours.collect::<Result<_, _>>().map_err(Error::during("parse the built-in CRDs"))?;
     Ok(vec![compare(&try_join_all(ours.into_iter().map(read)).await?)])
+}
+
+pub(super) fn definition_api(cluster: &Cluster) -> Api<DynamicObject> {
+    let kind = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
+    Api::all_with(cluster.client.clone(), &ApiResource::from_gvk(&kind))
 }
 
 fn compare(pairs: &[(Value, Option<Value>)]) -> Check {
@@ -131,7 +135,8 @@ fn evaluate_probe(created: Result<()>) -> Result<Check> {
         Some(at) => Ok(Check::failed(
             "webhook",
             format!("no pod can get a sidecar: {}", &message[at..]),
-            "an operator replica must be ready, and firewalls must let the API server reach its port 9443",
+            "an operator replica must be ready, and firewalls must let the API server reach its port 9443; \
+             if the API server cannot reach pod addresses, set the chart's injector.hostNetwork",
         )),
         None if error.is_forbidden() => Err(error),
         None => Ok(Check::new("webhook", Outcome::Skipped, message)),
