@@ -160,6 +160,7 @@ async fn send(
         .method(method)
         .uri(path)
         .header("host", uri.authority().map_or(host, |it| it.as_str()))
+        .header("user-agent", concat!("lictor/", env!("CARGO_PKG_VERSION")))
         .header("content-type", "application/json");
     if !bearer.is_empty() {
         request = request.header("authorization", format!("Bearer {bearer}"));
