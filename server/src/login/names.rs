@@ -5,6 +5,7 @@
 //! - A claim of `NAME` covers `NAME-sidecar-proxy`, which the same token writes. Where earlier releases gave the two to
 //!   different namespaces, the owner of `NAME` prevails.
 //! - A name with an instance outside Kubernetes is claimed only through a binding.
+//! - The default name of a synced Service, `NAME-NAMESPACE`, goes to another namespace only through a binding.
 //! - A login that these rules reject claims none of its names.
 
 use lictor_state::Store;
@@ -20,7 +21,7 @@ use crate::datacenter::ServerDatacenter;
 /// The service that every server registers.
 const SERVERS: &str = "consul";
 const SIDECAR_SUFFIX: &str = "-sidecar-proxy";
-/// The service meta that catalog sync sets. It gives up a name that pods claim (decision 0051).
+/// The service meta that catalog sync sets. It gives up a name that pods claim, except `NAME-NAMESPACE` (decision 0051).
 const SYNCED_META: &str = "external-k8s-ns";
 /// The service meta by which a registration assigns its instance to a namespace.
 const NAMESPACE_META: &str = "k8s-namespace";
@@ -60,6 +61,7 @@ fn unclaimed<'a>(store: &Store, pod: &Pod, services: &'a [PodService]) -> Result
         }
         let proxy = format!("{name}{SIDECAR_SUFFIX}");
         check_owner(store, pod, &name, &proxy)?;
+        check_synced(store, pod, service, &name)?;
         let mut instances = store.instances_and_proxies(&name).chain(store.instances_and_proxies(&proxy));
         if !service.is_bound
             && let Some((node, _)) = instances.find(|(node, instance)| is_outside(node, instance, &pod.namespace))
@@ -86,6 +88,21 @@ fn check_owner(store: &Store, pod: &Pod, name: &str, claimed: &str) -> Result<()
             "the service name {name:?} belongs to namespace {owner:?}{through}: give the service another name, set \
              spec.inject.naming: Namespaced in the ConsulDatacenter, or, once the owner's pods are gone, run: kubectl \
              lictor release {claimed}"
+        ),
+    ))
+}
+
+/// Rejects `name` if it is the default name of another namespace's Service, whose callers the pod would get.
+fn check_synced(store: &Store, pod: &Pod, service: &PodService, name: &str) -> Result<(), ApiError> {
+    let mut synced = store.instances_and_proxies(name).filter_map(|(_, instance)| instance.meta.get(SYNCED_META));
+    let owner = synced.find(|owner| **owner != pod.namespace && name.ends_with(&format!("-{owner}")));
+    let Some(owner) = owner.filter(|_| !service.is_bound) else { return Ok(()) };
+    Err(ApiError::new(
+        ErrorKind::Conflict,
+        format!(
+            "the service name {name:?} belongs to namespace {owner:?}, whose Service catalog sync has registered under \
+             it: give the service another name, or {}",
+            pod.binding_advice(&service.short_name)
         ),
     ))
 }
@@ -166,6 +183,19 @@ mod tests {
             assert!(error.ends_with("{namespace: shop, serviceAccount: app, services: [db]}"), "{error}");
             assert_eq!(log_in(&server, "shop", &["db"], true).await, "");
             assert_eq!(log_in(&server, "shop", &["db"], false).await, "", "the owner is not locked out");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn default_name_of_a_synced_service_belongs_to_its_namespace() {
+        for (namespace, is_bound, is_refused) in
+            [("other", false, true), ("other", true, false), ("demo", false, false)]
+        {
+            let server = testing::server().await;
+            register(&server, json!({}), json!({"Service": "backend-demo", "Meta": {"external-k8s-ns": "demo"}})).await;
+            let error = log_in(&server, namespace, &["backend-demo"], is_bound).await;
+            assert_eq!(error.contains("belongs to namespace \"demo\""), is_refused, "{error}");
+            assert_eq!(server.state().service_owner("backend-demo"), (!is_refused).then_some(namespace));
         }
     }
 
