@@ -1,10 +1,14 @@
 //! `backup` and `restore`: create a `ConsulBackup` or a `ConsulRestore`, and follow it.
 
+mod secrets;
+
+use std::path::PathBuf;
+
 use clap::{ArgGroup, Args};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, ResourceExt};
-use lictor_crds::backup::{
+use lictor_crds::backups::{
     ConsulBackup, ConsulBackupSchedule, ConsulBackupSpec, ConsulRestore, ConsulRestoreSpec, Phase, Pvc, S3, Source,
     Store,
 };
@@ -19,6 +23,9 @@ use crate::{Error, FILE_NAME, Report, Result, status};
 pub(crate) struct BackupFlags {
     /// Name of the ConsulBackup. Defaults to the datacenter's name with a random suffix.
     name: Option<String>,
+    /// First writes the Secrets that a restore needs, and the datacenter's manifest, to this file of mode 0600.
+    #[arg(long, value_name = "FILE")]
+    save_secrets: Option<PathBuf>,
     #[command(flatten)]
     store: StoreFlags,
     #[command(flatten)]
@@ -83,6 +90,16 @@ struct StoreFlags {
 
 pub(crate) async fn back_up(cluster: &Cluster, flags: BackupFlags) -> Result<Report> {
     let datacenter = cluster.datacenter().await?;
+    if let Some(file) = &flags.save_secrets {
+        let scheduled = status::schedules(cluster, &datacenter).await?.into_iter().map(|it| it.spec.store);
+        let stores: Vec<Store> = scheduled.chain(flags.store.given()).collect();
+        let names = secrets::save(cluster, &datacenter, &stores, file).await?.join(", ");
+        (cluster.note)(&format!(
+            "Saved the manifest and the Secrets {names} to {}. The file gives full control of the datacenter: store it \
+             encrypted, outside the cluster, and save it again after each rotation.",
+            file.display()
+        ));
+    }
     let store = flags.store.resolve(cluster, &datacenter).await?;
     let spec = ConsulBackupSpec { datacenter_name: datacenter.names.name.clone(), store, ..Default::default() };
     let backup = ConsulBackup { metadata: metadata(flags.name, &datacenter, "manual"), spec, status: None };
@@ -92,12 +109,14 @@ pub(crate) async fn back_up(cluster: &Cluster, flags: BackupFlags) -> Result<Rep
 
     let evaluate = |it: &ConsulBackup| progress(it.status.as_ref().map(|it| (it.phase, &it.conditions[..])), "backup");
     let (backup, _) = flags.wait.follow(cluster.note, &api, &name, &evaluate).await?;
-    (cluster.note)(&format!(
-        "The backup does not hold the seal key, and cannot be restored without it. Keep a copy of the Secret {}/{} \
-         outside the cluster.",
-        datacenter.names.namespace,
-        datacenter.names.seal_key()
-    ));
+    if flags.save_secrets.is_none() {
+        (cluster.note)(&format!(
+            "The backup does not hold the seal key, and cannot be restored without it. Keep a copy of the Secret {}/{} \
+             outside the cluster: --save-secrets writes one.",
+            datacenter.names.namespace,
+            datacenter.names.seal_key()
+        ));
+    }
     let status = backup.status.clone().unwrap_or_default();
     let (key, size) = (status.key.unwrap_or_default(), status.size_bytes.unwrap_or_default());
     flags.output.render(&backup, || format!("Backup {name} is stored as {key} ({size} bytes)."))
@@ -166,16 +185,13 @@ impl StoreFlags {
         let s3 = self.s3.as_deref().map(|url| {
             let location = url.strip_prefix("s3://").unwrap_or(url).trim_end_matches('/');
             let (bucket, prefix) = location.split_once('/').map_or((location, None), |(bucket, it)| (bucket, Some(it)));
-            S3 {
-                bucket: bucket.to_owned(),
-                prefix: prefix.map(str::to_owned),
-                region: self.region.clone(),
-                endpoint: self.endpoint.clone(),
-                force_path_style: self.force_path_style,
-                ca_secret_name: self.ca_secret.clone(),
-                credentials_secret_name: self.credentials_secret.clone(),
-                service_account_name: self.service_account.clone(),
-            }
+            let mut s3 = S3::default();
+            (s3.bucket, s3.prefix) = (bucket.to_owned(), prefix.map(str::to_owned));
+            (s3.region, s3.endpoint) = (self.region.clone(), self.endpoint.clone());
+            (s3.force_path_style, s3.ca_secret_name) = (self.force_path_style, self.ca_secret.clone());
+            s3.credentials_secret_name.clone_from(&self.credentials_secret);
+            s3.service_account_name.clone_from(&self.service_account);
+            s3
         });
         (pvc.is_some() || s3.is_some()).then_some(Store { pvc, s3 })
     }

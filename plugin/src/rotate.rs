@@ -10,6 +10,8 @@ use crate::follow::{Progress, UNOBSERVED, Wait};
 use crate::sidecar::{Sidecar, restart_commands};
 use crate::{Error, Report, Result};
 
+const SAVE_SECRETS: &str = "backup --save-secrets FILE";
+
 #[derive(Subcommand)]
 pub(crate) enum Key {
     /// Replace the server CA that the operator generated
@@ -65,6 +67,7 @@ async fn ca(cluster: &Cluster, before: &Datacenter, flags: &Flags) -> Result<Rep
         replaced = before.status.server_ca.as_deref();
     }
     let (now, mut message) = flags.wait.follow_datacenter(cluster, before, &|now| ca_progress(replaced, now)).await?;
+    (cluster.note)(&format!("When the rotation has ended, run '{}'.", before.command(SAVE_SECRETS)));
     if now.status.tls.as_ref().is_some_and(|status| status.phase != TlsPhase::Stable) {
         let bundle = now.status.server_ca.as_deref().unwrap_or_default();
         match Sidecar::all(cluster, &now).await {
@@ -89,6 +92,8 @@ fn ca_progress(replaced: Option<&str>, now: &Datacenter) -> Progress {
             "The servers use the new CA. The rotation ends when you have restarted the pods that trust only the old one:"
                 .to_owned(),
         ),
+        _ if now.reason("TLSReady") == "AwaitingConfirmation" => Progress::Done(now.message("TLSReady").to_owned()),
+        _ if now.reason("TLSReady") == "CaMismatch" => Progress::Failed(now.message("TLSReady").to_owned()),
         phase => Progress::Waiting(format!("{phase:?}: {}", now.message("TLSReady"))),
     }
 }
@@ -100,6 +105,7 @@ async fn gossip(cluster: &Cluster, before: &Datacenter, flags: &Flags) -> Result
         raise(cluster, before, "gossip", before.spec.gossip.rotation).await?;
     }
     let (_, message) = flags.wait.follow_datacenter(cluster, before, &|now| gossip_progress(before, now)).await?;
+    (cluster.note)(&format!("Saved Secrets are now outdated: run '{}'.", before.command(SAVE_SECRETS)));
     Ok(Report::text(message))
 }
 
@@ -136,6 +142,15 @@ mod tests {
             let status = json!({"serverCa": bundle, "tls": {"phase": phase, "caNotAfter": "2031", "stalePods": stale}});
             assert_has(&format!("{:?}", ca_progress(Some("old"), &datacenter(json!({}), status))), expected);
         }
+    }
+
+    #[test]
+    fn ca_rotation_that_waits_for_the_user_prints_the_condition() {
+        let conditions = [crate::testing::condition("TLSReady", "False", "AwaitingConfirmation")];
+        let status =
+            json!({"serverCa": "old new", "tls": {"phase": "TrustBoth", "caNotAfter": ""}, "conditions": conditions});
+        let progress = ca_progress(Some("old"), &datacenter(json!({}), status));
+        assert_has(&format!("{progress:?}"), "Done(\"message of AwaitingConfirmation");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use lictor_crds::backup::ConsulBackupSchedule;
+use lictor_crds::backups::ConsulBackupSchedule;
 use lictor_crds::v1alpha1::ConsulDatacenterStatus;
 use serde_json::{Value, json};
 
