@@ -88,7 +88,8 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
             "The call bypasses the mesh: it is plain text, and no intention applies.".to_owned()
         }
         Err(Stop::Blocked(check)) => {
-            let summary = format!("The call stops at: {}.", check.name);
+            let subject = if check.result == Outcome::Failed { "call" } else { "trace" };
+            let summary = format!("The {subject} stops at: {}.", check.name);
             checks.push(*check);
             summary
         }

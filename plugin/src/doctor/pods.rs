@@ -11,6 +11,7 @@ use lictor_crds::v1alpha1::TlsPhase;
 use lictor_operator::shared::{INJECTED_LABEL, parse_bool};
 use lictor_runtime::{Clock, SystemClock};
 use lictor_types::address_table::POD_UID_META;
+use lictor_types::check::SERF_HEALTH;
 use serde::Deserialize;
 
 use crate::Result;
@@ -32,6 +33,14 @@ const REQUESTS: [&str; 3] = [INJECT, "lictor.dev/connect-inject", "consul.hashic
 struct Node {
     node: String,
     meta: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+struct CriticalCheck {
+    #[serde(rename = "Node")]
+    node: String,
+    #[serde(rename = "CheckID")]
+    id: String,
 }
 
 pub(super) async fn sidecars(cluster: &Cluster, datacenter: &Datacenter) -> Result<Vec<Check>> {
@@ -87,11 +96,12 @@ pub(super) async fn catalog(cluster: &Cluster, datacenter: &Datacenter) -> Resul
     let servers = Servers::connect(cluster, datacenter).await?;
     let before = Sidecar::all(cluster, datacenter).await?;
     let nodes: Vec<Node> = servers.get("/v1/catalog/nodes", &[]).await?;
-    Ok(evaluate_catalog(&before, &nodes, &Sidecar::all(cluster, datacenter).await?))
+    let critical: Vec<CriticalCheck> = servers.get("/v1/health/state/critical", &[]).await?;
+    Ok(evaluate_catalog(&before, &nodes, &critical, &Sidecar::all(cluster, datacenter).await?))
 }
 
 /// The pods are listed before and after the catalog, so that one that starts or stops meanwhile is no finding.
-fn evaluate_catalog(before: &[Sidecar], nodes: &[Node], after: &[Sidecar]) -> Vec<Check> {
+fn evaluate_catalog(before: &[Sidecar], nodes: &[Node], critical: &[CriticalCheck], after: &[Sidecar]) -> Vec<Check> {
     let registered: BTreeMap<&str, &str> =
         nodes.iter().filter_map(|it| Some((it.meta.as_ref()?.get(POD_UID_META)?.as_str(), it.node.as_str()))).collect();
     fn uid(sidecar: &Sidecar) -> &str {
@@ -101,14 +111,20 @@ fn evaluate_catalog(before: &[Sidecar], nodes: &[Node], after: &[Sidecar]) -> Ve
     let served: BTreeSet<&str> = before.iter().filter(is_serving).map(uid).collect();
     let is_missing = |it: &&Sidecar| served.contains(uid(it)) && !registered.contains_key(uid(it));
     let missing: Vec<&Sidecar> = after.iter().filter(is_serving).filter(is_missing).collect();
+    let silent: BTreeSet<&str> = critical.iter().filter(|it| it.id == SERF_HEALTH).map(|it| it.node.as_str()).collect();
+    let is_silent =
+        |it: &&Sidecar| served.contains(uid(it)) && registered.get(uid(it)).is_some_and(|node| silent.contains(node));
+    let cut_off: Vec<&Sidecar> = after.iter().filter(is_serving).filter(is_silent).collect();
     let existing: BTreeSet<&str> = before.iter().chain(after).map(uid).collect();
     let ghosts: Vec<&str> =
         registered.iter().filter(|(uid, _)| !existing.contains(*uid)).map(|(_, node)| *node).collect();
 
     let mut checks = Vec::new();
-    if let Some(first) = missing.first() {
-        let message = format!("the catalog lacks {}", some_of(&missing));
-        checks.push(Check::failed("catalog", message, "read the sidecar's log").with_command(first.logs_command()));
+    for (pods, problem) in [(missing, "the catalog lacks"), (cut_off, "no keepalive reaches the servers from")] {
+        let Some(first) = pods.first() else { continue };
+        let message = format!("{problem} {}: a sidecar without a server gets no new intention", some_of(&pods));
+        let fix = "read the sidecar's log; after an empty start of the datacenter, restart the pods";
+        checks.push(Check::failed("catalog", message, fix).with_command(first.logs_command()));
     }
     if !ghosts.is_empty() {
         let message = format!("the catalog has nodes whose pod is gone: {}", some_of(ghosts));
@@ -201,11 +217,20 @@ mod tests {
         let node =
             |uid: &str| Node { node: format!("{uid}.demo"), meta: Some([(POD_UID_META.into(), uid.into())].into()) };
         let (before, after) = (["steady", "lost", "left"].map(sidecar), ["steady", "lost", "new"].map(sidecar));
-        let checks = evaluate_catalog(&before, &[node("steady"), node("left"), node("ghost")], &after);
-        let messages: Vec<_> = checks.iter().map(|check| check.message.as_str()).collect();
-        assert_eq!(
-            messages,
-            ["the catalog lacks demo/lost-5d-x", "the catalog has nodes whose pod is gone: ghost.demo"]
-        );
+        let checks = evaluate_catalog(&before, &[node("steady"), node("left"), node("ghost")], &[], &after);
+        let [lost, ghost] = &checks[..] else { panic!("{}", text(&checks)) };
+        assert_has(&lost.message, "the catalog lacks demo/lost-5d-x:");
+        assert_eq!(ghost.message, "the catalog has nodes whose pod is gone: ghost.demo");
+    }
+
+    #[test]
+    fn registered_pod_without_keepalives_has_no_server() {
+        let node = |uid: &str| Node { node: uid.into(), meta: Some([(POD_UID_META.into(), uid.into())].into()) };
+        let critical = [("api", SERF_HEALTH), ("web", "ready")]
+            .map(|(node, id)| CriticalCheck { node: node.into(), id: id.into() });
+        let pods = ["api", "web"].map(sidecar);
+        let checks = evaluate_catalog(&pods, &["api", "web"].map(node), &critical, &pods);
+        assert_eq!(checks.iter().map(|it| it.result).collect::<Vec<_>>(), [Outcome::Failed]);
+        assert_has(&checks[0].message, "no keepalive reaches the servers from demo/api-5d-x:");
     }
 }

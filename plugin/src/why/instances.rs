@@ -196,10 +196,26 @@ impl Trace<'_> {
         Ok(try_join_all(instances.map(observe)).await?.into_iter().flatten().collect())
     }
 
+    /// Another datacenter treats a local token as anonymous, and then hides even the service of its servers.
+    async fn sees_catalog_of(&self, datacenter: &str) -> Result<bool> {
+        if datacenter == self.datacenter.spec.datacenter {
+            return Ok(true);
+        }
+        let services: Value = self.servers.get("/v1/catalog/services", &[("dc", datacenter)]).await?;
+        Ok(services.get("consul").is_some())
+    }
+
     pub(super) async fn check_endpoints(&mut self, call: &Call, backend: &Backend) -> Step<()> {
         const STEP: &str = "endpoints";
         let Backend { label, filter, instances, .. } = backend;
         let Some(first) = instances.first() else {
+            if !self.sees_catalog_of(&backend.datacenter).await? {
+                let message =
+                    format!("your token cannot see the instances of {label}, so the call is not traced further");
+                let fix = "use a global token; with servers of 0.2.0 or older, the pod too needs spec.acl.anonymousRead in \
+                           the primary datacenter";
+                return Err(Check::warning(STEP, message, fix).into());
+            }
             if !filter.is_empty() {
                 let message = format!("no instance of {label} matches the filter {filter}");
                 let fix = "correct the ServiceResolver, or the pods' service-meta and service-tags annotations";

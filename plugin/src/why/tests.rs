@@ -228,6 +228,16 @@ async fn transparent_pod_follows_the_address_table() {
 }
 
 #[tokio::test]
+async fn hidden_catalog_of_another_datacenter_is_not_taken_for_an_empty_one() {
+    let mut fixture = Fixture::new(&["api:9090:dc2"], None);
+    fixture.set("/v1/health/connect/api", json!([]));
+    fixture.set("/v1/catalog/services", json!({}));
+    fixture.assert_step("127.0.0.1:9090", "endpoints", Outcome::Warning, "spec.acl.anonymousRead").await;
+    fixture.set("/v1/catalog/services", json!({"consul": []}));
+    fixture.assert_step("127.0.0.1:9090", "endpoints", Outcome::Failed, "no instance of api in datacenter dc2").await;
+}
+
+#[tokio::test]
 async fn health_counts_only_the_pods_that_the_service_selects() {
     let mut fixture = Fixture::transparent();
     fixture.set("/v1/health/connect/api", json!([instance(1, "critical"), instance(2, "warning")]));

@@ -41,6 +41,15 @@ async fn first_permission_that_matches_the_normalized_request_decides() {
 }
 
 #[tokio::test]
+async fn path_of_a_local_upstream_is_evaluated() {
+    let mut fixture = Fixture::explicit();
+    permit(&mut fixture, "web", json!([{"Action": "allow", "HTTP": {"PathPrefix": "/v1/"}}]));
+    fixture.assert_step("http://127.0.0.1:9090/v1/items", "intention", Outcome::Ok, "allows GET /v1/items").await;
+    let denial = "matches GET /admin, and the default is deny";
+    fixture.assert_step("http://127.0.0.1:9090/admin", "intention", Outcome::Failed, denial).await;
+}
+
+#[tokio::test]
 async fn permissions_deny_what_is_not_carried_as_http() {
     let mut fixture = Fixture::transparent();
     permit(&mut fixture, "web", json!([{"Action": "deny", "HTTP": {"PathPrefix": "/"}}]));
