@@ -57,6 +57,8 @@ pub(crate) struct Response {
 pub(crate) struct Harness {
     /// The cluster's DNS domain.
     pub(crate) domain: &'static str,
+    /// The IP families of pods and Services, as `KUBE_FAMILIES` takes them.
+    pub(crate) families: &'static str,
     script: PathBuf,
     run: PathBuf,
     nodes: usize,
@@ -66,13 +68,14 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
-    pub(crate) fn new(suite: &str, domain: &'static str, keep: bool) -> Self {
+    pub(crate) fn new(suite: &str, domain: &'static str, families: &'static str, keep: bool) -> Self {
         let now = Instant::now();
         let nodes = env::var("LICTOR_KUBE_NODES").map_or(Ok(DEFAULT_NODES), |count| count.parse());
         // The kubelet reserves `_` in the names of cgroups.
         let default_run = || format!("{RUN_PREFIX}{}", suite.replace('_', "-")).into();
         Self {
             domain,
+            families,
             script: repository().join("tests/kubernetes/node/kube"),
             run: env::var_os("KUBE_RUN").map_or_else(default_run, PathBuf::from),
             nodes: nodes.expect("LICTOR_KUBE_NODES must be a number from 1 to 9"),
@@ -163,6 +166,7 @@ impl Harness {
             .env("KUBE_RUN", &self.run)
             .env("KUBE_NODES", self.nodes.to_string())
             .env("KUBE_DOMAIN", self.domain)
+            .env("KUBE_FAMILIES", self.families)
             .stdin(Stdio::null());
         command
     }
@@ -285,7 +289,7 @@ impl Harness {
         );
         let workloads = ["apps", "transparent", "shop", "staging", "team-a", "ops-apps", "east-apps", "west-apps"]
             .map(|name| (name, "25"));
-        let datacenters = ["lictor-system", "ops", "east", "west"].map(|name| (name, "60"));
+        let datacenters = ["lictor-system", "ops", "drill", "east", "west"].map(|name| (name, "60"));
         for (namespace, lines) in datacenters.into_iter().chain(workloads) {
             let names = self.kubectl(&["get", "pods", "-n", namespace, "-o", "name"]).unwrap_or_default();
             for name in names.lines() {
@@ -351,6 +355,16 @@ impl Pod {
             .ok_or_else(|| format!("pod {name} has no running container"))?;
         Ok(Self { name, address, node, container })
     }
+
+    /// Its address as the host of a URL.
+    pub(crate) fn host(&self) -> String {
+        url_host(&self.address)
+    }
+}
+
+/// Puts an IPv6 address in brackets.
+pub(crate) fn url_host(address: &str) -> String {
+    if address.contains(':') { format!("[{address}]") } else { address.to_owned() }
 }
 
 /// A container's process. Each node has its own PID namespace, so the PID is valid only on that node.

@@ -1,0 +1,46 @@
+// Command cert-manager runs the controllers of cert-manager that issue a Certificate from a CA or self-signed Issuer.
+//
+// Upstream's own main package is in a module that is not published.
+package main
+
+import (
+	"context"
+	"log"
+	"os"
+
+	"github.com/cert-manager/cert-manager/pkg/controller"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/approver"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/ca"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificaterequests/selfsigned"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/issuing"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/keymanager"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/readiness"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/requestmanager"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/certificates/trigger"
+	_ "github.com/cert-manager/cert-manager/pkg/controller/issuers"
+	_ "github.com/cert-manager/cert-manager/pkg/issuer/ca"
+	_ "github.com/cert-manager/cert-manager/pkg/issuer/selfsigned"
+)
+
+func main() {
+	ctx := context.Background()
+	options := controller.ContextOptions{Kubeconfig: os.Getenv("KUBECONFIG"), KubernetesAPIQPS: 50, KubernetesAPIBurst: 100}
+	factory, err := controller.NewContextFactory(ctx, options)
+	if err != nil {
+		log.Fatal(err)
+	}
+	shared, err := factory.Build()
+	if err != nil {
+		log.Fatal(err)
+	}
+	for name, build := range controller.Known() {
+		built, err := build(factory)
+		if err != nil {
+			log.Fatalf("%s: %v", name, err)
+		}
+		go func() { log.Fatalf("%s stopped: %v", name, built.Run(1, ctx)) }()
+	}
+	shared.SharedInformerFactory.Start(ctx.Done())
+	shared.KubeSharedInformerFactory.Start(ctx.Done())
+	select {}
+}
