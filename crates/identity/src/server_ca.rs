@@ -22,6 +22,10 @@ const SERVER_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 *
 /// Minimum lifetime of a server certificate.
 const MIN_SERVER_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(60);
 
+/// The most intermediates that the operator puts below a CA: its cross-signed successor, a secondary datacenter's
+/// intermediate, and that datacenter's cross-signed CA. Go and OpenSSL apply this limit to a trust anchor too.
+const PATH_LENGTH: u8 = 3;
+
 const WHAT: &str = "server CA";
 
 /// The DNS name that every server certificate of a datacenter carries and every client of its servers verifies.
@@ -123,7 +127,7 @@ impl ServerCa {
         check_dns_name(&server_name(datacenter, domain))?;
         permitted_domains.iter().try_for_each(|domain| check_dns_name(domain))?;
         let key = pki::new_key()?;
-        let mut params = pki::ca_params("", 0);
+        let mut params = pki::ca_params("", PATH_LENGTH);
         let tag = pki::hex(&params.key_identifier(&key)[..4]);
         let domain = domain.trim_matches('.');
         params.distinguished_name = rcgen::DistinguishedName::new();
@@ -164,6 +168,12 @@ impl ServerCa {
     /// The expiry of the CA certificate.
     pub fn not_after(&self) -> SystemTime {
         self.pair.not_after
+    }
+
+    /// Whether the path length constraint allows an intermediate below this CA. If not, Go and OpenSSL reject what
+    /// [`Self::cross_sign`] makes.
+    pub fn allows_intermediates(&self) -> bool {
+        path_length(&self.pair.certificate_pem) != Some(0)
     }
 
     /// Cross-signs the CA in `successor_pem`. A server that appends the result to a certificate of the successor is
@@ -297,6 +307,11 @@ impl HttpsCertificate {
     }
 }
 
+fn path_length(pem: &str) -> Option<u32> {
+    let der = pki::certificate_from_pem(WHAT, pem).ok()?;
+    pki::parse_certificate(WHAT, &der).ok()?.basic_constraints().ok()??.value.path_len_constraint
+}
+
 fn is_of_servers(name: &str) -> bool {
     let name = name.trim().to_ascii_lowercase();
     name.starts_with("server.") || name.starts_with("*.")
@@ -393,6 +408,27 @@ mod tests {
         assert!(verifies(&old, &crossed) && verifies(&new, &crossed));
         assert!(!verifies(&old, &issued.chain_pem));
         assert!(matches!(old.cross_sign(&issued.chain_pem, now()), Err(CaError::NotAnAuthority { .. })));
+    }
+
+    /// RFC 5280, 6.1.4, applied to the trust anchor as Go and OpenSSL do. Lictor's own verifier skips the anchor.
+    #[test]
+    fn longest_chain_of_the_operator_meets_every_path_length_constraint() {
+        let [old, new, secondary] = ["dc1", "dc1", "dc2"].map(|name| ServerCa::create(name, "consul", now()).unwrap());
+        let intermediate = new.create_intermediate("dc2", "consul", "server.dc1.consul", now()).unwrap();
+        let above_the_leaf = [
+            intermediate.cross_sign(secondary.certificate_pem(), now()).unwrap(),
+            intermediate.certificate_pem().to_owned(),
+            old.cross_sign(new.certificate_pem(), now()).unwrap(),
+            old.certificate_pem().to_owned(),
+        ];
+        for (below, pem) in (0..).zip(&above_the_leaf) {
+            assert!(path_length(pem).is_none_or(|limit| limit >= below), "{below} intermediates below {pem}");
+        }
+        assert!(old.allows_intermediates());
+
+        let key = pki::new_key().unwrap();
+        let released = pki::ca_params("of an earlier release", 0).self_signed(&key).unwrap();
+        assert!(!ServerCa::from_pem(&released.pem(), &pki::key_to_pem(&key)).unwrap().allows_intermediates());
     }
 
     #[test]

@@ -12,8 +12,8 @@ use std::str::FromStr;
 const MAX_SPIFFE_ID_BYTES: usize = 2048;
 /// The longest trust domain.
 const MAX_TRUST_DOMAIN_BYTES: usize = 255;
-/// The longest name in an id.
-const MAX_SEGMENT_BYTES: usize = 255;
+/// The longest name in an id. A pod's node name has up to 253 bytes of its name, a separator and 63 of its namespace.
+const MAX_SEGMENT_BYTES: usize = 320;
 
 /// Why a string is not a supported SPIFFE ID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -265,9 +265,15 @@ mod tests {
     }
 
     #[test]
+    fn longest_pod_name_has_an_id() {
+        let id = format!("spiffe://{DOMAIN}/agent/client/dc/dc1/id/{}.{}", "p".repeat(253), "n".repeat(63));
+        assert_eq!(id.parse::<SpiffeId>().unwrap().to_string(), id);
+    }
+
+    #[test]
     fn malformed_ids_are_rejected() {
         let long = format!("spiffe://{DOMAIN}/ns/default/dc/dc1/svc/{}", "a".repeat(3000));
-        let long_name = format!("spiffe://{DOMAIN}/ns/default/dc/dc1/svc/{}", "a".repeat(256));
+        let long_name = format!("spiffe://{DOMAIN}/ns/default/dc/dc1/svc/{}", "a".repeat(MAX_SEGMENT_BYTES + 1));
         for text in [
             "",
             "spiffe://",
