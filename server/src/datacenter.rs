@@ -187,6 +187,7 @@ impl ServerDatacenter {
         }
         // A token that was just created must be applied locally before it is resolved.
         self.consensus.lease_read().await.map_err(refuse_read)?;
+        self.wait_for_setup().await;
         if let Some(part) = self.replicated_part(&command) {
             // Boxed, because this rare path would otherwise enlarge every write's future.
             return Box::pin(self.write_to_primary(part, credential, WriteRequest { request_id, command })).await;
@@ -459,7 +460,7 @@ impl ServerDatacenter {
         self.server_metrics.requests.increment();
         let done = match datacenter.filter(|named| !named.eq_ignore_ascii_case(&self.settings.datacenter)) {
             Some(remote) => match self.remote_datacenters.way_to(&remote) {
-                Ok(way) => way.pass_on(&credential, body).await,
+                Ok(way) => self.forward(&way, &credential, body).await,
                 Err(error) => Err(error),
             },
             None if forwarded => self.serve_here(&credential, body, true).await,

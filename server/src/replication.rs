@@ -11,6 +11,9 @@
 //! - A table is replicated only if it is fully visible: a row is never deleted because ACLs hid it in the primary.
 //! - Replication rounds are serialized, so an older copy never overwrites a newer one.
 //! - Replicated data stays in effect while the primary datacenter is unreachable.
+//! - Nothing is replicated from a primary whose trust domain has changed, until a user confirms the new one.
+
+mod trust_domain;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -56,6 +59,8 @@ pub(crate) struct Replication {
     /// Serializes replication rounds.
     round: tokio::sync::Mutex<()>,
     status: Mutex<ReplicationStatus>,
+    /// Why the primary is refused, if it was at the last contact.
+    refusal: Mutex<Option<ApiError>>,
 }
 
 /// A unit of replication, in dependency order.
@@ -211,6 +216,8 @@ fn removal(row: Row) -> Command {
 /// Replicates from the primary datacenter while this server is the leader.
 pub(crate) async fn run(datacenter: &ServerDatacenter) {
     if datacenter.settings.primary.is_some() {
+        // Another leader may have replicated since this server's last term.
+        *datacenter.replication.refusal.lock() = None;
         join_all(Part::all().map(|part| follow(datacenter, part))).await;
     }
 }
@@ -249,7 +256,14 @@ impl Replication {
         self.tokens.get().map(|tokens| tokens.replication()).unwrap_or_default()
     }
 
+    /// Whether the primary's trust domain has changed, and no user has confirmed that.
+    pub(crate) fn refuses_primary(&self) -> bool {
+        self.refusal.lock().is_some()
+    }
+
     fn failed(&self, part: Part, error: &ApiError, now: Timestamp) {
+        // A primary that has lost its state also denies the replication token, which would hide the cause.
+        let error = self.refusal.lock().clone().unwrap_or_else(|| error.clone());
         let mut status = self.status.lock();
         if status.last_error <= status.last_success || status.error != error.text {
             tracing::warn!(?part, %error, "replication from the primary datacenter failed; serving previously replicated data");
@@ -311,6 +325,9 @@ impl ServerDatacenter {
         credential: &Credential,
         write: WriteRequest,
     ) -> Result<Outcome, ApiError> {
+        if self.replication.refuses_primary() {
+            self.verify_primary(&*self.primary()?).await?;
+        }
         let outcome =
             self.primary()?.pass_on(credential, RequestBody::Write(Box::new(write))).await.and_then(written)?;
         // Read-your-writes: replicate before acknowledging.
@@ -338,7 +355,7 @@ impl ServerDatacenter {
     async fn copy(&self, part: Part) -> Result<(), ApiError> {
         let copied = self.copy_alone(part).await;
         let is_refused = copied.as_ref().is_err_and(|error| error.kind == ErrorKind::Failed);
-        if !is_refused || !LINKED.contains(&part) {
+        if !is_refused || self.replication.refuses_primary() || !LINKED.contains(&part) {
             return copied;
         }
         for other in LINKED.into_iter().filter(|other| *other != part) {
@@ -349,14 +366,21 @@ impl ServerDatacenter {
     }
 
     async fn copy_alone(&self, part: Part) -> Result<(), ApiError> {
+        self.copy_from(&*self.primary()?, part).await
+    }
+
+    async fn copy_from(&self, primary: &dyn Datacenter, part: Part) -> Result<(), ApiError> {
         let credential = self.replication.credential();
         if part == Part::Roots {
-            let followed = ca::follow_primary(self, &*self.primary()?, &credential).await;
+            let followed = ca::follow_primary(self, primary, &credential).await;
             return followed.map_err(|error| if error.kind == ErrorKind::Forbidden { blind() } else { error });
         }
         let _round = self.replication.round.lock().await;
+        // Before and after each read, because the primary may be restored or replaced between any two requests.
+        self.verify_primary(primary).await?;
         for query in part.queries() {
-            let read = self.primary()?.read(&credential, query.clone(), QueryOptions::default()).await?;
+            let read = primary.read(&credential, query.clone(), QueryOptions::default()).await?;
+            self.verify_primary(primary).await?;
             let desired = rows(read.answer)?;
             let hidden = |row: &Row| matches!(row, Row::Access(AclRow::Token(it)) if it.secret == HIDDEN_SECRET);
             if read.filtered_by_acls || desired.values().any(hidden) {

@@ -88,6 +88,7 @@ impl ServerDatacenter {
         }
         // Boxed, like everything that completes before the query blocks, to keep the waiting future small.
         Box::pin(self.barrier(freshness.consistency)).await?;
+        self.wait_for_setup().await;
         if grows_with_the_state(&query) {
             fair_queue::take().await?;
         }

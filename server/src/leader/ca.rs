@@ -195,6 +195,7 @@ pub(crate) async fn follow_primary(
     else {
         return Err(ApiError::failed("the primary datacenter has no mesh CA yet"));
     };
+    datacenter.accept_trust_domain(&theirs.trust_domain)?;
     if is_under(&theirs, &record, datacenter.clock.now()).map_err(|error| failed(&error))? {
         return Ok(());
     }
@@ -209,6 +210,7 @@ pub(crate) async fn follow_primary(
             ));
         }
     };
+    datacenter.accept_trust_domain(&signed.roots.trust_domain)?;
     let next = under(&datacenter.seal, &signed, request.key_pem)?;
     let theirs = signed.roots.roots;
     if record.root.id != next.root.id {
@@ -317,7 +319,7 @@ fn failed(error: &dyn std::fmt::Display) -> ApiError {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::Arc;
 
     use lictor_identity::mesh_ca::INTERMEDIATE_LIFETIME;
@@ -331,17 +333,20 @@ mod tests {
     use crate::leader::Founding;
     use crate::testing;
 
-    /// A fake primary datacenter that only signs.
-    struct Primary {
+    /// A fake primary datacenter that signs, and has no config entries.
+    pub(crate) struct Primary {
         ca: MeshCa,
         roots: CaRoots,
     }
 
     impl Primary {
-        fn new(seal: &SealKey, now: SystemTime) -> Self {
-            let domain = "primary.consul".parse().unwrap();
-            let ca = MeshCa::create(domain, "dc1", now, &SystemRng).unwrap();
-            let roots = sealed(seal, &ca).unwrap().roots();
+        fn new(now: SystemTime) -> Self {
+            Self::of("primary.consul", now)
+        }
+
+        pub(crate) fn of(trust_domain: &str, now: SystemTime) -> Self {
+            let ca = MeshCa::create(trust_domain.parse().unwrap(), "dc1", now, &SystemRng).unwrap();
+            let roots = sealed(&seal(), &ca).unwrap().roots();
             Self { ca, roots }
         }
 
@@ -351,7 +356,7 @@ mod tests {
         }
 
         /// The mesh CA of one of its secondaries.
-        fn followed(&self, seal: &SealKey, now: SystemTime) -> CaRecord {
+        pub(crate) fn followed(&self, seal: &SealKey, now: SystemTime) -> CaRecord {
             let ca = SpiffeId::Authority { trust_domain: self.ca.trust_domain().clone() };
             let request = SigningRequest::create(&ca).unwrap();
             under(seal, &self.sign(&request.csr_pem, now), request.key_pem).unwrap()
@@ -363,8 +368,11 @@ mod tests {
             panic!("{command:?}")
         }
 
-        fn read<'a>(&'a self, _: &'a Credential, _: Query, _: QueryOptions) -> Boxed<'a, Result<Read, ApiError>> {
-            let answer = Answer::CaRoots(Some(self.roots.clone()));
+        fn read<'a>(&'a self, _: &'a Credential, query: Query, _: QueryOptions) -> Boxed<'a, Result<Read, ApiError>> {
+            let answer = match query {
+                Query::CaRoots => Answer::CaRoots(Some(self.roots.clone())),
+                _ => Answer::ConfigEntries(Vec::new()),
+            };
             let read =
                 Read { index: Index(1), answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true };
             Box::pin(async { Ok(read) })
@@ -377,7 +385,7 @@ mod tests {
         }
     }
 
-    fn seal() -> Arc<SealKey> {
+    pub(crate) fn seal() -> Arc<SealKey> {
         Arc::new(SealKey::generate(&SystemRng).unwrap())
     }
 
@@ -389,7 +397,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn primary_root_notice_survives_leader_change() {
         let seal = seal();
-        let primary = Primary::new(&seal, testing::beginning());
+        let primary = Primary::new(testing::beginning());
         let server = testing::start(Some("dc1"), seal, Founding::default()).await;
         let anonymous = Credential::anonymous();
         let first_term = timeout(ROOT_PROPAGATION / 2, follow_primary(&server.datacenter, &primary, &anonymous)).await;
@@ -406,7 +414,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn former_secondary_announces_its_own_root() {
         let seal = seal();
-        let followed = Primary::new(&seal, testing::beginning()).followed(&seal, testing::beginning());
+        let followed = Primary::new(testing::beginning()).followed(&seal, testing::beginning());
         let theirs = followed.root.id.clone();
         let server =
             testing::start(None, seal, Founding { mesh_authority: Some(followed), ..Founding::default() }).await;
@@ -473,7 +481,7 @@ mod tests {
     fn primary_signs_again_after_root_change_or_before_expiry() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000);
         let seal = seal();
-        let primary = Primary::new(&seal, now);
+        let primary = Primary::new(now);
         let own = MeshCa::create("own.consul".parse().unwrap(), "dc2", now, &SystemRng).unwrap();
         let (roots, own) = (primary.roots.clone(), sealed(&seal, &own).unwrap());
         assert!(!is_under(&roots, &own, now).unwrap(), "it has a root of its own");

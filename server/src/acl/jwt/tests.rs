@@ -102,7 +102,9 @@ async fn jwks_is_fetched_over_plain_http_for_nomad() {
     let (config, shown) = (Opaque::from(config), token(&key, json!({})));
     let publisher = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+        let mut request = [0; 1024];
+        let length = stream.read(&mut request).await.unwrap();
+        assert!(String::from_utf8_lossy(&request[..length]).contains("user-agent: lictor/"));
         let body = serde_json::to_string(&set).unwrap();
         let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         stream.write_all(response.as_bytes()).await.unwrap();
