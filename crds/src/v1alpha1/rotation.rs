@@ -49,14 +49,19 @@ pub struct Tls {
 
 /// A cert-manager issuer.
 #[derive(KubeSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct IssuerRef {
     /// Name of the issuer.
     #[schemars(length(min = 1, max = 253))]
     pub name: String,
-    /// `Issuer`, the default, or `ClusterIssuer`.
+    /// `Issuer`, the default, `ClusterIssuer`, or the kind of an external issuer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(regex(pattern = "^(Issuer|ClusterIssuer)$"))]
+    #[schemars(length(max = 63), regex(pattern = "^[A-Z][A-Za-z0-9]*$"))]
     pub kind: Option<String>,
+    /// API group of an external issuer, such as `awspca.cert-manager.io`. By default `cert-manager.io`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253), regex(pattern = r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$"))]
+    pub group: Option<String>,
 }
 
 /// Rotation of the key that encrypts gossip.
@@ -83,7 +88,7 @@ pub struct Gossip {
 pub struct TlsStatus {
     /// Phase of the rotation.
     pub phase: TlsPhase,
-    /// Expiry of the CA that signs the servers' certificate.
+    /// Expiry of the CA that signs the servers' certificate, or of the old CA if that is earlier and still needed.
     pub ca_not_after: String,
     /// Number of injected pods that trust only the old CA. A rotation ends when they have been restarted.
     #[serde(default)]

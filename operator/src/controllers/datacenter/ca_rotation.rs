@@ -7,13 +7,15 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use kube::api::{DeleteParams, DynamicObject, ListParams};
 use lictor_crds::v1alpha1::{TlsPhase, TlsStatus};
+use lictor_identity::certificate_facts;
 
+use super::certificate::CERTIFICATE_END;
 use super::conditions::Condition;
 use super::flow::Flow;
 use super::keys::KeysError;
-use super::server_ca::{Ca, CaState, Origin, Progress};
+use super::server_ca::{Ca, CaState, Origin, Progress, normalized};
 use super::status::Outcome;
-use super::{Error, Pass, apply, certificate, federation};
+use super::{Error, Pass, apply, certificate, confirmation, federation};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::INJECTED_LABEL;
 use crate::k8s::time::whole_second;
@@ -25,18 +27,26 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 100;
 /// How long before its expiry the CA is reported.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// A rotation stops waiting for a confirmation this long before the servers' certificate would expire.
+const CONFIRMATION_MARGIN: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the state of the CA that this reconcile should store. Stops if a new datacenter has no CA yet.
+/// Returns the state of the CA that this reconcile should store. Stops if a new datacenter has no CA yet, or if the
+/// stored CA is not the one that the servers use.
 pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<CaState>, Error> {
     let (spec, secret) = (&pass.datacenter.spec, pass.names.server_ca());
     let stored = pass.observed.keys.server_ca.as_ref().map(|observed| CaState::read(&observed.data)).transpose();
-    let stored = stored.map_err(|key| KeysError::Incomplete { secret: secret.clone(), key })?;
+    let mut stored = stored.map_err(|key| KeysError::Incomplete { secret: secret.clone(), key })?;
+    if let Some(Err(why)) = stored.as_mut().map(|ca_state| check_is_live(pass, ca_state)) {
+        outcome.conditions.push(Condition::new("TLSReady", false, "CaMismatch", &why));
+        outcome.blocker = Some(("CaMismatch", why));
+        return Ok(Flow::Stop { reason: "the servers use another CA" });
+    }
     let in_secret = |source| KeysError::Ca { secret: secret.clone(), source };
     sync_cert_manager(pass, stored.as_ref()).await?;
     let given = certificate::given_ca(pass.datacenter, &pass.observed.keys, pass.now);
     let unusable = given.as_ref().err().map(|why| Condition::new("TLSReady", false, "CaUnusable", why));
     let mut stale_pods = outcome.status.tls.as_ref().map_or(0, |tls| tls.stale_pods);
-    let mut lagging = Vec::new();
+    let (mut lagging, mut unconfirmed) = (Vec::new(), None);
     let ca_state = match (stored, given) {
         (None, Ok(given)) => CaState::create(spec, given, pass.now).map_err(in_secret)?,
         (None, Err(why)) => {
@@ -50,7 +60,9 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
                     lagging = federation::lagging_secondaries(pass, next).await;
                 }
                 let progress = progress(pass, outcome, next, ca_state.record.phase).await?;
-                let progress = Progress { is_federated: lagging.is_empty(), ..progress };
+                unconfirmed = check_is_distributed(pass, &ca_state, next).err();
+                let progress =
+                    Progress { is_federated: lagging.is_empty(), is_distributed: unconfirmed.is_none(), ..progress };
                 stale_pods = progress.stale_pods.unwrap_or(stale_pods);
                 ca_state.advance(progress);
             } else if let Ok(given) = given {
@@ -59,15 +71,73 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
             ca_state
         }
     };
-    let not_after = ca_state.issuing().0.not_after().map_err(in_secret)?;
+    let mut not_after = ca_state.issuing().0.not_after().map_err(in_secret)?;
+    if stale_pods > 0 || !lagging.is_empty() {
+        not_after = not_after.min(ca_state.current().not_after().map_err(in_secret)?);
+    }
     let status =
         TlsStatus { phase: ca_state.record.phase, ca_not_after: whole_second(not_after).to_string(), stale_pods };
-    outcome
-        .conditions
-        .push(unusable.unwrap_or_else(|| condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging)));
+    let unconfirmed = unconfirmed.map(|why| Condition::new("TLSReady", false, "AwaitingConfirmation", why));
+    let in_phase = || condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging);
+    outcome.conditions.push(unusable.or(unconfirmed).unwrap_or_else(in_phase));
     outcome.status.tls = Some(status);
     outcome.status.server_ca = Some(ca_state.bundle().trim().to_owned());
     Ok(Flow::Continue(ca_state))
+}
+
+/// Fails if the servers do not trust the stored CA, as after an old copy of its Secret was applied. With a user's
+/// confirmation, `ca_state` falls back to the CA of the servers' certificate.
+fn check_is_live(pass: &Pass<'_>, ca_state: &mut CaState) -> Result<(), String> {
+    let pem = |key| certificate::pem(pass.observed.keys.server_tls.as_ref()?, key).ok();
+    let (Some(trusted), Some(chain), Some(key)) = (pem("ca.crt"), pem("tls.crt"), pem("tls.key")) else {
+        return Ok(());
+    };
+    if trusted.contains(ca_state.issuing().0.certificate.trim()) {
+        return Ok(());
+    }
+    // The published CAs are this datacenter's own, the newest last. Under an expired one there is nothing to protect.
+    let published = pass.datacenter.status.as_ref().and_then(|status| status.server_ca.as_deref()).unwrap_or_default();
+    let is_live = |ca: &String| {
+        certificate_facts(ca).is_ok_and(|facts| facts.not_after > pass.now)
+            && certificate::verify(pass.datacenter, ca, &chain, &key, pass.now).is_ok()
+    };
+    let Some(live) = published.split_inclusive(CERTIFICATE_END).map(normalized).filter(is_live).last() else {
+        return Ok(());
+    };
+    confirmation::require(pass.datacenter, "replace-ca", &live).map_err(|command| {
+        format!(
+            "Secret {} holds a CA that the servers do not use, so nothing is changed: apply the copy that was saved \
+             after the last rotation. If there is none, rotate from the servers' CA to a new one, which needs a \
+             restart of the servers and of every meshed pod: {command}",
+            pass.names.server_ca()
+        )
+    })?;
+    ca_state.resume_from(live);
+    Ok(())
+}
+
+/// Fails while `TrustBoth` must wait for a user to give `next` to the HTTPS clients, which the operator cannot see.
+fn check_is_distributed(pass: &Pass<'_>, ca_state: &CaState, next: &Ca) -> Result<(), String> {
+    if ca_state.record.phase != TlsPhase::TrustBoth || ca_state.is_cross_signature_valid() {
+        return Ok(());
+    }
+    // With its key, the operator renews the servers' certificate until the CA expires.
+    let current = ca_state.current();
+    let served = pass.observed.keys.server_tls.as_ref().and_then(|tls| certificate::pem(tls, "tls.crt").ok());
+    let limit = served.as_ref().filter(|_| current.key.is_none()).unwrap_or(&current.certificate);
+    let Ok(deadline) = certificate_facts(limit).map(|facts| facts.not_after - CONFIRMATION_MARGIN) else {
+        return Ok(());
+    };
+    if deadline <= pass.now {
+        return Ok(());
+    }
+    confirmation::require(pass.datacenter, "use-new-ca", &next.certificate).map_err(|command| {
+        format!(
+            "HTTPS clients that trust only the old server CA will reject the new one. The rotation waits until {}: \
+             give them status.serverCa, then run: {command}",
+            whole_second(deadline)
+        )
+    })
 }
 
 /// Applies cert-manager's Certificate, or deletes it when the spec no longer names an issuer.
@@ -95,7 +165,7 @@ async fn progress(pass: &Pass<'_>, outcome: &Outcome, next: &Ca, phase: TlsPhase
         pass.context.cache.with(pass.datacenter, |entry| entry.stale_pods_counted_at = Some(pass.now));
     }
     let is_served = phase == TlsPhase::IssueNew && is_served(pass, &next.certificate).await;
-    Ok(Progress { is_published, is_rolled_out: outcome.is_rolled_out(), is_served, stale_pods, is_federated: false })
+    Ok(Progress { is_published, is_rolled_out: outcome.is_rolled_out(), is_served, stale_pods, ..Progress::default() })
 }
 
 /// Whether every server completes a request from a client that trusts only `ca_pem`.

@@ -22,6 +22,8 @@ use crate::k8s::time::whole_second;
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Percentage of its lifetime after which the certificate is renewed.
 const RENEW_AT_PERCENT: u32 = 60;
+/// The longest common name that X.509 allows.
+const COMMON_NAME_MAX: usize = 64;
 /// Annotation with a digest of the CA, names and lifetime that the certificate was issued for.
 const ISSUED_FOR: &str = "lictor.dev/issued-for";
 pub(super) const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
@@ -103,14 +105,14 @@ pub(super) fn cert_manager_object(datacenter: &ConsulDatacenter, issuer: &Issuer
     let (names, request, resource) = (Names::new(datacenter), request(datacenter), cert_manager_resource());
     let role = server_name(&datacenter.spec.datacenter, DNS_DOMAIN);
     let seconds = request.valid_for.as_secs();
-    let body = json!({
+    let mut body = json!({
         "apiVersion": resource.api_version,
         "kind": resource.kind,
         "metadata": owned_metadata(datacenter, names.server()),
         "spec": {
             "secretName": names.issued(),
             "issuerRef": issuer,
-            "dnsNames": std::iter::once(role).chain(request.dns_names).collect::<Vec<_>>(),
+            "dnsNames": std::iter::once(role.clone()).chain(request.dns_names).collect::<Vec<_>>(),
             "ipAddresses": request.ip_addresses,
             "usages": ["digital signature", "server auth", "client auth"],
             "privateKey": { "algorithm": "ECDSA", "size": 256, "encoding": "PKCS8", "rotationPolicy": "Always" },
@@ -118,6 +120,10 @@ pub(super) fn cert_manager_object(datacenter: &ConsulDatacenter, issuer: &Issuer
             "renewBefore": format!("{}s", seconds * u64::from(100 - RENEW_AT_PERCENT) / 100),
         },
     });
+    // Vault's default role requires a common name.
+    if role.len() <= COMMON_NAME_MAX {
+        body["spec"]["commonName"] = json!(role);
+    }
     Object { resource, name: names.server(), body }
 }
 
@@ -184,6 +190,6 @@ pub(super) fn verify(
     verified().map(drop).map_err(|error| format!("the servers would reject its certificate: {error}"))
 }
 
-fn pem(secret: &ObservedSecret, key: &str) -> Result<String, String> {
+pub(super) fn pem(secret: &ObservedSecret, key: &str) -> Result<String, String> {
     string(&secret.data, key).map(|pem| normalized(&pem)).ok_or_else(|| format!("it has no {key}"))
 }

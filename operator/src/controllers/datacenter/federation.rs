@@ -12,19 +12,17 @@
 //! - The key of a datacenter's server CA never leaves that datacenter.
 //! - A secondary needs neither the primary nor its Secret once it has joined: it keeps a copy, and a local token.
 //! - Credentials are stored in [`State`] before the servers or another datacenter get them.
+//! - A primary that lacks its state is not in the WAN pool, and issues and revokes nothing.
 
 mod credentials;
+mod gossip_key;
 mod health;
+mod load_balancers;
 mod primary;
 mod secondary;
 mod state;
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-
-use k8s_openapi::api::core::v1::Service;
-use lictor_crds::v1alpha1::Advertise;
-
+pub(super) use self::gossip_key::{lost_gossip_key, rotated_gossip_key};
 pub(super) use self::primary::{gossip_blocker, lagging_secondaries};
 pub(super) use self::secondary::{is_joining, replication_token};
 pub(super) use self::state::State;
@@ -34,7 +32,6 @@ use super::keys::{Keys, KeysError};
 use super::server_ca::CaState;
 use super::status::Outcome;
 use super::{Error, Pass};
-use crate::k8s::error::ApiError;
 
 /// The type of the condition.
 const FEDERATED: &str = "Federated";
@@ -55,7 +52,7 @@ pub(super) async fn prepare(
     let state = state.map_err(|key| KeysError::Incomplete { secret: pass.names.wan_state(), key })?;
     let mut problems = Vec::new();
     let mut state = state.unwrap_or_default();
-    problems.extend(find_addresses(pass, &mut state.addresses).await?);
+    problems.extend(load_balancers::find(pass, &mut state.addresses).await?);
     if let Some(primary) = &spec.primary {
         let unusable = secondary::adopt_credentials(pass, primary, &mut state).err();
         let Some(credentials) = &state.credentials else {
@@ -73,7 +70,14 @@ pub(super) async fn prepare(
         }
     } else {
         (state.credentials, state.joined_with) = (None, None);
-        problems.extend(primary::issue(pass, ca_state, &mut state).await?);
+        if spec.secondaries.is_empty() {
+            state.gossip_key = None;
+        } else {
+            problems.extend(gossip_key::record(pass, &mut state).await?);
+        }
+        if pass.has_its_state() {
+            problems.extend(primary::issue(pass, ca_state, &mut state).await?);
+        }
     }
     keys.federation = state;
     Ok(Flow::Continue(problems))
@@ -92,35 +96,22 @@ pub(super) async fn step(
         outcome.status.conditions.retain(|condition| condition.type_ != FEDERATED);
         return Flow::Continue(());
     }
-    problems.extend(primary::publish(pass, ca_state, state).await);
+    if pass.has_its_state() {
+        problems.extend(primary::publish(pass, ca_state, state).await);
+    } else if state.credentials.is_none() {
+        let message = "this primary serves no secondary until it has its state; see the condition Ready";
+        problems.insert(0, ("AwaitingRestore", message.to_owned()));
+    }
     let report = health::check(pass).await;
     if let Some(credentials) = &state.credentials {
-        problems.extend(secondary::follow(pass, credentials, report.reaches(&credentials.primary)).await);
+        problems.extend(secondary::follow(pass, credentials, &report).await);
     }
     outcome.conditions.push(report.condition(pass.datacenter, problems));
     outcome.status.federation = report.datacenters();
     Flow::Continue(())
 }
 
-/// Reads the addresses of the servers' load balancers. A server keeps its last one while a Service is recreated.
-async fn find_addresses(pass: &Pass<'_>, addresses: &mut BTreeMap<i32, IpAddr>) -> Result<Option<Problem>, ApiError> {
-    let count = if pass.datacenter.spec.federation.advertise == Advertise::LoadBalancer { pass.size } else { 0 };
-    addresses.retain(|ordinal, _| *ordinal < count);
-    let mut pending = Vec::new();
-    for ordinal in 0..count {
-        let name = pass.names.wan(ordinal);
-        let service = pass.api::<Service>().get_opt(&name).await.map_err(ApiError::of("read Service", &name))?;
-        let ingress = service.and_then(|service| service.status?.load_balancer?.ingress).unwrap_or_default();
-        match ingress.iter().find_map(|ingress| ingress.ip.as_ref()?.parse().ok()) {
-            Some(address) => drop(addresses.insert(ordinal, address)),
-            None => pending.push(name),
-        }
-    }
-    Ok((!pending.is_empty()).then(|| {
-        let services = pending.join(", ");
-        (
-            "LoadBalancerPending",
-            format!("waiting for the IP address of Service {services}; gossip cannot use a host name"),
-        )
-    }))
+/// The state as this reconcile read it, if it is valid.
+fn stored_state(pass: &Pass<'_>) -> Option<State> {
+    State::read(&pass.observed.keys.wan_state.as_ref()?.data).ok()
 }

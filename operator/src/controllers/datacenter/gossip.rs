@@ -1,7 +1,8 @@
 //! Rotates the gossip key: installs a new key on every member, makes it the primary, and removes the others.
 //!
 //! The new key is stored before any member gets it. Each later step follows from the members' keyrings, so none is
-//! taken before every member has completed the previous one.
+//! taken before every member has completed the previous one. The same steps give a restored primary the key
+//! that its secondaries still use.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -51,18 +52,27 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_stable: bool
         key: string(&secret.data, "next.key"),
     });
     let mut state = stored.clone();
-    if state.key.is_none() {
-        state.key = is_due(pass, &stored).then(|| keys::random_key(pass.context.random.as_ref()));
+    // The first reconcile has yet to store a key that it found in a secondary's Secret.
+    if state.key.is_none() && pass.observed.stateful_set.is_some() {
+        state.key =
+            (is_due(pass, &stored) && !is_inherited(pass)).then(|| keys::random_key(pass.context.random.as_ref()));
         state.rotation = pass.datacenter.spec.gossip.rotation;
     }
     let previous = outcome.status.gossip.as_ref().map(|status| status.phase);
     let mut phase = previous.filter(|phase| *phase != GossipPhase::Stable).unwrap_or(GossipPhase::Install);
     let waiting = if stored.key.is_some() { "waiting for all servers to be healthy" } else { "generated a new key" };
     let mut message = waiting.to_owned();
-    if let (Some(key), Some((servers, leader))) = (&stored.key, pass.leader())
-        && is_stable
-        && pass.observation.all_vote()
-    {
+    let leader = pass.leader().filter(|_| is_stable && pass.observation.all_vote());
+    let lost = federation::lost_gossip_key(pass, stored.key.is_some()).await;
+    if let Some(key) = &lost {
+        message = "installing the federation's gossip key, which the servers lost with their volumes".to_owned();
+        // Every server must be in the WAN pool first, or only the LAN pool would get the key.
+        if let Some((servers, leader)) = leader.filter(|_| pass.has_its_state() && outcome.is_rolled_out())
+            && let Err(error) = rotate(servers, leader, key).await
+        {
+            message = format!("{message}: {error}");
+        }
+    } else if let (Some(key), Some((servers, leader))) = (&stored.key, leader) {
         let rotated = match federation::gossip_blocker(pass, servers, leader).await {
             Some(why) => Err(why),
             None => rotate(servers, leader, key)
@@ -78,7 +88,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_stable: bool
     if state != stored {
         store(pass, &state).await?;
     }
-    outcome.conditions.push(match state.key {
+    outcome.conditions.push(match state.key.as_ref().or(lost.as_ref()) {
         Some(_) => Condition::new("GossipConverged", false, "Rotating", message),
         None => Condition::new("GossipConverged", true, "Stable", "no gossip key rotation is in progress"),
     });
@@ -86,6 +96,12 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_stable: bool
     let is_used = state.key.is_some() || state.rotated_at.is_some();
     outcome.status.gossip = is_used.then_some(GossipStatus { phase, rotated_at: state.rotated_at });
     Ok(Flow::Continue(()))
+}
+
+/// Whether a new resource takes over a rotated key. Another rotation would outdate the Secrets that it was restored from.
+fn is_inherited(pass: &Pass<'_>) -> bool {
+    let is_new = pass.datacenter.status.as_ref().is_none_or(|status| !status.bootstrapped);
+    is_new && pass.observed.keys.gossip.is_none() && federation::rotated_gossip_key(pass).is_some()
 }
 
 fn is_due(pass: &Pass<'_>, state: &State) -> bool {

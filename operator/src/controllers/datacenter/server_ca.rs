@@ -7,6 +7,7 @@
 //!
 //! A pod carries the CAs from its admission. So the old CA cross-signs the new one, and the servers present that
 //! certificate until the rotation ends. Without the old key, `TrustBoth` lasts until all pods and servers have restarted.
+//! If HTTPS clients would reject the new chain, it also lasts until a user confirms that they have the new CA.
 //!
 //! Invariant: the entire state is in one Secret, which is written before anything that depends on it.
 
@@ -66,6 +67,8 @@ pub(super) enum Origin {
 pub(super) struct Progress {
     /// The status, from which pods get their CAs, holds both.
     pub is_published: bool,
+    /// No HTTPS client needs the new CA yet, or a user has handed it out.
+    pub is_distributed: bool,
     /// Every server runs the current pod template.
     pub is_rolled_out: bool,
     /// Every server presents a certificate of the new CA.
@@ -141,6 +144,23 @@ impl CaState {
         [Some(&self.current), self.next.as_ref()].into_iter().flatten().map(|ca| ca.certificate.as_str()).collect()
     }
 
+    /// The CA that a rotation in progress replaces, or the only one.
+    pub(super) fn current(&self) -> &Ca {
+        &self.current
+    }
+
+    /// Whether clients that verify as Go and OpenSSL do, and trust only the current CA, accept the next one's chain.
+    pub(super) fn is_cross_signature_valid(&self) -> bool {
+        self.cross.is_some() && self.current.signer().is_some_and(|ca| ca.is_ok_and(|ca| ca.allows_intermediates()))
+    }
+
+    /// Discards the stored CAs for the one that the servers use, whose key is lost. Like an issuer's CA, it
+    /// is rotated as soon as the spec names another source.
+    pub(super) fn resume_from(&mut self, certificate: String) {
+        let record = Record { origin: Origin::Issuer, restarts: self.record.restarts, ..Record::default() };
+        *self = Self { current: Ca { certificate, key: None }, next: None, cross: None, record };
+    }
+
     /// The CA that a rotation in progress leads to.
     pub(super) fn next(&self) -> Option<&Ca> {
         self.next.as_ref()
@@ -188,7 +208,9 @@ impl CaState {
         let is_none_stale = progress.stale_pods == Some(0);
         let all_accept_next = self.cross.is_some() || progress.is_rolled_out && is_none_stale;
         match self.record.phase {
-            TlsPhase::TrustBoth if progress.is_published && all_accept_next => self.record.phase = TlsPhase::IssueNew,
+            TlsPhase::TrustBoth if progress.is_published && progress.is_distributed && all_accept_next => {
+                self.record.phase = TlsPhase::IssueNew
+            }
             TlsPhase::IssueNew if progress.is_served => self.record.phase = TlsPhase::DropOld,
             TlsPhase::DropOld if is_none_stale && progress.is_federated => {
                 if let Some(next) = self.next.take() {

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyIngressRule, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use lictor_crds::v1alpha1::{Advertise, ConsulDatacenter};
+use serde_json::{Value, json};
 
 use super::policies::matching;
 use super::{RetainedSecret, retained_secret};
@@ -22,6 +23,14 @@ const PORTS: [(&str, i32, &str); 3] =
 pub(super) fn has_config(datacenter: &ConsulDatacenter) -> bool {
     let federation = &datacenter.spec.federation;
     federation.primary.is_some() || federation.advertise == Advertise::LoadBalancer
+}
+
+/// Keeps a primary that lacks its state out of the WAN pool, where other datacenters would take its empty catalog for
+/// the real one. A rolling update opens the port after the restore.
+pub(super) fn close_until_restored(datacenter: &ConsulDatacenter, settings: &mut Value) {
+    if !datacenter.spec.federation.secondaries.is_empty() && !datacenter.has_its_state() {
+        settings["ports"]["serf_wan"] = json!(-1);
+    }
 }
 
 /// The Secret `NAME-wan-state`, once the datacenter has used federation.

@@ -17,8 +17,15 @@ const UNLISTED_MAX: usize = 32;
 /// What the other datacenters responded.
 pub(super) struct Report {
     has_leader: bool,
-    /// For each datacenter, whether it has this one's mesh root, or why it did not respond.
-    probes: BTreeMap<String, Result<bool, String>>,
+    own: Option<MeshRoot>,
+    /// For each datacenter, its mesh root, or why it did not respond.
+    probes: BTreeMap<String, Result<MeshRoot, String>>,
+}
+
+#[derive(PartialEq, Eq)]
+struct MeshRoot {
+    id: String,
+    trust_domain: String,
 }
 
 /// Asks every other datacenter for its mesh root. That tests gossip, RPC and the certificates, and needs no token.
@@ -26,7 +33,7 @@ pub(super) async fn check(pass: &Pass<'_>) -> Report {
     let mut names: BTreeSet<String> = listed(pass.datacenter).cloned().collect();
     let Some((servers, leader)) = pass.leader() else {
         let probes = names.into_iter().map(|name| (name, Err(String::new())));
-        return Report { has_leader: false, probes: probes.collect() };
+        return Report { has_leader: false, own: None, probes: probes.collect() };
     };
     let (servers, own) = (servers.anonymous(), &pass.datacenter.spec.datacenter);
     let in_catalog = servers.at(leader).get("/v1/catalog/datacenters").await.unwrap_or_default();
@@ -34,17 +41,23 @@ pub(super) async fn check(pass: &Pass<'_>) -> Report {
     names.extend(in_catalog.filter(|name| name != own).take(UNLISTED_MAX).map(str::to_owned));
     let root_of = async |name: &str| {
         let roots = servers.at(leader).query(Method::GET, "/v1/connect/ca/roots", &[("dc", name)]).await;
-        roots.map(|mut roots| roots["ActiveRootID"].take()).map_err(|error| error.to_string())
+        let roots = roots.map_err(|error| error.to_string())?;
+        let field = |key: &str| roots[key].as_str().unwrap_or_default().to_owned();
+        Ok(MeshRoot { id: field("ActiveRootID"), trust_domain: field("TrustDomain") })
     };
     let own_root = root_of(own).await;
     let roots = join_all(names.iter().map(|name| root_of(name))).await;
-    let shared = roots.into_iter().map(|root| root.map(|root| own_root.as_ref() == Ok(&root)));
-    Report { has_leader: true, probes: names.iter().cloned().zip(shared).collect() }
+    Report { has_leader: true, own: own_root.ok(), probes: names.iter().cloned().zip(roots).collect() }
 }
 
 impl Report {
     pub(super) fn reaches(&self, datacenter: &str) -> bool {
         self.probes.get(datacenter).is_some_and(Result::is_ok)
+    }
+
+    /// The trust domains of this datacenter and of another, if both responded.
+    pub(super) fn trust_domains(&self, datacenter: &str) -> Option<(&str, &str)> {
+        Some((&self.own.as_ref()?.trust_domain, &self.probes.get(datacenter)?.as_ref().ok()?.trust_domain))
     }
 
     pub(super) fn datacenters(&self) -> Vec<FederatedDatacenter> {
@@ -65,19 +78,18 @@ impl Report {
         }
         let probes: Vec<_> = listed(datacenter).filter_map(|name| self.probes.get_key_value(name)).collect();
         if let Some((name, Err(why))) = probes.iter().find(|(_, probe)| probe.is_err()) {
-            let fix = "check that it runs, and that the servers reach each other on ports 8300 and 8302";
+            let fix = "check that it runs and awaits no restore, that both have the same gossip key and the primary's \
+                       CA, and that the servers reach each other on ports 8300 and 8302";
             return Condition::new(FEDERATED, false, "Unreachable", format!("{name} does not respond ({why}): {fix}"));
         }
-        if let Some((name, _)) = probes.iter().find(|(_, probe)| **probe == Ok(false)) {
-            let message = format!("{name} and this datacenter do not share a mesh root yet");
+        if let Some((name, _)) = probes.iter().find(|(_, probe)| probe.as_ref().ok() != self.own.as_ref()) {
+            let message = format!(
+                "{name} and this datacenter do not share a mesh root yet; if that lasts, see its condition Federated"
+            );
             return Condition::new(FEDERATED, false, "MeshRootDiffers", message);
         }
         let names: Vec<_> = probes.iter().map(|(name, _)| name.as_str()).collect();
-        let mut message = format!("federated with {}", names.join(", "));
-        if datacenter.spec.federation.primary.is_none() && !datacenter.spec.acl.anonymous_read {
-            message.push_str("; upstreams in other datacenters need spec.acl.anonymousRead");
-        }
-        Condition::new(FEDERATED, true, "AllReachable", message)
+        Condition::new(FEDERATED, true, "AllReachable", format!("federated with {}", names.join(", ")))
     }
 }
 

@@ -39,12 +39,16 @@ pub(super) async fn issue(pass: &Pass<'_>, ca_state: &CaState, state: &mut State
     let mut problems = retire(pass, state).await;
     let listed = &pass.datacenter.spec.federation.secondaries;
     if listed.is_empty() {
-        state.gossip_key = None;
+        // Kept until the token is revoked.
+        if let Some(acls) = Acls::of(pass).filter(|_| state.upstream_token.is_some()) {
+            match acls.sync_upstream_token(None).await {
+                Ok(()) => state.upstream_token = None,
+                Err(error) => problems.push(("TokenFailed", format!("failed to revoke the upstream token: {error}"))),
+            }
+        }
         return Ok(problems);
     }
-    if let Some(key) = gossip_key(pass).await {
-        state.gossip_key = Some(key);
-    }
+    state.upstream_token.get_or_insert_with(|| pass.context.random.uuid());
     let in_secret = |source| KeysError::Ca { secret: pass.names.server_ca(), source };
     let (ca, _) = ca_state.issuing();
     let Some(signer) = ca.signer().transpose().map_err(in_secret)? else {
@@ -63,11 +67,16 @@ pub(super) async fn issue(pass: &Pass<'_>, ca_state: &CaState, state: &mut State
     Ok(problems)
 }
 
-/// Creates each secondary's replication token, and writes its Secret.
+/// Creates the upstream token and each secondary's replication token, and writes the secondaries' Secrets.
 pub(super) async fn publish(pass: &Pass<'_>, ca_state: &CaState, state: &State) -> Vec<Problem> {
     let Some(gossip_key) = &state.gossip_key else { return Vec::new() };
     let namespaces: BTreeSet<_> = state.peer_namespaces().into_iter().chain([&pass.names.namespace]).collect();
     let mut problems = Vec::new();
+    if let Some(acls) = Acls::of(pass)
+        && let Err(error) = acls.sync_upstream_token(state.upstream_token.as_deref()).await
+    {
+        problems.push(("TokenFailed", format!("failed to create the upstream token: {error}")));
+    }
     for secondary in &pass.datacenter.spec.federation.secondaries {
         let datacenter = &secondary.datacenter;
         let Some(issued) = state.secondaries.get(datacenter) else { continue };
@@ -90,6 +99,18 @@ pub(super) async fn publish(pass: &Pass<'_>, ca_state: &CaState, state: &State) 
         problems.extend(write_secret(pass, &issued.namespace, &credentials).await.err());
     }
     problems
+}
+
+/// The gossip key in the first Secret that this datacenter has written for a secondary.
+pub(super) async fn exported_gossip_key(pass: &Pass<'_>) -> Result<Option<String>, ApiError> {
+    for secondary in &pass.datacenter.spec.federation.secondaries {
+        let namespace = secondary.namespace.as_ref().unwrap_or(&pass.names.namespace);
+        let secret = own_secret(pass, namespace, &secondary.datacenter).await?;
+        if let Some(key) = secret.and_then(|secret| String::from_utf8(secret.data?.remove("gossip.key")?.0).ok()) {
+            return Ok(Some(key));
+        }
+    }
+    Ok(None)
 }
 
 /// The secondaries that have not confirmed that their servers trust `ca` and present a chain to it.
@@ -177,15 +198,6 @@ async fn wan_members(servers: &Servers, leader: i32) -> Result<Vec<Value>, Serve
     Ok(members.as_array().cloned().unwrap_or_default())
 }
 
-/// The key that encrypts gossip, if all members agree on one. Both pools have the same keys, and only the LAN pool can
-/// be listed while a secondary is down.
-async fn gossip_key(pass: &Pass<'_>) -> Option<String> {
-    let (servers, leader) = pass.leader()?;
-    let listed = servers.at(leader).query(Method::GET, "/v1/operator/keyring", &[("local-only", "true")]).await;
-    let pools = listed.inspect_err(|error| tracing::warn!(%error, "failed to list the gossip keys")).ok()?;
-    pools[0]["PrimaryKeys"].as_object().filter(|keys| keys.len() == 1)?.keys().next().cloned()
-}
-
 /// Replaces the intermediate if another CA signed it, or if it expires soon and a new one would last longer.
 fn renew(pass: &Pass<'_>, datacenter: &str, signer: &ServerCa, issued: &mut Issued) -> Result<(), CaError> {
     let issuer = fingerprint(signer.certificate_pem());
@@ -238,6 +250,13 @@ async fn write_secret(pass: &Pass<'_>, namespace: &str, credentials: &Credential
 }
 
 async fn delete_secret(pass: &Pass<'_>, namespace: &str, datacenter: &str) -> Result<(), ApiError> {
+    let Some(stored) = own_secret(pass, namespace, datacenter).await? else { return Ok(()) };
+    let (name, secrets) = (stored.name_any(), Api::<Secret>::namespaced(pass.context.client.clone(), namespace));
+    secrets.delete(&name, &apply::same_uid(stored.uid())).await.map(drop).map_err(ApiError::of("delete Secret", &name))
+}
+
+/// The Secret of a secondary, if this datacenter wrote it.
+async fn own_secret(pass: &Pass<'_>, namespace: &str, datacenter: &str) -> Result<Option<Secret>, ApiError> {
     let name = pass.names.federation(datacenter);
     let secrets = Api::<Secret>::namespaced(pass.context.client.clone(), namespace);
     let stored = match secrets.get_opt(&name).await {
@@ -245,8 +264,7 @@ async fn delete_secret(pass: &Pass<'_>, namespace: &str, datacenter: &str) -> Re
         Err(kube::Error::Api(status)) if status.code == 403 => None,
         stored => stored.map_err(ApiError::of("read Secret", &name))?,
     };
-    let Some(stored) = stored.filter(|stored| is_ours(pass, stored)) else { return Ok(()) };
-    secrets.delete(&name, &apply::same_uid(stored.uid())).await.map(drop).map_err(ApiError::of("delete Secret", &name))
+    Ok(stored.filter(|stored| is_ours(pass, stored)))
 }
 
 fn is_ours(pass: &Pass<'_>, secret: &Secret) -> bool {

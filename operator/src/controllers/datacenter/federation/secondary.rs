@@ -12,18 +12,21 @@ use serde_json::{Value, json};
 
 use super::Problem;
 use super::credentials::Credentials;
+use super::health::Report;
 use super::state::State;
 use crate::controllers::datacenter::acl::Acls;
 use crate::controllers::datacenter::certificate::Certificate;
 use crate::controllers::datacenter::keys::string;
 use crate::controllers::datacenter::server_ca::{CaState, normalized};
-use crate::controllers::datacenter::{Pass, ca_rotation};
+use crate::controllers::datacenter::{Pass, ca_rotation, confirmation};
 use crate::k8s::digest::digest;
 use crate::k8s::time::whole_second;
 use crate::servers::{ServerError, Servers};
 
 /// The KV entry in which a secondary confirms the primary's next CA. It is the only channel between two operators.
 pub(super) const LOADED_CA: &str = "/v1/kv/lictor/federation/loaded-ca";
+/// The KV key in which the servers look for a confirmation of the primary's new trust domain. Their refusal names it.
+const CONFIRMED_TRUST_DOMAIN: &str = "lictor/federation/confirmed-trust-domain";
 /// The key of `NAME-server-tls` with the certificates that federation appends to `tls.crt`.
 const SUFFIX: &str = "federation.crt";
 /// The annotation with a digest of the CAs that they link.
@@ -48,7 +51,7 @@ pub(in crate::controllers::datacenter) fn is_joining(pass: &Pass<'_>) -> bool {
 
 fn stored_state(pass: &Pass<'_>) -> Option<State> {
     pass.datacenter.spec.federation.primary.as_ref()?;
-    State::read(&pass.observed.keys.wan_state.as_ref()?.data).ok()
+    super::stored_state(pass)
 }
 
 /// Copies the primary's Secret into `state`. An invalid one leaves the last valid copy in place.
@@ -112,9 +115,9 @@ pub(super) async fn join(pass: &Pass<'_>, state: &mut State) -> Result<(), Probl
 }
 
 /// Rejoins a primary that is out of reach, confirms its next CA, and checks replication.
-pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, is_reachable: bool) -> Vec<Problem> {
+pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, report: &Report) -> Vec<Problem> {
     let Some((servers, leader)) = pass.leader() else { return Vec::new() };
-    if !is_reachable {
+    if !report.reaches(&credentials.primary) {
         rejoin(servers, leader, &credentials.join).await;
         return Vec::new();
     }
@@ -125,8 +128,14 @@ pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, is_reacha
     if let Ok(status) = servers.anonymous().at(leader).get("/v1/acl/replication").await
         && time(&status["LastError"]) > time(&status["LastSuccess"])
     {
-        let why = status["LastErrorMessage"].as_str().unwrap_or_default();
-        problems.push(("ReplicationFailing", format!("replication from {} fails: {why}", credentials.primary)));
+        let (primary, why) = (&credentials.primary, status["LastErrorMessage"].as_str().unwrap_or_default());
+        problems.push(match report.trust_domains(primary) {
+            Some((own, theirs)) if own != theirs && why.contains(CONFIRMED_TRUST_DOMAIN) => {
+                let fix = confirm_trust_domain(pass, servers, leader, own, theirs).await;
+                ("TrustDomainChanged", format!("the trust domain of {primary} changed from {own} to {theirs}: {fix}"))
+            }
+            _ => ("ReplicationFailing", format!("replication from {primary} fails: {why}")),
+        });
     }
     if let Ok(facts) = certificate_facts(&credentials.intermediate)
         && facts.not_after < pass.now + EXPIRY_WARNING
@@ -135,6 +144,20 @@ pub(super) async fn follow(pass: &Pass<'_>, credentials: &Credentials, is_reacha
         problems.push(("CaExpiring", format!("the intermediate CA expires at {expiry}: {fix}")));
     }
     problems
+}
+
+/// Passes a user's confirmation on to the servers. Returns what happens next, or what the user can do.
+async fn confirm_trust_domain(pass: &Pass<'_>, servers: &Servers, leader: i32, own: &str, theirs: &str) -> String {
+    if let Err(command) = confirmation::require(pass.datacenter, "follow-primary", &format!("{own} {theirs}")) {
+        return format!(
+            "it has lost its state, and nothing is replicated. Restore its backup. To replace this datacenter's ACLs, \
+             config entries and mesh root with the primary's instead, run: {command}"
+        );
+    }
+    match servers.at(leader).send(Method::PUT, &format!("/v1/kv/{CONFIRMED_TRUST_DOMAIN}"), json!(theirs)).await {
+        Ok(_) => "the change is confirmed, and replication resumes within a minute".to_owned(),
+        Err(error) => format!("failed to pass the confirmation to the servers: {error}"),
+    }
 }
 
 /// Servers read `retry_join_wan` only at startup, and stop using it once they have joined.

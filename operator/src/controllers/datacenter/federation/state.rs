@@ -22,6 +22,9 @@ pub(in crate::controllers::datacenter) struct State {
     pub(super) addresses: BTreeMap<i32, IpAddr>,
     /// In a primary, the key that encrypts gossip now.
     pub(super) gossip_key: Option<String>,
+    /// In a primary, the token with which the servers of all datacenters read remote upstreams for their pods.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) upstream_token: Option<String>,
     /// In a primary, what it has issued and not yet revoked, by datacenter.
     pub(super) secondaries: BTreeMap<String, Issued>,
     /// In a secondary, the last valid content of the primary's Secret.

@@ -2,9 +2,12 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use lictor_identity::SealKey;
 use serde_json::{Value, json};
 
 use super::cluster::{CORE, STATEFUL_SET, TestCluster};
+use crate::backup_job::task::Action;
+use crate::controllers::backup::tests::{active_jobs, finish, hold_secret, report, s3, task};
 
 const EXPORTED: &str = "/api/v1/namespaces/west/secrets/dc1-federation-dc2";
 const POLICY: &str = "/apis/networking.k8s.io/v1/namespaces/consul/networkpolicies/dc1-server";
@@ -43,10 +46,10 @@ fn string(secret: &Value, key: &str) -> String {
 
 fn connect(cluster: &TestCluster, roots: [&str; 2]) {
     for (datacenter, root) in ["dc1", "dc2"].into_iter().zip(roots) {
-        cluster
-            .servers()
-            .remote
-            .insert(format!("/v1/connect/ca/roots?dc={datacenter}"), json!({ "ActiveRootID": root }));
+        cluster.servers().remote.insert(
+            format!("/v1/connect/ca/roots?dc={datacenter}"),
+            json!({ "ActiveRootID": root, "TrustDomain": root }),
+        );
     }
 }
 
@@ -102,7 +105,7 @@ async fn tokens_of_a_secondary_are_local() {
     let management = string(&secondary.core("secrets/dc1-bootstrap-token"), "token");
     let tokens: Vec<Value> =
         secondary.servers().acl.values().filter(|it| it["SecretID"].is_string()).cloned().collect();
-    assert!(tokens.len() == 2 && tokens.iter().all(|token| token["Local"] == true), "{tokens:?}");
+    assert!(tokens.len() == 3 && tokens.iter().all(|token| token["Local"] == true), "{tokens:?}");
     assert!(tokens.iter().any(|it| it["SecretID"] == management && it["Policies"][0]["Name"] == "global-management"));
 }
 
@@ -236,6 +239,132 @@ async fn each_server_advertises_its_load_balancer() {
         string(&primary.api.object(EXPORTED).expect("exported"), "join").ends_with("192.0.2.1:8302\n192.0.2.2:8302")
     );
 
+    let status = json!({ "status": { "loadBalancer": { "ingress": [{ "hostname": "localhost" }] } } });
+    primary.patch(&format!("{CORE}/services/dc1-wan-1"), status);
+    primary.until("Federated", "Unreachable").await;
+    let config = string(&primary.core("secrets/dc1-wan-state"), "dc1-server-1.json");
+    assert_eq!(config, r#"{"advertise_addr_wan":"127.0.0.1"}"#);
+
     primary.edit(json!({ "servers": { "extraConfig": "advertise_addr_wan = \"192.0.2.9\"" } }));
     primary.until("Stalled", "InvalidConfig").await;
+}
+
+/// The key that the servers of `cluster` use until a rotation.
+fn derived_key(cluster: &TestCluster) -> String {
+    let seal_key = string(&cluster.core("secrets/dc1-seal-key"), "seal.key");
+    SealKey::from_bytes(seal_key.as_bytes()).expect("a seal key").gossip_key().to_string()
+}
+
+fn exported_key(cluster: &TestCluster) -> String {
+    string(&cluster.api.object(EXPORTED).expect("exported"), "gossip.key")
+}
+
+/// Rotates the gossip key and the CA of a primary whose secondary follows. Returns its state from before.
+async fn rotate_both(primary: &TestCluster, secondary: &TestCluster) -> Value {
+    let before = primary.core("secrets/dc1-wan-state");
+    connect(secondary, ["root", "root"]);
+    primary.servers().remote.extend([
+        ("/v1/status/peers?dc=dc2".to_owned(), json!(["a"])),
+        ("/v1/agent/members?wan=1".to_owned(), json!([{ "Tags": { "dc": "dc2" }, "Status": 1 }])),
+    ]);
+    primary.edit(json!({ "gossip": { "rotation": 1 }, "tls": { "rotation": 1 } }));
+    for _ in 0..12 {
+        primary.step().await;
+        copy(primary, secondary);
+        secondary.step().await;
+        let loaded = secondary.servers().remote.get(&format!("{LOADED_CA}?raw=")).cloned();
+        primary.servers().remote.extend(loaded.map(|loaded| (format!("{LOADED_CA}?dc=dc2&raw="), loaded)));
+    }
+    assert_eq!(["TLSReady", "GossipConverged"].map(|type_| primary.condition(type_)["reason"].take()), ["Stable"; 2]);
+    before
+}
+
+/// The primary after the loss of its namespace, with the saved Secrets, until its restore Job has started.
+async fn awaiting_restore(lost: &TestCluster, wan_state: &Value) -> TestCluster {
+    let mut spec = lost.resource()["spec"].take();
+    spec["restoreFrom"] = json!({ "source": { "store": s3(), "key": "a.snap" } });
+    let primary = TestCluster::new(spec);
+    hold_secret(&primary.api, "s3", json!({ "AWS_ACCESS_KEY_ID": "YQ==", "AWS_SECRET_ACCESS_KEY": "Yg==" }));
+    for name in ["dc1-seal-key", "dc1-server-ca", "dc1-bootstrap-token"] {
+        hold_secret(&primary.api, name, lost.core(&format!("secrets/{name}"))["data"].take());
+    }
+    hold_secret(&primary.api, "dc1-wan-state", wan_state["data"].clone());
+    primary.api.hold(EXPORTED, lost.api.object(EXPORTED).expect("exported"));
+    primary.servers().keyring = vec![derived_key(lost)];
+    for _ in 0..10 {
+        primary.pass().await.expect("a reconcile");
+        if active_jobs(&primary.api).is_empty() {
+            primary.tick();
+        } else if matches!(task(&primary.api).action, Action::Restore { .. }) {
+            return primary;
+        } else {
+            finish(&primary.api, Ok(report("a")));
+        }
+    }
+    panic!("the restore never started: {:#}", primary.status());
+}
+
+#[tokio::test]
+async fn primary_that_is_restored_after_both_rotations_rejoins_with_the_rotated_key() {
+    for is_saved_again in [true, false] {
+        let secondaries = json!([{ "datacenter": "dc2", "namespace": "west" }]);
+        let (lost, secondary) =
+            (TestCluster::new(json!({ "federation": { "secondaries": secondaries } })), secondary("dc2"));
+        lost.pass().await.expect("a reconcile");
+        lost.servers().keyring = vec![derived_key(&lost)];
+        lost.settle().await;
+        copy(&lost, &secondary);
+        secondary.settle().await;
+        let outdated = rotate_both(&lost, &secondary).await;
+        let (rotated, before) = (exported_key(&lost), template(&secondary));
+        assert_ne!(rotated, derived_key(&lost));
+
+        let saved = if is_saved_again { lost.core("secrets/dc1-wan-state") } else { outdated };
+        let primary = awaiting_restore(&lost, &saved).await;
+        assert_eq!(primary.condition("Federated")["reason"], "AwaitingRestore");
+        assert_eq!(primary.file("dc1-server-config", "server.json")["ports"]["serf_wan"], -1);
+        assert!(primary.servers().acl.values().all(|token| token["SecretID"].is_null()), "the empty state has a token");
+
+        finish(&primary.api, Ok(report("a")));
+        for _ in 0..20 {
+            primary.step().await;
+            assert_eq!(exported_key(&primary), rotated);
+            copy(&primary, &secondary);
+            secondary.step().await;
+            assert_mutual_trust(&primary, &secondary);
+        }
+        assert!(primary.file("dc1-server-config", "server.json")["ports"]["serf_wan"].is_null());
+        assert_eq!(primary.servers().keyring, [rotated]);
+        assert_eq!(template(&secondary), before, "the secondary's servers restart");
+        assert_eq!(primary.condition("GossipConverged")["reason"], "Stable", "it rotates again");
+        connect(&primary, ["root", "root"]);
+        primary.until("Federated", "AllReachable").await;
+    }
+}
+
+#[tokio::test]
+async fn new_trust_domain_of_the_primary_reaches_the_servers_only_once_confirmed() {
+    const CONFIRMED: &str = "/v1/kv/lictor/federation/confirmed-trust-domain?raw=";
+    let (_, secondary) = pair().await;
+    let refusal = "run here: lictor kv put lictor/federation/confirmed-trust-domain new";
+    let status = json!({ "LastError": "2030-03-17T18:00:00Z", "LastErrorMessage": refusal });
+    secondary.servers().remote.insert("/v1/acl/replication?".to_owned(), status);
+    connect(&secondary, ["new", "old"]);
+    secondary.until("Federated", "TrustDomainChanged").await;
+    assert_eq!(secondary.servers().remote.get(CONFIRMED), None);
+    secondary.confirm("Federated");
+    secondary.step().await;
+    connect(&secondary, ["newer", "old"]);
+    secondary.step().await;
+    assert_eq!(secondary.servers().remote.get(CONFIRMED), Some(&json!("new")));
+}
+
+#[tokio::test]
+async fn upstream_token_is_global_and_exists_while_there_are_secondaries() {
+    let primary = primary().await;
+    let token = || primary.servers().acl.get("/v1/acl/token/6c696374-6f72-4000-8000-000000000075").cloned();
+    assert_eq!(token().expect("created")["Local"], false);
+    primary.edit(json!({ "federation": null }));
+    primary.step().await;
+    assert_eq!(token(), None);
 }

@@ -14,6 +14,28 @@ pub(super) fn cas(cluster: &TestCluster) -> String {
     cluster.status()["serverCa"].as_str().expect("PEM").to_owned()
 }
 
+async fn steps(cluster: &TestCluster, count: usize) {
+    for _ in 0..count {
+        cluster.step().await;
+    }
+}
+
+/// A datacenter whose CA has `pathlen:0`, as those of 0.2.0 do, and expires on 2032-01-01.
+async fn with_released_ca() -> TestCluster {
+    let cluster = TestCluster::new(json!({}));
+    let entries = [("ca.crt", include_str!("data/pathlen-0.pem")), ("ca.key", include_str!("data/pathlen-0-key.pem"))];
+    hold_secret(&cluster, "dc1-server-ca", &entries);
+    start_empty(&cluster).await;
+    cluster
+}
+
+/// A CA Secret that is older than the resource is the sign of an earlier state.
+async fn start_empty(cluster: &TestCluster) {
+    cluster.until("Stalled", "StateLost").await;
+    cluster.confirm("Stalled");
+    cluster.settle().await;
+}
+
 fn new_ca(cluster: &TestCluster) -> ServerCa {
     ServerCa::create("own", "example", cluster.now()).expect("a CA")
 }
@@ -70,7 +92,7 @@ async fn ca_secret_of_first_release_is_left_as_it_is() {
     let ca = new_ca(&cluster);
     hold_secret(&cluster, "dc1-server-ca", &[("ca.crt", ca.certificate_pem()), ("ca.key", ca.key_pem().trim())]);
     let before = cluster.core("secrets/dc1-server-ca")["data"].take();
-    cluster.settle().await;
+    start_empty(&cluster).await;
     assert_eq!(cluster.core("secrets/dc1-server-ca")["data"], before);
     assert_eq!(cas(&cluster), ca.certificate_pem().trim());
 }
@@ -110,8 +132,8 @@ async fn issuer_renews_and_its_next_ca_waits_for_pods_and_servers() {
     cluster.step().await;
     let spec = cluster.api.object(CERTIFICATE).expect("applied")["spec"].take();
     assert_eq!(
-        [&spec["dnsNames"][0], &spec["duration"], &spec["renewBefore"]],
-        ["server.dc1.consul", "360000s", "144000s"]
+        [&spec["commonName"], &spec["dnsNames"][0], &spec["duration"], &spec["renewBefore"]],
+        ["server.dc1.consul", "server.dc1.consul", "360000s", "144000s"]
     );
     let (first, second) = (new_ca(&cluster), new_ca(&cluster));
     issue(&cluster, &first);
@@ -128,12 +150,84 @@ async fn issuer_renews_and_its_next_ca_waits_for_pods_and_servers() {
     assert_eq!(cluster.status()["tls"]["phase"], "TrustBoth", "the first CA cannot cross-sign");
     assert_eq!(cluster.take_evicted().len(), 3);
     cluster.admit_workload();
+    steps(&cluster, 4).await;
+    assert_eq!(cluster.condition("TLSReady")["reason"], "AwaitingConfirmation");
+    cluster.confirm("TLSReady");
     cluster.until("TLSReady", "Stable").await;
     assert_eq!(cas(&cluster), second.certificate_pem().trim());
 
     cluster.edit(json!({ "tls": null }));
     cluster.step().await;
     assert!(cluster.api.object(CERTIFICATE).is_none());
+}
+
+#[tokio::test]
+async fn external_issuer_is_named_and_a_long_common_name_is_omitted() {
+    let issuer = json!({ "name": "mesh", "kind": "AWSPCAClusterIssuer", "group": "awspca.cert-manager.io" });
+    let cluster = TestCluster::new(json!({ "datacenter": "d".repeat(63), "tls": { "issuerRef": issuer } }));
+    cluster.step().await;
+    let spec = cluster.api.object(CERTIFICATE).expect("applied")["spec"].take();
+    assert_eq!((&spec["issuerRef"], &spec["commonName"]), (&issuer, &Value::Null));
+}
+
+#[tokio::test]
+async fn ca_without_room_for_an_intermediate_waits_for_the_user_and_shows_its_expiry() {
+    let cluster = with_released_ca().await;
+    cluster.admit_workload();
+    cluster.edit(json!({ "tls": { "rotation": 1 } }));
+    steps(&cluster, 6).await;
+    assert_eq!(cluster.condition("TLSReady")["reason"], "AwaitingConfirmation");
+    assert_eq!(cluster.status()["tls"]["phase"], "TrustBoth");
+    cluster.confirm("TLSReady");
+    cluster.until("TLSReady", "DropOld").await;
+    assert_eq!(cluster.status()["tls"]["caNotAfter"], "2032-01-01T00:00:00Z", "a stale pod needs the old CA");
+    cluster.admit_workload();
+    cluster.until("TLSReady", "Stable").await;
+    assert!(cluster.status()["tls"]["caNotAfter"].as_str().expect("a time").starts_with("2035"));
+}
+
+#[tokio::test]
+async fn confirmation_is_not_awaited_until_the_ca_expires() {
+    let cluster = with_released_ca().await;
+    cluster.edit(json!({ "tls": { "rotation": 1 } }));
+    cluster.until("TLSReady", "AwaitingConfirmation").await;
+    // In stages, so that the servers' certificate is renewed.
+    for days in [300, 300, 54] {
+        cluster.advance(days * DAY);
+        cluster.step().await;
+    }
+    cluster.until("TLSReady", "Stable").await;
+}
+
+#[tokio::test]
+async fn ca_that_the_servers_do_not_use_is_refused() {
+    for has_a_copy in [true, false] {
+        let (cluster, path) = (TestCluster::ready(json!({})).await, format!("{CORE}/secrets/dc1-server-ca"));
+        let saved = cluster.core("secrets/dc1-server-ca")["data"].take();
+        cluster.edit(json!({ "tls": { "rotation": 1 } }));
+        cluster.until("TLSReady", "DropOld").await;
+        cluster.until("TLSReady", "Stable").await;
+        // Every tick checks that this pod accepts the servers.
+        cluster.admit_workload();
+        let (live, published) = (cluster.core("secrets/dc1-server-ca")["data"].take(), cas(&cluster));
+        cluster.patch(&path, json!({ "data": saved }));
+        steps(&cluster, 3).await;
+        assert_eq!(
+            (cluster.condition("TLSReady")["reason"].take(), cas(&cluster)),
+            (json!("CaMismatch"), published.clone())
+        );
+        assert_eq!(cluster.condition("QuorumHealthy")["status"], "True");
+        if has_a_copy {
+            cluster.patch(&path, json!({ "data": live }));
+        } else {
+            cluster.confirm("TLSReady");
+            cluster.until("TLSReady", "AwaitingConfirmation").await;
+            cluster.admit_workload();
+            cluster.confirm("TLSReady");
+        }
+        cluster.until("TLSReady", "Stable").await;
+        assert_eq!(cas(&cluster) == published, has_a_copy);
+    }
 }
 
 #[tokio::test]
