@@ -120,6 +120,12 @@ spec:
                               Puts the bucket into the URL's path instead of its host name. Most self-hosted
                               servers need this.
                             type: boolean
+                          kmsKeyID:
+                            description: The ID, ARN or alias of the KMS key for `serverSideEncryption`.
+                            maxLength: 2048
+                            nullable: true
+                            pattern: ^[-_:/A-Za-z0-9]+$
+                            type: string
                           prefix:
                             description: A directory within the bucket, such as `lictor/production`.
                             maxLength: 512
@@ -131,10 +137,18 @@ spec:
                             nullable: true
                             pattern: ^[-_A-Za-z0-9]+$
                             type: string
+                          serverSideEncryption:
+                            description: |-
+                              The server-side encryption that each upload requests: `AES256`, `aws:kms` or `aws:kms:dsse`. By default the
+                              bucket's own applies.
+                            maxLength: 12
+                            nullable: true
+                            pattern: ^(AES256|aws:kms|aws:kms:dsse)$
+                            type: string
                           serviceAccountName:
                             description: |-
-                              A ServiceAccount whose pods get `AWS_ROLE_ARN` and `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service
-                              accounts on EKS.
+                              A ServiceAccount that has an EKS Pod Identity association, or whose pods get `AWS_ROLE_ARN` and
+                              `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service accounts.
                             maxLength: 253
                             minLength: 1
                             nullable: true
@@ -145,6 +159,8 @@ spec:
                         x-kubernetes-validations:
                         - message: store.s3 needs exactly one of credentialsSecretName and serviceAccountName
                           rule: has(self.credentialsSecretName) != has(self.serviceAccountName)
+                        - message: "store.s3.kmsKeyID needs serverSideEncryption: aws:kms or aws:kms:dsse"
+                          rule: "!has(self.kmsKeyID) || (has(self.serverSideEncryption) && self.serverSideEncryption.startsWith('aws:kms'))"
                     type: object
                     x-kubernetes-validations:
                     - message: store needs exactly one of pvc and s3

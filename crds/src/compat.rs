@@ -4,6 +4,7 @@
 #![allow(missing_docs, reason = "each item is documented in the module `v1alpha1`")]
 #![allow(clippy::duplicated_attributes, reason = "printer columns repeat their type")]
 
+pub mod backup;
 pub mod datacenter;
 
 use std::borrow::Cow;

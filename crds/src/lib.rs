@@ -5,7 +5,7 @@
 //! - Defaults live in the schema only: the operator never writes a default back into a spec.
 //! - Every list of a `ConsulDatacenter` has `maxItems`, so that the API server can bound the cost of CEL rules.
 
-pub mod backup;
+pub mod backups;
 mod compat;
 pub mod policy;
 pub mod v1alpha1;
@@ -29,7 +29,9 @@ pub fn yaml() -> String {
 /// Returns the file name and the YAML of every CRD.
 pub fn files() -> Vec<(String, String)> {
     let mut files = vec![(YAML_FILE.to_owned(), yaml())];
-    for definition in [backup::ConsulBackup::crd(), backup::ConsulBackupSchedule::crd(), backup::ConsulRestore::crd()] {
+    for definition in
+        [backups::ConsulBackup::crd(), backups::ConsulBackupSchedule::crd(), backups::ConsulRestore::crd()]
+    {
         let name = format!("{}_{}.yaml", definition.spec.group, definition.spec.names.plural);
         files.push((name, render(&serde_json::to_value(definition).expect("the CRD serializes to JSON"))));
     }

@@ -4,6 +4,7 @@
 //! does one thing at a time, so it uses blocking file I/O.
 
 mod http;
+mod pod_identity;
 mod s3;
 mod servers;
 mod store;
@@ -13,7 +14,7 @@ mod tests;
 mod web_identity;
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -203,14 +204,20 @@ fn spool_error(error: io::Error) -> Problem {
 
 /// The size and the SHA-256 of a file.
 fn digest(path: &Path) -> io::Result<(i64, String)> {
-    let (mut file, mut digest, mut chunk) = (File::open(path)?, Sha256::new(), vec![0; CHUNK_BYTES]);
+    let (mut file, mut digest) = (File::open(path)?, Sha256::new());
+    read_chunks(&mut file, |chunk| digest.update(chunk))?;
+    Ok((file.metadata()?.len().cast_signed(), HEXLOWER.encode(&digest.finalize())))
+}
+
+/// Passes the content of `file` to `consume`, and rewinds it.
+fn read_chunks(file: &mut File, mut consume: impl FnMut(&[u8])) -> io::Result<()> {
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         match file.read(&mut chunk)? {
-            0 => break,
-            read => digest.update(&chunk[..read]),
+            0 => return file.rewind(),
+            read => consume(&chunk[..read]),
         }
     }
-    Ok((file.metadata()?.len().cast_signed(), HEXLOWER.encode(&digest.finalize())))
 }
 
 /// A request body that streams `file`.

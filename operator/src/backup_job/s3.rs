@@ -2,16 +2,19 @@
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ::http::{Method, Request};
+use ::http::Request;
+use ::http::request::Builder;
+use data_encoding::BASE64;
 use lictor_client::stream::SentBody;
-use lictor_crds::backup::S3;
+use lictor_crds::backups::S3;
+use md5::{Digest, Md5};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 
 use super::store::relative;
-use super::{Fault, Worker, body, http, spool_error, web_identity};
+use super::{Fault, Worker, body, http, pod_identity, read_chunks, spool_error, web_identity};
 use crate::backup_job::task::{ACCESS_KEY, Problem, Reason, SECRET_KEY, SESSION_TOKEN};
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -27,6 +30,8 @@ pub(super) struct Bucket {
     endpoint: String,
     credentials: Credentials,
     ca_file: Option<PathBuf>,
+    /// The headers of an upload that request server-side encryption.
+    encryption: Vec<(&'static str, String)>,
 }
 
 impl Bucket {
@@ -49,38 +54,47 @@ impl Bucket {
             prefix => format!("{prefix}/"),
         };
         let ca_file = spec.ca_secret_name.as_ref().map(|_| worker.ca_file.clone());
-        let credentials = match (&spec.service_account_name, spec.endpoint.as_ref().filter(|it| !is_aws(it))) {
-            (None, _) => static_credentials(worker)?,
-            // Compatible servers offer STS at their own address.
-            (Some(account), Some(own)) => web_identity::assume_role(worker, account, own, ca_file.as_deref()).await?,
-            (Some(account), None) => {
-                web_identity::assume_role(worker, account, &aws_endpoint("sts", region), None).await?
-            }
+        let credentials = match &spec.service_account_name {
+            None => static_credentials(worker)?,
+            Some(account) => account_credentials(worker, account, spec, ca_file.as_deref()).await?,
         };
-        Ok(Self { bucket, prefix, endpoint, credentials, ca_file })
+        let encryption = [
+            ("x-amz-server-side-encryption", &spec.server_side_encryption),
+            ("x-amz-server-side-encryption-aws-kms-key-id", &spec.kms_key_id),
+        ];
+        let encryption = encryption.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))).collect();
+        Ok(Self { bucket, prefix, endpoint, credentials, ca_file, encryption })
     }
 
-    pub(super) async fn put(&self, key: &str, file: File) -> Result<(), Fault> {
+    pub(super) async fn put(&self, key: &str, mut file: File) -> Result<(), Fault> {
         let length = file.metadata().map_err(|error| Fault::Permanent(spool_error(error)))?.len();
         if length > OBJECT_BYTES_MAX {
             let message = format!("the snapshot has {length} bytes, and the limit for S3 is 5 GiB: use a pvc store");
             return Err(Fault::Permanent(Problem::new(Reason::StoreUnreachable, message)));
         }
-        let object = self.object(key);
-        let url = self.bucket.put_object(Some(&self.credentials), &object).sign(SIGNATURE_LIFETIME);
-        self.send(Method::PUT, url.as_str(), &object, (body(file), length), &mut io::sink()).await
+        // A bucket with Object Lock refuses an upload without a checksum.
+        let mut md5 = Md5::new();
+        read_chunks(&mut file, |chunk| md5.update(chunk)).map_err(|error| Fault::Permanent(spool_error(error)))?;
+        let (object, checksum) = (self.object(key), ("content-md5", BASE64.encode(&md5.finalize())));
+        let (mut action, mut request) = (self.bucket.put_object(Some(&self.credentials), &object), Request::builder());
+        for (name, value) in self.encryption.iter().chain([&checksum]) {
+            action.headers_mut().insert(*name, value.clone());
+            request = request.header(*name, value);
+        }
+        let request = request.method("PUT").uri(action.sign(SIGNATURE_LIFETIME).as_str());
+        self.send(request, &object, (body(file), length), &mut io::sink()).await
     }
 
     pub(super) async fn get(&self, key: &str, to: &mut File) -> Result<(), Fault> {
         let object = self.object(key);
         let url = self.bucket.get_object(Some(&self.credentials), &object).sign(SIGNATURE_LIFETIME);
-        self.send(Method::GET, url.as_str(), &object, http::string(String::new()), to).await
+        self.send(Request::get(url.as_str()), &object, http::string(String::new()), to).await
     }
 
     pub(super) async fn delete(&self, key: &str) -> Result<(), Fault> {
         let object = self.object(key);
         let url = self.bucket.delete_object(Some(&self.credentials), &object).sign(SIGNATURE_LIFETIME);
-        match self.send(Method::DELETE, url.as_str(), &object, http::string(String::new()), &mut io::sink()).await {
+        match self.send(Request::delete(url.as_str()), &object, http::string(String::new()), &mut io::sink()).await {
             Err(Fault::Permanent(Problem { reason: Reason::SnapshotNotFound, .. })) => Ok(()),
             deleted => deleted,
         }
@@ -92,13 +106,12 @@ impl Bucket {
 
     async fn send(
         &self,
-        method: Method,
-        url: &str,
+        request: Builder,
         object: &str,
         body: (SentBody, u64),
         sink: &mut impl Write,
     ) -> Result<(), Fault> {
-        let request = Request::builder().method(&method).uri(url);
+        let method = request.method_ref().cloned().unwrap_or_default();
         http::send(request, body, self.ca_file.as_deref(), sink).await.map_err(|error| {
             let is_missing = matches!(&error, http::Error::Status { code, .. } if code == "NoSuchKey");
             let reason = if is_missing { Reason::SnapshotNotFound } else { Reason::StoreUnreachable };
@@ -106,6 +119,28 @@ impl Bucket {
             let problem = Problem::new(reason, message);
             if error.is_transient() { Fault::Transient(problem) } else { Fault::Permanent(problem) }
         })
+    }
+}
+
+/// Web identity comes before Pod Identity, as in the AWS SDKs.
+async fn account_credentials(
+    worker: &Worker<'_>,
+    account: &str,
+    spec: &S3,
+    ca_file: Option<&Path>,
+) -> Result<Credentials, Problem> {
+    if !web_identity::is_configured(worker)
+        && let Some(credentials) = pod_identity::credentials(worker, account).await?
+    {
+        return Ok(credentials);
+    }
+    match spec.endpoint.as_ref().filter(|it| !is_aws(it)) {
+        // Compatible servers offer STS at their own address.
+        Some(own) => web_identity::assume_role(worker, account, own, ca_file).await,
+        None => {
+            let sts = aws_endpoint("sts", spec.region.as_deref().unwrap_or(DEFAULT_REGION));
+            web_identity::assume_role(worker, account, &sts, None).await
+        }
     }
 }
 

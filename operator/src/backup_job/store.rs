@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use lictor_crds::backup;
+use lictor_crds::backups;
 
 use super::s3::Bucket;
 use super::{Fault, Worker, spool_error};
@@ -20,7 +20,7 @@ pub(super) enum Store {
 }
 
 impl Store {
-    pub(super) async fn open(worker: &Worker<'_>, spec: &backup::Store) -> Result<Self, Problem> {
+    pub(super) async fn open(worker: &Worker<'_>, spec: &backups::Store) -> Result<Self, Problem> {
         match (&spec.pvc, &spec.s3) {
             (Some(pvc), _) => {
                 let directory = worker.volume.join(relative(pvc.path.as_deref().unwrap_or_default())?);

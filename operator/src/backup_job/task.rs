@@ -1,7 +1,7 @@
 //! What the operator and the pod of a backup Job exchange: a task in the environment, and a report in the termination
 //! message.
 
-use lictor_crds::backup::Store;
+use lictor_crds::backups::Store;
 use serde::{Deserialize, Serialize};
 
 /// The variable with the [`Task`], as JSON.

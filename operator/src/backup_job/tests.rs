@@ -22,6 +22,8 @@ struct Fake {
     responses: BTreeMap<String, (u16, String)>,
     /// `METHOD /path?query body`.
     requests: Vec<String>,
+    /// The headers of the last request, by `METHOD /first-segment`.
+    headers: BTreeMap<String, ::http::HeaderMap>,
     corrupts: bool,
 }
 
@@ -29,13 +31,15 @@ struct Bench {
     directory: TempDir,
     listener: TcpListener,
     fake: Arc<Mutex<Fake>>,
+    /// Whether the pod has EKS Pod Identity instead of web identity.
+    has_pod_identity: bool,
 }
 
 impl Bench {
     async fn new() -> Self {
         let (directory, listener) = (TempDir::new().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
         std::fs::write(directory.path().join("token"), "a+jwt\n").unwrap();
-        let bench = Self { directory, listener, fake: Arc::default() };
+        let bench = Self { directory, listener, fake: Arc::default(), has_pod_identity: false };
         bench.respond("GET /v1/snapshot", 200, "snapshot:key-1");
         bench.respond("GET /v1/acl/token/self", 200, "{}");
         bench
@@ -71,7 +75,11 @@ impl Bench {
     async fn run(&self, store: &Value, action: Action) -> Result<Report, Problem> {
         let path = self.directory.path();
         let variable = |name: &str| match name {
-            "AWS_WEB_IDENTITY_TOKEN_FILE" => Some(path.join("token").display().to_string()),
+            "AWS_ROLE_ARN" if self.has_pod_identity => None,
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI" => Some(format!("{}/credentials", self.servers().address)),
+            "AWS_WEB_IDENTITY_TOKEN_FILE" | "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE" => {
+                Some(path.join("token").display().to_string())
+            }
             name => Some(name.to_lowercase()),
         };
         let inspect = |path: &Path| match std::fs::read_to_string(path).unwrap().strip_prefix("snapshot:") {
@@ -107,6 +115,7 @@ async fn handle_request(
     let body = String::from_utf8(body.collect().await.unwrap().to_bytes().into()).unwrap();
     let (mut fake, path) = (fake.lock().unwrap(), head.uri.path());
     fake.requests.push(format!("{} {} {body}", head.method, head.uri));
+    fake.headers.insert(format!("{} /{}", head.method, path.split('/').nth(1).unwrap()), head.headers.clone());
     let (status, string) = match fake.responses.get(&format!("{} {path}", head.method)).or(fake.responses.get("*")) {
         Some(response) => response.clone(),
         None if head.method == "GET" => (404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
@@ -182,6 +191,37 @@ async fn web_identity_token_is_exchanged_for_credentials() {
     bench.respond("POST /", 200, granted);
     bench.save(&bench.s3("serviceAccountName")).await.unwrap();
     assert!(bench.requests("POST /")[0].ends_with("&RoleArn=aws_role_arn&WebIdentityToken=a%2Bjwt"));
+    let put = bench.requests("PUT /bucket/").remove(0);
+    assert!(put.contains("X-Amz-Credential=ID%2F") && put.contains("X-Amz-Security-Token=T&"), "{put}");
+}
+
+#[tokio::test]
+async fn upload_has_a_signed_checksum_and_requests_encryption() {
+    let bench = Bench::new().await;
+    let mut store = bench.s3("credentialsSecretName");
+    let headers = || bench.fake.lock().unwrap().headers["PUT /bucket"].clone();
+    bench.save(&store).await.unwrap();
+    assert_eq!(headers()["content-md5"], "InMJF7RYrtQfKS/ZBSkiQw==");
+    assert!(!headers().contains_key("x-amz-server-side-encryption"));
+
+    json_patch::merge(&mut store["s3"], &json!({ "serverSideEncryption": "aws:kms", "kmsKeyID": "alias/backups" }));
+    bench.save(&store).await.unwrap();
+    assert_eq!(headers()["x-amz-server-side-encryption"], "aws:kms");
+    assert_eq!(headers()["x-amz-server-side-encryption-aws-kms-key-id"], "alias/backups");
+    let signed = "content-md5%3Bhost%3Bx-amz-server-side-encryption%3Bx-amz-server-side-encryption-aws-kms-key-id";
+    assert!(bench.requests("PUT /bucket/")[1].contains(&format!("X-Amz-SignedHeaders={signed}")));
+}
+
+#[tokio::test]
+async fn pod_identity_token_is_exchanged_for_credentials() {
+    let bench = Bench { has_pod_identity: true, ..Bench::new().await };
+    bench.respond("GET /credentials", 200, r#"{"AccessKeyId": "ID", "SecretAccessKey": ["hidden"]}"#);
+    let Problem { message, .. } = bench.save(&bench.s3("serviceAccountName")).await.unwrap_err();
+    assert!(message.ends_with("has no credentials") && !message.contains("hidden"), "{message}");
+
+    bench.respond("GET /credentials", 200, r#"{"AccessKeyId": "ID", "SecretAccessKey": "S", "Token": "T"}"#);
+    bench.save(&bench.s3("serviceAccountName")).await.unwrap();
+    assert_eq!(bench.fake.lock().unwrap().headers["GET /credentials"]["authorization"], "a+jwt");
     let put = bench.requests("PUT /bucket/").remove(0);
     assert!(put.contains("X-Amz-Credential=ID%2F") && put.contains("X-Amz-Security-Token=T&"), "{put}");
 }

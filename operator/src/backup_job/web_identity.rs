@@ -12,6 +12,11 @@ use crate::backup_job::task::{Problem, Reason};
 const ROLE_VARIABLE: &str = "AWS_ROLE_ARN";
 const TOKEN_FILE_VARIABLE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 
+/// Whether the pod has a role to assume.
+pub(super) fn is_configured(worker: &Worker<'_>) -> bool {
+    (worker.variable)(ROLE_VARIABLE).is_some()
+}
+
 pub(super) async fn assume_role(
     worker: &Worker<'_>,
     account: &str,
@@ -25,7 +30,7 @@ pub(super) async fn assume_role(
         )
     };
     let Some((role, file)) = (worker.variable)(ROLE_VARIABLE).zip((worker.variable)(TOKEN_FILE_VARIABLE)) else {
-        let hint = "on EKS, annotate it with eks.amazonaws.com/role-arn";
+        let hint = "on EKS, create a Pod Identity association for it, or annotate it with eks.amazonaws.com/role-arn";
         return Err(failed(format!("its pod has no {ROLE_VARIABLE} and {TOKEN_FILE_VARIABLE}; {hint}")));
     };
     let token = std::fs::read_to_string(&file).map_err(|error| failed(format!("failed to read {file}: {error}")))?;

@@ -11,6 +11,7 @@ mod snapshot;
 mod store;
 
 pub use restore::{ConsulRestore, ConsulRestoreSpec, ConsulRestoreStatus, RestoreFrom, Source};
+pub(crate) use schedule::default_time_zone;
 pub use schedule::{ConsulBackupSchedule, ConsulBackupScheduleSpec, ConsulBackupScheduleStatus, Retain};
 pub use snapshot::{ConsulBackup, ConsulBackupSpec, ConsulBackupStatus, FilePolicy, LastBackup, Phase};
 pub use store::{Pvc, S3, Store};

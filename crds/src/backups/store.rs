@@ -37,6 +37,10 @@ pub struct Pvc {
 #[x_kube(validation = Rule::new("has(self.credentialsSecretName) != has(self.serviceAccountName)").message(
     "store.s3 needs exactly one of credentialsSecretName and serviceAccountName"
 ))]
+#[x_kube(validation = Rule::new(
+    "!has(self.kmsKeyID) || (has(self.serverSideEncryption) && self.serverSideEncryption.startsWith('aws:kms'))"
+).message("store.s3.kmsKeyID needs serverSideEncryption: aws:kms or aws:kms:dsse"))]
+#[non_exhaustive]
 pub struct S3 {
     /// An existing bucket.
     #[schemars(length(min = 1, max = 255), regex(pattern = r"^[-._A-Za-z0-9]+$"))]
@@ -64,9 +68,18 @@ pub struct S3 {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub credentials_secret_name: Option<String>,
-    /// A ServiceAccount whose pods get `AWS_ROLE_ARN` and `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service
-    /// accounts on EKS.
+    /// A ServiceAccount that has an EKS Pod Identity association, or whose pods get `AWS_ROLE_ARN` and
+    /// `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service accounts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(min = 1, max = 253))]
     pub service_account_name: Option<String>,
+    /// The server-side encryption that each upload requests: `AES256`, `aws:kms` or `aws:kms:dsse`. By default the
+    /// bucket's own applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 12), regex(pattern = r"^(AES256|aws:kms|aws:kms:dsse)$"))]
+    pub server_side_encryption: Option<String>,
+    /// The ID, ARN or alias of the KMS key for `serverSideEncryption`.
+    #[serde(default, rename = "kmsKeyID", skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 2048), regex(pattern = r"^[-_:/A-Za-z0-9]+$"))]
+    pub kms_key_id: Option<String>,
 }

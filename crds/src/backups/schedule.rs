@@ -45,6 +45,7 @@ pub struct ConsulBackupScheduleSpec {
     #[serde(default)]
     pub suspend: bool,
     /// Which backups of this schedule stay. The others are deleted with their files, except the newest completed one.
+    /// A backup counts only against older ones of the same `status.state.id`.
     #[serde(default)]
     pub retain: Retain,
 }
@@ -82,14 +83,14 @@ pub struct ConsulBackupScheduleStatus {
     /// When the next backup is due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_schedule_time: Option<Time>,
-    /// The condition `Ready`, with the reason `Scheduled`, `Suspended` or `InvalidSchedule`.
+    /// The condition `Ready`, with the reason `Scheduled`, `Suspended`, `Hibernating`, `AwaitingRestore` or `InvalidSchedule`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 4))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]
     pub conditions: Vec<Condition>,
 }
 
-fn default_time_zone() -> String {
+pub(crate) fn default_time_zone() -> String {
     "Etc/UTC".to_owned()
 }
 
