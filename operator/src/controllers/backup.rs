@@ -9,6 +9,7 @@
 //! Invariants
 //! - Snapshots and store credentials pass only through Jobs, and no Job gets the seal key.
 //! - A `ConsulRestore` starts at most one pod. The caches only trigger a pass, which reads the resources again.
+//! - No backup is taken of a datacenter that lacks its state, and only a newer backup of the same state expires one.
 //! - A file is deleted only for a `ConsulBackup` with `deletionPolicy: Delete`, and never with its namespace.
 
 mod backups;
@@ -33,7 +34,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt};
-use lictor_crds::backup::{ConsulBackup, ConsulBackupSchedule, ConsulRestore};
+use lictor_crds::backups::{ConsulBackup, ConsulBackupSchedule, ConsulRestore};
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::{Backoff, Clock};
 use serde::de::DeserializeOwned;
@@ -85,13 +86,8 @@ struct Pass<'a> {
     restores: Vec<ConsulRestore>,
 }
 
-/// Whether the datacenter has a `spec.restoreFrom` that is not restored yet.
-pub(crate) fn awaits_restore(datacenter: &ConsulDatacenter) -> bool {
-    datacenter.spec.restore_from.is_some() && datacenter.status.as_ref().is_none_or(|it| it.restored_at.is_none())
-}
-
 /// Fills the caches, and runs a pass for each namespace that has changed or is due. Never returns.
-pub(super) async fn run(context: Context, watches: Watches) {
+pub(super) async fn run(context: Context, watches: Watches, datacenters: &Cache<ConsulDatacenter>) {
     let Watches { backups, schedules, restores } = &watches;
     let client = &context.client;
     // Boxed, because an unoptimised build copies these large futures on the stack.
@@ -99,7 +95,7 @@ pub(super) async fn run(context: Context, watches: Watches) {
         Box::pin(follow(client, backups)),
         Box::pin(follow(client, schedules)),
         Box::pin(follow(client, restores)),
-        Box::pin(schedule(&context, &watches)),
+        Box::pin(schedule(&context, &watches, datacenters)),
     );
 }
 
@@ -126,13 +122,13 @@ where
     cache.follow(Api::<K>::all(client.clone()), watcher::Config::default(), trim).await;
 }
 
-async fn schedule(context: &Context, watches: &Watches) {
+async fn schedule(context: &Context, watches: &Watches, datacenters: &Cache<ConsulDatacenter>) {
     let (mut backups, mut schedules) = (watches.backups.changes(), watches.schedules.changes());
-    let mut restores = watches.restores.changes();
+    let (mut restores, mut targets) = (watches.restores.changes(), datacenters.changes());
     // For each namespace, the versions that its last pass began with, when the next one is due, and its failures.
     let mut passes = BTreeMap::<String, (Vec<String>, Instant, Arc<Reconciles>)>::new();
     loop {
-        let versions = watches.versions();
+        let versions = watches.versions(datacenters);
         passes.retain(|namespace, _| versions.contains_key(namespace));
         let due = versions.into_iter().filter(|(namespace, versions)| {
             passes.get(namespace).is_none_or(|(seen, due, _)| seen != versions || *due <= Instant::now())
@@ -152,14 +148,24 @@ async fn schedule(context: &Context, watches: &Watches) {
             () = backups.next() => {}
             () = schedules.next() => {}
             () = restores.next() => {}
+            () = targets.next() => {}
             () = tokio::time::sleep_until(next) => {}
         }
     }
 }
 
 impl Watches {
-    /// The resource versions of all cached objects, by namespace.
-    fn versions(&self) -> BTreeMap<String, Vec<String>> {
+    /// Whether a confirmed `ConsulRestore` of `datacenter` has not ended, and so needs its servers to elect a leader.
+    pub(crate) fn awaits_restore(&self, datacenter: &ConsulDatacenter) -> bool {
+        self.restores.in_namespace(&datacenter.namespace().unwrap_or_default()).iter().any(|restore| {
+            restore.spec.datacenter_name == datacenter.name_any()
+                && restores::is_confirmed(restore, datacenter)
+                && restores::is_active(restore)
+        })
+    }
+
+    /// By namespace, the resource versions of all cached objects, and why its datacenters' schedules skip their runs.
+    fn versions(&self, datacenters: &Cache<ConsulDatacenter>) -> BTreeMap<String, Vec<String>> {
         let mut versions = BTreeMap::<_, Vec<_>>::new();
         let mut add = |object: &ObjectMeta| {
             let namespace = object.namespace.clone().unwrap_or_default();
@@ -168,6 +174,10 @@ impl Watches {
         self.backups.all().iter().for_each(|it| add(&it.metadata));
         self.schedules.all().iter().for_each(|it| add(&it.metadata));
         self.restores.all().iter().for_each(|it| add(&it.metadata));
+        for (namespace, versions) in &mut versions {
+            let skips = datacenters.in_namespace(namespace).into_iter().filter_map(|it| schedules::skip_of(&it));
+            versions.extend(skips.map(|(_, message)| message));
+        }
         versions
     }
 }
@@ -230,13 +240,12 @@ impl Pass<'_> {
         self.datacenters.iter().find(|it| it.name_any() == name && it.metadata.deletion_timestamp.is_none())
     }
 
-    /// The datacenter, if its servers can save or restore a snapshot. One that awaits `spec.restoreFrom` is empty, and
-    /// a backup of it would let retention delete a good one.
+    /// The datacenter, if its servers can save or restore a snapshot.
     fn serving(&self, name: &str) -> Result<&ConsulDatacenter, Problem> {
         let state = match self.datacenter(name) {
             None => "does not exist in this namespace",
             Some(it) if it.spec.hibernate => "hibernates",
-            Some(it) if awaits_restore(it) => "has not restored its spec.restoreFrom yet",
+            Some(it) if it.awaits_restore() => "has not restored its spec.restoreFrom yet",
             Some(it) if it.status.as_ref().is_none_or(|status| status.leader.is_none()) => "has no leader",
             Some(it) => return Ok(it),
         };

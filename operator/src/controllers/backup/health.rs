@@ -2,11 +2,11 @@
 
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use lictor_crds::backup::{ConsulBackup, ConsulBackupSchedule, LastBackup, Phase};
+use lictor_crds::backups::{ConsulBackup, ConsulBackupSchedule, LastBackup, Phase};
 
 use super::Watches;
 use super::backups::phase;
-use super::schedules::{Plan, completed_at, is_of};
+use super::schedules::{HIBERNATING, Plan, completed_at, is_of};
 use crate::k8s::names::Names;
 
 /// How long after its time a scheduled backup is overdue.
@@ -62,7 +62,13 @@ fn fault(schedule: &ConsulBackupSchedule, now: Timestamp) -> Option<(&'static st
         Err(message) => return Some(("InvalidSchedule", format!("ConsulBackupSchedule {name}: {message}"))),
     };
     let succeeded = schedule.status.as_ref().and_then(|status| status.last_successful_time.clone());
-    let due = plan.after(succeeded.or_else(|| schedule.creation_timestamp())?.0)?;
+    let ready = schedule.status.as_ref().and_then(|status| status.conditions.first());
+    if ready.is_some_and(|ready| ready.reason == HIBERNATING) {
+        return None;
+    }
+    // The runs that it skipped before it resumed are not overdue.
+    let resumed = ready.filter(|ready| ready.status == "True").map(|ready| ready.last_transition_time.clone());
+    let due = plan.after(succeeded.max(resumed).or_else(|| schedule.creation_timestamp())?.0)?;
     let message = format!("ConsulBackupSchedule {name} has completed no backup since one was due at {due}");
     (now.as_second() - due.as_second() > GRACE_SECONDS).then_some(("BackupOverdue", message))
 }

@@ -5,7 +5,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerState, PersistentVolumeClaim, Pod, Secret};
 use kube::api::{DeleteParams, ListParams, PostParams};
 use kube::{Api, Client, Resource, ResourceExt};
-use lictor_crds::backup::Store;
+use lictor_crds::backups::Store;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use serde_json::{Value, json};
 

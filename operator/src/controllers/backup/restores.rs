@@ -5,11 +5,12 @@ use std::time::Duration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 use kube::api::DeleteParams;
-use lictor_crds::backup::{ConsulBackup, ConsulRestore, Phase, Source, Store};
+use lictor_crds::backups::{ConsulBackup, ConsulRestore, Phase, Source, Store};
+use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_identity::SealKey;
 
 use super::job::{self, Jobs, Progress};
-use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, awaits_restore, backups};
+use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, backups};
 use crate::backup_job::task::{Action, Problem, Reason, SnapshotRef, Task};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::Names;
@@ -21,7 +22,7 @@ pub(crate) const SEAL_KEY: &str = "seal.key";
 pub(super) async fn reconcile(pass: &Pass<'_>) -> Vec<Result<Duration, ApiError>> {
     let mut running: Vec<_> = pass.restores.iter().filter(|it| phase(it) == Phase::Running).collect();
     let mut results = Vec::new();
-    for restore in pass.restores.iter().filter(|it| it.metadata.deletion_timestamp.is_none() && !phase(it).is_final()) {
+    for restore in pass.restores.iter().filter(|it| is_active(it)) {
         let blocker = running.iter().find(|other| other.spec.datacenter_name == restore.spec.datacenter_name).copied();
         let advanced = advance(pass, restore, blocker).await;
         if matches!(advanced, Ok(Phase::Running) | Err(_)) {
@@ -32,10 +33,18 @@ pub(super) async fn reconcile(pass: &Pass<'_>) -> Vec<Result<Duration, ApiError>
     results
 }
 
+pub(super) fn is_active(restore: &ConsulRestore) -> bool {
+    restore.metadata.deletion_timestamp.is_none() && !phase(restore).is_final()
+}
+
+pub(super) fn is_confirmed(restore: &ConsulRestore, datacenter: &ConsulDatacenter) -> bool {
+    datacenter.metadata.uid.as_ref() == Some(&restore.spec.confirm)
+}
+
 /// Whether a restore that has not ended reads the file of `backup`.
 pub(super) fn is_needed(pass: &Pass<'_>, backup: &ConsulBackup) -> bool {
     let restores = pass.restores.iter().filter(|it| !phase(it).is_final()).map(|it| &it.spec.source);
-    let initial = pass.datacenters.iter().filter(|it| awaits_restore(it));
+    let initial = pass.datacenters.iter().filter(|it| it.awaits_restore());
     let initial = initial.filter_map(|it| Some(&it.spec.restore_from.as_ref()?.source));
     let key = backup.status.as_ref().and_then(|status| status.key.as_ref());
     restores.chain(initial).any(|source| {
@@ -116,17 +125,18 @@ async fn start(
 ) -> Result<Progress, ApiError> {
     let target = &restore.spec.datacenter_name;
     let waiting = |reason, message: String| Ok(Progress::Waiting(Problem::new(reason, message)));
-    let datacenter = match pass.serving(target) {
-        Ok(datacenter) => datacenter,
-        Err(problem) => return Ok(Progress::Waiting(problem)),
-    };
-    if datacenter.metadata.uid.as_ref() != Some(&restore.spec.confirm) {
+    // Checked first: servers that have lost their state elect no leader for a restore that is not confirmed.
+    if pass.datacenter(target).is_some_and(|datacenter| !is_confirmed(restore, datacenter)) {
         let message = format!(
             "a restore replaces all data of ConsulDatacenter {target}: create a new ConsulRestore whose spec.confirm \
              is its status.clusterID; nothing was changed"
         );
         return Ok(Progress::Failed(Problem::new(Reason::NotConfirmed, message)));
     }
+    let datacenter = match pass.serving(target) {
+        Ok(datacenter) => datacenter,
+        Err(problem) => return Ok(Progress::Waiting(problem)),
+    };
     if datacenter.spec.paused {
         return waiting(Reason::DatacenterNotReady, format!("ConsulDatacenter {target} is paused"));
     }

@@ -1,5 +1,6 @@
 //! Reconciles `ConsulBackupSchedule` resources: creates the backup that is due, and deletes expired ones.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use croner::Cron;
@@ -9,16 +10,19 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, PostParams};
 use kube::{Resource, ResourceExt};
-use lictor_crds::backup::{
+use lictor_crds::backups::{
     ConsulBackup, ConsulBackupSchedule, ConsulBackupScheduleSpec, ConsulBackupSpec, FilePolicy, Phase, SCHEDULE_LABEL,
 };
+use lictor_crds::v1alpha1::ConsulDatacenter;
 
-use super::backups::{self, phase};
+use super::backups::{self, phase, state_id};
 use super::{IDLE_INTERVAL, Pass, restores};
 use crate::k8s::error::ApiError;
 
 /// How many failed backups of a schedule stay, for their conditions and logs.
 const FAILED_MAX: usize = 3;
+/// The reason of `Ready` while the datacenter hibernates.
+pub(super) const HIBERNATING: &str = "Hibernating";
 
 /// A valid schedule.
 pub(super) struct Plan {
@@ -31,7 +35,9 @@ pub(super) struct Plan {
 impl Plan {
     /// The error names the invalid field.
     pub(super) fn of(spec: &ConsulBackupScheduleSpec, now: Timestamp) -> Result<Self, String> {
-        let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).build();
+        // A CronJob takes a step without a range, such as `0/15`.
+        let parser =
+            CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true).build();
         let cron = parser.parse(&spec.schedule).map_err(|error| {
             format!("spec.schedule {:?} is not a cron expression of five fields: {error}", spec.schedule)
         })?;
@@ -63,16 +69,21 @@ impl Plan {
         Timestamp::from_second(moment.timestamp().as_second()).ok()
     }
 
-    /// The backups to delete, of `backups`, which are oldest first.
+    /// The backups to delete, of `backups`, which are oldest first. A backup counts only against older ones of the same
+    /// state: after an empty start, the new backups lack the data of the old.
     fn expired<'a>(&self, backups: &[&'a ConsulBackup], now: Timestamp) -> Vec<&'a ConsulBackup> {
         let newest_first = |of_phase: Phase| backups.iter().rev().copied().filter(move |it| phase(it) == of_phase);
         let is_old = |backup: &ConsulBackup| {
             let age = completed_at(backup).and_then(|at| u64::try_from(now.as_second() - at.0.as_second()).ok());
             age.zip(self.max_age).is_some_and(|(age, limit)| age > limit.as_secs())
         };
-        let completed = newest_first(Phase::Completed).enumerate().skip(1);
-        let completed = completed.filter(|(newer, backup)| *newer >= self.count || is_old(backup));
-        completed.map(|(_, backup)| backup).chain(newest_first(Phase::Failed).skip(FAILED_MAX)).collect()
+        let mut counts = BTreeMap::<&str, usize>::new();
+        let completed = newest_first(Phase::Completed).filter(|&backup| {
+            let Some(state) = state_id(backup) else { return false };
+            let rank = *counts.entry(state).and_modify(|count| *count += 1).or_insert(1);
+            rank > 1 && (rank > self.count || is_old(backup))
+        });
+        completed.chain(newest_first(Phase::Failed).skip(FAILED_MAX)).collect()
     }
 }
 
@@ -87,6 +98,16 @@ pub(super) fn is_of(schedule: &ConsulBackupSchedule, backup: &ConsulBackup) -> b
         && backup.metadata.deletion_timestamp.is_none()
 }
 
+/// The reason and message for which the schedules of `datacenter` neither create nor expire backups.
+pub(super) fn skip_of(datacenter: &ConsulDatacenter) -> Option<(&'static str, String)> {
+    let (reason, state) = match datacenter {
+        it if !it.has_its_state() => ("AwaitingRestore", "waits for a restore"),
+        it if it.spec.hibernate => (HIBERNATING, "hibernates"),
+        _ => return None,
+    };
+    Some((reason, format!("runs are skipped while ConsulDatacenter {} {state}", datacenter.name_any())))
+}
+
 /// Returns the time until the next run.
 pub(super) async fn reconcile(pass: &Pass<'_>, schedule: &ConsulBackupSchedule) -> Result<Duration, ApiError> {
     if schedule.metadata.deletion_timestamp.is_some() {
@@ -98,13 +119,24 @@ pub(super) async fn reconcile(pass: &Pass<'_>, schedule: &ConsulBackupSchedule) 
     status.last_successful_time = completed.chain(status.last_successful_time.take()).max();
     status.next_schedule_time = None;
     let plan = Plan::of(&schedule.spec, pass.now);
-    let mut ready = match &plan {
-        Err(message) => {
+    let datacenter = pass.datacenter(&schedule.spec.datacenter_name);
+    let skip = datacenter.and_then(skip_of);
+    let mut ready = match (&plan, &skip) {
+        (Err(message), _) => {
             pass.context.events.warning(&schedule.object_ref(&()), "InvalidSchedule", message).await;
             pass.ready(&status.conditions, false, "InvalidSchedule", message)
         }
-        Ok(_) if schedule.spec.suspend => pass.ready(&status.conditions, false, "Suspended", "spec.suspend is set"),
-        Ok(plan) => {
+        (Ok(_), _) if schedule.spec.suspend => {
+            pass.ready(&status.conditions, false, "Suspended", "spec.suspend is set")
+        }
+        (Ok(_), Some((reason, message))) => {
+            // A run that has not started would fail after its wait.
+            for backup in backups.iter().filter(|backup| phase(backup) == Phase::Pending) {
+                expire(pass, backup).await?;
+            }
+            pass.ready(&status.conditions, false, reason, message)
+        }
+        (Ok(plan), None) => {
             let last = status.last_schedule_time.clone().or_else(|| schedule.creation_timestamp());
             let due = plan.until(pass.now).filter(|due| last.is_some_and(|last| last.0 < *due));
             // The end of the backup that is still active triggers another pass.
@@ -113,7 +145,7 @@ pub(super) async fn reconcile(pass: &Pass<'_>, schedule: &ConsulBackupSchedule) 
                 status.last_schedule_time = Some(Time(due));
             }
             status.next_schedule_time = plan.after(pass.now).map(Time);
-            pass.ready(&status.conditions, true, "Scheduled", "")
+            pass.ready(&status.conditions, true, "Scheduled", &describe_others(&backups, datacenter))
         }
     };
     ready.observed_generation = schedule.metadata.generation;
@@ -121,13 +153,26 @@ pub(super) async fn reconcile(pass: &Pass<'_>, schedule: &ConsulBackupSchedule) 
     if schedule.status.as_ref() != Some(&status) {
         pass.write_status(schedule, &status).await?;
     }
-    if let Some(plan) = plan.ok().filter(|_| !schedule.spec.suspend) {
+    if let Some(plan) = plan.ok().filter(|_| !schedule.spec.suspend && skip.is_none()) {
         for backup in plan.expired(&backups, pass.now).into_iter().filter(|it| !restores::is_needed(pass, it)) {
             expire(pass, backup).await?;
         }
     }
     let wait = status.next_schedule_time.and_then(|next| u64::try_from(next.0.as_second() - pass.now.as_second()).ok());
     Ok(wait.map_or(IDLE_INTERVAL, Duration::from_secs))
+}
+
+/// Tells the user of the backups that new ones will never expire.
+fn describe_others(backups: &[&ConsulBackup], datacenter: Option<&ConsulDatacenter>) -> String {
+    let current = datacenter.and_then(ConsulDatacenter::state_id);
+    let completed = backups.iter().filter(|backup| phase(backup) == Phase::Completed);
+    match completed.filter(|backup| current.is_none() || state_id(backup) != current).count() {
+        0 => String::new(),
+        count => format!(
+            "backups of another or an unknown state, which new backups do not expire: {count}; delete them when you no \
+             longer need them"
+        ),
+    }
 }
 
 /// The name is derived from the run, so that an operator that stops before it records the run does not repeat it.

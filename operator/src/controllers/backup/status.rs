@@ -6,7 +6,7 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{Patch, PatchParams};
 use kube::{Resource, ResourceExt};
-use lictor_crds::backup::Phase;
+use lictor_crds::backups::Phase;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;

@@ -42,9 +42,14 @@ impl TestNamespace {
         let fixture = Self { api, clock, context };
         fixture.create("ConsulDatacenter", "dc1", json!({ "datacenter": "east", "image": "old:1" }));
         fixture.patch("consuldatacenters/dc1", json!({ "status": { "leader": "dc1-server-0", "serverCa": "PEM" } }));
+        fixture.set_state("first", "Present");
         hold_secret(&fixture.api, "s3", json!({ "AWS_ACCESS_KEY_ID": "YQ==", "AWS_SECRET_ACCESS_KEY": "Yg==" }));
         hold_secret(&fixture.api, "dc1-seal-key", json!({ "seal.key": SEAL_KEY_DATA }));
         fixture
+    }
+
+    fn set_state(&self, id: &str, phase: &str) {
+        self.patch("consuldatacenters/dc1", json!({ "status": { "state": { "id": id, "phase": phase } } }));
     }
 
     fn now(&self) -> Timestamp {

@@ -75,7 +75,7 @@ async fn backups_to_one_store_run_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn policy_delete_deletes_the_file_before_the_resource() {
+async fn policy_delete_holds_the_resource_until_its_file_is_deleted() {
     let fixture = TestNamespace::new();
     fixture.back_up("one", "Delete").await;
     fixture.patch(BACKUP, deleted());
@@ -84,8 +84,17 @@ async fn policy_delete_deletes_the_file_before_the_resource() {
     assert_eq!(fixture.get(BACKUP)["metadata"]["finalizers"], json!(["lictor.dev/delete-backup-file"]));
     finish(&fixture.api, Err(Problem::new(Reason::StoreUnreachable, "AccessDenied")));
     fixture.pass().await;
-    assert_eq!(fixture.get(BACKUP)["metadata"]["finalizers"], json!([]));
+    assert_eq!(fixture.state(BACKUP).await, "Completed StoreUnreachable");
+    assert_eq!(fixture.get(BACKUP)["metadata"]["finalizers"], json!(["lictor.dev/delete-backup-file"]));
     assert_eq!(fixture.events("BackupNotDeleted").len(), 1);
+
+    let (path, job) = fixture.api.objects().into_iter().find(|(path, _)| path.contains("/jobs/one-delete")).unwrap();
+    assert_eq!(job["spec"]["ttlSecondsAfterFinished"], 300);
+    fixture.api.lose(&path);
+    fixture.pass().await;
+    finish(&fixture.api, Ok(report("one")));
+    fixture.pass().await;
+    assert_eq!(fixture.get(BACKUP)["metadata"]["finalizers"], json!([]));
 }
 
 #[tokio::test]
@@ -97,4 +106,24 @@ async fn deleting_the_namespace_deletes_no_file() {
     fixture.pass().await;
     assert!(active_jobs(&fixture.api).is_empty());
     assert_eq!(fixture.get(BACKUP)["metadata"]["finalizers"], json!([]));
+}
+
+#[tokio::test]
+async fn backup_needs_the_same_state_from_start_to_end() {
+    for (id, phase, has_saved) in [("first", "Lost", false), ("first", "Restoring", true), ("second", "Present", true)]
+    {
+        let fixture = TestNamespace::new();
+        fixture.set_state("first", "Replaced");
+        fixture.create("ConsulBackup", "one", json!({ "datacenterName": "dc1", "store": s3() }));
+        assert_eq!(fixture.state(BACKUP).await, "Pending DatacenterNotReady");
+        fixture.set_state("first", "Present");
+        assert_eq!(fixture.state(BACKUP).await, "Running Running");
+        assert_eq!(fixture.get(BACKUP)["metadata"]["annotations"]["lictor.dev/state-id"], "first");
+        if has_saved {
+            finish(&fixture.api, Ok(report("one")));
+        }
+        fixture.set_state(id, phase);
+        assert_eq!(fixture.state(BACKUP).await, "Failed DatacenterNotReady", "{id} {phase}");
+        assert!(active_jobs(&fixture.api).is_empty());
+    }
 }

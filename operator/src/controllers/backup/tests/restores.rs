@@ -66,3 +66,19 @@ async fn file_is_not_deleted_while_a_restore_reads_it() {
     fixture.pass().await;
     assert!(matches!(task(&fixture.api).action, Action::Delete { .. }));
 }
+
+#[tokio::test]
+async fn confirmed_restore_requests_a_leader_of_a_datacenter_that_lost_its_state() {
+    for (confirm, waiting) in [(None, "Pending DatacenterNotReady"), (Some("other"), "Failed NotConfirmed")] {
+        let (fixture, watches) = (fixture(confirm).await, super::Watches::default());
+        fixture.set_state("first", "Lost");
+        fixture.patch("consuldatacenters/dc1", json!({ "status": { "leader": null } }));
+        watches.restores.seed("consul", "back", serde_json::from_value(fixture.get(RESTORE)).unwrap());
+        let datacenter = serde_json::from_value(fixture.get("consuldatacenters/dc1")).unwrap();
+        assert_eq!(watches.awaits_restore(&datacenter), confirm.is_none());
+        assert_eq!(fixture.state(RESTORE).await, waiting);
+        fixture.set_state("first", "Replaced");
+        fixture.patch("consuldatacenters/dc1", json!({ "status": { "leader": "dc1-server-0" } }));
+        assert_eq!(fixture.state(RESTORE).await == "Running Running", confirm.is_none());
+    }
+}

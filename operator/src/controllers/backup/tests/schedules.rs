@@ -121,3 +121,50 @@ async fn health_reports_failed_and_overdue_backups() {
     fixture.set_time("2030-03-01T04:00:01Z");
     assert_eq!(health(&fixture).await, Some("BackupOverdue"));
 }
+
+#[tokio::test]
+async fn backups_of_a_new_state_never_expire_those_of_an_old_or_unknown_one() {
+    let fixture = fixture(json!({ "retain": { "count": 1, "maxAge": "1h" } }));
+    for (hour, state) in (1..).zip([None, None, Some("first"), Some("first"), Some("second"), Some("second")]) {
+        fixture.patch("consuldatacenters/dc1", json!({ "status": { "state": { "id": state } } }));
+        run(&fixture, hour, true).await;
+    }
+    assert_eq!(backups(&fixture), ["0100", "0200", "0400", "0600"]);
+    let ready = fixture.get(SCHEDULE)["status"]["conditions"][0].take();
+    assert!(ready["message"].as_str().unwrap().contains("do not expire: 3"), "{ready}");
+}
+
+#[tokio::test]
+async fn schedule_skips_its_runs_without_the_state_and_during_hibernation() {
+    let lost = |phase: &str| json!({ "status": { "state": { "phase": phase } } });
+    let hibernated = |is_on: bool| json!({ "spec": { "hibernate": is_on } });
+    for (stop, resume, reason, expected) in [
+        (lost("Lost"), lost("Present"), "AwaitingRestore", "BackupOverdue"),
+        (hibernated(true), hibernated(false), "Hibernating", "BackedUp"),
+    ] {
+        let fixture = fixture(json!({}));
+        run(&fixture, 1, true).await;
+        fixture.set_time("2030-03-01T02:00:00Z");
+        fixture.pass().await;
+        fixture.patch("consuldatacenters/dc1", stop);
+        for time in ["02:01", "02:30", "09:30"] {
+            fixture.set_time(&format!("2030-03-01T{time}:00Z"));
+            fixture.pass().await;
+        }
+        assert_eq!(fixture.get(SCHEDULE)["status"]["conditions"][0]["reason"], reason);
+        assert_eq!((backups(&fixture), health(&fixture).await), (vec!["0100".to_owned()], Some(expected)));
+        fixture.patch("consuldatacenters/dc1", resume);
+        fixture.pass().await;
+        assert_eq!(backups(&fixture), ["0100", "0900"]);
+        assert_eq!(health(&fixture).await, Some("BackedUp"));
+    }
+}
+
+#[tokio::test]
+async fn step_without_a_range_counts_from_its_start() {
+    for (schedule, next) in [("0/15 * * * *", "00:45"), ("5/20 * * * *", "00:45"), ("0 2/6 * * *", "02:00")] {
+        let fixture = fixture(json!({ "schedule": schedule }));
+        fixture.pass().await;
+        assert_eq!(fixture.get(SCHEDULE)["status"]["nextScheduleTime"], format!("2030-03-01T{next}:00Z"), "{schedule}");
+    }
+}
