@@ -4,9 +4,10 @@
 //!
 //! Invariants
 //! - A policy, role or Secret that the operator did not create is never overwritten.
-//! - A revoked token's secret is never used again.
+//! - A revoked token's secret is not used again. One that a restore has removed is created again from its Secret.
 
 mod grants;
+mod issued;
 mod policies;
 #[cfg(test)]
 mod tests;

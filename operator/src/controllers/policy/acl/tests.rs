@@ -11,6 +11,7 @@ use crate::controllers::policy::testing::{Cluster, path};
 const POLICY: &str = "/v1/acl/policy/settings";
 const ROLE: &str = "/v1/acl/role/kubernetes_dc1_shop_api";
 const SECRET: &str = "/api/v1/namespaces/shop/secrets/deploy";
+const RECORD: &str = "/v1/kv/lictor/acl-tokens/consul/deploy";
 const GRANTED: &str = "{rules: good, grantTo: [{namespace: shop, serviceAccount: api}]}";
 const TOKEN: &str = "{policies: [settings], secretName: deploy, secretNamespace: shop}";
 
@@ -95,7 +96,10 @@ async fn token_waits_for_its_policy_and_is_replaced_when_its_secret_or_itself_is
     assert_eq!((delivered(&cluster), &cluster.servers.entry(&token)["Policies"]), (first.clone(), &json!([])));
 
     cluster.api.lose(SECRET);
-    assert_eq!(cluster.settle(&mut job).await, [format!("DELETE {token}"), format!("PUT {token}")]);
+    assert_eq!(
+        cluster.settle(&mut job).await,
+        [format!("DELETE {token}"), format!("PUT {token}"), format!("PUT {RECORD}")]
+    );
     let second = delivered(&cluster);
     cluster.servers.state().entries.remove(&token);
     cluster.settle(&mut job).await;
@@ -103,4 +107,64 @@ async fn token_waits_for_its_policy_and_is_replaced_when_its_secret_or_itself_is
 
     cluster.api.lose(&path(AclToken, "consul/deploy"));
     assert_eq!(cluster.settle(&mut job).await, [format!("DELETE {token}")]);
+}
+
+/// A cluster with the token `consul/deploy`, and its value.
+async fn issued() -> (Cluster, Value) {
+    let cluster = Cluster::new("{}");
+    cluster.apply(AclPolicy, "consul/settings", "rules: good");
+    cluster.apply(AclToken, "consul/deploy", TOKEN);
+    let value = settled(&cluster).await;
+    (cluster, value)
+}
+
+async fn settled(cluster: &Cluster) -> Value {
+    cluster.settle(&mut Acls::default()).await;
+    delivered(cluster)
+}
+
+#[tokio::test]
+async fn token_keeps_its_value_across_a_restore_from_before_its_creation_or_rotation() {
+    let (cluster, first) = issued().await;
+    let with_first = std::mem::take(&mut cluster.servers.state().entries);
+    assert_eq!(settled(&cluster).await, first);
+    cluster.api.lose(SECRET);
+    let second = settled(&cluster).await;
+    cluster.servers.state().entries = with_first;
+    assert!(settled(&cluster).await == second && second != first);
+}
+
+#[tokio::test]
+async fn resource_that_is_applied_again_keeps_its_value_unless_it_was_revoked() {
+    // Whether a pass sees the resource missing, and whether the datacenter was created again.
+    for (is_missed, is_recreated, is_kept) in [(false, false, true), (true, true, true), (true, false, false)] {
+        let (mut cluster, first) = issued().await;
+        let old = token_path(&cluster);
+        cluster.api.lose(&path(AclToken, "consul/deploy"));
+        if is_recreated {
+            std::sync::Arc::make_mut(&mut cluster.cached.datacenters[0]).metadata.uid = Some("new".to_owned());
+        }
+        if is_missed {
+            cluster.settle(&mut Acls::default()).await;
+        }
+        cluster.apply(AclToken, "consul/deploy", TOKEN);
+        assert_eq!(settled(&cluster).await == first, is_kept, "{is_missed} {is_recreated}");
+        assert!(cluster.servers.entry(&old).is_null());
+    }
+}
+
+#[tokio::test]
+async fn edited_secret_never_chooses_the_token() {
+    const CHOSEN: &str = "00000000-0000-4000-8000-000000000000";
+    for is_restored in [false, true] {
+        let (cluster, first) = issued().await;
+        let mut secret = cluster.api.object(SECRET).unwrap();
+        secret["data"]["token"] = STANDARD.encode(CHOSEN).into();
+        cluster.api.hold(SECRET, secret);
+        if is_restored {
+            cluster.servers.state().entries.clear();
+        }
+        let value = settled(&cluster).await;
+        assert!(value != CHOSEN && value != first);
+    }
 }

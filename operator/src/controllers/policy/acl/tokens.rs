@@ -12,16 +12,19 @@ use lictor_runtime::{Rng, SystemRng};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{AclEntry, description, spec};
+use super::{AclEntry, description, issued, spec};
 use crate::controllers::ReconcileError;
 use crate::controllers::policy::authorize::{Decision, Owners, authorize};
 use crate::controllers::policy::pass::{Pass, split_rejection};
 use crate::controllers::policy::resource::{Problem, Reason, Resource, split_id};
 use crate::controllers::policy::status::{Outcome, stored_in};
+use crate::k8s::digest::digest;
 
 const KINDS: &[Kind] = &[Kind::AclToken];
 /// The Secret's annotation with the resource that it belongs to.
 const OWNER: &str = "lictor.dev/owner";
+/// The Secret's annotation with a digest of the token that the operator wrote, which shows an edit.
+const DIGEST: &str = "lictor.dev/token-digest";
 /// The Secret's key.
 const KEY: &str = "token";
 
@@ -44,6 +47,10 @@ pub(super) async fn sync<'a>(
         let owner_state =
             snapshot.owner_state(datacenter, Kind::AclToken, owner, &|resource| resource.uid == token.accessor_id);
         if pass.may_delete(Kind::AclToken, owner, owner_state).await? {
+            // The resource was applied again while its token was valid, so the new one keeps the value.
+            if snapshot.resources_of(datacenter, KINDS).any(|resource| resource.id() == owner) {
+                issued::forget(pass, owner).await?;
+            }
             servers.delete(&format!("/v1/acl/token/{}", token.accessor_id), &[]).await?;
             tracing::info!(accessor_id = token.accessor_id, owner, "revoked ACL token");
         }
@@ -86,11 +93,19 @@ async fn write(
     }
     let path = format!("/v1/acl/token/{}", resource.uid);
     let token: Value = if exists { pass.servers.get(&path, &[]).await? } else { Value::Null };
-    let delivered = secret.as_ref().and_then(|secret| secret.data.as_ref()?.get(KEY));
-    let is_delivered = delivered.is_some_and(|it| token["SecretID"].as_str().map(str::as_bytes) == Some(&it.0));
+    let delivered = secret.as_ref().and_then(|secret| str::from_utf8(&secret.data.as_ref()?.get(KEY)?.0).ok());
+    let is_delivered = delivered.is_some_and(|it| token["SecretID"] == it);
+    // `None` for a Secret of release 0.2.0.
+    let is_unedited =
+        secret.as_ref().and_then(|secret| Some(*secret.annotations().get(DIGEST)? == digest(&json!(delivered))));
+    let is_recorded = match delivered {
+        Some(value) => issued::is_recorded(pass, &resource.id(), value).await?,
+        None => false,
+    };
+    let reusable = delivered.filter(|value| !is_recorded && is_unedited.unwrap_or(!exists && is_uuid(value)));
     if exists && !is_delivered {
         pass.servers.delete(&path, &[]).await?;
-        tracing::info!(resource = resource.id(), "revoked ACL token, because its Secret was deleted or changed");
+        tracing::info!(resource = resource.id(), "revoked ACL token, because its Secret does not have it");
     }
 
     let spec: TokenSpec = spec(resource);
@@ -100,21 +115,42 @@ async fn write(
     }
     let entries =
         |key: &str, names: &BTreeSet<String>| names.iter().map(|name| json!({ key: name })).collect::<Value>();
-    let request = json!({
+    let mut request = json!({
         "AccessorID": resource.uid,
         "Description": description("", resource, pass.datacenter),
         "Policies": entries("Name", &spec.policies),
         "ServiceIdentities": entries("ServiceName", &spec.service_identities),
     });
-    if is_delivered {
-        if is_current(&token, &request) {
-            return Ok(Ok(false));
-        }
-        pass.servers.put(&path, &[], &request).await?;
-    } else {
-        issue(pass, &secrets, resource, request, secret).await?;
+    let Some(value) = delivered.filter(|_| is_delivered) else {
+        // Created first, so that a pod never starts with a token that the servers do not know.
+        let value = reusable.map_or_else(|| SystemRng.uuid(), str::to_owned);
+        request["SecretID"] = value.as_str().into();
+        pass.servers.put("/v1/acl/token", &[], &request).await?;
+        deliver(&secrets, resource, &value, secret.as_ref()).await?;
+        issued::record(pass, &resource.id(), &value).await?;
+        tracing::info!(
+            resource = resource.id(),
+            secret = resource.target,
+            is_new = reusable.is_none(),
+            "issued ACL token"
+        );
+        return Ok(Ok(true));
+    };
+    if is_unedited != Some(true) {
+        deliver(&secrets, resource, value, secret.as_ref()).await?;
     }
+    if !is_recorded {
+        issued::record(pass, &resource.id(), value).await?;
+    }
+    if is_current(&token, &request) {
+        return Ok(Ok(false));
+    }
+    pass.servers.put(&path, &[], &request).await?;
     Ok(Ok(true))
+}
+
+fn is_uuid(value: &str) -> bool {
+    value.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && value.bytes().all(|it| it == b'-' || it.is_ascii_hexdigit())
 }
 
 /// Whether `token` grants what `request` does, and no more.
@@ -133,17 +169,13 @@ fn is_current(token: &Value, request: &Value) -> bool {
         && lists.iter().all(|(list, key)| names(token, list, key) == names(request, list, key))
 }
 
-/// Creates the token, then delivers it, so that a pod never starts with a token that the servers do not know.
-async fn issue(
-    pass: &Pass<'_>,
+/// Writes `token` to the Secret, unless that has changed since `old` was read.
+async fn deliver(
     secrets: &Api<Secret>,
     resource: &Resource,
-    mut request: Value,
-    old: Option<Secret>,
+    token: &str,
+    old: Option<&Secret>,
 ) -> Result<(), ReconcileError> {
-    let token = SystemRng.uuid();
-    request["SecretID"] = token.as_str().into();
-    pass.servers.put("/v1/acl/token", &[], &request).await?;
     let (namespace, name) = split_id(&resource.target);
     // An owner reference cannot cross namespaces.
     let owner = (namespace == resource.namespace).then(|| OwnerReference {
@@ -156,18 +188,20 @@ async fn issue(
     let secret = Secret {
         metadata: ObjectMeta {
             name: Some(name.to_owned()),
-            annotations: Some(BTreeMap::from([(OWNER.to_owned(), resource.id())])),
+            annotations: Some(BTreeMap::from([
+                (OWNER.to_owned(), resource.id()),
+                (DIGEST.to_owned(), digest(&json!(token))),
+            ])),
             owner_references: owner.map(|owner| vec![owner]),
-            resource_version: old.as_ref().and_then(ResourceExt::resource_version),
+            resource_version: old.and_then(ResourceExt::resource_version),
             ..ObjectMeta::default()
         },
-        data: Some(BTreeMap::from([(KEY.to_owned(), ByteString(token.into_bytes()))])),
+        data: Some(BTreeMap::from([(KEY.to_owned(), ByteString(token.into()))])),
         ..Secret::default()
     };
     match old {
         Some(_) => secrets.patch(name, &PatchParams::default(), &Patch::Merge(&secret)).await?,
         None => secrets.create(&PostParams::default(), &secret).await?,
     };
-    tracing::info!(resource = resource.id(), secret = resource.target, "issued ACL token");
     Ok(())
 }
