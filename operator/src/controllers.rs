@@ -9,6 +9,7 @@ mod node_gc;
 mod pod_events;
 pub(crate) mod policy;
 mod readiness;
+mod restore_watch;
 pub(crate) mod service_events;
 pub(crate) mod service_names;
 #[cfg(test)]
@@ -55,6 +56,7 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         cache: datacenter::ReconcileCache::default(),
         serves_metrics: metrics::is_enabled(),
         backups: backups.clone(),
+        namespaces: caches.namespaces.clone(),
     };
     let lookup = lookup::Lookup::new(client.clone(), connector.clone(), caches.datacenters.clone());
     // Boxed, because an unoptimised build copies these large futures on the stack.
@@ -63,11 +65,12 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         () = Box::pin(caches.watch_pods(client.clone())) => {}
         () = Box::pin(caches.watch_slices(client.clone())) => {}
         () = Box::pin(datacenter::run(controller, context)) => {}
-        () = Box::pin(backup::run(backup_context, backups)) => {}
+        () = Box::pin(backup::run(backup_context, backups, &caches.datacenters)) => {}
         () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone())) => {}
         () = Box::pin(catalog_sync::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(readiness::run(client.clone(), connector.clone(), caches.clone())) => {}
+        () = Box::pin(restore_watch::run(client.clone(), connector.clone(), caches.clone())) => {}
         () = Box::pin(node_gc::run(client.clone(), connector, caches.clone())) => {}
         () = Box::pin(pod_events::run(client.clone(), &lookup, events.clone(), caches.clone())) => {}
         () = Box::pin(service_events::run(client.clone(), &lookup, events, caches.clone())) => {}

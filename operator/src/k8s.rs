@@ -1,6 +1,7 @@
 //! What every part of the operator needs from Kubernetes: the client, the watch caches, Events and naming conventions.
 
 pub(crate) mod api_client;
+pub(crate) mod assignment;
 pub(crate) mod cache;
 pub(crate) mod cluster;
 pub(crate) mod container;

@@ -22,7 +22,7 @@ use lictor_runtime::Backoff;
 use tokio::time::{Instant, sleep};
 use tracing::{Instrument, Span};
 
-use crate::k8s::cache::Cache;
+use crate::k8s::cache::{Cache, Restores};
 use crate::k8s::error::chain;
 use crate::k8s::names::Names;
 use crate::metrics::METRICS;
@@ -33,6 +33,7 @@ const WARN_AFTER: Duration = Duration::from_secs(5);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The datacenter of one task, as the cache has it.
+#[derive(Clone)]
 pub(crate) struct Watched {
     cache: Cache<ConsulDatacenter>,
     names: Names,
@@ -83,6 +84,28 @@ pub(crate) async fn per_datacenter<Task: Future<Output = ()>>(
             Some(_) = tasks.next() => {}
         }
     }
+}
+
+/// Like [`per_datacenter`], for tasks that remember what the servers store. A task starts again after a restore, and when
+/// the datacenter loses or regains its state.
+pub(crate) async fn per_state<Task: Future<Output = ()>>(
+    datacenters: &Cache<ConsulDatacenter>,
+    restores: &Restores,
+    start: impl Fn(Watched) -> Task,
+) {
+    let start = &start;
+    let restarting = |watched: Watched| async move {
+        loop {
+            let had_state = watched.wait_for(|_| true).await.has_its_state();
+            tokio::select! {
+                biased;
+                _ = watched.wait_for(|it| it.has_its_state() != had_state) => {}
+                () = restores.next(watched.names()) => {}
+                () = Box::pin(start(watched.clone())) => return,
+            }
+        }
+    };
+    per_datacenter(datacenters, restarting).await;
 }
 
 impl Watched {

@@ -24,6 +24,8 @@ pub use listener::InjectorError;
 
 /// The environment variable that the chart sets to `true` if it installs the CNI plugin.
 const CNI_VARIABLE: &str = "LICTOR_CNI";
+/// The one that it sets to `true` if Multus calls that plugin.
+const MULTUS_VARIABLE: &str = "LICTOR_CNI_MULTUS";
 
 /// Serves the webhook and renews its certificate until `shutdown`.
 pub(crate) async fn run(
@@ -35,10 +37,18 @@ pub(crate) async fn run(
 ) -> Result<(), InjectorError> {
     let (published, credential) = watch::channel(None);
     let tasks = Tasks::new();
-    let has_cni = std::env::var(CNI_VARIABLE).is_ok_and(|value| value == "true");
+    let [has_cni, uses_multus] =
+        [CNI_VARIABLE, MULTUS_VARIABLE].map(|name| std::env::var(name).is_ok_and(|value| value == "true"));
     let lookup = Lookup::new(client.clone(), Arc::new(Https), caches.datacenters.clone());
-    let webhook =
-        router::Webhook { client: client.clone(), lookup, caches, policy, image: settings.image.clone(), has_cni };
+    let webhook = router::Webhook {
+        client: client.clone(),
+        lookup,
+        caches,
+        policy,
+        image: settings.image.clone(),
+        has_cni,
+        uses_multus,
+    };
     let renewing = certificate::run(client, settings.clone(), Arc::new(SystemClock), published);
     let serving = listener::serve(settings, webhook, credential, tasks.clone(), shutdown);
     let ended = tokio::select! {

@@ -21,7 +21,7 @@ pub struct Config {
 
     /// Whether the operator syncs resources of the group `consul.hashicorp.com`. By default it does so for the kinds
     /// whose CRD is Lictor's, and ignores those whose CRD consul-k8s installed. `Manage` syncs all, and removes
-    /// consul-k8s' finalizers.
+    /// consul-k8s' finalizers from those that are being deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
 }

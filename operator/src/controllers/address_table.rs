@@ -34,7 +34,7 @@ use crate::k8s::cache::Caches;
 use crate::k8s::error::chain;
 use crate::k8s::events::Events;
 use crate::servers::{Connector, Failover, Pool, RequestPolicy, is_writable};
-use crate::supervisor::{Reconciles, Watched, per_datacenter};
+use crate::supervisor::{Reconciles, Watched, per_state};
 use names::MeshNames;
 use store::Stored;
 use warnings::MixedService;
@@ -80,7 +80,7 @@ impl Publishers {
 
     async fn supervise(&self) {
         tokio::join!(self.caches.pods.synced(), self.caches.services.synced(), self.caches.namespaces.synced());
-        per_datacenter(&self.caches.datacenters, |watched| self.publish(watched)).await;
+        per_state(&self.caches.datacenters, &self.caches.restores, |watched| self.publish(watched)).await;
     }
 
     async fn publish(&self, watched: Watched) {

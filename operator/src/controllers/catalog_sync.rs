@@ -32,7 +32,7 @@ use crate::k8s::cache::sync_fields::CachedNode;
 use crate::k8s::cache::{Caches, OnDemand};
 use crate::k8s::events::Events;
 use crate::servers::Connector;
-use crate::supervisor::{Watched, per_datacenter};
+use crate::supervisor::{Watched, per_state};
 use job::{Direction, Job};
 pub(crate) use to_catalog::{check_unreserved, review};
 
@@ -63,8 +63,11 @@ pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: C
 }
 
 async fn supervise(context: &Context) {
-    let of =
-        |direction| per_datacenter(&context.caches.datacenters, move |watched| run_jobs(context, watched, direction));
+    let of = |direction| {
+        per_state(&context.caches.datacenters, &context.caches.restores, move |watched| {
+            run_jobs(context, watched, direction)
+        })
+    };
     tokio::join!(of(Direction::ToCatalog), of(Direction::ToKubernetes));
 }
 

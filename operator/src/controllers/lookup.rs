@@ -37,6 +37,8 @@ pub(crate) struct Observed {
     pub claims: BTreeMap<String, String>,
     /// For each service with an instance outside Kubernetes, that instance's node.
     pub outside: BTreeMap<String, String>,
+    /// For each service that is the default name of another namespace's synced Service, that namespace.
+    pub synced: BTreeMap<String, String>,
     /// Whether all services accept connections without mTLS.
     pub is_permissive: bool,
 }
@@ -77,7 +79,7 @@ impl Lookup {
     /// Reads what the servers of `datacenter` store about `subject`.
     pub(crate) async fn observe(&self, datacenter: &ConsulDatacenter, subject: Subject<'_>) -> Observed {
         let mut observed = Observed::default();
-        if !is_bootstrapped(datacenter) {
+        if !is_bootstrapped(datacenter) || !datacenter.has_its_state() {
             return observed;
         }
         let (reader, names) = (self.reader(datacenter), Names::new(datacenter));
@@ -126,10 +128,8 @@ impl Reader {
             let stem = service.strip_suffix(PROXY_SUFFIX).unwrap_or(service);
             let related = self.claims.range(stem.to_owned()..).take_while(|(name, _)| name.starts_with(stem));
             observed.claims.extend(related.map(|(name, owner)| (name.clone(), owner.clone())));
-            if !self.claims.contains_key(service)
-                && let Some(node) = outside_node(servers, service, subject.namespace).await?
-            {
-                observed.outside.insert(service.clone(), node);
+            if !self.claims.contains_key(service) {
+                read_instances(servers, service, subject.namespace, observed).await?;
             }
         }
         observed.is_permissive = subject.needs_mode && are_permissive(servers, subject.services).await?;
@@ -138,8 +138,13 @@ impl Reader {
     }
 }
 
-/// The node of an instance or proxy of `service` that neither a pod, catalog sync nor `namespace` has registered.
-async fn outside_node(servers: &Servers, service: &str, namespace: &str) -> Result<Option<String>, ServerError> {
+/// Records the instances and proxies that keep `namespace` from claiming `service`.
+async fn read_instances(
+    servers: &Servers,
+    service: &str,
+    namespace: &str,
+    observed: &mut Observed,
+) -> Result<(), ServerError> {
     for endpoint in ["service", "connect"] {
         let path = format!("/v1/catalog/{endpoint}/{}", encode_path(service));
         let instances: Vec<Value> = servers.get(&path, &[]).await?;
@@ -149,11 +154,16 @@ async fn outside_node(servers: &Servers, service: &str, namespace: &str) -> Resu
                 && meta["external-k8s-ns"].is_null()
                 && meta["k8s-namespace"] != namespace
         };
-        if let Some(instance) = instances.iter().find(is_outside) {
-            return Ok(instance["Node"].as_str().map(str::to_owned));
+        let mut synced = instances.iter().filter_map(|instance| instance["ServiceMeta"]["external-k8s-ns"].as_str());
+        if let Some(owner) = synced.find(|owner| *owner != namespace && service.ends_with(&format!("-{owner}"))) {
+            observed.synced.insert(service.to_owned(), owner.to_owned());
+        }
+        if let Some(node) = instances.iter().find(is_outside).and_then(|instance| instance["Node"].as_str()) {
+            observed.outside.insert(service.to_owned(), node.to_owned());
+            break;
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// A service's own mode overrides the default for all proxies.
@@ -173,5 +183,32 @@ async fn mutual_tls_mode(servers: &Servers, kind: &str, name: &str) -> Result<Op
         Ok(entry) => Ok(entry["MutualTLSMode"].as_str().filter(|mode| !mode.is_empty()).map(str::to_owned)),
         Err(error) if error.status() == Some(404) => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::controllers::service_names::{Account, NameError};
+    use crate::controllers::testing::Workloads;
+
+    #[tokio::test]
+    async fn default_name_of_a_synced_service_belongs_to_its_namespace() {
+        let workloads = Workloads::new();
+        let datacenter = workloads.caches.datacenters.get("consul", "dc1").unwrap();
+        for (service, namespace, is_refused) in
+            [("backend-shop", "apps", true), ("backend-shop", "shop", false), ("renamed", "apps", false)]
+        {
+            let instances = json!([{ "Node": "k8s-sync", "ServiceMeta": { "external-k8s-ns": "shop" } }]);
+            workloads.store(&format!("/v1/catalog/service/{service}"), instances);
+            let subject = Subject { namespace, services: &[service.to_owned()], needs_mode: false };
+            let observed = workloads.lookup().observe(&datacenter, subject).await;
+            let error =
+                Account { datacenter: &datacenter, namespace, name: service }.check_name(service, &observed).err();
+            let expected = NameError::Synced { service: service.to_owned(), owner: "shop".to_owned() };
+            assert_eq!(error, is_refused.then_some(expected), "{service} in {namespace}");
+        }
     }
 }

@@ -19,7 +19,7 @@ use crate::k8s::cache::{Cache, CachedPod, Caches};
 use crate::k8s::names::{INJECTED_LABEL, Names};
 use crate::metrics::METRICS;
 use crate::servers::{Connector, Pool, RequestPolicy, ServerError, Servers, is_writable};
-use crate::supervisor::{Reconciles, Watched, per_datacenter};
+use crate::supervisor::{Reconciles, Watched, per_state};
 
 /// How often the whole catalog is compared.
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
@@ -66,7 +66,7 @@ impl Drop for GhostNodes<'_> {
 pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: Caches) {
     caches.pods.synced().await;
     let pool = || Pool::new(client.clone(), connector.clone(), RequestPolicy::DEFAULT);
-    per_datacenter(&caches.datacenters, |watched| follow(watched, &client, pool(), &caches.pods)).await;
+    per_state(&caches.datacenters, &caches.restores, |watched| follow(watched, &client, pool(), &caches.pods)).await;
 }
 
 async fn follow(watched: Watched, client: &Client, mut pool: Pool, pods: &Cache<CachedPod>) {

@@ -12,6 +12,7 @@
 //! Invariants
 //! - A resource that is invalid, or that the servers refuse, leaves its last good entry in place.
 //! - An entry is deleted only if this datacenter owns it, and never while its CRD is absent or terminating.
+//! - Nothing is read from or written to a datacenter that lacks its state.
 //! - No resource gets a finalizer.
 
 mod acl;
@@ -55,7 +56,7 @@ use self::status::{Outcome, Reporter};
 pub(crate) use self::watches::Watches;
 use crate::k8s::events::Events;
 use crate::servers::{Connector, Pool, RequestPolicy, is_bootstrapped};
-use crate::supervisor::{Reconciles, Watched, per_datacenter};
+use crate::supervisor::{Reconciles, Watched, per_state};
 
 /// Changes within this interval share a pass.
 const DEBOUNCE: Duration = Duration::from_millis(50);
@@ -67,7 +68,9 @@ pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, watches: 
     watches.synced().await;
     let reporter = Reporter { client, events, clock: Arc::new(SystemClock) };
     tokio::join!(
-        per_datacenter(&watches.datacenters, |watched| run_jobs(watched, &connector, &watches, &reporter)),
+        per_state(&watches.datacenters, &watches.tenure.restores, |watched| run_jobs(
+            watched, &connector, &watches, &reporter
+        )),
         unassigned::run(&watches, &reporter),
     );
 }
@@ -89,7 +92,7 @@ async fn run_job(mut job: Box<dyn Job>, watched: &Watched, mut pool: Pool, watch
     let mut changes = watches.changes(job.triggers());
     let reconciles = Reconciles::of_datacenter(job.name(), BACKOFF, watched.names());
     loop {
-        let datacenter = watched.wait_for(|it| !it.spec.paused && is_bootstrapped(it)).await;
+        let datacenter = watched.wait_for(|it| !it.spec.paused && is_bootstrapped(it) && it.has_its_state()).await;
         let snapshot = watches.snapshot();
         let pass = async {
             let servers = pool.servers(&datacenter).await?;

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::ReconcileError;
 use crate::k8s::cache::{Cache, CachedPod, Caches};
 use crate::servers::{Connector, Pool, RequestPolicy, ServerError, Servers, is_writable};
-use crate::supervisor::{Reconciles, Watched, per_datacenter};
+use crate::supervisor::{Reconciles, Watched, per_state};
 
 /// Interval at which the catalog is read without a change of the pods. Sidecars of release 0.1.0 remove the check.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ struct Check {
 pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, caches: Caches) {
     caches.pods.synced().await;
     let pool = || Pool::new(client.clone(), connector.clone(), RequestPolicy::DEFAULT);
-    per_datacenter(&caches.datacenters, |watched| follow(watched, pool(), &caches.pods)).await;
+    per_state(&caches.datacenters, &caches.restores, |watched| follow(watched, pool(), &caches.pods)).await;
 }
 
 async fn follow(watched: Watched, mut pool: Pool, pods: &Cache<CachedPod>) {

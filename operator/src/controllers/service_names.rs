@@ -31,6 +31,11 @@ pub(crate) enum NameError {
     )]
     Claimed { service: String, claim: String, owner: String },
     #[error(
+        "the service name {service:?} belongs to namespace {owner:?}, whose Service catalog sync has registered under \
+         it: {RENAME}"
+    )]
+    Synced { service: String, owner: String },
+    #[error(
         "the service {service:?} has an instance outside Kubernetes, on the node {node:?}: {RENAME}, or add {binding} \
          to spec.inject.bindings of the ConsulDatacenter"
     )]
@@ -49,6 +54,9 @@ impl Account<'_> {
         let mut claims = covering.into_iter().flatten().filter_map(|name| observed.claims.get_key_value(name));
         if let Some((claim, owner)) = claims.find(|(_, owner)| *owner != self.namespace) {
             return Err(NameError::Claimed { service: service.to_owned(), claim: claim.clone(), owner: owner.clone() });
+        }
+        if let Some(owner) = observed.synced.get(service).filter(|_| !is_own && !self.is_bound(service)) {
+            return Err(NameError::Synced { service: service.to_owned(), owner: owner.clone() });
         }
         match observed.outside.get(service).filter(|_| !is_own && !self.is_bound(service)) {
             Some(node) => Err(NameError::Outside {

@@ -15,7 +15,7 @@ use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::Backoff;
 use serde_json::json;
 
-use crate::controllers::backup::awaits_restore;
+use crate::k8s::assignment::is_in_scope;
 use crate::k8s::error::ApiError;
 use crate::k8s::names::{FIELD_MANAGER, Names};
 use crate::settings::OperatorSettings;
@@ -36,8 +36,8 @@ pub(super) async fn run(client: Client, settings: Arc<OperatorSettings>, datacen
         .await;
 }
 
-/// Sets the binding's subjects to exactly the server ServiceAccounts of all known datacenters. One that awaits its
-/// `spec.restoreFrom` is left out, so that no pod gets a certificate from a mesh CA that the restore replaces.
+/// Sets the binding's subjects to exactly the server ServiceAccounts of the datacenters that the chart allows. One that
+/// lacks its state is left out, so that no pod gets a certificate from a mesh CA that the restore replaces.
 pub(crate) async fn bind_servers(
     client: &Client,
     settings: &OperatorSettings,
@@ -47,7 +47,7 @@ pub(crate) async fn bind_servers(
     let accounts: BTreeSet<(String, String)> = datacenters
         .state()
         .iter()
-        .filter(|datacenter| !awaits_restore(datacenter))
+        .filter(|datacenter| is_in_scope(datacenter) && datacenter.has_its_state())
         .map(|datacenter| Names::new(datacenter))
         .map(|names| (names.namespace.clone(), names.server()))
         .collect();
@@ -69,4 +69,33 @@ pub(crate) async fn bind_servers(
     });
     let params = PatchParams::apply(FIELD_MANAGER).force();
     bindings.patch(&settings.token_review_binding, &params, &Patch::Apply(&patch)).await.map(drop).map_err(failed())
+}
+
+#[cfg(test)]
+mod tests {
+    use kube::runtime::{reflector, watcher};
+
+    use super::*;
+    use crate::k8s::assignment::tests::{confine_to, created};
+    use crate::testing::FakeApi;
+
+    #[tokio::test]
+    async fn only_allowed_datacenters_that_have_their_state_are_bound() {
+        const BINDING: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/lictor-tokenreview";
+        let (api, (datacenters, mut writer)) = (FakeApi::default(), reflector::store());
+        api.hold(BINDING, json!({ "metadata": {} }));
+        confine_to("consul");
+        for (namespace, name, phase) in
+            [("consul", "a", "Present"), ("consul", "b", "Lost"), ("tenant", "c", "Present")]
+        {
+            let mut datacenter = (*created(namespace, 2030)).clone();
+            datacenter.metadata.name = Some(name.to_owned());
+            datacenter.status = serde_json::from_value(json!({ "state": { "phase": phase } })).unwrap();
+            writer.apply_watcher_event(&watcher::Event::Apply(datacenter));
+        }
+        let read = |name: &str| ["POD_NAMESPACE", "POD_NAME", "LICTOR_IMAGE"].contains(&name).then(|| "a".to_owned());
+        bind_servers(&api.client(), &OperatorSettings::from_environment(read).unwrap(), &datacenters).await.unwrap();
+        let expected = json!([{ "kind": "ServiceAccount", "namespace": "consul", "name": "a-server" }]);
+        assert_eq!(api.object(BINDING).unwrap()["subjects"], expected);
+    }
 }

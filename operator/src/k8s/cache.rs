@@ -9,6 +9,7 @@
 
 mod objects;
 mod on_demand;
+mod restores;
 pub(crate) mod slices;
 pub(crate) mod sync_fields;
 
@@ -26,11 +27,13 @@ use lictor_crds::v1alpha1::ConsulDatacenter;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use crate::k8s::assignment::is_in_scope;
 use crate::k8s::names::INJECTED_LABEL;
 
 pub(crate) use objects::CachedPod;
 pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort, datacenter_of};
 pub(crate) use on_demand::{Demand, OnDemand};
+pub(crate) use restores::Restores;
 
 /// Objects per page of a list. A page is decoded in full before it is trimmed.
 const PAGE_SIZE: u32 = 100;
@@ -47,6 +50,8 @@ pub(crate) struct Caches {
     pub pods: Cache<CachedPod>,
     /// Filled on the leader only, while the address table or catalog sync needs it.
     pub slices: OnDemand<slices::CachedSlice>,
+    /// Notified on the leader only.
+    pub restores: Restores,
 }
 
 /// The trimmed objects of one kind. Clones share them.
@@ -65,12 +70,12 @@ impl Caches {
         Self { namespaces: self.namespaces.clone(), services: self.services.clone(), ..Self::default() }
     }
 
-    /// Fills the datacenter cache. Never returns.
+    /// Fills the datacenter cache with those that the chart allows. Never returns.
     pub(crate) async fn watch_datacenters(&self, client: Client) {
         let trim = |datacenter: &ConsulDatacenter| {
             let mut datacenter = datacenter.clone();
             datacenter.metadata.managed_fields = None;
-            Some(datacenter)
+            Some(datacenter).filter(is_in_scope)
         };
         self.datacenters.follow(Api::all(client), watcher::Config::default(), trim).await;
     }
@@ -243,6 +248,19 @@ mod tests {
         assert_eq!(names("a"), ["api", "web"]);
         feed(&cache, &mut listed, vec![Event::InitDone]);
         assert_eq!((names("a"), names("ab")), (vec!["web".to_owned()], vec![]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn datacenter_outside_the_charts_namespaces_is_not_cached() {
+        use crate::k8s::assignment::tests::{confine_to, created};
+        let (api, caches) = (crate::testing::FakeApi::default(), Caches::default());
+        for namespace in ["consul", "tenant"] {
+            let path = format!("/apis/lictor.dev/v1alpha1/namespaces/{namespace}/consuldatacenters/dc1");
+            api.hold(&path, json!(*created(namespace, 2030)));
+        }
+        confine_to("consul");
+        crate::testing::run_for(std::time::Duration::from_secs(1), caches.watch_datacenters(api.client())).await;
+        assert_eq!(Vec::from_iter(caches.datacenters.all().iter().filter_map(|it| it.namespace())), ["consul"]);
     }
 
     #[test]

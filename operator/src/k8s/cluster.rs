@@ -29,6 +29,8 @@ pub(crate) struct Cluster {
     pub api_server: String,
     /// The name servers of the operator's pod, which resolve the names of Services.
     pub name_servers: Vec<IpAddr>,
+    /// The namespaces that may hold a datacenter. If empty, all may.
+    pub datacenter_namespaces: Vec<String>,
 }
 
 /// An environment variable that describes the cluster is invalid.
@@ -74,13 +76,14 @@ impl Default for Cluster {
             assigns_uids: false,
             api_server: api_server(DEFAULT_DOMAIN, None),
             name_servers: Vec::new(),
+            datacenter_namespaces: Vec::new(),
         }
     }
 }
 
 impl Cluster {
-    /// Reads `LICTOR_CLUSTER_DOMAIN`, `LICTOR_ASSIGNED_UIDS` and `POD_IP`. Without the first, the domain comes from the
-    /// search list that the kubelet wrote to `resolv_conf`.
+    /// Reads `LICTOR_CLUSTER_DOMAIN`, `LICTOR_ASSIGNED_UIDS`, `LICTOR_DATACENTER_NAMESPACES` and `POD_IP`. Without the
+    /// first, the domain comes from the search list that the kubelet wrote to `resolv_conf`.
     fn detect(read: impl Fn(&str) -> Option<String>, resolv_conf: &str) -> Result<Self, ClusterError> {
         let read = |name: &str| read(name).filter(|value| !value.is_empty());
         let domain = match read("LICTOR_CLUSTER_DOMAIN") {
@@ -107,7 +110,11 @@ impl Cluster {
             None => false,
         };
         let api_server = api_server(&domain, read("KUBERNETES_SERVICE_HOST").zip(read("KUBERNETES_SERVICE_PORT")));
-        Ok(Self { domain, is_ipv6, assigns_uids, api_server, name_servers: name_servers(resolv_conf) })
+        let listed = read("LICTOR_DATACENTER_NAMESPACES").unwrap_or_default();
+        let datacenter_namespaces =
+            listed.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
+        let name_servers = name_servers(resolv_conf);
+        Ok(Self { domain, is_ipv6, assigns_uids, api_server, name_servers, datacenter_namespaces })
     }
 
     /// The address that listens on all interfaces of a pod.
@@ -176,13 +183,18 @@ mod tests {
             ("LICTOR_CLUSTER_DOMAIN", "K8s.Example."),
             ("LICTOR_ASSIGNED_UIDS", "true"),
             ("POD_IP", "fd::7"),
+            ("LICTOR_DATACENTER_NAMESPACES", "east, west"),
             ("KUBERNETES_SERVICE_HOST", "fd::1"),
             ("KUBERNETES_SERVICE_PORT", "443"),
         ];
         let cluster = detect(&variables, "nameserver ::1\nnameserver fd::a\nsearch a.svc.b svc.b b").expect("valid");
         let (domain, api_server) = ("k8s.example".to_owned(), "https://[fd::1]:443".to_owned());
         let name_servers = vec!["fd::a".parse().expect("an address")];
-        assert_eq!(cluster, Cluster { domain, is_ipv6: true, assigns_uids: true, api_server, name_servers });
+        let datacenter_namespaces = vec!["east".to_owned(), "west".to_owned()];
+        assert_eq!(
+            cluster,
+            Cluster { domain, is_ipv6: true, assigns_uids: true, api_server, name_servers, datacenter_namespaces }
+        );
     }
 
     #[test]

@@ -113,8 +113,10 @@ fn changed(request: &AdmissionRequest<DynamicObject>) -> Option<Resource> {
 }
 
 async fn owners(client: &Client, snapshot: &Snapshot, resource: &Resource) -> Result<Owners, ReconcileError> {
-    let datacenter =
-        snapshot.datacenter_for(resource).ok().filter(|it| is_bootstrapped(it) && depends_on_owner(it, resource));
+    let datacenter = snapshot
+        .datacenter_for(resource)
+        .ok()
+        .filter(|it| is_bootstrapped(it) && it.has_its_state() && depends_on_owner(it, resource));
     let Some(datacenter) = datacenter else { return Ok(Owners::new()) };
     let mut pool = Pool::new(client.clone(), Arc::new(Https), RequestPolicy::DEFAULT);
     let servers = pool.servers(datacenter).await?;

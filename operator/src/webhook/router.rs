@@ -37,6 +37,8 @@ pub(crate) struct Webhook {
     pub image: String,
     /// Whether the chart installs the CNI plugin.
     pub has_cni: bool,
+    /// Whether Multus calls the CNI plugin.
+    pub uses_multus: bool,
 }
 
 /// The routes for pods that have an inject annotation, for pods of labelled namespaces, and for validation.
@@ -122,6 +124,7 @@ impl Webhook {
             let services = self.caches.services.in_namespace(&namespace.name);
             let context = AdmissionContext {
                 has_cni: self.has_cni,
+                uses_multus: self.uses_multus,
                 has_cpu_quota,
                 ..AdmissionContext::new(&datacenters, namespace, &services, &self.image)
             };

@@ -38,6 +38,8 @@ pub(super) enum Direction {
 pub(super) enum SyncError {
     #[error("waiting for the servers to elect a leader")]
     NoLeader,
+    #[error("waiting for the datacenter's state to be restored")]
+    NoState,
     #[error("a request to the Kubernetes API failed")]
     Kubernetes(#[from] kube::Error),
     #[error("a request to the servers failed")]
@@ -56,6 +58,10 @@ pub(super) enum SyncError {
     NodeTaken(String),
     #[error("the namespace {0:?} does not exist: create it, or set another spec.sync.toKubernetes.namespace")]
     NoNamespace(String),
+    #[error(
+        "the older ConsulDatacenter {0} syncs the same names: set another spec.sync.toKubernetes.namespace or prefix"
+    )]
+    NamespaceTaken(String),
 }
 
 impl From<ServerError> for SyncError {
@@ -141,6 +147,7 @@ impl<'a> Job<'a> {
             Direction::ToKubernetes => {
                 old.spec.sync_to_kubernetes() == new.spec.sync_to_kubernetes()
                     && old.spec.sync_tag() == new.spec.sync_tag()
+                    && old.spec.deletion_policy == new.spec.deletion_policy
             }
         };
         let is_same = is_same && old.spec.naming() == new.spec.naming();
@@ -156,9 +163,12 @@ impl<'a> Job<'a> {
         Pool::new(self.context.client.clone(), self.context.connector.clone(), REQUESTS)
     }
 
-    /// The servers, once they have a leader.
+    /// The servers, once they have a leader and the datacenter's state.
     pub(super) async fn connect<'p>(&self, pool: &'p mut Pool) -> Result<&'p Servers, SyncError> {
         let datacenter = self.current().unwrap_or_else(|| self.datacenter.clone());
+        if !datacenter.has_its_state() {
+            return Err(SyncError::NoState);
+        }
         if !is_writable(&datacenter) {
             return Err(SyncError::NoLeader);
         }
@@ -175,7 +185,7 @@ impl<'a> Job<'a> {
     pub(super) async fn failed(&self, error: SyncError) {
         self.report.send_modify(|report| report.failures = report.failures.saturating_add(1));
         let is_persistent = self.report.borrow().failures > QUIET_FAILURES;
-        let is_waiting = matches!(error, SyncError::NoLeader);
+        let is_waiting = matches!(error, SyncError::NoLeader | SyncError::NoState);
         let message = chain(&error);
         if !is_waiting {
             self.reconciles.failed(&message);

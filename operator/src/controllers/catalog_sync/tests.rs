@@ -75,3 +75,24 @@ async fn sweep_deletes_only_the_mirrors_of_a_stopped_sync() {
     timeout(MINUTE, running).await.expect_err("it never returns");
     assert_eq!(api.take_writes(), ["DELETE /api/v1/namespaces/consul/services/orphan"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn sync_waits_for_a_restore_and_leaves_its_namespace_to_the_original() {
+    const PATH: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
+    let sync = json!({ "toCatalog": {}, "toKubernetes": { "namespace": "vms" } });
+    let (api, mut copy) = (FakeApi::default(), crate::servers::testing::datacenter(&FakeApi::default(), "dc1"));
+    copy.spec = datacenter(json!({ "sync": sync, "restoreFrom": { "source": { "backupName": "old" } } })).spec.clone();
+    api.hold(PATH, json!(copy));
+    let context = context(&api, &copy);
+    let error = |direction: &str| api.object(PATH).unwrap()["status"]["sync"][direction]["error"].to_string();
+    let mut running = Box::pin(supervise(&context));
+    run_for(MINUTE, &mut running).await;
+    for direction in ["toCatalog", "toKubernetes"] {
+        assert!(error(direction).contains("state to be restored"), "{}", error(direction));
+    }
+    let mut original = (*crate::k8s::assignment::tests::created("live", 2030)).clone();
+    original.spec.sync = copy.spec.sync.clone();
+    context.caches.datacenters.seed("live", "dc1", Some(original));
+    run_for(MINUTE, &mut running).await;
+    assert!(error("toKubernetes").contains("the older ConsulDatacenter live/dc1"), "{}", error("toKubernetes"));
+}

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::job::{Job, Objects, SyncError, listed};
 use super::{Context, DEBOUNCE, SPEC_INTERVAL};
+use crate::k8s::assignment::older_than;
 use crate::k8s::cache::{CachedService, Caches};
 use crate::k8s::error::ApiError;
 use crate::servers::Pool;
@@ -41,6 +42,8 @@ enum Destination {
     Namespace(String),
     /// The datacenter is paused.
     Anywhere,
+    /// The sync is off.
+    Nowhere,
 }
 
 /// Syncs until the settings change. If the sync is off, returns at once: [`sweep`] deletes the mirrors.
@@ -62,6 +65,9 @@ async fn attempt(
     settings: &ToKubernetes,
     writer: &mut Writer,
 ) -> Result<(), SyncError> {
+    if let Some(original) = original_of(&job.datacenter, &job.context.caches.datacenters.all()) {
+        return Err(SyncError::NamespaceTaken(original));
+    }
     let (servers, latest) = (job.connect(pool).await?, watch::Sender::new(None));
     tokio::select! {
         result = catalog::follow(servers, settings.service_type, job.datacenter.spec.sync_tag(), &latest) => result,
@@ -122,8 +128,8 @@ async fn mirror(
     Ok(())
 }
 
-/// Deletes the mirrors whose datacenter is gone, has stopped syncing, or syncs to another namespace. It needs no server
-/// and no status. Their EndpointSlices follow by owner reference. Never returns.
+/// Deletes the mirrors whose datacenter has stopped syncing, syncs to another namespace, or is gone and did not retain
+/// them. It needs no server and no status. Their EndpointSlices follow by owner reference. Never returns.
 pub(super) async fn sweep(context: &Context) {
     let services = &context.caches.services;
     services.synced().await;
@@ -161,18 +167,30 @@ async fn delete_orphans(context: &Context, initial: &Destinations) -> Result<(),
 
 fn destinations(datacenters: &[Arc<ConsulDatacenter>]) -> Destinations {
     let destination = |datacenter: &ConsulDatacenter| match datacenter.spec.sync_to_kubernetes() {
-        _ if datacenter.spec.paused => Some(Destination::Anywhere),
-        settings => settings.map(|settings| Destination::Namespace(namespace_of(datacenter, settings))),
+        _ if datacenter.spec.paused => Destination::Anywhere,
+        Some(settings) => Destination::Namespace(namespace_of(datacenter, settings)),
+        None => Destination::Nowhere,
     };
-    datacenters.iter().filter_map(|datacenter| Some((owner_of(datacenter), destination(datacenter)?))).collect()
+    datacenters.iter().map(|datacenter| (owner_of(datacenter), destination(datacenter))).collect()
 }
 
 fn is_orphan(service: &CachedService, destinations: &Destinations) -> bool {
     service.sync.mirror.as_ref().is_some_and(|mirror| match destinations.get(&mirror.owner) {
-        None => true,
+        None => !mirror.is_retained,
+        Some(Destination::Nowhere) => true,
         Some(Destination::Namespace(namespace)) => *namespace != service.namespace,
         Some(Destination::Anywhere) => false,
     })
+}
+
+/// The older datacenter of the same name whose mirrors would have the same names, as when a restore is rehearsed. The
+/// copy would publish the services of its snapshot, and take their names.
+fn original_of(datacenter: &ConsulDatacenter, all: &[Arc<ConsulDatacenter>]) -> Option<String> {
+    let target = |it: &ConsulDatacenter| {
+        let settings = it.spec.sync_to_kubernetes()?;
+        Some((it.spec.datacenter.clone(), namespace_of(it, settings), settings.prefix.clone()))
+    };
+    older_than(datacenter, all).into_iter().find(|older| target(older) == target(datacenter)).map(owner_of)
 }
 
 fn namespace_of(datacenter: &ConsulDatacenter, settings: &ToKubernetes) -> String {

@@ -8,6 +8,7 @@ use lictor_crds::policy::{CONSUL_GROUP, Kind};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Mode, Secondary};
 
 use super::resource::{DATACENTER, Problem, Reason, Resource, split_id};
+use crate::k8s::assignment::oldest_first;
 use crate::k8s::cache::CachedNamespace;
 
 /// The watched objects at one moment.
@@ -41,9 +42,9 @@ pub(crate) enum OwnerState {
 }
 
 impl Snapshot {
-    /// Selects the datacenter that the resource or its namespace names, else the only one that knows the namespace,
-    /// else the only one. A primary stands for its secondaries, which replicate what it stores.
-    pub(crate) fn datacenter_for(&self, resource: &Resource) -> Result<&Arc<ConsulDatacenter>, Problem> {
+    /// Of the datacenters that the resource or its namespace names, or else of all, selects the oldest that knows the
+    /// namespace, else the only one. A primary stands for its secondaries, which replicate what it stores.
+    pub(crate) fn datacenter_for<'a>(&'a self, resource: &Resource) -> Result<&'a Arc<ConsulDatacenter>, Problem> {
         if self.datacenters.is_empty() {
             return Err(Problem::new(Reason::NoDatacenter, "no ConsulDatacenter exists: create one"));
         }
@@ -52,25 +53,23 @@ impl Snapshot {
         // The catalog is not replicated.
         let is_local = resource.kind == Kind::Registration;
         let stays = is_local && (named.is_some() || resource.consul_datacenter.is_some());
-        let matching = |is_match: &dyn Fn(&ConsulDatacenter) -> bool| {
-            let mut matches: Vec<&Arc<ConsulDatacenter>> = Vec::new();
-            for datacenter in self.datacenters.iter().filter(|datacenter| is_match(datacenter)) {
-                let primary = self.datacenters.iter().find(|other| !stays && is_secondary_of(datacenter, other));
-                let datacenter = primary.unwrap_or(datacenter);
-                if !matches.iter().any(|other| Arc::ptr_eq(other, datacenter)) {
-                    matches.push(datacenter);
-                }
-            }
-            matches
+        let is_named = |it: &ConsulDatacenter| match (named, &resource.consul_datacenter) {
+            (Some(name), _) => it.name_any() == *name || full_name(it) == *name,
+            (None, Some(name)) => it.spec.datacenter == *name,
+            (None, None) => true,
         };
-        let matches = match (named, &resource.consul_datacenter) {
-            (Some(name), _) => matching(&|it| it.name_any() == *name || full_name(it) == *name),
-            (None, Some(name)) => matching(&|it| it.spec.datacenter == *name),
-            (None, None) => Some(matching(&|_| true))
-                .filter(|all| all.len() == 1)
-                .unwrap_or_else(|| matching(&|it| is_admin(it, &resource.namespace) || self.is_member(it, resource))),
+        let writer_of = |datacenter: &'a Arc<ConsulDatacenter>| {
+            let primaries = self.datacenters.iter().filter(|other| !stays && is_secondary_of(datacenter, other));
+            primaries.min_by(|one, other| oldest_first(one, other)).unwrap_or(datacenter)
         };
-        if let [only] = matches[..] {
+        let knows = |it: &ConsulDatacenter| {
+            !resource.kind.is_namespaced() || is_admin(it, &resource.namespace) || self.admits(it, &resource.namespace)
+        };
+        let candidates = self.datacenters.iter().filter(|it| is_named(it));
+        let oldest = candidates.clone().filter(|it| knows(it)).min_by(|one, other| oldest_first(one, other));
+        let mut writers = candidates.map(writer_of);
+        let sole = writers.next().filter(|first| writers.all(|other| Arc::ptr_eq(first, other)));
+        if let Some(only) = oldest.map(writer_of).or(sole) {
             let Some(primary) = only.spec.federation.primary.as_ref().filter(|_| !is_local) else { return Ok(only) };
             let (secondary, primary) = (full_name(only), &primary.datacenter);
             let message = format!(
@@ -80,8 +79,8 @@ impl Snapshot {
         }
         let mut names: Vec<_> = self.datacenters.iter().map(|datacenter| full_name(datacenter)).collect();
         names.sort();
-        let count = if matches.is_empty() { "no ConsulDatacenter matches" } else { "several ConsulDatacenters match" };
-        let message = format!("{count}: set the annotation {DATACENTER} to one of {}", names.join(", "));
+        let message =
+            format!("no ConsulDatacenter matches: set the annotation {DATACENTER} to one of {}", names.join(", "));
         Err(Problem::new(Reason::NoDatacenter, message))
     }
 

@@ -1,10 +1,10 @@
-//! The work that needs no servers: reports resources without a usable datacenter, and removes consul-k8s' finalizers.
+//! The work that needs no servers: reports resources without a usable datacenter, and releases deleted ones from
+//! consul-k8s' finalizers.
 
 use std::time::Duration;
 
 use kube::api::{Patch, PatchParams};
 use lictor_crds::policy::Kind;
-use lictor_crds::v1alpha1::Mode;
 use serde_json::json;
 
 use super::resource::{self, Problem, Reason, Resource};
@@ -48,12 +48,13 @@ pub(super) async fn reconcile(snapshot: &Snapshot, reporter: &Reporter) -> Resul
                 }
                 _ => continue,
             };
-            // Without an explicit mode consul-k8s may still run, and would add its finalizer again.
-            if resource.is_deleting || datacenter.spec.config.mode == Some(Mode::Manage) {
+            // consul-k8s may still run, and would add its finalizer to a live resource again.
+            if resource.is_deleting {
                 result = result.and(remove_finalizers(reporter, resource).await);
             }
             let state = match (datacenter.spec.paused, is_bootstrapped(datacenter)) {
                 (true, _) => "is paused",
+                _ if !datacenter.has_its_state() => "waits for a restore",
                 (false, false) => "has no leader yet",
                 (false, true) => continue,
             };

@@ -9,6 +9,8 @@ use kube::{Resource, ResourceExt};
 pub(crate) const MIRROR_OWNER: &str = "lictor.dev/sync-owner";
 /// Annotation of a mirror: its own `namespace/name`. A user's copy has another, and so is not a mirror.
 pub(crate) const MIRROR_NAME: &str = "lictor.dev/sync-object";
+/// Annotation of a mirror that outlives its ConsulDatacenter.
+pub(crate) const MIRROR_RETAINED: (&str, &str) = ("lictor.dev/sync-deletion-policy", "Retain");
 /// The label of every mirrored Service, as consul-k8s sets it.
 pub(crate) const MIRROR_LABEL: (&str, &str) = ("consul", "true");
 /// The annotation of every mirrored Service, which keeps other tools from syncing it back.
@@ -61,6 +63,8 @@ pub(crate) struct Mirror {
     pub resource_version: String,
     /// Whether it has [`MIRROR_LABEL`] and [`MIRROR_ANNOTATION`].
     pub is_labelled: bool,
+    /// Whether it has [`MIRROR_RETAINED`].
+    pub is_retained: bool,
 }
 
 /// The first address of each type that a node has.
@@ -120,7 +124,9 @@ impl Mirror {
         let (owner, name) = (annotations.get(MIRROR_OWNER)?.clone(), object.name_any());
         has(annotations, (MIRROR_NAME, &format!("{}/{name}", object.namespace()?))).then(|| {
             let is_labelled = has(object.labels(), MIRROR_LABEL) && has(annotations, MIRROR_ANNOTATION);
-            Box::new(Self { owner, name, resource_version: object.resource_version().unwrap_or_default(), is_labelled })
+            let (resource_version, is_retained) =
+                (object.resource_version().unwrap_or_default(), has(annotations, MIRROR_RETAINED));
+            Box::new(Self { owner, name, resource_version, is_labelled, is_retained })
         })
     }
 }

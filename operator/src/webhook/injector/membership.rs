@@ -11,11 +11,12 @@ use super::error::AdmissionError;
 use super::services::{Services, is_service_name};
 use crate::controllers::lookup::Observed;
 use crate::controllers::service_names::{Account, NameError};
+use crate::k8s::assignment::oldest_first;
 use crate::k8s::cache::CachedNamespace;
 use crate::k8s::names::Names;
 
-/// Selects the datacenter that `requested` or the namespace's annotation names, else the only one that the namespace is a
-/// member of, else the only one.
+/// Of the datacenters that `requested` or the namespace's annotation names, or else of all, selects the oldest that the
+/// namespace is a member of, else the only one.
 pub(crate) fn choose_datacenter<'a>(
     requested: Option<&str>,
     namespace: &CachedNamespace,
@@ -31,22 +32,17 @@ pub(crate) fn choose_datacenter<'a>(
     if live.is_empty() {
         return Err(AdmissionError::NoDatacenter);
     }
+    let mut candidates = live.clone();
     if let Some(requested) = requested.or(namespace.annotations.get(DATACENTER).map(|name| name.trim())) {
-        let named =
-            |datacenter: &&ConsulDatacenter| full_name(datacenter) == requested || datacenter.name_any() == requested;
-        let matching: Vec<&ConsulDatacenter> = live.iter().copied().filter(named).collect();
-        return match matching[..] {
-            [one] => Ok(one),
-            [] => Err(AdmissionError::UnknownDatacenter { requested: requested.to_owned(), there: list(&live) }),
-            _ => Err(AdmissionError::Ambiguous { there: list(&matching) }),
-        };
+        candidates.retain(|datacenter| full_name(datacenter) == requested || datacenter.name_any() == requested);
+        if candidates.is_empty() {
+            return Err(AdmissionError::UnknownDatacenter { requested: requested.to_owned(), there: list(&live) });
+        }
     }
-    let is_member = |it: &&ConsulDatacenter| it.spec.inject.is_member(&namespace.name, &namespace.labels);
-    let takes: Vec<&ConsulDatacenter> = live.iter().copied().filter(is_member).collect();
-    match (&takes[..], &live[..]) {
-        ([one], _) | ([], [one]) => Ok(one),
-        ([], _) => Err(AdmissionError::Ambiguous { there: list(&live) }),
-        _ => Err(AdmissionError::Ambiguous { there: list(&takes) }),
+    let members = candidates.iter().copied().filter(|it| it.spec.inject.is_member(&namespace.name, &namespace.labels));
+    match (members.min_by(|one, other| oldest_first(one, other)), &candidates[..]) {
+        (Some(one), _) | (None, &[one]) => Ok(one),
+        (None, _) => Err(AdmissionError::Ambiguous { there: list(&candidates) }),
     }
 }
 
@@ -71,7 +67,9 @@ pub(super) fn qualify(
     let cause = match account.check_name(name, observed) {
         Ok(()) => return,
         Err(NameError::Reserved) => "is reserved for the servers".to_owned(),
-        Err(NameError::Claimed { owner, .. }) => format!("belongs to namespace {owner:?}"),
+        Err(NameError::Claimed { owner, .. } | NameError::Synced { owner, .. }) => {
+            format!("belongs to namespace {owner:?}")
+        }
         Err(NameError::Outside { .. }) => "has an instance outside Kubernetes".to_owned(),
     };
     let qualified = format!("{name}-{}", namespace.name);
@@ -121,4 +119,20 @@ pub(super) fn permit(
 /// `namespace/name`.
 pub(super) fn full_name(datacenter: &ConsulDatacenter) -> String {
     Names::new(datacenter).full_name()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::k8s::assignment::tests::{created, demo};
+
+    #[test]
+    fn namespace_stays_with_the_older_datacenter_unless_it_names_the_newer() {
+        let all = [created("a-drill", 2031), created("consul", 2030)];
+        for (chosen, expected) in
+            [(None, "consul/dc1"), (Some("dc1"), "consul/dc1"), (Some("a-drill/dc1"), "a-drill/dc1")]
+        {
+            assert_eq!(full_name(choose_datacenter(None, &demo(chosen), &all).unwrap()), expected, "{chosen:?}");
+        }
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, SyncedServiceType, ToKubernetes};
+use lictor_crds::v1alpha1::{ConsulDatacenter, DeletionPolicy, Naming, SyncedServiceType, ToKubernetes};
 use lictor_types::namespaced::split;
 use serde_json::{Value, json};
 
@@ -14,7 +14,9 @@ use super::owner_of;
 use crate::controllers::catalog_sync::report::{Outcome, Problem, Severity, Subject};
 use crate::k8s::cache::CachedService;
 use crate::k8s::cache::slices::{CachedSlice, MANAGED_BY_LABEL, SERVICE_LABEL};
-use crate::k8s::cache::sync_fields::{MIRROR_ANNOTATION, MIRROR_LABEL, MIRROR_NAME, MIRROR_OWNER, Mirror, ServiceKind};
+use crate::k8s::cache::sync_fields::{
+    MIRROR_ANNOTATION, MIRROR_LABEL, MIRROR_NAME, MIRROR_OWNER, MIRROR_RETAINED, Mirror, ServiceKind,
+};
 use crate::k8s::names::{DNS_DOMAIN, Names, owned_metadata};
 
 /// Maximum mirrors, which is Kubernetes' scalability threshold for the Services of one namespace.
@@ -153,7 +155,9 @@ impl Planner<'_> {
         }
         self.mirrors.remove(name);
         let has_port = stored_ports.iter().map(|it| (&*it.name, it.port)).eq(port.map(|port| ("", port)));
-        if !stored.is_some_and(|(stored, mirror)| stored.sync.kind == kind && has_port && mirror.is_labelled) {
+        let is_retained = self.sources.datacenter.spec.deletion_policy == DeletionPolicy::Retain;
+        let is_marked = |mirror: &Mirror| mirror.is_labelled && mirror.is_retained == is_retained;
+        if !stored.is_some_and(|(stored, mirror)| stored.sync.kind == kind && has_port && is_marked(mirror)) {
             let spec = match &kind {
                 ServiceKind::ExternalName(target) => {
                     json!({ "type": "ExternalName", "externalName": target, "ports": [] })
@@ -163,10 +167,15 @@ impl Planner<'_> {
             let mut metadata = self.metadata(name);
             metadata["labels"][MIRROR_LABEL.0] = MIRROR_LABEL.1.into();
             metadata["annotations"][MIRROR_ANNOTATION.0] = MIRROR_ANNOTATION.1.into();
+            if is_retained {
+                metadata["annotations"][MIRROR_RETAINED.0] = MIRROR_RETAINED.1.into();
+            } else if stored.is_some() {
+                metadata["annotations"][MIRROR_RETAINED.0] = Value::Null;
+            }
             // An owner reference cannot cross namespaces.
             if self.sources.datacenter.metadata.namespace.as_deref() == Some(self.sources.namespace) {
-                metadata["ownerReferences"] =
-                    json!(owned_metadata(self.sources.datacenter, String::new()).owner_references);
+                let owners = owned_metadata(self.sources.datacenter, String::new()).owner_references;
+                metadata["ownerReferences"] = json!(owners.filter(|_| !is_retained));
             }
             let body = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec });
             self.put(Kind::Service, service, name, stored.map(|(_, mirror)| mirror), body);

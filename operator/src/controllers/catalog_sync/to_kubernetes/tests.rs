@@ -16,6 +16,7 @@ struct Mirrors {
     api: FakeApi,
     writer: Writer,
     is_namespaced: bool,
+    is_retained: bool,
 }
 
 impl Mirrors {
@@ -26,7 +27,10 @@ impl Mirrors {
             |path: &'static str| objects.iter().filter(move |(at, _)| at.starts_with(path)).map(|it| it.1.clone());
         let slice = |slice| Arc::new(slices::trim(&serde_json::from_value(slice).unwrap()).unwrap());
         plan::plan(&Sources {
-            datacenter: &datacenter(json!({ "inject": { "naming": self.is_namespaced.then_some("Namespaced") } })),
+            datacenter: &datacenter(json!({
+                "inject": { "naming": self.is_namespaced.then_some("Namespaced") },
+                "deletionPolicy": if self.is_retained { "Retain" } else { "Delete" },
+            })),
             settings: &serde_json::from_value(settings.clone()).unwrap(),
             namespace: "consul",
             catalog,
@@ -250,4 +254,18 @@ async fn namespaced_mesh_services_are_left_out_without_a_warning() {
     let (writes, outcome) = mirrors.settle(&json!({}), &names(&["db", "shop_api", "old_db"])).await;
     assert_eq!(writes, "POST db");
     assert_problems(&outcome, &["\"old_db\" is not a valid name"]);
+}
+
+#[tokio::test]
+async fn mirror_outlives_its_datacenter_only_under_retain() {
+    let mut mirrors = Mirrors::default();
+    mirrors.settle(&json!({}), &names(&["db"])).await;
+    for is_retained in [true, false] {
+        mirrors.is_retained = is_retained;
+        assert_eq!(mirrors.settle(&json!({}), &names(&["db"])).await.0, "PATCH db");
+        assert_eq!(mirrors.service("db")["metadata"]["ownerReferences"].is_null(), is_retained);
+        let mirror = cached(mirrors.service("db"));
+        assert_eq!(is_orphan(&mirror, &Destinations::new()), !is_retained);
+        assert!(is_orphan(&mirror, &destinations(&[datacenter(json!({}))])), "the sync is off");
+    }
 }

@@ -1,5 +1,8 @@
 //! Writes, deletions, ownership and status of config entries.
 
+use std::sync::Arc;
+
+use kube::ResourceExt;
 use lictor_crds::policy::Kind::{self, ServiceDefaults, ServiceIntentions, ServiceRouter};
 use serde_json::json;
 
@@ -8,6 +11,9 @@ use crate::controllers::policy::resource::{DATACENTER, MIGRATE_ENTRY, Problem, R
 use crate::controllers::policy::status::Outcome;
 use crate::controllers::policy::testing::{Cluster, definition_path, path, yaml};
 use crate::controllers::policy::unassigned;
+use crate::k8s::assignment::tests::created;
+
+const DELETED: &str = "2030-01-01T00:00:00Z";
 
 fn action(cluster: &Cluster) -> serde_json::Value {
     cluster.servers.entry(API)["Sources"][0]["Action"].clone()
@@ -142,12 +148,17 @@ async fn entry_survives_a_lagging_cache_and_the_deletion_of_its_crd() {
 }
 
 #[tokio::test]
-async fn ambiguous_datacenter_keeps_the_entry_and_another_datacenter_takes_it_away() {
+async fn resource_stays_with_the_older_datacenter_until_it_names_another() {
     let mut cluster = synced().await;
+    cluster.add_datacenter("a-drill", yaml("inject: {namespaces: [shop]}"));
     cluster.add_datacenter("dc2", yaml("inject: {namespaces: [shop]}"));
+    for (datacenter, year) in cluster.cached.datacenters.iter_mut().zip(2030..) {
+        Arc::make_mut(datacenter).metadata.creation_timestamp = created("consul", year).creation_timestamp();
+    }
+    cluster.apply(ServiceIntentions, "shop/api", DENY_WEB);
     unassigned::reconcile(&cluster.snapshot(), &cluster.reporter).await.expect("a pass");
-    cluster.assert_synced(ServiceIntentions, "shop/api", "NoDatacenter: several ConsulDatacenters match");
-    assert!(cluster.settle(&mut job()).await.is_empty());
+    assert_eq!(cluster.settle(&mut job()).await, [format!("PUT {API}")]);
+    assert_eq!(action(&cluster), "deny");
     cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["annotations"] = json!({ DATACENTER: "dc2" }));
     assert_eq!(cluster.settle(&mut job()).await, [format!("DELETE {API}")]);
 }
@@ -164,6 +175,9 @@ async fn crds_of_consul_k8s_are_ignored_unless_the_mode_is_manage() {
         assert_eq!(cluster.settle(&mut job()).await.len(), usize::from(is_managed));
         let object = cluster.object(ServiceIntentions, "shop/api");
         assert_eq!(object["status"].is_object(), is_managed);
+        cluster.edit(ServiceIntentions, "shop/api", |it| it["metadata"]["deletionTimestamp"] = DELETED.into());
+        unassigned::reconcile(&cluster.snapshot(), &cluster.reporter).await.expect("a pass");
+        let object = cluster.object(ServiceIntentions, "shop/api");
         assert_eq!(object["metadata"]["finalizers"] == json!(["example.com/backup"]), is_managed);
     }
 }
@@ -180,4 +194,54 @@ async fn outage_is_reported_only_on_resources_that_wait_for_the_servers() {
     cluster.reporter.report(resources.filter_map(|it| Outcome::postponed(it, &problem)).collect()).await;
     cluster.assert_synced(ServiceIntentions, "shop/api", STORED);
     cluster.assert_synced(ServiceDefaults, "shop/api", "ConsulAgentError: no server completed the request");
+}
+
+#[tokio::test]
+async fn second_operator_keeps_its_finalizer_and_both_stop_writing() {
+    let mut cluster = Cluster::new("config: {mode: Manage}");
+    cluster.cached.kinds.values_mut().for_each(|listed| listed.is_ours = false);
+    cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
+    let theirs = crate::controllers::policy::resource::api(&cluster.api.client(), ServiceIntentions, "shop");
+    let mut additions = 0;
+    for _ in 0..5 {
+        // Like consul-k8s, the other operator adds its finalizer whenever a live resource lacks it.
+        if theirs.get("api").await.unwrap().finalizers().is_empty() {
+            let patch = json!({ "metadata": { "finalizers": ["finalizers.consul.hashicorp.com"] } });
+            theirs.patch("api", &Default::default(), &kube::api::Patch::Merge(patch)).await.unwrap();
+            additions += 1;
+        }
+        unassigned::reconcile(&cluster.snapshot(), &cluster.reporter).await.expect("a pass");
+        cluster.settle(&mut job()).await;
+    }
+    assert_eq!((additions, action(&cluster)), (1, json!("allow")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn resources_wait_for_the_state_and_are_written_once_it_is_back() {
+    use crate::controllers::policy::{Watches, run};
+    let (cluster, caches) = (Cluster::new("{}"), crate::controllers::policy::testing::empty_caches());
+    cluster.apply(ServiceIntentions, "shop/api", ALLOW_WEB);
+    let revision = json!({ lictor_crds::policy::REVISION_ANNOTATION: "1" });
+    let definition = json!({ "metadata": { "name": ServiceIntentions.definition_name(), "annotations": revision } });
+    cluster.api.hold(&definition_path(ServiceIntentions), definition);
+    let mut present = crate::servers::testing::datacenter(&cluster.api, "dc1");
+    present.spec.inject.namespaces = vec!["shop".to_owned()];
+    let mut restoring = present.clone();
+    restoring.spec.restore_from = Some(Default::default());
+    caches.datacenters.seed("consul", "dc1", Some(restoring));
+    caches.namespaces.seed("", "shop", None);
+    let watches = Watches::new(caches.datacenters.clone(), caches.namespaces.clone()).for_tenure(&caches);
+    let connector = crate::servers::testing::FakeServers::connector(cluster.servers.clone());
+    let syncing = Box::pin(run(cluster.api.client(), connector, watches.clone(), cluster.reporter.events.clone()));
+    let mut running = Box::pin(async { tokio::join!(syncing, Box::pin(watches.watch(cluster.api.client()))) });
+    crate::testing::run_for(std::time::Duration::from_secs(20), &mut running).await;
+    assert_eq!(cluster.servers.state().writes, [""; 0]);
+    cluster.assert_synced(
+        ServiceIntentions,
+        "shop/api",
+        "NoDatacenter: ConsulDatacenter consul/dc1 waits for a restore",
+    );
+    caches.datacenters.seed("consul", "dc1", Some(present));
+    crate::testing::run_for(std::time::Duration::from_secs(1), &mut running).await;
+    assert_eq!(action(&cluster), "allow");
 }
