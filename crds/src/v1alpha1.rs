@@ -12,6 +12,7 @@ mod recovery;
 mod rotation;
 mod servers;
 mod spec;
+mod state;
 mod status;
 mod sync;
 
@@ -27,5 +28,6 @@ pub use spec::{
     ConsulDatacenter, ConsulDatacenterSpec, DEFAULT_DATACENTER, DeletionPolicy, ImagePullPolicy, Profile, Resources,
     UpdatePolicy,
 };
+pub use state::{CONFIRM_ANNOTATION, StatePhase, StateStatus};
 pub use status::{ConsulDatacenterStatus, Member, Quorum};
 pub use sync::{CatalogSync, NodePortAddress, SyncProgress, SyncStatus, SyncedServiceType, ToCatalog, ToKubernetes};

@@ -169,6 +169,7 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
         gauges.push(("autopilot.healthy", f64::from(u8::from(autopilot.healthy))));
         gauges.push(("autopilot.failure_tolerance", f64::from(autopilot.failure_tolerance)));
         gauges.extend(oldest_log_age(datacenter).map(|millis| ("raft.leader.oldestLogAge", millis)));
+        gauges.push(("replication.primary_refused", f64::from(u8::from(datacenter.replication.refuses_primary()))));
         gauges.push(("state.differing_servers", datacenter.state_hashes.count() as f64));
     }
     gauges.into_iter().map(|(name, value)| Gauge { name, value }).collect()

@@ -35,6 +35,7 @@ impl ServerDatacenter {
     /// Runs `operation` on this server. On a follower, leader-only operations fail with a retryable error.
     #[expect(clippy::too_many_lines, reason = "one arm per operation")]
     pub(crate) async fn operate_here(&self, credential: &Credential, operation: Operation) -> Result<Report, ApiError> {
+        self.wait_for_setup_before(&operation).await;
         match operation {
             Operation::Keepalive(member) => self.keepalive(credential, member),
             Operation::Leave(node) => {

@@ -274,3 +274,57 @@ tests:
         expr: *firing
         exp_samples:
           - {labels: '{alertname="LictorMeshConnectionsFailing", severity="warning", outcome="unreachable"}', value: 1}
+
+  - name: all volumes are lost
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Stalled", status="True", reason="StateLost"}
+        values: 1+0x20
+    promql_expr_test:
+      - eval_time: 0m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 1m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorStateLost", severity="critical"}', value: 1}
+
+  - name: a volume fills up
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="StorageReady", status="False", reason="VolumeAlmostFull"}
+        values: 1+0x20
+    promql_expr_test:
+      - eval_time: 4m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorVolumeFilling", severity="warning"}', value: 1}
+
+  - name: the primary of a secondary is down
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: >-
+          lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Federated", status="False", reason="Unreachable"}
+        values: 1+0x20
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorNotFederated", severity="warning"}', value: 1}

@@ -58,8 +58,8 @@ spec:
                   defaultIntention:
                     default: deny
                     description: |-
-                      The decision for a mesh connection that matches no intention. A sidecar reads it when it starts, so restart
-                      the meshed workloads after a change.
+                      The decision for a mesh connection that matches no intention. A change restarts the servers, and running sidecars
+                      then follow it. Sidecars of 0.2.0 and older need a restart.
                     enum:
                     - deny
                     - allow
@@ -527,7 +527,8 @@ spec:
               restoreFrom:
                 description: |-
                   The snapshot that a new datacenter starts from. It is restored once, before the first `Ready` and the first
-                  login. It can only be set at creation, and corrected or removed until `status.restoredAt` is set.
+                  login. It can be set at creation or while `status.state.phase` is `Lost` or `Replaced`, and corrected or removed
+                  until `status.restoredAt` is set.
                 nullable: true
                 properties:
                   sealKeySecretName:
@@ -613,6 +614,12 @@ spec:
                                   Puts the bucket into the URL's path instead of its host name. Most self-hosted
                                   servers need this.
                                 type: boolean
+                              kmsKeyID:
+                                description: The ID, ARN or alias of the KMS key for `serverSideEncryption`.
+                                maxLength: 2048
+                                nullable: true
+                                pattern: ^[-_:/A-Za-z0-9]+$
+                                type: string
                               prefix:
                                 description: A directory within the bucket, such as `lictor/production`.
                                 maxLength: 512
@@ -624,10 +631,18 @@ spec:
                                 nullable: true
                                 pattern: ^[-_A-Za-z0-9]+$
                                 type: string
+                              serverSideEncryption:
+                                description: |-
+                                  The server-side encryption that each upload requests: `AES256`, `aws:kms` or `aws:kms:dsse`. By default the
+                                  bucket's own applies.
+                                maxLength: 12
+                                nullable: true
+                                pattern: ^(AES256|aws:kms|aws:kms:dsse)$
+                                type: string
                               serviceAccountName:
                                 description: |-
-                                  A ServiceAccount whose pods get `AWS_ROLE_ARN` and `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service
-                                  accounts on EKS.
+                                  A ServiceAccount that has an EKS Pod Identity association, or whose pods get `AWS_ROLE_ARN` and
+                                  `AWS_WEB_IDENTITY_TOKEN_FILE`, as with IAM roles for service accounts.
                                 maxLength: 253
                                 minLength: 1
                                 nullable: true
@@ -638,6 +653,8 @@ spec:
                             x-kubernetes-validations:
                             - message: store.s3 needs exactly one of credentialsSecretName and serviceAccountName
                               rule: has(self.credentialsSecretName) != has(self.serviceAccountName)
+                            - message: "store.s3.kmsKeyID needs serverSideEncryption: aws:kms or aws:kms:dsse"
+                              rule: "!has(self.kmsKeyID) || (has(self.serverSideEncryption) && self.serverSideEncryption.startsWith('aws:kms'))"
                         type: object
                         x-kubernetes-validations:
                         - message: store needs exactly one of pvc and s3
@@ -910,10 +927,19 @@ spec:
                       nothing else may use it.
                     nullable: true
                     properties:
-                      kind:
-                        description: "`Issuer`, the default, or `ClusterIssuer`."
+                      group:
+                        description: >-
+                          API group of an external issuer, such as `awspca.cert-manager.io`. By default
+                          `cert-manager.io`.
+                        maxLength: 253
                         nullable: true
-                        pattern: ^(Issuer|ClusterIssuer)$
+                        pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                        type: string
+                      kind:
+                        description: "`Issuer`, the default, `ClusterIssuer`, or the kind of an external issuer."
+                        maxLength: 63
+                        nullable: true
+                        pattern: ^[A-Z][A-Za-z0-9]*$
                         type: string
                       name:
                         description: Name of the issuer.
@@ -961,8 +987,8 @@ spec:
               bootstrapped:
                 default: false
                 description: |-
-                  True once the first leader has been elected, and never reset. From then on the operator does not regenerate
-                  a missing seal key, server CA or bootstrap token.
+                  True once the first leader has been elected, and never reset. From then on the servers start empty, and
+                  the operator replaces a missing server CA or bootstrap token, only after a confirmation.
                 type: boolean
               clusterID:
                 description: The UID of this resource. A ConsulRestore repeats it in `spec.confirm`.
@@ -972,7 +998,7 @@ spec:
                 description: |-
                   Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
                   `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
-                  `MonitoringReady`, `Federated`, `Hibernated` and `Paused`.
+                  `MonitoringReady`, `Federated`, `NamespacesAssigned`, `Hibernated` and `Paused`.
                 items:
                   description: >-
                     Condition contains details for one aspect of the current state of this API
@@ -1218,6 +1244,35 @@ spec:
                   rotation it holds both CAs.
                 nullable: true
                 type: string
+              state:
+                description: The identity of the stored state, and whether the servers hold it.
+                nullable: true
+                properties:
+                  id:
+                    description: |-
+                      The identity of the state, derived from the mesh's trust domain. An empty start changes it, and a restore
+                      brings back that of the backup.
+                    nullable: true
+                    type: string
+                  phase:
+                    description: |-
+                      `Present`; `Lost` if every server has an empty volume; `Replaced` if the servers hold another state;
+                      `Restoring` until `spec.restoreFrom` is restored.
+                    enum:
+                    - Present
+                    - Lost
+                    - Replaced
+                    - Restoring
+                    type: string
+                  restoredFrom:
+                    description: >-
+                      A digest of the `spec.restoreFrom` that has been restored, and so is not
+                      restored again.
+                    nullable: true
+                    type: string
+                required:
+                - phase
+                type: object
               sync:
                 description: State of catalog sync.
                 nullable: true
@@ -1290,7 +1345,9 @@ spec:
                 nullable: true
                 properties:
                   caNotAfter:
-                    description: Expiry of the CA that signs the servers' certificate.
+                    description: >-
+                      Expiry of the CA that signs the servers' certificate, or of the old CA if that
+                      is earlier and still needed.
                     type: string
                   phase:
                     description: Phase of the rotation.
@@ -1317,8 +1374,8 @@ spec:
         title: ConsulDatacenter
         type: object
         x-kubernetes-validations:
-        - message: "spec.restoreFrom can only be set at creation: create a ConsulRestore for a running datacenter"
-          rule: "!has(self.spec.restoreFrom) || (has(oldSelf.spec.restoreFrom) && (self.spec.restoreFrom == oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt)))"
+        - message: "spec.restoreFrom can only be set at creation, or when the state is lost: create a ConsulRestore for a running datacenter"
+          rule: "!has(self.spec.restoreFrom) || (has(oldSelf.spec.restoreFrom) && (self.spec.restoreFrom == oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt))) || (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state.phase in ['Lost', 'Replaced'])"
         - message: "a secondary has its primary's gossip key and ACLs: set spec.gossip and spec.acl.anonymousRead there"
           rule: "!has(self.spec.federation.primary) || (self.spec.gossip.rotation == 0 && !has(self.spec.gossip.rotateEvery) && !self.spec.acl.anonymousRead)"
         - message: "spec.federation names this datacenter itself: give each datacenter its own spec.datacenter"

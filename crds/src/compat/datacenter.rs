@@ -4,20 +4,20 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, LabelSelector};
 use kube::CustomResource;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
 
 use super::default_datacenter;
-use crate::backup::RestoreFrom;
+use crate::backup::{LastBackup, RestoreFrom};
 use crate::v1alpha1;
 pub use crate::v1alpha1::{
-    Acl, Advertise, Binding, CatalogSync, Config, ConsulDatacenterStatus, DEFAULT_DATACENTER, DEFAULT_REPLICAS,
-    DEFAULT_STORAGE_SIZE, Decision, DeletionPolicy, Dns, Expose, FederatedDatacenter, Federation, Gossip, GossipPhase,
-    GossipStatus, ImagePullPolicy, IssuerRef, Member, Mode, Monitoring, NodePortAddress, Primary, Quorum, Recovery,
-    RecoveryPhase, RecoveryStatus, Redirect, Resources, Secondary, Servers, ServiceType, Storage, SyncProgress,
-    SyncStatus, SyncedServiceType, Tls, TlsPhase, TlsStatus, ToCatalog, ToKubernetes, Trust, UpdatePolicy,
+    Acl, Advertise, Binding, CatalogSync, Config, DEFAULT_DATACENTER, DEFAULT_REPLICAS, DEFAULT_STORAGE_SIZE, Decision,
+    DeletionPolicy, Dns, Expose, FederatedDatacenter, Federation, Gossip, GossipPhase, GossipStatus, ImagePullPolicy,
+    Member, Mode, Monitoring, NodePortAddress, Primary, Quorum, Recovery, RecoveryPhase, RecoveryStatus, Redirect,
+    Resources, Secondary, Servers, ServiceType, Storage, SyncProgress, SyncStatus, SyncedServiceType, TlsPhase,
+    TlsStatus, ToCatalog, ToKubernetes, Trust, UpdatePolicy,
 };
 
 #[derive(CustomResource, JsonSchema, Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -163,6 +163,73 @@ pub enum Naming {
     Service,
 }
 
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ConsulDatacenterStatus {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    #[serde(default)]
+    pub replicas: i32,
+    #[serde(default)]
+    pub ready_replicas: i32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub selector: Option<String>,
+    #[serde(default)]
+    pub bootstrapped: bool,
+    #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<LastBackup>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored_at: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<Quorum>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<Member>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_ca: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns_address: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending_revision: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TlsStatus>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gossip: Option<GossipStatus>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub federation: Vec<FederatedDatacenter>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery: Option<RecoveryStatus>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncStatus>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+}
+
+#[derive(JsonSchema, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Tls {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret_name: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer_ref: Option<IssuerRef>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extra_names: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lifetime: Option<String>,
+    #[serde(default)]
+    pub rotation: i32,
+}
+
+#[derive(JsonSchema, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IssuerRef {
+    pub name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
+}
+
 /// The current schema, so that `ConsulDatacenter::crd()` never installs a CRD that rejects newer values.
 impl JsonSchema for ConsulDatacenter {
     fn schema_name() -> Cow<'static, str> {
@@ -178,7 +245,9 @@ impl From<&ConsulDatacenter> for v1alpha1::ConsulDatacenter {
     fn from(released: &ConsulDatacenter) -> Self {
         let spec = serde_json::to_value(&released.spec).and_then(serde_json::from_value);
         let spec = spec.expect("the current spec accepts every released one");
-        Self { metadata: released.metadata.clone(), spec, status: released.status.clone() }
+        let status = serde_json::to_value(&released.status).and_then(serde_json::from_value);
+        let status = status.expect("the current status accepts every released one");
+        Self { metadata: released.metadata.clone(), spec, status }
     }
 }
 

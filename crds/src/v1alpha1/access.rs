@@ -15,8 +15,8 @@ pub struct Acl {
     #[serde(default)]
     pub default_policy: Decision,
 
-    /// The decision for a mesh connection that matches no intention. A sidecar reads it when it starts, so restart
-    /// the meshed workloads after a change.
+    /// The decision for a mesh connection that matches no intention. A change restarts the servers, and running sidecars
+    /// then follow it. Sidecars of 0.2.0 and older need a restart.
     #[serde(default)]
     pub default_intention: Decision,
 

@@ -17,7 +17,7 @@ use super::rotation::{Gossip, Tls};
 use super::servers::Servers;
 use super::status::ConsulDatacenterStatus;
 use super::sync::CatalogSync;
-use crate::backup::RestoreFrom;
+use crate::backups::RestoreFrom;
 
 /// The default of `spec.datacenter`.
 pub const DEFAULT_DATACENTER: &str = "dc1";
@@ -47,8 +47,12 @@ pub const DEFAULT_DATACENTER: &str = "dc1";
     printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
     validation = Rule::new(
         "!has(self.spec.restoreFrom) || (has(oldSelf.spec.restoreFrom) && (self.spec.restoreFrom == \
-         oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt)))"
-    ).message("spec.restoreFrom can only be set at creation: create a ConsulRestore for a running datacenter"),
+         oldSelf.spec.restoreFrom || !has(oldSelf.status) || !has(oldSelf.status.restoredAt))) || \
+         (has(oldSelf.status) && has(oldSelf.status.state) && oldSelf.status.state.phase in ['Lost', 'Replaced'])"
+    ).message(
+        "spec.restoreFrom can only be set at creation, or when the state is lost: create a ConsulRestore for a running \
+         datacenter"
+    ),
     validation = Rule::new(
         "!has(self.spec.federation.primary) || (self.spec.gossip.rotation == 0 && !has(self.spec.gossip.rotateEvery) \
          && !self.spec.acl.anonymousRead)"
@@ -136,7 +140,8 @@ pub struct ConsulDatacenterSpec {
     pub hibernate: bool,
 
     /// The snapshot that a new datacenter starts from. It is restored once, before the first `Ready` and the first
-    /// login. It can only be set at creation, and corrected or removed until `status.restoredAt` is set.
+    /// login. It can be set at creation or while `status.state.phase` is `Lost` or `Replaced`, and corrected or removed
+    /// until `status.restoredAt` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore_from: Option<RestoreFrom>,
 

@@ -7,12 +7,14 @@ use serde::{Deserialize, Serialize};
 use super::federation::FederatedDatacenter;
 use super::recovery::RecoveryStatus;
 use super::rotation::{GossipStatus, TlsStatus};
+use super::state::StateStatus;
 use super::sync::SyncStatus;
-use crate::backup::LastBackup;
+use crate::backups::LastBackup;
 
 /// Most recently observed state of the datacenter.
 #[derive(KubeSchema, Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct ConsulDatacenterStatus {
     /// The `metadata.generation` that this status describes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,14 +32,18 @@ pub struct ConsulDatacenterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
 
-    /// True once the first leader has been elected, and never reset. From then on the operator does not regenerate
-    /// a missing seal key, server CA or bootstrap token.
+    /// True once the first leader has been elected, and never reset. From then on the servers start empty, and
+    /// the operator replaces a missing server CA or bootstrap token, only after a confirmation.
     #[serde(default)]
     pub bootstrapped: bool,
 
     /// The UID of this resource. A ConsulRestore repeats it in `spec.confirm`.
     #[serde(default, rename = "clusterID", skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
+
+    /// The identity of the stored state, and whether the servers hold it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<StateStatus>,
 
     /// The newest completed ConsulBackup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -98,7 +104,7 @@ pub struct ConsulDatacenterStatus {
 
     /// Conditions of the types `Ready`, `Reconciling`, `Stalled`, `QuorumHealthy`, `LeaderElected`, `StorageReady`,
     /// `ScaleOperationComplete`, `RolloutComplete`, `TLSReady`, `GossipConverged`, `BackupHealthy`,
-    /// `MonitoringReady`, `Federated`, `Hibernated` and `Paused`.
+    /// `MonitoringReady`, `Federated`, `NamespacesAssigned`, `Hibernated` and `Paused`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["type".into()]))]

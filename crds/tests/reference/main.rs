@@ -29,7 +29,7 @@ fn crd_page_is_current() {
 
 #[test]
 fn backup_page_is_current() {
-    check("docs/reference/backup-resources.md", "crds/src/backup", &crd::backup_page());
+    check("docs/reference/backup-resources.md", "crds/src/backups", &crd::backup_page());
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod build;
 mod ca_rotation;
 mod certificate;
 mod conditions;
+mod confirmation;
 mod features;
 mod federation;
 mod fetch;
@@ -25,6 +26,7 @@ mod restore;
 mod rolling_update;
 mod scale;
 mod server_ca;
+mod state;
 mod status;
 mod validate;
 mod volumes;
@@ -43,7 +45,7 @@ use kube::runtime::controller::{self, Action, Controller};
 use kube::runtime::reflector::Store;
 use kube::runtime::watcher;
 use kube::{Api, Client, Resource};
-use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_crds::v1alpha1::{ConsulDatacenter, StatePhase};
 use lictor_runtime::{Backoff, Clock, Rng};
 
 pub(crate) use reconcile_cache::ReconcileCache;
@@ -52,6 +54,8 @@ use self::flow::{Flow, proceed};
 use self::observation::Observation;
 use self::status::Outcome;
 use crate::controllers::token_review;
+use crate::k8s::assignment;
+use crate::k8s::cache::{Cache, CachedNamespace};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::names::{MANAGED_SELECTOR, Names};
@@ -90,6 +94,8 @@ pub(crate) struct Context {
     pub serves_metrics: bool,
     /// Caches of the backups and their schedules.
     pub backups: crate::controllers::backup::Watches,
+    /// Cache of the namespaces.
+    pub namespaces: Cache<CachedNamespace>,
 }
 
 /// The reconcile step that failed. No step needs a rollback.
@@ -123,9 +129,10 @@ struct Pass<'a> {
     observed: fetch::Observed,
     /// The number of servers; see [`scale::size`].
     size: i32,
-    /// `None` until the Secrets with the credentials exist.
+    /// `None` until a Secret with the CA exists.
     servers: Option<Servers>,
     observation: Observation,
+    state: state::State,
 }
 
 impl Pass<'_> {
@@ -142,6 +149,18 @@ impl Pass<'_> {
     /// Whether no server may run.
     fn is_stopped(&self) -> bool {
         self.datacenter.spec.hibernate || recovery::is_active(self.datacenter)
+    }
+
+    /// Whether the servers' state may be served and written to.
+    fn has_its_state(&self) -> bool {
+        self.state.phase == StatePhase::Present
+    }
+
+    /// Whether the servers have a leader that the operator cannot see. A ready pod knows one.
+    fn is_unobserved(&self) -> bool {
+        let Self { observation, observed, .. } = self;
+        let has_ready_pod = observed.pods.iter().any(rolling_update::is_ready);
+        has_ready_pod && observation.leader().is_none() && !observation.is_leaderless() && !self.is_stopped()
     }
 
     /// The servers and the leader's ordinal, if there is a leader.
@@ -209,6 +228,13 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
     let Some(datacenter) = datacenter.filter(|datacenter| datacenter.metadata.deletion_timestamp.is_none()) else {
         return Ok(Action::await_change()); // Owner references do the rest.
     };
+    // The operator may not even read the objects of such a namespace.
+    if !assignment::is_in_scope(&datacenter) {
+        let status = status::not_allowed(&datacenter, context.clock.now());
+        let reported = status::report(&context, &datacenter, status).await;
+        reported.map_err(ApiError::of("update the status of", &name))?;
+        return Ok(Action::await_change());
+    }
     let passed = pass(&datacenter, &context).await;
     if let Some(why) = passed.as_ref().err().map(|error| chain(error)) {
         // Report the error in the status: the resource's author may be able to fix it, and does not read our log.
@@ -221,7 +247,7 @@ async fn reconcile_latest(cached: Arc<ConsulDatacenter>, context: Arc<Context>) 
 }
 
 /// Does all the reading of a reconcile.
-async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> Result<Pass<'a>, ApiError> {
+async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> Result<Pass<'a>, Error> {
     let names = Names::new(datacenter);
     let observed = fetch::fetch(&context.client, datacenter).await?;
     let size = scale::size(datacenter, &observed);
@@ -232,7 +258,9 @@ async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> 
         Some(servers) if observed.replicas() > 0 => observation::observe(servers, size).await,
         _ => Observation::default(),
     };
-    Ok(Pass { context, datacenter, names, now: context.clock.now(), observed, size, servers, observation })
+    let has_pending_restore = context.backups.awaits_restore(datacenter);
+    let state = state::assess(datacenter, &observed, &observation, has_pending_restore)?;
+    Ok(Pass { context, datacenter, names, now: context.clock.now(), observed, size, servers, observation, state })
 }
 
 async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
@@ -248,6 +276,9 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
         validation_error: checked.err(),
         stateful_set: pass.observed.stateful_set.clone(),
         status: datacenter.status.clone().unwrap_or_default(),
+        is_unobserved: pass.is_unobserved(),
+        is_bootstrapping: pass.state.may_bootstrap() && !pass.observation.has_data(),
+        full_volumes: volumes::blocks_writes(&pass),
         ..Outcome::default()
     };
     match outcome.validation_error {
@@ -262,13 +293,26 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
     if outcome.validation_error.is_none() {
         monitoring::sync(&pass, &mut outcome).await;
     }
+    outcome.validation_error = outcome.validation_error.take().or_else(|| pass.state.stall());
     restore::report(&pass, &mut outcome);
+    report_conflict(&pass, &mut outcome);
     let status = status::status(&pass, &outcome);
     let is_settled = status::is_settled(&status);
     status::report(context, datacenter, status)
         .await
         .map_err(ApiError::of("update the status of", &pass.names.name))?;
     Ok(Action::requeue(if is_settled { READY_INTERVAL } else { UNREADY_INTERVAL }))
+}
+
+/// Sets `NamespacesAssigned` while an older datacenter has one of the namespaces. The servers run regardless.
+fn report_conflict(Pass { context, datacenter, .. }: &Pass<'_>, outcome: &mut Outcome) {
+    let type_ = "NamespacesAssigned";
+    match assignment::conflict(datacenter, &context.datacenters.state(), &context.namespaces.all()) {
+        Some(message) => {
+            outcome.conditions.push(conditions::Condition::new(type_, false, "NamespaceConflict", message))
+        }
+        None => outcome.status.conditions.retain(|condition| condition.type_ != type_),
+    }
 }
 
 /// Takes the steps that write, in this order. Monitoring and the status follow after any stop.
@@ -319,7 +363,9 @@ async fn apply_objects(
         scale::Step::RemovePod(ordinal) => build::Size { servers: *ordinal, pods: build::Pods::First(*ordinal) },
         _ => build::Size { servers: pass.size, pods: build::Pods::First(pass.size) },
     };
-    let desired = build::build(datacenter, &context.settings, observed, keys, size)?;
+    let (record, is_allowed) = (&pass.state.record, pass.state.may_bootstrap());
+    let bootstrap = build::Bootstrap { record, is_allowed, has_leader: pass.observation.leader().is_some() };
+    let desired = build::build(datacenter, &context.settings, observed, keys, size, bootstrap)?;
     token_review::bind_servers(&context.client, &context.settings, &context.datacenters).await?;
     let applied = apply::apply(pass, &desired).await?;
     outcome.stateful_set = Some(applied.stateful_set);
@@ -332,10 +378,15 @@ async fn apply_objects(
 }
 
 async fn sync_acls(pass: &Pass<'_>, keys: &keys::Keys, outcome: &mut Outcome) -> Flow {
-    if let Some(acls) = acl::Acls::of(pass).filter(|_| !pass.is_stopped()) {
-        let anonymous = acls.sync_anonymous_read(pass.datacenter.spec.acl.anonymous_read).await;
-        if let Err(error) = anonymous.and(acls.sync_dns_token(keys.dns_token.as_deref()).await) {
-            let message = format!("failed to apply spec.acl and spec.dns: {error}");
+    // These tokens would let DNS and anonymous clients read a state that is not the datacenter's.
+    if let Some(acls) = acl::Acls::of(pass).filter(|_| !pass.is_stopped() && pass.has_its_state()) {
+        let spec = &pass.datacenter.spec;
+        let anonymous = acls.sync_anonymous_read(spec.acl.anonymous_read).await;
+        let dns = acls.sync_dns_token(keys.dns_token.as_deref()).await;
+        if let Err(error) =
+            anonymous.and(dns).and(acls.sync_agent_token(&spec.datacenter, keys.agent_token.as_deref()).await)
+        {
+            let message = format!("failed to apply spec.acl, spec.dns and the servers' agent token: {error}");
             outcome.blocker.get_or_insert(("AclSyncFailed", message));
         }
     }

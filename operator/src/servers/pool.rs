@@ -26,7 +26,8 @@ pub(crate) fn is_bootstrapped(datacenter: &ConsulDatacenter) -> bool {
 /// Whether the operator can and may write to the datacenter's servers now.
 pub(crate) fn is_writable(datacenter: &ConsulDatacenter) -> bool {
     let is_managed = !datacenter.spec.paused && datacenter.metadata.deletion_timestamp.is_none();
-    is_managed && is_bootstrapped(datacenter) && datacenter.status.as_ref().is_some_and(|it| it.leader.is_some())
+    let has_leader = datacenter.status.as_ref().is_some_and(|status| status.leader.is_some());
+    is_managed && is_bootstrapped(datacenter) && has_leader && datacenter.has_its_state()
 }
 
 impl Pool {

@@ -15,6 +15,8 @@ const ANONYMOUS_TOKEN: &str = "/v1/acl/token/00000000-0000-0000-0000-00000000000
 const DNS_ACCESSOR: &str = "6c696374-6f72-4000-8000-000000000053";
 /// The same in a secondary, which also holds the primary's DNS token.
 const SECONDARY_DNS_ACCESSOR: &str = "6c696374-6f72-4000-8001-000000000053";
+/// The accessor of the token that reads upstreams in other datacenters.
+const UPSTREAM_ACCESSOR: &str = "6c696374-6f72-4000-8000-000000000075";
 /// The accessor of the operator's token in a secondary.
 const MANAGEMENT_ACCESSOR: &str = "6c696374-6f72-4000-8001-000000000001";
 
@@ -80,6 +82,20 @@ impl Acls {
     pub(super) async fn sync_dns_token(&self, secret: Option<&str>) -> Result<(), ServerError> {
         let accessor = if self.is_secondary { SECONDARY_DNS_ACCESSOR } else { DNS_ACCESSOR };
         self.sync_token(accessor, "DNS queries to the servers", &DNS, secret).await
+    }
+
+    /// Creates the token with which the servers of `datacenter` write their own nodes, or revokes it if there is none.
+    pub(super) async fn sync_agent_token(&self, datacenter: &str, secret: Option<&str>) -> Result<(), ServerError> {
+        let accessor = format!("6c696374-6f72-4003-8000-{:.12}", digest(&json!(datacenter)));
+        let rules = format!("node_prefix \"{}-\" {{ policy = \"write\" }}\n", self.servers.names().server());
+        let policy = Policy { name: &format!("lictor-servers-{datacenter}"), rules: &rules };
+        self.sync_token(&accessor, "Agent token of the servers", &policy, secret).await
+    }
+
+    /// Creates the global token with which servers read upstreams in other datacenters for their pods, or revokes it.
+    pub(super) async fn sync_upstream_token(&self, secret: Option<&str>) -> Result<(), ServerError> {
+        let policy = Policy { name: "lictor-remote-upstreams", ..ANONYMOUS_READ };
+        self.sync_token(UPSTREAM_ACCESSOR, "Upstreams in other datacenters", &policy, secret).await
     }
 
     /// Creates the token with which a secondary replicates, or revokes it if there is no `secret`.

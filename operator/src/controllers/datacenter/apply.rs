@@ -33,6 +33,12 @@ pub(super) struct Applied {
 /// Applies all resources, Secrets first: a server must not start before its permanent keys are stored.
 pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied, ApiError> {
     let Desired { retained_secrets, objects, services, stateful_set } = desired;
+    // Beside a certificate of the lost CA, the new CA would look like a saved copy that overwrote the live one.
+    if pass.observed.keys.server_ca.is_none() && pass.observed.keys.server_tls.is_some() {
+        let name = pass.names.server_tls();
+        let deleted = pass.api::<Secret>().delete(&name, &DeleteParams::default()).await;
+        deleted.map_err(ApiError::of("delete Secret", &name))?;
+    }
     for secret in retained_secrets {
         put_retained(pass, secret).await?;
     }
@@ -65,6 +71,8 @@ async fn put_retained(pass: &Pass<'_>, secret: &RetainedSecret) -> Result<(), Ap
         (Some(data), None) => {
             let mut secret = Secret { data: Some(data.clone()), ..Secret::default() };
             secret.metadata.name = Some(name.clone());
+            // Without them, the next reconcile would take the Secret for that of an earlier datacenter.
+            secret.metadata.annotations.clone_from(&metadata.annotations);
             let params = PostParams { field_manager, ..PostParams::default() };
             pass.api::<Secret>().create(&params, &secret).await.map_err(ApiError::of("create Secret", &name))?;
         }

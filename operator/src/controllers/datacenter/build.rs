@@ -20,12 +20,20 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, DeletionPolicy};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+pub(super) use self::extra_config::needs_agent_token;
 pub(super) use self::recovery_job::recovery_job;
+pub(super) use self::stateful_set::{bootstraps, config_digest};
 use super::fetch::{Observed, ObservedSecret, SecretData};
 use super::keys::{self, Keys};
+use super::state::{RECORD, Record};
 use super::validate::ValidationError;
 use crate::k8s::names::{Names, owned_metadata, retained_metadata};
 use crate::settings::OperatorSettings;
+
+/// The annotation that keeps a pod from the injector. A sidecar would wait for the servers that it holds up.
+const NO_INJECTION: (&str, &str) = ("lictor.dev/inject", "false");
+/// The annotation of a Secret that replaces a lost one. It is part of the servers' digest, so that they restart.
+const REGENERATED: &str = "lictor.dev/regenerated";
 
 /// The desired resources of a datacenter.
 pub(super) struct Desired {
@@ -61,6 +69,15 @@ pub(super) struct Size {
     pub pods: Pods,
 }
 
+/// What the servers may do about their state.
+#[derive(Clone, Copy)]
+pub(super) struct Bootstrap<'a> {
+    pub record: &'a Record,
+    /// Whether servers with empty volumes may form a new cluster.
+    pub is_allowed: bool,
+    pub has_leader: bool,
+}
+
 /// The server pods that run.
 #[derive(Clone, Copy)]
 pub(super) enum Pods {
@@ -94,6 +111,7 @@ pub(super) fn build(
     observed: &Observed,
     keys: &Keys,
     size: Size,
+    bootstrap: Bootstrap<'_>,
 ) -> Result<Desired, ValidationError> {
     let names = Names::new(datacenter);
     let mut retained_secrets = vec![
@@ -101,6 +119,8 @@ pub(super) fn build(
         retained_secret(datacenter, names.seal_key(), &keys.seal_key, &observed.keys.seal_key),
         retained_secret(datacenter, names.bootstrap_token(), &keys.bootstrap_token, &observed.keys.bootstrap_token),
     ];
+    let regenerated: Vec<_> =
+        retained_secrets.iter_mut().filter_map(|it| mark(it, bootstrap.record, observed)).collect();
     retained_secrets.extend(wan::secret(datacenter, &keys.federation, &observed.keys.wan_state));
     let mut server_tls = owned_secret(datacenter, names.server_tls(), &keys.server_tls.data);
     let annotations = keys.server_tls.annotations.iter().map(|(key, value)| ((*key).to_owned(), value.clone()));
@@ -109,20 +129,41 @@ pub(super) fn build(
     let mut objects = vec![
         Object::of(&server_tls),
         Object::of(&account),
-        Object::of(&config::server(datacenter, size.servers)),
+        Object::of(&config::server(datacenter, size.servers, bootstrap.is_allowed)),
         Object::of(&config::login(datacenter)),
         Object::of(&policies::disruption_budget(datacenter)),
         Object::of(&wan::admit_peers(datacenter, &keys.federation, policies::network_policy(datacenter))),
     ];
-    if let Some(token) = &keys.dns_token {
-        let configuration = json!({ "acl": { "tokens": { "dns": token } } }).to_string();
-        let data = keys::secret([("token", token.as_str()), ("dns.json", configuration.as_str())]);
-        objects.push(Object::of(&owned_secret(datacenter, names.dns_token(), &data)));
+    let tokens =
+        [("dns", names.dns_token(), &keys.dns_token), ("agent", agent_token_secret(&names), &keys.agent_token)];
+    for (kind, name, token) in tokens {
+        let Some(token) = token else { continue };
+        let configuration = json!({ "acl": { "tokens": { kind: token } } }).to_string();
+        let data = keys::secret([("token", token.as_str()), (&format!("{kind}.json"), configuration.as_str())]);
+        objects.push(Object::of(&owned_secret(datacenter, name, &data)));
     }
-    let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys))?;
-    let stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, observed.stateful_set.as_ref());
+    let template = stateful_set::template(datacenter, settings, config::digest(datacenter, keys, &regenerated))?;
+    let mut stateful_set = stateful_set::stateful_set(datacenter, template, size.pods, observed.stateful_set.as_ref());
+    stateful_set::restart_to_bootstrap(&mut stateful_set, observed, bootstrap);
     let services = [network::services(datacenter), wan::services(datacenter, size.servers)].concat();
     Ok(Desired { retained_secrets, objects, services, stateful_set: Object::of(&stateful_set) })
+}
+
+/// The Secret with the servers' agent token.
+pub(super) fn agent_token_secret(names: &Names) -> String {
+    format!("{}-agent-token", names.server())
+}
+
+/// Annotates a Secret with the record. Returns a value that is unique to its regeneration, if it replaces a lost one.
+fn mark(secret: &mut RetainedSecret, record: &Record, observed: &Observed) -> Option<String> {
+    let regenerated = match &secret.stored {
+        Some(stored) => stored.annotations.get(REGENERATED).cloned(),
+        None => config_digest(observed).map(str::to_owned),
+    };
+    let annotations = secret.metadata.annotations.get_or_insert_default();
+    annotations.insert(RECORD.to_owned(), record.value());
+    annotations.extend(regenerated.clone().map(|value| (REGENERATED.to_owned(), value)));
+    regenerated
 }
 
 /// A Secret that is deleted with its datacenter.

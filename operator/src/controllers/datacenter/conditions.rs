@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition as StoredCondition, Time};
-use lictor_crds::v1alpha1::{ConsulDatacenter, ConsulDatacenterStatus};
+use lictor_crds::v1alpha1::{ConsulDatacenter, ConsulDatacenterStatus, StatePhase};
 
 use super::features::TOO_OLD;
 use super::status::Outcome;
@@ -11,7 +11,8 @@ use super::validate::ValidationError;
 use crate::k8s::time::whole_second;
 
 /// The reasons of operations that the operator is driving, as opposed to those that wait for a user.
-const IN_PROGRESS: [&str; 5] = ["ScalingIn", "ScaleInBlocked", "TrustBoth", "IssueNew", "Rotating"];
+const IN_PROGRESS: [&str; 6] =
+    ["ScalingIn", "ScaleInBlocked", "TrustBoth", "IssueNew", "Rotating", "AwaitingConfirmation"];
 
 /// A condition without its timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,18 +94,29 @@ pub(super) fn summary(
     };
     let leader = match &status.leader {
         Some(leader) => Condition::new("LeaderElected", true, "Elected", format!("{leader} is the leader")),
+        None if outcome.is_unobserved => not_observed("LeaderElected"),
         None => Condition::new("LeaderElected", false, "NoLeader", "no server reports a leader"),
     };
     let paused = datacenter.spec.paused;
     let paused = Condition::new("Paused", paused, if paused { "Asked" } else { "NotAsked" }, "");
-    vec![ready, reconciling, stalled, quorum(datacenter, status), leader, hibernated, paused]
+    vec![ready, reconciling, stalled, quorum(datacenter, status, outcome), leader, hibernated, paused]
 }
 
 fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Condition {
     let (desired, counted) = (datacenter.spec.servers.replicas, counted(datacenter, status));
     let quorum = status.quorum.clone().unwrap_or_default();
+    if let Some(advice) = &outcome.full_volumes {
+        return Condition::new("Ready", false, "VolumeFull", advice);
+    }
+    if outcome.is_unobserved {
+        return Condition { holds: Some(false), ..not_observed("Ready") };
+    }
     if status.leader.is_none() {
         return Condition::new("Ready", false, "NoLeader", format!("{counted}; no leader elected"));
+    }
+    // Logins and the other controllers follow the stored status, which this reconcile is only about to change.
+    if !datacenter.has_its_state() {
+        return Condition::new("Ready", false, "Restoring", "the servers have their state, and are about to serve it");
     }
     let is_current = outcome.is_rolled_out() || outcome.awaits_approval && status.ready_replicas == desired;
     if !is_current || quorum.voters != desired || quorum.healthy != desired {
@@ -119,7 +131,25 @@ fn counted(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> St
     format!("{} of {} servers are ready", status.ready_replicas, datacenter.spec.servers.replicas)
 }
 
-fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> Condition {
+fn not_observed(type_: &'static str) -> Condition {
+    let message = "a server is ready, so it knows a leader, but the operator cannot query it on port 8501: check the \
+                   condition Stalled and your NetworkPolicies";
+    Condition { type_, holds: None, reason: "NotObserved", message: message.to_owned() }
+}
+
+fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome: &Outcome) -> Condition {
+    if outcome.is_unobserved {
+        return not_observed("QuorumHealthy");
+    }
+    if status.leader.is_none() && !datacenter.spec.hibernate {
+        if status.state.as_ref().is_some_and(|state| state.phase == StatePhase::Lost) {
+            let message = "no server has data to recover from; the condition Stalled has the ways on";
+            return Condition::new("QuorumHealthy", false, "StateLost", message);
+        }
+        if let Some(advice) = &outcome.full_volumes {
+            return Condition::new("QuorumHealthy", false, "VolumeFull", advice);
+        }
+    }
     let quorum = status.quorum.clone().unwrap_or_default();
     let mut message =
         format!("{} of {} voters are healthy; quorum requires {}", quorum.healthy, quorum.voters, quorum.needed);
@@ -127,11 +157,11 @@ fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus) -> Con
         healthy if healthy == quorum.voters => (Some(true), "Healthy"),
         healthy if healthy >= quorum.needed => (Some(true), "Degraded"),
         _ if datacenter.spec.hibernate => (None, "Hibernated"),
-        0 if !status.bootstrapped => (None, "Starting"),
+        0 if !status.bootstrapped || outcome.is_bootstrapping => (None, "Starting"),
         _ => (Some(false), "Lost"),
     };
     if reason == "Lost" {
-        message.push_str("; if most volumes are gone for good, use spec.recovery");
+        message.push_str("; bring the servers back. Only if most volumes are gone for good, use spec.recovery");
     }
     Condition { type_: "QuorumHealthy", holds, reason, message }
 }

@@ -35,6 +35,7 @@ pub(super) struct ObservedKeys {
     pub seal_key: Option<ObservedSecret>,
     pub bootstrap_token: Option<ObservedSecret>,
     pub dns_token: Option<ObservedSecret>,
+    pub agent_token: Option<ObservedSecret>,
     /// The Secret that `spec.tls.caSecretName` names.
     pub own_ca: Option<ObservedSecret>,
     /// The Secret that cert-manager fills.
@@ -82,6 +83,7 @@ pub(super) async fn fetch(client: &Client, datacenter: &ConsulDatacenter) -> Res
         seal_key: secret(&secrets, Some(names.seal_key())).await?,
         bootstrap_token: secret(&secrets, Some(names.bootstrap_token())).await?,
         dns_token: secret(&secrets, datacenter.spec.dns.enabled.then(|| names.dns_token())).await?,
+        agent_token: secret(&secrets, Some(super::build::agent_token_secret(&names))).await?,
         own_ca: secret(&secrets, datacenter.spec.tls.ca_secret_name.clone()).await?,
         issued: secret(&secrets, datacenter.spec.tls.issuer_ref.as_ref().map(|_| names.issued())).await?,
         gossip: secret(&secrets, Some(names.gossip())).await?,

@@ -9,12 +9,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_identity::CaError;
 use lictor_runtime::Rng;
+use lictor_types::token::ANONYMOUS_SECRET;
 use serde_json::json;
 
 use super::certificate::{self, Certificate};
-use super::federation;
 use super::fetch::{ObservedKeys, ObservedSecret, SecretData};
 use super::server_ca::CaState;
+use super::{build, federation};
 use crate::k8s::names::Names;
 use crate::servers::Credentials;
 
@@ -32,6 +33,8 @@ pub(super) struct Keys {
     pub server_tls: Certificate,
     /// The token of DNS queries, if `spec.dns.enabled` is set.
     pub dns_token: Option<String>,
+    /// The token with which each server writes its own node, unless `spec.servers.extraConfig` sets one.
+    pub agent_token: Option<String>,
     /// How often a CA rotation has needed a restart of the servers.
     pub restarts: u32,
     /// Filled in by [`federation::prepare`].
@@ -60,10 +63,15 @@ pub(crate) enum KeysError {
     },
 }
 
-/// Credentials for querying the servers, if the Secrets exist.
+/// Credentials for querying the servers, if a CA is known. A lost or overwritten Secret must not hide a healthy quorum,
+/// so they include the CAs that the servers have loaded, and fall back to the anonymous token.
 pub(super) fn credentials(observed: &ObservedKeys) -> Option<Credentials> {
-    let ca_pem = CaState::read(&observed.server_ca.as_ref()?.data).ok()?.bundle();
-    Some(Credentials { ca_pem, token: string(&observed.bootstrap_token.as_ref()?.data, "token")? })
+    let stored = observed.server_ca.as_ref().and_then(|secret| CaState::read(&secret.data).ok());
+    let mut ca_pem = stored.map(|ca_state| ca_state.bundle()).unwrap_or_default();
+    let loaded = observed.server_tls.as_ref().and_then(|secret| string(&secret.data, "ca.crt"));
+    ca_pem.extend(loaded.filter(|loaded| !ca_pem.contains(loaded)));
+    let token = observed.bootstrap_token.as_ref().and_then(|secret| string(&secret.data, "token"));
+    (!ca_pem.is_empty()).then(|| Credentials { ca_pem, token: token.unwrap_or_else(|| ANONYMOUS_SECRET.to_owned()) })
 }
 
 /// The trimmed UTF-8 value of `key`, if it is not empty.
@@ -93,9 +101,11 @@ pub(super) fn complete(
         let configuration = json!({ "acl": { "tokens": { "initial_management": token } } }).to_string();
         secret([("token", &token), ("acl.json", &configuration)])
     });
-    let dns_token = datacenter.spec.dns.enabled.then(|| {
-        observed.dns_token.as_ref().and_then(|secret| string(&secret.data, "token")).unwrap_or_else(|| random.uuid())
-    });
+    let token = |stored: &Option<ObservedSecret>| {
+        stored.as_ref().and_then(|secret| string(&secret.data, "token")).unwrap_or_else(|| random.uuid())
+    };
+    let dns_token = datacenter.spec.dns.enabled.then(|| token(&observed.dns_token));
+    let agent_token = build::needs_agent_token(datacenter).then(|| token(&observed.agent_token));
     let (server_ca, restarts) = ((!is_stored).then(|| ca_state.data()), ca_state.record.restarts);
     Ok(Keys {
         server_ca,
@@ -103,6 +113,7 @@ pub(super) fn complete(
         bootstrap_token,
         server_tls,
         dns_token,
+        agent_token,
         restarts,
         federation: federation::State::default(),
     })

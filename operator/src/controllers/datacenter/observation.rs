@@ -7,6 +7,9 @@ use serde_json::Value;
 use crate::k8s::names::RPC_PORT;
 use crate::servers::Servers;
 
+/// Stands for the trust domain of servers with `connect.enabled = false`, and of a state that has not been read yet.
+pub(super) const UNKNOWN_DOMAIN: &str = "unknown";
+
 /// The observed state of a datacenter's servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Observation {
@@ -14,6 +17,8 @@ pub(super) struct Observation {
     pub servers: Vec<ServerState>,
     /// The leader's Raft configuration. Empty without a leader.
     pub peers: Vec<Peer>,
+    /// The mesh's trust domain, if there is a leader and it has created the mesh CA.
+    pub trust_domain: Option<String>,
 }
 
 /// The observed state of one server.
@@ -25,6 +30,17 @@ pub(super) struct ServerState {
     pub address: String,
     /// Whether the server responds and reports a leader.
     pub has_leader: bool,
+    /// Whether its volume has a Raft configuration. `None` if it does not respond.
+    pub has_data: Option<bool>,
+    /// Its volume, if it reports that.
+    pub disk: Option<Disk>,
+}
+
+/// The file system of a server's data directory, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub(super) struct Disk {
+    pub total: u64,
+    pub free: u64,
 }
 
 /// A member of the Raft configuration.
@@ -42,21 +58,39 @@ pub(super) struct Peer {
 /// Queries the first `count` servers. Never fails: an unreachable server is part of the observation.
 pub(super) async fn observe(servers: &Servers, count: i32) -> Observation {
     let states = join_all((0..count).map(|ordinal| state_of(servers, ordinal))).await;
+    let mut observation = Observation { peers: peers(servers, &states).await, servers: states, trust_domain: None };
+    if let Some(leader) = observation.leader_ordinal() {
+        observation.trust_domain = trust_domain(servers, leader).await;
+    }
+    observation
+}
+
+async fn peers(servers: &Servers, states: &[ServerState]) -> Vec<Peer> {
     // A second server covers one that is shutting down.
-    for (ordinal, _) in (0..).zip(&states).filter(|(_, server)| server.has_leader).take(2) {
+    for (ordinal, _) in (0..).zip(states).filter(|(_, server)| server.has_leader).take(2) {
         match servers.at(ordinal).get("/v1/operator/raft/configuration").await {
             Ok(mut configuration) => {
-                let peers = serde_json::from_value(configuration["Servers"].take()).unwrap_or_default();
-                return Observation { servers: states, peers };
+                return serde_json::from_value(configuration["Servers"].take()).unwrap_or_default();
             }
             Err(error) if error.status() == Some(403) => {
-                let peers = voters_without_token(servers, ordinal, &states).await.unwrap_or_default();
-                return Observation { servers: states, peers };
+                return voters_without_token(servers, ordinal, states).await.unwrap_or_default();
             }
             Err(error) => tracing::warn!(%error, ordinal, "failed to read the Raft configuration"),
         }
     }
-    Observation { servers: states, peers: Vec::new() }
+    Vec::new()
+}
+
+/// The request is anonymous, because another state may not know the operator's token.
+async fn trust_domain(servers: &Servers, leader: i32) -> Option<String> {
+    match servers.anonymous().at(leader).get("/v1/connect/ca/roots").await {
+        Ok(roots) => roots["TrustDomain"].as_str().filter(|domain| !domain.is_empty()).map(str::to_owned),
+        Err(error) if error.to_string().contains("Connect must be enabled") => Some(UNKNOWN_DOMAIN.to_owned()),
+        Err(error) => {
+            tracing::warn!(%error, "failed to read the mesh's trust domain");
+            None
+        }
+    }
 }
 
 /// The voters without their ids. A deleted management token must not look like a lost quorum.
@@ -77,8 +111,21 @@ async fn state_of(servers: &Servers, ordinal: i32) -> ServerState {
     if let Err(error) = &leader {
         tracing::debug!(%error, host, "failed to query server for its leader");
     }
-    let has_leader = leader.is_ok_and(|leader| leader.as_str().is_some_and(|address| !address.is_empty()));
-    ServerState { name, address: format!("{host}:{RPC_PORT}"), has_leader }
+    let mut state = ServerState { name, address: format!("{host}:{RPC_PORT}"), ..ServerState::default() };
+    let Ok(leader) = leader else { return state };
+    state.has_leader = leader.as_str().is_some_and(|address| !address.is_empty());
+    state.has_data = if state.has_leader {
+        Some(true)
+    } else {
+        let peers = servers.at(ordinal).get("/v1/status/peers").await;
+        peers.ok().and_then(|peers| Some(!peers.as_array()?.is_empty()))
+    };
+    if state.has_data == Some(true) {
+        let host = servers.at(ordinal).get("/v1/agent/host").await;
+        let host = host.inspect_err(|error| tracing::debug!(%error, ordinal, "failed to read a server's disk usage"));
+        state.disk = host.ok().and_then(|host| Disk::deserialize(&host["DataDisk"]).ok());
+    }
+    state
 }
 
 impl Observation {
@@ -91,6 +138,21 @@ impl Observation {
     pub(super) fn leader_ordinal(&self) -> Option<i32> {
         let leader = self.leader()?;
         (0..).zip(&self.servers).find(|(_, server)| server.name == leader).map(|(ordinal, _)| ordinal)
+    }
+
+    /// Whether every server responds, and none has a Raft configuration.
+    pub(super) fn are_all_empty(&self) -> bool {
+        !self.servers.is_empty() && self.servers.iter().all(|server| server.has_data == Some(false))
+    }
+
+    /// Whether a server has a Raft configuration.
+    pub(super) fn has_data(&self) -> bool {
+        self.servers.iter().any(|server| server.has_data == Some(true))
+    }
+
+    /// Whether a server responds that it has no leader, and none responds that it has one.
+    pub(super) fn is_leaderless(&self) -> bool {
+        self.servers.iter().any(|server| server.has_data.is_some()) && self.servers.iter().all(|it| !it.has_leader)
     }
 
     /// The voting peers.

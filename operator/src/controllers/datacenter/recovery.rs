@@ -16,7 +16,7 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, PostParams};
-use lictor_crds::v1alpha1::{ConsulDatacenter, RecoveryPhase, RecoveryStatus};
+use lictor_crds::v1alpha1::{ConsulDatacenter, RecoveryPhase, RecoveryStatus, StatePhase};
 use serde_json::json;
 
 use super::apply::same_uid;
@@ -79,7 +79,8 @@ async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Resu
     // A ready pod knows a leader even if the operator cannot reach it.
     let has_leader = observation.servers.iter().any(|server| server.has_leader) || observed.pods.iter().any(is_ready);
     let has_bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
-    let is_lost = has_bootstrapped && !has_leader && !datacenter.spec.hibernate;
+    let may_have_survivor = !observation.are_all_empty() && pass.state.phase != StatePhase::Lost;
+    let is_lost = has_bootstrapped && may_have_survivor && !has_leader && !datacenter.spec.hibernate;
     let confirmed = datacenter.spec.recovery.as_ref().filter(|spec| state.challenge.as_ref() == Some(&spec.confirm));
     let (Some(spec), Some(servers)) = (confirmed, &pass.servers) else {
         state.challenge = is_lost.then(|| state.challenge.take().unwrap_or_else(|| pass.context.random.uuid()));

@@ -7,16 +7,15 @@
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::{DeleteParams, PostParams};
-use lictor_crds::backup::RestoreFrom;
+use lictor_crds::backups::RestoreFrom;
 use serde_json::json;
 
 use super::conditions::Condition;
 use super::flow::Flow;
 use super::status::Outcome;
 use super::validate::ValidationError;
-use super::{Pass, federation};
+use super::{Pass, build, federation};
 use crate::backup_job::task::{Action, Problem, Reason, SnapshotRef, Task};
-use crate::controllers::backup::awaits_restore;
 use crate::controllers::backup::job::{self, Jobs, Progress};
 use crate::controllers::backup::restores::{SEAL_KEY, locate, seal_key_id};
 use crate::k8s::digest::digest;
@@ -44,7 +43,7 @@ pub(super) fn report(pass: &Pass<'_>, outcome: &mut Outcome) {
 
 /// Takes the next step of `spec.restoreFrom`. Stops until the datacenter's objects may be applied.
 pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow, ApiError> {
-    let Some(spec) = pass.datacenter.spec.restore_from.as_ref().filter(|_| awaits_restore(pass.datacenter)) else {
+    let Some(spec) = pass.datacenter.spec.restore_from.as_ref().filter(|_| pass.datacenter.awaits_restore()) else {
         return Ok(Flow::Continue(()));
     };
     let has_servers = pass.observed.stateful_set.as_ref().is_some_and(|set| pass.owns(&set.metadata));
@@ -109,7 +108,7 @@ async fn verify(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiErro
 }
 
 async fn restore(pass: &Pass<'_>, spec: &RestoreFrom) -> Result<Progress, ApiError> {
-    if pass.datacenter.status.as_ref().is_none_or(|status| status.leader.is_none()) {
+    if pass.leader().is_none() || pass.datacenter.status.as_ref().is_none_or(|status| status.leader.is_none()) {
         return Ok(Progress::Running("waiting for the servers to elect a leader".to_owned()));
     }
     if federation::is_joining(pass) {
@@ -134,7 +133,12 @@ async fn run(
         Ok((store, snapshot)) => Task { store, action: action(snapshot) },
         Err(problem) => return Ok(Progress::Waiting(problem)),
     };
-    let (mut desired, digest) = (jobs.build(pass.datacenter, Some(pass.datacenter), &task), digest(&json!(task)));
+    let mut desired = jobs.build(pass.datacenter, Some(pass.datacenter), &task);
+    // The Job of an earlier restore may still exist when the state is lost again.
+    let digest = digest(&match build::bootstraps(&pass.observed) {
+        0 => json!(task),
+        count => json!([task, count]),
+    });
     desired["metadata"]["annotations"] = json!({ TASK_DIGEST: digest });
     desired["spec"]["ttlSecondsAfterFinished"] = json!(RETAIN_SECONDS);
     let name = desired["metadata"]["name"].as_str().unwrap_or_default();

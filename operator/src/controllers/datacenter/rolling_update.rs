@@ -18,6 +18,7 @@ use super::flow::Flow;
 use super::observation::Observation;
 use super::status::Outcome;
 use crate::k8s::error::brief;
+use crate::k8s::names::INJECTED_LABEL;
 
 /// Label with the revision of a pod's template.
 const REVISION: &str = "controller-revision-hash";
@@ -47,7 +48,11 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Flow {
         outcome.conditions.push(rollout("Complete", format!("all servers run revision {revision}")));
         return Flow::Continue(());
     }
-    let is_approved = datacenter.annotations().get(APPROVE) == Some(&revision);
+    // A server with a sidecar never starts, and empty ones must restart to bootstrap. Neither has service to lose.
+    let is_stuck = |pod: &Pod| pod.labels().contains_key(INJECTED_LABEL) && !is_ready(pod);
+    let has_sidecars = observed.pods.iter().any(is_stuck);
+    let must_bootstrap = pass.state.may_bootstrap() && observation.are_all_empty();
+    let is_approved = datacenter.annotations().get(APPROVE) == Some(&revision) || has_sidecars || must_bootstrap;
     if outdated > 0 && datacenter.spec.update_policy == UpdatePolicy::OnApproval && !is_approved {
         outcome.awaits_approval = true;
         outcome
@@ -159,7 +164,7 @@ mod tests {
         let name = |ordinal: i32| format!("dc1-server-{ordinal}");
         let server = |ordinal| ServerState { name: name(ordinal), has_leader: true, ..ServerState::default() };
         let peer = |ordinal| Peer { node: name(ordinal), leader: ordinal == 2, voter: true, ..Peer::default() };
-        Observation { servers: (0..3).map(server).collect(), peers: (0..3).map(peer).collect() }
+        Observation { servers: (0..3).map(server).collect(), peers: (0..3).map(peer).collect(), trust_domain: None }
     }
 
     #[test]

@@ -27,7 +27,7 @@ const OPERATIONS: [&str; 6] =
     ["ScaleOperationComplete", "Federated", "RolloutComplete", "TLSReady", "GossipConverged", "Hibernated"];
 /// The reasons of conditions that a user should act on.
 const WARNINGS: &str = "PassFailed UpdateRefused AclSyncFailed GrowthRefused AliasTaken Halted ScaleInBlocked CaUnusable CaExpiring \
-     BackupOverdue ServersTooOld";
+     BackupOverdue ServersTooOld VolumeFull VolumeAlmostFull NamespaceConflict";
 
 /// The result of a reconcile, from which the status is computed.
 #[derive(Default)]
@@ -39,6 +39,12 @@ pub(super) struct Outcome {
     /// Replaces `Ready: True` while a server lacks a feature that the spec needs.
     pub too_old: Option<Condition>,
     pub stateful_set: Option<StatefulSet>,
+    /// Whether the servers have a leader, but the operator cannot read their Raft configuration.
+    pub is_unobserved: bool,
+    /// Whether the servers are about to form a new cluster.
+    pub is_bootstrapping: bool,
+    /// What to do, if full volumes block writes.
+    pub full_volumes: Option<String>,
     /// Whether outdated servers keep running until a user approves the update.
     pub awaits_approval: bool,
     /// The conditions of single operations. One that is absent keeps its previous value.
@@ -62,16 +68,15 @@ impl Outcome {
 pub(super) fn status(pass: &Pass<'_>, outcome: &Outcome) -> ConsulDatacenterStatus {
     let Pass { datacenter, observation, .. } = pass;
     let pods = outcome.stateful_set.as_ref().and_then(|set| set.status.as_ref());
-    let mut status = ConsulDatacenterStatus {
-        observed_generation: datacenter.metadata.generation,
-        replicas: pods.map_or(0, |pods| pods.replicas),
-        ready_replicas: pods.and_then(|pods| pods.ready_replicas).unwrap_or_default(),
-        selector: Some(pass.names.selector_text()),
-        bootstrapped: outcome.status.bootstrapped || observation.leader().is_some(),
-        leader: observation.leader().map(str::to_owned),
-        quorum: Some(quorum(datacenter.spec.servers.replicas, observation)),
-        ..outcome.status.clone()
-    };
+    let mut status = outcome.status.clone();
+    status.observed_generation = datacenter.metadata.generation;
+    status.replicas = pods.map_or(0, |pods| pods.replicas);
+    status.ready_replicas = pods.and_then(|pods| pods.ready_replicas).unwrap_or_default();
+    status.selector = Some(pass.names.selector_text());
+    status.bootstrapped |= observation.leader().is_some();
+    status.leader = observation.leader().map(str::to_owned);
+    status.quorum = (!outcome.is_unobserved).then(|| quorum(datacenter.spec.servers.replicas, observation));
+    pass.state.report(datacenter, status.leader.is_some(), &mut status);
     for desired in
         conditions::summary(datacenter, &status, outcome).into_iter().chain(outcome.conditions.iter().cloned())
     {
@@ -97,9 +102,23 @@ pub(super) fn failed(datacenter: &ConsulDatacenter, why: String, now: SystemTime
     status
 }
 
-/// Whether the datacenter can change only through its spec, a user or a failure.
+/// The status of a datacenter outside the chart's `datacenterNamespaces`.
+pub(super) fn not_allowed(datacenter: &ConsulDatacenter, now: SystemTime) -> ConsulDatacenterStatus {
+    let mut status = datacenter.status.clone().unwrap_or_default();
+    status.observed_generation = datacenter.metadata.generation;
+    let namespace = Names::new(datacenter).namespace;
+    let message = format!("the operator ignores this datacenter: add {namespace} to the chart's datacenterNamespaces");
+    for (type_, holds) in [("Ready", false), ("Reconciling", false), ("Stalled", true)] {
+        set(&mut status, Condition::new(type_, holds, "NamespaceNotAllowed", &message).stamped(datacenter, now));
+    }
+    status
+}
+
+/// Whether the datacenter can change only through its spec, a user or a failure. One that lacks its state is not:
+/// a restore may bring it back at any moment, and no pod can log in until a reconcile has seen that.
 pub(super) fn is_settled(status: &ConsulDatacenterStatus) -> bool {
-    status.conditions.iter().any(|condition| condition.type_ == "Reconciling" && condition.status == "False")
+    status.has_its_state()
+        && status.conditions.iter().any(|condition| condition.type_ == "Reconciling" && condition.status == "False")
         && !status.conditions.iter().any(|condition| condition.type_ == "QuorumHealthy" && condition.status == "False")
 }
 

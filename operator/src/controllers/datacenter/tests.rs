@@ -1,10 +1,12 @@
 //! Reconcile tests against a fake API server and fake Lictor servers.
 
 mod access;
+mod assignment;
 mod cluster;
 mod crashes;
 mod customization;
 mod federation;
+mod injection;
 mod members;
 mod monitoring;
 mod platforms;
@@ -14,6 +16,9 @@ mod restore;
 mod rollout;
 mod rotation;
 mod scale;
+mod secrets;
+mod state;
+mod volumes;
 
 use serde_json::{Value, json};
 

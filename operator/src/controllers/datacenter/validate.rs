@@ -5,6 +5,7 @@
 use lictor_crds::v1alpha1::ConsulDatacenter;
 
 use super::fetch::Observed;
+use super::{build, confirmation};
 use crate::k8s::names::Names;
 
 /// Why a datacenter is not reconciled.
@@ -13,15 +14,48 @@ pub(crate) enum ValidationError {
     /// `spec.paused` is set.
     #[error("reconciliation is paused; set spec.paused to false to resume")]
     Paused,
-    /// A Secret that cannot be regenerated is missing.
+    /// The Secret with the seal key is missing.
     #[error(
-        "Secret {secret} is missing and cannot be regenerated ({consequence}): restore it from a backup, or delete this ConsulDatacenter and its volumes"
+        "Secret {secret} is missing, and neither the volumes nor the backups can be read without it: restore it from your \
+         saved copy, and restart no server until then. Without a copy, the only way on is to delete this \
+         ConsulDatacenter, its volumes and its Secrets, which destroys the data"
     )]
-    KeyLost {
+    SealKeyLost {
         /// Name of the Secret.
         secret: String,
-        /// What regenerating it would break.
-        consequence: &'static str,
+    },
+    /// Secrets that protect no data are missing.
+    #[error(
+        "the data is intact, but Secret {secrets} must be restored from your saved copy; apply no other. Without a copy, \
+         the operator can generate what is missing and restart the servers ({consequence}): {command}"
+    )]
+    KeyLost {
+        /// Names of the Secrets.
+        secrets: String,
+        /// What regenerating them breaks.
+        consequence: String,
+        /// The command that confirms it.
+        command: String,
+    },
+    /// The datacenter has had state, and no server has it.
+    #[error(
+        "this datacenter has had state, and no server's volume has it. Bring the volumes back, or restore a backup with \
+         a ConsulRestore or spec.restoreFrom. To give up the state, start empty and then restart the meshed pods: \
+         {command}"
+    )]
+    StateLost {
+        /// The command that confirms an empty start.
+        command: String,
+    },
+    /// The servers hold another state than the datacenter had.
+    #[error(
+        "the servers hold another state than this datacenter had, such as the empty one of an unfinished restore. \
+         Restore a backup with a ConsulRestore or spec.restoreFrom, unless one is running. To give up the old state \
+         and go on with this one: {command}"
+    )]
+    StateReplaced {
+        /// The command that confirms it.
+        command: String,
     },
     /// `spec.servers.podTemplate` is invalid.
     #[error("invalid spec.servers.podTemplate: {0}")]
@@ -42,7 +76,9 @@ impl ValidationError {
     pub(crate) fn reason(&self) -> &'static str {
         match self {
             Self::Paused => "Paused",
-            Self::KeyLost { .. } => "KeyLost",
+            Self::SealKeyLost { .. } | Self::KeyLost { .. } => "KeyLost",
+            Self::StateLost { .. } => "StateLost",
+            Self::StateReplaced { .. } => "StateReplaced",
             Self::InvalidPodTemplate(_) => "InvalidPodTemplate",
             Self::InvalidConfig(_) => "InvalidConfig",
             Self::InvalidAlias(_) => "InvalidAlias",
@@ -68,13 +104,23 @@ pub(super) fn validate(datacenter: &ConsulDatacenter, observed: &Observed) -> Re
     if !bootstrapped && !has_volumes {
         return Ok(());
     }
-    let needed = [
-        (observed.keys.seal_key.is_none(), names.seal_key(), "the servers cannot decrypt their state with a new key"),
-        (observed.keys.server_ca.is_none(), names.server_ca(), "agents would not trust a new CA"),
-        (observed.keys.bootstrap_token.is_none(), names.bootstrap_token(), "the servers would reject a new token"),
-    ];
-    match needed.into_iter().find(|(missing, ..)| *missing) {
-        Some((_, secret, consequence)) => Err(ValidationError::KeyLost { secret, consequence }),
-        None => Ok(()),
+    if observed.keys.seal_key.is_none() {
+        return Err(ValidationError::SealKeyLost { secret: names.seal_key() });
     }
+    let replaceable = [
+        (&observed.keys.server_ca, names.server_ca(), "meshed pods must restart, and other clients need the new CA"),
+        (&observed.keys.bootstrap_token, names.bootstrap_token(), "the old token stays valid until you delete it"),
+    ];
+    let missing = replaceable.into_iter().filter(|(stored, ..)| stored.is_none());
+    let (secrets, consequences): (Vec<_>, Vec<_>) = missing.map(|(_, name, consequence)| (name, consequence)).unzip();
+    if secrets.is_empty() {
+        return Ok(());
+    }
+    // The digest changes only after all new Secrets are stored, so the code outlasts a reconcile that fails in between.
+    let subject = build::config_digest(observed).unwrap_or_default();
+    confirmation::require(datacenter, "new-secrets", subject).map_err(|command| ValidationError::KeyLost {
+        secrets: secrets.join(" and Secret "),
+        consequence: consequences.join("; "),
+        command,
+    })
 }

@@ -15,6 +15,7 @@ use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/lictor/config";
 pub(super) const SECRET_CONFIG_DIRECTORY: &str = "/etc/lictor/secret-config";
 pub(super) const DNS_CONFIG_DIRECTORY: &str = "/etc/lictor/dns-config";
+pub(super) const AGENT_CONFIG_DIRECTORY: &str = "/etc/lictor/agent-config";
 pub(super) const WAN_CONFIG_DIRECTORY: &str = "/etc/lictor/wan-config";
 pub(super) const LOGIN_DIRECTORY: &str = "/etc/lictor/login";
 pub(super) const TLS_DIRECTORY: &str = "/etc/lictor/tls";
@@ -26,13 +27,13 @@ const LOGIN_FILE: &str = "kubernetes-login.json";
 const ACCOUNT_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The agent configuration that a server reads at startup.
-pub(super) fn server(datacenter: &ConsulDatacenter, servers: i32) -> ConfigMap {
+pub(super) fn server(datacenter: &ConsulDatacenter, servers: i32, may_bootstrap: bool) -> ConfigMap {
     let names = Names::new(datacenter);
     // The count is even only in the middle of a scale-in.
     let replicas = servers | 1;
     let addresses: Vec<_> = (0..replicas).map(|ordinal| format!("{}:{RPC_PORT}", names.pod_host(ordinal))).collect();
     let mut content = settings(datacenter);
-    content["bootstrap_expect"] = json!(replicas);
+    content["bootstrap_expect"] = json!(if may_bootstrap { replicas } else { 0 });
     content["server_addresses"] = json!(addresses);
     let mut config_map = config_map(datacenter, names.server_config(), "server.json", &content);
     if let Some(extra) = &datacenter.spec.servers.extra_config {
@@ -44,12 +45,14 @@ pub(super) fn server(datacenter: &ConsulDatacenter, servers: i32) -> ConfigMap {
 
 /// A digest of everything that a server reads only at startup. It is part of the pod template, so a change starts a
 /// rolling update. It omits the list of servers: a member of a cluster learns that from Raft.
-pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys) -> String {
+pub(super) fn digest(datacenter: &ConsulDatacenter, keys: &Keys, regenerated: &[String]) -> String {
     let mut parts = vec![
         settings(datacenter),
         json!(datacenter.spec.servers.extra_config),
         json!(keys.dns_token),
         json!(keys.restarts),
+        json!(keys.agent_token),
+        json!(regenerated),
     ];
     parts.extend(keys.federation.restart_key());
     crate::k8s::digest::digest(&parts.into())
@@ -93,6 +96,7 @@ pub(super) fn settings(datacenter: &ConsulDatacenter) -> Value {
     if spec.dns.enabled {
         settings["addresses"]["dns"] = json!(any);
     }
+    super::wan::close_until_restored(datacenter, &mut settings);
     settings
 }
 

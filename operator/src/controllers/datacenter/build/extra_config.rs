@@ -1,6 +1,7 @@
 //! Checks `spec.servers.extraConfig` as a server would, before any server gets it.
 
 use lictor_config::{Config, Flags, Host, hcl};
+use lictor_crds::v1alpha1::ConsulDatacenter;
 use serde_json::Value;
 
 /// The keys that the operator sets or relies on, with their deprecated names. Each covers the keys below it.
@@ -19,6 +20,15 @@ const RESERVED: &str = "\
 const RESERVED_IF_FEDERATED: &str = "\
     primary_datacenter acl_datacenter retry_join_wan start_join_wan retry_interval_wan advertise_addr_wan \
     acl.tokens.replication acl_replication_token";
+
+/// The keys with which a user gives the servers an agent token.
+const AGENT_TOKEN: &str = "acl.tokens.agent acl_agent_token acl.tokens.default acl_token";
+
+/// Whether the operator supplies the servers' agent token.
+pub(in crate::controllers::datacenter) fn needs_agent_token(datacenter: &ConsulDatacenter) -> bool {
+    let extra = datacenter.spec.servers.extra_config.as_ref().and_then(|extra| hcl::parse(extra).ok());
+    extra.is_none_or(|extra| reserved_key(&extra, "", AGENT_TOKEN).is_none())
+}
 
 /// Validates `extra` together with the operator's `settings`. Returns a warning for each key that has no effect.
 pub(super) fn check(extra: &str, settings: &Value, is_federated: bool) -> Result<Vec<String>, String> {

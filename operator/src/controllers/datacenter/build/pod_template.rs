@@ -1,6 +1,7 @@
 //! Merges `spec.servers.podTemplate` over the operator's pod template.
 
 use crate::k8s::json::typed;
+use crate::k8s::labels::parse_bool;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use serde_json::{Value, json};
 
@@ -86,6 +87,11 @@ fn changed_field(base: &Value, merged: &Value) -> Option<String> {
         let keys = ours.filter(|(key, value)| merged["metadata"][map][key.as_str()] != **value);
         changed.extend(keys.map(|(key, _)| format!("/metadata/{map}[{key}]")));
     }
+    // One that requests a sidecar would override the operator's opt-out.
+    let annotations = merged["metadata"]["annotations"].as_object().into_iter().flatten();
+    let requests = annotations
+        .filter(|(key, value)| key.ends_with("/connect-inject") && value.as_str().and_then(parse_bool) != Some(false));
+    changed.extend(requests.map(|(key, _)| format!("/metadata/annotations[{key}]")));
     for (at, list) in [(pod, "volumes"), (server, "volumeMounts"), (server, "env"), (server, "ports")] {
         let items = |template: &Value| template.pointer(&format!("{at}/{list}"))?.as_array().cloned();
         let retained = items(merged).unwrap_or_default();

@@ -4,8 +4,10 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
     Container, PersistentVolumeClaimVolumeSource, PodSpec, PodTemplateSpec, Volume, VolumeMount,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 
+use super::NO_INJECTION;
 use super::config::DATA_DIRECTORY;
 use crate::controllers::datacenter::fetch::Observed;
 use crate::k8s::names::owned_metadata;
@@ -55,6 +57,8 @@ pub(in crate::controllers::datacenter) fn recovery_job(
         topology_spread_constraints: None,
         ..pod
     };
+    let annotations = Some([(NO_INJECTION.0.to_owned(), NO_INJECTION.1.to_owned())].into());
+    let metadata = ObjectMeta { annotations, ..ObjectMeta::default() };
     Job {
         metadata: owned_metadata(datacenter, name),
         spec: Some(JobSpec {
@@ -62,7 +66,7 @@ pub(in crate::controllers::datacenter) fn recovery_job(
             backoff_limit: Some(0),
             active_deadline_seconds: Some(DEADLINE_SECONDS),
             ttl_seconds_after_finished: Some(RETAIN_SECONDS),
-            template: PodTemplateSpec { metadata: None, spec: Some(pod) },
+            template: PodTemplateSpec { metadata: Some(metadata), spec: Some(pod) },
             ..JobSpec::default()
         }),
         ..Job::default()

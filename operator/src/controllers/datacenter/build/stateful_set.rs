@@ -18,13 +18,15 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt;
 use lictor_crds::v1alpha1::{ConsulDatacenter, DeletionPolicy, ImagePullPolicy};
 
-use super::Pods;
 use super::config::{
-    CONFIG_DIRECTORY, DATA_DIRECTORY, DNS_CONFIG_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY, SECRET_CONFIG_DIRECTORY,
-    TLS_DIRECTORY, WAN_CONFIG_DIRECTORY,
+    AGENT_CONFIG_DIRECTORY, CONFIG_DIRECTORY, DATA_DIRECTORY, DNS_CONFIG_DIRECTORY, LOGIN_DIRECTORY, SEAL_DIRECTORY,
+    SECRET_CONFIG_DIRECTORY, TLS_DIRECTORY, WAN_CONFIG_DIRECTORY,
 };
+use super::{Bootstrap, NO_INJECTION, Pods, agent_token_secret, needs_agent_token};
+use crate::controllers::datacenter::fetch::Observed;
 use crate::controllers::datacenter::validate::ValidationError;
 use crate::k8s::cluster;
 use crate::k8s::container::{BINARY, USER_ID, confined, field, port};
@@ -39,6 +41,10 @@ const GRACE_SECONDS: i64 = 30;
 const DRAIN_SECONDS: i64 = 5;
 /// Annotation with the digest of the servers' configuration.
 const CONFIG_DIGEST: &str = "lictor.dev/config-digest";
+/// Annotation of the StatefulSet: whether the servers' configuration lets them bootstrap.
+const MAY_BOOTSTRAP: &str = "lictor.dev/may-bootstrap";
+/// Annotation of the pod template: how often the servers were restarted to bootstrap.
+const BOOTSTRAPS: &str = "lictor.dev/bootstraps";
 /// Requests for the resources that the spec does not mention. A BestEffort leader on a busy node misses heartbeats.
 const DEFAULT_REQUESTS: [(&str, &str); 2] = [("cpu", "100m"), ("memory", "128Mi")];
 
@@ -82,6 +88,33 @@ pub(super) fn stateful_set(
     }
 }
 
+/// Changes the pod template when servers that may not bootstrap are allowed to, because they read that at startup.
+/// Forbidding it again restarts nothing: a server with a log never bootstraps, and one that loses it restarts anyway.
+pub(super) fn restart_to_bootstrap(set: &mut StatefulSet, observed: &Observed, bootstrap: Bootstrap<'_>) {
+    let before = observed.stateful_set.as_ref().and_then(|set| set.annotations().get(MAY_BOOTSTRAP));
+    let must_restart = before.is_some_and(|it| it == "false") && bootstrap.is_allowed && !bootstrap.has_leader;
+    let count = bootstraps(observed).saturating_add(must_restart.into());
+    set.annotations_mut().insert(MAY_BOOTSTRAP.to_owned(), bootstrap.is_allowed.to_string());
+    if let Some(pod) = set.spec.as_mut().and_then(|spec| spec.template.metadata.as_mut()).filter(|_| count > 0) {
+        pod.annotations.get_or_insert_default().insert(BOOTSTRAPS.to_owned(), count.to_string());
+    }
+}
+
+/// How often the existing servers were restarted to bootstrap.
+pub(in crate::controllers::datacenter) fn bootstraps(observed: &Observed) -> u32 {
+    template_annotation(observed, BOOTSTRAPS).and_then(|count| count.parse().ok()).unwrap_or_default()
+}
+
+/// The digest of the configuration in the existing StatefulSet.
+pub(in crate::controllers::datacenter) fn config_digest(observed: &Observed) -> Option<&str> {
+    template_annotation(observed, CONFIG_DIGEST)
+}
+
+fn template_annotation<'a>(observed: &'a Observed, key: &str) -> Option<&'a str> {
+    let metadata = observed.stateful_set.as_ref()?.spec.as_ref()?.template.metadata.as_ref()?;
+    metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
 /// Builds the servers' pod template, with the spec's patch.
 pub(super) fn template(
     datacenter: &ConsulDatacenter,
@@ -89,7 +122,8 @@ pub(super) fn template(
     config_digest: String,
 ) -> Result<PodTemplateSpec, ValidationError> {
     let names = Names::new(datacenter);
-    let annotations = Some(BTreeMap::from([(CONFIG_DIGEST.to_owned(), config_digest)]));
+    let annotations = [(CONFIG_DIGEST, config_digest.as_str()), NO_INJECTION];
+    let annotations = Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
     let template = PodTemplateSpec {
         metadata: Some(ObjectMeta { labels: Some(names.labels()), annotations, ..ObjectMeta::default() }),
         spec: Some(pod(datacenter, settings, &names)),
@@ -215,6 +249,10 @@ fn container(datacenter: &ConsulDatacenter, settings: &OperatorSettings, names: 
         let udp = ContainerPort { protocol: Some("UDP".to_owned()), ..port("dns-udp", DNS_PORT) };
         container.ports.get_or_insert_default().extend([port("dns-tcp", DNS_PORT), udp]);
     }
+    if needs_agent_token(datacenter) {
+        container.args.get_or_insert_default().push(format!("-config-dir={AGENT_CONFIG_DIRECTORY}"));
+        container.volume_mounts.get_or_insert_default().push(mount("agent-config", AGENT_CONFIG_DIRECTORY, true));
+    }
     if super::wan::has_config(datacenter) {
         container.args.get_or_insert_default().push(format!("-config-file={WAN_CONFIG_DIRECTORY}/$(POD_NAME).json"));
         container.volume_mounts.get_or_insert_default().push(mount("wan-config", WAN_CONFIG_DIRECTORY, true));
@@ -272,6 +310,9 @@ fn volumes(datacenter: &ConsulDatacenter, names: &Names) -> Vec<Volume> {
         secret("seal", names.seal_key(), &["seal.key"]),
     ];
     volumes.extend(datacenter.spec.dns.enabled.then(|| secret("dns-config", names.dns_token(), &["dns.json"])));
+    if needs_agent_token(datacenter) {
+        volumes.push(secret("agent-config", agent_token_secret(names), &["agent.json"]));
+    }
     if super::wan::has_config(datacenter) {
         // Not the state itself, which holds CA keys.
         let files: Vec<_> = (0..SERVERS_MAX).map(|ordinal| names.wan_config(ordinal)).collect();

@@ -43,6 +43,33 @@ groups:
         annotations:
           summary: The servers of $datacenter hold different data.
           runbook: docs/how-to/kubernetes/runbook.md#lictorstatediverged
+      - alert: LictorStateLost
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Stalled", reason=~"StateLost|StateReplaced"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Datacenter $datacenter has lost its state and waits for a restore.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorstatelost
+      - alert: LictorVolumeFilling
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="StorageReady", reason=~"VolumeAlmostFull|VolumeFull"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A server volume of $datacenter is almost full; writes fail when all are full.
+          runbook: docs/how-to/kubernetes/runbook.md#lictorvolumefilling
+      - alert: LictorNotFederated
+        expr: >-
+          max by (lictor_datacenter) (lictor_operator_datacenter_condition{lictor_datacenter="$datacenter",
+          type="Federated", status="False"})
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Datacenter $datacenter is cut off from its federation; a secondary gets no new intention or revocation.
+          runbook: docs/how-to/kubernetes/runbook.md#lictornotfederated
   - name: lictor-certificates
     rules:
       # rules.rs lowers the threshold, 30 days, for a short spec.tls.lifetime.

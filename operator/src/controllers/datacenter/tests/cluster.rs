@@ -4,12 +4,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use kube::runtime::controller::Action;
-use kube::runtime::reflector;
+use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::Event;
+use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_runtime::{Clock, SeededRng};
 use serde_json::{Value, json};
 
-use super::raft::{RaftCluster, State};
+use super::raft::{RaftCluster, Snapshot, State};
+use crate::backup_job::task;
+use crate::controllers::backup::tests as backups;
 use crate::controllers::datacenter::{Context, Error, ReconcileCache, reconcile};
 use crate::k8s::digest::digest;
 use crate::k8s::events::Events;
@@ -43,6 +46,8 @@ pub(super) struct TestCluster {
     servers: Arc<RaftCluster>,
     clock: Arc<TestClock>,
     context: Arc<Context>,
+    /// Fills the watch cache of `context`.
+    watch: Mutex<Writer<ConsulDatacenter>>,
 }
 
 impl TestCluster {
@@ -62,8 +67,8 @@ impl TestCluster {
         }));
         let clock = Arc::new(TestClock(Mutex::new(SystemTime::UNIX_EPOCH + Duration::from_secs(1_900_000_000))));
         let servers = Arc::new(RaftCluster::new(api.clone(), clock.clone()));
-        let context = context(&api, &servers, &clock, 7);
-        Self { api, servers, clock, context }
+        let (context, watch) = context(&api, &servers, &clock, 7);
+        Self { api, servers, clock, context, watch }
     }
 
     /// A datacenter that is Ready.
@@ -76,12 +81,13 @@ impl TestCluster {
     /// Replaces the operator with one that remembers nothing and generates other keys.
     pub(super) fn restart_operator(&mut self) {
         self.api.kill_after(None);
-        self.context = context(&self.api, &self.servers, &self.clock, 8);
+        (self.context, self.watch) = context(&self.api, &self.servers, &self.clock, 8);
     }
 
     /// Reconciles once.
     pub(super) async fn pass(&self) -> Result<Action, Error> {
-        let datacenter = serde_json::from_value(self.resource()).expect("a legal resource");
+        let datacenter: ConsulDatacenter = serde_json::from_value(self.resource()).expect("a legal resource");
+        self.watch.lock().expect("not poisoned").apply_watcher_event(&Event::Apply(datacenter.clone()));
         reconcile(Arc::new(datacenter), self.context.clone()).await
     }
 
@@ -147,7 +153,7 @@ impl TestCluster {
 
     fn run_jobs(&self) {
         for (path, job) in self.api.objects() {
-            if path.contains("/jobs/") && job["status"].is_null() {
+            if path.contains("/jobs/dc1-recover-") && job["status"].is_null() {
                 assert!((0..7).all(|ordinal| self.api.object(&pod(ordinal)).is_none()), "a server still runs");
                 let claim =
                     job["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"].as_str();
@@ -163,6 +169,59 @@ impl TestCluster {
     pub(super) fn lose_volume(&self, ordinal: i64) {
         self.api.lose(&claim(ordinal));
         self.api.lose(&pod(ordinal));
+    }
+
+    /// Deletes every server's claim and pod.
+    pub(super) fn lose_volumes(&self) {
+        self.lose_all(claim);
+        self.lose_all(pod);
+    }
+
+    fn lose_all(&self, path: fn(i64) -> String) {
+        (0..7).map(path).filter(|path| self.api.object(path).is_some()).for_each(|path| self.api.lose(&path));
+    }
+
+    /// Deletes the resource and what it owns. The claims and the Secrets with keys stay. Then creates it with `uid`.
+    pub(super) fn recreate(&mut self, uid: &str) {
+        let mut resource = self.resource();
+        for (path, object) in self.api.objects() {
+            if object["metadata"]["ownerReferences"][0]["uid"] == resource["metadata"]["uid"] {
+                self.api.lose(&path);
+            }
+        }
+        self.lose_all(pod);
+        self.servers().leader = None;
+        json_patch::merge(&mut resource, &json!({ "metadata": { "uid": uid }, "status": null }));
+        self.api.lose(RESOURCE);
+        self.api.hold(RESOURCE, resource);
+        self.restart_operator();
+    }
+
+    /// Sets `spec.restoreFrom` to the file `key`, and creates the credentials of its store.
+    pub(super) fn restore_from(&self, key: &str) {
+        backups::hold_secret(&self.api, "s3", json!({ "AWS_ACCESS_KEY_ID": "YQ==", "AWS_SECRET_ACCESS_KEY": "Yg==" }));
+        self.edit(json!({ "restoreFrom": { "source": { "store": backups::s3(), "key": key } } }));
+    }
+
+    /// Completes the running Job of `spec.restoreFrom`, if there is one. Returns whether it restored `snapshot`.
+    pub(super) fn run_restore_job(&self, snapshot: &Snapshot) -> bool {
+        if backups::active_jobs(&self.api).is_empty() {
+            return false;
+        }
+        let is_restore = matches!(backups::task(&self.api).action, task::Action::Restore { .. });
+        if is_restore {
+            self.servers().restore(snapshot);
+        }
+        backups::finish(&self.api, Ok(backups::report("a")));
+        is_restore
+    }
+
+    /// Runs the command that ends the message of this condition.
+    pub(super) fn confirm(&self, type_: &str) {
+        let condition = self.condition(type_);
+        let (_, code) =
+            condition["message"].as_str().and_then(|it| it.split_once("lictor.dev/confirm=")).expect("a code");
+        self.patch(RESOURCE, json!({ "metadata": { "annotations": { "lictor.dev/confirm": code } } }));
     }
 
     /// Creates or recreates an injected pod, which gets the CAs in the status.
@@ -263,15 +322,20 @@ impl TestCluster {
     }
 }
 
-fn context(api: &FakeApi, servers: &Arc<RaftCluster>, clock: &Arc<TestClock>, seed: u64) -> Arc<Context> {
-    let (datacenters, mut writer) = reflector::store();
+fn context(
+    api: &FakeApi,
+    servers: &Arc<RaftCluster>,
+    clock: &Arc<TestClock>,
+    seed: u64,
+) -> (Arc<Context>, Mutex<Writer<ConsulDatacenter>>) {
+    let (datacenters, mut writer) = kube::runtime::reflector::store();
     let datacenter = serde_json::from_value(api.object(RESOURCE).expect("stored")).expect("a legal resource");
     writer.apply_watcher_event(&Event::Apply(datacenter));
     let settings = OperatorSettings::from_environment(|name| match name {
         "LICTOR_LISTEN" | "LICTOR_TOKEN_REVIEW_BINDING" => None,
         _ => Some("registry.example/lictor:1".to_owned()),
     });
-    Arc::new(Context {
+    let context = Arc::new(Context {
         client: api.client(),
         settings: Arc::new(settings.expect("legal")),
         datacenters,
@@ -282,7 +346,9 @@ fn context(api: &FakeApi, servers: &Arc<RaftCluster>, clock: &Arc<TestClock>, se
         cache: ReconcileCache::default(),
         serves_metrics: true,
         backups: crate::controllers::backup::Watches::default(),
-    })
+        namespaces: crate::k8s::cache::Cache::default(),
+    });
+    (context, Mutex::new(writer))
 }
 
 pub(super) fn pod(ordinal: i64) -> String {

@@ -39,6 +39,18 @@ pub(super) struct State {
     /// The last log index of each ordinal, 0 by default.
     pub last_index: BTreeMap<i64, u64>,
     pub rejects_token: bool,
+    /// What each running server read at startup, by ordinal.
+    started: BTreeMap<i64, Startup>,
+    /// The management tokens that a leader has created.
+    management_tokens: BTreeSet<String>,
+    /// The identity of the state. Each bootstrap makes a new one, and a restore brings that of its snapshot.
+    pub trust_domain: String,
+    /// How many clusters the servers have formed.
+    pub bootstraps: u32,
+    /// The free bytes of each ordinal's volume, all of it by default.
+    pub free_bytes: BTreeMap<i64, u64>,
+    /// Makes the servers unreachable for the operator alone.
+    pub blocks_operator: bool,
     /// The version that every server reports.
     pub version: Option<&'static str>,
     /// The features that every server reports.
@@ -62,6 +74,22 @@ pub(super) struct State {
     pub writes: Vec<String>,
 }
 
+/// The size of every volume.
+pub(super) const VOLUME_BYTES: u64 = 10 << 30;
+
+struct Startup {
+    pod_uid: Value,
+    bootstrap_expect: u64,
+    management_token: Option<String>,
+}
+
+/// What a backup holds.
+#[derive(Clone)]
+pub(super) struct Snapshot {
+    trust_domain: String,
+    acl: BTreeMap<String, Value>,
+}
+
 impl RaftCluster {
     pub(super) fn new(api: FakeApi, clock: Arc<TestClock>) -> Self {
         let acl = BTreeMap::from([(ANONYMOUS.to_owned(), json!({}))]);
@@ -81,7 +109,17 @@ impl RaftCluster {
             (starts && !state.down.contains(&ordinal) && !state.removed.contains(&id)).then_some((ordinal, id))
         };
         state.running = (0..7).filter_map(id).collect();
-        let tls = self.api.object(&format!("{CORE}/secrets/dc1-server-tls")).expect("applied before the servers");
+        for ordinal in state.running.keys().copied().collect::<Vec<_>>() {
+            let pod_uid = self.api.object(&pod(ordinal)).expect("running")["metadata"]["uid"].take();
+            if state.started.get(&ordinal).is_none_or(|startup| startup.pod_uid != pod_uid) {
+                let (bootstrap_expect, management_token) = (self.bootstrap_expect(), self.management_token());
+                state.started.insert(ordinal, Startup { pod_uid, bootstrap_expect, management_token });
+            }
+        }
+        let Some(tls) = self.api.object(&format!("{CORE}/secrets/dc1-server-tls")) else {
+            assert!(state.chain.is_some(), "the servers start without a certificate");
+            return state.elect();
+        };
         let tls = serde_json::from_value::<Secret>(tls).expect("a Secret").data.expect("data");
         let string = |key: &str| std::str::from_utf8(&tls[key].0).expect("PEM");
         if !state.keeps_certificate {
@@ -97,6 +135,17 @@ impl RaftCluster {
         let is_stopped = |(ordinal, _): (&i64, _)| self.api.object(&claim(*ordinal)).is_none();
         assert!(!(had_leader && state.voters.iter().any(is_stopped)), "the volume of a voter was deleted");
         state.elect();
+    }
+
+    fn bootstrap_expect(&self) -> u64 {
+        let config = self.api.object(&format!("{CORE}/configmaps/dc1-server-config")).expect("applied");
+        let config: Value = serde_json::from_str(config["data"]["server.json"].as_str().expect("text")).expect("JSON");
+        config["bootstrap_expect"].as_u64().unwrap_or_default()
+    }
+
+    fn management_token(&self) -> Option<String> {
+        let secret = self.api.object(&format!("{CORE}/secrets/dc1-bootstrap-token"))?;
+        String::from_utf8(serde_json::from_value::<Secret>(secret).ok()?.data?.remove("token")?.0).ok()
     }
 
     /// Whether the client Service routes to this server.
@@ -119,6 +168,15 @@ impl State {
         let trust = RpcTrust::new(Roots::from_pem(ca_pem).expect("CAs"), "dc1", "consul").expect("a legal name");
         let now = UnixTime::since_unix_epoch(now.duration_since(SystemTime::UNIX_EPOCH).expect("after 1970"));
         self.chain.as_ref().is_some_and(|chain| trust.identify(chain.certificates(), now).is_ok())
+    }
+
+    pub(super) fn snapshot(&self) -> Snapshot {
+        Snapshot { trust_domain: self.trust_domain.clone(), acl: self.acl.clone() }
+    }
+
+    pub(super) fn restore(&mut self, snapshot: &Snapshot) {
+        assert!(self.leader.is_some(), "a restore needs a leader");
+        Snapshot { trust_domain: self.trust_domain, acl: self.acl } = snapshot.clone();
     }
 
     /// `lictor operator recover` on this server's volume.
@@ -159,22 +217,43 @@ impl State {
         *self.voters.iter().find(|(_, id)| query == [("id", id.as_str())]).expect("the id of a voter").0
     }
 
-    fn elect(&mut self) {
-        if self.voters.is_empty() {
-            self.voters = self.running.clone();
+    /// Forms a new cluster if no running server has data, and their configuration allows it.
+    fn bootstrap(&mut self) {
+        let may_found = |(ordinal, id): (&i64, &String)| {
+            let expect = self.started[ordinal].bootstrap_expect;
+            let is_complete = self.voters.is_empty() || expect == self.running.len() as u64;
+            self.voters.get(ordinal) != Some(id) && expect > 0 && is_complete
+        };
+        if self.running.is_empty() || !self.running.iter().all(may_found) {
+            return;
         }
+        if self.bootstraps > 0 {
+            self.acl = BTreeMap::from([(ANONYMOUS.to_owned(), json!({}))]);
+            self.management_tokens.clear();
+        }
+        self.bootstraps += 1;
+        self.trust_domain = format!("mesh-{}.consul", self.bootstraps);
+        self.voters = self.running.clone();
+    }
+
+    fn elect(&mut self) {
+        self.bootstrap();
         let is_up = |ordinal: &i64| self.running.get(ordinal) == self.voters.get(ordinal);
         let up: Vec<i64> = self.voters.keys().copied().filter(is_up).collect();
-        let leader = self.leader.filter(|leader| up.contains(leader)).or(up.first().copied());
+        let has_room = |ordinal: &&i64| self.free_bytes.get(ordinal).is_none_or(|free| *free >= 64 << 20);
+        let candidates: Vec<i64> = up.iter().filter(has_room).copied().collect();
+        let leader = self.leader.filter(|leader| candidates.contains(leader)).or(candidates.first().copied());
         self.leader = leader.filter(|_| up.len() > self.voters.len() / 2);
-        if self.leader.is_some() {
+        if let Some(leader) = self.leader {
             self.voters.extend(self.running.clone());
+            self.management_tokens.extend(self.started[&leader].management_token.clone());
         }
     }
 
     fn handle(
         &mut self,
         Call { ordinal, method, path, query, body, .. }: Call<'_>,
+        is_authorized: bool,
     ) -> Result<Value, (u16, &'static str)> {
         if method != http::Method::GET {
             self.writes.push(format!("{method} {path}"));
@@ -191,7 +270,14 @@ impl State {
                 let has_data = self.voters.get(&ordinal.into()) == self.running.get(&ordinal.into());
                 return Ok(json!(self.voters.keys().filter(|_| has_data).map(address).collect::<Vec<_>>()));
             }
-            _ if self.rejects_token => return Err((403, "ACL not found")),
+            ("GET", "/v1/connect/ca/roots") if self.leader.is_some() => {
+                return Ok(json!({ "TrustDomain": self.trust_domain }));
+            }
+            _ if self.rejects_token || !is_authorized => return Err((403, "ACL not found")),
+            ("GET", "/v1/agent/host") => {
+                let free = self.free_bytes.get(&ordinal.into()).unwrap_or(&VOLUME_BYTES);
+                return Ok(json!({ "DataDisk": { "total": VOLUME_BYTES, "free": free } }));
+            }
             ("GET", "/v1/agent/self") => {
                 let index = self.last_index.get(&ordinal.into()).unwrap_or(&0).to_string();
                 let raft = json!({ "last_log_term": "2", "last_log_index": index });
@@ -249,10 +335,14 @@ impl Backend for RaftCluster {
             assert!(!self.is_endpoint(state.voter(call.query)), "a server is removed while it gets requests");
         }
         let is_reachable = self.api.admits(call.method != http::Method::GET)
+            && !state.blocks_operator
             && state.running.contains_key(&call.ordinal.into())
             && state.is_trusted_by(&call.credentials.ca_pem, self.clock.now());
+        let token = &call.credentials.token;
+        let is_new = self.management_token().as_ref() == Some(token) && !state.management_tokens.contains(token);
+        let is_authorized = token != "anonymous" && !is_new;
         if is_reachable {
-            state.handle(call).map_err(|(status, body)| Fault::Status(status, body))
+            state.handle(call, is_authorized).map_err(|(status, body)| Fault::Status(status, body))
         } else {
             Err(Fault::Unreachable)
         }

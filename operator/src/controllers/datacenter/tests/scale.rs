@@ -33,7 +33,8 @@ async fn voter_goes_before_pod_and_pod_before_claim() {
     ];
     assert_eq!(cluster.events("ScalingIn"), steps);
     assert_eq!(cluster.take_evicted(), [""; 0]);
-    assert_eq!(cluster.file("dc1-server-config", "server.json")["bootstrap_expect"], 3);
+    let addresses = cluster.file("dc1-server-config", "server.json")["server_addresses"].take();
+    assert_eq!(addresses.as_array().map(Vec::len), Some(3));
     scale(&cluster, 1);
     cluster.settle().await;
     assert_eq!(cluster.status()["quorum"]["summary"], "1/1");

@@ -1,0 +1,201 @@
+//! Whether the servers hold the datacenter's state, and whether they may bootstrap a new one. Pure.
+//!
+//! ```text
+//! Present ─every volume is empty─> Lost ─spec.restoreFrom─> Restoring ─restored─> Present
+//!    ^                              │                           │ restoreFrom is removed
+//!    └─────────── confirmed ────────┴──────── Replaced <────────┘
+//! ```
+//!
+//! Invariants
+//! - Once a datacenter has had state, its servers may bootstrap only for a restore or a confirmed empty start. They
+//!   otherwise get `bootstrap_expect = 0`, which every release obeys, also while the operator is down.
+//! - The [`Record`] is on the Secrets that outlive the resource, and is written before the servers' configuration.
+//! - The identity is the mesh's trust domain, because a snapshot carries it and every release reports it. Since servers
+//!   do not bootstrap, only a restore or a primary can change it under a datacenter that has its state.
+
+use kube::ResourceExt;
+use lictor_crds::v1alpha1::{ConsulDatacenter, ConsulDatacenterStatus, StatePhase, StateStatus};
+use serde_json::json;
+
+use super::fetch::Observed;
+use super::observation::{Observation, UNKNOWN_DOMAIN};
+use super::validate::ValidationError;
+use super::{Error, build, conditions, confirmation};
+use crate::k8s::digest::digest;
+
+/// The annotation of the retained Secrets with the [`Record`].
+pub(super) const RECORD: &str = "lictor.dev/state-id";
+
+/// What is known about the datacenter's state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Record {
+    /// It has never had any.
+    New,
+    /// A user has given up the state with this ID, and the servers have not bootstrapped yet.
+    Discarded(String),
+    /// `TRUST-DOMAIN` or `TRUST-DOMAIN+SUFFIX`. The suffix distinguishes states with the same trust domain.
+    Id(String),
+}
+
+/// The result of comparing the servers with the record.
+#[derive(Clone, Debug)]
+pub(super) struct State {
+    /// The record to store.
+    pub record: Record,
+    pub phase: StatePhase,
+    /// The command that confirms an empty start, while the datacenter waits for it.
+    command: Option<String>,
+    /// Whether a ConsulRestore is about to bring the missing state back, and needs a leader for that.
+    is_being_restored: bool,
+}
+
+impl Record {
+    /// The value of the annotation.
+    pub(super) fn value(&self) -> String {
+        match self {
+            Self::New => "none".to_owned(),
+            Self::Discarded(id) => format!("discarded:{id}"),
+            Self::Id(id) => id.clone(),
+        }
+    }
+
+    fn read(datacenter: &ConsulDatacenter, observed: &Observed) -> Self {
+        let secrets = [&observed.keys.seal_key, &observed.keys.server_ca, &observed.keys.bootstrap_token];
+        let stored = secrets.into_iter().flatten().find_map(|secret| secret.annotations.get(RECORD));
+        if let Some(value) = stored.filter(|value| **value != Self::New.value()) {
+            return value.strip_prefix("discarded:").map_or(Self::Id(value.clone()), |id| Self::Discarded(id.into()));
+        }
+        // Only the operator writes the CA's Secret, and it sets the annotation. One without it is a saved copy, or is
+        // left from an earlier resource under an older operator.
+        let mut owners = observed.stateful_set.iter().flat_map(ResourceExt::owner_references);
+        let has_servers = owners.any(|owner| Some(&owner.uid) == datacenter.metadata.uid.as_ref());
+        let has_old_secrets = stored.is_none() && observed.keys.server_ca.is_some() && !has_servers;
+        if has_old_secrets || datacenter.status.as_ref().is_some_and(|status| status.bootstrapped) {
+            return Self::Id(datacenter.state_id().unwrap_or(UNKNOWN_DOMAIN).to_owned());
+        }
+        Self::New
+    }
+
+    /// The record of servers that rightfully have this trust domain.
+    fn adopt(&self, domain: &str, is_secondary: bool) -> Self {
+        Self::Id(match self {
+            // A secondary gets its primary's trust domain again.
+            Self::Discarded(old) if is_secondary || domain_of(old) == domain => {
+                format!("{domain}+{:.8}", digest(&json!(old)))
+            }
+            Self::Id(id) if is_secondary || domain_of(id) == domain => {
+                format!("{domain}{}", &id[domain_of(id).len()..])
+            }
+            _ => domain.to_owned(),
+        })
+    }
+}
+
+impl State {
+    /// Whether servers with empty volumes may form a new cluster.
+    pub(super) fn may_bootstrap(&self) -> bool {
+        self.phase == StatePhase::Restoring || self.is_being_restored || !matches!(self.record, Record::Id(_))
+    }
+
+    /// Why the datacenter waits for a user.
+    pub(super) fn stall(&self) -> Option<ValidationError> {
+        let command = self.command.clone()?;
+        Some(match self.phase {
+            StatePhase::Lost => ValidationError::StateLost { command },
+            _ => ValidationError::StateReplaced { command },
+        })
+    }
+
+    /// Sets `status.state`. Clears `restoredAt` if a datacenter without its state has got a new `spec.restoreFrom`.
+    pub(super) fn report(&self, datacenter: &ConsulDatacenter, has_leader: bool, status: &mut ConsulDatacenterStatus) {
+        let source = datacenter.spec.restore_from.as_ref().map(|spec| digest(&json!(spec)));
+        // The one that a manifest in Git still has is probably not the newest backup, so it must not run by itself.
+        if status.state.as_ref().is_some_and(|it| is_missing(it.phase) && it.restored_from != source) {
+            status.restored_at = None;
+        }
+        let mut state = StateStatus::default();
+        state.phase = self.phase;
+        state.restored_from = source.filter(|_| status.restored_at.is_some());
+        state.id = match &self.record {
+            Record::Id(id) if id == UNKNOWN_DOMAIN => None,
+            Record::Id(id) if has_leader && self.phase == StatePhase::Present => Some(id.clone()),
+            Record::Id(_) => datacenter.state_id().map(str::to_owned),
+            Record::New | Record::Discarded(_) => None,
+        };
+        status.state = Some(state);
+    }
+}
+
+/// Compares the servers with the record. `has_pending_restore` is about a ConsulRestore.
+///
+/// Fails if their leader may hold another state, and does not report which.
+pub(super) fn assess(
+    datacenter: &ConsulDatacenter,
+    observed: &Observed,
+    observation: &Observation,
+    has_pending_restore: bool,
+) -> Result<State, Error> {
+    let settled = |record, phase| Ok(State { record, phase, command: None, is_being_restored: false });
+    let (mut record, mut before) = (Record::read(datacenter, observed), previous_phase(datacenter));
+    if datacenter.awaits_restore() {
+        return settled(record, StatePhase::Restoring);
+    }
+    let status = datacenter.status.as_ref();
+    if before == StatePhase::Restoring && status.is_some_and(|status| status.restored_at.is_some()) {
+        (record, before) = (Record::Id(UNKNOWN_DOMAIN.to_owned()), StatePhase::Present);
+    }
+    let (domain, is_secondary) = (observation.trust_domain.as_deref(), datacenter.spec.federation.primary.is_some());
+    let has_leader = observation.leader().is_some();
+    let adopt = |record: &Record| match (domain, record) {
+        (Some(domain), _) => record.adopt(domain, is_secondary),
+        (None, Record::New) if has_leader => Record::Id(UNKNOWN_DOMAIN.to_owned()),
+        (None, _) => record.clone(),
+    };
+    let Record::Id(id) = &record else { return settled(adopt(&record), StatePhase::Present) };
+    let is_unknown = domain_of(id) == UNKNOWN_DOMAIN;
+    // A resource that is applied again has not compared the volumes that it found with the record yet.
+    let is_verified = status.is_some_and(|it| it.bootstrapped && it.state.as_ref().is_none_or(|it| it.id.is_some()));
+    let is_trusted = before == StatePhase::Present && (is_verified || is_unknown);
+    let phase = match (domain, before) {
+        _ if !has_leader && (observed.claims.is_empty() || observation.are_all_empty()) => StatePhase::Lost,
+        _ if is_trusted => StatePhase::Present,
+        _ if has_pending_restore && is_missing(before) && observation.has_data() => StatePhase::Replaced,
+        (None, _) if has_leader => {
+            return Err(Error::Servers { request: "GET /v1/connect/ca/roots".to_owned(), source: None });
+        }
+        (None, StatePhase::Lost) if observation.has_data() => StatePhase::Present,
+        (None, StatePhase::Restoring) => StatePhase::Replaced,
+        (None, _) => before,
+        // The empty state of an abandoned restore may have the same trust domain.
+        (Some(_), StatePhase::Restoring | StatePhase::Replaced) if is_secondary || is_unknown => StatePhase::Replaced,
+        (Some(domain), _) if is_unknown || domain == domain_of(id) => StatePhase::Present,
+        (Some(_), _) => StatePhase::Replaced,
+    };
+    if phase == StatePhase::Present {
+        return settled(adopt(&record), phase);
+    }
+    let subject = format!("{id} {phase:?} {}", build::bootstraps(observed));
+    match confirmation::require(datacenter, "start-empty", &subject) {
+        Ok(()) => settled(adopt(&Record::Discarded(id.clone())), StatePhase::Present),
+        Err(command) => Ok(State { record, phase, command: Some(command), is_being_restored: has_pending_restore }),
+    }
+}
+
+fn previous_phase(datacenter: &ConsulDatacenter) -> StatePhase {
+    let stored = datacenter.status.as_ref().and_then(|status| status.state.as_ref());
+    // An outdated CRD stores only the condition.
+    match (stored, conditions::previous(datacenter, "Stalled").map(|it| it.reason.as_str())) {
+        (Some(state), _) => state.phase,
+        (None, Some("StateLost")) => StatePhase::Lost,
+        (None, Some("StateReplaced")) => StatePhase::Replaced,
+        (None, _) => StatePhase::Present,
+    }
+}
+
+fn is_missing(phase: StatePhase) -> bool {
+    matches!(phase, StatePhase::Lost | StatePhase::Replaced)
+}
+
+fn domain_of(id: &str) -> &str {
+    id.split_once('+').map_or(id, |(domain, _)| domain)
+}
