@@ -1,10 +1,12 @@
 //! A datacenter whose server certificate comes from the real controllers of cert-manager.
 
+use std::fs;
+
 use serde_json::json;
 
 use crate::{
     Fixture,
-    harness::{CONTROL_PLANE_NODE, Outcome},
+    harness::{CONTROL_PLANE_NODE, Harness, Outcome},
     install,
     manifests::{self, DATACENTER, SYSTEM},
     seconds,
@@ -17,10 +19,7 @@ const EXTRA_NAME: &str = "consul.example.test";
 pub(crate) fn issues_the_server_certificate(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let binary = super::build(".", "cert-manager")?;
-    let crds = super::module_directory("github.com/cert-manager/cert-manager")?.join("deploy/crds");
-    let crds = crds.display().to_string();
-    harness.kubectl(&["apply", "--server-side", "-f", &crds])?;
-    harness.kubectl(&["wait", "--for=condition=Established", "-f", &crds, "--timeout=20s"])?;
+    install_crds(harness)?;
     let _controllers = harness.start(CONTROL_PLANE_NODE, seconds(600), &[&binary])?;
 
     let object = |kind, name, spec| manifests::object("cert-manager.io/v1", kind, SYSTEM, name, spec);
@@ -48,6 +47,20 @@ pub(crate) fn issues_the_server_certificate(fixture: &Fixture) -> Outcome {
     }
     if !fixture.servers()?.iter().map(|it| &it.container).eq(servers.iter().map(|it| &it.container)) {
         return Err("a server restarted for its new certificate".to_owned());
+    }
+    Ok(())
+}
+
+/// The module has the CRDs as Helm templates, whose actions only add labels and annotations.
+fn install_crds(harness: &Harness) -> Outcome {
+    let directory = super::module_directory("github.com/cert-manager/cert-manager")?.join("deploy/crds");
+    for name in ["certificaterequests", "certificates", "clusterissuers", "issuers"] {
+        let path = directory.join(format!("crd-{name}.yaml"));
+        let template = fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        let lines = Vec::from_iter(template.lines().filter(|line| !line.contains("{{") && !line.contains("helm.sh/")));
+        let file = harness.write("crd.yaml", &lines.join("\n"))?;
+        harness.kubectl(&["apply", "--server-side", "-f", &file])?;
+        harness.kubectl(&["wait", "--for=condition=Established", "-f", &file, "--timeout=20s"])?;
     }
     Ok(())
 }

@@ -38,6 +38,7 @@ impl FromStr for Target {
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let (host, port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
         let port = port.parse().map_err(|_| invalid())?;
+        let host = host.trim_matches(['[', ']']);
         Ok(Self { host: host.to_owned(), port, path: (scheme == "http").then(|| format!("/{path}")) })
     }
 }
