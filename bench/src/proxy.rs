@@ -1,14 +1,17 @@
-//! The built-in proxy beside Envoy: a pair of each, configured by one agent, measured in turns.
+//! The built-in proxy beside Envoy and HAProxy: a pair of each, with certificates from one agent, in alternating rounds.
 //!
 //! ```text
 //! load ─> caller's proxy ═══ mTLS ═══> service's proxy ─> application      load and application are threads of this process
 //! ```
 //!
-//! Both protocols carry the same HTTP/1.1 requests. With `http`, each request also passes an L7 intention.
+//! `tcp` and `http` carry the same HTTP/1.1 requests. With `http` and `grpc`, each request also passes an L7 intention.
 
+mod grpc;
+mod haproxy;
 mod pair;
 mod traffic;
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::Common;
 use crate::agents::{Process, address, eventually, get};
 use crate::report::{heading, median, spread};
-use pair::Pair;
+use pair::{Implementation, Mesh, Pair};
 use traffic::{Application, Shape};
 
 /// The response size of a usual request.
@@ -28,18 +31,61 @@ const CARRIED: usize = 1_200_000;
 /// Time for idle connections to free their buffers, and for the allocator to return them.
 const REST: Duration = Duration::from_secs(5);
 
-/// Each row's name, its digits, and its goal for TCP and for HTTP as ours divided by Envoy's.
-const ROWS: [(&str, usize, [&str; 2]); 8] = [
-    ("requests/s, 64 connections", 0, ["≥ 1.7", "≥ 3"]),
-    ("CPU per request there, µs", 1, ["≤ 0.45", "≤ 0.3"]),
-    ("added p50 at 1,000/s, µs", 0, ["≤ 0.7", "≤ 0.4"]),
-    ("added p99 at 1,000/s, µs", 0, ["≤ 0.8", "≤ 0.5"]),
-    ("CPU at 1,000/s, cores", 3, ["≤ 0.6", "≤ 0.33"]),
-    ("new connections/s; with TCP, full handshakes", 0, ["≥ 1.5", ""]),
-    ("one stream, Gbit/s", 2, ["≥ 1.25", ""]),
-    ("CPU per byte there, ns", 2, ["≤ 0.75", ""]),
+/// A row of a table.
+struct Row {
+    name: &'static str,
+    digits: usize,
+    is_higher_better: bool,
+}
+
+const fn rate(name: &'static str, digits: usize) -> Row {
+    Row { name, digits, is_higher_better: true }
+}
+
+const fn cost(name: &'static str, digits: usize) -> Row {
+    Row { name, digits, is_higher_better: false }
+}
+
+const REQUEST_ROWS: [Row; 8] = [
+    rate("requests/s, 64 connections", 0),
+    cost("CPU per request there, µs", 1),
+    cost("added p50 at 1,000/s, µs", 0),
+    cost("added p99 at 1,000/s, µs", 0),
+    cost("CPU at 1,000/s, cores", 3),
+    rate("new connections/s; with TCP, full handshakes", 0),
+    rate("one stream, Gbit/s", 2),
+    cost("CPU per byte there, ns", 2),
 ];
-const MEMORY_GOALS: [&str; 2] = ["≤ 0.5", "≤ 0.8"];
+const MEMORY_ROWS: [Row; 2] =
+    [cost("private memory without connections, MB", 1), cost("private memory per idle connection, KiB", 1)];
+const GRPC_ROWS: [Row; 2] = [rate("calls/s, 64 at a time on 8 connections", 0), cost("CPU per call there, µs", 1)];
+
+/// The protocol of the measured service.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Protocol {
+    Tcp,
+    Http,
+    Grpc,
+}
+
+impl Protocol {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Http => "http",
+            Self::Grpc => "grpc",
+        }
+    }
+
+    /// The method and the path prefix that the service's intention allows.
+    fn allowed_request(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::Tcp => None,
+            Self::Http => Some(("GET", "/bytes/")),
+            Self::Grpc => Some(("POST", "/bench.Echo/")),
+        }
+    }
+}
 
 /// Flags of `proxy`.
 #[derive(clap::Args)]
@@ -49,6 +95,12 @@ pub(crate) struct Flags {
     /// The Envoy binary. It runs with two workers.
     #[arg(long, value_name = "PATH")]
     envoy: PathBuf,
+    /// The HAProxy binary. It runs with one thread.
+    #[arg(long, value_name = "PATH", default_value = "/usr/sbin/haproxy")]
+    haproxy: PathBuf,
+    /// The protocols to measure.
+    #[arg(long, value_delimiter = ',', default_value = "tcp,http,grpc")]
+    protocols: Vec<Protocol>,
     /// Rounds of each measurement; the table shows their median and range.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
@@ -64,54 +116,71 @@ pub(crate) struct Flags {
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (lictor, directory) = (flags.common.lictor()?, flags.common.directory()?);
     let envoy = flags.envoy.canonicalize().with_context(|| format!("no Envoy at {}", flags.envoy.display()))?;
+    let haproxy = flags.haproxy.canonicalize();
+    let haproxy = haproxy.with_context(|| format!("no HAProxy at {}; set --haproxy", flags.haproxy.display()))?;
     heading(&lictor);
-    // Envoy inherits the limit.
+    // The proxies inherit the limit.
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: Some(maximum.unwrap_or(u64::MAX).min(65_536)), maximum })?;
     let host = address(1);
     let arguments = ["agent".to_owned(), "-dev".to_owned(), format!("-bind={host}"), format!("-client={host}")];
     let agent = Process::start(&lictor, directory.path(), "agent", &host, &arguments)?;
     eventually("the agent has a CA", || get(&agent.http(), "/v1/connect/ca/roots"))?;
-    let application = Application::start(&host)?;
-    for (at, protocol) in ["tcp", "http"].into_iter().enumerate() {
-        let start =
-            |number, envoy| Pair::start(&lictor, envoy, &agent, (protocol, number), &application, directory.path());
-        let pairs = [start(2 * at, None)?, start(2 * at + 1, Some(&*envoy))?];
+    let mesh = Mesh { lictor: &lictor, agent: &agent, directory: directory.path(), pairs: Cell::new(0) };
+    let duration = Duration::from_secs(flags.seconds);
+    for &protocol in &flags.protocols {
+        let application = match protocol {
+            Protocol::Tcp | Protocol::Http => Application::start(&host, traffic::serve)?,
+            Protocol::Grpc => Application::start(&host, grpc::serve)?,
+        };
+        let start = |proxy| mesh.start(proxy, protocol, application.address);
+        let haproxy = |buffer_bytes| start(Implementation::HaProxy { binary: &haproxy, buffer_bytes });
+        let pairs =
+            [start(Implementation::BuiltIn)?, start(Implementation::Envoy(&envoy))?, haproxy(haproxy::DEFAULT_BUFFER)?];
+        println!("\n| {}, both proxies together | ours | Envoy | HAProxy | ours / the better peer |", protocol.name());
+        println!("|---|---|---|---|---|");
+        if protocol == Protocol::Grpc {
+            print_rows(&GRPC_ROWS, flags.rounds, |at| grpc_round(&pairs[at], duration))?;
+            continue;
+        }
         // First, while no other load has left memory behind.
-        let memory = [idle_memory(&pairs[0], flags)?, idle_memory(&pairs[1], flags)?];
-        let mut rounds = [Vec::new(), Vec::new()];
-        for _ in 0..flags.rounds {
-            for (pair, rounds) in pairs.iter().zip(&mut rounds) {
-                rounds.push(round(pair, &application, Duration::from_secs(flags.seconds))?);
-            }
-        }
-        println!("\n| {protocol}, both proxies together | ours | Envoy | ratio | goal |\n|---|---|---|---|---|");
-        for (row, (name, digits, goals)) in ROWS.into_iter().enumerate() {
-            print_row(name, digits, rounds.each_ref().map(|it| it.iter().map(|round| round[row]).collect()), goals[at]);
-        }
-        print_row("private memory without connections, MB", 1, memory.map(|(before, _)| vec![before / 1e6]), "");
-        print_row(
-            "private memory per idle connection, KiB",
-            1,
-            memory.map(|(_, each)| vec![each / 1024.0]),
-            MEMORY_GOALS[at],
-        );
+        print_rows(&MEMORY_ROWS, 1, |at| idle_memory(&pairs[at], flags))?;
+        let bulk_pairs = [&pairs[0], &pairs[1], &haproxy(haproxy::BULK_BUFFER)?];
+        print_rows(&REQUEST_ROWS, flags.rounds, |at| round(&pairs[at], bulk_pairs[at], &application, duration))?;
     }
     Ok(())
 }
 
-fn print_row(name: &str, digits: usize, [ours, envoys]: [Vec<f64>; 2], goal: &str) {
-    let (shown, envoys_shown) = (spread(&ours, digits), spread(&envoys, digits));
-    println!("| {name} | {shown} | {envoys_shown} | {:.2} | {goal} |", median(ours) / median(envoys));
+/// Measures ours, Envoy and HAProxy, by their position, in alternating rounds, and prints the rows.
+fn print_rows<const N: usize>(
+    rows: &[Row; N],
+    rounds: u32,
+    measure: impl Fn(usize) -> anyhow::Result<[f64; N]>,
+) -> anyhow::Result<()> {
+    let round = |_| anyhow::Ok([measure(0)?, measure(1)?, measure(2)?]);
+    let rounds = (0..rounds).map(round).collect::<anyhow::Result<Vec<_>>>()?;
+    for (index, Row { name, digits, is_higher_better }) in rows.iter().enumerate() {
+        let values = [0, 1, 2].map(|at| rounds.iter().map(|round| round[at][index]).collect::<Vec<_>>());
+        let cells = values.each_ref().map(|it| spread(it, *digits)).join(" | ");
+        let [ours, envoy, haproxy] = values.map(median);
+        let better = if *is_higher_better { envoy.max(haproxy) } else { envoy.min(haproxy) };
+        println!("| {name} | {cells} | {:.2} |", ours / better);
+    }
+    Ok(())
 }
 
-/// One value for each of [`ROWS`].
-fn round(pair: &Pair, application: &Application, duration: Duration) -> anyhow::Result<[f64; ROWS.len()]> {
-    let measure = |shape: Shape| {
-        let before = pair.cpu_time()?;
-        let result = shape.run(pair.upstream, duration)?;
-        anyhow::Ok((result, pair.cpu_time()?.saturating_sub(before).as_secs_f64()))
-    };
+fn grpc_round(pair: &Pair, duration: Duration) -> anyhow::Result<[f64; GRPC_ROWS.len()]> {
+    let ((calls, elapsed), cpu) = pair.measure(|upstream| grpc::run(upstream, duration))?;
+    Ok([calls / elapsed.as_secs_f64(), cpu / calls * 1e6])
+}
+
+fn round(
+    pair: &Pair,
+    bulk_pair: &Pair,
+    application: &Application,
+    duration: Duration,
+) -> anyhow::Result<[f64; REQUEST_ROWS.len()]> {
+    let measure = |shape: Shape| pair.measure(|upstream| shape.run(upstream, duration));
     let usual = Shape { connections: 1, response_bytes: SMALL, interval: None, reconnects: false };
     let paced = Shape { connections: 4, interval: Some(Duration::from_millis(4)), ..usual };
     let (busy, busy_cpu) = measure(Shape { connections: 64, ..usual })?;
@@ -119,7 +188,8 @@ fn round(pair: &Pair, application: &Application, duration: Duration) -> anyhow::
     let added = |share| (calm.quantile(share).as_secs_f64() - direct.quantile(share).as_secs_f64()) * 1e6;
     let (fresh, _) = measure(Shape { connections: 16, reconnects: true, ..usual })?;
     let bulk_bytes = 32 << 20;
-    let (bulk, bulk_cpu) = measure(Shape { response_bytes: bulk_bytes, ..usual })?;
+    let (bulk, bulk_cpu) =
+        bulk_pair.measure(|upstream| Shape { response_bytes: bulk_bytes, ..usual }.run(upstream, duration))?;
     Ok([
         busy.rate(),
         busy_cpu / busy.count() * 1e6,
@@ -132,10 +202,10 @@ fn round(pair: &Pair, application: &Application, duration: Duration) -> anyhow::
     ])
 }
 
-/// The pair's private memory in bytes, and how much each idle connection adds after it has carried [`CARRIED`].
-fn idle_memory(pair: &Pair, flags: &Flags) -> anyhow::Result<(f64, f64)> {
+/// The pair's private memory in MB, and the KiB that each idle connection adds after it has carried [`CARRIED`].
+fn idle_memory(pair: &Pair, flags: &Flags) -> anyhow::Result<[f64; MEMORY_ROWS.len()]> {
     let before = pair.private_memory()?;
     let open = traffic::open(pair.upstream, flags.idle_connections, CARRIED)?;
     std::thread::sleep(REST);
-    Ok((before, (pair.private_memory()? - before) / open.len() as f64))
+    Ok([before / 1e6, (pair.private_memory()? - before) / open.len() as f64 / 1024.0])
 }

@@ -45,7 +45,11 @@ pub(super) struct Measured {
 }
 
 impl Application {
-    pub(super) fn start(host: &str) -> anyhow::Result<Self> {
+    /// Starts a listener that passes each connection to `serve`.
+    pub(super) fn start<F>(host: &str, serve: fn(TcpStream) -> F) -> anyhow::Result<Self>
+    where
+        F: Future<Output = anyhow::Result<()>> + Send + 'static,
+    {
         let (runtime, tasks) = (runtime()?, Tasks::new());
         let listener = runtime.block_on(TcpListener::bind(SocketAddr::new(host.parse()?, 0)))?;
         let application = Self { address: listener.local_addr()?, tasks: tasks.clone() };
@@ -71,7 +75,7 @@ impl Drop for Application {
     }
 }
 
-async fn serve(mut stream: TcpStream) -> anyhow::Result<()> {
+pub(super) async fn serve(mut stream: TcpStream) -> anyhow::Result<()> {
     stream.set_nodelay(true)?;
     let mut buffer = vec![0; HEAD_MAX];
     loop {
