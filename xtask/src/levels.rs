@@ -29,8 +29,7 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new(KUBERNETES, "real clusters: chart, operator, injection, mTLS", kubernetes::test).runs(KUBERNETES),
     Level::new("mesh", "`lictor dev`: two services, two sidecars, allow and deny", system::mesh).runs("mesh"),
     Level::new("traffic", "a pair of proxies: differential test, soak, h2spec and gRPC interop", system::traffic)
-        .runs("traffic")
-        .full_only(),
+        .runs("traffic"),
     Level::new("clients", "unmodified clients, the web UI, and responses compared with Consul's", system::clients)
         .runs("compat"),
     Level::new("gossip", "interoperability with real Serf and Consul agents", system::gossip).runs("gossip"),
@@ -38,8 +37,12 @@ pub(crate) const LEVELS: &[Level] = &[
         .runs("agents"),
     Level::new("histories", "linearizability of real processes under faults", system::histories).runs("histories"),
     Level::new("cluster", "real processes on loopback: failover, recovery, overload", system::cluster).runs("cluster"),
-    Level::new("instructions", "instruction budgets of writes, reads and DNS queries", system::instructions)
-        .runs("instructions"),
+    Level::new(
+        "instructions",
+        "instruction budgets of writes, reads, DNS queries and proxied requests",
+        system::instructions,
+    )
+    .runs("instructions"),
     Level::new("simulation", "three servers under seeded network, process and disk faults", system::simulation)
         .runs("simulation"),
     Level::new("lint", "rustfmt, and clippy with warnings denied", lint::rust),
@@ -214,7 +217,7 @@ mod tests {
     #[test]
     fn default_run_reports_the_levels_that_it_leaves_to_full() {
         let deferred = |is_full| select(&[], is_full).unwrap().deferred.iter().map(|it| it.name).collect::<Vec<_>>();
-        assert_eq!(deferred(false), ["advisories", "package", "traffic"]);
+        assert_eq!(deferred(false), ["advisories", "package"]);
         assert!(deferred(true).is_empty());
     }
 }
