@@ -8,6 +8,7 @@ pub(crate) mod holders;
 pub(crate) mod memory;
 pub mod socket;
 pub(crate) mod stream;
+pub(crate) mod unix;
 pub(crate) mod wake_filter;
 pub(crate) mod workers;
 

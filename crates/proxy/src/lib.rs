@@ -30,5 +30,5 @@ mod tests;
 
 pub use io::workers::Workers;
 pub use plans::{PlanSource, TcpPlans};
-pub use settings::{ProxyDeps, ProxySettings, SettingsError, UpstreamSpec, name_and_port};
+pub use settings::{ProxyDeps, ProxySettings, SettingsError, UnixSockets, UpstreamSpec, name_and_port};
 pub use standalone::{Proxy, ProxyGroup, StartError};

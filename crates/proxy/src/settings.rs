@@ -1,7 +1,9 @@
 //! What a proxy is started with.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use lictor_runtime::{Clock, Resolver, Rng};
@@ -18,6 +20,16 @@ pub struct ProxySettings {
     pub inbound: Option<(SocketAddr, SocketAddr)>,
     /// The application's upstreams.
     pub upstreams: Vec<UpstreamSpec>,
+}
+
+/// The Unix sockets that replace local addresses of [`ProxySettings`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnixSockets {
+    /// Where the application listens.
+    pub application: Option<PathBuf>,
+    /// Where the application dials an upstream, and that file's mode, by the upstream's index.
+    pub upstreams: BTreeMap<usize, (PathBuf, Option<u32>)>,
 }
 
 /// The external dependencies of a proxy.

@@ -3,6 +3,7 @@
 //! The caller renews its certificate. The proxy gets everything else from a [`PlanSource`].
 
 use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,11 +14,12 @@ use lictor_runtime::transport::Boxed;
 
 use crate::inbound::{self, Acceptor, ApplicationAddresses, Drain, Intentions, SourceError};
 use crate::io::follow_memory_limit;
-use crate::io::socket::{BindError, bind};
+use crate::io::socket::{BindError, BoundPort, bind};
+use crate::io::unix::SocketFile;
 use crate::io::workers::Workers;
 use crate::outbound::{self, Dialer, Outbound, Upstream};
 use crate::plans::PlanSource;
-use crate::settings::{ProxyDeps, ProxySettings, UpstreamSpec};
+use crate::settings::{ProxyDeps, ProxySettings, UnixSockets, UpstreamSpec};
 use crate::telemetry::Metrics;
 
 /// Why a standalone proxy cannot start.
@@ -33,6 +35,20 @@ pub enum StartError {
     /// The source address cannot be used.
     #[error(transparent)]
     Source(#[from] SourceError),
+    /// An upstream's Unix socket could not be created.
+    #[error("cannot listen on {}: {source}; LocalBindSocketPath must be unused, in a writable directory", path.display())]
+    Socket {
+        /// The socket's path.
+        path: PathBuf,
+        /// The error of the system call.
+        source: std::io::Error,
+    },
+}
+
+/// Where the application dials an upstream.
+enum Local {
+    Port(BoundPort),
+    Socket(SocketFile, String),
 }
 
 /// A running proxy.
@@ -83,19 +99,42 @@ impl ProxyGroup {
         credentials: Credentials,
         deps: ProxyDeps,
     ) -> Boxed<'static, Result<Proxy, StartError>> {
+        self.start_with_sockets(settings, UnixSockets::default(), credentials, deps)
+    }
+
+    /// As [`ProxyGroup::start`], with `sockets` in place of local addresses.
+    ///
+    /// # Errors
+    /// As [`ProxyGroup::start`], or a socket cannot be created.
+    pub fn start_with_sockets(
+        &self,
+        settings: ProxySettings,
+        sockets: UnixSockets,
+        credentials: Credentials,
+        deps: ProxyDeps,
+    ) -> Boxed<'static, Result<Proxy, StartError>> {
         let Self { plans, metrics, workers, source } = self.clone();
         Box::pin(async move {
             let ProxySettings { service, inbound, upstreams } = settings;
             let accepts = match inbound {
                 Some((listens, application)) => {
-                    let addresses = ApplicationAddresses::single(application.ip(), source)?;
+                    let addresses = ApplicationAddresses::single(application.ip(), source)?
+                        .with_socket(application.port(), sockets.application.as_deref());
                     Some((bind(&format!("the service {service}"), listens)?, application, addresses))
                 }
                 None => None,
             };
-            let calls = upstreams
-                .into_iter()
-                .map(|upstream| Ok((bind(&format!("the upstream {upstream}"), upstream.local)?, upstream)));
+            let calls = upstreams.into_iter().enumerate().map(|(index, upstream)| {
+                let local = match sockets.upstreams.get(&index) {
+                    Some((path, mode)) => {
+                        let socket = workers.run(|| SocketFile::listen(path, *mode));
+                        let socket = socket.map_err(|source| StartError::Socket { path: path.clone(), source })?;
+                        Local::Socket(socket, path.display().to_string())
+                    }
+                    None => Local::Port(bind(&format!("the upstream {upstream}"), upstream.local)?),
+                };
+                Ok((local, upstream))
+            });
             let calls = calls.collect::<Result<Vec<_>, StartError>>()?;
             let Some(own) = credentials.clone().ready().await else {
                 // The publisher is gone, so stay closed.
@@ -103,17 +142,28 @@ impl ProxyGroup {
             };
             let (tls, tasks) = (Tls::new(Arc::clone(&deps.clock)), Tasks::new());
             tasks.spawn(follow_memory_limit());
-            for (port, spec) in calls {
+            for (local, spec) in calls {
+                let mut declared = spec.to_catalog();
+                if let Local::Socket(_, path) = &local {
+                    declared.local_bind_socket_path = Some(path.clone());
+                }
                 let upstream = Arc::new(Upstream::new(spec.service.clone(), called_by(own.id(), &spec)?));
-                tasks.spawn(Arc::clone(&upstream).follow(
-                    Arc::clone(&plans),
-                    registration(&service),
-                    spec.to_catalog(),
-                ));
+                tasks.spawn(Arc::clone(&upstream).follow(Arc::clone(&plans), registration(&service), declared));
                 let dialer = Dialer::new(tls.clone(), credentials.clone(), &deps, &metrics, tasks.clone());
+                let outbound = Outbound::new(upstream, dialer);
+                let port = match local {
+                    Local::Port(port) => port,
+                    Local::Socket(socket, _) => {
+                        workers.run(|| tasks.spawn(outbound.serve_socket(socket)));
+                        continue;
+                    }
+                };
                 let (what, address) = (format!("the upstream {spec}"), port.address());
-                port.serve_on(&workers, &tasks, |listener| Outbound::new(upstream, dialer).serve(listener))
-                    .map_err(|source| BindError { what, address, source })?;
+                port.serve_on(&workers, &tasks, |listener| outbound.serve(listener)).map_err(|source| BindError {
+                    what,
+                    address,
+                    source,
+                })?;
             }
             if let Some((port, application, addresses)) = accepts {
                 let intentions = Intentions::watch(plans, &service, &tasks);

@@ -5,6 +5,7 @@
 
 mod listeners;
 mod plans;
+mod sockets;
 mod unsupported;
 
 use std::collections::BTreeMap;
@@ -248,6 +249,7 @@ fn registered(
 fn of_registration(service: &NodeService) -> Result<ProxySettings, Failure> {
     let proxy = &service.proxy;
     unsupported::warn(proxy);
+    let has_socket = sockets::of(proxy)?.application.is_some();
     let address = |text: &str, otherwise: Ipv4Addr| match text {
         "" => Ok(IpAddr::V4(otherwise)),
         text => text.parse().map_err(Failure::because(format!("proxy registration has invalid address {text:?}"))),
@@ -260,9 +262,6 @@ fn of_registration(service: &NodeService) -> Result<ProxySettings, Failure> {
         SocketAddr::new(address(&proxy.local_service_address, Ipv4Addr::LOCALHOST)?, proxy.local_service_port);
     let upstreams = proxy.upstreams.iter().map(|upstream| {
         let named = || format!("upstream {:?}", upstream.destination_name);
-        if upstream.local_bind_socket_path.is_some() {
-            tracing::warn!(upstream = upstream.destination_name, "the built-in proxy does not listen on Unix sockets");
-        }
         Ok(UpstreamSpec {
             service: upstream.destination_name.parse().map_err(Failure::because(named()))?,
             datacenter: Some(upstream.datacenter.to_ascii_lowercase()).filter(|name| !name.is_empty()),
@@ -277,7 +276,7 @@ fn of_registration(service: &NodeService) -> Result<ProxySettings, Failure> {
             .destination_service_name
             .parse()
             .map_err(Failure::because("invalid proxy destination service"))?,
-        inbound: (proxy.local_service_port > 0).then_some((listens, application)),
+        inbound: (proxy.local_service_port > 0 || has_socket).then_some((listens, application)),
         upstreams: upstreams.collect::<Result<_, _>>()?,
     })
 }

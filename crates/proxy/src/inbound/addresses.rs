@@ -6,20 +6,21 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::io::socket;
+use crate::io::{socket, unix};
 
 /// A loopback address that the usual rules for local clients do not list.
 pub const MESH_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 6);
 
-/// Where the application may listen, in the order of the attempts. Never empty.
+/// Where the application may listen, in the order of the attempts. Never empty. A Unix socket may replace one port.
 #[derive(Clone, Debug)]
-pub struct ApplicationAddresses(Arc<[Target]>);
+pub struct ApplicationAddresses(Arc<[Target]>, Option<Arc<(u16, Box<Path>)>>);
 
 /// A source address that the proxy cannot use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,7 +48,7 @@ struct Target {
 
 impl From<IpAddr> for ApplicationAddresses {
     fn from(address: IpAddr) -> Self {
-        Self([Target::internal(address, None)].into())
+        Self([Target::internal(address, None)].into(), None)
     }
 }
 
@@ -62,7 +63,7 @@ impl ApplicationAddresses {
         let is_local = address.is_loopback() || address.is_unspecified();
         match address {
             _ if source == Ipv4Addr::LOCALHOST || !is_local => Ok(address.into()),
-            IpAddr::V4(_) => Ok(Self([Target::internal(address, Some(source.into()))].into())),
+            IpAddr::V4(_) => Ok(Self([Target::internal(address, Some(source.into()))].into(), None)),
             IpAddr::V6(_) => Err(SourceError),
         }
     }
@@ -76,7 +77,7 @@ impl ApplicationAddresses {
         let from = |source| move |address: &SocketAddr| Target { address: *address, source, is_external: true };
         if source == Ipv4Addr::LOCALHOST {
             let loopback = [loopback_v4, loopback_v6].map(|address| Target::internal(address, None));
-            return Self(loopback.into_iter().chain(v4.iter().chain(&v6).map(from(None))).collect());
+            return Self(loopback.into_iter().chain(v4.iter().chain(&v6).map(from(None))).collect(), None);
         }
         let own = v4.first().map_or(MESH_SOURCE.into(), SocketAddr::ip);
         let source = Some(if source.is_unspecified() { own } else { source.into() });
@@ -87,7 +88,7 @@ impl ApplicationAddresses {
         // IPv6 has no second loopback address, and a link-local source cannot reach ::1.
         let global = v6.iter().find(|it| matches!(it, SocketAddr::V6(it) if !it.ip().is_unicast_link_local()));
         targets.extend(global.map(|global| Target::internal(loopback_v6, Some(global.ip()))));
-        Self(targets.into())
+        Self(targets.into(), None)
     }
 
     /// Whether a connection can reach a socket that is bound to `address`.
@@ -96,9 +97,19 @@ impl ApplicationAddresses {
         address.is_unspecified() || self.0.iter().any(|target| target.address.ip() == address)
     }
 
-    /// The first address, with `port`, for logs.
-    pub(crate) fn first(&self, port: u16) -> SocketAddr {
-        SocketAddr::new(self.0[0].address.ip(), port)
+    /// Sends the connections for `port` to the Unix socket at `path`, if there is one.
+    pub(crate) fn with_socket(self, port: u16, path: Option<&Path>) -> Self {
+        Self(self.0, path.map(|path| Arc::new((port, path.into()))))
+    }
+
+    pub(super) fn socket(&self, port: u16) -> Option<&Path> {
+        self.1.as_deref().filter(|(replaced, _)| *replaced == port).map(|(_, path)| &**path)
+    }
+
+    /// The socket's path, or the first address with `port`, for logs.
+    pub(crate) fn first(&self, port: u16) -> String {
+        let address = || SocketAddr::new(self.0[0].address.ip(), port).to_string();
+        self.socket(port).map_or_else(address, |path| path.display().to_string())
     }
 
     /// Connects to `port` at the first address that accepts, within `limit`.
@@ -106,6 +117,9 @@ impl ApplicationAddresses {
     /// # Errors
     /// The first address's error, if none accepts.
     pub async fn dial(&self, port: u16, reach: Reach, limit: Duration) -> io::Result<TcpStream> {
+        if let Some(path) = self.socket(port) {
+            return Box::pin(unix::dial(path, limit)).await;
+        }
         let attempts = async {
             let mut first_error = None;
             for target in self.0.iter().filter(|target| reach == Reach::All || target.is_external) {

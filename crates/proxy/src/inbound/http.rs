@@ -1,6 +1,5 @@
 //! Inbound requests: normalize, authorize, and send to the application.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -149,8 +148,8 @@ impl Application {
     }
 
     /// Envoy's cluster name and the address, for access logs.
-    pub(crate) fn names(address: SocketAddr) -> (Arc<str>, Arc<str>) {
-        ("local_app".into(), address.to_string().into())
+    pub(crate) fn names(address: String) -> (Arc<str>, Arc<str>) {
+        ("local_app".into(), address.into())
     }
 
     /// Sends an admitted request to the application.

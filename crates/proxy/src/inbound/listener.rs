@@ -436,7 +436,8 @@ impl Inbound {
             Some(number) if exposed::has_port(rules, number) => Port::Refused(number),
             Some(number) => self.ports.classify(number).await,
         };
-        if matches!(port, Port::Main | Port::Named(_)) && self.ports.is_closed(self.number(port)) {
+        let is_tcp = self.application.socket(self.number(port)).is_none();
+        if is_tcp && matches!(port, Port::Main | Port::Named(_)) && self.ports.is_closed(self.number(port)) {
             let error = io::Error::new(io::ErrorKind::ConnectionRefused, "the application does not listen on the port");
             self.report_unreachable(self.call(caller, None, port), &error);
             return Ok(None);
@@ -455,7 +456,7 @@ impl Inbound {
     async fn refusing_requests(&self) {
         tokio::select! {
             () = self.drain.reached(Phase::Refusing) => {}
-            () = self.ports.closed(self.main_port) => {}
+            () = self.ports.closed(self.main_port), if self.application.socket(self.main_port).is_none() => {}
         }
     }
 

@@ -17,7 +17,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Unanswered probes before the connection is dropped. A dead peer is detected within two minutes.
 const KEEPALIVE_TRIES: u32 = 4;
 /// Listen backlog; the default of `net.core.somaxconn`, which caps it.
-const BACKLOG: u32 = 4096;
+pub(super) const BACKLOG: u32 = 4096;
 
 /// Enables `TCP_NODELAY`, and keepalive in place of an idle timeout.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {

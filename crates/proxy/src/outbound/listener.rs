@@ -1,14 +1,17 @@
 //! The listener of one upstream, which the application dials.
 
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use lictor_runtime::AcceptFailures;
 use lictor_runtime::transport::Boxed;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::connection::OutboundConnection;
 use super::dialer::Dialer;
 use super::upstream::Upstream;
+use crate::io::unix::SocketFile;
 use crate::telemetry::span::spawn_connection;
 
 /// The outbound side to one upstream.
@@ -25,15 +28,20 @@ impl Outbound {
 
     /// Accepts connections from the application until cancelled.
     pub fn serve(self, listener: TcpListener) -> Boxed<'static, ()> {
-        Box::pin(self.accept(listener))
+        Box::pin(async move { self.accept(|| listener.accept()).await })
     }
 
-    async fn accept(self, listener: TcpListener) {
+    /// As [`Outbound::serve`], on a Unix socket. Its callers have no address, and count as loopback.
+    pub(crate) async fn serve_socket(self, socket: SocketFile) {
+        self.accept(|| async { Ok((socket.accept().await?, (Ipv4Addr::LOCALHOST, 0).into())) }).await;
+    }
+
+    async fn accept<F: Future<Output = io::Result<(TcpStream, SocketAddr)>>>(self, next: impl Fn() -> F) {
         let Self { upstream, dialer } = self;
         dialer.counters.observe(&upstream);
         let mut failures = AcceptFailures::new(format!("a connection to {}", upstream.service()));
         loop {
-            match listener.accept().await {
+            match next().await {
                 Ok((stream, caller)) => {
                     let Some(permit) = dialer.admit(&stream, upstream.service()) else { continue };
                     let outbound = OutboundConnection::explicit(Arc::clone(&upstream), dialer.clone());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use lictor_client::{Client, encode_path};
 use lictor_identity::Credentials;
-use lictor_proxy::{Proxy, ProxyDeps, ProxyGroup, ProxySettings, StartError, TcpPlans, Workers};
+use lictor_proxy::{Proxy, ProxyDeps, ProxyGroup, ProxySettings, StartError, TcpPlans, UnixSockets, Workers};
 use lictor_runtime::SystemRng;
 use lictor_types::NodeService;
 use serde_json::Value;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::plans::AgentPlans;
-use super::{AgentApi, POLL_INTERVAL, RETRY, STOP_LIMIT, WAIT, of_registration};
+use super::{AgentApi, POLL_INTERVAL, RETRY, STOP_LIMIT, WAIT, of_registration, sockets};
 
 /// One proxy for the inbound listener and one per upstream, so that changing one does not disturb the others'
 /// connections.
@@ -25,7 +25,7 @@ pub(super) struct ProxyListeners {
     registration: watch::Sender<Option<NodeService>>,
     credentials: Credentials,
     deps: ProxyDeps,
-    parts: Vec<(ProxySettings, Proxy)>,
+    parts: Vec<((ProxySettings, UnixSockets), Proxy)>,
 }
 
 impl ProxyListeners {
@@ -51,7 +51,9 @@ impl ProxyListeners {
     /// # Errors
     /// Returns the first listener's failure to start. The others are still started.
     pub(super) async fn change(&mut self, settings: &ProxySettings) -> Result<(), StartError> {
-        let desired = parts(settings);
+        // `of_registration` has rejected a registration with invalid sockets.
+        let sockets = self.registration.borrow().as_ref().and_then(|it| sockets::of(&it.proxy).ok());
+        let desired = parts(settings, &sockets.unwrap_or_default());
         while let Some(at) = self.parts.iter().position(|(part, _)| !desired.contains(part)) {
             self.parts.remove(at).1.stop(STOP_LIMIT).await;
         }
@@ -60,7 +62,11 @@ impl ProxyListeners {
             if self.parts.iter().any(|(carried, _)| *carried == part) {
                 continue;
             }
-            match self.group.start(part.clone(), self.credentials.clone(), self.deps.clone()).await {
+            match self
+                .group
+                .start_with_sockets(part.0.clone(), part.1.clone(), self.credentials.clone(), self.deps.clone())
+                .await
+            {
                 Ok(proxy) => self.parts.push((part, proxy)),
                 Err(error) => outcome = outcome.and(Err(error)),
             }
@@ -108,10 +114,16 @@ impl ProxyListeners {
 }
 
 /// Orders upstreams before the inbound listener, because the service may need them to respond.
-fn parts(settings: &ProxySettings) -> Vec<ProxySettings> {
+fn parts(settings: &ProxySettings, sockets: &UnixSockets) -> Vec<(ProxySettings, UnixSockets)> {
     let part = |inbound, upstreams| ProxySettings { service: settings.service.clone(), inbound, upstreams };
-    let upstreams = settings.upstreams.iter().map(|upstream| part(None, vec![upstream.clone()]));
-    upstreams.chain(settings.inbound.map(|inbound| part(Some(inbound), Vec::new()))).collect()
+    let upstreams = settings.upstreams.iter().enumerate().map(|(index, upstream)| {
+        let mut own = UnixSockets::default();
+        own.upstreams.extend(sockets.upstreams.get(&index).map(|socket| (0, socket.clone())));
+        (part(None, vec![upstream.clone()]), own)
+    });
+    let mut own = sockets.clone();
+    own.upstreams.clear();
+    upstreams.chain(settings.inbound.map(|inbound| (part(Some(inbound), Vec::new()), own))).collect()
 }
 
 /// Fetches the registration and its hash, blocking until the hash differs from `seen` or the wait time elapses.

@@ -99,7 +99,9 @@ impl PlanSource for AgentPlans {
             // The registration has what a listener's settings lack: the upstream's type, config and mesh gateway mode.
             let declared = |registered: Option<&NodeService>| {
                 let is_it = |it: &&Upstream| {
-                    it.local_bind_port == upstream.local_bind_port && it.destination_name == upstream.destination_name
+                    it.local_bind_port == upstream.local_bind_port
+                        && it.destination_name == upstream.destination_name
+                        && it.local_bind_socket_path == upstream.local_bind_socket_path
                 };
                 registered.and_then(|proxy| proxy.proxy.upstreams.iter().find(is_it)).unwrap_or(&upstream).clone()
             };

@@ -13,7 +13,6 @@ pub(super) fn warn(proxy: &ConnectProxy) {
 
 fn settings(proxy: &ConnectProxy) -> Vec<String> {
     let fields = [
-        ("LocalServiceSocketPath", proxy.local_service_socket_path.as_ref().is_some_and(|it| !it.is_empty())),
         ("Expose.Checks", Settings::of(&proxy.expose).truth("checks")),
         ("Mode=transparent", proxy.mode == "transparent"),
         ("EnvoyExtensions", proxy.envoy_extensions.as_ref().is_some_and(|it| !it.0.is_empty())),
@@ -59,7 +58,7 @@ mod tests {
         });
         assert_eq!(
             named(ignored),
-            "LocalServiceSocketPath Expose.Checks Mode=transparent Config.envoy_tracing_json \
+            "Expose.Checks Mode=transparent Config.envoy_tracing_json \
              Upstreams[db].Config.balance_outbound_connections"
         );
     }
