@@ -2,6 +2,7 @@
 
 mod datacenters;
 mod dev;
+mod sockets;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

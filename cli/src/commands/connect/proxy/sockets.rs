@@ -40,3 +40,17 @@ fn mode(text: &str) -> Result<u32, Failure> {
         Failure::new(format!("invalid LocalBindSocketMode {text:?}: expected an octal mode such as 0660"))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_mode_and_abstract_socket_are_rejected() {
+        assert_eq!(mode("0660").unwrap(), 0o660);
+        for text in ["rw", "0668", "1777"] {
+            assert!(mode(text).unwrap_err().to_string().contains("expected an octal mode"), "{text}");
+        }
+        assert!(path("@db").unwrap_err().to_string().contains("abstract socket"));
+    }
+}
