@@ -1,4 +1,4 @@
-//! The HTTP engine: HTTP/1.1, HTTP/2 and gRPC on hyper's connection builders.
+//! The HTTP engine: HTTP/1.1 on a codec of its own, HTTP/2 and gRPC on hyper and h2.
 //!
 //! ```text
 //! outbound   detect ─> server ─> message ─> route ─> split ─> retry ─> balance ─> pool ═══ mTLS ═══╗
@@ -16,6 +16,7 @@
 pub(crate) mod detect;
 pub(crate) mod exchange;
 pub(crate) mod failure;
+mod http1;
 pub(crate) mod matcher;
 pub(crate) mod message;
 pub(crate) mod pool;

@@ -3,12 +3,12 @@
 use std::future::pending;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::HeaderMap;
 use hyper::http::request::Parts;
+use hyper::http::response;
+use hyper::{HeaderMap, Version};
 use lictor_identity::SpiffeId;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng};
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::failure::Failure;
+use super::message;
 use super::pool::PrivatePools;
 use super::server::Tunnel;
 use crate::io::stream::Stream;
@@ -37,13 +38,11 @@ pub(crate) struct Client {
     pub(super) activity: Activity,
 }
 
-/// What the server loop needs to know about a connection that hyper owns.
+/// What an exchange hands to the server of its HTTP/1 connection, besides the response.
 #[derive(Default)]
 pub(super) struct Activity {
-    /// Requests so far.
-    pub(crate) begun: AtomicUsize,
-    /// Exchanges that have ended.
-    pub(super) ended: AtomicUsize,
+    /// Interim responses that are still to be sent.
+    pub(super) interim: Mutex<Vec<response::Parts>>,
     /// Set when an upgrade has succeeded.
     pub(super) tunnel: Mutex<Option<Box<Tunnel>>>,
 }
@@ -186,7 +185,6 @@ impl Interrupt {
 
 impl Exchange {
     pub(crate) fn begin(head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Self> {
-        client.activity.begun.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { head, client, policy, began: Instant::now(), outcome: Mutex::default() })
     }
 
@@ -212,6 +210,16 @@ impl Exchange {
         outcome.sent += sent as u64;
         if self.policy.timeouts.idle.is_some() {
             outcome.last_active = Some(Instant::now());
+        }
+    }
+
+    /// Passes an interim response on to an HTTP/1.1 client. Its server polls this exchange, so it needs no wake-up.
+    pub(super) fn inform(&self, mut head: response::Parts) {
+        const QUEUED_MAX: usize = 8;
+        let mut queued = self.client.activity.interim.lock();
+        if self.head.version == Version::HTTP_11 && queued.len() < QUEUED_MAX {
+            message::remove_hop_by_hop(&mut head.headers);
+            queued.push(head);
         }
     }
 
@@ -302,6 +310,5 @@ impl Drop for Exchange {
         if let Some(log) = &self.policy.log {
             self.record(|record| log.write(record));
         }
-        self.client.activity.ended.fetch_add(1, Ordering::Release);
     }
 }

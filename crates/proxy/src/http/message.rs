@@ -1,6 +1,8 @@
 //! Converts message heads between the wire and one form that all HTTP versions share: the path in the URI, the
 //! authority in `Host`, and no hop-by-hop headers.
 
+use std::borrow::Cow;
+
 use hyper::header::{
     CONNECTION, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
 };
@@ -157,9 +159,10 @@ fn move_authority(head: &mut Parts, client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prepares a request in the shared form for the next hop. `is_streamed` says that its body has no known length.
-pub(crate) fn for_hop(head: &mut Parts, hop: Hop, is_streamed: bool) -> Result<(), Failure> {
+/// Prepares a request in the shared form for the next hop. HTTP/1.1 usually needs no copy of it.
+pub(crate) fn for_hop(head: &mut Cow<'_, Parts>, hop: Hop) -> Result<(), Failure> {
     if hop == Hop::Http2 {
+        let head = head.to_mut();
         let host = head.headers.remove(HOST).ok_or(INVALID_HOST)?;
         let mut uri = std::mem::take(&mut head.uri).into_parts();
         uri.scheme = Some(Scheme::HTTP);
@@ -172,21 +175,17 @@ pub(crate) fn for_hop(head: &mut Parts, hop: Hop, is_streamed: bool) -> Result<(
         // HTTP/2 may split cookies into several lines; HTTP/1.1 allows one (RFC 9113, section 8.2.3).
         let lines: Vec<&[u8]> = head.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
         if let Ok(joined) = HeaderValue::try_from(lines.join(&b"; "[..])) {
-            head.headers.insert(COOKIE, joined);
+            head.to_mut().headers.insert(COOKIE, joined);
         }
     }
-    if is_streamed {
-        // Without it, hyper would drop the body of a GET.
-        head.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-    } else {
-        head.headers.remove(TRANSFER_ENCODING);
-    }
-    head.version = Version::HTTP_11;
     Ok(())
 }
 
 /// Removes the hop-by-hop headers and those that `Connection` names, except `Host`, which the next hop needs.
 pub(super) fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    if !headers.keys().any(is_hop_by_hop) {
+        return;
+    }
     let named = tokens(headers, &CONNECTION).filter_map(|name| name.parse::<HeaderName>().ok());
     let named = named.filter(|name| name != HOST);
     let names: Vec<HeaderName> = headers.keys().filter(|name| is_hop_by_hop(name)).cloned().chain(named).collect();
@@ -301,10 +300,10 @@ mod tests {
     fn http2_cookies_become_one_line_and_host_becomes_the_authority() {
         let mut request = head("GET /a\nhost: x:1\ncookie: a=1\ncookie: b=2");
         request.version = Version::HTTP_2;
-        let mut lowered = request.clone();
-        for_hop(&mut lowered, Hop::Http1, false).unwrap();
+        let (mut lowered, mut request) = (Cow::Borrowed(&request), Cow::Borrowed(&request));
+        for_hop(&mut lowered, Hop::Http1).unwrap();
         assert_eq!(lowered.headers[COOKIE], "a=1; b=2");
-        for_hop(&mut request, Hop::Http2, false).unwrap();
+        for_hop(&mut request, Hop::Http2).unwrap();
         assert_eq!((request.uri.to_string().as_str(), request.headers.get(HOST)), ("http://x:1/a", None));
     }
 }

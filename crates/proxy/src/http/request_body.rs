@@ -8,21 +8,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::EXPECT;
-use hyper::{HeaderMap, Request, StatusCode, Version};
-use lictor_runtime::transport::Boxed;
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::{HeaderMap, Version};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::exchange::{Exchange, Interrupt};
 use super::failure::Failure;
 use super::message::{CLIENT_CERT, Hop};
 use super::response::BodyError;
+use super::server::Incoming;
 use crate::io::holders::Holder;
 
 /// The most bytes that all requests of the process retain for retries.
@@ -31,8 +28,6 @@ const RETAINED_MAX: usize = 16 * 1024 * 1024;
 const RESEND_HTTP2_MAX: usize = 512 * 1024;
 /// The same for an idempotent request in HTTP/1.1, whose connection the server may be closing.
 const RESEND_HTTP1_MAX: usize = 64 * 1024;
-/// How long a body waits for `100 Continue`, which not every server sends. curl waits as long.
-const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of replayed frames.
 const REPLAY_FRAME: usize = 16 * 1024;
 
@@ -49,8 +44,6 @@ pub(crate) struct RequestBody<B = Incoming> {
     position: usize,
     passes_trailers: bool,
     is_done: bool,
-    /// Completes when the server wants the body.
-    go_ahead: Option<Boxed<'static, ()>>,
 }
 
 struct Source<B> {
@@ -98,11 +91,6 @@ impl<B: Body> Replay<B> {
         }))))
     }
 
-    /// Whether the body has no known length.
-    pub(crate) fn is_streamed(&self) -> bool {
-        self.0.as_ref().is_some_and(|source| source.lock().length.is_none())
-    }
-
     /// Ends the current attempt's reading, so that the body stays replayable. Returns false, and changes nothing, if it
     /// no longer is.
     pub(crate) fn rewind(&self) -> bool {
@@ -117,29 +105,7 @@ impl<B: Body> Replay<B> {
     pub(crate) fn attempt(&self, hop: Hop) -> RequestBody<B> {
         let attempt = self.0.as_ref().map_or(0, |source| source.lock().attempt);
         let (source, is_done) = (self.0.clone(), self.0.is_none());
-        RequestBody { source, attempt, position: 0, passes_trailers: hop == Hop::Http2, is_done, go_ahead: None }
-    }
-}
-
-impl RequestBody {
-    /// Leaves `Expect: 100-continue` to the server of an HTTP/1.1 `request`. hyper sends the client its 100 when the
-    /// body is first read, so the body waits for the server's.
-    pub(super) fn await_continue(request: &mut Request<Self>) {
-        let expects = |it: &hyper::header::HeaderValue| it.as_bytes().eq_ignore_ascii_case(b"100-continue");
-        if request.body().is_done || !request.headers().get(EXPECT).is_some_and(expects) {
-            return;
-        }
-        let continued = Arc::new(Notify::new());
-        let signal = Arc::clone(&continued);
-        hyper::ext::on_informational(request, move |response| {
-            if response.status() == StatusCode::CONTINUE {
-                signal.notify_one();
-            }
-        });
-        request.body_mut().go_ahead = Some(Box::pin(async move {
-            // Without an answer the body is sent anyway (RFC 9110, section 10.1.1).
-            let _ = timeout(CONTINUE_TIMEOUT, continued.notified()).await;
-        }));
+        RequestBody { source, attempt, position: 0, passes_trailers: hop == Hop::Http2, is_done }
     }
 }
 
@@ -211,7 +177,7 @@ impl<B> Drop for Source<B> {
     }
 }
 
-impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Source<B> {
+impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Source<B> {
     /// The client's next frame. hyper reports an HTTP/2 reset with `NO_ERROR` as the end, even in mid-body.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(Some(Err(Failure::Overloaded.into()))) };
@@ -219,7 +185,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Source<B> {
             Poll::Ready(None) if self.exchange.head.version == Version::HTTP_2 && !incoming.is_end_stream() => {
                 Poll::Ready(Some(Err(Failure::Reset.into())))
             }
-            Poll::Ready(frame) => Poll::Ready(frame.map(|frame| frame.map_err(BodyError::Peer))),
+            Poll::Ready(frame) => Poll::Ready(frame),
             Poll::Pending => {
                 self.holder.iter().for_each(Holder::caught_up);
                 Poll::Pending
@@ -228,7 +194,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Source<B> {
     }
 }
 
-impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static> Body for RequestBody<B> {
+impl<B: Body<Data = Bytes, Error = BodyError> + Unpin + Send + 'static> Body for RequestBody<B> {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -240,10 +206,6 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static> Body 
         let mut source = shared.lock();
         if let Poll::Ready(failure) = source.poll_interrupted(this.attempt, cx) {
             return Poll::Ready(Some(Err(failure.into())));
-        }
-        if let Some(go_ahead) = &mut this.go_ahead {
-            ready!(go_ahead.as_mut().poll(cx));
-            this.go_ahead = None;
         }
         if let Some(rest) = source.retained.as_ref().and_then(|it| it.get(this.position..)).filter(|it| !it.is_empty())
         {
@@ -260,7 +222,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin + Send + 'static> Body 
                     source.retain(&data);
                     source.exchange.moved(data.len(), 0);
                     this.position += data.len();
-                    // hyper stops polling a body of known length after its last byte.
+                    // A body of known length may not be polled after its last byte.
                     this.is_done = source.incoming.as_ref().is_some_and(Body::is_end_stream);
                     if this.is_done || source.length == Some(this.position as u64) && !this.passes_trailers {
                         source.end();
@@ -315,9 +277,9 @@ mod tests {
 
     impl Body for Scripted {
         type Data = Bytes;
-        type Error = hyper::Error;
+        type Error = BodyError;
 
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
             match self.0.pop_front() {
                 Some(None) => Poll::Pending,
                 frame => Poll::Ready(frame.flatten().map(Ok)),

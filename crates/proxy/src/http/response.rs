@@ -22,6 +22,8 @@ use crate::io::holders::Holder;
 pub(crate) enum BodyError {
     #[error("the peer's body broke off")]
     Peer(#[source] hyper::Error),
+    #[error("the HTTP/1 body broke off or is malformed")]
+    Http1(#[source] std::io::Error),
     #[error("the peer reset the stream")]
     Reset(#[source] h2::Error),
     #[error("the proxy ended the request")]
@@ -117,6 +119,7 @@ pub(crate) async fn proxied(
         let Some(offered) = exchange.head.headers.get(UPGRADE).cloned() else {
             return local_reply(exchange, Failure::BadResponse("it is a 101, but the request offered no upgrade"));
         };
+        drop(incoming);
         let Some(server) = Box::pin(connection.upgraded()).await else { return local_reply(exchange, Failure::Reset) };
         message::mark_upgrade(&mut head.headers, protocol.unwrap_or(offered));
         let tunnel = Tunnel { server, exchange: Arc::clone(&exchange), _held: held };
@@ -141,12 +144,11 @@ pub(crate) async fn proxied(
 }
 
 /// Drops the response of an attempt that is retried. Its connection is reused if the body has already arrived.
-pub(crate) fn discard(response: Response<UpstreamBody>, mut connection: Connection) {
+pub(crate) fn discard(response: Response<UpstreamBody>, connection: Connection) {
     /// An error page has few frames.
     const FRAMES_MAX: usize = 8;
     let (mut body, cx) = (response.into_body(), &mut Context::from_waker(Waker::noop()));
     for _ in 0..FRAMES_MAX {
-        connection.drive(cx);
         if matches!(Pin::new(&mut body).poll_frame(cx), Poll::Ready(None)) {
             return connection.release();
         }
@@ -183,13 +185,9 @@ impl Proxied {
         if let Poll::Ready(failure) = self.interrupt.poll(cx) {
             return Poll::Ready(Err(failure.into()));
         }
-        let mut polled = Pin::new(&mut self.incoming).poll_frame(cx);
-        if polled.is_pending() && matches!(self.incoming, UpstreamBody::Http1(_)) {
-            self.connection.drive(cx);
-            polled = Pin::new(&mut self.incoming).poll_frame(cx);
-        }
-        let frame = ready!(polled).transpose()?;
-        // hyper stops polling a body of known length after its last byte.
+        self.connection.send_body(cx)?;
+        let frame = ready!(Pin::new(&mut self.incoming).poll_frame(cx)).transpose()?;
+        // An HTTP/1 client gets no trailers behind a body of known length.
         let is_last = frame.as_ref().is_none_or(Frame::is_trailers)
             || self.incoming.is_end_stream()
             || is_http1_client && self.incoming.size_hint().exact() == Some(0);
@@ -214,7 +212,7 @@ impl ResponseBody {
         self.exchange.outcome().is_complete = true;
     }
 
-    /// Tells the memory guard that more of the body may wait for the client. hyper does not poll a stalled body, so the
+    /// Tells the memory guard that more of the body may wait for the client. A stalled body is not polled, so the
     /// guard itself must be able to drop it.
     fn fall_behind(&mut self) {
         if matches!(self.content, Content::Proxied(_)) {
@@ -281,9 +279,6 @@ impl Body for ResponseBody {
         this.exchange.moved(0, frame.data_ref().map_or(0, Bytes::len));
         if let Some(trailers) = frame.trailers_ref() {
             this.exchange.outcome().grpc_status = message::grpc_status(trailers);
-            if is_http1_client {
-                return Poll::Ready(None);
-            }
         }
         Poll::Ready(Some(Ok(frame)))
     }

@@ -1,36 +1,31 @@
 //! Serves the requests of one accepted connection, in HTTP/1.1 or HTTP/2.
-//!
-//! An idle HTTP/1.1 connection leaves hyper and its buffers, and re-enters when bytes arrive. One coarse timer per
-//! connection detects that, and request heads that arrive too slowly.
 
 mod downstream;
-mod framing;
-mod heads;
+mod http1;
+mod incoming;
 mod protocol_errors;
 mod pseudo_headers;
+mod reply;
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Fuse, FusedFuture};
-use hyper::body::Incoming;
+use futures_util::future::Fuse;
 use hyper::http::request::Parts;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{sleep, timeout};
 
 use super::exchange::{Client, Exchange};
 use super::failure::Failure;
+use super::http1::TOO_LARGE;
 use super::message::Refused;
 use super::response::{Held, ResponseBody};
 use crate::io::copy::{self, End, Traffic};
@@ -38,8 +33,8 @@ use crate::io::socket;
 use crate::io::stream::Stream;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::span::StreamExecutor;
-use downstream::{Downstream, Filter, Lent};
-use heads::Heads;
+use downstream::{Downstream, Lent};
+pub(crate) use incoming::Incoming;
 use protocol_errors::ProtocolErrors;
 use pseudo_headers::PseudoHeaders;
 
@@ -60,8 +55,6 @@ const HEADER_LIST_MAX: usize = 256 * 1024;
 const PENDING_RESETS_MAX: usize = 16 * STREAMS_MAX as usize;
 /// The most bytes that are queued for sending, per HTTP/2 stream.
 pub(super) const SEND_BUFFER: usize = 64 * 1024;
-/// An HTTP/1.1 connection leaves hyper after one full interval without a request.
-const TICK: Duration = Duration::from_secs(1);
 /// Timeout for a request head, from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -71,7 +64,7 @@ pub(crate) type Responding = Boxed<'static, Result<Response<ResponseBody>, h2::E
 
 /// Responds to the requests of one connection.
 pub(crate) trait Handler: Send + Sync {
-    /// Responds to one request. Must begin an `Exchange` before it first waits, so that the connection counts as busy.
+    /// Responds to one request.
     fn handle(self: Arc<Self>, head: Parts, body: Incoming, client: Arc<Client>) -> Responding;
 }
 
@@ -101,116 +94,32 @@ impl Server {
     pub(crate) async fn serve(self, stream: Stream, closing: Boxed<'_, ()>) {
         socket::reset_on_drop(stream.socket());
         let mut closing = closing.fuse();
-        let mut io = Downstream::new(stream, Filter::Http1(Heads::new(self.head_max)), Arc::clone(&self.counters));
-        // The deadline of an incomplete head, and the number of requests before it.
-        let mut head: Option<(Instant, usize)> = None;
-        let mut needs_bytes = io.stream.peeked().is_empty();
-        loop {
-            let begun = self.client.activity.begun.load(Ordering::Relaxed);
-            let is_started = !io.stream.peeked().is_empty();
-            head = head.filter(|(_, before)| is_started && *before == begun);
-            if is_started {
-                head.get_or_insert_with(|| (Instant::now() + HEAD_TIMEOUT, begun));
-            }
-            let deadline = head.map_or_else(Instant::now, |(at, _)| at);
-            if needs_bytes {
-                tokio::select! {
-                    biased;
-                    () = sleep_until(deadline), if head.is_some() => {
-                        if let Filter::Http1(heads) = &mut io.filter {
-                            heads.time_out();
-                        }
-                        Box::pin(self.http1(io, &mut closing)).await;
-                        return;
-                    }
-                    more = io.stream.peek_more() => if !more.unwrap_or(false) { break },
-                    () = &mut closing => break,
-                }
-            }
-            needs_bytes = true;
-            if begun == 0 && io.stream.peeked().starts_with(HTTP2_PREFACE) {
-                return Box::pin(self.http2(io, &mut closing)).await;
-            }
-            if begun > 0 || !HTTP2_PREFACE.starts_with(io.stream.peeked()) {
-                let Some(idle) = Box::pin(self.http1(io, &mut closing)).await else { return };
-                io = idle;
-            }
-        }
-        io.close().await;
-    }
-
-    /// Serves requests. Returns the connection when it is idle, or `None` when it has ended.
-    async fn http1(&self, io: Downstream, closing: &mut Closing<'_>) -> Option<Downstream> {
-        let (activity, io) = (&self.client.activity, Mutex::new(io));
-        let is_busy = || activity.ended.load(Ordering::Acquire) != activity.begun.load(Ordering::Relaxed);
-        let mut builder = http1::Builder::new();
-        builder.header_read_timeout(None).auto_date_header(false).preserve_header_case(true).writev(true);
-        builder.max_header_size(self.head_max).max_buf_size(self.head_max.max(crate::io::buffer::LARGE));
-        let service = service_fn(|mut request: Request<Incoming>| {
-            io.lock().begin_request(request.extensions_mut());
-            self.handle(request)
-        });
-        let mut connection = builder.half_close(true).serve_connection(TokioIo::new(Lent(&io)), service);
-        let mut tick = pin!(sleep(TICK));
-        // The number of requests at the last tick, if all had ended.
-        let mut quiet = None;
-        let mut is_idle = false;
-        let ended = loop {
-            tokio::select! {
-                biased;
-                ended = &mut connection => break ended,
-                () = poll_fn(|cx| if is_busy() { io.lock().poll_gone(cx) } else { Poll::Pending }) => return None,
-                () = &mut *closing => std::pin::Pin::new(&mut connection).graceful_shutdown(),
-                () = &mut tick => {
-                    if is_busy() && io.lock().has_given_up() {
-                        return None;
-                    }
-                    let is_quiet = !is_busy() && !io.lock().is_blocked;
-                    let before = std::mem::replace(&mut quiet, is_quiet.then(|| activity.begun.load(Ordering::Relaxed)));
-                    is_idle = is_quiet && before == quiet && !closing.is_terminated();
-                    if is_idle {
-                        break Ok(());
-                    }
-                    tick.as_mut().reset(Instant::now() + TICK);
-                }
-            }
+        let mut io = Downstream::new(stream, Arc::clone(&self.counters));
+        let is_http2 = tokio::select! {
+            biased;
+            is_http2 = has_preface(&mut io.stream) => is_http2,
+            () = &mut closing => return Box::pin(Lent(&io.into()).close()).await,
         };
-        let tunnel = activity.tunnel.lock().take();
-        if let Err(error) = &ended {
-            tracing::debug!(client = %self.client.remote, %error, "HTTP connection failed");
-        } else if !is_idle && tunnel.is_none() {
-            // After an upgrade request that was not granted, hyper finishes without its final flush and shutdown.
-            let _ = (&mut connection).await;
-        }
-        let unused = connection.into_parts().read_buf;
-        let mut io = io.into_inner();
-        io.stream.unread(&unused);
-        drop(unused);
-        match tunnel {
-            _ if is_idle => return Some(io),
-            Some(tunnel) if ended.is_ok() => Box::pin(tunnel.run(io)).await,
-            _ if io.is_shut => io.close().await,
-            _ => {}
-        }
-        None
+        if is_http2 { Box::pin(self.http2(io, &mut closing)).await } else { self.http1(io, &mut closing).await }
     }
 
     async fn http2(&self, mut io: Downstream, closing: &mut Closing<'_>) {
         // HTTP/2 marks the end of each message itself, so a truncated one cannot look complete.
         socket::end_on_drop(io.stream.socket());
-        io.set_filter(Filter::Http2(PseudoHeaders::new(), ProtocolErrors::default()));
+        io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
         let mut builder = http2::Builder::new(StreamExecutor(self.tasks.clone()));
         builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
         builder.max_concurrent_streams(STREAMS_MAX).max_send_buf_size(SEND_BUFFER).auto_date_header(false);
         builder.max_header_list_size(self.head_max.max(HEADER_LIST_MAX) as u32);
         // h2 counts its own resets for a connection's lifetime, and frames in flight after a cancellation cause them.
         builder.max_pending_accept_reset_streams(PENDING_RESETS_MAX).max_local_error_reset_streams(None);
-        let service = service_fn(|mut request: Request<Incoming>| {
+        let service = service_fn(|mut request: Request<hyper::body::Incoming>| {
             let headers: usize = request.headers().iter().map(|(name, it)| name.as_str().len() + it.len()).sum();
             if headers + request.uri().path_and_query().map_or(0, |it| it.as_str().len()) > self.head_max {
-                request.extensions_mut().insert(Refused(heads::TOO_LARGE));
+                request.extensions_mut().insert(Refused(TOO_LARGE));
             }
-            self.handle(request)
+            let (head, body) = request.into_parts();
+            Arc::clone(&self.handler).handle(head, Incoming::Http2(body), Arc::clone(&self.client))
         });
         let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
         let ended = loop {
@@ -224,11 +133,16 @@ impl Server {
             tracing::debug!(client = %self.client.remote, %error, "HTTP/2 connection failed");
         }
     }
+}
 
-    fn handle(&self, request: Request<Incoming>) -> Responding {
-        let (head, body) = request.into_parts();
-        Arc::clone(&self.handler).handle(head, body, Arc::clone(&self.client))
+/// Whether a connection starts with HTTP/2's preface. One that ends or stalls before it does is left to HTTP/1.
+async fn has_preface(stream: &mut Stream) -> bool {
+    if stream.peeked().is_empty() && !stream.peek_more().await.unwrap_or(false) {
+        return false;
     }
+    let is_undecided = |bytes: &[u8]| bytes.len() < HTTP2_PREFACE.len() && HTTP2_PREFACE.starts_with(bytes);
+    let deciding = async { while is_undecided(stream.peeked()) && stream.peek_more().await.unwrap_or(false) {} };
+    Box::pin(timeout(HEAD_TIMEOUT, deciding)).await.is_ok() && stream.peeked().starts_with(HTTP2_PREFACE)
 }
 
 impl Drop for Server {
@@ -241,8 +155,7 @@ impl Drop for Server {
 
 impl Tunnel {
     /// Copies bytes until both sides close, intentions deny the request, or its idle timeout expires.
-    async fn run(mut self, mut client: Downstream) {
-        client.set_filter(Filter::None);
+    async fn run(mut self, mut client: Lent<'_>) {
         let traffic = Traffic::default();
         let totals = || (traffic.forth.load(Ordering::Relaxed), traffic.back.load(Ordering::Relaxed));
         let exchange = &self.exchange;
@@ -263,7 +176,7 @@ impl Tunnel {
             });
         };
         match copy::copy(&mut client, &mut self.server, &traffic, cancelled).await {
-            End::Finished => socket::end_on_drop(client.stream.socket()),
+            End::Finished => socket::end_on_drop(client.0.lock().stream.socket()),
             End::Broken(_) | End::Cancelled => socket::reset_on_drop(self.server.socket()),
         }
         let mut outcome = exchange.outcome();

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use futures_util::future::pending;
 use hyper::Response;
-use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_proxy_config::{ExposedPath, Protocol};
@@ -24,7 +23,7 @@ use super::listener::Inbound;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::message::Refused;
-use crate::http::server::{HEAD_MAX, Handler, Responding, Server};
+use crate::http::server::{HEAD_MAX, Handler, Incoming, Responding, Server};
 use crate::http::{message, response};
 use crate::io::connections::Connections;
 use crate::io::memory;

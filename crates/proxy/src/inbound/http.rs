@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Version};
@@ -25,7 +24,7 @@ use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
 use crate::http::pool::{APPLICATION_IDLE, Connection, Pool};
 use crate::http::response::{self, ResponseBody};
-use crate::http::server::{Handler, Responding};
+use crate::http::server::{Handler, Incoming, Responding};
 use crate::http::target::Original;
 use crate::io::memory;
 use crate::telemetry::metrics::peers::Peer;
@@ -164,7 +163,7 @@ impl Application {
         let hop = Hop::of(protocol, &exchange.head);
         let client = Arc::clone(&exchange.client);
         let connect = |pool| Box::pin(self.connect(pool, &client, hop, connect_timeout)) as _;
-        self.pool.respond(exchange, body, hop, &self.tasks, &connect).await
+        self.pool.respond(exchange, body, hop, &connect).await
     }
 
     async fn connect(

@@ -90,6 +90,11 @@ impl Stream {
         &self.peeked
     }
 
+    /// The same, for a parser that takes what it has used.
+    pub(crate) fn peeked_mut(&mut self) -> &mut Bytes {
+        &mut self.peeked
+    }
+
     /// Waits for more bytes and appends them to [`Stream::peeked`]. Returns false at EOF. Cancel-safe.
     pub(crate) async fn peek_more(&mut self) -> io::Result<bool> {
         poll_fn(|cx| self.poll_peek_more(cx)).await
@@ -98,8 +103,11 @@ impl Stream {
     /// The polled form of [`Stream::peek_more`].
     pub(crate) fn poll_peek_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let buffer = ready!(Buffer::poll_read(cx, &mut self.transport))?;
-        self.peeked = [&self.peeked, buffer.bytes()].concat().into();
-        Poll::Ready(Ok(!buffer.bytes().is_empty()))
+        let count = buffer.bytes().len();
+        // Bytes that fill most of their buffer stay in it.
+        let is_bulk = self.peeked.is_empty() && count >= crate::io::buffer::LARGE / 2;
+        self.peeked = if is_bulk { Bytes::from_owner(buffer) } else { [&self.peeked, buffer.bytes()].concat().into() };
+        Poll::Ready(Ok(count > 0))
     }
 
     /// Puts back bytes that were read but not used.

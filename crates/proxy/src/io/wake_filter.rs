@@ -1,7 +1,7 @@
 //! Polls a future only after its own wake-ups, not after every wake-up of its task.
 //!
-//! A connection's task runs for every packet. It also waits for shutdown and for new intentions, and drives a pooled
-//! connection, and polling those for nothing costs a tenth of its instructions.
+//! A connection's task runs for every packet. It also waits for shutdown and for new intentions, and polling
+//! those for nothing is costly.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::task::AtomicWaker;
 
 /// Stands between one future and the task that polls it. The task may change.
-pub(crate) struct WakeFilter {
+struct WakeFilter {
     signal: Arc<Signal>,
     /// Raises `signal`.
     waker: Waker,
@@ -31,24 +31,19 @@ pub(crate) fn when_woken<F: Future + Unpin>(mut future: F) -> impl Future<Output
 
 impl WakeFilter {
     /// A filter that lets the first poll pass.
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         let signal = Arc::new(Signal { is_woken: AtomicBool::new(true), task: AtomicWaker::new() });
         Self { waker: Arc::clone(&signal).into(), signal }
     }
 
     /// Calls `poll` if its future was woken since the last call. The next wake-up goes to the task of `cx`.
-    pub(crate) fn poll<T>(&self, cx: &Context<'_>, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+    fn poll<T>(&self, cx: &Context<'_>, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
         // Registering first means that a wake-up either is seen here or reaches the task.
         self.signal.task.register(cx.waker());
         if !self.signal.is_woken.swap(false, Ordering::AcqRel) {
             return Poll::Pending;
         }
         poll(&mut Context::from_waker(&self.waker))
-    }
-
-    /// Wakes no task until the next [`WakeFilter::poll`], which still sees the wake-ups in between.
-    pub(crate) fn detach(&self) {
-        self.signal.task.take();
     }
 }
 
@@ -86,9 +81,5 @@ mod tests {
         waker.wake_by_ref();
         assert_eq!([was_woken(&first), was_woken(&second)], [false, true]);
         assert!(poll(&filter, &second).is_some() && poll(&filter, &second).is_none());
-        filter.detach();
-        waker.wake();
-        assert!(!was_woken(&second));
-        assert!(poll(&filter, &first).is_some());
     }
 }

@@ -1,13 +1,13 @@
 //! Outbound requests: route, split, pick an instance, send, and retry.
 
+use std::borrow::Cow;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Incoming;
+use hyper::Response;
 use hyper::header::SET_COOKIE;
 use hyper::http::request::Parts;
-use hyper::{Request, Response};
 use tokio::time::{Instant, sleep};
 
 use super::balance::{Backend, Endpoint, Load, Pick, Target};
@@ -24,7 +24,7 @@ use crate::http::message::{self, CLIENT_CERT, Hop};
 use crate::http::pool::{Connection, Delivery, Link, Pool, RESENDS_MAX, SendErrorKind, UpstreamBody};
 use crate::http::request_body::Replay;
 use crate::http::response::{self, ResponseBody};
-use crate::http::server::{Handler, Responding};
+use crate::http::server::{Handler, Incoming, Responding};
 use crate::io::memory;
 use crate::telemetry::FailureCause;
 
@@ -204,7 +204,7 @@ impl Forward<'_> {
         let backend = &*destination.backend;
         let pick = Pick { avoided: tried, hash: self.hash, ..outbound.pick(destination) };
         let (mut target, endpoint) = self.choose(backend, pick).ok_or(Failure::NoInstance)?;
-        let pooled = may_reuse.then(|| self.pool(&endpoint).take(hop, &outbound.dialer.tasks)).flatten();
+        let pooled = may_reuse.then(|| self.pool(&endpoint).take(hop)).flatten();
         let (mut connection, load) = match pooled {
             Some(connection) => (connection, endpoint.take()),
             None => match Box::pin(self.connect(destination, pick, endpoint, may_reuse)).await {
@@ -221,14 +221,16 @@ impl Forward<'_> {
         let endpoint = load.endpoint();
         exchange.count_for(outbound.peer(target));
         exchange.outcome().upstream = Some((Arc::clone(&target.name), Arc::clone(endpoint.shared_address())));
-        let mut head = exchange.head.clone();
-        self.route.rewrite(&mut head)?;
-        self.split.edit_request(&mut head.headers, exchange);
-        message::for_hop(&mut head, hop, self.body.is_streamed())?;
+        let mut head = Cow::Borrowed(&exchange.head);
+        if self.route.changes_requests(self.split) {
+            self.route.rewrite(head.to_mut())?;
+            self.split.edit_request(&mut head.to_mut().headers, exchange);
+        }
+        message::for_hop(&mut head, hop)?;
         let link = connection.link().clone();
         let sent = tokio::select! {
             biased;
-            sent = connection.send(Request::from_parts(head, self.body.attempt(hop))) => sent,
+            sent = connection.send(head, self.body.attempt(hop), exchange) => sent,
             can_move = self.lost(&link, endpoint, backend, pick) => {
                 outbound.observe_failure(target, endpoint, "reset");
                 tried.push(Arc::clone(endpoint));
@@ -326,7 +328,7 @@ impl Forward<'_> {
             .connect(&destination.backend, pick, Some(first), Some(hop.alpn()), &|endpoint, dial| {
                 let pool = self.pool(&endpoint);
                 Box::pin(async move {
-                    match may_reuse.then(|| pool.take(hop, tasks)).flatten() {
+                    match may_reuse.then(|| pool.take(hop)).flatten() {
                         Some(connection) => Ok(connection),
                         None => pool.connect(hop, dial, tasks).await,
                     }

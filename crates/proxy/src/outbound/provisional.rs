@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{StatusCode, Version};
@@ -23,7 +22,7 @@ use super::connection::{Connected, OutboundConnection};
 use super::upstream::Upstream;
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::Client;
-use crate::http::server::{Handler, Responding};
+use crate::http::server::{Handler, Incoming, Responding};
 use crate::io::copy::Turn;
 use crate::io::stream::Stream;
 

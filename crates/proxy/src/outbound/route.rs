@@ -72,6 +72,11 @@ impl Route {
         self.splits.iter().find(|it| position.checked_sub(it.weight.into()).map(|rest| position = rest).is_none())
     }
 
+    /// Whether a request to `split` gets another path or other headers.
+    pub(super) fn changes_requests(&self, split: &Split) -> bool {
+        self.rewrite.is_some() || !split.request_headers.is_empty()
+    }
+
     /// Rewrites the path of a request that matches.
     pub(super) fn rewrite(&self, head: &mut Parts) -> Result<(), Failure> {
         let Some(rewrite) = &self.rewrite else { return Ok(()) };

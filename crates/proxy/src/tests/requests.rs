@@ -259,7 +259,7 @@ async fn invalid_head_has_its_cause_in_the_body_the_logs_and_a_metric() {
     mesh.plan(|plan| plan.access_log = Some(AccessLog { sink, format, logs_listeners: false }));
     let cases = [
         (format!("HTTP/1.1\r\nA: {}", "a".repeat(70_000)), 431, "max_request_headers_kb"),
-        (format!("HTTP/1.1{}", "\r\nA: b".repeat(120)), 431, "more than 100 headers"),
+        (format!("HTTP/1.1{}", "\r\nA: b".repeat(401)), 431, "more than 400 headers"),
         ("HTTP/1.1\r\nA : b".into(), 400, "header name of the request is invalid"),
         ("HTTP/1.1\r\nA: \x01".into(), 400, "control character"),
         ("HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2".into(), 400, "invalid or ambiguous"),
@@ -276,7 +276,7 @@ async fn invalid_head_has_its_cause_in_the_body_the_logs_and_a_metric() {
     mesh.has_metric(&format!(r#"requests_total{{{labels},code="431",grpc_status="",failure="head_too_large"}} 4"#))
         .await;
     let logged = async {
-        let line = "/a 431 the_request_has_more_than_100_headers\n";
+        let line = "/a 431 the_request_has_more_than_400_headers\n";
         while !std::fs::read_to_string(&path).is_ok_and(|it| it.contains(line)) {
             tokio::task::yield_now().await;
         }

@@ -1,12 +1,10 @@
 //! Why a request got no usable response, and whether it may be sent again.
 
-use hyper::body::Body;
-use hyper::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
-use hyper::{Method, Response};
+use hyper::Method;
 
 use crate::http::failure::Failure;
 
-pub(super) const HEAD_TOO_LARGE: &str = "its head exceeds 64 KiB or 400 header lines";
+pub(crate) const HEAD_TOO_LARGE: &str = "its head exceeds 64 KiB or 400 header lines";
 
 /// A request that got no usable response.
 #[derive(Debug)]
@@ -52,26 +50,6 @@ impl SendError {
         Self::new(SendErrorKind::Malformed(cause), cause)
     }
 
-    /// For a request that was written. `may_be_stale` says that its connection was reused and has delivered no byte.
-    pub(super) fn of_http1(error: hyper::Error, may_be_stale: bool) -> Self {
-        let kind = if error.is_parse() {
-            // hyper tells the other kinds apart only in their text.
-            let text = error.to_string();
-            SendErrorKind::Malformed(match () {
-                () if error.is_parse_too_large() => HEAD_TOO_LARGE,
-                () if text.contains("content-length") => "its Content-Length is invalid or has two values",
-                () if text.contains("transfer-encoding") => "its Transfer-Encoding is invalid",
-                () if text.contains("header") => "a header line is malformed, such as by a space before the colon",
-                () => "it does not start with an HTTP/1 status line",
-            })
-        } else if may_be_stale && !error.is_user() {
-            SendErrorKind::Stale
-        } else {
-            SendErrorKind::Broken
-        };
-        Self::new(kind, error)
-    }
-
     /// For a stream that was opened.
     pub(super) fn of_http2(error: h2::Error, is_reused: bool) -> Self {
         use h2::Reason;
@@ -89,22 +67,4 @@ impl SendError {
         };
         Self::new(kind, error)
     }
-}
-
-/// Makes sure that an HTTP/1.1 response keeps its body when it loses `Transfer-Encoding`.
-pub(super) fn check_framing(response: &mut Response<impl Body>) -> Result<(), SendError> {
-    if !response.headers().contains_key(TRANSFER_ENCODING) {
-        return Ok(());
-    }
-    // RFC 9112, section 6.3: the coding wins.
-    response.headers_mut().remove(CONTENT_LENGTH);
-    let lines = response.headers().get_all(TRANSFER_ENCODING).iter();
-    let codings = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
-    // hyper decodes only a final `chunked`.
-    let mut codings = codings.rev().peekable();
-    codings.next_if(|coding| coding.eq_ignore_ascii_case(b"chunked"));
-    if response.body().is_end_stream() || codings.all(|it| it.is_empty() || it.eq_ignore_ascii_case(b"identity")) {
-        return Ok(());
-    }
-    Err(SendError::malformed("it has a Transfer-Encoding other than chunked; use Content-Encoding"))
 }

@@ -1,10 +1,9 @@
 //! Forwards a request to the one server of a pool.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
-use hyper::body::Incoming;
-use hyper::{Request, Response};
-use lictor_runtime::Tasks;
+use hyper::Response;
 use lictor_runtime::transport::Boxed;
 
 use super::{Connection, Pool, RESENDS_MAX, SendErrorKind, UpstreamBody};
@@ -13,6 +12,7 @@ use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
 use crate::http::request_body::Replay;
 use crate::http::response::{self, ResponseBody};
+use crate::http::server::Incoming;
 
 /// Establishes a connection for the pool that it is given.
 type Connect<'a> = dyn Fn(Arc<Pool>) -> Boxed<'a, Result<Connection, Failure>> + Sync + 'a;
@@ -24,7 +24,6 @@ impl Pool {
         exchange: Arc<Exchange>,
         body: Incoming,
         hop: Hop,
-        tasks: &Tasks,
         connect: &Connect<'_>,
     ) -> Response<ResponseBody> {
         let private = exchange.client.private_pools.get(self, &exchange.head.headers);
@@ -33,7 +32,7 @@ impl Pool {
         let sent = tokio::select! {
             biased;
             failure = interrupt.wait() => Err(failure),
-            sent = pool.send(&exchange, Replay::new(body, &exchange, hop, 0), hop, tasks, connect) => sent,
+            sent = pool.send(&exchange, Replay::new(body, &exchange, hop, 0), hop, connect) => sent,
         };
         match sent {
             Ok(response) => response::proxied(exchange, response, interrupt, None).await,
@@ -46,20 +45,19 @@ impl Pool {
         exchange: &Exchange,
         body: Replay,
         hop: Hop,
-        tasks: &Tasks,
         connect: &Connect<'_>,
     ) -> Result<(Response<UpstreamBody>, Connection), Failure> {
         let (mut resends, mut was_delivered) = (0, false);
         loop {
-            let mut head = exchange.head.clone();
-            message::for_hop(&mut head, hop, body.is_streamed())?;
+            let mut head = Cow::Borrowed(&exchange.head);
+            message::for_hop(&mut head, hop)?;
             // The server may be closing the other idle connections too.
-            let pooled = if was_delivered { None } else { self.take(hop, tasks) };
+            let pooled = if was_delivered { None } else { self.take(hop) };
             let mut connection = match pooled {
                 Some(connection) => connection,
                 None => connect(Arc::clone(self)).await?,
             };
-            let sent = match connection.send(Request::from_parts(head, body.attempt(hop))).await {
+            let sent = match connection.send(head, body.attempt(hop), exchange).await {
                 Ok(response) => return Ok((response, connection)),
                 Err(sent) => sent,
             };

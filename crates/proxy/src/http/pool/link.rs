@@ -5,14 +5,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::delivery::Delivery;
 use super::empty_frames::EmptyFrames;
-use super::status_line::StatusLines;
 use crate::http::message::Hop;
-use crate::http::target::Restore;
 use crate::io::socket;
 use crate::io::stream::Stream;
 
@@ -20,38 +18,32 @@ use crate::io::stream::Stream;
 #[derive(Clone)]
 pub(crate) struct Link(Arc<Mutex<State>>);
 
-struct State {
-    stream: Stream,
-    filter: Filter,
-    /// The request target that replaces the one that hyper writes.
-    target: Option<Restore>,
-    /// Whether a byte has arrived since the last HTTP/1.1 request began.
-    has_read: bool,
+pub(super) struct State {
+    pub(super) stream: Stream,
+    /// Set in HTTP/2.
+    filter: Option<EmptyFrames>,
     /// Set when a write has found the connection closed. The response may have arrived before that, so reading goes
     /// on and reports the end, and further writes are discarded.
     write_error: Option<ErrorKind>,
     is_retired: bool,
 }
 
-enum Filter {
-    Http1(StatusLines),
-    Http2(EmptyFrames),
+impl State {
+    /// What the end of the stream means. The kernel reports a reset once. If a write took it, a body that ends with the
+    /// connection would look complete.
+    pub(super) fn end_of_stream(&self) -> Result<(), ErrorKind> {
+        self.write_error.filter(|kind| *kind == ErrorKind::ConnectionReset).map_or(Ok(()), Err)
+    }
 }
 
 impl Link {
     pub(super) fn new(stream: Stream, hop: Hop) -> Self {
-        let filter = match hop {
-            Hop::Http1 => Filter::Http1(StatusLines::default()),
-            Hop::Http2 => Filter::Http2(EmptyFrames::default()),
-        };
-        Self(Arc::new(Mutex::new(State {
-            stream,
-            filter,
-            target: None,
-            has_read: false,
-            write_error: None,
-            is_retired: false,
-        })))
+        let filter = (hop == Hop::Http2).then(EmptyFrames::default);
+        Self(Arc::new(Mutex::new(State { stream, filter, write_error: None, is_retired: false })))
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock()
     }
 
     /// Whether the peer's host acknowledges what was written.
@@ -73,16 +65,10 @@ impl Link {
         self.0.lock().is_retired
     }
 
-    /// Announces that hyper writes an HTTP/1.1 request next, and then reads a response head.
-    pub(super) fn begin_request(&self, target: Option<Restore>) {
-        let mut state = self.0.lock();
-        state.target = target;
-        state.has_read = false;
-        state.filter = Filter::Http1(StatusLines::Expecting);
-    }
-
-    pub(super) fn has_read(&self) -> bool {
-        self.0.lock().has_read
+    /// Whether it takes new requests, and no byte has followed the last response.
+    pub(super) fn is_clean(&self) -> bool {
+        let state = self.0.lock();
+        !state.is_retired && state.stream.peeked().is_empty()
     }
 
     /// Whether the peer has neither closed the connection nor sent anything.
@@ -121,22 +107,13 @@ impl Link {
 
 impl AsyncRead for Link {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let State { stream, filter, has_read, write_error, .. } = &mut *self.0.lock();
-        let before = space.filled().len();
-        match filter {
-            Filter::Http1(lines) => {
-                let polled = lines.poll_read(stream, cx, space);
-                *has_read |= space.filled().len() > before || !stream.peeked().is_empty();
-                ready!(polled)?;
-            }
-            Filter::Http2(frames) => {
-                ready!(Pin::new(stream).poll_read(cx, space))?;
-                frames.mask(&mut space.filled_mut()[before..]);
-            }
+        let (state, before) = (&mut *self.0.lock(), space.filled().len());
+        ready!(Pin::new(&mut state.stream).poll_read(cx, space))?;
+        if let Some(frames) = &mut state.filter {
+            frames.mask(&mut space.filled_mut()[before..]);
         }
-        // The kernel reports a reset once. If a write took it, a body that ends with the connection would look complete.
-        if space.filled().len() == before && *write_error == Some(ErrorKind::ConnectionReset) {
-            return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
+        if space.filled().len() == before {
+            state.end_of_stream()?;
         }
         Poll::Ready(Ok(()))
     }
@@ -154,7 +131,7 @@ impl AsyncWrite for Link {
     ) -> Poll<io::Result<usize>> {
         self.write(
             || parts.iter().map(|part| part.len()).sum(),
-            |state| Restore::poll_write(&mut state.target, &mut state.stream, cx, parts),
+            |state| Pin::new(&mut state.stream).poll_write_vectored(cx, parts),
         )
     }
 

@@ -1,8 +1,6 @@
-//! The client's stream as hyper sees it: counted, filtered, and watched for a client that has gone.
-//!
-//! A client that has closed its connection sends the same FIN as one that has only finished sending. To tell them
-//! apart, the first byte of the response, which is always `H`, is sent early. A closed socket answers it with a reset.
+//! The client's stream: counted, and in HTTP/2 filtered before hyper reads it.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,15 +9,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use hyper::http::Extensions;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::timeout;
 
-use super::heads::Heads;
+use super::incoming::{GoAhead, Upload};
 use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use crate::http::failure::Failure;
+use crate::http::http1::Decoder;
 use crate::io::buffer::Buffer;
 use crate::io::socket;
 use crate::io::stream::Stream;
@@ -28,33 +26,23 @@ use crate::telemetry::metrics::{Counters, count};
 /// How long a closing connection discards what the client still sends. Unread bytes would reset it, and the client
 /// could lose the response.
 const LINGER: Duration = Duration::from_secs(1);
-const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 /// An accepted connection.
 pub(super) struct Downstream {
     pub(super) stream: Stream,
-    pub(super) filter: Filter,
-    /// Whether the last write or flush had to wait.
-    pub(super) is_blocked: bool,
-    pub(super) is_shut: bool,
+    /// Set in HTTP/2.
+    pub(super) filter: Option<Box<(PseudoHeaders, ProtocolErrors)>>,
+    /// The body of the latest HTTP/1 request.
+    pub(super) upload: Upload,
     counters: Arc<Counters>,
     /// How many peeked bytes the filter has passed.
     passed: usize,
     /// What the filter has put before the stream's next bytes.
     replacement: Bytes,
-    response: Response,
-    sending: Sending,
 }
 
-/// Lets the server loop use a [`Downstream`] while hyper does. Both run in one task.
+/// A [`Downstream`] that is shared with request bodies.
 pub(super) struct Lent<'a>(pub(super) &'a Mutex<Downstream>);
-
-/// What inspects the client's bytes.
-pub(super) enum Filter {
-    None,
-    Http1(Heads),
-    Http2(PseudoHeaders, ProtocolErrors),
-}
 
 /// A filter's decision on the start of the bytes that have arrived.
 pub(super) enum Step {
@@ -66,98 +54,20 @@ pub(super) enum Step {
     Wait,
 }
 
-/// How much of the current HTTP/1 response has been written.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Response {
-    Nothing,
-    /// Its first byte, which hyper has yet to write.
-    Probe,
-    Begun,
-}
-
-/// The client's sending side.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Sending {
-    Open,
-    /// It ended before the response began.
-    Probed,
-    /// It ended, and no byte can be sent early. `is_silent` if none was written since the last check.
-    Ended {
-        is_silent: bool,
-    },
-}
-
 impl Downstream {
-    pub(super) fn new(stream: Stream, filter: Filter, counters: Arc<Counters>) -> Self {
-        Self {
-            stream,
-            filter,
-            is_blocked: false,
-            is_shut: false,
-            counters,
-            passed: 0,
-            replacement: Bytes::new(),
-            response: Response::Begun,
-            sending: Sending::Open,
+    pub(super) fn new(stream: Stream, counters: Arc<Counters>) -> Self {
+        let upload = Upload::new(Decoder::COMPLETE, GoAhead::Unneeded);
+        Self { stream, filter: None, upload, counters, passed: 0, replacement: Bytes::new() }
+    }
+
+    pub(super) fn count_received(&self, bytes: usize) {
+        if bytes > 0 {
+            self.counters.traffic.forth.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
-    /// Applies `filter` to all that is still unread.
-    pub(super) fn set_filter(&mut self, filter: Filter) {
-        (self.filter, self.passed) = (filter, 0);
-    }
-
-    /// hyper has parsed an HTTP/1 request with these `extensions`.
-    pub(super) fn begin_request(&mut self, extensions: &mut Extensions) {
-        self.response = Response::Nothing;
-        if let Filter::Http1(heads) = &mut self.filter {
-            heads.annotate(extensions);
-        }
-    }
-
-    /// Ready if the client has gone while it waited for an HTTP/1 response. Poll it after hyper.
-    pub(super) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // hyper reads the body itself, and a client that has sent its next request wants this response.
-        let is_complete = matches!(&self.filter, Filter::Http1(heads) if heads.is_between_requests());
-        if !is_complete || !self.replacement.is_empty() || !self.stream.peeked().is_empty() {
-            return Poll::Pending;
-        }
-        if self.sending == Sending::Open {
-            let Ok(has_bytes) = ready!(self.stream.poll_peek_more(cx)) else { return Poll::Ready(()) };
-            // hyper may be waiting for the same event.
-            cx.waker().wake_by_ref();
-            if has_bytes {
-                return Poll::Pending;
-            }
-            self.sending = Sending::Ended { is_silent: false };
-        }
-        if self.response == Response::Nothing {
-            let Ok(1) = ready!(Pin::new(&mut self.stream).poll_write(cx, b"H")) else { return Poll::Ready(()) };
-            (self.response, self.sending) = (Response::Probe, Sending::Probed);
-        }
-        if self.response == Response::Probe && ready!(Pin::new(&mut self.stream).poll_flush(cx)).is_err() {
-            return Poll::Ready(());
-        }
-        // No event announces a reset behind a FIN, so a late one is found at the server loop's next tick.
-        if matches!(self.stream.socket().take_error(), Ok(None)) { Poll::Pending } else { Poll::Ready(()) }
-    }
-
-    /// Whether the client stopped sending during the response, and nothing was written since the last call.
-    pub(super) fn has_given_up(&mut self) -> bool {
-        let Sending::Ended { is_silent } = &mut self.sending else { return false };
-        std::mem::replace(is_silent, true) && !self.is_blocked
-    }
-
-    /// Ends the connection so that the client receives all that was written.
-    pub(super) async fn close(mut self) {
-        socket::end_on_drop(self.stream.socket());
-        let lingering = async {
-            self.shutdown().await?;
-            while !std::future::poll_fn(|cx| Buffer::poll_read(cx, &mut self.stream)).await?.bytes().is_empty() {}
-            io::Result::Ok(())
-        };
-        // The client may be gone or may never close.
-        let _ = timeout(LINGER, lingering).await;
+    pub(super) fn count_sent(&self, bytes: usize) {
+        self.counters.traffic.back.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     fn poll_filtered(&mut self, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -179,12 +89,15 @@ impl Downstream {
                 self.passed -= count;
                 return Poll::Ready(Ok(()));
             }
+            let Some((filter, _)) = self.filter.as_deref_mut() else {
+                return Pin::new(&mut self.stream).poll_read(cx, space);
+            };
             let step = if self.stream.peeked().is_empty() {
                 // The common case: the bytes are inspected in hyper's buffer, and all of them stay there.
                 let before = space.filled().len();
                 ready!(Pin::new(&mut self.stream).poll_read(cx, space))?;
                 let bytes = &space.filled()[before..];
-                let step = if bytes.is_empty() { Step::Pass(0) } else { self.filter.step(bytes) };
+                let step = if bytes.is_empty() { Step::Pass(0) } else { filter.step(bytes) };
                 let kept = if let Step::Pass(count) = step { count } else { 0 };
                 if kept < bytes.len() {
                     self.stream.unread(&bytes[kept..]);
@@ -195,7 +108,7 @@ impl Downstream {
                 }
                 step
             } else {
-                self.filter.step(self.stream.peeked())
+                filter.step(self.stream.peeked())
             };
             match step {
                 Step::Pass(count) => self.passed = count,
@@ -212,7 +125,7 @@ impl Downstream {
     /// Counts and logs the HTTP/2 protocol errors in the first `written` bytes of `parts`.
     fn report_protocol_errors(&mut self, parts: &[IoSlice<'_>], mut written: usize) {
         const CAUSE: Failure = Failure::BadRequest("malformed HTTP/2 frame or request, or too many resets");
-        let Filter::Http2(_, errors) = &mut self.filter else { return };
+        let Some((_, errors)) = self.filter.as_deref_mut() else { return };
         for part in parts {
             let bytes = &part[..part.len().min(written)];
             written -= bytes.len();
@@ -232,13 +145,17 @@ impl Downstream {
     }
 }
 
-impl Filter {
-    fn step(&mut self, bytes: &[u8]) -> Step {
-        match self {
-            Self::None => Step::Pass(bytes.len()),
-            Self::Http1(heads) => heads.step(bytes),
-            Self::Http2(pseudo_headers, _) => pseudo_headers.step(bytes),
-        }
+impl Lent<'_> {
+    /// Ends the connection so that the client receives all that was written.
+    pub(super) async fn close(mut self) {
+        socket::end_on_drop(self.0.lock().stream.socket());
+        let lingering = async {
+            self.shutdown().await?;
+            while !poll_fn(|cx| Buffer::poll_read(cx, &mut self.0.lock().stream)).await?.bytes().is_empty() {}
+            io::Result::Ok(())
+        };
+        // The client may be gone or may never close.
+        let _ = timeout(LINGER, lingering).await;
     }
 }
 
@@ -246,7 +163,7 @@ impl AsyncRead for Downstream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = space.filled().len();
         ready!(self.poll_filtered(cx, space))?;
-        self.counters.traffic.forth.fetch_add((space.filled().len() - before) as u64, Ordering::Relaxed);
+        self.count_received(space.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }
@@ -261,21 +178,9 @@ impl AsyncWrite for Downstream {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let before = std::mem::replace(&mut self.response, Response::Begun);
-        let polled = match before {
-            Response::Probe => Poll::Ready(Ok(1)),
-            _ => Pin::new(&mut self.stream).poll_write_vectored(cx, parts),
-        };
-        self.is_blocked = polled.is_pending();
-        let count = ready!(polled)?;
-        self.counters.traffic.back.fetch_add(count as u64, Ordering::Relaxed);
+        let count = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, parts))?;
+        self.count_sent(count);
         self.report_protocol_errors(parts, count);
-        if before == Response::Nothing && count == CONTINUE.len() && matches!(parts, [only] if **only == *CONTINUE) {
-            self.response = Response::Nothing;
-        }
-        if let Sending::Ended { is_silent } = &mut self.sending {
-            *is_silent = false;
-        }
         Poll::Ready(Ok(count))
     }
 
@@ -284,19 +189,11 @@ impl AsyncWrite for Downstream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let polled = Pin::new(&mut self.stream).poll_flush(cx);
-        self.is_blocked = polled.is_pending();
-        polled
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.is_shut {
-            let polled = Pin::new(&mut self.stream).poll_shutdown(cx);
-            self.is_blocked = polled.is_pending();
-            ready!(polled)?;
-            self.is_shut = true;
-        }
-        Poll::Ready(Ok(()))
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

@@ -194,3 +194,39 @@ async fn memory_guard_ends_an_unread_response_and_not_a_quiet_one() {
     write(quiet, "second").await;
     read(client, "second").await;
 }
+
+#[tokio::test]
+async fn interim_responses_and_trailers_reach_the_client() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let (mut client, mut application) = (mesh.send(&GET.replace("1.1", "1.2")).await, mesh.accept().await);
+    read(&mut application, HEAD_END).await;
+    for part in [
+        "HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n",
+        "HTTP/1.1 200 Fine\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\nx-sum: 1\r\n\r\n",
+    ] {
+        write(&mut application, part).await;
+        assert_eq!(read(&mut client, &part[part.len() - 8..]).await, part);
+    }
+}
+
+#[tokio::test]
+async fn bytes_behind_a_response_reach_no_other_request() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let (mut client, mut application) = (mesh.send(GET).await, mesh.accept().await);
+    read(&mut application, HEAD_END).await;
+    write(&mut application, &format!("{OK}HTTP/1.1 410 Gone\r\nContent-Length: 0\r\n\r\n")).await;
+    read(&mut client, "\r\n\r\nok").await;
+    write(&mut client, GET).await;
+    respond(&mut mesh.accept().await, &mut client).await;
+}
+
+#[tokio::test]
+async fn body_of_a_denied_request_is_never_read_as_a_request() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    mesh.permit(serde_json::json!([{"Action": "allow", "HTTP": {"Methods": ["GET"]}}]));
+    let mut client = mesh.send(&format!("PUT / HTTP/1.1\r\nHost: web\r\nContent-Length: {}\r\n\r\n", GET.len())).await;
+    let response = read(&mut client, "access denied").await;
+    assert!(response.contains("connection: close\r\n"), "{response}");
+    write(&mut client, GET).await;
+    assert_eq!(rest(&mut client).await.0, "");
+}

@@ -1,0 +1,65 @@
+//! The HTTP/1.1 codec, on `httparse`. The server and the pool both use it.
+//!
+//! It parses a stream's peeked bytes in place, so a connection between messages holds no buffer.
+//!
+//! Invariants
+//! - Received framing is never passed on. Each message is written anew, with exactly one length or with chunks.
+//! - A body that differs from its declared length is an error, in both directions.
+
+mod decoder;
+mod encoder;
+mod fields;
+mod request;
+mod response;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::body::Frame;
+
+use crate::io::stream::Stream;
+pub(super) use decoder::Decoder;
+pub(super) use encoder::Encoder;
+pub(super) use fields::{expects_continue, has_token};
+pub(super) use request::{RequestHead, RequestParser, TOO_LARGE};
+pub(super) use response::{ResponseHead, parse_response};
+
+/// How the end of a body is marked (RFC 9112, section 6.3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Framing {
+    Length(u64),
+    Chunked,
+    UntilClose,
+}
+
+/// The next frame of the body that `decoder` reads from `stream`. `fill` peeks more, and returns false at EOF.
+pub(super) fn poll_frame(
+    decoder: &mut Decoder,
+    stream: &mut Stream,
+    cx: &mut Context<'_>,
+    mut fill: impl FnMut(&mut Stream, &mut Context<'_>) -> Poll<io::Result<bool>>,
+) -> Poll<io::Result<Option<Frame<Bytes>>>> {
+    loop {
+        let frame = decoder.decode(stream.peeked_mut())?;
+        if frame.is_some() || decoder.is_complete() {
+            return Poll::Ready(Ok(frame));
+        }
+        if !ready!(fill(stream, cx))? {
+            decoder.close()?;
+        }
+    }
+}
+
+/// Removes the first `count` bytes of `input`. An emptied `input` lets go of its allocation.
+pub(super) fn take(input: &mut Bytes, count: usize) -> Bytes {
+    if count == input.len() { std::mem::take(input) } else { input.split_to(count) }
+}
+
+/// Whether a response with `status` can have a body.
+pub(super) fn allows_body(status: StatusCode) -> bool {
+    !matches!(status.as_u16(), 100..200 | 204 | 304)
+}

@@ -1,0 +1,99 @@
+//! Parses response heads, also those in old but unambiguous syntax.
+
+use std::mem::MaybeUninit;
+
+use bytes::Bytes;
+use hyper::ext::ReasonPhrase;
+use hyper::header::CONTENT_LENGTH;
+use hyper::http::response::Parts;
+use hyper::{Response, StatusCode};
+
+use super::fields::{self, HEADERS_MAX};
+use super::{Framing, take};
+use crate::http::pool::{HEAD_TOO_LARGE, RESPONSE_HEAD_MAX};
+
+const INVALID_LINE: &str = "it does not start with an HTTP/1 status line";
+const INVALID_HEADER: &str = "a header line is malformed, such as by a space before the colon";
+const INVALID_LENGTH: &str = "its Content-Length is invalid or has two values";
+const OTHER_CODING: &str = "it has a Transfer-Encoding other than chunked; use Content-Encoding";
+
+/// A response up to its body.
+pub(crate) struct ResponseHead {
+    pub(crate) parts: Parts,
+    pub(crate) framing: Framing,
+    /// Whether the connection can carry another request.
+    pub(crate) is_persistent: bool,
+}
+
+/// Takes the next head from `input`, if it is complete. `searched` is the length that `input` had when it last was not.
+/// The error says why the response is invalid.
+pub(crate) fn parse_response(
+    input: &mut Bytes,
+    searched: usize,
+    is_for_head: bool,
+) -> Result<Option<ResponseHead>, &'static str> {
+    /// An incomplete head of this size is parsed again only when its end has arrived.
+    const REPARSED_MAX: usize = 256;
+    let start = &input[..input.len().min(RESPONSE_HEAD_MAX)];
+    let incomplete = if start.len() < RESPONSE_HEAD_MAX { Ok(None) } else { Err(HEAD_TOO_LARGE) };
+    if searched > REPARSED_MAX && fields::end_of_head(start, searched - 2).is_none() {
+        return incomplete;
+    }
+    let mut lines = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+    let (mut response, mut config) = (httparse::Response::new(&mut []), httparse::ParserConfig::default());
+    config
+        .allow_multiple_spaces_in_response_status_delimiters(true)
+        .allow_obsolete_multiline_headers_in_responses(true);
+    let length = match config.parse_response_with_uninit_headers(&mut response, start, &mut lines) {
+        Ok(httparse::Status::Complete(length)) => length,
+        Ok(httparse::Status::Partial) => return incomplete,
+        Err(httparse::Error::TooManyHeaders) => return Err(HEAD_TOO_LARGE),
+        Err(httparse::Error::Version | httparse::Error::Status) => return Err(INVALID_LINE),
+        Err(_) => return Err(INVALID_HEADER),
+    };
+    let mut parts = Response::new(()).into_parts().0;
+    parts.status = StatusCode::from_u16(response.code.unwrap_or_default()).map_err(|_| INVALID_LINE)?;
+    let reason = response.reason.filter(|it| Some(*it) != parts.status.canonical_reason());
+    if let Some(reason) = reason.and_then(|it| ReasonPhrase::try_from(it.as_bytes()).ok()) {
+        parts.extensions.insert(reason);
+    }
+    let shared = fields::Shared::new(start, length);
+    parts.headers = fields::collect(&shared, response.headers, 0, Some(&mut parts.extensions)).ok_or(INVALID_HEADER)?;
+    let is_http11 = response.version == Some(1);
+    let mut is_persistent = fields::is_persistent(response.headers, is_http11);
+    let has_body = !is_for_head && super::allows_body(parts.status);
+    let named = |name| response.headers.iter().filter(move |it| it.name.eq_ignore_ascii_case(name));
+    let framing = if named("transfer-encoding").next().is_some() {
+        // The coding wins, and a server that gets this wrong cannot be trusted with another request.
+        is_persistent &= parts.headers.remove(CONTENT_LENGTH).is_none() && is_http11;
+        if has_body { of_codings(named("transfer-encoding"))? } else { Framing::Length(0) }
+    } else if has_body {
+        let mut lengths = named("content-length").flat_map(|it| fields::elements(it.value)).map(fields::length);
+        match lengths.next() {
+            None => Framing::UntilClose,
+            Some(Some(length)) if lengths.all(|it| it == Some(length)) => Framing::Length(length),
+            Some(_) => return Err(INVALID_LENGTH),
+        }
+    } else {
+        Framing::Length(0)
+    };
+    if let Framing::Length(length) = framing
+        && has_body
+        && named("content-length").flat_map(|it| fields::elements(it.value)).nth(1).is_some()
+    {
+        // HTTP/2 allows no repetition.
+        parts.headers.insert(CONTENT_LENGTH, length.into());
+    }
+    take(input, length);
+    Ok(Some(ResponseHead { parts, framing, is_persistent: is_persistent && framing != Framing::UntilClose }))
+}
+
+/// The framing of a body that stays the same when it loses these `Transfer-Encoding` lines.
+fn of_codings<'a>(lines: impl DoubleEndedIterator<Item = &'a httparse::Header<'a>>) -> Result<Framing, &'static str> {
+    let mut codings = lines.flat_map(|line| fields::elements(line.value)).filter(|it| !it.is_empty()).rev().peekable();
+    let is_chunked = codings.next_if(|it| it.eq_ignore_ascii_case(b"chunked")).is_some();
+    if !codings.all(|it| it.eq_ignore_ascii_case(b"identity")) {
+        return Err(OTHER_CODING);
+    }
+    Ok(if is_chunked { Framing::Chunked } else { Framing::UntilClose })
+}

@@ -1,0 +1,174 @@
+//! An HTTP/1.1 connection to the next hop. It has no task: the request that borrows it polls it.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Weak;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+use lictor_runtime::Tasks;
+use tokio::time::{Sleep, sleep};
+
+use super::Pool;
+use super::error::{SendError, SendErrorKind};
+use super::link::Link;
+use crate::http::exchange::Exchange;
+use crate::http::http1::{self, Decoder, Encoder, Framing, ResponseHead};
+use crate::http::request_body::RequestBody;
+use crate::http::response::BodyError;
+
+/// How long a body waits for `100 Continue`, which not every server sends. curl waits as long.
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct Http1 {
+    pub(super) link: Link,
+    pub(super) pool: Weak<Pool>,
+    pub(super) tasks: Tasks,
+    encoder: Encoder,
+    /// The request's body, until all of it is encoded.
+    body: Option<RequestBody>,
+    /// Set while the body waits for `100 Continue`.
+    go_ahead: Option<Pin<Box<Sleep>>>,
+    is_persistent: bool,
+}
+
+/// The body of a response.
+pub(crate) struct Reader {
+    link: Link,
+    pub(super) decoder: Decoder,
+}
+
+impl Http1 {
+    pub(super) fn new(link: Link, pool: Weak<Pool>, tasks: Tasks) -> Box<Self> {
+        let encoder = Encoder::default();
+        Box::new(Self { link, pool, tasks, encoder, body: None, go_ahead: None, is_persistent: false })
+    }
+
+    /// Sends a request and waits for its final response head. Interim ones go to the client of `exchange`.
+    pub(super) async fn send(
+        &mut self,
+        (head, body): (&Parts, RequestBody),
+        exchange: &Exchange,
+        is_reused: bool,
+    ) -> Result<Response<Reader>, SendError> {
+        self.encoder.request(head, body.size_hint().exact().map_or(Framing::Chunked, Framing::Length));
+        self.body = Some(body).filter(|body| !body.is_end_stream());
+        // The client gets its 100 when the body is first read, so that waits for the server's.
+        let is_waiting = self.body.is_some() && http1::expects_continue(&head.headers);
+        self.go_ahead = is_waiting.then(|| Box::pin(sleep(CONTINUE_TIMEOUT)));
+        let (mut has_read, mut searched) = (false, 0);
+        let ResponseHead { parts, framing, is_persistent } = poll_fn(|cx| {
+            loop {
+                let sent = self.poll_send(cx);
+                let received = self.poll_head(head.method == Method::HEAD, &mut searched, cx);
+                has_read |= searched > 0;
+                let response = match (received, sent) {
+                    (Poll::Ready(Ok(response)), Poll::Pending | Poll::Ready(Ok(()))) => response,
+                    (_, Poll::Ready(Err(error))) => {
+                        return Poll::Ready(Err(SendError::new(SendErrorKind::Broken, error)));
+                    }
+                    (Poll::Ready(Err(mut error)), _) => {
+                        if error.kind == SendErrorKind::Broken && is_reused && !has_read {
+                            error.kind = SendErrorKind::Stale;
+                        }
+                        return Poll::Ready(Err(error));
+                    }
+                    (Poll::Pending, _) => return Poll::Pending,
+                };
+                has_read = true;
+                match response.parts.status {
+                    StatusCode::CONTINUE => self.go_ahead = None,
+                    StatusCode::SWITCHING_PROTOCOLS => return Poll::Ready(Ok(response)),
+                    status if status.is_informational() => exchange.inform(response.parts),
+                    _ => return Poll::Ready(Ok(response)),
+                }
+            }
+        })
+        .await?;
+        self.is_persistent = is_persistent && parts.status != StatusCode::SWITCHING_PROTOCOLS;
+        Ok(Response::from_parts(parts, Reader { link: self.link.clone(), decoder: framing.into() }))
+    }
+
+    /// Ready when all of the request has been written. After an error the connection must be dropped.
+    pub(super) fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        while !self.is_sent() {
+            let filled = self.poll_fill(cx)?;
+            if self.encoder.poll_flush(&mut self.link, cx, &mut 0).map_err(BodyError::Http1)?.is_pending() {
+                let interrupted = self.body.as_ref().map_or(Poll::Pending, |body| body.poll_interrupted(cx));
+                return interrupted.map(|failure| Err(failure.into()));
+            }
+            ready!(filled);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Whether the connection can carry another request, once the response is complete.
+    pub(super) fn is_reusable(&self) -> bool {
+        self.is_persistent && self.is_sent() && self.link.is_clean()
+    }
+
+    fn is_sent(&self) -> bool {
+        self.body.is_none() && self.encoder.is_idle()
+    }
+
+    /// Encodes the frames that are ready, until the encoder is full or the body ends.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        if let Some(go_ahead) = &mut self.go_ahead {
+            // Without an answer the body is sent anyway (RFC 9110, section 10.1.1).
+            ready!(go_ahead.as_mut().poll(cx));
+            self.go_ahead = None;
+        }
+        while let Some(body) = self.body.as_mut().filter(|_| self.encoder.has_room()) {
+            let frame = ready!(Pin::new(body).poll_frame(cx)).transpose()?;
+            if let Some(Ok(data)) = frame.map(Frame::into_data) {
+                self.encoder.data(data).map_err(BodyError::Http1)?;
+            } else {
+                self.encoder.finish(None).map_err(BodyError::Http1)?;
+                self.body = None;
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_head(
+        &self,
+        is_for_head: bool,
+        searched: &mut usize,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<ResponseHead, SendError>> {
+        let mut state = self.link.lock();
+        loop {
+            let input = state.stream.peeked_mut();
+            if input.len() > *searched {
+                let parsed = http1::parse_response(input, *searched, is_for_head).map_err(SendError::malformed)?;
+                *searched = if parsed.is_some() { 0 } else { input.len() };
+                if let Some(response) = parsed {
+                    return Poll::Ready(Ok(response));
+                }
+            }
+            let broken = |error| SendError::new(SendErrorKind::Broken, error);
+            if !ready!(state.stream.poll_peek_more(cx)).map_err(broken)? {
+                return Poll::Ready(Err(broken(std::io::ErrorKind::UnexpectedEof.into())));
+            }
+        }
+    }
+}
+
+impl Reader {
+    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        if self.decoder.is_complete() {
+            return Poll::Ready(None);
+        }
+        let mut state = self.link.lock();
+        let end = state.end_of_stream();
+        let polled = http1::poll_frame(&mut self.decoder, &mut state.stream, cx, |stream, cx| {
+            let has_more = ready!(stream.poll_peek_more(cx))?;
+            Poll::Ready(if has_more { Ok(true) } else { end.map(|()| false).map_err(Into::into) })
+        });
+        polled.map_err(BodyError::Http1).map(Result::transpose)
+    }
+}

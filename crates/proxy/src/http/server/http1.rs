@@ -1,0 +1,122 @@
+//! Serves the requests of an HTTP/1 connection, one after the other.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::FusedFuture;
+use parking_lot::Mutex;
+use tokio::time::{Sleep, sleep};
+
+use super::downstream::{Downstream, Lent};
+use super::incoming::{GoAhead, Incoming, Reader, Upload};
+use super::reply::Reply;
+use super::{Closing, HEAD_TIMEOUT, Server};
+use crate::http::failure::Failure;
+use crate::http::http1::{self, Decoder, Framing, RequestHead, RequestParser};
+
+impl Server {
+    /// Serves requests until the connection ends.
+    pub(super) async fn http1(&self, io: Downstream, closing: &mut Closing<'_>) {
+        let (io, mut parser) = (Arc::new(Mutex::new(io)), RequestParser::new(self.head_max));
+        loop {
+            let mut deadline = None;
+            // Boxed, so that an idle connection's task stays small.
+            let exchange = poll_fn(|cx| {
+                let polled = poll_request(&mut io.lock(), &mut parser, &mut deadline, cx);
+                match polled {
+                    Poll::Pending => Pin::new(&mut *closing).poll(cx).map(|()| None),
+                    Poll::Ready(request) => Poll::Ready(request),
+                }
+            });
+            let Some(exchange) = exchange.await.map(|request| Box::pin(self.exchange(&io, request, closing))) else {
+                break;
+            };
+            let is_persistent = match exchange.await {
+                Ok(is_persistent) => is_persistent,
+                Err(error) => return tracing::debug!(client = %self.client.remote, %error, "HTTP connection failed"),
+            };
+            let tunnel = self.client.activity.tunnel.lock().take();
+            if let Some(tunnel) = tunnel {
+                // Behind an unfinished body, the client's bytes are not yet of the new protocol.
+                if io.lock().upload.decoder.is_complete() {
+                    Box::pin(tunnel.run(Lent(&io))).await;
+                }
+                return;
+            }
+            if !is_persistent || closing.is_terminated() {
+                break;
+            }
+        }
+        Box::pin(Lent(&io).close()).await;
+    }
+
+    /// Responds to `request`. Returns whether another may follow.
+    async fn exchange(
+        &self,
+        io: &Arc<Mutex<Downstream>>,
+        request: RequestHead,
+        closing: &mut Closing<'_>,
+    ) -> io::Result<bool> {
+        let (mut reply, body) = (Reply::new(io, &self.client, &request), body(io, &request));
+        let mut responding = Arc::clone(&self.handler).handle(request.parts, body, Arc::clone(&self.client));
+        let response = poll_fn(|cx| {
+            let response = ready!(reply.poll_head(&mut responding, cx));
+            reply.is_persistent &= Pin::new(&mut *closing).poll(cx).is_pending() && !closing.is_terminated();
+            Poll::Ready(response)
+        });
+        let response = response.await?;
+        drop(responding);
+        reply.send(response).await?;
+        Ok(reply.is_persistent)
+    }
+}
+
+/// The next request, which may stand for an invalid one. `None` when the client has closed the connection.
+fn poll_request(
+    io: &mut Downstream,
+    parser: &mut RequestParser,
+    deadline: &mut Option<Pin<Box<Sleep>>>,
+    cx: &mut Context<'_>,
+) -> Poll<Option<RequestHead>> {
+    let failure = loop {
+        let before = io.stream.peeked().len();
+        let parsed = parser.parse(io.stream.peeked_mut());
+        io.count_received(before - io.stream.peeked().len());
+        match parsed {
+            Ok(None) => {}
+            Ok(request) => return Poll::Ready(request),
+            Err(failure) => break failure,
+        }
+        match io.stream.poll_peek_more(cx) {
+            Poll::Ready(Ok(true)) => {}
+            Poll::Ready(_) => return Poll::Ready(None),
+            Poll::Pending if io.stream.peeked().is_empty() => return Poll::Pending,
+            Poll::Pending => {
+                ready!(deadline.get_or_insert_with(|| Box::pin(sleep(HEAD_TIMEOUT))).as_mut().poll(cx));
+                break Failure::SlowHead;
+            }
+        }
+    };
+    let invalid = std::mem::take(io.stream.peeked_mut());
+    io.count_received(invalid.len());
+    Poll::Ready(Some(RequestHead::refused(&invalid, failure)))
+}
+
+/// The body that follows `request`.
+fn body(shared: &Arc<Mutex<Downstream>>, request: &RequestHead) -> Incoming {
+    let mut io = shared.lock();
+    if let Framing::Length(length) = request.framing
+        && length <= io.stream.peeked().len() as u64
+    {
+        io.upload = Upload::new(Decoder::COMPLETE, GoAhead::Unneeded);
+        io.count_received(length as usize);
+        return Incoming::Complete(http1::take(io.stream.peeked_mut(), length as usize));
+    }
+    let is_waiting =
+        request.parts.version == hyper::Version::HTTP_11 && http1::expects_continue(&request.parts.headers);
+    io.upload = Upload::new(request.framing.into(), if is_waiting { GoAhead::Expected } else { GoAhead::Unneeded });
+    Incoming::Http1(Reader::new(shared, io.upload.decoder))
+}
