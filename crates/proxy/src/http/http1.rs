@@ -3,7 +3,7 @@
 //! It parses a stream's peeked bytes in place, so a connection between messages holds no buffer.
 //!
 //! Invariants
-//! - Received framing is never passed on. Each message is written anew, with exactly one length or with chunks.
+//! - Received framing is never passed on. Each message is encoded again, with exactly one length or with chunks.
 //! - A body that differs from its declared length is an error, in both directions.
 
 mod decoder;

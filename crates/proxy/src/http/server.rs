@@ -23,6 +23,7 @@ use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use tokio::time::{sleep, timeout};
 
+use super::batch::Batch;
 use super::exchange::{Client, Exchange};
 use super::failure::Failure;
 use super::http1::TOO_LARGE;
@@ -121,15 +122,18 @@ impl Server {
             let (head, body) = request.into_parts();
             Arc::clone(&self.handler).handle(head, Incoming::Http2(body), Arc::clone(&self.client))
         });
+        let (io, batch) = Batch::pair(io);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
-        let ended = loop {
-            tokio::select! {
-                biased;
-                ended = &mut connection => break ended,
-                () = &mut *closing => connection.as_mut().graceful_shutdown(),
+        let serving = pin!(async {
+            loop {
+                tokio::select! {
+                    biased;
+                    ended = &mut connection => break ended,
+                    () = &mut *closing => connection.as_mut().graceful_shutdown(),
+                }
             }
-        };
-        if let Err(error) = ended {
+        });
+        if let Err(error) = batch.drive(serving).await.and_then(|ended| ended.map_err(std::io::Error::other)) {
             tracing::debug!(client = %self.client.remote, %error, "HTTP/2 connection failed");
         }
     }

@@ -1,6 +1,6 @@
 //! The one stream type of the data path: plain TCP or mTLS, with look-ahead.
 //!
-//! One type means that hyper and the copy loop are compiled once.
+//! One type means that the codecs and the copy loop are compiled once.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};

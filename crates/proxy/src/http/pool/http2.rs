@@ -21,6 +21,7 @@ use super::RESPONSE_HEAD_MAX;
 use super::download::{Download, JOINED_MAX, SMALL_FRAME};
 use super::error::{HEAD_TOO_LARGE, SendError, SendErrorKind};
 use super::link::Link;
+use crate::http::batch::Batch;
 use crate::http::message::Hop;
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
@@ -74,9 +75,10 @@ impl Http2 {
         // Frames in flight after a cancellation count towards both limits for the connection's life.
         builder.max_local_error_reset_streams(None).data_frame_budget(usize::MAX);
         // No pings: an older sidecar passes them to the application, and gRPC servers disconnect for frequent ones.
-        let (sender, connection) = builder.handshake(link.clone()).await.map_err(io::Error::other)?;
+        let (io, batch) = Batch::pair(link.clone());
+        let (sender, connection) = builder.handshake(io).await.map_err(io::Error::other)?;
         tasks.spawn(async move {
-            if let Err(error) = connection.await {
+            if let Err(error) = batch.drive(connection).await.and_then(|ended| ended.map_err(io::Error::other)) {
                 tracing::debug!(%error, "pooled HTTP/2 connection failed");
             }
         });

@@ -1,0 +1,151 @@
+//! Joins the frames of an HTTP/2 connection's streams into few writes.
+//!
+//! tokio runs a woken task next, and h2 flushes after all but the smallest DATA frames. Left alone, each frame of each
+//! stream would get its own TLS record and system call. No frame waits for more than the tasks that are ready to run.
+
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// The most bytes that wait: two TLS records.
+const BATCH_MAX: usize = 32 * 1024;
+/// Larger writes are not copied.
+const COPIED_MAX: usize = 8 * 1024;
+
+/// A stream whose writes leave when [`Batch::drive`] has polled its connection.
+pub(super) struct Batch<S>(Arc<Mutex<State<S>>>);
+
+struct State<S> {
+    stream: S,
+    waiting: Vec<u8>,
+    needs_flush: bool,
+}
+
+impl<S: AsyncWrite + Unpin> Batch<S> {
+    /// Two handles: one for the connection, and one to drive it.
+    pub(super) fn pair(stream: S) -> (Self, Self) {
+        let state = Arc::new(Mutex::new(State { stream, waiting: Vec::new(), needs_flush: false }));
+        (Self(Arc::clone(&state)), Self(state))
+    }
+
+    /// Runs `connection`, each time after the other ready tasks have queued their frames.
+    pub(super) async fn drive<F: Future + Unpin>(self, mut connection: F) -> io::Result<F::Output> {
+        let mut has_yielded = true;
+        poll_fn(|cx| {
+            has_yielded = !has_yielded;
+            if has_yielded {
+                // A task that wakes itself goes to the end of the queue.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let polled = Pin::new(&mut connection).poll(cx);
+            match self.0.lock().poll_flush(cx) {
+                Poll::Ready(Err(error)) if polled.is_pending() => Poll::Ready(Err(error)),
+                _ => polled.map(Ok),
+            }
+        })
+        .await
+    }
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
+    fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.waiting.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.waiting))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => drop(self.waiting.drain(..count)),
+            }
+        }
+        // An idle connection holds no buffer.
+        self.waiting = Vec::new();
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.needs_flush {
+            ready!(self.poll_drain(cx))?;
+            ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+            self.needs_flush = false;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Batch<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.lock().stream).poll_read(cx, space)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Batch<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let (mut state, length) = (self.0.lock(), parts.iter().map(|part| part.len()).sum());
+        state.needs_flush = true;
+        if length > COPIED_MAX || state.waiting.len() + length > BATCH_MAX {
+            ready!(state.poll_drain(cx))?;
+        }
+        if length > COPIED_MAX {
+            return Pin::new(&mut state.stream).poll_write_vectored(cx, parts);
+        }
+        state.waiting.reserve(length);
+        parts.iter().for_each(|part| state.waiting.extend_from_slice(part));
+        Poll::Ready(Ok(length))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.lock();
+        ready!(state.poll_flush(cx))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn writes_leave_together_and_in_order_through_a_slow_stream() {
+        let (near, mut far) = duplex(100);
+        let (mut writer, batch) = Batch::pair(near);
+        let pieces = [1, 2, COPIED_MAX, COPIED_MAX + 1, 3, BATCH_MAX, 4].map(|size| vec![size as u8; size]);
+        writer.write_all(&pieces[0]).await.unwrap();
+        writer.flush().await.unwrap();
+        assert!(far.read_u8().now_or_never().is_none(), "a flush alone writes nothing");
+        let connection = Box::pin(async {
+            for piece in &pieces[1..] {
+                writer.write_all(piece).await.unwrap();
+            }
+            std::future::pending::<()>().await;
+        });
+        let mut received = vec![0; pieces.concat().len()];
+        tokio::select! {
+            _ = batch.drive(connection) => unreachable!(),
+            read = tokio::time::timeout(crate::testing::LIMIT, far.read_exact(&mut received)) => read.unwrap().unwrap(),
+        };
+        assert!(received == pieces.concat());
+    }
+}
