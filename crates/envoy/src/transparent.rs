@@ -18,20 +18,15 @@ use envoy_types::pb::envoy::extensions::filters::listener::original_dst::v3::Ori
 use envoy_types::util::pack_any;
 use lictor_types::CheckServiceNode;
 use lictor_types::discovery_chain::ChainTarget;
-use lictor_types::gateway::is_gateway;
 
 use crate::{ProxySnapshot, UpstreamSnapshot, endpoints, listeners, protobuf, tls};
-use lictor_proxy_config::{Settings, endpoint};
+use lictor_proxy_config::{TransparentPlan, endpoint};
 
 const LISTENER: &str = "outbound_listener";
-/// The default outbound port, which `connect redirect-traffic` also uses.
-const USUAL_PORT: u16 = 15001;
 /// The cluster of all that is outside of the mesh.
 const OUTSIDE: &str = "original-destination";
 /// The connect timeout of original-destination clusters.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The tagged address with a service's Kubernetes cluster IP. Server-assigned virtual IPs are in its chain.
-const VIRTUAL: &str = "virtual";
 
 /// The outbound listener. `None` if the proxy is not transparent or has no destinations.
 pub(crate) fn listener(snapshot: &ProxySnapshot) -> Option<Listener> {
@@ -46,7 +41,7 @@ pub(crate) fn listener(snapshot: &ProxySnapshot) -> Option<Listener> {
     };
     let mut filter_chains = Vec::new();
     for upstream in called_here(snapshot) {
-        filter_chains.extend(listeners::to_upstream(upstream).and_then(|it| to(virtual_addresses(upstream), it)));
+        filter_chains.extend(listeners::to_upstream(upstream).and_then(|it| to(upstream.virtual_ips(), it)));
     }
     for (target, instances) in dialed_directly(snapshot) {
         let stat_prefix = listeners::stat_prefix(&target.service, &target.datacenter);
@@ -58,8 +53,7 @@ pub(crate) fn listener(snapshot: &ProxySnapshot) -> Option<Listener> {
     if filter_chains.is_empty() && outside.is_none() {
         return None;
     }
-    let settings = snapshot.proxy.proxy.transparent_proxy.as_ref().map(Settings::of).unwrap_or_default();
-    let port = settings.port("OutboundListenerPort").unwrap_or(USUAL_PORT);
+    let port = TransparentPlan::port_of(&snapshot.proxy);
     // Not every host has an IPv6 loopback address.
     let speaks_ipv6 = listeners::host(snapshot).parse::<Ipv6Addr>().is_ok();
     let loopback = AdditionalAddress {
@@ -119,23 +113,9 @@ fn called_here(snapshot: &ProxySnapshot) -> impl Iterator<Item = &UpstreamSnapsh
     snapshot.upstreams.iter().filter(|it| ["", &snapshot.datacenter].contains(&it.upstream.datacenter.as_str()))
 }
 
-/// A service's virtual IPs.
-fn virtual_addresses(upstream: &UpstreamSnapshot) -> BTreeSet<IpAddr> {
-    let UpstreamSnapshot { chain, instances, .. } = upstream;
-    // Other targets in the chain have their own virtual IPs.
-    let own = chain.targets.values().filter(|it| it.service == chain.service && it.datacenter == chain.datacenter);
-    let instances = own.filter_map(|target| instances.get(&target.id)).flatten();
-    let tagged = instances.filter(|it| !is_gateway(&it.service.kind));
-    let tagged = tagged.filter_map(|it| Some(&it.service.tagged_addresses.get(VIRTUAL)?.address));
-    let given = chain.automatic_addresses.iter().chain(chain.manual_addresses.iter().flatten());
-    given.chain(tagged).filter_map(|address| address.parse().ok()).collect()
-}
-
 /// The targets whose instances may be dialed by their own addresses, and those instances.
 fn dialed_directly(snapshot: &ProxySnapshot) -> impl Iterator<Item = (&ChainTarget, &[CheckServiceNode])> {
-    let targets = called_here(snapshot).flat_map(|it| it.chain.targets.values().map(move |target| (it, target)));
-    let direct = targets.filter(|(_, target)| target.dialed_directly && target.datacenter == snapshot.datacenter);
-    direct.filter_map(|(upstream, target)| Some((target, upstream.instances.get(&target.id)?.as_slice())))
+    called_here(snapshot).flat_map(UpstreamSnapshot::dialed_directly)
 }
 
 #[cfg(test)]
@@ -250,7 +230,7 @@ mod tests {
         snapshot.upstreams.truncate(1);
         let UpstreamSnapshot { chain, instances, .. } = &mut snapshot.upstreams[0];
         chain.manual_addresses = Some(vec!["10.1.0.1".into(), "no address".into()]);
-        let tag = |address: &str| (VIRTUAL.to_owned(), ServiceAddress { address: address.into(), port: 80 });
+        let tag = |address: &str| ("virtual".to_owned(), ServiceAddress { address: address.into(), port: 80 });
         let own = instances.values_mut().next().unwrap();
         own[0].service.tagged_addresses.extend([tag("fd00::1")]);
         // Another target of `api` keeps its own virtual IP.

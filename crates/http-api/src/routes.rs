@@ -213,6 +213,8 @@ fn kv_and_catalog() -> Table {
         ("/v1/health/ingress/{*name}", endpoint().instances(health::ingress)),
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
         ("/v1/internal/proxy-plan/inbound", endpoint().post(proxy_plan::inbound)),
+        ("/v1/internal/proxy-plan/checks", endpoint().post(proxy_plan::checks)),
+        ("/v1/internal/proxy-plan/transparent", endpoint().post(proxy_plan::transparent)),
         ("/v1/internal/proxy-plan/upstream", endpoint().post(proxy_plan::upstream)),
         ("/v1/internal/service-virtual-ip", endpoint().put(gateways::set_virtual_addresses)),
         ("/v1/internal/ui/nodes", endpoint().get(internal_ui::nodes)),

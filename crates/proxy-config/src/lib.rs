@@ -12,6 +12,7 @@
 
 mod access_log;
 mod backend;
+mod checks;
 mod definition;
 pub mod endpoint;
 mod inbound;
@@ -19,10 +20,12 @@ mod protocol;
 mod route;
 mod settings;
 mod snapshot;
+mod transparent;
 mod upstream;
 
 pub use access_log::{AccessLog, DEFAULT_LOG_FIELDS, LogFormat, LogSink};
 pub use backend::{Backend, Balancing, Limits, OutlierDetection, Resolver, Target, resolvers};
+pub use checks::ChecksPlan;
 pub use definition::{HeaderChanges, Match, Parameter};
 pub use endpoint::Endpoint;
 pub use inbound::{EscapedSlashes, ExposedPath, InboundPlan, InboundSettings, Normalization, Underscores};
@@ -30,4 +33,5 @@ pub use protocol::Protocol;
 pub use route::{Destination, HashInput, HashPolicy, Retry, Rewrite, Route, Split, routes};
 pub use settings::Settings;
 pub use snapshot::{Leaf, LinkedServiceSnapshot, PassthroughSnapshot, ProxySnapshot, UpstreamSnapshot};
+pub use transparent::TransparentPlan;
 pub use upstream::{UpstreamPlan, UpstreamSettings};

@@ -6,6 +6,9 @@
 //! - Losing the servers publishes nothing: the last plan stays in effect.
 //! - Intentions that were filtered by ACLs are never published, because the missing entry may be a denial.
 
+mod checks;
+mod transparent;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;

@@ -205,7 +205,12 @@ impl ProxyState {
     }
 
     /// The proxy's explicit and implied upstreams, each with the subscription for its chain.
-    fn upstreams(&self, proxy: &NodeService, here: &str, default_allow: bool) -> Vec<(Subscription, Upstream)> {
+    pub(super) fn upstreams(
+        &self,
+        proxy: &NodeService,
+        here: &str,
+        default_allow: bool,
+    ) -> Vec<(Subscription, Upstream)> {
         let named = carried(proxy).map(|(at, upstream)| (Subscription::Chain(at), upstream.clone()));
         let implied = self.implied(proxy, here, default_allow).take(IMPLIED_MAX);
         named

@@ -1,6 +1,7 @@
 //! `/v1/internal/proxy-plan/`: the configuration of `lictor connect proxy`, with hash-based blocking.
 //!
-//! The body is the proxy's registration, so a proxy need not be registered. The agent keeps no state between requests.
+//! The body is the proxy's registration, so a proxy need not be registered. The agent keeps no state between requests,
+//! except for the ports of exposed checks.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -44,6 +45,23 @@ pub(crate) async fn upstream(caller: Caller, JsonBody(body): JsonBody) -> Handle
     };
     let (watcher, latest, upstream) = (watcher(&caller), Latest::default(), upstream.clone());
     let watching = async { watcher.upstream(proxy, upstream, &mut |plan| publish(&latest, &plan)).await };
+    respond(&caller, &service, &latest, Box::pin(watching)).await
+}
+
+/// `POST /v1/internal/proxy-plan/checks`. The plan is empty unless the proxy is registered with this agent.
+pub(crate) async fn checks(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
+    let (service, proxy) = registration(&body)?;
+    let id = proxy.id.ok_or_else(|| HttpError::bad_request("ID must be the service ID of a registered proxy"))?;
+    let (watcher, latest, agent) = (watcher(&caller), Latest::default(), &caller.state.agent);
+    let watching = async { watcher.checks(agent, &service, &id, &mut |plan| publish(&latest, &plan)).await };
+    respond(&caller, &service, &latest, Box::pin(watching)).await
+}
+
+/// `POST /v1/internal/proxy-plan/transparent`. The plan is null unless the proxy's mode is transparent.
+pub(crate) async fn transparent(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
+    let (service, proxy) = registration(&body)?;
+    let (watcher, latest) = (watcher(&caller), Latest::default());
+    let watching = async { watcher.transparent(proxy, &mut |plan| publish(&latest, &plan)).await };
     respond(&caller, &service, &latest, Box::pin(watching)).await
 }
 
@@ -119,6 +137,9 @@ mod tests {
             ("inbound", proxy, StatusCode::FORBIDDEN),
             ("inbound", r#"{"Service":"web"}"#, StatusCode::BAD_REQUEST),
             ("upstream", proxy, StatusCode::BAD_REQUEST),
+            ("transparent", proxy, StatusCode::FORBIDDEN),
+            ("checks", proxy, StatusCode::BAD_REQUEST),
+            ("checks", proxy.replacen('{', r#"{"ID":"mine","#, 1).as_str(), StatusCode::FORBIDDEN),
         ] {
             let got = api.call("POST", &format!("/v1/internal/proxy-plan/{part}"), body).await;
             assert_eq!(got.status, status, "{part} {body}: {}", got.body);
