@@ -27,22 +27,20 @@ mod table;
 mod tests;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use lictor_agent_core::Agent;
 use lictor_identity::SpiffeId;
 use lictor_proxy::Workers;
 use lictor_proxy::inbound::PublishedPorts;
-use lictor_proxy::io::socket::{BindError, BoundPort};
+use lictor_proxy::io::socket::{BindError, BoundPort, LOOPBACK, bind_each_family};
 use lictor_proxy::outbound::Dialer;
 use lictor_proxy::telemetry::{Counters, DirectionMetrics};
 use lictor_redirect::RedirectConfig;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Tasks;
 use lictor_types::ServiceName;
-use socket2::SockRef;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::settings::SidecarSettings;
@@ -55,7 +53,6 @@ use table::Table;
 
 /// The node meta key with the pod's Kubernetes node.
 const NODE_META: &str = "k8s-node";
-const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 const WILDCARD: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
 
 /// The ports and the state of transparent mode.
@@ -75,11 +72,16 @@ impl Transparent {
     /// Binds the ports of `redirect`. The DNS relay takes the place of the agent's listener on the same port.
     pub(crate) fn bind(redirect: &RedirectConfig, settings: &mut SidecarSettings) -> Result<Self, BindError> {
         settings.dns_address.take_if(|address| Some(address.port()) == redirect.dns_port);
-        let dns = redirect.dns_port.map(|port| each_family("redirected DNS", LOOPBACK, port, DnsSockets::bind));
+        let dns = redirect.dns_port.map(|port| bind_each_family("redirected DNS", LOOPBACK, port, DnsSockets::bind));
         let plain_port = redirect.plain_inbound_port;
         Ok(Self {
-            outbound: each_family("redirected calls", LOOPBACK, redirect.outbound_port, BoundPort::bind_one_family)?,
-            plain: each_family("plain inbound connections", WILDCARD, plain_port, BoundPort::bind_one_family)?,
+            outbound: bind_each_family(
+                "redirected calls",
+                LOOPBACK,
+                redirect.outbound_port,
+                BoundPort::bind_one_family,
+            )?,
+            plain: bind_each_family("plain inbound connections", WILDCARD, plain_port, BoundPort::bind_one_family)?,
             dns: dns.transpose()?.unwrap_or_default(),
             table: watch::Sender::default(),
             policy: watch::Sender::default(),
@@ -145,31 +147,4 @@ impl Transparent {
         }
         Ok(())
     }
-}
-
-/// Binds `port` on an IPv4 and an IPv6 address. Where the pod has no IPv6, the kernel resets what the rules redirect.
-fn each_family<T>(
-    what: &str,
-    addresses: [IpAddr; 2],
-    port: u16,
-    bind: fn(SocketAddr) -> io::Result<T>,
-) -> Result<Vec<T>, BindError> {
-    let mut bound = Vec::new();
-    for address in addresses.map(|ip| SocketAddr::new(ip, port)) {
-        match bind(address) {
-            Ok(socket) => bound.push(socket),
-            Err(error) if address.is_ipv6() && error.kind() != io::ErrorKind::AddrInUse => {
-                tracing::debug!(%address, %error, what, "not listening on IPv6");
-            }
-            Err(source) => return Err(BindError { what: what.into(), address, source }),
-        }
-    }
-    Ok(bound)
-}
-
-/// The address that the peer dialled, or `None` if no rule has redirected the connection.
-fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
-    let (local, socket) = (stream.local_addr().ok()?, SockRef::from(stream));
-    let original = if local.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
-    original.ok()?.as_socket().filter(|original| (original.ip(), original.port()) != (local.ip(), local.port()))
 }

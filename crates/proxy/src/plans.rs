@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use lictor_agent_core::proxy::plans::PlanWatcher;
-use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_proxy_config::{ChecksPlan, InboundPlan, TransparentPlan, UpstreamPlan};
 use lictor_rpc::SharedDatacenter;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Rng;
@@ -30,6 +30,16 @@ pub trait PlanSource: Send + Sync {
         upstream: Upstream,
         publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
     ) -> Boxed<'a, ()>;
+
+    /// Watches the checks that the agent runs through the proxy. By default there are none.
+    fn checks<'a>(&'a self, _publish: &'a mut (dyn FnMut(ChecksPlan) + Send)) -> Boxed<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Watches the plan for redirected connections: `None` while the proxy is not transparent, which is the default.
+    fn transparent<'a>(&'a self, _publish: &'a mut (dyn FnMut(Option<TransparentPlan>) + Send)) -> Boxed<'a, ()> {
+        Box::pin(std::future::ready(()))
+    }
 }
 
 impl PlanSource for PlanWatcher {

@@ -2,6 +2,8 @@
 //!
 //! The caller renews its certificate. The proxy gets everything else from a [`PlanSource`].
 
+mod transparent;
+
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,18 +11,21 @@ use std::time::Duration;
 
 use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::{Credentials, SpiffeError, SpiffeId, Tls};
+use lictor_proxy_config::{ChecksPlan, TransparentPlan};
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
+use tokio::sync::watch;
 
 use crate::inbound::{self, Acceptor, ApplicationAddresses, Drain, Intentions, SourceError};
 use crate::io::follow_memory_limit;
 use crate::io::socket::{BindError, BoundPort, bind};
 use crate::io::unix::SocketFile;
 use crate::io::workers::Workers;
-use crate::outbound::{self, Dialer, Outbound, Upstream};
+use crate::outbound::{self, Dialer, OnDemand, Outbound, Upstream};
 use crate::plans::PlanSource;
 use crate::settings::{ProxyDeps, ProxySettings, UnixSockets, UpstreamSpec};
 use crate::telemetry::Metrics;
+use transparent::Transparent;
 
 /// Why a standalone proxy cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -166,7 +171,7 @@ impl ProxyGroup {
                 })?;
             }
             if let Some((port, application, addresses)) = accepts {
-                let intentions = Intentions::watch(plans, &service, &tasks);
+                let intentions = Intentions::watch(Arc::clone(&plans), &service, &tasks);
                 let acceptor = Acceptor::new(tls, &deps, &metrics, Drain::new(), tasks.clone());
                 let mut half = acceptor.inbound(service.clone(), application, credentials, intentions);
                 half.application = addresses;
@@ -174,11 +179,51 @@ impl ProxyGroup {
                 let (what, address) = (format!("the service {service}"), port.address());
                 port.serve_on(&workers, &tasks, |listener| half.clone().serve(listener))
                     .map_err(|source| BindError { what, address, source })?;
-                tasks.spawn(half.serve_exposed(address.ip(), Some(metrics)));
+                tasks.spawn(half.serve_exposed_with(address.ip(), Some(metrics), watch_checks(plans, &tasks)));
             }
             Ok(Proxy(tasks))
         })
     }
+
+    /// Starts a proxy for redirected connections. It listens while it has a certificate and a transparent plan.
+    pub fn start_transparent(&self, credentials: Credentials, deps: ProxyDeps) -> Proxy {
+        let Self { plans: source, metrics, workers, .. } = self.clone();
+        let tasks = Tasks::new();
+        let dialer =
+            Dialer::new(Tls::new(Arc::clone(&deps.clock)), credentials.clone(), &deps, &metrics, tasks.clone());
+        tasks.spawn(follow_memory_limit());
+        tasks.spawn(async move {
+            let Some(own) = credentials.clone().ready().await else { return };
+            let (sender, plans) = watch::channel(None::<Arc<TransparentPlan>>);
+            let mut publish = |plan: Option<TransparentPlan>| {
+                let warning = plan.as_ref().and_then(|it| it.warning.clone());
+                let before = sender.send_replace(plan.map(Arc::new));
+                if let Some(reason) = warning.filter(|_| before.is_none_or(|it| it.warning.is_none())) {
+                    tracing::warn!(reason, "upstreams omitted from the transparent proxy");
+                }
+            };
+            let on_demand = OnDemand::with_plans(dialer.clone(), Arc::clone(&source), own.id().clone());
+            let proxy = Arc::new(Transparent { dialer, on_demand, plans, workers });
+            tokio::join!(source.transparent(&mut publish), proxy.on_demand.drop_idle(), Arc::clone(&proxy).run());
+        });
+        Proxy(tasks)
+    }
+}
+
+/// Follows the exposed checks in one of `tasks`.
+fn watch_checks(source: Arc<dyn PlanSource>, tasks: &Tasks) -> watch::Receiver<ChecksPlan> {
+    let (sender, checks) = watch::channel(ChecksPlan::default());
+    let mut publish = move |plan: ChecksPlan| {
+        for check in plan.paths.iter().filter(|it| it.listener_port == 0) {
+            tracing::warn!(
+                path = check.path,
+                "no port left to expose a check; widen the agent's ports.expose_min_port to expose_max_port"
+            );
+        }
+        sender.send_replace(plan);
+    };
+    tasks.spawn(async move { source.checks(&mut publish).await });
+    checks
 }
 
 /// The identity that `upstream` must present, given our identity `own`.

@@ -18,8 +18,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::original_destination;
-
 /// The port of name servers.
 pub(super) const PORT: u16 = 53;
 const DOMAIN: &[u8] = b"consul";
@@ -131,7 +129,8 @@ impl Relay {
 
     /// Serves one TCP connection. Unlike a datagram, it shows which name server the application dialled.
     async fn converse(&self, mut client: TcpStream) -> io::Result<()> {
-        let name_server = original_destination(&client).or(self.name_servers.first().copied());
+        let name_server =
+            lictor_proxy::io::socket::original_destination(&client).or(self.name_servers.first().copied());
         loop {
             let query = read_message(&mut client).await?;
             let response = if is_for_consul(&query) {

@@ -18,9 +18,9 @@ use lictor_proxy::outbound::{
     Affinity, Attempt, ConnectError, Dialer, Dialled, Endpoint, OnDemand, Pacing, Remote, Reselect, ServiceCall,
     TRY_LIMIT, race,
 };
-use lictor_proxy::telemetry::{count, spawn_connection};
+use lictor_proxy::telemetry::count;
 use lictor_rpc::blocking_query::QueryWatcher;
-use lictor_runtime::{AcceptFailures, shuffle};
+use lictor_runtime::shuffle;
 use lictor_types::address_table::{PodService, Row};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -31,7 +31,7 @@ use super::fallback_log::FallbackLog;
 use super::policy::Policy;
 use super::route::{Peer, Route, fallback_reason, route};
 use super::sessions::Sessions;
-use super::{Table, dns, original_destination};
+use super::{Table, dns};
 
 /// How long a connection waits for its destination to appear in the address table: twice the table's usual worst lag.
 const HOLD_LIMIT: Duration = Duration::from_secs(2);
@@ -95,22 +95,8 @@ impl Redirected {
 
     /// Accepts connections until cancelled.
     pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
-        let mut failures = AcceptFailures::new("a redirected connection");
-        loop {
-            match listener.accept().await {
-                Ok((stream, caller)) => match original_destination(&stream) {
-                    Some(dialled) => {
-                        let task = Arc::clone(&self).proxy(stream, caller, dialled);
-                        spawn_connection(&self.dialer.tasks, "redirected", caller, task);
-                    }
-                    None => {
-                        socket::reset_on_drop(&stream);
-                        tracing::debug!(%caller, "rejected connection that was addressed to the outbound listener");
-                    }
-                },
-                Err(error) => failures.rest(&error).await,
-            }
-        }
+        let proxy = |stream, caller, dialled| Arc::clone(&self).proxy(stream, caller, dialled);
+        self.dialer.serve_redirected(listener, proxy).await;
     }
 
     /// Proxies one connection that the application made to `dialled`.

@@ -19,7 +19,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::original_destination;
 use super::policy::Policy;
 
 /// Connect timeout for the local application.
@@ -53,7 +52,7 @@ impl PlainInbound {
                 }
             };
             socket::reset_on_drop(&stream);
-            let Some(dialled) = original_destination(&stream) else { continue };
+            let Some(dialled) = socket::original_destination(&stream) else { continue };
             if self.allows(&self.policy.borrow(), dialled.port()) && is_pod_address(dialled.ip()) {
                 spawn_connection(&self.tasks, "plain", caller, Arc::clone(&self).proxy(stream, dialled));
                 continue;

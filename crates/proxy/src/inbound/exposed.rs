@@ -1,7 +1,8 @@
-//! Plain HTTP listeners that config entries add: `Expose.Paths`, and `envoy_prometheus_bind_addr`.
+//! Plain HTTP listeners that config entries add: `Expose.Paths`, `Expose.Checks` and `envoy_prometheus_bind_addr`.
 //!
-//! Invariant
+//! Invariants
 //! - Each listener serves exactly one path.
+//! - A check's listener admits only the agent that runs the check, and the proxy's own host.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -11,9 +12,10 @@ use futures_util::future::pending;
 use hyper::Response;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
-use lictor_proxy_config::{ExposedPath, Protocol};
+use lictor_proxy_config::{ChecksPlan, ExposedPath, Protocol};
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tracing::Instrument;
 
 use super::client_cert;
@@ -37,11 +39,22 @@ const MAX_CONNECTIONS: usize = 128;
 /// The backoff before a port is bound again.
 const BIND_RETRY: Duration = Duration::from_secs(1);
 
-/// A listener that the rules declare.
+/// A listener that the plans declare.
 #[derive(Clone, PartialEq)]
 enum Exposed {
     Path(ExposedPath),
+    /// With the agent's address.
+    Check(ExposedPath, Option<IpAddr>),
     Metrics(SocketAddr),
+}
+
+impl Exposed {
+    /// Whether `caller` may connect to this listener at the address `local`.
+    fn admits(&self, caller: IpAddr, local: IpAddr) -> bool {
+        let Self::Check(_, agent) = self else { return true };
+        let caller = caller.to_canonical();
+        caller.is_loopback() || caller == local.to_canonical() || Some(caller) == *agent
+    }
 }
 
 /// Serves one path from the application.
@@ -53,11 +66,16 @@ struct PathHandler {
 }
 
 /// Keeps the listeners of `inbound`'s service open on `host`, until cancelled. Serves `metrics` if there are any.
-pub(crate) async fn run(mut inbound: Inbound, host: IpAddr, metrics: Option<Metrics>) {
+pub(crate) async fn run(
+    mut inbound: Inbound,
+    host: IpAddr,
+    metrics: Option<Metrics>,
+    mut checks: watch::Receiver<ChecksPlan>,
+) {
     let mut open: Vec<(Exposed, Tasks)> = Vec::new();
     let mut rules = inbound.intentions.current().unwrap_or_default();
     loop {
-        let desired = desired(&rules, metrics.is_some());
+        let desired = desired(&rules, &checks.borrow_and_update(), metrics.is_some());
         open.extract_if(.., |(it, _)| !desired.contains(it)).for_each(|(_, tasks)| tasks.cancel());
         for listener in desired {
             if open.iter().any(|(it, _)| *it == listener) {
@@ -67,7 +85,8 @@ pub(crate) async fn run(mut inbound: Inbound, host: IpAddr, metrics: Option<Metr
             let (address, handler): (_, Arc<dyn Handler>) = match (&listener, &metrics) {
                 (Exposed::Metrics(address), Some(metrics)) => (*address, Arc::new(metrics.clone())),
                 (Exposed::Metrics(_), None) => continue,
-                (Exposed::Path(ExposedPath { listener_port, path, protocol, other_port }), _) => {
+                (Exposed::Path(exposed) | Exposed::Check(exposed, _), _) => {
+                    let ExposedPath { listener_port, path, protocol, other_port } = exposed;
                     let handler = PathHandler {
                         path: path.clone(),
                         protocol: Protocol::named(protocol),
@@ -77,10 +96,13 @@ pub(crate) async fn run(mut inbound: Inbound, host: IpAddr, metrics: Option<Metr
                     (SocketAddr::new(host, *listener_port), Arc::new(handler))
                 }
             };
-            tasks.spawn(serve(address, handler, Inbound { tasks: tasks.clone(), ..inbound.clone() }));
+            tasks.spawn(serve(listener.clone(), address, handler, Inbound { tasks: tasks.clone(), ..inbound.clone() }));
             open.push((listener, tasks));
         }
-        rules = inbound.intentions.next().await;
+        tokio::select! {
+            next = inbound.intentions.next() => rules = next,
+            Ok(()) = checks.changed() => {}
+        }
     }
 }
 
@@ -90,15 +112,17 @@ pub(super) fn has_port(rules: &Rules, port: u16) -> bool {
     metrics_port == Some(port) || rules.exposed.iter().any(|exposed| exposed.listener_port == port)
 }
 
-fn desired(rules: &Rules, has_metrics: bool) -> Vec<Exposed> {
+fn desired(rules: &Rules, checks: &ChecksPlan, has_metrics: bool) -> Vec<Exposed> {
     let metrics = Some(&rules.metrics_address).filter(|it| has_metrics && !it.is_empty()).and_then(|address| {
         let parsed = if address.starts_with(':') { format!("0.0.0.0{address}").parse() } else { address.parse() };
         parsed.inspect_err(|_| tracing::warn!(address, "ignoring envoy_prometheus_bind_addr: expected IP:PORT")).ok()
     });
-    rules.exposed.iter().cloned().map(Exposed::Path).chain(metrics.map(Exposed::Metrics)).collect()
+    let with_ports = checks.paths.iter().filter(|it| it.listener_port != 0);
+    let checks = with_ports.map(|path| Exposed::Check(path.clone(), checks.agent));
+    rules.exposed.iter().cloned().map(Exposed::Path).chain(checks).chain(metrics.map(Exposed::Metrics)).collect()
 }
 
-async fn serve(address: SocketAddr, handler: Arc<dyn Handler>, inbound: Inbound) {
+async fn serve(exposed: Exposed, address: SocketAddr, handler: Arc<dyn Handler>, inbound: Inbound) {
     let listener = listen(address).await;
     let connections = Connections::limited_to(MAX_CONNECTIONS);
     let mut failures = AcceptFailures::new(format!("a connection on {address}"));
@@ -112,6 +136,11 @@ async fn serve(address: SocketAddr, handler: Arc<dyn Handler>, inbound: Inbound)
                 continue;
             }
         };
+        if !stream.local_addr().is_ok_and(|local| exposed.admits(caller.ip(), local.ip())) {
+            socket::reset_on_drop(&stream);
+            tracing::debug!(%caller, %address, "rejected connection to an exposed check: not from the agent or this host");
+            continue;
+        }
         if !memory::has_room() {
             continue;
         }

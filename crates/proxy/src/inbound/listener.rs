@@ -14,12 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::{Credential, Credentials, SpiffeId, Tls, peer_spiffe_id};
+use lictor_proxy_config::ChecksPlan;
 use lictor_proxy_config::Protocol;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{AcceptFailures, Rng, Tasks};
 use lictor_types::ServiceName;
 use rustls::server::ClientHello;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsStream};
 
@@ -162,7 +164,17 @@ impl Inbound {
     /// Runs the listeners of the service's exposed paths on `host` until cancelled. With `metrics`, it also serves
     /// `envoy_prometheus_bind_addr`.
     pub fn serve_exposed(self, host: IpAddr, metrics: Option<Metrics>) -> Boxed<'static, ()> {
-        Box::pin(exposed::run(self, host, metrics))
+        self.serve_exposed_with(host, metrics, watch::channel(ChecksPlan::default()).1)
+    }
+
+    /// As [`Inbound::serve_exposed`], with the listeners of `checks` too.
+    pub(crate) fn serve_exposed_with(
+        self,
+        host: IpAddr,
+        metrics: Option<Metrics>,
+        checks: watch::Receiver<ChecksPlan>,
+    ) -> Boxed<'static, ()> {
+        Box::pin(exposed::run(self, host, metrics, checks))
     }
 
     async fn accept(self, listener: TcpListener) {

@@ -1,7 +1,7 @@
 //! TCP socket setup for the proxy: options, connect, bind and reset.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use lictor_runtime::Tasks;
@@ -18,6 +18,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_TRIES: u32 = 4;
 /// Listen backlog; the default of `net.core.somaxconn`, which caps it.
 pub(super) const BACKLOG: u32 = 4096;
+
+/// The loopback address of each IP family.
+pub const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
 /// Enables `TCP_NODELAY`, and keepalive in place of an idle timeout.
 pub fn prepare(stream: &TcpStream) -> io::Result<()> {
@@ -73,6 +76,33 @@ pub struct BindError {
 /// Binds `address` for the listener `what`.
 pub fn bind(what: &str, address: SocketAddr) -> Result<BoundPort, BindError> {
     BoundPort::bind(address).map_err(|source| BindError { what: what.into(), address, source })
+}
+
+/// Binds `port` on an IPv4 and an IPv6 address. Without IPv6, the kernel resets what the rules redirect.
+pub fn bind_each_family<T>(
+    what: &str,
+    addresses: [IpAddr; 2],
+    port: u16,
+    bind: fn(SocketAddr) -> io::Result<T>,
+) -> Result<Vec<T>, BindError> {
+    let mut bound = Vec::new();
+    for address in addresses.map(|ip| SocketAddr::new(ip, port)) {
+        match bind(address) {
+            Ok(socket) => bound.push(socket),
+            Err(error) if address.is_ipv6() && error.kind() != io::ErrorKind::AddrInUse => {
+                tracing::debug!(%address, %error, what, "not listening on IPv6");
+            }
+            Err(source) => return Err(BindError { what: what.into(), address, source }),
+        }
+    }
+    Ok(bound)
+}
+
+/// The address that the peer dialled, or `None` if no rule has redirected the connection.
+pub fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
+    let (local, socket) = (stream.local_addr().ok()?, SockRef::from(stream));
+    let original = if local.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
+    original.ok()?.as_socket().filter(|original| (original.ip(), original.port()) != (local.ip(), local.port()))
 }
 
 /// A socket that is bound but not listening, so connections are refused immediately.

@@ -1,4 +1,4 @@
-//! The listener of one upstream, which the application dials.
+//! The listeners for the application's connections: that of one upstream, and that for redirected connections.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::connection::OutboundConnection;
 use super::dialer::Dialer;
 use super::upstream::Upstream;
+use crate::io::socket;
 use crate::io::unix::SocketFile;
 use crate::telemetry::span::spawn_connection;
 
@@ -50,6 +51,31 @@ impl Outbound {
                         drop(permit);
                     });
                 }
+                Err(error) => failures.rest(&error).await,
+            }
+        }
+    }
+}
+
+impl Dialer {
+    /// Accepts redirected connections until cancelled. `proxy` gets each with its caller and original destination.
+    pub async fn serve_redirected<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        listener: TcpListener,
+        proxy: impl Fn(TcpStream, SocketAddr, SocketAddr) -> F,
+    ) {
+        let mut failures = AcceptFailures::new("a redirected connection");
+        loop {
+            match listener.accept().await {
+                Ok((stream, caller)) => match socket::original_destination(&stream) {
+                    Some(dialled) => {
+                        spawn_connection(&self.tasks, "redirected", caller, proxy(stream, caller, dialled))
+                    }
+                    None => {
+                        socket::reset_on_drop(&stream);
+                        tracing::debug!(%caller, "rejected connection that was addressed to the outbound listener");
+                    }
+                },
                 Err(error) => failures.rest(&error).await,
             }
         }

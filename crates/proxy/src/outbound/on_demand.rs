@@ -23,6 +23,7 @@ use super::connection::{Dialled, OutboundConnection, Selected, Selection};
 use super::dialer::{ConnectError, Dialer};
 use super::provisional::Provisional;
 use super::upstream::Upstream;
+use crate::plans::PlanSource;
 
 /// Maximum watched upstreams. Beyond it, the least recently used one is dropped.
 const UPSTREAMS_MAX: usize = 256;
@@ -48,7 +49,7 @@ pub struct ServiceCall {
 /// The upstreams that the application has dialled.
 pub struct OnDemand {
     dialer: Dialer,
-    watcher: QueryWatcher,
+    plans: Arc<dyn PlanSource>,
     /// The application's identity, whose trust domain and datacenter the upstreams share.
     own: SpiffeId,
     /// Each with the time of its last new connection.
@@ -72,7 +73,14 @@ impl ServiceCall {
 impl OnDemand {
     /// An empty set, whose upstreams `watcher` will query. `own` is the application's identity.
     pub fn new(dialer: Dialer, watcher: QueryWatcher, own: SpiffeId) -> Self {
-        Self { dialer, watcher, own, upstreams: Mutex::default() }
+        // Only inbound plans have a default policy.
+        let plans = PlanWatcher { queries: watcher, datacenter: names(&own).1.into(), default_allow: false };
+        Self::with_plans(dialer, Arc::new(plans), own)
+    }
+
+    /// An empty set, whose upstreams will follow `plans`.
+    pub(crate) fn with_plans(dialer: Dialer, plans: Arc<dyn PlanSource>, own: SpiffeId) -> Self {
+        Self { dialer, plans, own, upstreams: Mutex::default() }
     }
 
     /// The identity that instances of `service` must present.
@@ -142,14 +150,6 @@ impl OnDemand {
         }
     }
 
-    /// The application's service and datacenter.
-    fn own_names(&self) -> (&str, &str) {
-        match &self.own {
-            SpiffeId::Service { service, datacenter, .. } => (service.as_str(), datacenter.as_str()),
-            _ => ("", ""),
-        }
-    }
-
     /// The service's upstream, which is watched from its first use.
     fn watch(&self, service: &ServiceName) -> Result<Arc<Watched>, ConnectError> {
         let (mut upstreams, now) = (self.upstreams.lock(), Instant::now());
@@ -163,17 +163,24 @@ impl OnDemand {
             upstreams.remove(&oldest);
         }
         let upstream = Arc::new(Upstream::new(service.clone(), self.identity_of(service)?));
-        let (own, datacenter) = self.own_names();
+        let (own, _) = names(&self.own);
         let mut proxy = registration(&own.parse().map_err(|_| ConnectError::NoCertificate)?);
         proxy.locality = self.dialer.locality.as_deref().cloned();
-        // Only inbound plans have a default policy.
-        let plans = PlanWatcher { queries: self.watcher.clone(), datacenter: datacenter.into(), default_allow: false };
+        let plans = Arc::clone(&self.plans);
         let watch = self.dialer.tasks.child();
-        watch.spawn(Arc::clone(&upstream).follow(Arc::new(plans), proxy, service::Upstream::new(service.to_string())));
+        watch.spawn(Arc::clone(&upstream).follow(plans, proxy, service::Upstream::new(service.to_string())));
         self.dialer.counters.observe(&upstream);
         let watched = Arc::new(Watched { upstream, watch, created: now });
         upstreams.insert(service.clone(), (Arc::clone(&watched), now));
         Ok(watched)
+    }
+}
+
+/// The service and datacenter of an identity.
+fn names(id: &SpiffeId) -> (&str, &str) {
+    match id {
+        SpiffeId::Service { service, datacenter, .. } => (service.as_str(), datacenter.as_str()),
+        _ => ("", ""),
     }
 }
 

@@ -26,6 +26,8 @@ pub(super) struct ProxyListeners {
     credentials: Credentials,
     deps: ProxyDeps,
     parts: Vec<((ProxySettings, UnixSockets), Proxy)>,
+    /// Runs for every registered proxy, because a config entry can make it transparent.
+    transparent: Option<Proxy>,
 }
 
 impl ProxyListeners {
@@ -40,10 +42,11 @@ impl ProxyListeners {
     ) -> Self {
         let (registration, current) = watch::channel(registered);
         let fallback = TcpPlans::new(Arc::new(agent.clone()), Arc::clone(&deps.rng));
-        let group = ProxyGroup::new(Arc::new(AgentPlans { agent: agent.0, registration: current, fallback }))
-            .on(workers)
-            .with_source(source);
-        Self { group, registration, credentials, deps, parts: Vec::new() }
+        let plans = AgentPlans { agent: agent.0, registration: current, fallback, credentials: credentials.clone() };
+        let group = ProxyGroup::new(Arc::new(plans)).on(workers).with_source(source);
+        let is_registered = registration.borrow().is_some();
+        let transparent = is_registered.then(|| group.start_transparent(credentials.clone(), deps.clone()));
+        Self { group, registration, credentials, deps, parts: Vec::new(), transparent }
     }
 
     /// Starts and stops listeners to match `settings`.
@@ -109,7 +112,8 @@ impl ProxyListeners {
 
     /// Stops all listeners.
     pub(super) async fn stop(self) {
-        join_all(self.parts.into_iter().map(|(_, proxy)| proxy.stop(STOP_LIMIT))).await;
+        let proxies = self.parts.into_iter().map(|(_, proxy)| proxy).chain(self.transparent);
+        join_all(proxies.map(|proxy| proxy.stop(STOP_LIMIT))).await;
     }
 }
 

@@ -1,8 +1,9 @@
 //! Fetches the proxy's plans from its agent. Beside an agent that has none, such as Consul's, the proxy carries TCP.
 
 use lictor_client::{Client, ClientError};
+use lictor_identity::{Credentials, SpiffeId};
 use lictor_proxy::{PlanSource, TcpPlans};
-use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_proxy_config::{ChecksPlan, InboundPlan, Settings, TransparentPlan, UpstreamPlan};
 use lictor_runtime::SystemRng;
 use lictor_runtime::transport::Boxed;
 use lictor_types::service::Upstream;
@@ -20,6 +21,7 @@ pub(super) struct AgentPlans {
     /// The proxy's current registration; `None` if flags configure it.
     pub(super) registration: watch::Receiver<Option<NodeService>>,
     pub(super) fallback: TcpPlans,
+    pub(super) credentials: Credentials,
 }
 
 #[derive(Deserialize)]
@@ -58,12 +60,7 @@ impl AgentPlans {
                     continue;
                 }
                 // Once there has been a plan, dropping to TCP would drop its routes.
-                Err(ClientError::Status { status: 404 | 405, .. }) if hash.is_empty() => {
-                    return tracing::info!(
-                        part,
-                        "the agent serves no proxy plans; carrying TCP without config entries"
-                    );
-                }
+                Err(ClientError::Status { status: 404 | 405, .. }) if hash.is_empty() => return,
                 Err(error) => error.to_string(),
                 Ok(Err(problem)) => problem,
             };
@@ -74,6 +71,44 @@ impl AgentPlans {
             failures = failures.saturating_add(1);
         }
     }
+
+    /// Publishes the plans of `part`, which only a registered proxy has. If the agent does not serve them, warns once
+    /// the registration has `setting`.
+    async fn poll_registered<T: DeserializeOwned>(
+        &self,
+        part: &str,
+        (setting, is_set): (&str, fn(&NodeService) -> bool),
+        publish: &mut (dyn FnMut(T) + Send),
+    ) {
+        let Some(first) = self.registration.borrow().clone() else { return };
+        self.poll(part, &|registered| registered.unwrap_or(&first).clone(), publish).await;
+        if self.registration.clone().wait_for(|it| it.as_ref().is_some_and(is_set)).await.is_ok() {
+            tracing::warn!(
+                setting,
+                "the agent cannot configure this setting for the built-in proxy; upgrade the agent and restart the \
+                 proxy, or run `lictor connect envoy`"
+            );
+        }
+    }
+
+    /// Whether `declared`, an upstream of the registration, has the settings for `upstream`.
+    fn configures(&self, declared: &Upstream, upstream: &Upstream) -> bool {
+        if declared.destination_name != upstream.destination_name {
+            return false;
+        }
+        if upstream.local_bind_port != 0 || upstream.local_bind_socket_path.is_some() {
+            return declared.local_bind_port == upstream.local_bind_port
+                && declared.local_bind_socket_path == upstream.local_bind_socket_path;
+        }
+        // A virtual IP was dialed, which stands for the service in this datacenter.
+        let is_here = |id: &SpiffeId| matches!(id, SpiffeId::Service { datacenter, .. } if datacenter.as_str() == declared.datacenter);
+        let is_local = declared.datacenter.is_empty() || self.credentials.current().is_some_and(|it| is_here(it.id()));
+        is_local && !declared.is_query() && declared.destination_peer.as_ref().is_none_or(|peer| peer.is_empty())
+    }
+}
+
+fn log_fallback(part: &str) {
+    tracing::info!(part, "the agent serves no proxy plans; carrying TCP without config entries");
 }
 
 impl PlanSource for AgentPlans {
@@ -85,6 +120,7 @@ impl PlanSource for AgentPlans {
     ) -> Boxed<'a, ()> {
         Box::pin(async move {
             self.poll("inbound", &|registered| registered.unwrap_or(&proxy).clone(), publish).await;
+            log_fallback("inbound");
             self.fallback.inbound(service, proxy, publish).await;
         })
     }
@@ -98,11 +134,7 @@ impl PlanSource for AgentPlans {
         Box::pin(async move {
             // The registration has what a listener's settings lack: the upstream's type, config and mesh gateway mode.
             let declared = |registered: Option<&NodeService>| {
-                let is_it = |it: &&Upstream| {
-                    it.local_bind_port == upstream.local_bind_port
-                        && it.destination_name == upstream.destination_name
-                        && it.local_bind_socket_path == upstream.local_bind_socket_path
-                };
+                let is_it = |it: &&Upstream| self.configures(it, &upstream);
                 registered.and_then(|proxy| proxy.proxy.upstreams.iter().find(is_it)).unwrap_or(&upstream).clone()
             };
             let request = |registered: Option<&NodeService>| {
@@ -111,8 +143,18 @@ impl PlanSource for AgentPlans {
                 request
             };
             self.poll("upstream", &request, publish).await;
+            log_fallback("upstream");
             let upstream = declared(self.registration.borrow().as_ref());
             self.fallback.upstream(proxy, upstream, publish).await;
         })
+    }
+
+    fn checks<'a>(&'a self, publish: &'a mut (dyn FnMut(ChecksPlan) + Send)) -> Boxed<'a, ()> {
+        let is_set = |it: &NodeService| Settings::of(&it.proxy.expose).truth("checks");
+        Box::pin(self.poll_registered("checks", ("Expose.Checks", is_set), publish))
+    }
+
+    fn transparent<'a>(&'a self, publish: &'a mut (dyn FnMut(Option<TransparentPlan>) + Send)) -> Boxed<'a, ()> {
+        Box::pin(self.poll_registered("transparent", ("Mode=transparent", NodeService::is_transparent), publish))
     }
 }

@@ -12,9 +12,9 @@ pub(super) fn warn(proxy: &ConnectProxy) {
 }
 
 fn settings(proxy: &ConnectProxy) -> Vec<String> {
+    let has_inbound = proxy.local_service_port > 0 || proxy.local_service_socket_path.is_some();
     let fields = [
-        ("Expose.Checks", Settings::of(&proxy.expose).truth("checks")),
-        ("Mode=transparent", proxy.mode == "transparent"),
+        ("Expose.Checks without LocalServicePort", !has_inbound && Settings::of(&proxy.expose).truth("checks")),
         ("EnvoyExtensions", proxy.envoy_extensions.as_ref().is_some_and(|it| !it.0.is_empty())),
     ];
     let fields = fields.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned());
@@ -44,21 +44,20 @@ mod tests {
     fn ignored_settings_are_named_and_supported_ones_are_not() {
         let named = |proxy| settings(&serde_json::from_value(proxy).unwrap()).join(" ");
         let supported = json!({
-            "Mode": "direct",
-            "Expose": {"Checks": false},
+            "LocalServicePort": 8080,
+            "Mode": "transparent",
+            "Expose": {"Checks": true},
             "Config": {"protocol": "http", "envoy_prometheus_bind_addr": ":9102"},
         });
         assert_eq!(named(supported), "");
         let ignored = json!({
-            "LocalServiceSocketPath": "/run/web.sock",
-            "Mode": "transparent",
             "Expose": {"Checks": true},
             "Config": {"envoy_tracing_json": "{}"},
             "Upstreams": [{"DestinationName": "db", "Config": {"balance_outbound_connections": "exact_balance"}}],
         });
         assert_eq!(
             named(ignored),
-            "Expose.Checks Mode=transparent Config.envoy_tracing_json \
+            "Expose.Checks without LocalServicePort Config.envoy_tracing_json \
              Upstreams[db].Config.balance_outbound_connections"
         );
     }
