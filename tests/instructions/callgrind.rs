@@ -1,0 +1,50 @@
+//! Reads the instruction counter of a process that runs under callgrind.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+/// Valgrind slows a process down about fifty times.
+pub(crate) const START_LIMIT: Duration = Duration::from_secs(180);
+
+/// The counter of one process.
+pub(crate) struct Callgrind {
+    /// Where callgrind writes its counts: this name with `.1`, `.2` and so on.
+    counts: PathBuf,
+    dumps: u32,
+    /// Time of the last dump.
+    since: SystemTime,
+}
+
+/// The work between two dumps.
+pub(crate) struct Count {
+    pub(crate) instructions: f64,
+    pub(crate) seconds: f64,
+}
+
+impl Callgrind {
+    pub(crate) fn new(directory: &Path) -> Self {
+        Self { counts: directory.join("counts"), dumps: 0, since: SystemTime::UNIX_EPOCH }
+    }
+
+    /// Returns the words that precede the counted command.
+    pub(crate) fn runner(&self) -> [String; 3] {
+        ["valgrind".into(), "--tool=callgrind".into(), format!("--callgrind-out-file={}", self.counts.display())]
+    }
+
+    /// Dumps the counters and returns the work since the last dump.
+    pub(crate) fn count(&mut self, process_id: u32) -> Count {
+        let dump = Command::new("callgrind_control").args(["--dump", &process_id.to_string()]).output();
+        let dump = dump.expect("valgrind's tools");
+        assert!(dump.status.success(), "callgrind does not count: {dump:?}");
+        self.dumps += 1;
+        let file = self.counts.with_extension(self.dumps.to_string());
+        let text = std::fs::read_to_string(&file).expect("callgrind wrote its counts");
+        // Use the file's mtime, because `callgrind_control` returns seconds later.
+        let at = file.metadata().and_then(|it| it.modified()).expect("a time");
+        let since = std::mem::replace(&mut self.since, at);
+        let seconds = at.duration_since(since).expect("a later time").as_secs_f64();
+        let total = text.lines().find_map(|line| line.strip_prefix("totals: ")).expect("a total in callgrind's file");
+        Count { instructions: total.trim().parse().expect("a number"), seconds }
+    }
+}
