@@ -71,9 +71,13 @@ pub(crate) fn package(context: &Context) -> Result<Outcome> {
 }
 
 pub(crate) fn mesh(context: &Context) -> Result<Outcome> {
-    let mut command = system_test(context, "mesh")?;
+    // Transparent mode on machines is tested in network namespaces, which only root can create.
+    if process::is_root() {
+        install::debian(&["curl", "ip", "iptables"], &["curl", "iproute2", "iptables"])?;
+    }
+    let mut command = system_test_with_releases(context, "mesh")?;
     if context.options.full {
-        command.env("LICTOR_BINARY", &release(context)?.binary).arg("--include-ignored");
+        command.env("LICTOR_BINARY", &release(context)?.binary);
     }
     serially(&mut command)
 }
