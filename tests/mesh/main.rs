@@ -2,6 +2,7 @@
 
 mod datacenters;
 mod dev;
+mod machines;
 mod sockets;
 
 use std::io::{Read, Write};
