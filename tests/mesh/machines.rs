@@ -46,6 +46,10 @@ impl Machine {
         }
         // Without a route, a connection fails before it can be redirected.
         run("ip", "route add 240.0.0.0/4 dev lo src 127.0.0.1");
+        // The kernel tracks connections only from the first NAT rule on, and would take the agent's responses on older
+        // ones for inbound connections. `redirect_traffic` reports a missing `iptables`.
+        let rule = "-t nat -A OUTPUT -p tcp --dport 1 -j REDIRECT --to-ports 2";
+        let _ = tools::captured(Command::new("iptables").args(rule.split(' ')), LIMIT);
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut agent = Agent::new(directory.path(), "n1", AGENT.into(), &["-dev".into()]);
         agent.use_binary(&agent_binary);
