@@ -9,9 +9,11 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http_body_util::{BodyExt, Full};
 use hyper::{HeaderMap, Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use lictor_runtime::Tasks;
 use lictor_tests::namespaces::Namespaces;
 use lictor_tests::process::lictor;
 use lictor_tests::released::V0_2_0;
@@ -144,10 +146,11 @@ async fn application(address: &str, name: &'static str) {
         let suffix = if request.headers().contains_key("x-route") { " routed" } else { "" };
         Ok::<_, Infallible>(Response::new(format!("{name}{suffix}")))
     });
-    tokio::spawn(async move {
+    let tasks = Tasks::new();
+    tasks.clone().spawn(async move {
         loop {
             let stream = TokioIo::new(listener.accept().await.expect("a connection").0);
-            tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(stream, service));
+            tasks.spawn(hyper::server::conn::http1::Builder::new().serve_connection(stream, service).map(drop));
         }
     });
 }
@@ -161,11 +164,12 @@ async fn grpc_application(address: &str) {
         let body = Full::new(Bytes::from_static(&[0, 0, 0, 0, 2, 8, 1])).with_trailers(ready(Some(Ok(trailers))));
         Response::builder().header("content-type", "application/grpc").body(body)
     });
-    tokio::spawn(async move {
+    let tasks = Tasks::new();
+    tasks.clone().spawn(async move {
         loop {
             let stream = TokioIo::new(listener.accept().await.expect("a connection").0);
             let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            tokio::spawn(server.serve_connection(stream, service));
+            tasks.spawn(server.serve_connection(stream, service).map(drop));
         }
     });
 }

@@ -15,6 +15,7 @@ use lictor_tests::process::lictor;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
 
 use crate::dev::Dev;
 
@@ -57,14 +58,15 @@ async fn serve(listener: UnixListener, is_http2: bool) {
         let is_parsed = request.headers().contains_key("x-forwarded-client-cert");
         Ok::<_, Infallible>(Response::new(format!("{:?} parsed={is_parsed}", request.version())))
     });
+    let mut connections = JoinSet::new();
     loop {
         let stream = TokioIo::new(listener.accept().await.expect("a connection").0);
         if is_http2 {
-            tokio::spawn(
+            connections.spawn(
                 hyper::server::conn::http2::Builder::new(TokioExecutor::new()).serve_connection(stream, service),
             );
         } else {
-            tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(stream, service));
+            connections.spawn(hyper::server::conn::http1::Builder::new().serve_connection(stream, service));
         }
     }
 }
@@ -88,8 +90,9 @@ async fn unix_sockets_carry_each_protocol_and_follow_the_registration() {
     let (dev, directory) = (Dev::start(), tempfile::tempdir().expect("a temporary directory"));
     let [http1, http2, first, second, unused] =
         ["h1", "h2", "first", "second", "unused"].map(|it| directory.path().join(it));
-    tokio::spawn(serve(UnixListener::bind(&http1).expect("a socket"), false));
-    tokio::spawn(serve(UnixListener::bind(&http2).expect("a socket"), true));
+    let mut applications = JoinSet::new();
+    applications.spawn(serve(UnixListener::bind(&http1).expect("a socket"), false));
+    applications.spawn(serve(UnixListener::bind(&http2).expect("a socket"), true));
     let upstream = |path: &Path, mode: &str| json!([{"DestinationName": "db", "LocalBindSocketPath": path, "LocalBindSocketMode": mode}]);
     let mode = |path: &Path| path.metadata().expect("the socket exists").permissions().mode() & 0o777;
     let defaults = |protocol: &str| json!({"Kind": "service-defaults", "Name": "db", "Protocol": protocol});
