@@ -2,7 +2,8 @@
 //!
 //! Invariants
 //! - While no server responds, the observer is not called and keeps its last result.
-//! - Every request has a timeout, and every failure is followed by a capped exponential backoff.
+//! - Every request has a timeout, and every failure is followed by a capped exponential backoff, which a reconnection
+//!   ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,6 +58,12 @@ impl QueryWatcher {
     /// Returns the current ACL token.
     pub fn token(&self) -> Credential {
         Credential::clone(&self.token.load())
+    }
+
+    /// Waits out the backoff before attempt `failures + 1`, or until the client has reconnected or logged in again.
+    pub async fn pause_before_retry(&self, failures: u32) {
+        let _either =
+            tokio::time::timeout(retry_pause(failures, &*self.rng), self.datacenter.next_reconnection()).await;
     }
 
     /// Runs `query` as a blocking query and passes every possibly changed result to `observe`. Runs until dropped.
@@ -122,7 +129,7 @@ impl QueryWatcher {
         } else {
             tracing::debug!(what, %error, failures, "watch is still failing");
         }
-        tokio::time::sleep(retry_pause(*failures, &*self.rng)).await;
+        self.pause_before_retry(*failures).await;
         *failures = failures.saturating_add(1);
     }
 

@@ -60,6 +60,12 @@ pub trait Datacenter: Send + Sync + 'static {
     fn removals(&self) -> u64 {
         0
     }
+
+    /// Completes when, after this call, a client has reached a server again or has got new credentials. A request that
+    /// has failed may then succeed, so its backoff can end.
+    fn next_reconnection(&self) -> Boxed<'static, ()> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// Consul's error for an unknown datacenter.

@@ -193,7 +193,8 @@ impl Forwarder {
         self.members.subscribe()
     }
 
-    /// Reports a reconnection, and so starts a full anti-entropy sync, because the servers' state may have been replaced.
+    /// Reports a reconnection, because the servers' state may have been replaced. That starts a full anti-entropy sync,
+    /// and ends the backoff of failing watches.
     pub fn resync(&self) {
         self.reconnections.send_modify(|count| *count += 1);
     }
@@ -487,6 +488,15 @@ impl Datacenter for Forwarder {
 
     fn removals(&self) -> u64 {
         self.own.removed.load(Ordering::Acquire)
+    }
+
+    fn next_reconnection(&self) -> Boxed<'static, ()> {
+        let mut reconnections = self.reconnections();
+        Box::pin(async move {
+            if reconnections.changed().await.is_err() {
+                std::future::pending().await
+            }
+        })
     }
 }
 

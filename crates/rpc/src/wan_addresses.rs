@@ -39,6 +39,10 @@ impl Datacenter for AtWanAddresses {
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         self.0.operate(credential, operation)
     }
+
+    fn next_reconnection(&self) -> Boxed<'static, ()> {
+        self.0.next_reconnection()
+    }
 }
 
 fn translate(answer: &mut Answer) {

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use lictor_identity::{
     CaError, Credential, CredentialsPublisher, MaterialError, SigningRequest, SpiffeId, renewal_moment,
 };
-use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
+use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Clock;
 use lictor_types::rpc::{Operation, Report, SignLeaf};
 use lictor_types::{Answer, ApiError, CaRoots, Consistency, LeafCertificate, Query, Read, ServiceName};
@@ -112,7 +112,7 @@ impl Leaf {
                     let valid = current.as_ref().is_some_and(|active| active.chain().not_after() > self.clock.now());
                     tracing::warn!(service = %self.service, %error, attempt = failures + 1, still_valid = valid,
                         "failed to obtain leaf certificate; retrying");
-                    tokio::time::sleep(retry_pause(failures, &*self.watcher.rng)).await;
+                    self.watcher.pause_before_retry(failures).await;
                     failures = failures.saturating_add(1);
                     continue;
                 }

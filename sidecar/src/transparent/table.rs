@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lictor_proxy::telemetry::Counters;
-use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
+use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::datacenter::unexpected_answer;
 use lictor_runtime::Cidr;
 use lictor_types::address_table::{Cursor, Header, Page, Row, RowOptions};
@@ -89,7 +89,7 @@ pub(super) async fn run(watcher: QueryWatcher, table: watch::Sender<Table>, coun
                 if failures == 0 {
                     tracing::warn!(%error, "failed to read the address table; keeping the last one and retrying");
                 }
-                sleep(retry_pause(failures, &*watcher.rng)).await;
+                watcher.pause_before_retry(failures).await;
                 failures = failures.saturating_add(1);
                 // The next response may come from a restored cluster, whose indexes are unrelated to this one.
                 seen = None;

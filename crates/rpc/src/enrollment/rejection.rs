@@ -61,6 +61,7 @@ impl Session {
                 next = self.next_certificate(&chain, &datacenter, &credential, &relogged) => (next, cluster_id.clone()),
                 (granted, cluster_id) = self.login_after_rejection(&forwarder, &origin, &credential) => {
                     relogged(granted.grant.token);
+                    forwarder.resync();
                     (granted.chain, cluster_id)
                 }
             };

@@ -68,4 +68,8 @@ impl Datacenter for RemoteDatacenter {
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(self.forwarder.operate_in(&self.route, credential, operation))
     }
+
+    fn next_reconnection(&self) -> Boxed<'static, ()> {
+        self.forwarder.next_reconnection()
+    }
 }

@@ -170,6 +170,22 @@ async fn write_fails_over_with_same_request_id() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reconnection_ends_the_backoff_of_a_watch() {
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let here = crate::blocking_query::QueryWatcher {
+        datacenter: fixture.forwarder.clone(),
+        token: Arc::new(arc_swap::ArcSwap::from_pointee(Credential::anonymous())),
+        rng: Arc::new(lictor_runtime::SeededRng::new(1)),
+    };
+    for watcher in [here.of(Some("dc2")).unwrap(), here] {
+        let mut pause = Box::pin(watcher.pause_before_retry(20));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut pause).await.is_err());
+        fixture.forwarder.resync();
+        assert!(tokio::time::timeout(Duration::from_millis(1), pause).await.is_ok());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn snapshot_is_read_from_server_that_took_it() {
     let fixture = fixture(Behaviour::Serves, Behaviour::Denies);
     let (forwarder, anonymous) = (&fixture.forwarder, Credential::anonymous());

@@ -63,6 +63,7 @@ pub(crate) fn lose_all_volumes(fixture: &Fixture) -> Outcome {
     restore(datacenter, "lost-volumes", json!({"backupName": backup}), "Completed")?;
     let restored = Instant::now();
     wait_for_sidecars(datacenter)?;
+    harness.log("the sidecars are back");
     set_intention(datacenter, "deny")?;
     wait_for_call(harness, false)?;
     let elapsed = within_limit("the sidecars obeyed a deny after the restore", restored)?;
