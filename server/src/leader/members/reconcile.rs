@@ -65,6 +65,8 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
         if learnt_at != Some(store.restored_at()) {
             datacenter.members.learn(&store, learnt_at.is_some());
             learnt_at = Some(store.restored_at());
+            // The snapshot may have another node of the same name at the same index: clusters all start alike.
+            settled.clear();
         }
         let is_unsettled = |member: &Member| {
             settled
@@ -345,10 +347,16 @@ mod tests {
 
         let check = serde_json::json!({"CheckID": SERF_HEALTH, "Name": "Serf Health Status", "Status": "passing"});
         let old = "40e4a748-2192-461a-8510-9bf59fe950b5";
-        let node = serde_json::json!({"ID": old, "Node": "server-0", "Address": "10.0.0.1", "Check": check});
-        let command = Command::Register(serde_json::from_value(node).unwrap());
         let (mut saved, leader_time) = (lictor_state::Store::new(), datacenter.now());
-        saved.apply(&lictor_types::Envelope { request_id: [1; 16], leader_time, command, ahead: None });
+        // The old node has the same index as the new one, so only the restore shows that it has changed.
+        let index = datacenter.published.load().index_of_node(&name);
+        for host in 1..=u8::try_from(index.0 - saved.index().0).unwrap() {
+            let node =
+                serde_json::json!({"ID": old, "Node": name, "Address": format!("10.0.0.{host}"), "Check": check});
+            let command = Command::Register(serde_json::from_value(node).unwrap());
+            saved.apply(&lictor_types::Envelope { request_id: [host; 16], leader_time, command, ahead: None });
+        }
+        assert_eq!(saved.index_of_node(&name), index);
         let part = RestorePart { id: [7; 16], sequence: 0, bytes: saved.snapshot(), continues: false };
         for command in [Command::RestorePart(part), Command::RestoreCommit(RestoreCommit { id: [7; 16], parts: 1 })] {
             datacenter.carry_out(LeaderTask::Reconcile, command).await.unwrap();
