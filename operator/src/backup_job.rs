@@ -137,7 +137,8 @@ impl Worker<'_> {
 
     async fn save(&self, store: &Store, servers: &Servers, datacenter: &str) -> Result<Report, Problem> {
         servers::save(self, servers).await?;
-        let mut report = self.verify("the servers' snapshot")?;
+        let trust_domain = servers::trust_domain(self, servers).await;
+        let mut report = Report { trust_domain, ..self.verify("the servers' snapshot")? };
         let time = whole_second(self.clock.now()).strftime("%Y%m%dT%H%M%SZ").to_string();
         report.key = format!("{datacenter}-{time}-{}.snap", report.index);
         let key = &report.key;

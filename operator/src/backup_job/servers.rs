@@ -37,6 +37,12 @@ pub(super) async fn save(worker: &Worker<'_>, servers: &Servers) -> Result<(), P
     worker.retry(attempt).await
 }
 
+/// The mesh's trust domain, which identifies the servers' state. Servers without a mesh have none.
+pub(super) async fn trust_domain(worker: &Worker<'_>, servers: &Servers) -> Option<String> {
+    let (roots, _) = client(worker, servers).ok()?.get_json::<Value>("/v1/connect/ca/roots", &[]).await.ok()?;
+    roots["TrustDomain"].as_str().filter(|domain| !domain.is_empty()).map(str::to_owned)
+}
+
 /// Sends the spooled snapshot once, and returns what the restore omitted.
 pub(super) async fn restore(worker: &Worker<'_>, servers: &Servers, is_consul: bool) -> Result<Vec<String>, Problem> {
     let client = client(worker, servers)?;

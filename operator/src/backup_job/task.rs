@@ -72,6 +72,8 @@ pub(crate) struct Report {
     pub sha256: String,
     pub seal_key_id: Option<String>,
     pub left_out: Vec<String>,
+    /// The mesh's trust domain right after a save, if the servers report one.
+    pub trust_domain: Option<String>,
 }
 
 /// Why a backup or restore waits or failed.

@@ -252,3 +252,11 @@ fn long_report_fits_a_termination_message() {
         assert!(encoded.len() <= REPORT_BYTES_MAX && decoded.is_ok() == result.is_ok());
     }
 }
+
+#[tokio::test]
+async fn save_reports_the_trust_domain_if_there_is_one() {
+    let (bench, store) = (Bench::new().await, json!({ "pvc": { "claimName": "backups" } }));
+    assert_eq!(bench.save(&store).await.unwrap().trust_domain, None);
+    bench.respond("GET /v1/connect/ca/roots", 200, r#"{"TrustDomain":"a.consul"}"#);
+    assert_eq!(bench.save(&store).await.unwrap().trust_domain.as_deref(), Some("a.consul"));
+}

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::job::{self, Progress};
 use super::{BUSY_INTERVAL, IDLE_INTERVAL, Pass, restores};
-use crate::backup_job::task::{Action, Problem, Reason, Task};
+use crate::backup_job::task::{Action, Problem, Reason, Report, Task};
 use crate::k8s::error::ApiError;
 
 /// Holds a `ConsulBackup` until its file is deleted.
@@ -121,8 +121,13 @@ async fn check_state(
     let target = &backup.spec.datacenter_name;
     let is_same =
         |it: &ConsulDatacenter| it.has_its_state() && state_id(backup).is_none_or(|id| it.state_id() == Some(id));
+    // The status learns of a restore only at the datacenter's next reconcile.
+    let saw_other = |report: &Report| {
+        report.trust_domain.as_ref().zip(state_id(backup)).is_some_and(|(domain, id)| !id.starts_with(domain))
+    };
+    let is_other = matches!(&progress, Progress::Succeeded(report) if saw_other(report));
     let outcome = match &progress {
-        _ if pass.datacenter(target).is_none_or(is_same) => return Ok(progress),
+        _ if !is_other && pass.datacenter(target).is_none_or(is_same) => return Ok(progress),
         Progress::Failed(_) => return Ok(progress),
         Progress::Succeeded(report) => format!("{} may hold either, and stays in the store", report.key),
         Progress::Waiting(_) | Progress::Running(_) => {

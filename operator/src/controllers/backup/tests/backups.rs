@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{TestNamespace, active_jobs, finish, hold_secret, report, s3, task};
-use crate::backup_job::task::{Action, Problem, Reason};
+use crate::backup_job::task::{Action, Problem, Reason, Report};
 
 const BACKUP: &str = "consulbackups/one";
 
@@ -125,5 +125,16 @@ async fn backup_needs_the_same_state_from_start_to_end() {
         fixture.set_state(id, phase);
         assert_eq!(fixture.state(BACKUP).await, "Failed DatacenterNotReady", "{id} {phase}");
         assert!(active_jobs(&fixture.api).is_empty());
+    }
+}
+
+#[tokio::test]
+async fn backup_fails_if_it_saw_a_restore_that_the_status_has_not() {
+    for (domain, state) in [("first", "Completed Completed"), ("second", "Failed DatacenterNotReady")] {
+        let fixture = TestNamespace::new();
+        fixture.create("ConsulBackup", "one", json!({ "datacenterName": "dc1", "store": s3() }));
+        fixture.pass().await;
+        finish(&fixture.api, Ok(Report { trust_domain: Some(domain.to_owned()), ..report("one") }));
+        assert_eq!(fixture.state(BACKUP).await, state);
     }
 }
