@@ -265,8 +265,8 @@ async fn observe<'a>(datacenter: &'a ConsulDatacenter, context: &'a Context) -> 
 
 async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action, Error> {
     let pass = observe(datacenter, context).await?;
-    let checked =
-        validate::validate(datacenter, &pass.observed).and_then(|()| build::check(datacenter, &context.settings));
+    let checked = validate::validate(datacenter, &pass.observed, &pass.state)
+        .and_then(|()| build::check(datacenter, &context.settings));
     if datacenter.status.as_ref().and_then(|status| status.observed_generation) != datacenter.metadata.generation {
         for warning in checked.iter().flatten() {
             pass.warning("ConfigIgnored", &format!("spec.servers.extraConfig: {warning}")).await;
@@ -279,6 +279,7 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
         is_unobserved: pass.is_unobserved(),
         is_bootstrapping: pass.state.may_bootstrap() && !pass.observation.has_data(),
         full_volumes: volumes::blocks_writes(&pass),
+        cannot_start: pass.observed.pods.iter().find_map(rolling_update::cannot_start),
         ..Outcome::default()
     };
     match outcome.validation_error {
@@ -288,6 +289,9 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
             }
         }
         Some(_) => outcome.conditions.push(volumes::condition(&pass)),
+    }
+    if !outcome.is_applied && !datacenter.spec.paused && !pass.state.may_bootstrap() {
+        apply::forbid_bootstrap(&pass).await?;
     }
     members::observe(&pass, &mut outcome).await;
     if outcome.validation_error.is_none() {
@@ -364,11 +368,12 @@ async fn apply_objects(
         _ => build::Size { servers: pass.size, pods: build::Pods::First(pass.size) },
     };
     let (record, is_allowed) = (&pass.state.record, pass.state.may_bootstrap());
-    let bootstrap = build::Bootstrap { record, is_allowed, has_leader: pass.observation.leader().is_some() };
+    let (has_leader, has_data) = (pass.observation.leader().is_some(), pass.observation.has_data());
+    let bootstrap = build::Bootstrap { record, is_allowed, has_leader, has_data };
     let desired = build::build(datacenter, &context.settings, observed, keys, size, bootstrap)?;
     token_review::bind_servers(&context.client, &context.settings, &context.datacenters).await?;
     let applied = apply::apply(pass, &desired).await?;
-    outcome.stateful_set = Some(applied.stateful_set);
+    (outcome.stateful_set, outcome.is_applied) = (Some(applied.stateful_set), true);
     outcome.status.dns_address = applied.dns_address;
     if let Some(alias) = applied.taken_alias {
         outcome.blocker = Some(("AliasTaken", format!("Service {alias} exists: delete it, or remove the alias")));

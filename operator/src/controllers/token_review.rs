@@ -47,7 +47,7 @@ pub(crate) async fn bind_servers(
     let accounts: BTreeSet<(String, String)> = datacenters
         .state()
         .iter()
-        .filter(|datacenter| is_in_scope(datacenter) && datacenter.has_its_state())
+        .filter(|datacenter| is_in_scope(datacenter) && datacenter.has_its_state() && !is_unverified(datacenter))
         .map(|datacenter| Names::new(datacenter))
         .map(|names| (names.namespace.clone(), names.server()))
         .collect();
@@ -69,6 +69,11 @@ pub(crate) async fn bind_servers(
     });
     let params = PatchParams::apply(FIELD_MANAGER).force();
     bindings.patch(&settings.token_review_binding, &params, &Patch::Apply(&patch)).await.map(drop).map_err(failed())
+}
+
+/// Whether the resource may have found the volumes of an earlier one, and has not compared their state with its Secrets.
+fn is_unverified(datacenter: &ConsulDatacenter) -> bool {
+    datacenter.status.as_ref().is_none_or(|status| !status.bootstrapped && datacenter.state_id().is_some())
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! A fake Kubernetes API server for the unit tests of the operator and the plugin. It stores objects by path, and records writes.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use http::{Method, Request, Response};
@@ -16,6 +17,8 @@ pub struct FakeApi(Arc<Mutex<Stored>>);
 #[derive(Default)]
 struct Stored {
     objects: BTreeMap<String, Value>,
+    /// The JSON of the objects that were read since their last change. Encoding is slow in an unoptimised build.
+    encoded: BTreeMap<String, String>,
     /// The last server-side apply, by path and query, which holds the field manager.
     applied: BTreeMap<(String, String), Value>,
     changes: u64,
@@ -24,6 +27,9 @@ struct Stored {
     hanging: Option<String>,
     /// How many more writes the client lives for.
     writes_left: Option<usize>,
+    /// The calls that fail, counted from the next one.
+    failing: Range<usize>,
+    maintains_metadata: bool,
 }
 
 impl FakeApi {
@@ -43,9 +49,12 @@ impl FakeApi {
                 let body = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).expect("JSON") };
                 // An Event changes no state.
                 let is_alive = api.admits(parts.method != Method::GET && !parts.uri.path().ends_with("/events"));
-                let (code, response) =
-                    if is_alive { api.stored().respond(&parts, body) } else { error_status(503, "killed") };
-                let response = Response::builder().status(code).body(Body::from(response.to_string().into_bytes()));
+                let (code, response) = match (is_alive, &parts.method) {
+                    (true, &Method::GET) => api.stored().get(&parts),
+                    (true, _) => encode(api.stored().write(&parts, body)),
+                    (false, _) => encode(error_status(503, "killed")),
+                };
+                let response = Response::builder().status(code).body(Body::from(response.into_bytes()));
                 Ok::<_, std::convert::Infallible>(response.expect("a legal response"))
             }
         });
@@ -80,10 +89,21 @@ impl FakeApi {
         self.stored().writes_left = writes;
     }
 
-    /// Whether the client is still alive for a call, which may also be to another fake.
+    /// Fails these calls, of which the next one is 0.
+    pub fn fail_calls(&self, calls: Range<usize>) {
+        self.stored().failing = calls;
+    }
+
+    /// From now on, a changed `spec` raises `metadata.generation`, and finalizers delay a deletion.
+    pub fn maintain_metadata(&self) {
+        self.stored().maintains_metadata = true;
+    }
+
+    /// Whether a call succeeds, which may also be to another fake.
     pub fn admits(&self, is_write: bool) -> bool {
         let mut stored = self.stored();
-        let is_alive = stored.writes_left != Some(0);
+        let is_alive = stored.writes_left != Some(0) && !stored.failing.contains(&0);
+        stored.failing = stored.failing.start.saturating_sub(1)..stored.failing.end.saturating_sub(1);
         stored.writes_left = stored.writes_left.map(|left| left.saturating_sub(is_write.into()));
         is_alive
     }
@@ -96,6 +116,21 @@ impl FakeApi {
     /// The object at `path`.
     pub fn object(&self, path: &str) -> Option<Value> {
         self.stored().objects.get(path).cloned()
+    }
+
+    /// Whether there is an object at `path`.
+    pub fn contains(&self, path: &str) -> bool {
+        self.stored().objects.contains_key(path)
+    }
+
+    /// Reads the object at `path` without copying it. `read` must not use the API server.
+    pub fn read<T>(&self, path: &str, read: impl FnOnce(&Value) -> T) -> Option<T> {
+        self.stored().objects.get(path).map(read)
+    }
+
+    /// The objects of the collection at `path`.
+    pub fn objects_in(&self, path: &str) -> BTreeMap<String, Value> {
+        self.stored().below(&format!("{path}/")).map(|(path, object)| (path.clone(), object.clone())).collect()
     }
 
     /// All objects. Each change bumps an object's `resourceVersion`.
@@ -114,16 +149,31 @@ impl FakeApi {
 }
 
 impl Stored {
-    fn respond(&mut self, request: &http::request::Parts, body: Value) -> (u16, Value) {
+    fn below<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a String, &'a Value)> {
+        self.objects.range(prefix.to_owned()..).take_while(move |(path, _)| path.starts_with(prefix))
+    }
+
+    fn get(&mut self, request: &http::request::Parts) -> (u16, String) {
+        let (path, query) = (request.uri.path(), request.uri.query().unwrap_or_default());
+        let path = path.strip_suffix("/status").unwrap_or(path);
+        if self.objects.contains_key(path) {
+            return (200, self.encoded(path));
+        }
+        let Some(paths) = self.list(path, query) else { return encode(error_status(404, "NotFound")) };
+        let items = paths.iter().map(|path| self.encoded(path)).collect::<Vec<_>>().join(",");
+        let metadata = json!({ "resourceVersion": self.changes.to_string() });
+        (200, format!(r#"{{"apiVersion":"v1","kind":"List","metadata":{metadata},"items":[{items}]}}"#))
+    }
+
+    fn encoded(&mut self, path: &str) -> String {
+        self.encoded.entry(path.to_owned()).or_insert_with(|| self.objects[path].to_string()).clone()
+    }
+
+    fn write(&mut self, request: &http::request::Parts, body: Value) -> (u16, Value) {
         let (method, query) = (&request.method, request.uri.query().unwrap_or_default());
         let path = request.uri.path();
         let mut path = path.strip_suffix("/status").unwrap_or(path).to_owned();
-        if method == Method::GET {
-            return match self.objects.get(&path) {
-                Some(object) => (200, object.clone()),
-                None => self.list(&path, query).unwrap_or_else(|| error_status(404, "NotFound")),
-            };
-        }
+
         if method == Method::POST && !path.ends_with("/eviction") {
             path = format!("{path}/{}", body["metadata"]["name"].as_str().expect("a name"));
         }
@@ -153,8 +203,8 @@ impl Stored {
         }
     }
 
-    /// Lists the collection at `path`, if it is one. Understands selectors of the form `key=value`.
-    fn list(&self, path: &str, query: &str) -> Option<(u16, Value)> {
+    /// The paths in the collection at `path`, if it is one. Understands selectors of the form `key=value`.
+    fn list(&self, path: &str, query: &str) -> Option<Vec<String>> {
         let segments: Vec<&str> = path.split('/').skip(if path.starts_with("/apis/") { 4 } else { 3 }).collect();
         let ([plural] | ["namespaces", _, plural]) = segments[..] else { return None };
         let selector = query.split('&').find_map(|pair| pair.strip_prefix("labelSelector=")).unwrap_or_default();
@@ -165,9 +215,8 @@ impl Stored {
             (parent == path || segments.len() == 1 && parent.ends_with(&format!("/{plural}")))
                 && required.all(|(key, value)| object["metadata"]["labels"][key] == value)
         };
-        let items: Vec<_> = self.objects.iter().filter(is_listed).map(|(_, object)| object).collect();
-        let metadata = json!({ "resourceVersion": self.changes.to_string() });
-        Some((200, json!({ "apiVersion": "v1", "kind": "List", "metadata": metadata, "items": items })))
+        let prefix = if segments.len() == 1 { "" } else { path };
+        Some(self.below(prefix).filter(is_listed).map(|(path, _)| path.clone()).collect())
     }
 
     fn delete(&mut self, path: &str, options: &Value) -> (u16, Value) {
@@ -175,6 +224,11 @@ impl Stored {
         let uid = &options["preconditions"]["uid"];
         if uid.is_string() && *uid != object["metadata"]["uid"] {
             return error_status(409, "Conflict");
+        }
+        if self.maintains_metadata && object["metadata"]["finalizers"][0].is_string() {
+            let mut object = object.clone();
+            object["metadata"]["deletionTimestamp"] = json!("2030-01-01T00:00:00Z");
+            return (200, self.store(path.to_owned(), object));
         }
         (200, self.objects.remove(path).expect("it is there"))
     }
@@ -198,9 +252,24 @@ impl Stored {
         if object["metadata"]["uid"].is_null() {
             object["metadata"]["uid"] = json!(format!("uid-{}", self.changes));
         }
+        self.encoded.remove(&path);
+        if self.maintains_metadata {
+            let before = self.objects.remove(&path).unwrap_or_default();
+            if before["spec"] != object["spec"] {
+                let generation = before["metadata"]["generation"].as_i64().unwrap_or_default();
+                object["metadata"]["generation"] = json!(generation + 1);
+            }
+            if object["metadata"]["deletionTimestamp"].is_string() && object["metadata"]["finalizers"][0].is_null() {
+                return object;
+            }
+        }
         self.objects.insert(path, object.clone());
         object
     }
+}
+
+fn encode((code, body): (u16, Value)) -> (u16, String) {
+    (code, body.to_string())
 }
 
 fn error_status(code: u16, reason: &str) -> (u16, Value) {

@@ -118,6 +118,25 @@ pub(crate) fn hold_secret(api: &FakeApi, name: &str, data: Value) {
     api.hold(&format!("{CORE}/secrets/{name}"), json!({ "metadata": { "name": name }, "data": data }));
 }
 
+/// Runs one pass for the namespace.
+pub(crate) async fn pass(context: &Context) {
+    reconcile(context, "consul", &reconciles("consul")).await;
+}
+
+/// Brings the caches up to date, as their watches would.
+pub(crate) fn fill(watches: &Watches, api: &FakeApi) {
+    fn list<K: DeserializeOwned + PartialEq>(cache: &Cache<K>, api: &FakeApi, plural: &str) {
+        cache.clear();
+        cache.seed("consul", "", None);
+        for (path, object) in api.objects_in(&format!("{RESOURCES}/{plural}")) {
+            cache.seed("consul", path.rsplit('/').next().unwrap(), Some(serde_json::from_value(object).unwrap()));
+        }
+    }
+    list(&watches.backups, api, "consulbackups");
+    list(&watches.schedules, api, "consulbackupschedules");
+    list(&watches.restores, api, "consulrestores");
+}
+
 /// The Jobs that have not ended, with their paths.
 pub(crate) fn active_jobs(api: &FakeApi) -> Vec<(String, Value)> {
     api.objects().into_iter().filter(|(path, job)| path.contains("/jobs/") && job["status"].is_null()).collect()
@@ -126,12 +145,21 @@ pub(crate) fn active_jobs(api: &FakeApi) -> Vec<(String, Value)> {
 /// The task of the only active Job.
 pub(crate) fn task(api: &FakeApi) -> Task {
     let [(_, job)] = &active_jobs(api)[..] else { panic!("not one Job: {:?}", active_jobs(api)) };
+    task_of(job)
+}
+
+pub(crate) fn task_of(job: &Value) -> Task {
     serde_json::from_str(job["spec"]["template"]["spec"]["containers"][0]["env"][0]["value"].as_str().unwrap()).unwrap()
 }
 
 /// Ends the only active Job with this report.
 pub(crate) fn finish(api: &FakeApi, result: Result<Report, Problem>) {
-    let [(path, job)] = &mut active_jobs(api)[..] else { panic!("not one Job: {:?}", active_jobs(api)) };
+    let [(path, _)] = &active_jobs(api)[..] else { panic!("not one Job: {:?}", active_jobs(api)) };
+    finish_job(api, path, result);
+}
+
+pub(crate) fn finish_job(api: &FakeApi, path: &str, result: Result<Report, Problem>) {
+    let mut job = api.object(path).unwrap();
     let (name, uid) = (job["metadata"]["name"].as_str().unwrap().to_owned(), &job["metadata"]["uid"]);
     let mut pod = job["spec"]["template"].clone();
     pod["metadata"]["ownerReferences"] = json!([{ "apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": uid }]);
@@ -140,5 +168,5 @@ pub(crate) fn finish(api: &FakeApi, result: Result<Report, Problem>) {
     api.hold(&format!("{CORE}/pods/{name}-pod"), pod);
     job["status"] =
         json!({ "conditions": [{ "type": if result.is_ok() { "Complete" } else { "Failed" }, "status": "True" }] });
-    api.hold(path, job.clone());
+    api.hold(path, job);
 }

@@ -3,13 +3,13 @@
 //! An object is read first, and not written if neither it nor its desired state changed since the last apply.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use kube::api::{DeleteParams, DynamicObject, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
 use super::Pass;
-use super::build::{Desired, Object, RetainedSecret};
+use super::build::{self, Desired, MAY_BOOTSTRAP, Object, RetainedSecret};
 use crate::k8s::digest::digest;
 use crate::k8s::error::ApiError;
 use crate::k8s::json::typed;
@@ -60,6 +60,25 @@ pub(super) async fn apply(pass: &Pass<'_>, desired: &Desired) -> Result<Applied,
     let stateful_set = typed(&json!(put(pass, stateful_set).await?))
         .map_err(|error| ApiError::of("decode StatefulSet", &stateful_set.name)(kube::Error::SerdeError(error)))?;
     Ok(Applied { stateful_set, dns_address, taken_alias })
+}
+
+/// Takes the servers' permission to bootstrap away, and changes nothing else. A reconcile that applies no objects still
+/// reports the new state, which the loss of all volumes must then not replace.
+pub(super) async fn forbid_bootstrap(pass: &Pass<'_>) -> Result<(), ApiError> {
+    let (config_maps, name, params) = (pass.api::<ConfigMap>(), pass.names.server_config(), PatchParams::default());
+    let stored = config_maps.get_opt(&name).await.map_err(ApiError::of("read ConfigMap", &name))?;
+    let config = stored.and_then(|stored| serde_json::from_str::<Value>(stored.data?.get("server.json")?).ok());
+    if let Some(mut config) = config.filter(|config| config["bootstrap_expect"].as_u64() > Some(0)) {
+        config["bootstrap_expect"] = json!(0);
+        let patch = Patch::Merge(json!({ "data": { "server.json": format!("{config:#}\n") } }));
+        config_maps.patch(&name, &params, &patch).await.map_err(ApiError::of("update ConfigMap", &name))?;
+    }
+    if build::allows_bootstrap(&pass.observed) == Some(true) {
+        let (name, patch) = (pass.names.server(), json!({ "metadata": { "annotations": { MAY_BOOTSTRAP: "false" } } }));
+        let patched = pass.api::<StatefulSet>().patch(&name, &params, &Patch::Merge(patch)).await;
+        patched.map_err(ApiError::of("annotate StatefulSet", &name))?;
+    }
+    Ok(())
 }
 
 /// Writes new or changed data, unless the Secret has changed since it was read. Then applies the metadata.

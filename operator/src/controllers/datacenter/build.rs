@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 pub(super) use self::extra_config::needs_agent_token;
 pub(super) use self::recovery_job::recovery_job;
-pub(super) use self::stateful_set::{bootstraps, config_digest};
+pub(super) use self::stateful_set::{MAY_BOOTSTRAP, allows_bootstrap, bootstraps, config_digest};
 use super::fetch::{Observed, ObservedSecret, SecretData};
 use super::keys::{self, Keys};
 use super::state::{RECORD, Record};
@@ -76,6 +76,8 @@ pub(super) struct Bootstrap<'a> {
     /// Whether servers with empty volumes may form a new cluster.
     pub is_allowed: bool,
     pub has_leader: bool,
+    /// Whether a server has a Raft configuration.
+    pub has_data: bool,
 }
 
 /// The server pods that run.
@@ -164,6 +166,11 @@ fn mark(secret: &mut RetainedSecret, record: &Record, observed: &Observed) -> Op
     annotations.insert(RECORD.to_owned(), record.value());
     annotations.extend(regenerated.clone().map(|value| (REGENERATED.to_owned(), value)));
     regenerated
+}
+
+/// Whether the operator has generated this Secret in place of a lost one, and has not updated the servers yet.
+pub(super) fn is_just_regenerated(secret: &ObservedSecret, observed: &Observed) -> bool {
+    secret.annotations.get(REGENERATED).is_some_and(|digest| config_digest(observed) == Some(digest))
 }
 
 /// A Secret that is deleted with its datacenter.

@@ -15,7 +15,7 @@ use super::flow::Flow;
 use super::keys::KeysError;
 use super::server_ca::{Ca, CaState, Origin, Progress, normalized};
 use super::status::Outcome;
-use super::{Error, Pass, apply, certificate, confirmation, federation};
+use super::{Error, Pass, apply, build, certificate, confirmation, federation};
 use crate::k8s::error::ApiError;
 use crate::k8s::names::INJECTED_LABEL;
 use crate::k8s::time::whole_second;
@@ -90,7 +90,7 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
 fn check_is_live(pass: &Pass<'_>, ca_state: &mut CaState) -> Result<(), String> {
     let pem = |key| certificate::pem(pass.observed.keys.server_tls.as_ref()?, key).ok();
     let (Some(trusted), Some(chain), Some(key)) = (pem("ca.crt"), pem("tls.crt"), pem("tls.key")) else {
-        return Ok(());
+        return check_is_published(pass, ca_state);
     };
     if trusted.contains(ca_state.issuing().0.certificate.trim()) {
         return Ok(());
@@ -114,6 +114,24 @@ fn check_is_live(pass: &Pass<'_>, ca_state: &mut CaState) -> Result<(), String> 
     })?;
     ca_state.resume_from(live);
     Ok(())
+}
+
+/// Without the servers' certificate, only the status tells an old copy of the CA's Secret from the live one.
+fn check_is_published(pass: &Pass<'_>, ca_state: &CaState) -> Result<(), String> {
+    let stored = &ca_state.issuing().0.certificate;
+    let published = pass.datacenter.status.as_ref().and_then(|status| status.server_ca.as_deref()).unwrap_or_default();
+    let is_valid = |ca: &str| certificate_facts(ca).is_ok_and(|facts| facts.not_after > pass.now);
+    let is_new = pass.observed.keys.server_ca.as_ref().is_some_and(|it| build::is_just_regenerated(it, &pass.observed));
+    if is_new || published.contains(stored.trim()) || !published.split_inclusive(CERTIFICATE_END).any(is_valid) {
+        return Ok(());
+    }
+    confirmation::require(pass.datacenter, "use-stored-ca", &format!("{published}{stored}")).map_err(|command| {
+        format!(
+            "Secret {} holds a CA that the pods do not trust, so nothing is changed: apply the copy that was saved \
+             after the last rotation. If there is none, use this CA and then restart the meshed pods: {command}",
+            pass.names.server_ca()
+        )
+    })
 }
 
 /// Fails while `TrustBoth` must wait for a user to give `next` to the HTTPS clients, which the operator cannot see.

@@ -111,8 +111,9 @@ fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome
     if outcome.is_unobserved {
         return Condition { holds: Some(false), ..not_observed("Ready") };
     }
+    let cause = outcome.cannot_start.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
     if status.leader.is_none() {
-        return Condition::new("Ready", false, "NoLeader", format!("{counted}; no leader elected"));
+        return Condition::new("Ready", false, "NoLeader", format!("{counted}; no leader elected{cause}"));
     }
     // Logins and the other controllers follow the stored status, which this reconcile is only about to change.
     if !datacenter.has_its_state() {
@@ -120,7 +121,7 @@ fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome
     }
     let is_current = outcome.is_rolled_out() || outcome.awaits_approval && status.ready_replicas == desired;
     if !is_current || quorum.voters != desired || quorum.healthy != desired {
-        let message = format!("{counted}; {} of {desired} are healthy voters", quorum.healthy);
+        let message = format!("{counted}; {} of {desired} are healthy voters{cause}", quorum.healthy);
         return Condition::new("Ready", false, "ServersMissing", message);
     }
     let ready = || Condition::new("Ready", true, "AllServersVote", format!("{counted} and voting"));
@@ -157,6 +158,8 @@ fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcom
         healthy if healthy == quorum.voters => (Some(true), "Healthy"),
         healthy if healthy >= quorum.needed => (Some(true), "Degraded"),
         _ if datacenter.spec.hibernate => (None, "Hibernated"),
+        // A leader steps down without a quorum, so the voters that did not respond are still there.
+        _ if status.leader.is_some() => return not_observed("QuorumHealthy"),
         0 if !status.bootstrapped || outcome.is_bootstrapping => (None, "Starting"),
         _ => (Some(false), "Lost"),
     };

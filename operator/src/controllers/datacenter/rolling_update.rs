@@ -106,12 +106,19 @@ fn is_outdated(pod: &Pod, revision: &str) -> bool {
     pod.labels().get(REVISION).is_none_or(|of| of != revision)
 }
 
-/// Why an updated pod is not expected to become ready.
-fn failure(pod: &Pod, now: SystemTime) -> Option<String> {
+/// Why the kubelet cannot start a container of the pod.
+pub(super) fn cannot_start(pod: &Pod) -> Option<String> {
     let containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     let mut reasons = containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
-    if let Some(reason) = reasons.find(|reason| CANNOT_START.contains(reason)) {
-        return Some(format!("{} cannot start: {reason}", pod.name_any()));
+    reasons
+        .find(|reason| CANNOT_START.contains(reason))
+        .map(|reason| format!("{} cannot start: {reason}", pod.name_any()))
+}
+
+/// Why an updated pod is not expected to become ready.
+fn failure(pod: &Pod, now: SystemTime) -> Option<String> {
+    if let Some(why) = cannot_start(pod) {
+        return Some(why);
     }
     let is_late = SystemTime::from(pod.creation_timestamp()?.0) + START_TIMEOUT < now;
     (is_late && !is_ready(pod)).then(|| format!("{} is not ready after {START_TIMEOUT:?}", pod.name_any()))

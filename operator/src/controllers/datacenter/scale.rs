@@ -83,6 +83,10 @@ pub(super) fn size(datacenter: &ConsulDatacenter, observed: &Observed) -> i32 {
 /// Decides the next step.
 pub(super) fn next(pass: &Pass<'_>) -> Step {
     let Pass { names, observed, observation, size, .. } = pass;
+    // First, because the next quorum may be too small to do without it.
+    if let Some(step) = orphan(pass) {
+        return step;
+    }
     let ordinal = match leaving(names, observed) {
         None if *size <= pass.datacenter.spec.servers.replicas => return Step::Done,
         leaving => leaving.unwrap_or_default().max(size - 1),
@@ -92,12 +96,18 @@ pub(super) fn next(pass: &Pass<'_>) -> Step {
         return Step::Wait(format!("waiting for the StatefulSet to create the claim of {name}"));
     };
     let has_bootstrapped = pass.datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
-    if observation.leader().is_none() && (has_bootstrapped || volumes::is_bound(claim)) {
+    // An even number of servers never bootstraps, so empty ones must be able to finish a scale-in.
+    let is_starting = pass.state.may_bootstrap() && observation.are_all_empty();
+    if observation.leader().is_none() && !is_starting && (has_bootstrapped || volumes::is_bound(claim)) {
         return Step::Blocked(format!("removing {name} needs a leader"));
     }
     let peer = observation.peers.iter().find(|peer| peer.node == name);
     if let Some(unhealthy) = peer.filter(|peer| peer.voter).and_then(|_| blocker(pass, ordinal)) {
         return Step::Blocked(format!("removing {name} waits until {unhealthy} is a healthy voter"));
+    }
+    // The ids need the token. A new one becomes valid through the rolling update, which a scale-in would hold up.
+    if peer.is_some_and(|peer| peer.id.is_empty()) {
+        return Step::Blocked(format!("removing {name} waits until the servers accept the operator's token"));
     }
     if !is_leaving(claim) {
         return Step::Mark(ordinal);
@@ -118,6 +128,16 @@ pub(super) fn next(pass: &Pass<'_>) -> Step {
         Some(Some(time)) if pass.now < time + DRAIN_TIME => Step::Wait(format!("waiting for clients to leave {name}")),
         _ => Step::RemovePeer { name, id: peer.id.clone() },
     }
+}
+
+/// Removes a peer beyond the servers that has neither a pod nor a volume: it lost that before it was scaled in.
+fn orphan(Pass { names, observed, observation, size, .. }: &Pass<'_>) -> Option<Step> {
+    let is_gone = |ordinal: &i32| {
+        observed.pod(&names.pod(*ordinal)).is_none() && observed.claim(&names.claim(*ordinal)).is_none()
+    };
+    let peer = |ordinal| observation.peers.iter().find(|peer| peer.node == names.pod(ordinal));
+    let peer = (*size..REPLICAS_MAX).filter(is_gone).find_map(peer)?;
+    Some(Step::RemovePeer { name: peer.node.clone(), id: peer.id.clone() })
 }
 
 /// Takes the `next` step. Stops during a scale-in: one disruption at a time. A blocked scale-in continues, because it

@@ -47,6 +47,8 @@ pub(super) struct State {
     command: Option<String>,
     /// Whether a ConsulRestore is about to bring the missing state back, and needs a leader for that.
     is_being_restored: bool,
+    /// Whether `spec.restoreFrom` has yet to get a cluster to restore into.
+    needs_cluster: bool,
 }
 
 impl Record {
@@ -63,7 +65,12 @@ impl Record {
         let secrets = [&observed.keys.seal_key, &observed.keys.server_ca, &observed.keys.bootstrap_token];
         let stored = secrets.into_iter().flatten().find_map(|secret| secret.annotations.get(RECORD));
         if let Some(value) = stored.filter(|value| **value != Self::New.value()) {
-            return value.strip_prefix("discarded:").map_or(Self::Id(value.clone()), |id| Self::Discarded(id.into()));
+            return match (value.strip_prefix("discarded:"), datacenter.state_id()) {
+                (None, _) => Self::Id(value.clone()),
+                // The empty start has happened: this is a copy from before, or its update was held up.
+                (Some(old), Some(id)) if id != old => Self::Id(id.to_owned()),
+                (Some(old), _) => Self::Discarded(old.to_owned()),
+            };
         }
         // Only the operator writes the CA's Secret, and it sets the annotation. One without it is a saved copy, or is
         // left from an earlier resource under an older operator.
@@ -94,7 +101,10 @@ impl Record {
 impl State {
     /// Whether servers with empty volumes may form a new cluster.
     pub(super) fn may_bootstrap(&self) -> bool {
-        self.phase == StatePhase::Restoring || self.is_being_restored || !matches!(self.record, Record::Id(_))
+        match self.phase {
+            StatePhase::Restoring => self.needs_cluster,
+            _ => self.is_being_restored || !matches!(self.record, Record::Id(_)),
+        }
     }
 
     /// Why the datacenter waits for a user.
@@ -118,7 +128,9 @@ impl State {
         state.restored_from = source.filter(|_| status.restored_at.is_some());
         state.id = match &self.record {
             Record::Id(id) if id == UNKNOWN_DOMAIN => None,
-            Record::Id(id) if has_leader && self.phase == StatePhase::Present => Some(id.clone()),
+            Record::Id(id) if has_leader && self.phase == StatePhase::Present || !status.bootstrapped => {
+                Some(id.clone())
+            }
             Record::Id(_) => datacenter.state_id().map(str::to_owned),
             Record::New | Record::Discarded(_) => None,
         };
@@ -135,7 +147,11 @@ pub(super) fn assess(
     observation: &Observation,
     has_pending_restore: bool,
 ) -> Result<State, Error> {
-    let settled = |record, phase| Ok(State { record, phase, command: None, is_being_restored: false });
+    let could_bootstrap = build::allows_bootstrap(observed);
+    // Once there is a cluster, another one needs a restart, by which the operator knows that it must restore again.
+    let needs_cluster =
+        if could_bootstrap == Some(false) { observation.are_all_empty() } else { !observation.has_data() };
+    let settled = |record, phase| Ok(State { record, phase, command: None, is_being_restored: false, needs_cluster });
     let (mut record, mut before) = (Record::read(datacenter, observed), previous_phase(datacenter));
     if datacenter.awaits_restore() {
         return settled(record, StatePhase::Restoring);
@@ -151,6 +167,11 @@ pub(super) fn assess(
         (None, Record::New) if has_leader => Record::Id(UNKNOWN_DOMAIN.to_owned()),
         (None, _) => record.clone(),
     };
+    let unreported = || Err(Error::Servers { request: "GET /v1/connect/ca/roots".to_owned(), source: None });
+    // The new state must not be served while the record still lets another one replace it.
+    if has_leader && domain.is_none() && matches!(record, Record::Discarded(_)) {
+        return unreported();
+    }
     let Record::Id(id) = &record else { return settled(adopt(&record), StatePhase::Present) };
     let is_unknown = domain_of(id) == UNKNOWN_DOMAIN;
     // A resource that is applied again has not compared the volumes that it found with the record yet.
@@ -160,9 +181,8 @@ pub(super) fn assess(
         _ if !has_leader && (observed.claims.is_empty() || observation.are_all_empty()) => StatePhase::Lost,
         _ if is_trusted => StatePhase::Present,
         _ if has_pending_restore && is_missing(before) && observation.has_data() => StatePhase::Replaced,
-        (None, _) if has_leader => {
-            return Err(Error::Servers { request: "GET /v1/connect/ca/roots".to_owned(), source: None });
-        }
+        (None, _) if has_leader => return unreported(),
+        (None, StatePhase::Lost) if observation.has_data() && could_bootstrap == Some(true) => StatePhase::Replaced,
         (None, StatePhase::Lost) if observation.has_data() => StatePhase::Present,
         (None, StatePhase::Restoring) => StatePhase::Replaced,
         (None, _) => before,
@@ -177,7 +197,11 @@ pub(super) fn assess(
     let subject = format!("{id} {phase:?} {}", build::bootstraps(observed));
     match confirmation::require(datacenter, "start-empty", &subject) {
         Ok(()) => settled(adopt(&Record::Discarded(id.clone())), StatePhase::Present),
-        Err(command) => Ok(State { record, phase, command: Some(command), is_being_restored: has_pending_restore }),
+        Err(command) => {
+            // The other controllers must know that the state is missing before an empty one can exist.
+            let is_being_restored = has_pending_restore && before != StatePhase::Present;
+            Ok(State { record, phase, command: Some(command), is_being_restored, needs_cluster })
+        }
     }
 }
 

@@ -39,6 +39,10 @@ pub(super) struct Outcome {
     /// Replaces `Ready: True` while a server lacks a feature that the spec needs.
     pub too_old: Option<Condition>,
     pub stateful_set: Option<StatefulSet>,
+    /// Whether the desired objects were applied.
+    pub is_applied: bool,
+    /// Why a server's container does not start.
+    pub cannot_start: Option<String>,
     /// Whether the servers have a leader, but the operator cannot read their Raft configuration.
     pub is_unobserved: bool,
     /// Whether the servers are about to form a new cluster.

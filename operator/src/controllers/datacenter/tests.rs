@@ -17,6 +17,7 @@ mod rollout;
 mod rotation;
 mod scale;
 mod secrets;
+mod simulation;
 mod state;
 mod volumes;
 
@@ -27,6 +28,11 @@ use super::*;
 
 const SECRETS: &str = "/api/v1/namespaces/consul/secrets";
 const DAY: Duration = Duration::from_secs(86_400);
+
+/// Returns `full` with `LICTOR_FULL=1`, which `cargo xtask test --full` sets, and `small` otherwise.
+fn sized<T>(small: T, full: T) -> T {
+    if std::env::var_os("LICTOR_FULL").is_some_and(|value| value == "1") { full } else { small }
+}
 
 #[tokio::test]
 async fn unchanged_datacenter_causes_no_write() {
@@ -202,7 +208,8 @@ async fn keys_follow_deletion_policy() {
 #[tokio::test]
 async fn only_server_account_may_review_tokens() {
     let cluster = TestCluster::new(json!({}));
-    cluster.pass().await.expect("a pass");
+    cluster.step().await;
+    cluster.step().await;
     let binding = cluster.api.object(BINDING).expect("held");
     assert_eq!(binding["subjects"], json!([{ "kind": "ServiceAccount", "namespace": "consul", "name": "dc1-server" }]));
     assert_eq!(binding["roleRef"]["name"], "lictor-tokenreview");

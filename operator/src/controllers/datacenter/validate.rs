@@ -5,6 +5,8 @@
 use lictor_crds::v1alpha1::ConsulDatacenter;
 
 use super::fetch::Observed;
+use super::observation::UNKNOWN_DOMAIN;
+use super::state::{Record, State};
 use super::{build, confirmation};
 use crate::k8s::names::Names;
 
@@ -88,7 +90,11 @@ impl ValidationError {
 }
 
 /// Checks that the datacenter is not paused, has valid aliases and has not lost a key.
-pub(super) fn validate(datacenter: &ConsulDatacenter, observed: &Observed) -> Result<(), ValidationError> {
+pub(super) fn validate(
+    datacenter: &ConsulDatacenter,
+    observed: &Observed,
+    state: &State,
+) -> Result<(), ValidationError> {
     if datacenter.spec.paused {
         return Err(ValidationError::Paused);
     }
@@ -101,7 +107,9 @@ pub(super) fn validate(datacenter: &ConsulDatacenter, observed: &Observed) -> Re
     // Keys are created before the first volume, so a volume implies keys, possibly of an earlier resource with this
     // name.
     let has_volumes = observed.claims.iter().any(|claim| claim.metadata.deletion_timestamp.is_none());
-    if !bootstrapped && !has_volumes {
+    // Its backups need its seal key too. A restore may name another Secret for it.
+    let has_had_state = matches!(&state.record, Record::Id(id) if id != UNKNOWN_DOMAIN) && !datacenter.awaits_restore();
+    if !bootstrapped && !has_volumes && !has_had_state {
         return Ok(());
     }
     if observed.keys.seal_key.is_none() {
@@ -111,14 +119,20 @@ pub(super) fn validate(datacenter: &ConsulDatacenter, observed: &Observed) -> Re
         (&observed.keys.server_ca, names.server_ca(), "meshed pods must restart, and other clients need the new CA"),
         (&observed.keys.bootstrap_token, names.bootstrap_token(), "the old token stays valid until you delete it"),
     ];
+    let both = replaceable.clone().map(|(_, name, _)| name);
     let missing = replaceable.into_iter().filter(|(stored, ..)| stored.is_none());
     let (secrets, consequences): (Vec<_>, Vec<_>) = missing.map(|(_, name, consequence)| (name, consequence)).unzip();
     if secrets.is_empty() {
         return Ok(());
     }
-    // The digest changes only after all new Secrets are stored, so the code outlasts a reconcile that fails in between.
-    let subject = build::config_digest(observed).unwrap_or_default();
-    confirmation::require(datacenter, "new-secrets", subject).map_err(|command| ValidationError::KeyLost {
+    // The StatefulSet changes only after all new Secrets are stored, so the code outlasts a reconcile that fails in
+    // between. It does not cover a Secret that is lost later.
+    let generation = observed.stateful_set.as_ref().and_then(|set| set.metadata.generation);
+    let require = |secrets: &[String]| {
+        let subject = format!("{:?} {generation:?} {secrets:?}", build::config_digest(observed));
+        confirmation::require(datacenter, "new-secrets", &subject)
+    };
+    require(&both).or_else(|_| require(&secrets)).map_err(|command| ValidationError::KeyLost {
         secrets: secrets.join(" and Secret "),
         consequence: consequences.join("; "),
         command,

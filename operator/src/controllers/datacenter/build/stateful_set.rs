@@ -42,7 +42,7 @@ const DRAIN_SECONDS: i64 = 5;
 /// Annotation with the digest of the servers' configuration.
 const CONFIG_DIGEST: &str = "lictor.dev/config-digest";
 /// Annotation of the StatefulSet: whether the servers' configuration lets them bootstrap.
-const MAY_BOOTSTRAP: &str = "lictor.dev/may-bootstrap";
+pub(in crate::controllers::datacenter) const MAY_BOOTSTRAP: &str = "lictor.dev/may-bootstrap";
 /// Annotation of the pod template: how often the servers were restarted to bootstrap.
 const BOOTSTRAPS: &str = "lictor.dev/bootstraps";
 /// Requests for the resources that the spec does not mention. A BestEffort leader on a busy node misses heartbeats.
@@ -88,16 +88,24 @@ pub(super) fn stateful_set(
     }
 }
 
-/// Changes the pod template when servers that may not bootstrap are allowed to, because they read that at startup.
+/// Changes the pod template when servers that may not bootstrap are allowed to, or must expect another number of
+/// servers, because they read both at startup.
 /// Forbidding it again restarts nothing: a server with a log never bootstraps, and one that loses it restarts anyway.
 pub(super) fn restart_to_bootstrap(set: &mut StatefulSet, observed: &Observed, bootstrap: Bootstrap<'_>) {
-    let before = observed.stateful_set.as_ref().and_then(|set| set.annotations().get(MAY_BOOTSTRAP));
-    let must_restart = before.is_some_and(|it| it == "false") && bootstrap.is_allowed && !bootstrap.has_leader;
+    let replicas = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or_default();
+    let expects_others = !bootstrap.has_data && ![0, replicas].contains(&observed.replicas());
+    let is_outdated = allows_bootstrap(observed) == Some(false) || expects_others;
+    let must_restart = is_outdated && bootstrap.is_allowed && !bootstrap.has_leader;
     let count = bootstraps(observed).saturating_add(must_restart.into());
     set.annotations_mut().insert(MAY_BOOTSTRAP.to_owned(), bootstrap.is_allowed.to_string());
     if let Some(pod) = set.spec.as_mut().and_then(|spec| spec.template.metadata.as_mut()).filter(|_| count > 0) {
         pod.annotations.get_or_insert_default().insert(BOOTSTRAPS.to_owned(), count.to_string());
     }
+}
+
+/// Whether the existing servers may bootstrap, if their StatefulSet says.
+pub(in crate::controllers::datacenter) fn allows_bootstrap(observed: &Observed) -> Option<bool> {
+    observed.stateful_set.as_ref()?.annotations().get(MAY_BOOTSTRAP)?.parse().ok()
 }
 
 /// How often the existing servers were restarted to bootstrap.

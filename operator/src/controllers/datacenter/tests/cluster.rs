@@ -23,13 +23,14 @@ use crate::testing::FakeApi;
 
 pub(super) const CORE: &str = "/api/v1/namespaces/consul";
 pub(super) const STATEFUL_SET: &str = "/apis/apps/v1/namespaces/consul/statefulsets/dc1-server";
+pub(super) const JOBS: &str = "/apis/batch/v1/namespaces/consul/jobs";
 pub(super) const RESOURCE: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/consuldatacenters/dc1";
 pub(super) const BINDING: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings/lictor-tokenreview";
 pub(super) const WORKLOAD: &str = "/api/v1/namespaces/apps/pods/web";
 /// An image that never starts.
 pub(super) const BAD_IMAGE: &str = "bad:1";
 /// How much time passes in one tick.
-const TICK: Duration = Duration::from_secs(20);
+pub(super) const TICK: Duration = Duration::from_secs(20);
 /// More ticks than any operation needs.
 pub(super) const TICKS_MAX: usize = 40;
 
@@ -81,7 +82,7 @@ impl TestCluster {
     /// Replaces the operator with one that remembers nothing and generates other keys.
     pub(super) fn restart_operator(&mut self) {
         self.api.kill_after(None);
-        (self.context, self.watch) = context(&self.api, &self.servers, &self.clock, 8);
+        (self.context, self.watch) = context(&self.api, &self.servers, &self.clock, self.context.random.next_u64());
     }
 
     /// Reconciles once.
@@ -89,6 +90,23 @@ impl TestCluster {
         let datacenter: ConsulDatacenter = serde_json::from_value(self.resource()).expect("a legal resource");
         self.watch.lock().expect("not poisoned").apply_watcher_event(&Event::Apply(datacenter.clone()));
         reconcile(Arc::new(datacenter), self.context.clone()).await
+    }
+
+    /// Runs the backup controller once.
+    pub(super) async fn backup_pass(&self) {
+        let Context { client, settings, events, clock, .. } = &*self.context;
+        let (client, image, events, clock) = (client.clone(), settings.image.clone(), events.clone(), clock.clone());
+        backups::pass(&crate::controllers::backup::Context { client, image, events, clock }).await;
+    }
+
+    /// Shows the datacenter controller the current backups, schedules and restores.
+    pub(super) fn watch_backups(&self) {
+        backups::fill(&self.context.backups, &self.api);
+    }
+
+    /// Whether the servers know the token in the Secret.
+    pub(super) fn accepts_token(&self, servers: &State) -> bool {
+        self.servers.management_token().is_some_and(|token| servers.management_tokens.contains(&token))
     }
 
     /// Reconciles once, then lets the cluster react.
@@ -122,9 +140,9 @@ impl TestCluster {
         let ordinals = start..start + replicas;
         let revision = digest(&set["spec"]["template"]);
         for ordinal in 0..7 {
-            match self.api.object(&pod(ordinal)) {
-                Some(_) if !ordinals.contains(&ordinal) => self.api.lose(&pod(ordinal)),
-                None if ordinals.contains(&ordinal) => self.create_pod(&set, ordinal, &revision),
+            match (self.api.contains(&pod(ordinal)), ordinals.contains(&ordinal)) {
+                (true, false) => self.api.lose(&pod(ordinal)),
+                (false, true) => self.create_pod(&set, ordinal, &revision),
                 _ => {}
             }
         }
@@ -152,14 +170,15 @@ impl TestCluster {
     }
 
     fn run_jobs(&self) {
-        for (path, job) in self.api.objects() {
+        for (path, job) in self.api.objects_in(JOBS) {
             if path.contains("/jobs/dc1-recover-") && job["status"].is_null() {
                 assert!((0..7).all(|ordinal| self.api.object(&pod(ordinal)).is_none()), "a server still runs");
-                let claim =
-                    job["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"].as_str();
-                let ordinal = claim.and_then(|name| name.strip_prefix("data-dc1-server-")?.parse().ok());
-                let type_ =
-                    if self.servers().recover(ordinal.expect("a server's claim")) { "Complete" } else { "Failed" };
+                let name = job["spec"]["template"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"].as_str();
+                let ordinal = name
+                    .and_then(|name| name.strip_prefix("data-dc1-server-")?.parse().ok())
+                    .expect("a server's claim");
+                let id = self.volume_id(ordinal).unwrap_or_default();
+                let type_ = if self.servers().recover(ordinal, &id) { "Complete" } else { "Failed" };
                 self.patch(&path, json!({ "status": { "conditions": [{ "type": type_, "status": "True" }] } }));
             }
         }
@@ -167,14 +186,21 @@ impl TestCluster {
 
     /// Deletes a server's claim and pod. It comes back with an empty volume.
     pub(super) fn lose_volume(&self, ordinal: i64) {
-        self.api.lose(&claim(ordinal));
-        self.api.lose(&pod(ordinal));
+        let id = self.volume_id(ordinal);
+        self.servers().lost.extend(id);
+        [claim(ordinal), pod(ordinal)]
+            .iter()
+            .filter(|path| self.api.contains(path))
+            .for_each(|path| self.api.lose(path));
+    }
+
+    fn volume_id(&self, ordinal: i64) -> Option<String> {
+        self.api.read(&claim(ordinal), |claim| claim["metadata"]["uid"].as_str().map(str::to_owned))?
     }
 
     /// Deletes every server's claim and pod.
     pub(super) fn lose_volumes(&self) {
-        self.lose_all(claim);
-        self.lose_all(pod);
+        (0..7).for_each(|ordinal| self.lose_volume(ordinal));
     }
 
     fn lose_all(&self, path: fn(i64) -> String) {
@@ -190,7 +216,7 @@ impl TestCluster {
             }
         }
         self.lose_all(pod);
-        self.servers().leader = None;
+        self.servers().stop();
         json_patch::merge(&mut resource, &json!({ "metadata": { "uid": uid }, "status": null }));
         self.api.lose(RESOURCE);
         self.api.hold(RESOURCE, resource);
@@ -246,7 +272,10 @@ impl TestCluster {
             object["status"] = json!({ "phase": "Bound" });
             self.api.hold(&claim(ordinal), object);
         }
-        let mut object = set["spec"]["template"].clone();
+        // Only what the operator reads: it decodes every pod in every reconcile.
+        let template = &set["spec"]["template"];
+        let container = json!({ "name": "server", "image": template["spec"]["containers"][0]["image"] });
+        let mut object = json!({ "metadata": template["metadata"], "spec": { "containers": [container] } });
         object["metadata"]["name"] = json!(format!("dc1-server-{ordinal}"));
         object["metadata"]["creationTimestamp"] = json!(whole_second(self.clock.now()).to_string());
         object["metadata"]["labels"]["controller-revision-hash"] = json!(revision);

@@ -37,8 +37,8 @@ async fn recovery_survives_a_kill_after_every_call() {
 /// Returns the end state that all runs share.
 async fn check(operation: Operation) -> Value {
     let (expected, _) = run(operation, None).await;
-    let is_full_run = std::env::var("LICTOR_FULL").is_ok_and(|value| value == "1");
-    for writes in (1..).step_by(if is_full_run { 1 } else { 4 }) {
+
+    for writes in (1..).step_by(super::sized(4, 1)) {
         let (end, was_killed) = run(operation, Some(writes)).await;
         assert_eq!(end, expected, "{operation:?}, killed after write {writes}");
         if !was_killed {

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use k8s_openapi::api::core::v1::Secret;
 use lictor_identity::{KeyedChain, Roots, RpcTrust};
 use lictor_runtime::Clock;
@@ -36,13 +38,15 @@ pub(super) struct State {
     pub down: BTreeSet<i64>,
     /// Ids that may never return.
     removed: BTreeSet<String>,
+    /// The ids whose volumes the test has deleted.
+    pub lost: BTreeSet<String>,
     /// The last log index of each ordinal, 0 by default.
     pub last_index: BTreeMap<i64, u64>,
     pub rejects_token: bool,
     /// What each running server read at startup, by ordinal.
-    started: BTreeMap<i64, Startup>,
+    pub started: BTreeMap<i64, Startup>,
     /// The management tokens that a leader has created.
-    management_tokens: BTreeSet<String>,
+    pub management_tokens: BTreeSet<String>,
     /// The identity of the state. Each bootstrap makes a new one, and a restore brings that of its snapshot.
     pub trust_domain: String,
     /// How many clusters the servers have formed.
@@ -66,6 +70,8 @@ pub(super) struct State {
     pub keeps_certificate: bool,
     /// The certificate chain that the servers have loaded.
     chain: Option<KeyedChain>,
+    /// The CAs that have accepted the chain since the last tick, and when. Verifying it for every call is slow.
+    trusting: BTreeSet<(SystemTime, String)>,
     /// Tokens and policies, by the path that reads them.
     pub acl: BTreeMap<String, Value>,
     /// Responses about other datacenters, by `PATH?QUERY`. Any other request with `dc` fails.
@@ -77,16 +83,16 @@ pub(super) struct State {
 /// The size of every volume.
 pub(super) const VOLUME_BYTES: u64 = 10 << 30;
 
-struct Startup {
-    pod_uid: Value,
-    bootstrap_expect: u64,
+pub(super) struct Startup {
+    pub pod: Value,
+    pub config: Value,
     management_token: Option<String>,
 }
 
 /// What a backup holds.
 #[derive(Clone)]
 pub(super) struct Snapshot {
-    trust_domain: String,
+    pub trust_domain: String,
     acl: BTreeMap<String, Value>,
 }
 
@@ -103,21 +109,26 @@ impl RaftCluster {
     /// Starts and stops servers with their pods, elects a leader, and promotes new servers.
     pub(super) fn tick(&self) {
         let mut state = self.state();
+        let mounted = ["seal-key", "bootstrap-token", "server-tls"];
+        let has_secrets = mounted.iter().all(|name| self.api.contains(&format!("{CORE}/secrets/dc1-{name}")));
         let id = |ordinal: i64| {
-            let starts = self.api.object(&pod(ordinal))?["spec"]["containers"][0]["image"] != BAD_IMAGE;
+            let pod = self.api.object(&pod(ordinal))?;
+            let starts =
+                pod["spec"]["containers"][0]["image"] != BAD_IMAGE && (has_secrets || state.has_started(ordinal, &pod));
             let id = self.api.object(&claim(ordinal))?["metadata"]["uid"].as_str()?.to_owned();
             (starts && !state.down.contains(&ordinal) && !state.removed.contains(&id)).then_some((ordinal, id))
         };
         state.running = (0..7).filter_map(id).collect();
         for ordinal in state.running.keys().copied().collect::<Vec<_>>() {
-            let pod_uid = self.api.object(&pod(ordinal)).expect("running")["metadata"]["uid"].take();
-            if state.started.get(&ordinal).is_none_or(|startup| startup.pod_uid != pod_uid) {
-                let (bootstrap_expect, management_token) = (self.bootstrap_expect(), self.management_token());
-                state.started.insert(ordinal, Startup { pod_uid, bootstrap_expect, management_token });
+            let pod = self.api.object(&pod(ordinal)).expect("running");
+            if !state.has_started(ordinal, &pod) {
+                state
+                    .started
+                    .insert(ordinal, Startup { pod, config: self.config(), management_token: self.management_token() });
             }
         }
+        state.trusting.clear();
         let Some(tls) = self.api.object(&format!("{CORE}/secrets/dc1-server-tls")) else {
-            assert!(state.chain.is_some(), "the servers start without a certificate");
             return state.elect();
         };
         let tls = serde_json::from_value::<Secret>(tls).expect("a Secret").data.expect("data");
@@ -126,26 +137,26 @@ impl RaftCluster {
             state.chain =
                 Some(KeyedChain::from_pem(string("tls.crt"), string("tls.key")).expect("a chain and its key"));
         }
-        assert!(state.is_trusted_by(string("ca.crt"), self.clock.now()), "the servers reject each other");
+        assert!(state.accepts(string("ca.crt"), self.clock.now()), "the servers reject each other");
         if let Some(workload) = self.api.object(WORKLOAD) {
             let ca_pem = workload["spec"]["initContainers"][0]["env"][0]["value"].as_str().expect("PEM");
             assert!(state.is_trusted_by(ca_pem, self.clock.now()), "a sidecar rejects the servers");
         }
         let had_leader = state.leader.is_some() && state.down.is_empty();
-        let is_stopped = |(ordinal, _): (&i64, _)| self.api.object(&claim(*ordinal)).is_none();
+        let is_stopped =
+            |(ordinal, id): (&i64, _)| !self.api.contains(&claim(*ordinal)) && !state.lost.contains::<String>(id);
         assert!(!(had_leader && state.voters.iter().any(is_stopped)), "the volume of a voter was deleted");
         state.elect();
     }
 
-    fn bootstrap_expect(&self) -> u64 {
+    fn config(&self) -> Value {
         let config = self.api.object(&format!("{CORE}/configmaps/dc1-server-config")).expect("applied");
-        let config: Value = serde_json::from_str(config["data"]["server.json"].as_str().expect("text")).expect("JSON");
-        config["bootstrap_expect"].as_u64().unwrap_or_default()
+        serde_json::from_str(config["data"]["server.json"].as_str().expect("text")).expect("JSON")
     }
 
-    fn management_token(&self) -> Option<String> {
-        let secret = self.api.object(&format!("{CORE}/secrets/dc1-bootstrap-token"))?;
-        String::from_utf8(serde_json::from_value::<Secret>(secret).ok()?.data?.remove("token")?.0).ok()
+    pub(super) fn management_token(&self) -> Option<String> {
+        let decode = |secret: &Value| BASE64.decode(secret["data"]["token"].as_str()?).ok();
+        String::from_utf8(self.api.read(&format!("{CORE}/secrets/dc1-bootstrap-token"), decode)??).ok()
     }
 
     /// Whether the client Service routes to this server.
@@ -161,6 +172,24 @@ impl RaftCluster {
 impl State {
     pub(super) fn has_leader(&self, ordinal: i64) -> bool {
         self.leader.is_some() && self.running.contains_key(&ordinal)
+    }
+
+    fn has_started(&self, ordinal: i64, pod: &Value) -> bool {
+        self.started.get(&ordinal).is_some_and(|startup| startup.pod["metadata"]["uid"] == pod["metadata"]["uid"])
+    }
+
+    /// The ordinals of the voters that run.
+    pub(super) fn healthy_voters(&self) -> Vec<i64> {
+        self.voters.keys().copied().filter(|ordinal| self.running.get(ordinal) == self.voters.get(ordinal)).collect()
+    }
+
+    pub(super) fn stop(&mut self) {
+        (self.leader, self.running) = (None, BTreeMap::new());
+    }
+
+    fn accepts(&mut self, ca_pem: &str, now: SystemTime) -> bool {
+        let client = (now, ca_pem.to_owned());
+        self.trusting.contains(&client) || self.is_trusted_by(ca_pem, now) && self.trusting.insert(client)
     }
 
     /// Whether a client that trusts `ca_pem` accepts the servers' certificate.
@@ -180,8 +209,8 @@ impl State {
     }
 
     /// `lictor operator recover` on this server's volume.
-    pub(super) fn recover(&mut self, ordinal: i64) -> bool {
-        if self.is_corrupt || self.voters.len() == 1 {
+    pub(super) fn recover(&mut self, ordinal: i64, id: &str) -> bool {
+        if self.is_corrupt || self.voters.len() == 1 || self.voters.get(&ordinal).is_none_or(|voter| voter != id) {
             return false;
         }
         self.removed.extend(self.voters.iter().filter(|(other, _)| **other != ordinal).map(|(_, id)| id.clone()));
@@ -220,7 +249,7 @@ impl State {
     /// Forms a new cluster if no running server has data, and their configuration allows it.
     fn bootstrap(&mut self) {
         let may_found = |(ordinal, id): (&i64, &String)| {
-            let expect = self.started[ordinal].bootstrap_expect;
+            let expect = self.started[ordinal].config["bootstrap_expect"].as_u64().unwrap_or_default();
             let is_complete = self.voters.is_empty() || expect == self.running.len() as u64;
             self.voters.get(ordinal) != Some(id) && expect > 0 && is_complete
         };
@@ -238,8 +267,7 @@ impl State {
 
     fn elect(&mut self) {
         self.bootstrap();
-        let is_up = |ordinal: &i64| self.running.get(ordinal) == self.voters.get(ordinal);
-        let up: Vec<i64> = self.voters.keys().copied().filter(is_up).collect();
+        let up = self.healthy_voters();
         let has_room = |ordinal: &&i64| self.free_bytes.get(ordinal).is_none_or(|free| *free >= 64 << 20);
         let candidates: Vec<i64> = up.iter().filter(has_room).copied().collect();
         let leader = self.leader.filter(|leader| candidates.contains(leader)).or(candidates.first().copied());
@@ -331,13 +359,13 @@ impl Backend for RaftCluster {
     fn respond(&self, call: Call<'_>) -> Result<Value, Fault> {
         assert!(call.credentials.token.len() == 36 || call.credentials.token == "anonymous");
         let mut state = self.state();
-        if call.path == "/v1/operator/raft/peer" {
+        if call.path == "/v1/operator/raft/peer" && call.query != [("id", "")] {
             assert!(!self.is_endpoint(state.voter(call.query)), "a server is removed while it gets requests");
         }
         let is_reachable = self.api.admits(call.method != http::Method::GET)
             && !state.blocks_operator
             && state.running.contains_key(&call.ordinal.into())
-            && state.is_trusted_by(&call.credentials.ca_pem, self.clock.now());
+            && state.accepts(&call.credentials.ca_pem, self.clock.now());
         let token = &call.credentials.token;
         let is_new = self.management_token().as_ref() == Some(token) && !state.management_tokens.contains(token);
         let is_authorized = token != "anonymous" && !is_new;

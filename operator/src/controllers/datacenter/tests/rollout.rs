@@ -96,3 +96,12 @@ async fn hibernation_needs_no_quorum_and_keeps_every_voter() {
     cluster.settle().await;
     assert_eq!(cluster.servers().voters.len(), 3);
 }
+
+#[tokio::test]
+async fn image_that_cannot_start_is_named_outside_an_update() {
+    let cluster = TestCluster::new(json!({ "image": BAD_IMAGE }));
+    cluster.step().await;
+    cluster.step().await;
+    let message = cluster.condition("Ready")["message"].take();
+    assert!(message.as_str().expect("text").ends_with("dc1-server-0 cannot start: ImagePullBackOff"), "{message}");
+}

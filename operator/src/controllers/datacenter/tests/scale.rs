@@ -96,3 +96,26 @@ async fn nothing_is_removed_without_a_leader() {
     assert_eq!(cluster.condition("ScaleOperationComplete")["message"], "removing dc1-server-4 needs a leader");
     assert!(cluster.api.object(&pod(4)).is_some() && cluster.api.object(&claim(4)).is_some());
 }
+
+#[tokio::test]
+async fn voters_that_lost_their_volumes_before_the_scale_in_are_removed() {
+    let cluster = five_servers().await;
+    cluster.edit(json!({ "hibernate": true }));
+    cluster.until("Hibernated", "Asked").await;
+    (3..5).for_each(|ordinal| cluster.lose_volume(ordinal));
+    cluster.edit(json!({ "hibernate": false, "servers": { "replicas": 3 } }));
+    cluster.settle().await;
+    assert_eq!(cluster.servers().voters.len(), 3);
+}
+
+#[tokio::test]
+async fn scale_in_lets_the_servers_restart_for_a_new_token() {
+    let cluster = five_servers().await;
+    scale(&cluster, 3);
+    cluster.step().await;
+    cluster.api.lose(&format!("{}/secrets/dc1-bootstrap-token", super::cluster::CORE));
+    cluster.until("Stalled", "KeyLost").await;
+    cluster.confirm("Stalled");
+    cluster.settle().await;
+    assert_eq!(cluster.servers().voters.len(), 3);
+}

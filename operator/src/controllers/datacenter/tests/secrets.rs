@@ -60,3 +60,40 @@ async fn servers_get_an_agent_token_unless_the_spec_has_one() {
     cluster.settle().await;
     assert!(!has_token() && !is_mounted());
 }
+
+#[tokio::test]
+async fn confirmation_does_not_cover_a_secret_that_is_lost_later() {
+    let cluster = TestCluster::ready(json!({})).await;
+    cluster.api.lose(&format!("{CORE}/secrets/dc1-bootstrap-token"));
+    cluster.until("Stalled", "KeyLost").await;
+    cluster.confirm("Stalled");
+    cluster.api.lose(&format!("{CORE}/secrets/dc1-server-ca"));
+    cluster.step().await;
+    assert!(cluster.core("secrets/dc1-server-ca").is_null());
+}
+
+#[tokio::test]
+async fn old_copy_of_the_ca_is_refused_without_the_certificate_too() {
+    let cluster = TestCluster::ready(json!({})).await;
+    let copy = cluster.core("secrets/dc1-server-ca");
+    cluster.edit(json!({ "tls": { "rotation": 1 } }));
+    cluster.step().await;
+    cluster.until("TLSReady", "Stable").await;
+    cluster.api.hold(&format!("{CORE}/secrets/dc1-server-ca"), copy);
+    cluster.api.lose(&format!("{CORE}/secrets/dc1-server-tls"));
+    cluster.step().await;
+    assert_eq!(cluster.condition("TLSReady")["reason"], "CaMismatch");
+    cluster.confirm("TLSReady");
+    cluster.settle().await;
+}
+
+#[tokio::test]
+async fn recovery_is_not_advised_while_a_leader_responds() {
+    let cluster = TestCluster::ready(json!({})).await;
+    for first in 10..25 {
+        cluster.api.fail_calls(first..first + 2);
+        // A failed reconcile advises nothing.
+        let _ = cluster.pass().await;
+        assert_ne!(cluster.condition("QuorumHealthy")["reason"], "Lost", "calls from {first}");
+    }
+}

@@ -1,11 +1,12 @@
 //! The loss of all volumes.
 
+use kube::runtime::controller::Action;
 use lictor_crds::v1alpha1::{ConsulDatacenter, StatePhase};
 use serde_json::{Value, json};
 
 use super::cluster::{BINDING, CORE, RESOURCE, TICKS_MAX, TestCluster};
 use super::raft::Snapshot;
-use crate::controllers::datacenter::{Pass, observe, state};
+use crate::controllers::datacenter::{Pass, UNREADY_INTERVAL, observe, state};
 
 const KEYS: [&str; 3] = ["dc1-seal-key", "dc1-server-ca", "dc1-bootstrap-token"];
 
@@ -37,6 +38,7 @@ async fn assert_stays_stalled(cluster: &TestCluster, reason: &str) {
     assert_eq!(cluster.servers().bootstraps, bootstraps, "the servers started empty");
     assert_eq!(["Stalled", "Ready"].map(|type_| cluster.condition(type_)["reason"].take()), [reason; 2]);
     assert!(!has_its_state(cluster));
+    assert_eq!(cluster.pass().await.expect("a reconcile"), Action::requeue(UNREADY_INTERVAL), "a restore is seen soon");
 }
 
 async fn restore(cluster: &TestCluster, snapshot: &Snapshot) {
@@ -182,4 +184,86 @@ async fn pending_consul_restore_gets_a_leader_whose_state_is_not_served() {
     pass.observation.servers[0].has_data = Some(true);
     pass.observation.trust_domain = Some("mesh-1.consul".to_owned());
     assert_eq!(assess(&pass).phase, StatePhase::Replaced);
+}
+
+/// A datacenter that has lost its volumes, and says so.
+async fn lost(replicas: i32) -> (TestCluster, Snapshot) {
+    let cluster = TestCluster::ready(json!({ "servers": { "replicas": replicas } })).await;
+    let snapshot = cluster.servers().snapshot();
+    lose_volumes(&cluster);
+    cluster.until("Stalled", "StateLost").await;
+    (cluster, snapshot)
+}
+
+#[tokio::test]
+async fn restore_runs_again_if_the_volumes_are_lost_before_the_operator_sees_it() {
+    let (cluster, snapshot) = lost(1).await;
+    cluster.restore_from("a.snap");
+    cluster.until("LeaderElected", "Elected").await;
+    cluster.step().await;
+    assert!(cluster.run_restore_job(&snapshot));
+    lose_volumes(&cluster);
+    restore(&cluster, &snapshot).await;
+    assert_eq!(id(&cluster), "mesh-1.consul");
+}
+
+#[tokio::test]
+async fn state_that_begins_during_a_stall_is_protected() {
+    let cluster = TestCluster::new(json!({}));
+    cluster.step().await;
+    let ca = cluster.core("secrets/dc1-server-ca");
+    cluster.api.lose(&format!("{CORE}/secrets/dc1-server-ca"));
+    cluster.until("Stalled", "KeyLost").await;
+    lose_volumes(&cluster);
+    cluster.api.hold(&format!("{CORE}/secrets/dc1-server-ca"), ca);
+    assert_stays_stalled(&cluster, "StateLost").await;
+}
+
+#[tokio::test]
+async fn copy_of_a_secret_from_an_empty_start_confirms_no_other() {
+    let (cluster, _) = lost(1).await;
+    cluster.confirm("Stalled");
+    cluster.step().await;
+    let copy = cluster.core("secrets/dc1-seal-key");
+    cluster.settle().await;
+    cluster.api.hold(&format!("{CORE}/secrets/dc1-seal-key"), copy);
+    lose_volumes(&cluster);
+    assert_stays_stalled(&cluster, "StateLost").await;
+}
+
+#[tokio::test]
+async fn empty_servers_bootstrap_after_their_number_has_changed() {
+    for replicas in [1, 5] {
+        let (cluster, _) = lost(3).await;
+        cluster.confirm("Stalled");
+        cluster.step().await;
+        cluster.edit(json!({ "servers": { "replicas": replicas } }));
+        cluster.settle().await;
+        assert_eq!(cluster.servers().voters.len(), replicas);
+    }
+}
+
+#[tokio::test]
+async fn new_resource_takes_no_login_before_it_has_compared_the_volumes() {
+    let mut cluster = TestCluster::ready(json!({})).await;
+    cluster.recreate("9e1f");
+    let may_log_in = || cluster.api.object(BINDING).expect("stored")["subjects"][0].is_object();
+    cluster.step().await;
+    assert!(cluster.servers().leader.is_some() && !may_log_in());
+    cluster.settle().await;
+    cluster.step().await;
+    assert!(may_log_in());
+}
+
+#[tokio::test]
+async fn seal_key_of_the_backups_is_not_replaced_for_a_new_resource() {
+    let (mut cluster, _) = lost(1).await;
+    cluster.recreate("9e1f");
+    cluster.lose_volumes();
+    cluster.api.lose(&format!("{CORE}/secrets/dc1-seal-key"));
+    cluster.step().await;
+    assert_eq!(
+        (&cluster.condition("Stalled")["reason"], cluster.core("secrets/dc1-seal-key")),
+        (&json!("KeyLost"), Value::Null)
+    );
 }

@@ -50,7 +50,7 @@ impl World<'_> {
             Action::Save { .. } => {
                 let snapshot = self.cluster.servers().snapshot();
                 let key = format!("{:03}-{}.snap", self.next(), snapshot.trust_domain);
-                let report = report(&key);
+                let report = Report { trust_domain: Some(snapshot.trust_domain.clone()), ..report(&key) };
                 self.files.insert(key, snapshot);
                 Ok(report)
             }

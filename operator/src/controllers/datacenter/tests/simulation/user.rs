@@ -129,7 +129,8 @@ impl World<'_> {
 
     /// The advice holds "only if most volumes are gone for good".
     fn recover(&mut self) {
-        let (voters, running) = (self.cluster.servers().voters.len(), self.cluster.servers().healthy_voters());
+        let voters = self.cluster.servers().voters.len();
+        let running = self.cluster.servers().healthy_voters();
         let challenge = self.status()["recovery"]["challenge"].clone();
         let is_new = challenge.is_string() && self.spec()["recovery"]["confirm"] != challenge;
         if is_new && !running.is_empty() && self.intact_volumes() <= voters / 2 {

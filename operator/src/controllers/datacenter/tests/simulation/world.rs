@@ -109,6 +109,9 @@ impl<'a> World<'a> {
         if backups_first {
             self.reconcile_backups().await;
         }
+        if self.has_backups {
+            self.cluster.watch_backups();
+        }
         let before = self.protected();
         let has_completed = Box::pin(self.cluster.pass()).await.is_ok();
         self.resource = self.cluster.resource();
@@ -137,7 +140,7 @@ impl<'a> World<'a> {
 
     /// Takes steps of the backup controller alone, which are much cheaper.
     async fn step_backups(&mut self, count: usize) {
-        for _ in (0..count).filter(|_| self.has_backups).collect::<Vec<_>>() {
+        for _ in 0..if self.has_backups { count } else { 0 } {
             self.cluster.advance(TICK);
             self.run_jobs();
             self.reconcile_backups().await;
