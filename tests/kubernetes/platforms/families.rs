@@ -17,7 +17,8 @@ const UPSTREAM: &str = "http://127.0.0.1:9001";
 pub(crate) fn every_address_is_in_the_mesh(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let annotations = &[INJECT, ("lictor.dev/upstreams", "api:9001")];
-    let api = Workload::transparent("api", API);
+    // Kubernetes' default, which leaves time for the drain.
+    let api = Workload { grace_seconds: 30, ..Workload::transparent("api", API) };
     let mut service = api.service();
     service["spec"]["ipFamilyPolicy"] = "PreferDualStack".into();
     let mut objects = vec![manifests::namespace(APPS), manifests::namespace(TRANSPARENT), service];

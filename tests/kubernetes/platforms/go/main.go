@@ -20,11 +20,20 @@ import (
 	_ "github.com/cert-manager/cert-manager/pkg/controller/issuers"
 	_ "github.com/cert-manager/cert-manager/pkg/issuer/ca"
 	_ "github.com/cert-manager/cert-manager/pkg/issuer/selfsigned"
+	"github.com/cert-manager/cert-manager/pkg/metrics"
+	"github.com/go-logr/logr"
+	"k8s.io/utils/clock"
 )
 
 func main() {
 	ctx := context.Background()
-	options := controller.ContextOptions{Kubeconfig: os.Getenv("KUBECONFIG"), KubernetesAPIQPS: 50, KubernetesAPIBurst: 100}
+	options := controller.ContextOptions{
+		Kubeconfig:         os.Getenv("KUBECONFIG"),
+		KubernetesAPIQPS:   50,
+		KubernetesAPIBurst: 100,
+		Clock:              clock.RealClock{},
+		Metrics:            metrics.New(logr.Discard(), clock.RealClock{}),
+	}
 	factory, err := controller.NewContextFactory(ctx, options)
 	if err != nil {
 		log.Fatal(err)
