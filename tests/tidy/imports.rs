@@ -7,6 +7,7 @@ fn operator_imports_run_one_way() {
     let layers = [
         "settings",
         "k8s",
+        "cni_daemon_set",
         "self_test",
         "leader_election",
         "metrics",

@@ -46,6 +46,7 @@ fn crates_depend_in_one_direction_only() {
                 "agent-core",
                 "dns",
                 "agent",
+                "proxy-config",
                 "proxy",
                 "pod",
                 "redirect",
