@@ -69,6 +69,8 @@ const CONCURRENCY: u16 = 4;
 const READY_INTERVAL: Duration = Duration::from_secs(15);
 /// Requeue interval of a datacenter that is not ready.
 const UNREADY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long servers with data may take to elect the first leader that a resource sees.
+const FIRST_ELECTION: Duration = Duration::from_secs(60);
 /// Between failed reconciles.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(60) };
 
@@ -154,6 +156,14 @@ impl Pass<'_> {
     /// Whether the servers' state may be served and written to.
     fn has_its_state(&self) -> bool {
         self.state.phase == StatePhase::Present
+    }
+
+    /// Whether the servers have formed a cluster, even if this resource has never seen its leader.
+    fn has_bootstrapped(&self) -> bool {
+        let created = self.observed.pods.iter().filter_map(|pod| pod.metadata.creation_timestamp.as_ref());
+        let has_waited = created.map(|at| SystemTime::from(at.0)).any(|at| at + FIRST_ELECTION < self.now);
+        self.datacenter.status.as_ref().is_some_and(|status| status.bootstrapped)
+            || self.observation.has_data() && has_waited
     }
 
     /// Whether the servers have a leader that the operator cannot see. A ready pod knows one.
@@ -277,8 +287,9 @@ async fn pass(datacenter: &ConsulDatacenter, context: &Context) -> Result<Action
         stateful_set: pass.observed.stateful_set.clone(),
         status: datacenter.status.clone().unwrap_or_default(),
         is_unobserved: pass.is_unobserved(),
-        is_bootstrapping: pass.state.may_bootstrap() && !pass.observation.has_data(),
+        is_bootstrapping: !pass.has_bootstrapped() || pass.state.may_bootstrap() && !pass.observation.has_data(),
         full_volumes: volumes::blocks_writes(&pass),
+        may_be_full: pass.observation.may_be_full(),
         cannot_start: pass.observed.pods.iter().find_map(rolling_update::cannot_start),
         ..Outcome::default()
     };

@@ -78,7 +78,10 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow<
     let status =
         TlsStatus { phase: ca_state.record.phase, ca_not_after: whole_second(not_after).to_string(), stale_pods };
     let unconfirmed = unconfirmed.map(|why| Condition::new("TLSReady", false, "AwaitingConfirmation", why));
-    let in_phase = || condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging);
+    let in_phase = || match ca_state.is_behind(spec) {
+        true => Condition::new("TLSReady", false, "TrustBoth", "the next rotation is about to start"),
+        false => condition(&status, not_after < pass.now + EXPIRY_WARNING, &lagging),
+    };
     outcome.conditions.push(unusable.or(unconfirmed).unwrap_or_else(in_phase));
     outcome.status.tls = Some(status);
     outcome.status.server_ca = Some(ca_state.bundle().trim().to_owned());

@@ -95,7 +95,9 @@ pub(super) fn summary(
     let leader = match &status.leader {
         Some(leader) => Condition::new("LeaderElected", true, "Elected", format!("{leader} is the leader")),
         None if outcome.is_unobserved => not_observed("LeaderElected"),
-        None => Condition::new("LeaderElected", false, "NoLeader", "no server reports a leader"),
+        None => {
+            Condition::new("LeaderElected", false, "NoLeader", format!("no server reports a leader{}", outcome.cause()))
+        }
     };
     let paused = datacenter.spec.paused;
     let paused = Condition::new("Paused", paused, if paused { "Asked" } else { "NotAsked" }, "");
@@ -111,7 +113,7 @@ fn ready(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcome
     if outcome.is_unobserved {
         return Condition { holds: Some(false), ..not_observed("Ready") };
     }
-    let cause = outcome.cannot_start.as_ref().map(|why| format!("; {why}")).unwrap_or_default();
+    let cause = outcome.cause();
     if status.leader.is_none() {
         return Condition::new("Ready", false, "NoLeader", format!("{counted}; no leader elected{cause}"));
     }
@@ -150,6 +152,13 @@ fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcom
         if let Some(advice) = &outcome.full_volumes {
             return Condition::new("QuorumHealthy", false, "VolumeFull", advice);
         }
+        if outcome.may_be_full {
+            let message = "a quorum has its data but elects no leader, and its disk usage is unknown. If the servers \
+                           log a full disk, raise spec.servers.storage.size; otherwise check the network between them";
+            // A first election is no loss.
+            let holds = (status.bootstrapped && datacenter.has_its_state()).then_some(false);
+            return Condition { type_: "QuorumHealthy", holds, reason: "NoLeader", message: message.to_owned() };
+        }
     }
     let quorum = status.quorum.clone().unwrap_or_default();
     let mut message =
@@ -160,7 +169,7 @@ fn quorum(datacenter: &ConsulDatacenter, status: &ConsulDatacenterStatus, outcom
         _ if datacenter.spec.hibernate => (None, "Hibernated"),
         // A leader steps down without a quorum, so the voters that did not respond are still there.
         _ if status.leader.is_some() => return not_observed("QuorumHealthy"),
-        0 if !status.bootstrapped || outcome.is_bootstrapping => (None, "Starting"),
+        0 if outcome.is_bootstrapping => (None, "Starting"),
         _ => (Some(false), "Lost"),
     };
     if reason == "Lost" {

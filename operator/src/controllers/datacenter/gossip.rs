@@ -90,6 +90,9 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome, is_stable: bool
     }
     outcome.conditions.push(match state.key.as_ref().or(lost.as_ref()) {
         Some(_) => Condition::new("GossipConverged", false, "Rotating", message),
+        None if pass.datacenter.spec.gossip.rotation > state.rotation && pass.observed.stateful_set.is_some() => {
+            Condition::new("GossipConverged", false, "Rotating", "the next rotation is about to start")
+        }
         None => Condition::new("GossipConverged", true, "Stable", "no gossip key rotation is in progress"),
     });
     let phase = if state.key.is_some() { phase } else { GossipPhase::Stable };

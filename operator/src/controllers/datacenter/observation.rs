@@ -32,6 +32,8 @@ pub(super) struct ServerState {
     pub has_leader: bool,
     /// Whether its volume has a Raft configuration. `None` if it does not respond.
     pub has_data: Option<bool>,
+    /// The voters in its Raft configuration, if it has no leader.
+    pub voters: usize,
     /// Its volume, if it reports that.
     pub disk: Option<Disk>,
 }
@@ -118,7 +120,9 @@ async fn state_of(servers: &Servers, ordinal: i32) -> ServerState {
         Some(true)
     } else {
         let peers = servers.at(ordinal).get("/v1/status/peers").await;
-        peers.ok().and_then(|peers| Some(!peers.as_array()?.is_empty()))
+        let voters = peers.ok().and_then(|peers| Some(peers.as_array()?.len()));
+        state.voters = voters.unwrap_or_default();
+        voters.map(|voters| voters > 0)
     };
     if state.has_data == Some(true) {
         let host = servers.at(ordinal).get("/v1/agent/host").await;
@@ -153,6 +157,14 @@ impl Observation {
     /// Whether a server responds that it has no leader, and none responds that it has one.
     pub(super) fn is_leaderless(&self) -> bool {
         self.servers.iter().any(|server| server.has_data.is_some()) && self.servers.iter().all(|it| !it.has_leader)
+    }
+
+    /// Whether a quorum responds with its data and has no leader, and no server reports its disk usage. Without a leader
+    /// they cannot learn a new token.
+    pub(super) fn may_be_full(&self) -> bool {
+        let voters = self.servers.iter().map(|server| server.voters).max().unwrap_or_default();
+        let responding = self.servers.iter().filter(|server| server.voters > 0).count();
+        responding > voters / 2 && self.is_leaderless() && self.servers.iter().all(|server| server.disk.is_none())
     }
 
     /// The voting peers.

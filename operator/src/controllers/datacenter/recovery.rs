@@ -78,9 +78,9 @@ async fn await_confirmation(pass: &Pass<'_>, state: &mut RecoveryStatus) -> Resu
     let Pass { datacenter, observed, observation, .. } = pass;
     // A ready pod knows a leader even if the operator cannot reach it.
     let has_leader = observation.servers.iter().any(|server| server.has_leader) || observed.pods.iter().any(is_ready);
-    let has_bootstrapped = datacenter.status.as_ref().is_some_and(|status| status.bootstrapped);
+
     let may_have_survivor = !observation.are_all_empty() && pass.state.phase != StatePhase::Lost;
-    let is_lost = has_bootstrapped && may_have_survivor && !has_leader && !datacenter.spec.hibernate;
+    let is_lost = pass.has_bootstrapped() && may_have_survivor && !has_leader && !datacenter.spec.hibernate;
     let confirmed = datacenter.spec.recovery.as_ref().filter(|spec| state.challenge.as_ref() == Some(&spec.confirm));
     let (Some(spec), Some(servers)) = (confirmed, &pass.servers) else {
         state.challenge = is_lost.then(|| state.challenge.take().unwrap_or_else(|| pass.context.random.uuid()));

@@ -64,7 +64,8 @@ pub(super) async fn step(pass: &Pass<'_>, outcome: &mut Outcome) -> Result<Flow,
         }
         Progress::Succeeded(report) => format!("verified {}; starting the servers", report.key),
     };
-    let message = format!("spec.restoreFrom: {message}");
+    let cause = outcome.cause();
+    let message = format!("spec.restoreFrom: {message}{cause}");
     outcome.conditions.push(Condition::new("Ready", false, "Restoring", &message));
     outcome.blocker = Some(("Restoring", message));
     Ok(Flow::stop_if(!has_servers && !is_done, "the snapshot is being verified"))

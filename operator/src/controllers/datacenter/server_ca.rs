@@ -203,6 +203,11 @@ impl CaState {
         Ok(())
     }
 
+    /// Whether a rotation has just ended, and the spec has requested another one meanwhile.
+    pub(super) fn is_behind(&self, spec: &ConsulDatacenterSpec) -> bool {
+        self.record.phase == TlsPhase::Stable && spec.tls.rotation > self.record.rotation
+    }
+
     /// Enters the next phase if its gate is open.
     pub(super) fn advance(&mut self, progress: Progress) {
         let is_none_stale = progress.stale_pods == Some(0);

@@ -39,13 +39,15 @@ pub(super) struct Outcome {
     /// Replaces `Ready: True` while a server lacks a feature that the spec needs.
     pub too_old: Option<Condition>,
     pub stateful_set: Option<StatefulSet>,
+    /// Whether full volumes, which the operator cannot see, may be why a quorum elects no leader.
+    pub may_be_full: bool,
     /// Whether the desired objects were applied.
     pub is_applied: bool,
     /// Why a server's container does not start.
     pub cannot_start: Option<String>,
     /// Whether the servers have a leader, but the operator cannot read their Raft configuration.
     pub is_unobserved: bool,
-    /// Whether the servers are about to form a new cluster.
+    /// Whether the servers are about to form a new cluster, or to elect the first leader that the resource sees.
     pub is_bootstrapping: bool,
     /// What to do, if full volumes block writes.
     pub full_volumes: Option<String>,
@@ -58,6 +60,11 @@ pub(super) struct Outcome {
 }
 
 impl Outcome {
+    /// The end of a message about missing servers: why one cannot start, if that is known.
+    pub(super) fn cause(&self) -> String {
+        self.cannot_start.as_ref().map(|why| format!("; {why}")).unwrap_or_default()
+    }
+
     /// Whether the StatefulSet is fully rolled out and ready.
     pub(super) fn is_rolled_out(&self) -> bool {
         let Some(set) = &self.stateful_set else { return false };

@@ -112,3 +112,12 @@ async fn failed_job_deletes_no_volume_and_restarts_the_servers() {
     assert!(status["recovery"]["lastFailure"].as_str().expect("text").contains("failed, and no volume was deleted"));
     assert_eq!((volumes(&cluster), &status["replicas"]), (before, &json!(3)));
 }
+
+#[tokio::test]
+async fn new_resource_recovers_a_quorum_that_it_has_never_seen() {
+    let mut cluster = without_volumes(3, &[0, 2]).await;
+    cluster.recreate("9e1f");
+    cluster.until("QuorumHealthy", "Lost").await;
+    confirm(&cluster, "dc1-server-1");
+    cluster.settle().await;
+}

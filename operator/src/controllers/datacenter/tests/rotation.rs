@@ -270,3 +270,20 @@ async fn gossip_key_is_used_only_when_every_member_has_it() {
     cluster.settle().await;
     assert_ne!(cluster.servers().keyring, keyring);
 }
+
+#[tokio::test]
+async fn datacenter_does_not_settle_between_two_requested_rotations() {
+    for key in ["tls", "gossip"] {
+        let cluster = TestCluster::ready(json!({})).await;
+        for rotation in [1, 2] {
+            cluster.edit(json!({ key: { "rotation": rotation } }));
+            cluster.step().await;
+        }
+        cluster.until(if key == "tls" { "TLSReady" } else { "GossipConverged" }, "Stable").await;
+        cluster.step().await;
+        assert_eq!(
+            [&cluster.condition("TLSReady")["reason"], &cluster.condition("GossipConverged")["reason"]],
+            ["Stable"; 2]
+        );
+    }
+}

@@ -267,3 +267,14 @@ async fn seal_key_of_the_backups_is_not_replaced_for_a_new_resource() {
         (&json!("KeyLost"), Value::Null)
     );
 }
+
+#[tokio::test]
+async fn restore_names_the_server_that_cannot_start() {
+    let (cluster, _) = lost(1).await;
+    cluster.edit(json!({ "image": super::cluster::BAD_IMAGE }));
+    cluster.restore_from("a.snap");
+    cluster.until("RolloutComplete", "Halted").await;
+    for type_ in ["Ready", "LeaderElected"] {
+        assert!(cluster.condition(type_)["message"].as_str().expect("text").ends_with("ImagePullBackOff"), "{type_}");
+    }
+}

@@ -38,3 +38,15 @@ async fn full_volumes_are_the_cause_and_no_recovery_is_advised() {
     cluster.settle().await;
     assert_eq!(cluster.condition("StorageReady")["status"], "True");
 }
+
+#[tokio::test]
+async fn no_recovery_is_advised_to_a_quorum_whose_volumes_cannot_be_seen() {
+    let cluster = TestCluster::ready(json!({})).await;
+    cluster.servers().free_bytes = (0..3).map(|ordinal| (ordinal, 0)).collect();
+    cluster.servers().rejects_token = true;
+    cluster.tick();
+    cluster.step().await;
+    let quorum = cluster.condition("QuorumHealthy");
+    assert_eq!([&quorum["status"], &quorum["reason"]], ["False", "NoLeader"]);
+    assert!(quorum["message"].as_str().expect("text").contains("storage.size"));
+}

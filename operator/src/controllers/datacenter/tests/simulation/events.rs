@@ -67,7 +67,9 @@ impl World<'_> {
             28 => self.disturb_servers(one),
             29 => self.recreate(),
             _ if self.is_restoring() => self.abandon_restore(),
-            _ => drop(self.restore()),
+            _ => {
+                self.restore();
+            }
         }
     }
 

@@ -55,7 +55,7 @@ impl World<'_> {
                 Ok(report)
             }
             Action::Restore { snapshot, .. } => {
-                assert!(self.confirmed.restore, "a restore runs that nobody asked for");
+                assert!(self.confirmed.restore, "a restore runs that nobody requested");
                 self.cluster.servers().restore(&self.files[&snapshot.key]);
                 self.states.push(self.files[&snapshot.key].trust_domain.clone());
                 Ok(report(&snapshot.key))

@@ -78,7 +78,8 @@ impl World<'_> {
             if let Some(old) = old {
                 assert!(old["data"] == new["data"] || name == CA, "Secret {name} is overwritten");
             } else if !self.states.is_empty() || !before.claims.is_empty() {
-                let is_confirmed = name != SEAL_KEY && self.confirmed.new_secrets.remove(name);
+                let is_confirmed = name != SEAL_KEY && self.confirmed.new_secrets.contains(name);
+                self.confirmed.generated.insert(name);
                 assert!(is_confirmed, "Secret {name} is regenerated without a confirmation");
             }
             if old != Some(&new) {
@@ -94,6 +95,9 @@ impl World<'_> {
             self.states.push(self.cluster.servers().trust_domain.clone());
             self.confirmed.empty_start = false;
             self.confirmed.restore = self.is_restoring();
+        }
+        if !matches!(self.reason("Reconciling"), "KeyLost" | "CaMismatch") {
+            self.confirmed.new_secrets = &self.confirmed.new_secrets - &std::mem::take(&mut self.confirmed.generated);
         }
         self.check_advice();
         if has_seen_all && !self.cluster.servers().blocks_operator {

@@ -48,6 +48,8 @@ pub(super) struct Confirmed {
     pub restore: bool,
     pub recovery: bool,
     pub new_secrets: BTreeSet<&'static str>,
+    /// Those of `new_secrets` that are stored. The next completed reconcile puts them to use.
+    pub generated: BTreeSet<&'static str>,
 }
 
 impl<'a> World<'a> {
