@@ -57,6 +57,8 @@ async fn init_leads_to_a_service_in_dns() {
     });
     let agents: Vec<Agent> = agents.collect();
     let (server, client) = (&agents[0], &agents[3]);
+    // Before the registration, which would sync the node along with the service.
+    logs(client, "Synced node info").await;
     let create = "acl token create -token-file=lictor-config/management.token -service-identity=web -format=json";
     let token = eventually("a service token", START_LIMIT, || async { run(here, &client.address, create) }).await;
     let token: Value = serde_json::from_str(&token).expect("JSON");
@@ -65,7 +67,6 @@ async fn init_leads_to_a_service_in_dns() {
     run(here, &client.address, &register).expect("the service is registered");
     resolves_web(client).await;
     resolves_web(server).await;
-    logs(client, "Synced node info").await;
 
     let hidden = run(here, &server.address, "catalog services").expect("an empty list");
     assert!(hidden.contains("ACLs hide results") && hidden.contains("management.token"), "{hidden}");
