@@ -33,7 +33,7 @@ pub(crate) fn lint(context: &Context) -> Result<Outcome> {
         let result = match language {
             _ if files.is_empty() => Ok(()),
             Language::TypeScript => node::lint(workspace, &sources, &files),
-            Language::Go => go::lint(workspace, &sources, &files),
+            Language::Go => go::lint(workspace, &sources, &files, context.options.full),
             Language::Python => python(workspace, &files),
             Language::Shell => shell(workspace, &files),
         };
