@@ -1,7 +1,7 @@
 //! Routes to the servers of remote datacenters, discovered through the WAN pool.
 //!
 //! A request for a remote datacenter is forwarded to one of its servers over mTLS. That server authorizes the
-//! request's token, which only [`upstreams`] replaces.
+//! request's token, which only `upstreams` replaces.
 //!
 //! Invariant
 //! - A request from a remote datacenter is never forwarded to a third one, which prevents loops.
