@@ -1,0 +1,1 @@
+//! Translates Gateway API resources into route table rows and status conditions.

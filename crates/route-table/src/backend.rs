@@ -1,0 +1,97 @@
+//! Backends: where a rule sends its traffic.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// One port of a Service, or one mesh service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Backend {
+    /// `KIND/NAMESPACE/NAME/PORT`, such as `Service/shop/api/80`.
+    pub id: String,
+    /// How its endpoints are found.
+    pub target: BackendTarget,
+    /// The mesh service whose router, splitter and resolver apply, if it has any.
+    pub chain: Option<String>,
+    /// The port's `appProtocol`.
+    pub protocol: Option<AppProtocol>,
+    /// TLS to the application, from a BackendTLSPolicy.
+    pub tls: Option<BackendTls>,
+}
+
+/// How the endpoints of a backend are found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", content = "value")]
+#[non_exhaustive]
+pub enum BackendTarget {
+    /// The ready endpoints of a Service. Without any, requests get 503.
+    Endpoints(Vec<EndpointGroup>),
+    /// The healthy instances of [`Backend::chain`] in the catalog.
+    Catalog,
+    /// `HOST:PORT` of an ExternalName Service.
+    External(String),
+    /// The backend cannot be used, for example under an invalid BackendTLSPolicy. Requests get 500.
+    #[default]
+    Invalid,
+}
+
+/// Endpoints that differ only in their address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EndpointGroup {
+    /// The application's port.
+    pub port: u16,
+    /// Set if the endpoints have a sidecar. They are then dialled by mTLS only.
+    pub mesh: Option<MeshEndpoint>,
+    /// The addresses.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// The sidecar in front of an endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct MeshEndpoint {
+    /// The mesh service that it must authenticate as.
+    pub service: String,
+    /// The service's main port. Any other port is requested by ALPN.
+    pub main_port: u16,
+    /// The sidecar's mTLS port.
+    pub inbound_port: u16,
+}
+
+/// The HTTP version that a backend speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AppProtocol {
+    /// HTTP/1.1, with WebSocket.
+    Http1,
+    /// HTTP/2, with gRPC.
+    Http2,
+}
+
+/// TLS from the proxy to the application.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct BackendTls {
+    /// The SNI, and the expected name unless `subject_alt_names` is set.
+    pub hostname: String,
+    /// The trusted CAs in PEM. `None` trusts those of the system.
+    pub roots: Option<String>,
+    /// The certificate must have one of these.
+    pub subject_alt_names: Vec<SubjectAltName>,
+}
+
+/// A name in a certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum SubjectAltName {
+    /// A DNS name.
+    Hostname(String),
+    /// A URI.
+    Uri(String),
+}

@@ -1,0 +1,27 @@
+//! The route model of the built-in proxy, and the rows in which the operator publishes it.
+//!
+//! ```text
+//! ServiceRouter, ServiceSplitter ─> discovery chain ─> lictor_proxy_config::Route ─┐
+//! HTTPRoute, GRPCRoute, TLSRoute, TCPRoute ─> lictor_gateway_api ─> rows ──────────┴─> Route ─> lictor_proxy
+//! ```
+//!
+//! A scope, which is one Gateway or one Service, is a set of named [`Row`]s in JSON.
+//!
+//! Invariants
+//! - Pure: no I/O, clock or randomness.
+//! - No row holds a private key in plain text.
+//! - No rule or filter is skipped. A reader that does not know one responds with 500 to the requests of its rule.
+
+mod backend;
+mod filter;
+mod listener;
+mod route;
+mod row;
+
+pub use backend::{AppProtocol, Backend, BackendTarget, BackendTls, EndpointGroup, MeshEndpoint, SubjectAltName};
+pub use filter::{
+    AddressList, Cors, ExternalAuth, Filter, Jwt, JwtClaim, Mirror, PathChange, RateLimit, RateLimitKey, Redirect, Rewrite,
+};
+pub use listener::{Certificate, ClientValidation, Header, Listener, ListenerProtocol};
+pub use route::{Attachment, BackendRef, Route, RouteKind, Rule, SessionPersistence};
+pub use row::{Row, RowError};
