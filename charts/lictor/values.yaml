@@ -87,6 +87,25 @@ cni:
   # PriorityClass of the installer pods.
   priorityClassName: system-node-critical
 
+gateways:
+  # Run [gateways](../how-to/kubernetes/gateway.md), and apply routes on Services. The operator can then read Secrets and
+  # write Deployments in `gateways.namespaces`.
+  enabled: false
+  # Namespaces whose Gateways, routes and certificates the operator reads, in addition to the release's namespace. The
+  # namespaces must exist. If empty, it reads all. Ingress and terminating gateways need their datacenter's namespace.
+  namespaces: []
+  # Let the `spec.addresses` of a Gateway become the `externalIPs` of its Service, unless that is a LoadBalancer. Whoever
+  # may create a Gateway can then intercept the cluster's traffic to any address.
+  allowExternalIPs: false
+  class:
+    # Create the GatewayClass `lictor`, if the cluster has the Gateway API CRDs.
+    create: true
+    # Also create the GatewayClass `consul`, unless another tool has. `auto` is true if `datacenter.spec.profile` is
+    # `ConsulK8s`.
+    consul: auto
+    # The spec of the GatewayParameters of these classes, such as `{replicas: 1, service: {type: ClusterIP}}`.
+    parameters: {}
+
 # PriorityClass of the operator pods.
 priorityClassName: ""
 # Node selector of the operator pods.

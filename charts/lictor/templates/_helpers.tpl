@@ -65,6 +65,18 @@ admissions.enforcer/disabled: "true"
 {{- end }}
 {{- end }}
 
+{{/* The namespaces of gateways and routes, separated by commas; empty for all. The release's has the classes' parameters. */}}
+{{- define "lictor.gatewayNamespaces" -}}
+{{- with (.Values.gateways).namespaces }}{{ append . $.Release.Namespace | uniq | join "," }}{{ end }}
+{{- end }}
+
+{{/* The API version of GatewayClass; empty if the cluster lacks its CRD. consul-k8s installs only v1beta1. */}}
+{{- define "lictor.gatewayClassVersion" -}}
+{{- if .Capabilities.APIVersions.Has "gateway.networking.k8s.io/v1/GatewayClass" }}gateway.networking.k8s.io/v1
+{{- else if .Capabilities.APIVersions.Has "gateway.networking.k8s.io/v1beta1/GatewayClass" }}gateway.networking.k8s.io/v1beta1
+{{- end }}
+{{- end }}
+
 {{/* "true" if admission assigns UIDs, otherwise "false". */}}
 {{- define "lictor.assignedUIDs" -}}
 {{- $value := toString (default "auto" (toString .Values.assignedUIDs | replace "<nil>" "")) }}

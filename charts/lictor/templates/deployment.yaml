@@ -87,6 +87,14 @@ spec:
             - name: LICTOR_DATACENTER_NAMESPACES
               value: {{ . | quote }}
             {{- end }}
+            {{- if (.Values.gateways).enabled }}
+            - name: LICTOR_GATEWAYS
+              value: "true"
+            - name: LICTOR_GATEWAY_NAMESPACES
+              value: {{ include "lictor.gatewayNamespaces" . | quote }}
+            - name: LICTOR_GATEWAY_EXTERNAL_IPS
+              value: {{ .Values.gateways.allowExternalIPs | default false | quote }}
+            {{- end }}
             - name: LICTOR_ASSIGNED_UIDS
               value: {{ include "lictor.assignedUIDs" . | quote }}
             - name: LICTOR_DEPLOYMENT
