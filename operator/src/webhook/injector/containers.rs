@@ -4,24 +4,21 @@
 //! `postStart` hook is newer too, and is used only with the operator's own image (decision 0072).
 
 use k8s_openapi::api::core::v1::{
-    Capabilities, Container, EnvVar, ExecAction, Lifecycle, LifecycleHandler, PodSpec, Probe, SeccompProfile,
-    SecurityContext, VolumeMount,
+    Capabilities, Container, ExecAction, Lifecycle, LifecycleHandler, PodSpec, Probe, SeccompProfile, SecurityContext,
+    VolumeMount,
 };
 use lictor_redirect::RedirectConfig;
-use serde::Serialize;
-use serde_json::json;
 
 use super::decide::Injection;
 use super::ports::http_variable;
 use super::probes::health_get;
-use crate::k8s::container::{BINARY, confined, field, port};
+use crate::k8s::container::{BINARY, IDENTITY_DIRECTORY, confined, document, login_variables, port};
 use crate::k8s::labels::{HEALTH_PORT, IDENTITY_VOLUME, SIDECAR, inbound_ports};
 use crate::k8s::names::{Names, RPC_PORT};
 use crate::k8s::pod_spec::grace_seconds;
 
 /// Name of the init container that sets the redirection rules.
 const NET: &str = "lictor-net";
-const IDENTITY_DIRECTORY: &str = "/var/run/lictor/identity";
 /// Startup timeout, after which the kubelet restarts the sidecar.
 const START_LIMIT_SECONDS: i32 = 120;
 /// The sidecar's default for `-drain-seconds`.
@@ -33,19 +30,8 @@ const PLACEHOLDER_PORT: u16 = 9;
 
 /// The sidecar: an init container with `restartPolicy: Always`.
 pub(super) fn sidecar(injection: &Injection<'_>, spec: &PodSpec) -> Container {
-    let mut env = vec![
-        variable("LICTOR_CA_PEM", injection.server_ca),
-        field("POD_NAME", "metadata.name"),
-        field("POD_NAMESPACE", "metadata.namespace"),
-        field("POD_IP", "status.podIP"),
-        field("POD_IPS", "status.podIPs"),
-        field("POD_UID", "metadata.uid"),
-        field("NODE_NAME", "spec.nodeName"),
-        // Kubernetes 1.35 copies these labels from the node. The variables are empty otherwise.
-        field("POD_REGION", "metadata.labels['topology.kubernetes.io/region']"),
-        field("POD_ZONE", "metadata.labels['topology.kubernetes.io/zone']"),
-        document(lictor_pod::CONFIG_VARIABLE, &injection.config),
-    ];
+    let mut env = login_variables(injection.server_ca);
+    env.push(document(lictor_pod::CONFIG_VARIABLE, &injection.config));
     env.extend(injection.redirect.iter().map(|rules| document(lictor_redirect::CONFIG_VARIABLE, rules)));
     env.extend(injection.config.http_port.map(http_variable));
     let mesh = inbound_ports(injection.services.list.len()).enumerate();
@@ -80,11 +66,6 @@ pub(super) fn net(injection: &Injection<'_>, rules: &RedirectConfig) -> Containe
         security_context: Some(SecurityContext { capabilities, ..running_as(0) }),
         ..base(NET, injection)
     }
-}
-
-/// An environment variable with a literal value.
-pub(super) fn variable(name: &str, value: &str) -> EnvVar {
-    EnvVar { name: name.to_owned(), value: Some(value.to_owned()), ..EnvVar::default() }
 }
 
 /// A read-only mount of `volume` at `path`.
@@ -130,11 +111,6 @@ fn arguments(injection: &Injection<'_>, spec: &PodSpec) -> Vec<String> {
     }
     args.extend(injection.workers.map(|count| format!("-worker-threads={count}")));
     args
-}
-
-/// A variable that holds JSON. Dollar signs are escaped, because the kubelet would expand `$(NAME)` and `$$`.
-pub(super) fn document(name: &str, value: &impl Serialize) -> EnvVar {
-    variable(name, &json!(value).to_string().replace('$', "\\u0024"))
 }
 
 fn running_as(uid: i64) -> SecurityContext {

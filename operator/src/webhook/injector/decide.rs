@@ -209,7 +209,8 @@ fn decide<'a>(
     }
     for name in GATEWAY_KEYS {
         if let Some(annotation) = annotations.get(name) {
-            annotations.reject(annotation.key, "the operator does not run gateways".to_owned())?;
+            let fix = "an annotation makes no gateway: use a Gateway, or spec.gateways of the ConsulDatacenter";
+            annotations.reject(annotation.key, fix.to_owned())?;
         }
     }
     let mut injection = identify(pod, spec, annotations, (context, observed), datacenter)?;

@@ -9,21 +9,19 @@
 
 use json_patch::{AddOperation, Patch, PatchOperation, jsonptr::PointerBuf};
 use k8s_openapi::api::core::v1::{
-    Container, DownwardAPIVolumeFile, DownwardAPIVolumeSource, ObjectFieldSelector, Pod, ProjectedVolumeSource,
-    ServiceAccountTokenProjection, Volume, VolumeProjection,
+    Container, DownwardAPIVolumeFile, DownwardAPIVolumeSource, ObjectFieldSelector, Pod, Volume,
 };
 use kube::ResourceExt;
 use lictor_crds::v1alpha1::{Profile, Redirect};
 use serde_json::json;
 
-use super::containers::{self, read_only_mount, variable};
+use super::containers::{self, read_only_mount};
 use super::decide::Injection;
 use super::{multus, ports, probes};
-use crate::k8s::labels::{DERIVED_NAME, IDENTITY_VOLUME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
+use crate::k8s::container::{identity_volume, variable};
+use crate::k8s::labels::{DERIVED_NAME, INJECTED_BY, READINESS, SIDECAR_HTTP_PORT, STATUS, WARNINGS};
 use crate::k8s::names::{INJECTED_LABEL, Names};
 
-/// Lifetime of the projected token. The kubelet rotates it before it expires.
-const TOKEN_SECONDS: i64 = 3600;
 /// Label and annotation that make consul-k8s' injector skip a pod.
 const CONSUL_STATUS: &str = "consul.hashicorp.com/connect-inject-status";
 /// The volume that `connect-inject-mount-volume` mounts, and its path.
@@ -132,21 +130,6 @@ fn edit(container: &mut Container, injection: &Injection<'_>) {
                 env.push(variable(&name, &value));
             }
         }
-    }
-}
-
-/// The projected ServiceAccount token. Only the sidecar mounts it.
-fn identity_volume(audience: &str) -> Volume {
-    let token = ServiceAccountTokenProjection {
-        audience: Some(audience.to_owned()),
-        expiration_seconds: Some(TOKEN_SECONDS),
-        path: "token".to_owned(),
-    };
-    let sources = vec![VolumeProjection { service_account_token: Some(token), ..VolumeProjection::default() }];
-    Volume {
-        name: IDENTITY_VOLUME.to_owned(),
-        projected: Some(ProjectedVolumeSource { sources: Some(sources), default_mode: Some(0o444) }),
-        ..Volume::default()
     }
 }
 

@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::{Container, ContainerPort, EnvVar, PodSpec, Sysc
 use lictor_pod::{MOVED_DNS_PORT, MOVED_HTTP_PORT, PodConfig};
 use lictor_redirect::DNS_PORT;
 
-use super::containers::variable;
 use super::error::AdmissionError;
 use super::upstreams::Upstream;
 use crate::k8s::cache::CachedService;
+use crate::k8s::container::variable;
 use crate::k8s::exposure::sidecar_target;
 use crate::k8s::labels::{HEALTH_PORT, SIDECAR_HTTP_PORT};
 use crate::k8s::pod_spec::all_containers;

@@ -8,7 +8,8 @@ use lictor_pod::{Action, PodConfig, Probe};
 use serde_json::json;
 
 use super::annotations::Annotations;
-use super::{containers, probes};
+use super::probes;
+use crate::k8s::container::document;
 use crate::k8s::injected::SidecarSpec;
 use crate::k8s::labels::{HEALTH_PORT, READINESS, SIDECAR};
 use crate::k8s::pod_spec::init_containers;
@@ -70,6 +71,6 @@ fn update_variable(container: &mut Container, config: &PodConfig) {
     let is_sidecar = container.name == SIDECAR;
     for variable in container.env.iter_mut().flatten().filter(|it| is_sidecar && it.name == lictor_pod::CONFIG_VARIABLE)
     {
-        *variable = containers::document(lictor_pod::CONFIG_VARIABLE, config);
+        *variable = document(lictor_pod::CONFIG_VARIABLE, config);
     }
 }

@@ -36,7 +36,7 @@ fn bad_value_warns_by_default_and_rejects_under_the_consul_profile() {
         (json!({ "sidecar-proxy-cpu-limit": "lots" }), "expected a quantity"),
         (json!({ "sidecar-proxy-cpu-limit": "1", "sidecar-proxy-cpu-request": "1500m" }), "it is below"),
         (json!({ "service-meta-a.b": "c" }), "a meta key has"),
-        (json!({ "gateway-kind": "mesh-gateway" }), "does not run gateways"),
+        (json!({ "gateway-kind": "mesh-gateway" }), "use a Gateway"),
         (json!({ "enable-metrics": "true", "prometheus-cert-file": "/tls.crt" }), "metrics over TLS"),
         (json!({ "enable-metrics": "true", "prometheus-scrape-port": "9090" }), "port 9090 is in use"),
     ] {
