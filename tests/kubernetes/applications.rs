@@ -107,7 +107,7 @@ impl Harness {
 }
 
 /// Creates a datacenter of one server and waits for it. Returns the warnings of admission.
-fn create_datacenter(harness: &Harness, namespace: &str, name: &str, mut spec: Value) -> Outcome<String> {
+pub(crate) fn create_datacenter(harness: &Harness, namespace: &str, name: &str, mut spec: Value) -> Outcome<String> {
     spec["datacenter"] = name.into();
     spec["servers"] = json!({"replicas": 1, "allowSingle": true, "storage": {"size": "1Gi"}});
     let datacenter = manifests::object("lictor.dev/v1alpha1", "ConsulDatacenter", namespace, name, spec);

@@ -15,9 +15,11 @@ mod applications;
 mod calls;
 mod capture;
 mod catalog_sync;
+mod conformance;
 mod faults;
 mod federation;
 mod fleet;
+mod gateway;
 mod harness;
 mod images;
 mod install;
@@ -41,7 +43,7 @@ mod writes;
 
 use std::{cell::OnceCell, time::Duration};
 
-use harness::{DOMAIN, Harness};
+use harness::{CLUSTER, Cluster, Harness};
 use lictor_tests::released::{V0_1_0, V0_2_0};
 use suite::{Phase, phase};
 
@@ -107,7 +109,7 @@ fn mesh() {
         phase("outage", 420, faults::traffic_outlives_the_control_plane).full_only(),
         UNINSTALL,
     ];
-    suite::run("mesh", DOMAIN, &phases);
+    suite::run("mesh", CLUSTER, &phases);
 }
 
 #[test]
@@ -117,14 +119,32 @@ fn tutorial() {
         IMAGES,
         NODE,
         phase("benchmark", 400, shop::benchmark).only_when_named(),
-        phase("tutorial", 360, tutorial::commands_print_the_documented_output),
+        phase("tutorial", 480, tutorial::commands_print_the_documented_output),
         phase("traffic", 60, observation::stat_and_ui_count_the_calls),
+        phase("gateway", 360, gateway::changes_fail_no_request).full_only(),
         phase("shop", 90, shop::is_encrypted_and_follows_intentions),
         phase("tenant", 120, observation::tenant_sees_and_taps_only_its_namespace).full_only(),
         phase("audit", 360, observation::suggested_intentions_end_audit_mode_without_a_failed_call).full_only(),
         phase("applications", 150, applications::selection),
+        phase("conformance", 1200, conformance::selection_passes),
     ];
-    suite::run("tutorial", DOMAIN, &phases);
+    suite::run("tutorial", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn conformance() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("build", 1800, conformance::build),
+        CRDS,
+        phase("start", 300, conformance::start),
+        phase("reload", 300, conformance::reload).only_when_named(),
+        phase("profiles", 2400, conformance::all_profiles_pass),
+        phase("injected", 2400, conformance::gateway_profiles_pass_with_injected_backends).full_only(),
+    ];
+    suite::run("conformance", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]
@@ -157,7 +177,7 @@ fn applications() {
         phase("token", 60, tenants::pod_token_writes_no_config_entry),
         phase("no-profile", 300, tenants::datacenter_without_profile_reports_its_limits),
     ];
-    suite::run("applications", DOMAIN, &phases);
+    suite::run("applications", CLUSTER, &phases);
 }
 
 #[test]
@@ -187,7 +207,7 @@ fn operations() {
         phase("ops-lease", 240, operations::operator_survives_loss_of_lease),
         OPS_STOP,
     ];
-    suite::run("operations", DOMAIN, &phases);
+    suite::run("operations", CLUSTER, &phases);
 }
 
 #[test]
@@ -203,7 +223,7 @@ fn backup() {
         phase("ops-restore", 700, operations::survive_loss_of_namespace),
         OPS_STOP,
     ];
-    suite::run("backup", DOMAIN, &phases);
+    suite::run("backup", CLUSTER, &phases);
 }
 
 #[test]
@@ -221,7 +241,7 @@ fn disasters() {
         phase("drill", 600, disasters::drill_disturbs_nothing),
         phase("default-deny", 500, disasters::default_deny_closes_the_mesh),
     ];
-    suite::run("disasters", DOMAIN, &phases);
+    suite::run("disasters", CLUSTER, &phases);
 }
 
 #[test]
@@ -242,7 +262,7 @@ fn federation() {
         phase("fed-balancer", 500, federation::servers_advertise_load_balancers),
         phase("fed-stop", 300, federation::stop),
     ];
-    suite::run("federation", DOMAIN, &phases);
+    suite::run("federation", CLUSTER, &phases);
 }
 
 #[test]
@@ -257,7 +277,7 @@ fn ipv6() {
         phase("addresses", 300, platforms::families::every_address_is_in_the_mesh),
         phase("rollout", 200, platforms::families::rollout_loses_no_call),
     ];
-    suite::run_in_families("ipv6", DOMAIN, "6", &phases);
+    suite::run("ipv6", Cluster { families: "6", ..CLUSTER }, &phases);
 }
 
 #[test]
@@ -274,7 +294,7 @@ fn dual_stack() {
         phase("unchained", 30, platforms::multus::plugin_is_not_chained),
         phase("rollout", 200, platforms::families::rollout_loses_no_call),
     ];
-    suite::run_in_families("dual_stack", DOMAIN, "4 6", &phases);
+    suite::run("dual_stack", Cluster { families: "4 6", ..CLUSTER }, &phases);
 }
 
 #[test]
@@ -288,7 +308,7 @@ fn upgrade_0_1_0() {
         UNINSTALL,
     ];
     // Release 0.1.0 works with no other DNS domain.
-    suite::run("upgrade_0_1_0", "cluster.local", &phases);
+    suite::run("upgrade_0_1_0", Cluster { domain: "cluster.local", ..CLUSTER }, &phases);
 }
 
 #[test]
@@ -302,5 +322,5 @@ fn upgrade_0_2_0() {
         phase("old-backup", 300, upgrade::backup_of_0_2_0_is_restored),
         UNINSTALL,
     ];
-    suite::run("upgrade_0_2_0", DOMAIN, &phases);
+    suite::run("upgrade_0_2_0", CLUSTER, &phases);
 }

@@ -33,13 +33,24 @@ const SHOWN: usize = 4000;
 const RUN_PREFIX: &str = "/run/lictor-kube-";
 /// The large parts of the state directory, which are removed when the cluster stops. The logs stay.
 const STATE: [&str; 4] = ["nodes", "images", "volumes", "etcd"];
-/// Nodes of the cluster unless `LICTOR_KUBE_NODES` is set: one for each server.
-const DEFAULT_NODES: usize = 3;
 /// The node that runs the control plane and the test's own commands. It cannot be partitioned or powered off.
 pub(crate) const CONTROL_PLANE_NODE: &str = "n1";
 
 /// The cluster's DNS domain. It is not `cluster.local`, so that nothing can depend on that.
 pub(crate) const DOMAIN: &str = "k8s.test";
+
+/// The shape of a suite's cluster.
+#[derive(Clone, Copy)]
+pub(crate) struct Cluster {
+    pub(crate) domain: &'static str,
+    /// `4`, `6`, or both with the primary one first.
+    pub(crate) families: &'static str,
+    /// `LICTOR_KUBE_NODES` overrides it.
+    pub(crate) nodes: usize,
+}
+
+/// One node for each server.
+pub(crate) const CLUSTER: Cluster = Cluster { domain: DOMAIN, families: "4", nodes: 3 };
 
 /// A process's exit status and output.
 pub(crate) struct CommandOutput {
@@ -68,9 +79,10 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
-    pub(crate) fn new(suite: &str, domain: &'static str, families: &'static str, keep: bool) -> Self {
+    pub(crate) fn new(suite: &str, cluster: Cluster, keep: bool) -> Self {
+        let Cluster { domain, families, nodes } = cluster;
         let now = Instant::now();
-        let nodes = env::var("LICTOR_KUBE_NODES").map_or(Ok(DEFAULT_NODES), |count| count.parse());
+        let nodes = env::var("LICTOR_KUBE_NODES").map_or(Ok(nodes), |count| count.parse());
         // The kubelet reserves `_` in the names of cgroups.
         let default_run = || format!("{RUN_PREFIX}{}", suite.replace('_', "-")).into();
         Self {

@@ -33,6 +33,14 @@ impl Fixture {
         self.request(&["--connect-to", &format!("::{}:", server.host())], method, path, body)
     }
 
+    /// Saves a snapshot of the servers' state as `file`.
+    pub(crate) fn save_snapshot(&self, file: &str) -> Outcome {
+        match self.request(&["-o", file], "GET", "/v1/snapshot", None)?.status {
+            200 => Ok(()),
+            status => Err(format!("GET /v1/snapshot: status {status}")),
+        }
+    }
+
     /// The server pods that have a container.
     pub(crate) fn servers(&self) -> Outcome<Vec<Pod>> {
         let list = self.harness.kubectl_json(&["get", "pods", "-n", SYSTEM, "-l", SERVER_SELECTOR])?;

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::{
     Fixture,
-    harness::{Harness, Outcome},
+    harness::{Cluster, Harness, Outcome},
     seconds,
 };
 
@@ -77,13 +77,8 @@ impl Phase {
     }
 }
 
-/// Runs a suite on an IPv4 cluster with this DNS domain. Panics if a phase fails.
-pub(crate) fn run(suite: &str, domain: &'static str, phases: &[Phase]) {
-    run_in_families(suite, domain, "4", phases);
-}
-
-/// Like [`run`], on a cluster with these IP families: `4`, `6`, or both with the primary one first.
-pub(crate) fn run_in_families(suite: &str, domain: &'static str, families: &'static str, phases: &[Phase]) {
+/// Runs a suite. Panics if a phase fails.
+pub(crate) fn run(suite: &str, cluster: Cluster, phases: &[Phase]) {
     let (only, until) = (env::var("LICTOR_E2E_ONLY").ok(), env::var("LICTOR_E2E_UNTIL").ok());
     let selected = match select(phases, only.as_deref(), until.as_deref()) {
         Ok(selected) => selected,
@@ -95,7 +90,7 @@ pub(crate) fn run_in_families(suite: &str, domain: &'static str, families: &'sta
     }
     let _alone = RUNNING.lock();
     let keep = only.is_some() || env::var_os("LICTOR_E2E_KEEP").is_some_and(|value| value == "1");
-    let mut fixture = Fixture { harness: Harness::new(suite, domain, families, keep), token: OnceCell::new() };
+    let mut fixture = Fixture { harness: Harness::new(suite, cluster, keep), token: OnceCell::new() };
     if selected.iter().any(|phase| phase.name == "node") {
         // A killed or kept run leaves its cluster behind.
         fixture.harness.allow(seconds(30));

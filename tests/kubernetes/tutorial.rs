@@ -1,24 +1,29 @@
 //! Runs the commands of the Kubernetes tutorial with bash, and compares their output with the page.
 //!
 //! In a `console` block, a line that starts with `$ ` is a command and the lines below it are its output. The test
-//! adds only Lictor's image name to `helm install` and the plugin to `PATH`, and skips the commands that build and load the images.
+//! adds Lictor's image name to `helm install` and the plugin to `PATH`, takes the CRDs of Gateway API from its Go module,
+//! moves files from `/tmp` to its scratch directory, and skips the commands that build and load the images.
 
 use std::{fs, time::Duration};
 
 use crate::{
     Fixture,
-    harness::{Harness, Outcome, repository},
+    conformance::upstream,
+    harness::{CONTROL_PLANE_NODE, Harness, Outcome, repository},
     images::LictorImage,
     plugin, seconds,
 };
 
 const PAGE: &str = "docs/tutorials/kubernetes.md";
 const MANIFEST_DIRECTORY: &str = "examples/shop/";
-const MANIFESTS: [&str; 2] = ["values.yaml", "shop.yaml"];
+const MANIFESTS: [&str; 4] = ["values.yaml", "shop.yaml", "gateway-values.yaml", "gateway.yaml"];
+/// The cluster has no route to this file.
+const GATEWAY_API_CRDS: &str =
+    "https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.1/standard-install.yaml";
 /// The harness provides the cluster and the images.
 const SKIPPED: [&str; 2] = ["cargo ", "kind "];
 /// Commands that contain one of these only read, so they are retried while a change propagates.
-const RETRIED: [&str; 3] = [" get ", " lictor stat", " lictor edges"];
+const RETRIED: [&str; 4] = [" get ", " lictor stat", " lictor edges", "curl "];
 /// Matches any text in the expected output.
 const WILDCARD: &str = "...";
 /// Longer than the `--timeout` of the page's `kubectl wait` commands.
@@ -38,18 +43,22 @@ pub(crate) fn commands_print_the_documented_output(fixture: &Fixture) -> Outcome
     check_quickstart(&tutorial)?;
     check_excerpts(&page)?;
     let image = LictorImage::from_env()?.helm_values()?;
+    let (crds, scratch) = (upstream::crds("standard")?, harness.scratch("")?.display().to_string());
 
-    let mut count = 0;
+    let (mut count, mut background) = (0, Vec::new());
     for Step { command, output } in &tutorial {
         if SKIPPED.iter().any(|binary| command.starts_with(binary)) {
             continue;
         }
         harness.log(&format!("$ {command}"));
-        let mut command = command.clone();
+        let mut command = command.replace("/tmp/", &scratch).replace(GATEWAY_API_CRDS, &crds);
         if command.starts_with("helm install ") {
             command = format!("{command} --set {image}");
         }
-        run(harness, &command, output)?;
+        match command.strip_suffix(" &") {
+            Some(job) => background.push(harness.start(CONTROL_PLANE_NODE, COMMAND_TIMEOUT, &["bash", "-c", job])?),
+            None => run(harness, &command, output)?,
+        }
         count += 1;
     }
     if count == 0 {

@@ -14,7 +14,10 @@ use crate::workspace::Workspace;
 /// The tests of `tests/kubernetes/e2e.rs`, in the order they run.
 pub(crate) const SUITES: &[Suite] = &[
     Suite::new("mesh", "install, injection, mTLS, transparent mode, faults, uninstall").uses(&released::ALL),
-    Suite::new("tutorial", "the commands of the tutorial and the README's quickstart; a few applications"),
+    Suite::new(
+        "tutorial",
+        "the commands of the tutorial and the README's quickstart; a few applications and conformance tests",
+    ),
     Suite::new("applications", "PostgreSQL, MariaDB, etcd, Redis, nginx and ordinary manifests, unchanged").full_only(),
     Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
     Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),
@@ -25,6 +28,9 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
     Suite::new("upgrade_0_2_0", "`helm upgrade` from release 0.2.0").full_only().uses(&[V0_2_0]),
 ];
+
+/// The one other test of that file, which is a level of its own.
+const CONFORMANCE: Suite = Suite::new("conformance", "");
 
 /// A test with a cluster of its own.
 pub(crate) struct Suite {
@@ -79,7 +85,7 @@ pub(crate) fn test(context: &Context) -> Result<Outcome> {
     }
     let tests = BTreeSet::from_iter(libtest::list(&mut system::system_test(context, KUBERNETES)?)?);
     ensure!(
-        tests == SUITES.iter().map(|suite| suite.name.to_owned()).collect(),
+        tests == SUITES.iter().chain([&CONFORMANCE]).map(|suite| suite.name.to_owned()).collect(),
         "tests/kubernetes has the suites {tests:?}; update xtask/src/kubernetes.rs"
     );
     let (suites, deferred) = if context.selection.suites.is_empty() {
@@ -97,6 +103,14 @@ pub(crate) fn test(context: &Context) -> Result<Outcome> {
     }
     tally.not_run.extend(deferred.iter().map(|suite| NotRun::deferred(suite.name)));
     Ok(Outcome::Tested(tally))
+}
+
+/// Runs the conformance suite of Gateway API, which writes its report if it passes.
+pub(crate) fn conformance(context: &Context) -> Result<Outcome> {
+    match prepare(&context.workspace)? {
+        Some(reason) => Ok(Outcome::Skipped(reason.into())),
+        None => run_suite(context, &CONFORMANCE).map(Outcome::Tested),
+    }
 }
 
 fn run_suite(context: &Context, suite: &Suite) -> Result<Tally> {

@@ -27,6 +27,8 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new("build", "the optimised binaries and system tests, in one cargo invocation", unit::build),
     Level::new("package", "builds the release artifacts and installs the tarball", system::package).full_only(),
     Level::new(KUBERNETES, "real clusters: chart, operator, injection, mTLS", kubernetes::test).runs(KUBERNETES),
+    Level::new("conformance", "the conformance suite of Gateway API, in all profiles", kubernetes::conformance)
+        .full_only(),
     Level::new("mesh", "`lictor dev`: two services, two sidecars, allow and deny", system::mesh).runs("mesh"),
     Level::new("traffic", "a pair of proxies: differential test, soak, h2spec and gRPC interop", system::traffic)
         .runs("traffic"),
@@ -79,7 +81,7 @@ pub(crate) enum Outcome {
 /// The options of `cargo xtask test`.
 #[derive(Args, Default)]
 pub(crate) struct TestOptions {
-    /// Uses the full test sizes, checks advisories, and runs the mesh, traffic and Kubernetes levels on the packaged binary.
+    /// Uses the full test sizes, checks advisories, and runs the mesh, traffic, Kubernetes and conformance levels on the packaged binary.
     #[arg(long)]
     pub(crate) full: bool,
     /// Simulation seeds [default: 6; 200 with --full].
@@ -218,7 +220,7 @@ mod tests {
     #[test]
     fn default_run_reports_the_levels_that_it_leaves_to_full() {
         let deferred = |is_full| select(&[], is_full).unwrap().deferred.iter().map(|it| it.name).collect::<Vec<_>>();
-        assert_eq!(deferred(false), ["advisories", "package"]);
+        assert_eq!(deferred(false), ["advisories", "package", "conformance"]);
         assert!(deferred(true).is_empty());
     }
 }
