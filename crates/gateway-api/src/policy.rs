@@ -1,0 +1,175 @@
+//! Translates GatewayTrafficPolicy, and consul-k8s' GatewayPolicy and RouteAuthFilter, into filters.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lictor_route_table::{AddressList, Filter, Jwt, JwtClaim, RateLimit, RateLimitKey};
+
+use crate::filter::Translator;
+use crate::object::Meta;
+use crate::rule::duration;
+use crate::spec::ObjectRef;
+use crate::spec::policy::{AuthSpec, ClaimSpec, GatewayPolicySpec, RateLimitSpec, TrafficPolicySpec};
+use crate::store::View;
+use crate::{Kind, ObjectKey, Problem};
+
+/// The most targets of a policy, which is what its status can list.
+pub(crate) const TARGETS_MAX: usize = 16;
+
+/// The filters of all policies on `target` and on its listener or rule `section`. An invalid policy responds with 500.
+pub(crate) fn traffic_filters(translator: &mut Translator, target: &ObjectKey, section: Option<&str>) -> Vec<Filter> {
+    let applies = |reference: &&ObjectRef| {
+        reference.local_key(Kind::Gateway, &target.namespace).as_ref() == Some(target)
+            && reference.section_name.as_deref().is_none_or(|name| Some(name) == section)
+    };
+    let mut filters = Vec::new();
+    for (meta, spec) in translator.view.attached::<TrafficPolicySpec>(Kind::GatewayTrafficPolicy, target) {
+        let Some(reference) = spec.target_refs.iter().find(applies) else { continue };
+        match traffic_policy(translator, meta, spec, reference) {
+            Ok(own) => filters.extend(own),
+            Err(problem) => {
+                let message = format!("{}: {}", meta.key, problem.message);
+                filters.push(translator.unresolved(Problem::new("InvalidPolicy", message)));
+            }
+        }
+    }
+    // Cheap checks come first, also across policies.
+    filters.sort_by_key(|filter| match filter {
+        Filter::AddressList(_) => 1,
+        Filter::RateLimit(_) => 2,
+        Filter::MaxRequestBody { .. } => 3,
+        Filter::Jwt(_) => 4,
+        Filter::ExternalAuth(_) => 5,
+        _ => 0,
+    });
+    filters
+}
+
+/// The filters of one policy for one of its targets.
+pub(crate) fn traffic_policy(
+    translator: &mut Translator,
+    meta: &Meta,
+    spec: &TrafficPolicySpec,
+    target: &ObjectRef,
+) -> Result<Vec<Filter>, Problem> {
+    let invalid = |message: String| Problem::new("Invalid", message);
+    if let Some(error) = &meta.error {
+        return Err(invalid(error.clone()));
+    }
+    if spec.target_refs.len() > TARGETS_MAX {
+        return Err(invalid(format!("spec.targetRefs has more than {TARGETS_MAX} entries; split the policy")));
+    }
+    let mut filters = Vec::new();
+    if !spec.allowed_cidrs.is_empty() || !spec.denied_cidrs.is_empty() {
+        let mut list = AddressList::default();
+        list.allowed = spec.allowed_cidrs.clone();
+        list.denied = spec.denied_cidrs.clone();
+        filters.push(Filter::AddressList(list));
+    }
+    if let Some(limit) = &spec.rate_limit {
+        let (kind, section) = (target.kind.as_deref().unwrap_or(""), target.section_name.as_deref().unwrap_or(""));
+        let id = format!("{}/{}/{kind}/{}/{section}", meta.key.namespace, meta.key.name, target.name);
+        filters.push(rate_limit(limit, id).map_err(invalid)?);
+    }
+    if let Some(size) = &spec.max_request_body {
+        let message = || invalid(format!("spec.maxRequestBody: {size:?} is not a size, such as 65536 or 10Mi"));
+        filters.push(Filter::MaxRequestBody { bytes: bytes(size).ok_or_else(message)? });
+    }
+    if let Some(spec) = &spec.jwt {
+        let names: Vec<_> = spec.providers.iter().map(String::as_str).collect();
+        filters.push(jwt(translator, &names, &spec.claims).map_err(|it| invalid(format!("spec.{it}")))?);
+    }
+    if let Some(spec) = &spec.external_auth {
+        let filter = translator.external_auth(&meta.key, spec, "spec.externalAuth");
+        filters.push(filter.map_err(|problem| invalid(problem.message))?);
+    }
+    filters.iter().try_for_each(Filter::validate).map_err(|cause| invalid(format!("spec.{cause}")))?;
+    Ok(filters)
+}
+
+fn rate_limit(spec: &RateLimitSpec, id: String) -> Result<Filter, String> {
+    let mut limit = RateLimit::default();
+    limit.id = id;
+    limit.requests = spec.requests;
+    limit.per = duration(spec.per.as_deref(), "spec.rateLimit.per")?.unwrap_or(Duration::from_secs(1));
+    limit.burst = spec.burst.unwrap_or(spec.requests);
+    limit.by = match (spec.by.as_deref().unwrap_or("Route"), &spec.header) {
+        ("Route", None) => RateLimitKey::Route,
+        ("ClientAddress", None) => RateLimitKey::ClientAddress,
+        ("Header", Some(name)) => RateLimitKey::Header(name.to_ascii_lowercase()),
+        _ => return Err("spec.rateLimit.by must be Route, ClientAddress, or Header with the field header".to_owned()),
+    };
+    Ok(Filter::RateLimit(limit))
+}
+
+/// Parses an integer with one of Kubernetes' suffixes.
+fn bytes(size: &str) -> Option<u64> {
+    let (number, suffix) = size.split_at(size.find(|it: char| !it.is_ascii_digit()).unwrap_or(size.len()));
+    let units = [("", 1), ("k", 1_000), ("M", 1_000_000), ("G", 1_000_000_000), ("Ki", 1 << 10), ("Mi", 1 << 20)];
+    let (_, unit) = units.into_iter().chain([("Gi", 1 << 30)]).find(|(name, _)| *name == suffix)?;
+    number.parse::<u64>().ok()?.checked_mul(unit)
+}
+
+fn jwt(translator: &Translator, providers: &[&str], claims: &[ClaimSpec]) -> Result<Filter, String> {
+    if providers.is_empty() {
+        return Err("jwt.providers is empty; name a JWTProvider".to_owned());
+    }
+    let mut jwt = Jwt::default();
+    for name in providers {
+        let entry = translator.view.jwt_provider(&translator.context.datacenter, name);
+        let missing = || format!("jwt.providers: the datacenter has no JWTProvider {name:?}");
+        jwt.providers.push(entry.ok_or_else(missing)?.clone());
+    }
+    for spec in claims {
+        if !spec.provider.is_empty() && !providers.contains(&spec.provider.as_str()) {
+            return Err(format!("jwt.claims: the provider {:?} is not in jwt.providers", spec.provider));
+        }
+        let mut claim = JwtClaim::default();
+        claim.provider = spec.provider.clone();
+        claim.path = spec.path.clone();
+        claim.value = spec.value.clone();
+        jwt.claims.push(claim);
+    }
+    Ok(Filter::Jwt(jwt))
+}
+
+/// The oldest GatewayPolicy that names this listener of a Gateway, or with `None` the entire Gateway.
+pub(crate) fn gateway_policy(view: &View, gateway: &ObjectKey, section: Option<&str>) -> Option<ObjectKey> {
+    let policies = view.attached::<GatewayPolicySpec>(Kind::GatewayPolicy, gateway);
+    let policy = policies.into_iter().find(|(_, spec)| spec.target_ref.section_name.as_deref() == section);
+    policy.map(|(meta, _)| meta.key.clone())
+}
+
+/// The filter of a rule's RouteAuthFilters between the `default` and the `override` of its listener's GatewayPolicy.
+pub(crate) fn auth_filter(
+    translator: &mut Translator,
+    own: &[&AuthSpec],
+    policy: Option<&ObjectKey>,
+) -> Option<Filter> {
+    let policy = policy.map(|key| translator.view.require::<GatewayPolicySpec>(key)).transpose();
+    let filter = policy.and_then(|policy| {
+        let (default, overriding) = policy.map(|it| (&it.default, &it.r#override)).unzip();
+        let layers: Vec<_> = default.into_iter().chain(own.iter().copied()).chain(overriding).collect();
+        consul_auth(translator, &layers).map_err(|cause| format!("RouteAuthFilter or GatewayPolicy: {cause}"))
+    });
+    filter.unwrap_or_else(|message| Some(translator.unresolved(Problem::new("InvalidPolicy", message))))
+}
+
+/// One provider of any layer must accept the token. A later layer replaces the claims of a provider that it names.
+pub(crate) fn consul_auth(translator: &Translator, layers: &[&AuthSpec]) -> Result<Option<Filter>, String> {
+    if layers.iter().any(|layer| layer.ext_authz.is_some()) {
+        return Err("extAuthz is not supported; use the ExternalAuth filter".to_owned());
+    }
+    let providers = layers.iter().flat_map(|layer| &layer.jwt).flat_map(|jwt| &jwt.providers);
+    let providers: BTreeMap<_, _> = providers.map(|it| (it.name.as_str(), &it.verify_claims)).collect();
+    if providers.is_empty() {
+        return Ok(None);
+    }
+    let mut claims = Vec::new();
+    for (name, own) in &providers {
+        claims.extend(own.iter().map(|claim| ClaimSpec { provider: (*name).to_owned(), ..claim.clone() }));
+    }
+    let filter = jwt(translator, &providers.into_keys().collect::<Vec<_>>(), &claims)?;
+    filter.validate().map_err(|cause| cause.to_string())?;
+    Ok(Some(filter))
+}
