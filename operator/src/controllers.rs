@@ -4,6 +4,8 @@ pub(crate) mod address_table;
 mod backup;
 pub(crate) mod catalog_sync;
 mod datacenter;
+pub(crate) mod gateways;
+mod kv;
 pub(crate) mod lookup;
 mod node_gc;
 mod pod_events;
@@ -66,9 +68,10 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         () = Box::pin(caches.watch_slices(client.clone())) => {}
         () = Box::pin(datacenter::run(controller, context)) => {}
         () = Box::pin(backup::run(backup_context, backups, &caches.datacenters)) => {}
-        () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone())) => {}
+        () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone(), settings.image.clone())) => {}
         () = Box::pin(catalog_sync::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
+        () = Box::pin(gateways::run(client.clone(), connector.clone(), caches.clone(), settings.clone())) => {}
         () = Box::pin(readiness::run(client.clone(), connector.clone(), caches.clone())) => {}
         () = Box::pin(restore_watch::run(client.clone(), connector.clone(), caches.clone())) => {}
         () = Box::pin(node_gc::run(client.clone(), connector, caches.clone())) => {}

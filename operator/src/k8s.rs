@@ -14,6 +14,7 @@ pub(crate) mod json;
 pub(crate) mod labels;
 pub(crate) mod names;
 pub(crate) mod pod_spec;
+pub(crate) mod pod_template;
 pub(crate) mod quantity;
 pub(crate) mod selection;
 pub(crate) mod time;

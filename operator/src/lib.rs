@@ -8,6 +8,7 @@
 //! endpoints changed ─watch─> address table      (leader only)
 //! Service, catalog ─watch─> catalog sync        (leader only)
 //! policy resource ─watch─> config entries, ACLs (leader only)
+//! Gateway, route ─watch─> route table, pods     (leader only)
 //! backup, restore ─watch─> Job ─> status        (leader only)
 //! pod deleted ─watch─> deregister its node      (leader only)
 //! ```

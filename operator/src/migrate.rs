@@ -4,6 +4,7 @@
 
 mod check;
 mod documents;
+mod gateways;
 mod input;
 mod mesh;
 mod report;

@@ -9,6 +9,7 @@
 //! - A datacenter that has never had a transparent pod gets no table, and causes no watch of EndpointSlices.
 //! - A table that exists is kept current, because the next transparent pod would trust it.
 
+mod backends;
 mod build;
 pub mod in_memory;
 mod index;
@@ -41,6 +42,7 @@ use crate::k8s::error::chain;
 use crate::k8s::events::Events;
 use crate::servers::{Connector, Failover, Pool, RequestPolicy, is_writable};
 use crate::supervisor::{Reconciles, Watched, per_state};
+pub(crate) use backends::Backends;
 use publisher::Publisher;
 use store::Stored;
 use warnings::MixedService;

@@ -33,6 +33,19 @@ pub(crate) fn oldest_first(one: &ConsulDatacenter, other: &ConsulDatacenter) -> 
     one.cmp(&other)
 }
 
+/// The datacenter that the pods of `namespace` join: the oldest that lists it, of those that its annotation names.
+pub(crate) fn holder_of<'a>(
+    namespace: &CachedNamespace,
+    all: &'a [Arc<ConsulDatacenter>],
+) -> Option<&'a ConsulDatacenter> {
+    let chosen = namespace.annotations.get(ANNOTATION).map(|name| name.trim());
+    let is_chosen = |names: Names| chosen.is_none_or(|name| name == names.name || name == names.full_name());
+    let live = all.iter().map(AsRef::as_ref).filter(|it| it.metadata.deletion_timestamp.is_none());
+    let members =
+        live.filter(|it| is_chosen(Names::new(it)) && it.spec.inject.is_member(&namespace.name, &namespace.labels));
+    members.min_by(|one, other| oldest_first(one, other))
+}
+
 /// The datacenters of `all` that exist since before `datacenter`, oldest first.
 pub(crate) fn older_than<'a>(
     datacenter: &ConsulDatacenter,

@@ -14,7 +14,7 @@ pub(crate) mod slices;
 pub(crate) mod sync_fields;
 mod updates;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -51,8 +51,10 @@ pub(crate) struct Caches {
     pub services: Cache<CachedService>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
     pub pods: Cache<CachedPod>,
-    /// Filled on the leader only, while the address table or catalog sync needs it.
+    /// Filled on the leader only, while the address table, catalog sync or gateways need it.
     pub slices: OnDemand<slices::CachedSlice>,
+    /// For each datacenter, the Services that have a scope in its route table. Filled by that table's publisher.
+    pub routed_services: Cache<BTreeSet<Key>>,
     /// Notified on the leader only.
     pub restores: Restores,
 }
@@ -144,6 +146,16 @@ impl<T: PartialEq> Cache<T> {
     /// All objects like [`Self::all`], or `None` before the first complete list.
     pub(crate) fn listed(&self) -> Option<Vec<Arc<T>>> {
         Some(self.0.borrow().as_ref()?.values().cloned().collect())
+    }
+
+    /// Whether the cache holds a complete list.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
+    /// Holds a complete list without any object.
+    pub(crate) fn list_nothing(&self) {
+        self.replace(Some(Objects::new()));
     }
 
     /// Forgets the list, after its watch was stopped.

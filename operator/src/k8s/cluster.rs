@@ -35,6 +35,17 @@ pub(crate) struct Cluster {
     pub datacenter_namespaces: Vec<String>,
     /// The most rows of an address table that sidecars load completely.
     pub complete_rows_max: usize,
+    /// Set if the chart has `gateways.enabled`.
+    pub gateways: Option<GatewaySettings>,
+}
+
+/// The chart's `gateways`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GatewaySettings {
+    /// The namespaces in which the operator may read routes and run gateways. If empty, it may in all.
+    pub namespaces: Vec<String>,
+    /// Whether a Gateway's addresses may become the `externalIPs` of its Service.
+    pub allows_external_ips: bool,
 }
 
 /// An environment variable that describes the cluster is invalid.
@@ -82,14 +93,15 @@ impl Default for Cluster {
             name_servers: Vec::new(),
             datacenter_namespaces: Vec::new(),
             complete_rows_max: COMPLETE_ROWS_MAX,
+            gateways: None,
         }
     }
 }
 
 impl Cluster {
     /// Reads `LICTOR_CLUSTER_DOMAIN`, `LICTOR_ASSIGNED_UIDS`, `LICTOR_DATACENTER_NAMESPACES`,
-    /// `LICTOR_COMPLETE_TABLE_ROWS` and `POD_IP`. Without the first, the domain comes from the search list that the
-    /// kubelet wrote to `resolv_conf`.
+    /// `LICTOR_COMPLETE_TABLE_ROWS`, `LICTOR_GATEWAYS`, `LICTOR_GATEWAY_NAMESPACES`, `LICTOR_GATEWAY_EXTERNAL_IPS` and
+    /// `POD_IP`. Without the first, the domain comes from the search list that the kubelet wrote to `resolv_conf`.
     fn detect(read: impl Fn(&str) -> Option<String>, resolv_conf: &str) -> Result<Self, ClusterError> {
         let read = |name: &str| read(name).filter(|value| !value.is_empty());
         let domain = match read("LICTOR_CLUSTER_DOMAIN") {
@@ -100,13 +112,13 @@ impl Cluster {
             })?,
             None => searched_domain(resolv_conf).unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),
         };
-        let assigns_uids = match read("LICTOR_ASSIGNED_UIDS") {
-            Some(value) => value.parse().map_err(|_| ClusterError {
-                name: "LICTOR_ASSIGNED_UIDS",
-                value,
-                expected: "true or false",
-            })?,
-            None => false,
+        let switch = |name: &'static str| match read(name) {
+            Some(value) => value.parse::<bool>().map_err(|_| ClusterError { name, value, expected: "true or false" }),
+            None => Ok(false),
+        };
+        let list = |name: &str| -> Vec<String> {
+            let listed = read(name).unwrap_or_default();
+            listed.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect()
         };
         let is_ipv6 = match read("POD_IP") {
             Some(value) => value
@@ -124,16 +136,32 @@ impl Cluster {
             None => COMPLETE_ROWS_MAX,
         };
         let api_server = api_server(&domain, read("KUBERNETES_SERVICE_HOST").zip(read("KUBERNETES_SERVICE_PORT")));
-        let listed = read("LICTOR_DATACENTER_NAMESPACES").unwrap_or_default();
-        let datacenter_namespaces =
-            listed.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
-        let name_servers = name_servers(resolv_conf);
-        Ok(Self { domain, is_ipv6, assigns_uids, api_server, name_servers, datacenter_namespaces, complete_rows_max })
+        let gateways = GatewaySettings {
+            namespaces: list("LICTOR_GATEWAY_NAMESPACES"),
+            allows_external_ips: switch("LICTOR_GATEWAY_EXTERNAL_IPS")?,
+        };
+        Ok(Self {
+            domain,
+            is_ipv6,
+            assigns_uids: switch("LICTOR_ASSIGNED_UIDS")?,
+            api_server,
+            name_servers: name_servers(resolv_conf),
+            datacenter_namespaces: list("LICTOR_DATACENTER_NAMESPACES"),
+            complete_rows_max,
+            gateways: switch("LICTOR_GATEWAYS")?.then_some(gateways),
+        })
     }
 
     /// The address that listens on all interfaces of a pod.
     pub(crate) fn any_address(&self) -> &'static str {
         if self.is_ipv6 { "::" } else { "0.0.0.0" }
+    }
+}
+
+impl GatewaySettings {
+    /// Whether the operator has the permissions for gateways in `namespace`.
+    pub(crate) fn covers(&self, namespace: &str) -> bool {
+        self.namespaces.is_empty() || self.namespaces.iter().any(|it| it == namespace)
     }
 }
 
@@ -199,6 +227,8 @@ mod tests {
             ("POD_IP", "fd::7"),
             ("LICTOR_COMPLETE_TABLE_ROWS", "0"),
             ("LICTOR_DATACENTER_NAMESPACES", "east, west"),
+            ("LICTOR_GATEWAYS", "true"),
+            ("LICTOR_GATEWAY_NAMESPACES", "shop"),
             ("KUBERNETES_SERVICE_HOST", "fd::1"),
             ("KUBERNETES_SERVICE_PORT", "443"),
         ];
@@ -215,7 +245,8 @@ mod tests {
                 api_server,
                 name_servers,
                 datacenter_namespaces,
-                complete_rows_max: 0
+                complete_rows_max: 0,
+                gateways: Some(GatewaySettings { namespaces: vec!["shop".to_owned()], allows_external_ips: false }),
             }
         );
     }

@@ -1,13 +1,22 @@
-//! Settings shared by server containers and injected sidecars.
+//! Settings shared by server containers, injected sidecars and gateways.
 
 use k8s_openapi::api::core::v1::{
-    Capabilities, ContainerPort, EnvVar, EnvVarSource, ObjectFieldSelector, SecurityContext,
+    Capabilities, ContainerPort, EnvVar, EnvVarSource, ObjectFieldSelector, ProjectedVolumeSource, SecurityContext,
+    ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
+use serde::Serialize;
+use serde_json::json;
+
+use super::labels::IDENTITY_VOLUME;
 
 /// UID and GID that the containers run as.
 pub(crate) const USER_ID: i64 = 65532;
 /// Path of the binary in the image.
 pub(crate) const BINARY: &str = "/lictor";
+/// Where [`identity_volume`] is mounted.
+pub(crate) const IDENTITY_DIRECTORY: &str = "/var/run/lictor/identity";
+/// Lifetime of the projected token. The kubelet rotates it before it expires.
+const TOKEN_SECONDS: i64 = 3600;
 
 /// No privilege escalation, no capabilities and a read-only root filesystem.
 pub(crate) fn confined() -> SecurityContext {
@@ -38,5 +47,46 @@ pub(crate) fn field(name: &str, path: &str) -> EnvVar {
             ..EnvVarSource::default()
         }),
         ..EnvVar::default()
+    }
+}
+
+/// An environment variable with a literal value.
+pub(crate) fn variable(name: &str, value: &str) -> EnvVar {
+    EnvVar { name: name.to_owned(), value: Some(value.to_owned()), ..EnvVar::default() }
+}
+
+/// A variable that holds JSON. Dollar signs are escaped, because the kubelet would expand `$(NAME)` and `$$`.
+pub(crate) fn document(name: &str, value: &impl Serialize) -> EnvVar {
+    variable(name, &json!(value).to_string().replace('$', "\\u0024"))
+}
+
+/// The variables with which a sidecar or a gateway logs in and registers.
+pub(crate) fn login_variables(server_ca: &str) -> Vec<EnvVar> {
+    vec![
+        variable("LICTOR_CA_PEM", server_ca),
+        field("POD_NAME", "metadata.name"),
+        field("POD_NAMESPACE", "metadata.namespace"),
+        field("POD_IP", "status.podIP"),
+        field("POD_IPS", "status.podIPs"),
+        field("POD_UID", "metadata.uid"),
+        field("NODE_NAME", "spec.nodeName"),
+        // Kubernetes 1.35 copies these labels from the node. The variables are empty otherwise.
+        field("POD_REGION", "metadata.labels['topology.kubernetes.io/region']"),
+        field("POD_ZONE", "metadata.labels['topology.kubernetes.io/zone']"),
+    ]
+}
+
+/// The projected ServiceAccount token.
+pub(crate) fn identity_volume(audience: &str) -> Volume {
+    let token = ServiceAccountTokenProjection {
+        audience: Some(audience.to_owned()),
+        expiration_seconds: Some(TOKEN_SECONDS),
+        path: "token".to_owned(),
+    };
+    let sources = vec![VolumeProjection { service_account_token: Some(token), ..VolumeProjection::default() }];
+    Volume {
+        name: IDENTITY_VOLUME.to_owned(),
+        projected: Some(ProjectedVolumeSource { sources: Some(sources), default_mode: Some(0o444) }),
+        ..Volume::default()
     }
 }

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 
 use lictor_crds::policy::Kind;
 
-use super::input::{Input, NO_GATEWAY};
+use super::input::Input;
 use super::mesh::Mesh;
-use super::{Finding, Manifest, Outcome, Report, workloads};
+use super::{Finding, Manifest, Outcome, Report, gateways, workloads};
 use crate::controllers::catalog_sync;
 use crate::controllers::policy::authorize::{Decision, Owner, authorize};
-use crate::controllers::policy::enforcement::is_gateway;
 use crate::controllers::policy::resource::Reason;
 
 /// Checks `manifests`. Objects without a namespace are in `namespace`.
@@ -27,6 +26,7 @@ pub fn check(manifests: Vec<Manifest>, namespace: &str) -> Report {
     meshes.iter_mut().for_each(|mesh| review_resources(&input, mesh, &mut findings));
     workloads::review(&input, &meshes, &mut findings);
     review_synced(&input, &meshes, &mut findings);
+    gateways::review(&input, &mut findings);
 
     let resources: BTreeSet<_> = input.resources.values().map(|(at, _)| *at).collect();
     let count = findings.len();
@@ -46,8 +46,11 @@ fn review_resources(input: &Input, mesh: &mut Mesh<'_>, findings: &mut [Finding]
     for Decision { resource, verdict, .. } in decisions {
         let finding = &mut findings[input.resources[&(resource.kind, resource.id())].0];
         match verdict {
-            Ok(()) if is_gateway(resource) => finding.note(Outcome::Unsupported, NO_GATEWAY),
-            Ok(()) => mesh.warnings(resource, input).into_iter().for_each(|it| finding.note(Outcome::Warning, it)),
+            Ok(()) => {
+                let warnings =
+                    gateways::without_pods(resource, mesh.datacenter).into_iter().chain(mesh.warnings(resource, input));
+                warnings.for_each(|it| finding.note(Outcome::Warning, it));
+            }
             Err(problem) if problem.reason == Reason::Unsupported => {
                 finding.note(Outcome::Unsupported, problem.message);
             }

@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use kube::api::DynamicObject;
 use lictor_crds::policy::{CONSUL_GROUP, Kind, LICTOR_GROUP};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Mode};
+use lictor_gateway_api::Kind as GatewayApiKind;
 use serde_json::{Value, json};
 
 use super::{Finding, Manifest, Outcome, pod_of};
@@ -16,21 +17,18 @@ use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::json::typed;
 use crate::k8s::labels::parse_bool;
 
-/// The message for a gateway's resource or workload.
-pub(super) const NO_GATEWAY: &str = "the operator runs no gateway, so no call passes through this one: run Envoy with \
-                                     'lictor connect envoy -gateway', or use an ingress controller that has a sidecar";
-const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
-
 /// What the manifests define. Each `usize` is the position of the object's finding.
 #[derive(Default)]
 pub(super) struct Input {
     pub snapshot: Snapshot,
     pub assumes_datacenter: bool,
     /// By namespace.
-    services: BTreeMap<String, Vec<Arc<CachedService>>>,
+    pub services: BTreeMap<String, Vec<Arc<CachedService>>>,
     /// The Services that request catalog sync.
     pub synced: Vec<(usize, Arc<CachedService>)>,
     pub workloads: Vec<Workload>,
+    /// The objects of Gateway API and its extensions.
+    pub gateway_api: Vec<(usize, GatewayApiKind, Value)>,
     pub resources: BTreeMap<(Kind, String), (usize, Arc<Resource>)>,
 }
 
@@ -105,8 +103,10 @@ impl Input {
         }
         let api_version = object["apiVersion"].as_str().unwrap_or_default().to_owned();
         let group = api_version.rsplit_once('/').map_or("", |(group, _)| group);
-        let is_consul = |field: &str| object["spec"][field].as_str().is_some_and(|name| name.contains("consul"));
-        let is_consul_gateway = is_consul("gatewayClassName") || is_consul("controllerName");
+        if let Some(kind) = GatewayApiKind::of(group, &finding.kind).filter(|_| !group.is_empty()) {
+            self.gateway_api.push((at, kind, object));
+            return Ok(());
+        }
         match (group, &*finding.kind) {
             ("", "Namespace") => {
                 let namespace = CachedNamespace::from(&typed::<Namespace>(&object)?);
@@ -129,9 +129,6 @@ impl Input {
             }
             (_, kind) if group.ends_with(CONSUL_GROUP) => {
                 finding.note(Outcome::Unsupported, format!("Lictor does not implement {kind} of {api_version}"));
-            }
-            (GATEWAY_API_GROUP, "Gateway" | "GatewayClass") if is_consul_gateway => {
-                finding.note(Outcome::Unsupported, "Lictor does not implement the Gateway API");
             }
             _ => self.workloads.extend(pod_of(&object).transpose()?.map(|pod| {
                 let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();

@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const ORIGINAL_POD: &str = "consul.hashicorp.com/original-pod";
 
 /// API version, kind and plural of what is read from a cluster, besides the resources of Consul and Lictor.
-const LISTED: [(&str, &str, &str); 9] = [
+const LISTED: [(&str, &str, &str); 13] = [
     ("v1", "Namespace", "namespaces"),
     ("v1", "Service", "services"),
     ("v1", "Pod", "pods"),
@@ -35,6 +35,10 @@ const LISTED: [(&str, &str, &str); 9] = [
     ("batch/v1", "Job", "jobs"),
     ("batch/v1", "CronJob", "cronjobs"),
     ("gateway.networking.k8s.io/v1beta1", "Gateway", "gateways"),
+    ("gateway.networking.k8s.io/v1beta1", "GatewayClass", "gatewayclasses"),
+    ("gateway.networking.k8s.io/v1beta1", "HTTPRoute", "httproutes"),
+    ("gateway.networking.k8s.io/v1beta1", "ReferenceGrant", "referencegrants"),
+    ("gateway.networking.k8s.io/v1alpha2", "TCPRoute", "tcproutes"),
 ];
 
 /// Parses a stream of YAML or JSON documents. `source` names it in the report.

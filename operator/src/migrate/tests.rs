@@ -115,7 +115,7 @@ fn each_problem_is_reported_with_its_cause() {
     let router = resource("ServiceRouter", "{routes: [{destination: {service: v2}}]}");
     for (string, result, message) in [
         (cron_job("shop", "consul.hashicorp.com/envoy-extra-args: x"), Warning, "envoy-extra-args"),
-        (cron_job("shop", "consul.hashicorp.com/gateway-kind: mesh"), Refused, "gateways"),
+        (cron_job("shop", "consul.hashicorp.com/gateway-kind: mesh"), Refused, "use a Gateway"),
         (cron_job("shop", "consul.hashicorp.com/transparent-proxy: true"), Refused, "cannot be read"),
         (cron_job("shop", "") + &cron_job("blog", ""), Warning, "report-blog"),
         (resource("ServiceDefaults", "{protocol: ftp}"), Refused, "spec.protocol"),
@@ -208,18 +208,49 @@ fn intention_of_one_namespace_covers_no_call_of_another() {
 }
 
 #[test]
-fn gateways_are_unsupported() {
-    let chart = "consul.hashicorp.com/connect-inject: 'false', consul.hashicorp.com/gateway-kind: ingress-gateway";
-    let class = "{apiVersion: gateway.networking.k8s.io/v1, kind: GatewayClass, metadata: {name: edge}, \
-                 spec: {controllerName: consul.hashicorp.com/gateway-controller}}";
-    for (string, message) in [
-        (resource("IngressGateway", "{listeners: [{port: 8080, services: [{name: web}]}]}"), "runs no gateway"),
-        (resource("TerminatingGateway", "{services: [{name: db}]}"), "runs no gateway"),
-        (deployment("ingress", chart, ""), "runs no gateway"),
-        (class.to_owned(), "Gateway API"),
+fn gateways_are_checked_as_the_operator_would() {
+    let chart = |kind: &str| {
+        let annotations =
+            format!("consul.hashicorp.com/connect-inject: 'false', consul.hashicorp.com/gateway-kind: {kind}");
+        deployment("gateway", &annotations, "")
+    };
+    let object = |kind: &str, spec: &str| {
+        format!(
+            "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: {kind}, metadata: {{name: edge}}, spec: {spec}}}\n"
+        )
+    };
+    let gateway = |protocol: &str| {
+        object(
+            "Gateway",
+            &format!("{{gatewayClassName: consul, listeners: [{{name: a, port: 80, protocol: {protocol}}}]}}"),
+        )
+    };
+    let route = |rules: &str| {
+        gateway("HTTP") + &object("HTTPRoute", &format!("{{parentRefs: [{{name: edge}}], rules: [{rules}]}}"))
+    };
+    for (string, result, message) in [
+        (
+            resource("IngressGateway", "{listeners: [{port: 8080, services: [{name: web}]}]}"),
+            Warning,
+            "spec.gateways.ingress",
+        ),
+        (resource("TerminatingGateway", "{services: [{name: db}]}"), Warning, "spec.gateways.terminating"),
+        (chart("ingress-gateway"), Warning, "spec.gateways.ingress"),
+        (chart("mesh-gateway"), Unsupported, "mesh gateway"),
+        (
+            object("GatewayClass", "{controllerName: consul.hashicorp.com/gateway-controller}"),
+            Works,
+            "gateways.enabled",
+        ),
+        (resource("RouteTimeoutFilter", "{requestTimeout: 1s}"), Works, "gateways.enabled"),
+        (gateway("HTTP"), Works, "gateways.enabled"),
+        (gateway("UDP"), Refused, "UDP"),
+        (route("{backendRefs: [{name: absent, port: 80}]}"), Warning, "Service shop/absent"),
     ] {
-        assert_worst(&string, Unsupported, message);
+        assert_worst(&string, result, message);
     }
+    let foreign = report(&gateway("HTTP").replace("consul", "istio"));
+    assert_eq!((foreign.findings.len(), foreign.unaffected), (0, 1));
 }
 
 #[test]

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use kube::ResourceExt;
 use lictor_crds::v1alpha1::Redirect;
 
-use super::input::{Input, NO_GATEWAY, Workload};
+use super::input::{Input, Workload};
 use super::mesh::Mesh;
-use super::{Finding, Outcome};
+use super::{Finding, Outcome, gateways};
 use crate::k8s::cache::CachedNamespace;
 use crate::k8s::labels::{SIDECAR, WARNINGS};
 use crate::k8s::names::{FIELD_MANAGER, MANAGED_BY};
@@ -59,7 +59,7 @@ pub(super) fn review(input: &Input, meshes: &[Mesh<'_>], findings: &mut [Finding
         let finding = &mut findings[workload.at];
         match review.verdict {
             Verdict::Leave if workload.pod.annotations().contains_key(GATEWAY_KIND) => {
-                finding.note(Outcome::Unsupported, NO_GATEWAY);
+                gateways::review_workload(&workload.pod.annotations()[GATEWAY_KIND], finding);
             }
             Verdict::Leave if is_injected(workload) => {
                 finding.note(Outcome::Works, "is in the mesh already");

@@ -15,6 +15,7 @@ use lictor_runtime::Cidr;
 use lictor_types::address_table::{EndpointGroup, ExtraPort, MeshPod, PodService, Row, RowOptions, ServicePort};
 use lictor_types::gateway::VIRTUAL_NETWORK;
 use lictor_types::namespaced;
+use lictor_types::route_table::Scope;
 
 use super::index::{Index, Summary, endpoints};
 use crate::k8s::cache::slices::{CachedEndpoint, CachedSlice};
@@ -100,6 +101,9 @@ impl Index {
     fn service_row(&self, backed: &Backed<'_>, address: IpAddr) -> (Row, RowOptions) {
         let (ports, mut options) = (self.service_ports(backed, address.is_ipv4()), self.traffic_policy(backed));
         options.selects_all = self.selects_all(backed, &ports);
+        let CachedService { namespace, name, .. } = backed.service;
+        let is_routed = self.routed.contains(&(namespace.clone(), name.clone()));
+        options.route_scope = is_routed.then(|| Scope::service(namespace, name));
         let unnamed = ports.iter().flat_map(|port| &port.groups).filter(|group| group.service.is_none());
         let addresses = unnamed.flat_map(|group| &group.ready).filter(|it| self.pod_at(**it).is_some());
         options.mesh_endpoints = addresses.copied().collect::<BTreeSet<_>>().into_iter().collect();
@@ -144,7 +148,7 @@ impl Index {
     }
 
     /// The pod at an endpoint. Kubernetes checks no `targetRef`, so one counts only within the slice's namespace.
-    fn behind(&self, slice: &CachedSlice, endpoint: &CachedEndpoint) -> Option<&CachedPod> {
+    pub(super) fn behind(&self, slice: &CachedSlice, endpoint: &CachedEndpoint) -> Option<&CachedPod> {
         match endpoint.pod_uid.as_ref().map(|uid| self.pods_by_uid.get(uid.as_str())) {
             Some(Some(pod)) if pod.namespace == slice.namespace => Some(pod),
             Some(None) => None,
@@ -261,7 +265,7 @@ fn services_of(pod: &CachedPod) -> Vec<PodService> {
 
 /// The service of a pod without a port. No row lists it among the pod's services or a Service's endpoints, because older
 /// sidecars accept no mTLS for it.
-fn pure_client(pod: &CachedPod) -> Option<PodService> {
+pub(super) fn pure_client(pod: &CachedPod) -> Option<PodService> {
     let name = pod.identity.as_ref().filter(|_| pod.services.is_empty())?.parse().ok()?;
     Some(PodService { name, port: 0, inbound_port: inbound_ports(1).next()? })
 }
@@ -271,7 +275,7 @@ fn is_sidecar_port(pod: &CachedPod, services: &[PodService], port: u16) -> bool 
 }
 
 /// The mesh service of `pod` that receives what a Service that is named like the mesh service `through` sends to `port`.
-fn receiver(pod: &CachedPod, through: &str, port: u16) -> Option<PodService> {
+pub(super) fn receiver(pod: &CachedPod, through: &str, port: u16) -> Option<PodService> {
     let services = services_of(pod);
     if let Some(main) = services.iter().find(|service| service.port == port) {
         return Some(main.clone());

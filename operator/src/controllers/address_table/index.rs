@@ -29,6 +29,8 @@ pub(super) struct Index {
     pub names: MeshNames,
     /// A namespace that the cache does not have yet may be a member.
     pub non_members: BTreeSet<String>,
+    /// The Services that have a scope in the route table.
+    pub routed: BTreeSet<Key>,
     pub pods_by_uid: BTreeMap<Box<str>, Arc<CachedPod>>,
     /// By the name of each of their mesh services.
     pub pods_by_name: MultiMap<String, Arc<CachedPod>>,
@@ -63,6 +65,7 @@ impl Index {
             pod_ranges: parse(&ranges.pod_ranges),
             names: MeshNames::default(),
             non_members: BTreeSet::new(),
+            routed: BTreeSet::new(),
             pods_by_uid: BTreeMap::new(),
             pods_by_name: MultiMap::default(),
             pods_by_address: MultiMap::default(),
@@ -92,6 +95,11 @@ impl Index {
             let from = self.services.range((namespace.to_owned(), String::new())..).map(|(key, _)| key);
             self.stale_services.extend(from.take_while(|(of, _)| of == namespace).cloned());
         }
+    }
+
+    pub(super) fn set_routed(&mut self, routed: BTreeSet<Key>) {
+        self.stale_services.extend(self.routed.symmetric_difference(&routed).cloned());
+        self.routed = routed;
     }
 
     pub(super) fn insert_pod(&mut self, pod: &Arc<CachedPod>) {
@@ -175,6 +183,12 @@ impl Index {
         let pods: Vec<_> = addresses.iter().flat_map(|address| self.pods_by_address.get(address)).collect();
         addresses.extend(pods.into_iter().flat_map(|pod| &pod.ips));
         addresses.into_iter().map(|address| (address, self.row(address))).collect()
+    }
+
+    /// The Services that have become stale, for a caller that builds no rows.
+    pub(super) fn take_stale_services(&mut self) -> BTreeSet<Key> {
+        self.stale_addresses.clear();
+        std::mem::take(&mut self.stale_services)
     }
 
     pub(super) fn mixed_services(&self) -> BTreeSet<MixedService> {

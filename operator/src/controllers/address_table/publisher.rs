@@ -15,7 +15,8 @@ use super::on_demand::{Coverage, prefetched};
 use super::store::{self, Stored};
 use super::warnings::MixedService;
 use crate::k8s::cache::slices::CachedSlice;
-use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Updates};
+use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Key, Updates};
+use crate::k8s::cluster;
 use crate::servers::ServerError;
 use crate::supervisor::Reconciles;
 
@@ -43,6 +44,7 @@ struct Sources {
     services: Updates<CachedService>,
     pods: Updates<CachedPod>,
     slices: Updates<CachedSlice>,
+    routed_services: Updates<BTreeSet<Key>>,
 }
 
 impl Publisher<'_> {
@@ -53,6 +55,10 @@ impl Publisher<'_> {
         let (sources, mut index) = (Sources::of(self.caches), Index::new(self.datacenter.spec.naming(), self.ranges));
         let external = stored.external_names().await?;
         index.set_names(stored.names(external.clone()).await?);
+        // A new leader retains the stored marks until it has published the route table itself.
+        if cluster::current().gateways.is_some() {
+            index.set_routed(stored.routed_services());
+        }
         let mut coverage = Coverage::new(self.ranges, self.complete_rows_max, stored.is_on_demand());
         // The first write has every row, and deletes whatever else is stored.
         let mut changes = stored.deletions();
@@ -101,18 +107,21 @@ impl Publisher<'_> {
             update.old.filter(is_ours).iter().for_each(|pod| index.remove_pod(pod));
             update.new.filter(is_ours).iter().for_each(|pod| index.insert_pod(pod));
         }
+        let routed = key.as_ref().and_then(|key| sources.routed_services.take().remove(key)?.new);
+        routed.into_iter().for_each(|services| index.set_routed((*services).clone()));
         sources.services.take().into_iter().for_each(|(key, update)| index.set_service(key, update.new));
         sources.slices.take().into_iter().for_each(|(key, update)| index.set_slice(key, update.new));
     }
 }
 
 impl Sources {
-    fn of(Caches { namespaces, services, pods, slices, .. }: &Caches) -> Self {
+    fn of(Caches { namespaces, services, pods, slices, routed_services, .. }: &Caches) -> Self {
         Self {
             namespaces: namespaces.updates(),
             services: services.updates(),
             pods: pods.updates(),
             slices: slices.updates(),
+            routed_services: routed_services.updates(),
         }
     }
 
@@ -122,6 +131,7 @@ impl Sources {
             () = self.services.pending() => {}
             () = self.pods.pending() => {}
             () = self.slices.pending() => {}
+            () = self.routed_services.pending() => {}
         }
     }
 }

@@ -10,17 +10,17 @@ use lictor_types::address_table::{
 };
 use lictor_types::encoding::{decode, encode};
 use lictor_types::intention::WILDCARD;
-use lictor_types::transaction::OPERATIONS_MAX;
+use lictor_types::route_table::ScopeOwner;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::names::MeshNames;
+use crate::controllers::kv::{self, TRANSACTION_BYTES_MAX};
 use crate::controllers::policy::owners::claims;
+use crate::k8s::cache::Key;
 use crate::servers::{Request, ServerError, Servers};
 
-/// The limit of a transaction's values, in base64. With keys and syntax it stays below the servers' 512 KiB.
-const TRANSACTION_BYTES_MAX: usize = 480 * 1024;
 /// The meta key with the namespace and name of the resource that wrote a config entry.
 const OWNER_META: &str = "lictor.dev/owner";
 /// Selects the mesh instances that are not pods.
@@ -38,13 +38,6 @@ pub(super) struct Stored<'a> {
     rows: usize,
     /// The index of a read of the header. A restore raises it.
     header_index: Option<u64>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct KvEntry {
-    key: String,
-    value: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -67,12 +60,7 @@ impl<'a> Stored<'a> {
     pub(super) async fn read(servers: &'a Servers) -> Result<Self, ServerError> {
         let mut stored = Self { servers, entries: BTreeMap::new(), rows: 0, header_index: None };
         stored.header_index = stored.read_header_index().await?;
-        let path = format!("/v1/kv/{PREFIX}");
-        let entries: Vec<KvEntry> = match servers.get(&path, &[("recurse", "")]).await {
-            Err(ServerError::Refused { status: 404, .. }) => Vec::new(),
-            read => read?,
-        };
-        stored.entries = entries.into_iter().map(|it| (it.key, it.value.unwrap_or_default())).collect();
+        stored.entries = kv::read_tree(servers, PREFIX).await?;
         stored.rows = stored.entries.keys().filter(|key| is_row(key)).count();
         Ok(stored)
     }
@@ -84,6 +72,16 @@ impl<'a> Stored<'a> {
     pub(super) fn is_on_demand(&self) -> bool {
         let header = self.entries.get(HEADER_KEY).and_then(|value| STANDARD.decode(value).ok());
         header.is_some_and(|it| decode::<ExtendedHeader>(&it).is_ok_and(|it| it.on_demand_ranges.is_some()))
+    }
+
+    /// The Services whose rows name a scope of the route table.
+    pub(super) fn routed_services(&self) -> BTreeSet<Key> {
+        let service = |value: &String| {
+            let scope = RowOptions::of(&STANDARD.decode(value).ok()?).route_scope?;
+            let Some(ScopeOwner::Service(namespace, name)) = scope.owner() else { return None };
+            Some((namespace.to_owned(), name.to_owned()))
+        };
+        self.entries.iter().filter(|(key, _)| is_row(key)).filter_map(|(_, value)| service(value)).collect()
     }
 
     /// The changes that delete every key.
@@ -130,7 +128,7 @@ impl<'a> Stored<'a> {
         changes.retain(|key, value| self.entries.get(key) != value.as_ref());
         let writes_header = changes.contains_key(HEADER_KEY);
         for operations in transactions(&changes) {
-            self.servers.send(Request::put("/v1/txn", &[], Value::from(operations).to_string())).await?;
+            kv::commit(self.servers, operations).await?;
         }
         let before = self.entries.contains_key(HEADER_KEY).then(|| self.is_on_demand());
         self.rows = self.rows_after(&changes);
@@ -180,20 +178,7 @@ pub(super) fn prefetch_change((service, addresses): (String, Vec<IpAddr>)) -> (S
 /// The transactions that write `changes`. The header comes last, because it marks the table as complete.
 pub(super) fn transactions(changes: &Changes) -> impl Iterator<Item = Vec<Value>> {
     let others = changes.iter().filter(|(key, _)| *key != HEADER_KEY);
-    let mut changes = others.chain(changes.get_key_value(HEADER_KEY)).peekable();
-    // One at a time: the JSON values of a complete table are several times its size.
-    std::iter::from_fn(move || {
-        let (mut operations, mut bytes) = (Vec::new(), 0);
-        let size = |value: &Option<String>| value.as_ref().map_or(0, String::len);
-        while operations.len() < OPERATIONS_MAX
-            && let Some((key, value)) = changes.next_if(|(_, value)| bytes + size(value) <= TRANSACTION_BYTES_MAX)
-        {
-            bytes += size(value);
-            let (verb, value) = value.as_deref().map_or(("delete", ""), |value| ("set", value));
-            operations.push(json!({ "KV": { "Verb": verb, "Key": key, "Value": value } }));
-        }
-        Some(operations).filter(|operations| !operations.is_empty())
-    })
+    kv::transactions(Vec::from_iter(others.chain(changes.get_key_value(HEADER_KEY))))
 }
 
 fn is_row(key: &str) -> bool {

@@ -3,7 +3,6 @@
 mod config;
 mod extra_config;
 mod network;
-mod pod_template;
 mod policies;
 mod recovery_job;
 mod stateful_set;

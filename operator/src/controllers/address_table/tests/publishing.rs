@@ -115,3 +115,24 @@ fn header_merges_the_ranges_of_nodes_and_covers_what_lies_outside_them() {
     assert_eq!(header.pod_ranges, ["10.1.0.0/21"]);
     assert_eq!(header.on_demand_ranges.as_deref().unwrap(), ["10.97.0.0/20", "fd00::/64"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn routed_service_is_marked_and_a_new_leader_retains_the_mark_until_it_knows_better() {
+    let gateways = Some(cluster::GatewaySettings::default());
+    cluster::OF_TEST.set(Some(Box::leak(Box::new(cluster::Cluster { gateways, ..cluster::Cluster::default() }))));
+    let (kv, datacenter, ranges) = (Arc::new(Kv::default()), &datacenter(&FakeApi::default(), "dc1"), &ranges());
+    let names = crate::k8s::names::Names::new(datacenter);
+    let (reconciles, mixed) = (&Reconciles::of_datacenter("publisher", BACKOFF, &names), &watch::Sender::default());
+    let credentials = Credentials { ca_pem: String::new(), token: String::new() };
+    let servers = Servers::new(FakeServers::connector(kv.clone()), names, credentials, 1, REQUESTS);
+    let web = BTreeSet::from([("apps".to_owned(), "web".to_owned())]);
+    for (routed, is_marked) in [(Some(web), true), (None, true), (Some(BTreeSet::new()), false)] {
+        let caches = &Caches::default();
+        caches.services.seed("apps", "web", Some(web_service(&json!({}))));
+        caches.routed_services.seed("consul", "dc1", routed);
+        let publisher = Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles, mixed };
+        run_for(Duration::from_secs(1), publisher.sync(Stored::read(&servers).await.unwrap(), || true)).await;
+        let scope = RowOptions::of(&kv.value(&row_key(CLUSTER_IP.parse().unwrap())).unwrap()).route_scope;
+        assert_eq!(scope.map(|it| it.to_string()), is_marked.then(|| "service/apps/web".to_owned()));
+    }
+}

@@ -137,7 +137,7 @@ pub(super) fn template(
         spec: Some(pod(datacenter, settings, &names)),
     };
     match &datacenter.spec.servers.pod_template {
-        Some(patch) => super::pod_template::merged(&template, patch).map_err(ValidationError::InvalidPodTemplate),
+        Some(patch) => crate::k8s::pod_template::merged(&template, patch).map_err(ValidationError::InvalidPodTemplate),
         None => Ok(template),
     }
 }

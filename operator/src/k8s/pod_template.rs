@@ -1,4 +1,4 @@
-//! Merges `spec.servers.podTemplate` over the operator's pod template.
+//! Merges a user's `podTemplate` over the operator's pod template, whose first container is the operator's own.
 
 use crate::k8s::json::typed;
 use crate::k8s::labels::parse_bool;
@@ -19,8 +19,9 @@ const MERGE_KEYS: [(&str, &str); 9] = [
 ];
 
 /// Returns the merged template. The error names the field that is unknown or belongs to the operator.
-pub(super) fn merged(base: &PodTemplateSpec, patch: &Value) -> Result<PodTemplateSpec, String> {
+pub(crate) fn merged(base: &PodTemplateSpec, patch: &Value) -> Result<PodTemplateSpec, String> {
     let base = json!(base);
+    let own = base["spec"]["containers"][0]["name"].as_str().unwrap_or_default();
     let mut merged = base.clone();
     merge(&mut merged, patch, "");
     let template: PodTemplateSpec = typed(&merged).map_err(|error| error.to_string())?;
@@ -28,9 +29,9 @@ pub(super) fn merged(base: &PodTemplateSpec, patch: &Value) -> Result<PodTemplat
         return Err(format!("{} is not a field of a pod template", path.trim_start_matches('.')));
     }
     if let Some(other) = template.spec.iter().flat_map(|pod| &pod.containers).find(|it| it.image.is_none()) {
-        return Err(format!("container {:?} has no image; the servers' container is named \"server\"", other.name));
+        return Err(format!("container {:?} has no image; the operator's container is named {own:?}", other.name));
     }
-    match changed_field(&base, &merged) {
+    match changed_field(&base, &merged, own) {
         Some(field) => Err(format!("{field} is set by the operator")),
         None => Ok(template),
     }
@@ -74,13 +75,13 @@ fn unknown_field(given: &Value, decoded: &Value) -> Option<String> {
     }
 }
 
-/// The first field that the servers or the operator depend on, and that the patch changed.
-fn changed_field(base: &Value, merged: &Value) -> Option<String> {
-    let (pod, server) = ("/spec", "/spec/containers/0");
+/// The first field that the pod or the operator depend on, and that the patch changed.
+fn changed_field(base: &Value, merged: &Value, own: &str) -> Option<String> {
+    let (pod, container) = ("/spec", "/spec/containers/0");
     let differs = |path: &str| base.pointer(path) != merged.pointer(path);
     let of_pod = ["serviceAccountName", "serviceAccount", "automountServiceAccountToken", "hostname", "subdomain"];
     let fields =
-        of_pod.map(|field| (pod, field)).into_iter().chain(["image", "command", "args"].map(|it| (server, it)));
+        of_pod.map(|field| (pod, field)).into_iter().chain(["image", "command", "args"].map(|it| (container, it)));
     let mut changed: Vec<String> = fields.map(|(at, field)| format!("{at}/{field}")).filter(|it| differs(it)).collect();
     for map in ["labels", "annotations"] {
         let ours = base["metadata"][map].as_object().into_iter().flatten();
@@ -92,17 +93,21 @@ fn changed_field(base: &Value, merged: &Value) -> Option<String> {
     let requests = annotations
         .filter(|(key, value)| key.ends_with("/connect-inject") && value.as_str().and_then(parse_bool) != Some(false));
     changed.extend(requests.map(|(key, _)| format!("/metadata/annotations[{key}]")));
-    for (at, list) in [(pod, "volumes"), (server, "volumeMounts"), (server, "env"), (server, "ports")] {
+    for (at, list) in [(pod, "volumes"), (container, "volumeMounts"), (container, "env"), (container, "ports")] {
         let items = |template: &Value| template.pointer(&format!("{at}/{list}"))?.as_array().cloned();
         let retained = items(merged).unwrap_or_default();
         let lost = items(base).unwrap_or_default().into_iter().filter(|item| !retained.contains(item));
         changed.extend(lost.map(|item| format!("{at}/{list}[{}]", item["name"].as_str().unwrap_or_default())));
     }
-    // The StatefulSet would silently replace such a volume with the claim.
-    if merged["spec"]["volumes"].as_array().is_some_and(|all| all.iter().any(|volume| volume["name"] == "data")) {
-        changed.push("/spec/volumes[data]".to_owned());
-    }
-    let path = changed.into_iter().next()?.replace("/0/", "[server]/");
+    // A mount without a volume is a StatefulSet's claim, which would silently replace a volume of its name.
+    let names = |template: &Value, path: &str| -> Vec<String> {
+        let items = template.pointer(path).and_then(Value::as_array).into_iter().flatten();
+        items.filter_map(|item| Some(item["name"].as_str()?.to_owned())).collect()
+    };
+    let (before, after) = (names(base, "/spec/volumes"), names(merged, "/spec/volumes"));
+    let claims = names(base, "/spec/containers/0/volumeMounts").into_iter().filter(|it| !before.contains(it));
+    changed.extend(claims.filter(|it| after.contains(it)).map(|it| format!("/spec/volumes[{it}]")));
+    let path = changed.into_iter().next()?.replace("/0/", &format!("[{own}]/"));
     let (fields, key) = path.split_at(path.rfind('[').filter(|_| path.ends_with(']')).unwrap_or(path.len()));
     Some(format!("{}{key}", fields.trim_start_matches('/').replace('/', ".")))
 }

@@ -1,0 +1,70 @@
+//! The conditions that depend on what the operator observes.
+
+use lictor_pod::gateway::check_output;
+
+use super::*;
+
+/// Has a pod of the Gateway report `revision`.
+fn report(cluster: &Cluster, revision: &str) {
+    let checks = json!([{ "ServiceName": "edge-lictor", "Output": check_output(revision) }]);
+    cluster.servers().responses.insert("/v1/health/state/passing", checks);
+}
+
+#[tokio::test(start_paused = true)]
+async fn programmed_needs_an_address_and_a_ready_pod_with_the_current_revision() {
+    let mut cluster = Cluster::with_gateway().await;
+    assert_condition(&cluster.object(GATEWAY), "Programmed", "False AddressNotAssigned", "");
+    assert_condition(&cluster.object(ROUTE), "Accepted", "True", "");
+
+    let Some(Row::Header(header)) = cluster.row("header") else { panic!("no header is stored") };
+    cluster.patch(SERVICE, json!({ "status": { "loadBalancer": { "ingress": [{ "ip": "192.0.2.1" }] } } }));
+    for (revision, endpoints, expected) in [
+        (&*header.revision, &[][..], "False Pending"),
+        ("older", &["10.1.0.9"][..], "False Pending"),
+        (&*header.revision, &["10.1.0.9"][..], "True"),
+    ] {
+        report(&cluster, revision);
+        cluster.set_endpoints("shop", "edge-lictor", endpoints);
+        cluster.run(5 * SECOND).await;
+        assert_condition(&cluster.object(GATEWAY), "Programmed", expected, "");
+    }
+    assert_eq!(cluster.object(GATEWAY)["status"]["addresses"], json!([{ "type": "IPAddress", "value": "192.0.2.1" }]));
+
+    cluster.api.take_writes();
+    cluster.restart();
+    cluster.run(5 * SECOND).await;
+    assert_eq!(cluster.api.take_writes(), [""; 0], "a new leader reports no Gateway as pending");
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_is_unauthorized_by_the_most_specific_intention_or_the_default() {
+    let mut cluster = Cluster::with_gateway().await;
+    cluster.add_pod("shop", "web", 1);
+    let intention =
+        |source, destination, action| json!({ "SourceName": source, "DestinationName": destination, "Action": action });
+    for (intentions, expected) in [
+        (json!([]), "False"),
+        (json!([intention("*", "web", "allow"), intention("edge-lictor", "*", "deny")]), "-"),
+        (json!([intention("*", "web", "allow"), intention("Edge-Lictor", "web", "deny")]), "False"),
+        (json!([intention("edge-lictor", "web", "")]), "-"),
+    ] {
+        cluster.servers().responses.insert("/v1/connect/intentions", intentions);
+        cluster.run(5 * SECOND).await;
+        assert_condition(&cluster.object(ROUTE), "lictor.dev/Authorized", expected, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_outside_the_mesh_or_without_a_binding_names_the_fix() {
+    let mut cluster = Cluster::new();
+    let path = GATEWAY.replace("shop", "outside");
+    cluster.hold_gateway("outside", json!({}));
+    cluster.run(2 * SECOND).await;
+    assert_condition(&cluster.object(&path), "Programmed", "False Invalid", "spec.inject.namespaces");
+
+    let binding = json!([{ "namespace": "outside", "serviceAccount": "job", "services": ["job"] }]);
+    cluster.datacenter.spec.inject.bindings = serde_json::from_value(binding).unwrap();
+    cluster.run(2 * SECOND).await;
+    assert_condition(&cluster.object(&path), "Programmed", "False Invalid", "serviceAccount: edge-lictor");
+    assert!(!cluster.api.contains(&DEPLOYMENT.replace("shop", "outside")));
+}

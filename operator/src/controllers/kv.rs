@@ -1,0 +1,57 @@
+//! Reads and writes of the tables that the operator publishes in the KV store. Values are in base64, as the HTTP API has
+//! them.
+
+use std::collections::BTreeMap;
+
+use lictor_types::transaction::OPERATIONS_MAX;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::servers::{Request, ServerError, Servers};
+
+/// The limit of a transaction's keys and values. With the syntax it stays below the servers' 512 KiB.
+const PAYLOAD_BYTES_MAX: usize = 496 * 1024;
+/// The largest value that fits in a transaction.
+pub(super) const TRANSACTION_BYTES_MAX: usize = 480 * 1024;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Entry {
+    key: String,
+    value: Option<String>,
+}
+
+/// The values of all keys under `prefix`.
+pub(super) async fn read_tree(servers: &Servers, prefix: &str) -> Result<BTreeMap<String, String>, ServerError> {
+    let entries: Vec<Entry> = match servers.get(&format!("/v1/kv/{prefix}"), &[("recurse", "")]).await {
+        Err(ServerError::Refused { status: 404, .. }) => Vec::new(),
+        read => read?,
+    };
+    Ok(entries.into_iter().map(|it| (it.key, it.value.unwrap_or_default())).collect())
+}
+
+/// Sends one of [`transactions`].
+pub(super) async fn commit(servers: &Servers, operations: Vec<Value>) -> Result<(), ServerError> {
+    servers.send(Request::put("/v1/txn", &[], Value::from(operations).to_string())).await.map(drop)
+}
+
+/// Packs `changes` into as few transactions as their order allows. A key without a value is deleted.
+pub(super) fn transactions<'a>(
+    changes: Vec<(&'a String, &'a Option<String>)>,
+) -> impl Iterator<Item = Vec<Value>> + use<'a> {
+    let mut changes = changes.into_iter().peekable();
+    // One at a time: the JSON values of a complete table are several times its size.
+    std::iter::from_fn(move || {
+        let (mut operations, mut bytes) = (Vec::new(), 0);
+        let size = |key: &String, value: &Option<String>| key.len() + value.as_ref().map_or(0, String::len);
+        while operations.len() < OPERATIONS_MAX
+            && let Some((key, value)) =
+                changes.next_if(|(key, value)| bytes == 0 || bytes + size(key, value) <= PAYLOAD_BYTES_MAX)
+        {
+            bytes += size(key, value);
+            let (verb, value) = value.as_deref().map_or(("delete", ""), |value| ("set", value));
+            operations.push(json!({ "KV": { "Verb": verb, "Key": key, "Value": value } }));
+        }
+        Some(operations).filter(|operations| !operations.is_empty())
+    })
+}
