@@ -2,7 +2,7 @@
 
 use std::future::pending;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use super::failure::Failure;
 use super::message;
 use super::pool::PrivatePools;
-use super::server::Tunnel;
+use super::server::{Awaited, ClientLimits, Tunnel};
 use crate::io::stream::Stream;
 use crate::telemetry::access_log::{AccessLog, Record};
 use crate::telemetry::metrics::edges::{CallResult, EdgeMetrics, FinishedRequest};
@@ -29,13 +29,14 @@ use crate::telemetry::otlp::OpenSpan;
 pub(crate) struct Client {
     pub(crate) remote: SocketAddr,
     pub(crate) local: SocketAddr,
-    /// The SNI of an inbound connection.
+    /// The SNI of an inbound connection, or of one to a gateway.
     pub(crate) server_name: Option<String>,
     /// The caller of an inbound connection.
     pub(crate) identity: Option<SpiffeId>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) rng: Arc<dyn Rng>,
     pub(crate) private_pools: PrivatePools,
+    pub(crate) limits: &'static ClientLimits,
     pub(super) activity: Activity,
 }
 
@@ -67,16 +68,24 @@ impl Client {
             clock,
             rng,
             private_pools: PrivatePools::default(),
+            limits: &ClientLimits::MESH,
             activity: Activity::default(),
+        }
+    }
+
+    /// Notes whether a response body that was just polled waits for the next hop, or has a frame for the client.
+    pub(super) fn observe_response_body(&self, is_pending: bool) {
+        if self.limits.timeouts.is_some() {
+            if is_pending { Awaited::NextHop } else { Awaited::Client }.mark();
         }
     }
 }
 
 /// A request's timeouts.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Timeouts {
-    pub(super) request: Option<Duration>,
-    pub(super) idle: Option<Duration>,
+    pub(crate) request: Option<Duration>,
+    pub(crate) idle: Option<Duration>,
     /// The names of the two settings, for the log.
     settings: [&'static str; 2],
 }
@@ -115,13 +124,15 @@ pub(crate) struct Outcome {
     pub(crate) failure: Option<Failure>,
     /// The target's name and the address of the last attempt.
     pub(crate) upstream: Option<(Arc<str>, Arc<str>)>,
+    /// `NAMESPACE/NAME` of the Gateway API route that has matched.
+    pub(crate) route: Option<Arc<str>>,
     /// Retained only for an access log.
     pub(crate) response_headers: Option<HeaderMap>,
     /// The time until the upstream's response head.
     pub(crate) upstream_time: Option<Duration>,
     pub(super) is_complete: bool,
     pub(super) request_ended: Option<Instant>,
-    /// When bytes last moved. Tracked only for an idle timeout.
+    /// When bytes last moved. Tracked only for an idle or stall timeout.
     last_active: Option<Instant>,
     edge: Option<Arc<EdgeMetrics>>,
     /// Whether only audit mode has allowed the request.
@@ -141,7 +152,7 @@ impl Outcome {
         /// `UNKNOWN`, `DEADLINE_EXCEEDED`, `UNIMPLEMENTED`, `INTERNAL`, `UNAVAILABLE` and `DATA_LOSS`.
         const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
         let has_failed = match self.failure {
-            Some(Failure::Denied) => return CallResult::Denied,
+            Some(failure) if failure.is_denial() => return CallResult::Denied,
             None | Some(Failure::Cancelled) => {
                 self.status >= 500 || self.grpc_status.is_some_and(|it| GRPC_SERVER_ERRORS.contains(&it))
             }
@@ -179,6 +190,8 @@ pub(crate) struct Exchange {
     pub(crate) head: Parts,
     pub(crate) client: Arc<Client>,
     pub(super) policy: RequestPolicy,
+    /// Replaces the timeouts of `policy`.
+    late_timeouts: OnceLock<Box<Timeouts>>,
     pub(crate) began: Instant,
     outcome: Mutex<Outcome>,
 }
@@ -205,11 +218,28 @@ impl Interrupt {
 
 impl Exchange {
     pub(crate) fn begin(head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Self> {
-        Arc::new(Self { head, client, policy, began: Instant::now(), outcome: Mutex::default() })
+        Arc::new(Self {
+            head,
+            client,
+            policy,
+            late_timeouts: OnceLock::new(),
+            began: Instant::now(),
+            outcome: Mutex::default(),
+        })
     }
 
     pub(crate) fn outcome(&self) -> MutexGuard<'_, Outcome> {
         self.outcome.lock()
+    }
+
+    /// Replaces the timeouts, for a second routing stage. Only the first call counts, and it must precede
+    /// [`Exchange::interrupt`].
+    pub(crate) fn set_timeouts(&self, timeouts: Timeouts) {
+        self.late_timeouts.get_or_init(|| Box::new(timeouts));
+    }
+
+    pub(super) fn timeouts(&self) -> &Timeouts {
+        self.late_timeouts.get().map_or(&self.policy.timeouts, |late| late)
     }
 
     /// Counts the request for `edge`, instead of for an earlier one.
@@ -228,7 +258,7 @@ impl Exchange {
         let mut outcome = self.outcome();
         outcome.received += received as u64;
         outcome.sent += sent as u64;
-        if self.policy.timeouts.idle.is_some() {
+        if self.timeouts().idle.is_some() || self.client.limits.timeouts.is_some() && outcome.request_ended.is_none() {
             outcome.last_active = Some(Instant::now());
         }
     }
@@ -244,7 +274,7 @@ impl Exchange {
     }
 
     /// Records why the exchange ends. The first reason counts, and is returned.
-    pub(super) fn fail(&self, failure: Failure) -> Failure {
+    pub(crate) fn fail(&self, failure: Failure) -> Failure {
         *self.outcome().failure.get_or_insert(failure)
     }
 
@@ -255,8 +285,8 @@ impl Exchange {
 
     /// Fires on a timeout or a denial.
     pub(crate) fn interrupt(self: &Arc<Self>) -> Interrupt {
-        let Timeouts { request, idle, .. } = self.policy.timeouts;
-        if request.is_none() && idle.is_none() {
+        let Timeouts { request, idle, .. } = *self.timeouts();
+        if request.is_none() && idle.is_none() && self.stall_timeout().is_none() {
             return self.denial();
         }
         let (exchange, mut denial) = (Arc::clone(self), self.denial());
@@ -287,8 +317,15 @@ impl Exchange {
         })))
     }
 
+    /// How long nothing may move, if the client has such a limit and its request is still arriving.
+    fn stall_timeout(&self) -> Option<Duration> {
+        let timeouts = self.client.limits.timeouts.as_ref().filter(|_| self.outcome().request_ended.is_none())?;
+        let is_grpc = self.head.version == Version::HTTP_2 && message::is_grpc(&self.head.headers);
+        Some(if is_grpc { timeouts.grpc_silence } else { timeouts.stall })
+    }
+
     async fn timed_out(&self) -> Failure {
-        let Timeouts { request, idle, settings } = self.policy.timeouts;
+        let Timeouts { request, idle, settings } = *self.timeouts();
         loop {
             let now = Instant::now();
             let (ended, active) = {
@@ -300,6 +337,7 @@ impl Exchange {
             let deadlines = [
                 request.map(|limit| (ended.unwrap_or(now), limit, Failure::RequestTimeout, settings[0])),
                 idle.map(|limit| (active, limit, silent, settings[1])),
+                self.stall_timeout().map(|limit| (active, limit, Failure::SlowRequest, "stalled request body")),
             ];
             let deadlines = deadlines.into_iter().flatten();
             let first = deadlines
@@ -332,6 +370,7 @@ impl Drop for Exchange {
                 class: (outcome.status, outcome.grpc_status, outcome.failure.map_or("", |it| it.describe().1)),
                 result: outcome.result(is_inbound),
                 is_audited: outcome.is_audited,
+                route: outcome.route.as_ref(),
                 duration: self.began.elapsed(),
                 bytes: (outcome.received, outcome.sent),
             };

@@ -2,9 +2,11 @@
 //! authority in `Host`, and no hop-by-hop headers.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 
 use hyper::header::{
-    CONNECTION, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
@@ -15,15 +17,15 @@ use super::exchange::Client;
 use super::failure::Failure;
 
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 /// The methods of RFC 9110 and RFC 5789.
 pub(super) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 pub(super) const INVALID_TARGET: Failure = Failure::BadRequest("the request's target is neither a path nor a URL");
-const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");
+pub(crate) const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");
 const LOWERCASE_METHOD: Failure = Failure::BadRequest("the request's method must be in uppercase");
 
 /// The HTTP version of the next hop.
@@ -59,6 +61,21 @@ impl Hop {
 /// Marks a request that the server has already refused. Its handler only responds and records it.
 #[derive(Clone, Copy)]
 pub(crate) struct Refused(pub(crate) Failure);
+
+/// The client on whose behalf a trusted proxy has sent a request.
+#[derive(Clone, Copy)]
+pub(crate) struct ForwardedFor(pub(crate) IpAddr);
+
+/// The address of the request's client. Only a gateway's trusted proxies can state another than their own.
+pub(crate) fn client_address(head: &Parts, client: &Client) -> IpAddr {
+    head.extensions.get().map_or(client.remote.ip().to_canonical(), |ForwardedFor(address)| *address)
+}
+
+/// The scheme by which the client has sent an accepted request: `http` or `https`.
+pub(crate) fn scheme(head: &Parts) -> &'static str {
+    let is_https = head.headers.get(FORWARDED_PROTO).is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"https"));
+    if is_https { "https" } else { "http" }
+}
 
 /// Validates a received request and brings it into the shared form. It keeps the upgrades that the proxy can carry.
 pub(crate) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
@@ -198,6 +215,11 @@ pub(crate) fn is_hop_by_hop(name: &HeaderName) -> bool {
         name.as_str(),
         "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
     )
+}
+
+/// Whether configuration may change this header. Changing how a message is framed would desynchronize the connection.
+pub(crate) fn is_editable(name: &HeaderName) -> bool {
+    name != HOST && name != CONTENT_LENGTH && !is_hop_by_hop(name)
 }
 
 /// Adds the headers of an upgrade to `protocols`.

@@ -3,17 +3,20 @@
 mod downstream;
 mod http1;
 mod incoming;
+mod limits;
 mod protocol_errors;
 mod pseudo_headers;
 mod reply;
+mod watchdog;
 
-use std::pin::pin;
+use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::Fuse;
+use futures_util::future::{Fuse, OptionFuture};
 use hyper::http::request::Parts;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -21,7 +24,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 
 use super::batch::Batch;
 use super::exchange::{Client, Exchange};
@@ -32,28 +35,23 @@ use super::response::{Held, ResponseBody};
 use crate::io::copy::{self, End, Traffic};
 use crate::io::socket;
 use crate::io::stream::Stream;
-use crate::telemetry::metrics::Counters;
+use crate::telemetry::metrics::{Counters, count};
 use crate::telemetry::span::StreamExecutor;
 use downstream::{Downstream, Lent};
 pub(crate) use incoming::Incoming;
+pub(crate) use limits::ClientLimits;
 use protocol_errors::ProtocolErrors;
 use pseudo_headers::PseudoHeaders;
+pub(super) use watchdog::Awaited;
+use watchdog::{Alarm, Streams, Watchdog};
 
 /// The largest request head unless `max_request_headers_kb` is set; Envoy's default.
 pub(crate) const HEAD_MAX: usize = 60 * 1024;
-/// The most concurrent HTTP/2 streams per connection.
-const STREAMS_MAX: u32 = 1024;
 /// The HTTP/2 flow control window of a stream.
 pub(super) const STREAM_WINDOW: u32 = 256 * 1024;
 /// The largest window, so that unread streams cannot stall the others. h2 also derives its budget for small frames
 /// from it, and ends a connection that exceeds that.
 pub(super) const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// h2's own limit on a request head, unless the proxy's is larger. Its refusal names no cause, and a head far beyond
-/// it ends the connection with all its streams.
-const HEADER_LIST_MAX: usize = 256 * 1024;
-/// The most streams that were reset before they were accepted: a limit against the rapid reset attack. One pooled
-/// connection carries the cancellations of many clients.
-const PENDING_RESETS_MAX: usize = 16 * STREAMS_MAX as usize;
 /// The most bytes that are queued for sending, per HTTP/2 stream.
 pub(super) const SEND_BUFFER: usize = 64 * 1024;
 /// Timeout for a request head, from its first byte.
@@ -88,6 +86,8 @@ pub(super) struct Tunnel {
 }
 
 type Closing<'a> = Fuse<Boxed<'a, ()>>;
+/// A timer that only some connections have. Boxed, so that the others stay small.
+type Timer = Option<Pin<Box<Sleep>>>;
 
 impl Server {
     /// Serves `stream` until it closes. After `closing`, requests in progress finish and no other begins. A connection
@@ -96,46 +96,72 @@ impl Server {
         socket::reset_on_drop(stream.socket());
         let mut closing = closing.fuse();
         let mut io = Downstream::new(stream, Arc::clone(&self.counters));
+        let mut idle: Timer = self.client.limits.timeouts.map(|it| Box::pin(sleep(it.idle)));
         let is_http2 = tokio::select! {
             biased;
-            is_http2 = has_preface(&mut io.stream) => is_http2,
-            () = &mut closing => return Box::pin(Lent(&io.into()).close()).await,
+            is_http2 = has_preface(&mut io.stream) => Some(is_http2),
+            () = &mut closing => None,
+            Some(()) = OptionFuture::from(idle.as_mut()) => None,
         };
-        if is_http2 { Box::pin(self.http2(io, &mut closing)).await } else { self.http1(io, &mut closing).await }
+        match is_http2 {
+            Some(true) => Box::pin(self.http2(io, &mut closing)).await,
+            Some(false) => self.http1(io, idle, &mut closing).await,
+            None => Box::pin(Lent(&io.into()).close()).await,
+        }
     }
 
     async fn http2(&self, mut io: Downstream, closing: &mut Closing<'_>) {
         // HTTP/2 marks the end of each message itself, so a truncated one cannot look complete.
         socket::end_on_drop(io.stream.socket());
         io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
-        let mut builder = http2::Builder::new(StreamExecutor(self.tasks.clone()));
-        builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
-        builder.max_concurrent_streams(STREAMS_MAX).max_send_buf_size(SEND_BUFFER).auto_date_header(false);
-        builder.max_header_list_size(self.head_max.max(HEADER_LIST_MAX) as u32);
-        // h2 counts its own resets for a connection's lifetime, and frames in flight after a cancellation cause them.
-        builder.max_pending_accept_reset_streams(PENDING_RESETS_MAX).max_local_error_reset_streams(None);
+        let limits = self.client.limits;
+        let watchdog = limits.timeouts.map(Watchdog::new);
+        let mut builder = http2::Builder::new(Streams(StreamExecutor(self.tasks.clone()), watchdog.clone()));
+        builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(limits.connection_window);
+        builder.max_concurrent_streams(limits.streams).max_send_buf_size(SEND_BUFFER).auto_date_header(false);
+        builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
+        builder.max_pending_accept_reset_streams(limits.pending_resets);
+        builder.max_local_error_reset_streams(limits.provoked_resets);
         let service = service_fn(|mut request: Request<hyper::body::Incoming>| {
             let headers: usize = request.headers().iter().map(|(name, it)| name.as_str().len() + it.len()).sum();
             if headers + request.uri().path_and_query().map_or(0, |it| it.as_str().len()) > self.head_max {
                 request.extensions_mut().insert(Refused(TOO_LARGE));
             }
             let (head, body) = request.into_parts();
-            Arc::clone(&self.handler).handle(head, Incoming::Http2(body), Arc::clone(&self.client))
+            let responding = Arc::clone(&self.handler).handle(head, Incoming::Http2(body), Arc::clone(&self.client));
+            if watchdog.is_some() { watchdog::observe_head(responding) } else { responding }
         });
         let (io, batch) = Batch::pair(io);
         let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+        let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
         let serving = pin!(async {
+            let mut alarms = next_alarm(false);
             loop {
                 tokio::select! {
                     biased;
-                    ended = &mut connection => break ended,
-                    () = &mut *closing => connection.as_mut().graceful_shutdown(),
+                    ended = &mut connection => break ended.map_err(io::Error::other),
+                    () = &mut *closing => {}
+                    alarm = &mut alarms => match alarm {
+                        Alarm::Idle => alarms = next_alarm(true),
+                        Alarm::Unresponsive => break Err(io::ErrorKind::TimedOut.into()),
+                        Alarm::Flooded => break Err(self.report_flood()),
+                    },
                 }
+                connection.as_mut().graceful_shutdown();
             }
         });
-        if let Err(error) = batch.drive(serving).await.and_then(|ended| ended.map_err(std::io::Error::other)) {
+        if let Err(error) = batch.drive(serving).await.and_then(|ended| ended) {
             tracing::debug!(client = %self.client.remote, %error, "HTTP/2 connection failed");
         }
+    }
+
+    fn report_flood(&self) -> io::Error {
+        const CAUSE: Failure = Failure::BadRequest("too many requests were cancelled as soon as they were sent");
+        count(&self.counters.http2_protocol_errors);
+        if let Some(suppressed) = CAUSE.take_turn() {
+            tracing::warn!(cause = %CAUSE, client = %self.client.remote, suppressed, "proxy ended an HTTP/2 connection");
+        }
+        io::Error::other(CAUSE)
     }
 }
 
@@ -164,7 +190,7 @@ impl Tunnel {
         let totals = || (traffic.forth.load(Ordering::Relaxed), traffic.back.load(Ordering::Relaxed));
         let exchange = &self.exchange;
         let silence = async {
-            let Some(limit) = exchange.policy.timeouts.idle else { return std::future::pending().await };
+            let Some(limit) = exchange.timeouts().idle else { return std::future::pending().await };
             // Checked in quarters, so it fires at most a quarter late.
             let (mut before, mut silent) = (totals(), 0);
             while silent < 4 {

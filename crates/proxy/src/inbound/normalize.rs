@@ -32,6 +32,18 @@ pub(super) fn request(head: &mut Parts, settings: Normalization) -> Result<Verdi
     Ok(verdict)
 }
 
+/// Normalizes the path of a request to a gateway. Escaped slashes stay, unless a backend that decodes them would leave
+/// the path that was routed.
+pub(crate) fn at_gateway(head: &mut Parts) -> Result<(), Failure> {
+    let (Cow::Owned(normalized), _) = path(head.uri.path(), Normalization::default())? else { return Ok(()) };
+    let unescaped = decode(&normalized, |byte| matches!(byte, b'/' | b'\\'))?.replace('\\', "/");
+    if without_dot_segments(&unescaped) != unescaped {
+        return Err(Failure::BadRequest("the path has a dot segment next to an escaped slash"));
+    }
+    head.uri = message::with_path(&head.uri, normalized)?;
+    Ok(())
+}
+
 /// Normalizes a path that starts with a slash and has no query.
 fn path(path: &str, settings: Normalization) -> Result<(Cow<'_, str>, Verdict), Failure> {
     let bytes = path.as_bytes();
@@ -176,6 +188,20 @@ mod tests {
             (slashes(EscapedSlashes::Redirect), "/a%2Fb", "redirect /a/b"),
         ] {
             assert_eq!(normalized(input, settings), expected, "{input}");
+        }
+    }
+
+    #[test]
+    fn gateway_keeps_escaped_slashes_unless_they_hide_a_dot_segment() {
+        for (input, expected) in [
+            ("/open/%2e%2e/secret?a=/../", Some("/secret?a=/../")),
+            ("/a%2Fb/..c%2F", Some("/a%2Fb/..c%2F")),
+            ("/open/..%2Fsecret", None),
+            ("/open%2f%2e%2e/secret", None),
+            ("/open/..;x%5Csecret", None),
+        ] {
+            let mut head = head(&format!("GET {input}"));
+            assert_eq!(at_gateway(&mut head).ok().map(|()| head.uri.to_string()).as_deref(), expected, "{input}");
         }
     }
 

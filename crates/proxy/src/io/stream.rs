@@ -1,4 +1,4 @@
-//! The one stream type of the data path: plain TCP or mTLS, with look-ahead.
+//! The one stream type of the data path: plain TCP or TLS, with look-ahead.
 //!
 //! One type means that the codecs and the copy loop are compiled once.
 
@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsStream;
+use tokio_rustls::{TlsStream, client};
 
 use crate::io::buffer::Buffer;
 use crate::io::memory::{self, Pressure};
@@ -30,6 +30,8 @@ pub struct Stream {
 enum Transport {
     Plain(TcpStream),
     Tls(Box<Tls>),
+    /// TLS to an application, inside another stream.
+    Nested(Box<client::TlsStream<Stream>>),
 }
 
 struct Tls {
@@ -61,24 +63,32 @@ impl From<TlsStream<ReadAhead>> for Stream {
     }
 }
 
+impl From<client::TlsStream<Self>> for Stream {
+    fn from(stream: client::TlsStream<Self>) -> Self {
+        Self { transport: Transport::Nested(Box::new(stream)), peeked: Bytes::new() }
+    }
+}
+
 impl Stream {
     /// The underlying socket.
     pub(crate) fn socket(&self) -> &TcpStream {
         match &self.transport {
             Transport::Plain(socket) => socket,
             Transport::Tls(tls) => &tls.stream.get_ref().0.socket,
+            Transport::Nested(tls) => tls.get_ref().0.socket(),
         }
     }
 
-    /// The peer's verified certificate chain; empty for plain TCP.
+    /// The certificate chain of the peer at the socket's other end; empty for plain TCP.
     pub(crate) fn peer_certificates(&self) -> &[rustls::pki_types::CertificateDer<'static>] {
         match &self.transport {
             Transport::Plain(_) => &[],
             Transport::Tls(tls) => tls.stream.get_ref().1.peer_certificates().unwrap_or_default(),
+            Transport::Nested(tls) => tls.get_ref().0.peer_certificates(),
         }
     }
 
-    /// The SNI of an accepted mTLS connection.
+    /// The SNI of an accepted TLS connection.
     pub(crate) fn server_name(&self) -> Option<&str> {
         let Transport::Tls(tls) = &self.transport else { return None };
         let TlsStream::Server(stream) = &tls.stream else { return None };
@@ -119,6 +129,7 @@ impl Stream {
         match &mut self.transport {
             Transport::Plain(socket) => Pin::new(socket),
             Transport::Tls(tls) => Pin::new(&mut tls.stream),
+            Transport::Nested(tls) => Pin::new(&mut **tls),
         }
     }
 }
@@ -145,6 +156,7 @@ impl AsyncRead for Transport {
         let reader: Pin<&mut (dyn AsyncRead + Unpin)> = match self.get_mut() {
             Self::Plain(socket) => Pin::new(socket),
             Self::Tls(tls) => Pin::new(&mut **tls),
+            Self::Nested(tls) => Pin::new(&mut **tls),
         };
         let before = space.filled().len();
         if memory::was_short() {
@@ -213,6 +225,7 @@ impl AsyncWrite for Stream {
         match &mut self.get_mut().transport {
             Transport::Plain(socket) => poll_send(socket, cx, parts),
             Transport::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, parts),
+            Transport::Nested(tls) => Pin::new(&mut **tls).poll_write_vectored(cx, parts),
         }
     }
 
@@ -251,6 +264,29 @@ fn poll_send(socket: &mut TcpStream, cx: &mut Context<'_>, parts: &[IoSlice<'_>]
 impl From<TcpStream> for ReadAhead {
     fn from(socket: TcpStream) -> Self {
         Self { socket, buffer: None }
+    }
+}
+
+impl ReadAhead {
+    /// Continues without TLS. `consumed` is read again first.
+    pub(crate) fn into_plain(self, consumed: &[u8]) -> Stream {
+        let rest = self.buffer.as_ref().map_or(&[][..], Buffer::bytes);
+        Stream { peeked: [consumed, rest].concat().into(), transport: Transport::Plain(self.socket) }
+    }
+}
+
+impl AsyncBufRead for ReadAhead {
+    fn poll_fill_buf(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<&[u8]>> {
+        let this = self.get_mut();
+        if this.buffer.is_none() {
+            this.buffer = Some(ready!(Buffer::poll_read(cx, &mut this.socket))?).filter(|it| !it.bytes().is_empty());
+        }
+        Poll::Ready(Ok(this.buffer.as_ref().map_or(&[][..], Buffer::bytes)))
+    }
+
+    fn consume(mut self: Pin<&mut Self>, count: usize) {
+        self.buffer.iter_mut().for_each(|buffer| buffer.consume(count));
+        self.buffer.take_if(|it| it.bytes().is_empty());
     }
 }
 

@@ -8,18 +8,18 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::future::FusedFuture;
 use parking_lot::Mutex;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, sleep};
 
 use super::downstream::{Downstream, Lent};
 use super::incoming::{GoAhead, Incoming, Reader, Upload};
 use super::reply::Reply;
-use super::{Closing, HEAD_TIMEOUT, Server};
+use super::{Closing, HEAD_TIMEOUT, Server, Timer};
 use crate::http::failure::Failure;
 use crate::http::http1::{self, Decoder, Framing, RequestHead, RequestParser};
 
 impl Server {
-    /// Serves requests until the connection ends.
-    pub(super) async fn http1(&self, io: Downstream, closing: &mut Closing<'_>) {
+    /// Serves requests until the connection ends, or until `idle` expires between two of them.
+    pub(super) async fn http1(&self, io: Downstream, mut idle: Timer, closing: &mut Closing<'_>) {
         let (io, mut parser) = (Arc::new(Mutex::new(io)), RequestParser::new(self.head_max));
         loop {
             let mut deadline = None;
@@ -27,6 +27,7 @@ impl Server {
             let exchange = poll_fn(|cx| {
                 let polled = poll_request(&mut io.lock(), &mut parser, &mut deadline, cx);
                 match polled {
+                    Poll::Pending if deadline.is_none() && has_expired(&mut idle, cx) => Poll::Ready(None),
                     Poll::Pending => Pin::new(&mut *closing).poll(cx).map(|()| None),
                     Poll::Ready(request) => Poll::Ready(request),
                 }
@@ -48,6 +49,9 @@ impl Server {
             }
             if !is_persistent || closing.is_terminated() {
                 break;
+            }
+            if let (Some(idle), Some(timeouts)) = (&mut idle, &self.client.limits.timeouts) {
+                idle.as_mut().reset(Instant::now() + timeouts.idle);
             }
         }
         Box::pin(Lent(&io).close()).await;
@@ -74,11 +78,15 @@ impl Server {
     }
 }
 
+fn has_expired(timer: &mut Timer, cx: &mut Context<'_>) -> bool {
+    timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready())
+}
+
 /// The next request, which may stand for an invalid one. `None` when the client has closed the connection.
 fn poll_request(
     io: &mut Downstream,
     parser: &mut RequestParser,
-    deadline: &mut Option<Pin<Box<Sleep>>>,
+    deadline: &mut Timer,
     cx: &mut Context<'_>,
 ) -> Poll<Option<RequestHead>> {
     let failure = loop {

@@ -20,6 +20,8 @@ pub(crate) enum Incoming {
     Complete(Bytes),
     Http1(Reader),
     Http2(hyper::body::Incoming),
+    /// A body that a filter has wrapped.
+    Filtered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send + Sync>>),
 }
 
 /// Reads an HTTP/1 body from its connection, in whichever task sends it on.
@@ -127,6 +129,7 @@ impl Body for Incoming {
             Self::Complete(data) => Poll::Ready((!data.is_empty()).then(|| Ok(Frame::data(std::mem::take(data))))),
             Self::Http1(reader) => reader.poll_frame(cx).map(Result::transpose),
             Self::Http2(body) => Pin::new(body).poll_frame(cx).map_err(BodyError::Peer),
+            Self::Filtered(body) => body.as_mut().poll_frame(cx),
         }
     }
 
@@ -135,6 +138,7 @@ impl Body for Incoming {
             Self::Complete(data) => data.is_empty(),
             Self::Http1(reader) => reader.decoder.is_complete(),
             Self::Http2(body) => body.is_end_stream(),
+            Self::Filtered(body) => body.is_end_stream(),
         }
     }
 
@@ -143,6 +147,7 @@ impl Body for Incoming {
             Self::Complete(data) => SizeHint::with_exact(data.len() as u64),
             Self::Http1(reader) => reader.decoder.size_hint(),
             Self::Http2(body) => body.size_hint(),
+            Self::Filtered(body) => body.size_hint(),
         }
     }
 }

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::Responding;
 use super::downstream::Downstream;
 use super::incoming::GoAhead;
+use super::{Responding, Timer};
 use crate::http::exchange::Client;
 use crate::http::http1::{self, Encoder, Framing, RequestHead};
 use crate::http::response::ResponseBody;
@@ -39,6 +39,8 @@ pub(super) struct Reply<'a> {
     progress: Progress,
     /// Set once the client has stopped sending.
     half_closed: Option<HalfClosed>,
+    /// Runs while the response waits for the client.
+    stall: Timer,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,6 +70,7 @@ impl<'a> Reply<'a> {
             is_persistent: request.is_persistent,
             progress: Progress::Nothing,
             half_closed: None,
+            stall: None,
         }
     }
 
@@ -188,13 +191,23 @@ impl<'a> Reply<'a> {
         if written > 0 {
             io.count_sent(written);
             self.half_closed.iter_mut().for_each(|it| it.is_silent = false);
+            self.stall = None;
+        }
+        if polled.is_pending() && self.has_stalled(cx) {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read its response")));
         }
         polled
     }
 
+    /// Whether the client has made this response wait for too long since the last write.
+    fn has_stalled(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(timeouts) = &self.client.limits.timeouts else { return false };
+        self.stall.get_or_insert_with(|| Box::pin(sleep(timeouts.stall))).as_mut().poll(cx).is_ready()
+    }
+
     fn poll_end_of_request(&mut self, io: &mut Downstream, cx: &mut Context<'_>) -> Poll<()> {
         io.drain(cx);
-        if !io.upload.decoder.is_complete() && !io.upload.is_abandoned {
+        if !io.upload.decoder.is_complete() && !io.upload.is_abandoned && !self.has_stalled(cx) {
             io.upload.server = Some(cx.waker().clone());
             return Poll::Pending;
         }

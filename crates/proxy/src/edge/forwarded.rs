@@ -1,0 +1,146 @@
+//! The headers by which proxies describe a request's client. Only trusted proxies may send them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::http::request::Parts;
+use lictor_runtime::Cidr;
+
+use crate::http::exchange::Client;
+use crate::http::failure::Failure;
+use crate::http::message::{self, FORWARDED_PROTO, ForwardedFor};
+use crate::inbound::client_cert;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// Removed from the requests of untrusted peers. A name that ends in a hyphen is a prefix. Envoy sidecars obey
+/// `x-envoy-` headers.
+const RESERVED: [&str; 5] = ["forwarded", "x-forwarded-", "x-real-ip", "x-request-id", "x-envoy-"];
+
+/// The other end of a connection, after the PROXY protocol.
+pub(super) struct Peer {
+    address: IpAddr,
+    /// `address`, formatted once for all requests.
+    element: HeaderValue,
+    scheme: &'static str,
+}
+
+impl Peer {
+    pub(super) fn new(address: IpAddr, is_https: bool) -> Self {
+        let address = address.to_canonical();
+        let element = HeaderValue::try_from(address.to_string()).expect("an IP address is a valid header value");
+        Self { address, element, scheme: if is_https { "https" } else { "http" } }
+    }
+
+    /// Runs [`message::accept`], and replaces the forwarding headers, or extends them if the peer is `trusted`.
+    pub(super) fn accept(&self, head: &mut Parts, client: &Client, trusted: &[Cidr]) -> Result<(), Failure> {
+        let is_trusted = |address| trusted.iter().any(|range| range.holds(address));
+        let is_proxy = is_trusted(self.address);
+        if is_proxy {
+            client_cert::forward(&mut head.headers, None);
+        } else {
+            let forged: Vec<_> = head.headers.keys().filter(|name| is_reserved(name)).cloned().collect();
+            forged.into_iter().for_each(|name| drop(head.headers.remove(name)));
+        }
+        let scheme = is_proxy.then(|| head.headers.get(FORWARDED_PROTO).cloned()).flatten();
+        // It removes the headers that `Connection` names, so ours are added afterwards.
+        message::accept(head, client)?;
+        head.headers.insert(FORWARDED_PROTO, scheme.unwrap_or(HeaderValue::from_static(self.scheme)));
+        let mut hops = self.element.clone();
+        if is_proxy && head.headers.contains_key(FORWARDED_FOR) {
+            head.extensions.insert(ForwardedFor(origin(&head.headers, self.address, is_trusted)));
+            let lines = head.headers.get_all(FORWARDED_FOR).iter().chain([&self.element]);
+            let joined = lines.map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b", "[..]);
+            hops = HeaderValue::try_from(joined).unwrap_or(hops);
+        }
+        head.headers.insert(FORWARDED_FOR, hops);
+        Ok(())
+    }
+}
+
+/// CGI, WSGI and PHP give the application one variable for all names that differ only in punctuation.
+fn is_reserved(name: &HeaderName) -> bool {
+    let name = name.as_str().as_bytes();
+    let is_same = |(sent, reserved): (&u8, u8)| *sent == reserved || reserved == b'-' && !sent.is_ascii_alphanumeric();
+    matches!(name.first(), Some(b'x' | b'f'))
+        && RESERVED.iter().any(|reserved| {
+            let fits = name.len() == reserved.len() || name.len() > reserved.len() && reserved.ends_with('-');
+            fits && name.iter().zip(reserved.bytes()).all(is_same)
+        })
+}
+
+/// The last hop of `x-forwarded-for` that is no trusted proxy. What precedes it is that client's own claim.
+fn origin(headers: &HeaderMap, peer: IpAddr, is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
+    let parse = |hop: &[u8]| {
+        let hop = str::from_utf8(hop).ok()?.trim();
+        // Some load balancers add the port.
+        hop.parse().or_else(|_| hop.parse::<SocketAddr>().map(|it| it.ip())).ok()
+    };
+    let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let mut origin = peer;
+    for hop in lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(parse) {
+        origin = IpAddr::to_canonical(&hop);
+        if !is_trusted(origin) {
+            break;
+        }
+    }
+    origin
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::message::REQUEST_ID;
+    use crate::testing::{client, head};
+
+    /// The client's address and the headers, if 127.0.0.1 sends `lines` by HTTPS.
+    fn accepted(lines: &str, trusted: &[&str]) -> String {
+        let (mut head, client) = (head(&format!("GET /\nhost: x\n{lines}")), client());
+        let trusted: Vec<Cidr> = trusted.iter().map(|it| it.parse().unwrap()).collect();
+        Peer::new(client.remote.ip(), true).accept(&mut head, &client, &trusted).unwrap();
+        head.headers.remove("host");
+        if head.headers[REQUEST_ID].len() == 36 {
+            head.headers.remove(REQUEST_ID);
+        }
+        let mut lines: Vec<_> = head.headers.iter().map(|(name, it)| format!(" {name}={it:?}")).collect();
+        lines.sort();
+        format!("{}{}", message::client_address(&head, &client), lines.concat().replace('"', ""))
+    }
+
+    #[test]
+    fn untrusted_peer_cannot_set_or_remove_a_forwarding_header() {
+        for forged in [
+            "x-forwarded-for: 10.0.0.1\nx-forwarded-for: 10.0.0.2",
+            "x-forwarded-proto: http\nx-forwarded-host: admin\nx-forwarded-client-cert: URI=admin",
+            "x_forwarded_for: 10.0.0.1\nx.forwarded.user: admin",
+            "forwarded: for=10.0.0.1\nx-real-ip: 10.0.0.1\nx-request-id: 1\nx-envoy-internal: true",
+            "connection: x-forwarded-for, x-forwarded-proto, x-request-id",
+        ] {
+            let expected = "127.0.0.1 x-forwarded-for=127.0.0.1 x-forwarded-proto=https";
+            assert_eq!(accepted(forged, &["10.0.0.0/8"]), expected, "{forged}");
+        }
+        assert!(accepted("x-request-identity: 1", &[]).ends_with("x-request-identity=1"));
+    }
+
+    #[test]
+    fn trusted_proxy_keeps_its_headers_but_not_a_client_certificate() {
+        let lines = "x-forwarded-for: 192.0.2.7\nx-forwarded-proto: http\nx-request-id: 1\nx-forwarded-client-cert: a";
+        assert_eq!(
+            accepted(lines, &["127.0.0.0/8"]),
+            "192.0.2.7 x-forwarded-for=192.0.2.7, 127.0.0.1 x-forwarded-proto=http x-request-id=1"
+        );
+    }
+
+    #[test]
+    fn client_is_the_last_hop_that_is_not_trusted() {
+        for (hops, expected) in [
+            ("10.9.9.9, 192.0.2.7, 10.0.0.1", "192.0.2.7"),
+            ("192.0.2.1\nx-forwarded-for: 192.0.2.7:4711,10.0.0.1", "192.0.2.7"),
+            ("[2001:db8::7]:4711", "2001:db8::7"),
+            ("10.0.0.2, 10.0.0.1", "10.0.0.2"),
+            ("192.0.2.7, unknown, 10.0.0.1", "10.0.0.1"),
+        ] {
+            let accepted = accepted(&format!("x-forwarded-for: {hops}"), &["127.0.0.0/8", "10.0.0.0/8"]);
+            assert_eq!(accepted.split(' ').next(), Some(expected), "{hops}");
+        }
+    }
+}

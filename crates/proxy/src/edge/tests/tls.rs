@@ -1,0 +1,147 @@
+//! TLS: listeners and certificates by SNI, versions, tickets, client certificates and passthrough.
+
+use rustls::crypto::CryptoProvider;
+use rustls::version::{TLS12, TLS13};
+use rustls::{AlertDescription, CipherSuite, HandshakeKind};
+
+use super::*;
+
+fn alert(error: &io::Error) -> Option<AlertDescription> {
+    match error.get_ref()?.downcast_ref()? {
+        rustls::Error::AlertReceived(alert) => Some(*alert),
+        _ => None,
+    }
+}
+
+#[tokio::test]
+async fn host_of_another_listener_is_misdirected() {
+    let gateway = Gateway::with(json!([
+        {"name": "any", "port": 443, "protocol": "Https"},
+        {"name": "wide", "port": 443, "protocol": "Https", "hostname": "*.example.test"},
+        {"name": "exact", "port": 443, "protocol": "Https", "hostname": "a.example.test"},
+        {"name": "opaque", "port": 443, "protocol": "TlsPassthrough", "hostname": "db.example.test"},
+        {"name": "alone", "port": 444, "protocol": "Https", "hostname": "a.example.test"},
+    ]))
+    .await;
+    for (port, name, host, expected) in [
+        (443, "example.test", "other.test", "any"),
+        (443, "example.test", "b.example.test", "421"),
+        (443, "b.example.test", "c.example.test:443", "wide"),
+        (443, "b.example.test", "a.example.test", "421"),
+        (443, "b.example.test", "db.example.test", "421"),
+        (443, "a.example.test", "a.example.test", "exact"),
+        (443, "a.example.test", "other.test", "421"),
+        (444, "a.example.test", "other.test", "404"),
+    ] {
+        assert_eq!(get(&mut gateway.connect_tls(port, name).await, host).await.outcome(), expected, "{name}, {host}");
+    }
+}
+
+#[tokio::test]
+async fn unknown_name_gets_an_alert_only_where_https_is_served() {
+    let gateway = Gateway::with(json!([
+        {"name": "web", "port": 443, "protocol": "Https", "hostname": "a.example.test"},
+        {"name": "db", "port": 444, "protocol": "TlsPassthrough", "hostname": "a.example.test"},
+    ]))
+    .await;
+    let config = gateway.ca.client(rustls::ALL_VERSIONS, None).into();
+    let error = gateway.handshake(443, "b.example.test", &config).await.unwrap_err();
+    assert_eq!(alert(&error), Some(AlertDescription::UnrecognisedName));
+    let error = gateway.handshake(444, "b.example.test", &config).await.unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn passthrough_and_termination_share_a_port() {
+    let gateway = Gateway::with(json!([
+        {"name": "opaque", "port": 443, "protocol": "TlsPassthrough", "hostname": "a.example.test"},
+        {"name": "clear", "port": 443, "protocol": "TlsTerminate", "hostname": "b.example.test"},
+    ]))
+    .await;
+    let config = Arc::new(gateway.ca.client(rustls::ALL_VERSIONS, None));
+    let mut hello = Vec::new();
+    rustls::ClientConnection::new(config, "a.example.test".try_into().unwrap()).unwrap().write_tls(&mut hello).unwrap();
+    // As early data does, these records follow the ClientHello at once.
+    hello.extend([&[23, 3, 3, 0x10, 0][..], &[7; 0x1000]].concat().repeat(3));
+    assert!(echoes(&mut gateway.connect(443).await, &hello).await);
+    assert!(echoes(&mut gateway.connect_tls(443, "b.example.test").await, b"decrypted").await);
+}
+
+#[tokio::test]
+async fn certificate_fits_the_name_and_the_clients_algorithms() {
+    let mut gateway = Gateway::new();
+    let rsa = gateway.ca.certify(&["a.test"], KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap());
+    let (ecdsa, other) = (gateway.ca.issue(&["a.test"]), gateway.ca.issue(&["b.test"]));
+    [("rsa", &rsa), ("ecdsa", &ecdsa), ("other", &other)].into_iter().for_each(|(id, it)| gateway.install(id, it));
+    let certificates = ["rsa", "missing", "other", "ecdsa"];
+    let listener = json!({"name": "web", "port": 443, "protocol": "Https", "certificates": certificates});
+    assert_eq!(gateway.apply(json!({"listeners": [listener]})).await, [""; 0]);
+    assert!(ecdsa.is_served_on(&gateway.connect_tls(443, "a.test").await));
+    assert!(other.is_served_on(&gateway.connect_tls(443, "b.test").await));
+
+    let mut crypto = CryptoProvider::clone(&lictor_identity::material::provider());
+    crypto.cipher_suites.retain(|it| it.suite() == CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256);
+    let builder = ClientConfig::builder_with_provider(crypto.into()).with_protocol_versions(&[&TLS12]).unwrap();
+    let config = builder.with_root_certificates(gateway.ca.roots()).with_no_client_auth();
+    assert!(rsa.is_served_on(&gateway.handshake(443, "a.test", &config.into()).await.unwrap()));
+}
+
+#[tokio::test]
+async fn tls12_is_refused_by_the_gateway_or_by_a_listener() {
+    let mut gateway = Gateway::new();
+    let config = gateway.ca.client(&[&TLS12], None).into();
+    for (everywhere, here) in [(false, false), (true, false), (false, true)] {
+        let listener = json!({"name": "web", "port": 443, "protocol": "Https", "requires_tls13": here});
+        gateway.apply(json!({"listeners": [listener], "requires_tls13": everywhere})).await;
+        let refusal = gateway.handshake(443, "example.test", &config).await.err().and_then(|it| alert(&it));
+        assert_eq!(refusal, (everywhere || here).then_some(AlertDescription::ProtocolVersion));
+    }
+}
+
+#[tokio::test]
+async fn session_resumes_across_a_change_unless_clients_are_checked() {
+    let (mut gateway, clients) = (Gateway::new(), Ca::new("clients"));
+    let open = json!({"name": "web", "port": 443, "protocol": "Https"});
+    let checked =
+        json!({"name": "web", "port": 443, "protocol": "Https", "client_validation": {"roots": clients.0.pem()}});
+    for version in [&TLS12, &TLS13] {
+        let config = gateway.ca.client(&[version], Some(&clients.issue(&["client.test"]))).into();
+        for (listener, resumes) in [(&open, false), (&open, true), (&checked, false), (&checked, false)] {
+            gateway.apply(json!({"listeners": [listener]})).await;
+            let mut stream = gateway.handshake(443, "example.test", &config).await.unwrap();
+            assert_eq!(get(&mut stream, "example.test").await.status, 200);
+            assert_eq!(stream.get_ref().1.handshake_kind() == Some(HandshakeKind::Resumed), resumes, "{version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn backend_learns_only_of_a_valid_client_certificate() {
+    let (clients, strangers) = (Ca::new("clients"), Ca::new("strangers"));
+    let listener = |name: &str, port: u16, is_optional: bool| {
+        let validation = json!({"roots": clients.0.pem(), "is_optional": is_optional});
+        json!({"name": name, "port": port, "protocol": "Https", "client_validation": validation})
+    };
+    let gateway = Gateway::with(json!([listener("required", 443, false), listener("optional", 444, true)])).await;
+    let (valid, foreign) = (clients.issue(&["client.test"]), strangers.issue(&["client.test"]));
+    for (port, own, expected) in [
+        (443, Some(&valid), "DNS=client.test"),
+        (443, Some(&foreign), "refused"),
+        (443, None, "refused"),
+        (444, Some(&valid), "DNS=client.test"),
+        (444, Some(&foreign), "anonymous"),
+        (444, None, "anonymous"),
+    ] {
+        for version in [&TLS12, &TLS13] {
+            let calling = async {
+                let config = gateway.ca.client(&[version], own).into();
+                let mut stream = gateway.handshake(port, "example.test", &config).await?;
+                send(&mut stream, "GET / HTTP/1.1\r\nhost: x\r\nx-forwarded-client-cert: DNS=forged\r\n\r\n").await
+            };
+            let response = calling.await;
+            let header =
+                response.as_ref().map_or("refused", |it| it.received("x-forwarded-client-cert").unwrap_or("anonymous"));
+            assert!(header.ends_with(expected) && !header.contains("forged"), "port {port}, {version:?}: {header}");
+        }
+    }
+}
