@@ -10,18 +10,25 @@
 //! Invariants
 //! - Pure: no I/O, clock or randomness.
 //! - No row holds a private key in plain text.
+//! - What [`Route::validate`] accepts, the proxy compiles.
 //! - No rule or filter is skipped. A reader that does not know one responds with 500 to the requests of its rule.
 
 mod backend;
 mod filter;
 mod listener;
+mod pattern;
 mod route;
+mod router;
 mod row;
+mod validate;
 
 pub use backend::{AppProtocol, Backend, BackendTarget, BackendTls, EndpointGroup, MeshEndpoint, SubjectAltName};
 pub use filter::{
-    AddressList, Cors, ExternalAuth, Filter, Jwt, JwtClaim, Mirror, PathChange, RateLimit, RateLimitKey, Redirect, Rewrite,
+    AddressList, Cors, ExternalAuth, Filter, Jwt, JwtClaim, Mirror, PathChange, RateLimit, RateLimitKey, Redirect,
+    Rewrite,
 };
 pub use listener::{Certificate, ClientValidation, Header, Listener, ListenerProtocol};
+pub use pattern::compile_regex;
 pub use route::{Attachment, BackendRef, Route, RouteKind, Rule, SessionPersistence};
 pub use row::{Row, RowError};
+pub use validate::Invalid;

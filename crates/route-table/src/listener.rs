@@ -44,6 +44,8 @@ pub struct Listener {
     pub certificates: Vec<String>,
     /// How client certificates are checked.
     pub client_validation: Option<ClientValidation>,
+    /// Whether TLS 1.2 is refused, whatever [`Header::requires_tls13`] says.
+    pub requires_tls13: bool,
     /// The policies of the Gateway and the listener. They apply before those of a route.
     pub filters: Vec<Filter>,
 }

@@ -52,7 +52,8 @@ pub struct Attachment {
     /// A listener's name. For a Service it is the port number, followed by `/NAMESPACE` if the route is only for
     /// callers in that namespace.
     pub listener: String,
-    /// The route's hostnames, intersected with the listener's: lower-case names, or `*.` and a suffix. Empty matches all.
+    /// The route's hostnames, intersected with the listener's: lower-case names, `*.` and a suffix, or a prefix and `.*`.
+    /// Empty matches all.
     pub hostnames: Vec<String>,
 }
 
@@ -71,7 +72,7 @@ pub struct Rule {
     pub backends: Vec<BackendRef>,
     /// The limit for all attempts together. Zero is none; unset is the proxy's default.
     pub request_timeout: Option<Duration>,
-    /// The limit for one attempt.
+    /// The limit for one attempt. If another attempt may follow, it covers only the wait for the response head.
     pub attempt_timeout: Option<Duration>,
     /// The limit on silence. Zero is none; unset is the proxy's default.
     pub idle_timeout: Option<Duration>,

@@ -2,14 +2,12 @@
 
 use hyper::http::request::Parts;
 use lictor_proxy_config::Match;
+use lictor_route_table::compile_regex;
 use lictor_types::intention::{HeaderPermission, HttpPermission};
-use regex::bytes::{Regex, RegexBuilder};
+use regex::bytes::Regex;
 
 use super::target;
 use crate::request_field::Field;
-
-/// The most memory that one compiled expression, and separately its match cache, may use.
-const REGEX_BYTES_MAX: usize = 1024 * 1024;
 
 /// A regular expression that the proxy cannot compile.
 #[derive(Debug, thiserror::Error)]
@@ -20,7 +18,7 @@ pub(crate) struct InvalidRegex {
 }
 
 /// Compiled conditions. All must match.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Matcher {
     path: Pattern,
     methods: Vec<String>,
@@ -35,10 +33,15 @@ struct HeaderCondition {
     is_inverted: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Pattern {
+    #[default]
     Any,
-    Literal { position: Position, literal: String, ignores_case: bool },
+    Literal {
+        position: Position,
+        literal: String,
+        ignores_case: bool,
+    },
     Regex(Regex),
 }
 
@@ -46,6 +49,8 @@ enum Pattern {
 enum Position {
     Exact,
     Prefix,
+    /// A prefix that ends where a path segment does.
+    Segments,
     Suffix,
     Anywhere,
 }
@@ -64,6 +69,50 @@ impl Matcher {
             headers: header.iter().map(HeaderCondition::of).collect::<Result<_, _>>()?,
             parameters: parameters.collect::<Result<_, InvalidRegex>>()?,
         })
+    }
+
+    /// Compiles the conditions that are valid, and leaves out the others. It matches all that `conditions` might mean.
+    pub(crate) fn of_valid_part(conditions: &Match) -> Self {
+        let is_valid = |regex: &str| regex.is_empty() || compile_regex(regex).is_ok();
+        let mut valid = conditions.clone();
+        if !is_valid(&valid.path_regex) {
+            valid.path_regex.clear();
+        }
+        valid.header.retain(|it| is_valid(&it.regex));
+        valid.query_param.retain(|it| is_valid(&it.regex));
+        Self::of_route(&valid).unwrap_or_default()
+    }
+
+    /// Makes a path prefix match only complete segments, as in Gateway API. No path condition is the prefix `/`.
+    pub(crate) fn by_segment(mut self) -> Self {
+        let (prefix, ignores_case) = match &self.path {
+            Pattern::Any => ("", false),
+            Pattern::Literal { position: Position::Prefix, literal, ignores_case } => (literal.as_str(), *ignores_case),
+            _ => return self,
+        };
+        let literal = prefix.trim_end_matches('/').into();
+        self.path = Pattern::Literal { position: Position::Segments, literal, ignores_case };
+        self
+    }
+
+    /// What every matching path begins with.
+    pub(crate) fn path_start(&self) -> &[u8] {
+        match &self.path {
+            Pattern::Literal { literal, ignores_case: false, .. } => literal.as_bytes(),
+            _ => &[],
+        }
+    }
+
+    /// Greater for the conditions that take precedence in Gateway API. The standard leaves the rank of a regular
+    /// expression open: it follows all prefixes but `/`, behind which it would never match.
+    pub(crate) fn specificity(&self) -> impl Ord + use<> {
+        let path = match &self.path {
+            Pattern::Literal { position: Position::Exact, .. } => (3, 0),
+            Pattern::Literal { literal, .. } if !literal.is_empty() => (2, literal.len()),
+            Pattern::Regex(_) => (1, 0),
+            Pattern::Literal { .. } | Pattern::Any => (0, 0),
+        };
+        (path, !self.methods.is_empty(), self.headers.len(), self.parameters.len())
     }
 
     /// Compiles the conditions of an intention's permission.
@@ -87,7 +136,7 @@ impl Matcher {
     pub(crate) fn matched_length(&self, path: &str) -> usize {
         match &self.path {
             // These characters are percent-encoded in `path`.
-            Pattern::Literal { position: Position::Prefix, literal, .. } => {
+            Pattern::Literal { position: Position::Prefix | Position::Segments, literal, .. } => {
                 literal.len() + 2 * literal.matches(['<', '>', '`']).count()
             }
             Pattern::Any => 1,
@@ -142,7 +191,9 @@ impl Pattern {
                 Ok(Self::Literal { position: *position, literal: (*literal).clone(), ignores_case })
             }
             None if regex.is_empty() => Ok(Self::Any),
-            None => compile(regex).map(Self::Regex).map_err(|source| InvalidRegex { pattern: regex.into(), source }),
+            None => {
+                compile_regex(regex).map(Self::Regex).map_err(|source| InvalidRegex { pattern: regex.into(), source })
+            }
         }
     }
 
@@ -157,67 +208,13 @@ impl Pattern {
         match position {
             Position::Exact => is_literal(value),
             Position::Prefix => is_literal(&value[..literal.len()]),
+            Position::Segments => {
+                is_literal(&value[..literal.len()]) && value.get(literal.len()).is_none_or(|next| *next == b'/')
+            }
             Position::Suffix => is_literal(&value[spare..]),
             Position::Anywhere => value.windows(literal.len()).any(is_literal),
         }
     }
-}
-
-/// Compiles an RE2 expression that must match the complete text.
-fn compile(pattern: &str) -> Result<Regex, lictor_regex::Error> {
-    let anchored = format!(r"\A(?:{})\z", from_re2(pattern));
-    lictor_regex::Budget::default().charge(&anchored)?;
-    let build = |is_unicode| {
-        let mut builder = RegexBuilder::new(&anchored);
-        builder.unicode(is_unicode).size_limit(REGEX_BYTES_MAX).dfa_size_limit(REGEX_BYTES_MAX).build()
-    };
-    // `\d` and `\w` are ASCII in RE2. Unicode mode is needed only for classes such as `\pL`.
-    build(false).or_else(|_| build(true)).map_err(|error| lictor_regex::Error::Invalid(error.to_string()))
-}
-
-/// Rewrites what RE2 reads differently: `\Q…\E`, a brace that starts no repetition (`/users/{id}`), and characters
-/// that are operators only in this crate's classes.
-fn from_re2(pattern: &str) -> String {
-    let (mut rewritten, mut rest, mut is_in_class) = (String::new(), pattern, false);
-    while let Some(letter) = rest.chars().next() {
-        let mut length = letter.len_utf8();
-        match letter {
-            '\\' if rest.starts_with(r"\Q") => {
-                let (literal, after) = rest[2..].split_once(r"\E").unwrap_or((&rest[2..], ""));
-                rewritten.push_str(&regex::escape(literal));
-                rest = after;
-                continue;
-            }
-            '\\' if rest.starts_with(r"\<") || rest.starts_with(r"\>") => {
-                rest = &rest[1..];
-                continue;
-            }
-            '\\' if [r"\p{", r"\P{", r"\x{"].iter().any(|it| rest.starts_with(it)) => {
-                length = rest.find('}').map_or(rest.len(), |at| at + 1);
-            }
-            '\\' => length += rest[1..].chars().next().map_or(0, char::len_utf8),
-            '[' if is_in_class && rest.starts_with("[:") => length = rest.find(":]").map_or(1, |at| at + 2),
-            '[' | '&' | '~' if is_in_class => rewritten.push('\\'),
-            '[' => {
-                is_in_class = true;
-                // A leading `]` is a member.
-                length = ["[^]", "[]"].into_iter().find(|it| rest.starts_with(it)).map_or(1, str::len);
-            }
-            ']' => is_in_class = false,
-            '{' if !is_repetition(rest) => rewritten.push('\\'),
-            _ => {}
-        }
-        rewritten.push_str(&rest[..length]);
-        rest = &rest[length..];
-    }
-    rewritten
-}
-
-/// Whether `text` starts with `{n}`, `{n,}` or `{n,m}`.
-fn is_repetition(text: &str) -> bool {
-    let Some((bounds, _)) = text[1..].split_once('}') else { return false };
-    let (least, most) = bounds.split_once(',').unwrap_or((bounds, ""));
-    !least.is_empty() && least.bytes().chain(most.bytes()).all(|byte| byte.is_ascii_digit())
 }
 
 #[cfg(test)]
@@ -286,10 +283,10 @@ mod tests {
         Target { name: "route-expressions", seeds, words, cases: 400 }.run(|bytes| {
             let text = String::from_utf8_lossy(&bytes[..bytes.len().min(64)]);
             if !text.contains(r"\E") {
-                let quoted = compile(&format!(r"\Q{text}\E")).unwrap();
+                let quoted = compile_regex(&format!(r"\Q{text}\E")).unwrap();
                 assert!(quoted.is_match(text.as_bytes()) && !quoted.is_match(format!("{text}x").as_bytes()));
             }
-            outcome(compile(&text).ok().map(|regex| regex.is_match(b"/users/{id}/b1")))
+            outcome(compile_regex(&text).ok().map(|regex| regex.is_match(b"/users/{id}/b1")))
         });
     }
 }
