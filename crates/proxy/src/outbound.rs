@@ -1,39 +1,55 @@
-//! Traffic from the application to the mesh: routes it, picks an instance, and originates mTLS.
+//! Traffic from the application or a gateway's clients to backends: routes it, picks an endpoint, and originates mTLS.
 //!
 //! ```text
-//! listener ──┬─> connection ─┬─> route ─> split ─> retry ─> balance ─> pool ─┬─> hedge ─> dialer
-//! on_demand ─┘               └─> split ─> balance ───────────────────────────┘
+//! gateway, ServiceRoutes ─> table ─> index ─> filter ─┬───────────────────────┐
+//!                                                     v                       v
+//! listener, on_demand ─────────────────> connection ─> index ─> filter ─> forward ─> balance ─> pool ─> connector
 //! ```
+//!
+//! A byte stream goes from its rule straight to the connector.
 
+mod access;
 mod affinity;
+mod application_tls;
 mod balance;
+mod catalog;
 mod connection;
+mod connector;
 mod dialer;
 mod dials;
+mod filter;
+mod forward;
 mod hash;
 mod hedge;
 mod http;
+mod index;
 mod limits;
 mod listener;
 mod on_demand;
 mod probe;
 mod provisional;
+mod recent;
 mod retry;
 mod route;
+mod table;
 mod tap;
 mod upstream;
 
 pub use affinity::Affinity;
 pub use balance::Endpoint;
+pub use catalog::{Catalog, Evidence, Registered};
 pub use connection::{Dialled, Reselect, Selected};
 pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
 pub use hedge::{Attempt, Pacing, TRY_LIMIT, race};
 pub use listener::Outbound;
 pub use on_demand::{OnDemand, ServiceCall};
+pub use recent::Recent;
+pub use table::{RouteContext, RouteTable, RoutedPort, ServiceRoutes, dry_run};
 pub use tap::dial_tap;
 pub use upstream::Upstream;
 #[cfg(test)]
 pub(crate) use {
     connection::{OutboundConnection, Selection},
     provisional::Provisional,
+    table::testing,
 };

@@ -13,14 +13,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lictor_proxy_config::{self as plan, Balancing};
+use lictor_proxy_config::{self as plan, Balancing, OutlierDetection};
 use lictor_runtime::Rng;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::access::Access;
 use super::affinity::Affinity;
+use super::hash;
 use super::limits::Limiter;
-use crate::http::pool::{MESH_IDLE, Pool};
+use crate::http::pool::{APPLICATION_IDLE, MESH_IDLE, Pool};
 use crate::telemetry::EdgeMetrics;
 use outlier::Outlier;
 pub(crate) use outlier::OutlierPolicy;
@@ -34,6 +36,8 @@ pub struct Endpoint {
     address: Arc<str>,
     /// `None` for a hostname.
     socket_address: Option<SocketAddr>,
+    /// How the endpoint of a route table is reached. `None` is mTLS to the service of its target.
+    access: Option<Arc<Access>>,
     load: AtomicUsize,
     health: Mutex<Health>,
     pool: OnceLock<Arc<Pool>>,
@@ -82,14 +86,17 @@ pub(crate) struct Target {
     pub(crate) unhealthy: usize,
     /// Its metrics, once it has had traffic.
     pub(crate) edge: OnceLock<Arc<EdgeMetrics>>,
+    /// Whether its endpoints are of several mesh services, or only some are in the mesh.
+    pub(crate) is_mixed: bool,
     members: Vec<Member>,
     policy: Policy,
     outliers: OutlierPolicy,
 }
 
 /// What connections to a target authenticate and name. Endpoints are shared only between targets with equal ids.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TargetId {
+    /// Empty for a target that is not one mesh service.
     pub(crate) service: String,
     pub(crate) subset: String,
     pub(crate) datacenter: String,
@@ -136,10 +143,20 @@ impl Endpoint {
         Self {
             address: address.into(),
             socket_address,
+            access: None,
             load: AtomicUsize::new(0),
             health: Mutex::default(),
             pool: OnceLock::new(),
         }
+    }
+
+    /// An endpoint of a route table.
+    pub(super) fn with_access(address: String, access: Arc<Access>) -> Self {
+        Self { access: Some(access), ..Self::new(address) }
+    }
+
+    pub(super) fn access(&self) -> Option<&Arc<Access>> {
+        self.access.as_ref()
     }
 
     /// `host:port`.
@@ -154,7 +171,8 @@ impl Endpoint {
 
     /// Its HTTP connections.
     pub(crate) fn pool(&self) -> &Arc<Pool> {
-        self.pool.get_or_init(|| Pool::new(MESH_IDLE))
+        // The sidecar of a route table's endpoint may relay bytes, and then the application's own timeout applies.
+        self.pool.get_or_init(|| Pool::new(if self.access.is_some() { APPLICATION_IDLE } else { MESH_IDLE }))
     }
 
     /// Suspends the endpoint after a failed connection attempt.
@@ -188,6 +206,12 @@ impl Endpoint {
         self.health.lock().is_suspended(now)
     }
 
+    /// Whether it is neither suspended nor ejected.
+    pub(super) fn is_available(&self, now: Instant) -> bool {
+        let health = self.health.lock();
+        !health.is_suspended(now) && !health.outlier.is_ejected(now)
+    }
+
     /// Counts one more connection or request.
     pub(crate) fn take(self: &Arc<Self>) -> Load {
         self.load.fetch_add(1, Ordering::Relaxed);
@@ -200,6 +224,11 @@ impl Endpoint {
 
     fn is_ejected(&self, now: Instant) -> bool {
         self.health.lock().outlier.is_ejected(now)
+    }
+
+    /// Whether it is listed with a sidecar.
+    pub(super) fn is_in_mesh(&self) -> bool {
+        self.access.as_ref().is_none_or(|access| access.mesh_id().is_some())
     }
 
     fn host(&self) -> Option<IpAddr> {
@@ -244,6 +273,11 @@ impl Backend {
         members.any(|member| within.is_none_or(|within| member.endpoint.is_within(within)))
     }
 
+    /// The endpoint whose [`hash::of_address`] is `session`.
+    pub(super) fn with_session(&self, session: u64) -> Option<&Arc<Endpoint>> {
+        self.targets.iter().flat_map(Target::endpoints).find(|it| hash::of_address(it.address()) == session)
+    }
+
     /// The target that `endpoint` was picked from.
     pub(crate) fn target_of(&self, endpoint: &Arc<Endpoint>) -> &Target {
         let has_it = |target: &&Target| target.members.iter().any(|it| Arc::ptr_eq(&it.endpoint, endpoint));
@@ -252,12 +286,12 @@ impl Backend {
 }
 
 impl Target {
-    /// Compiles `target`. Takes over the endpoints of the first of `earlier` that has the same id.
+    /// Compiles `target`. Takes over the endpoints of the `earlier` target with the same id.
     pub(crate) fn of<'a>(
         target: &plan::Target,
         balancing: Balancing,
         outliers: OutlierPolicy,
-        mut earlier: impl Iterator<Item = &'a Self>,
+        earlier: impl FnOnce(&TargetId) -> Option<&'a Self>,
     ) -> Self {
         let plan::Target { service, subset, datacenter, sni, endpoints } = target;
         let id = TargetId {
@@ -266,7 +300,7 @@ impl Target {
             datacenter: datacenter.clone(),
             sni: sni.clone(),
         };
-        let before = earlier.find(|it| it.id == id);
+        let before = earlier(&id);
         let previous = before.map_or(&[][..], |it| &it.members);
         let existing: BTreeMap<&str, &Arc<Endpoint>> =
             previous.iter().map(|it| (it.endpoint.address(), &it.endpoint)).collect();
@@ -289,8 +323,30 @@ impl Target {
             edge: before.map(|it| it.edge.clone()).unwrap_or_default(),
             policy: Policy::new(balancing, before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default()),
             id,
+            is_mixed: false,
             members,
             outliers,
+        }
+    }
+
+    /// The endpoints of a route table's backend, in round robin. `name` is used unless they are all of one mesh service.
+    pub(super) fn of_endpoints(name: &str, endpoints: Vec<Arc<Endpoint>>, before: Option<&Self>) -> Self {
+        let mut ids = endpoints.iter().map(|it| it.access.as_ref().and_then(|access| access.mesh_id()));
+        let first = ids.next().flatten();
+        let is_mixed = ids.any(|id| id != first);
+        let id = first.filter(|_| !is_mixed).cloned().unwrap_or_default();
+        Self {
+            name: if id.service.is_empty() { name } else { &id.service }.into(),
+            id,
+            unhealthy: 0,
+            edge: OnceLock::new(),
+            is_mixed,
+            members: endpoints.into_iter().map(|endpoint| Member { endpoint, weight: 1, priority: 0 }).collect(),
+            policy: Policy::new(
+                Balancing::RoundRobin,
+                before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default(),
+            ),
+            outliers: OutlierPolicy::of(OutlierDetection::default()),
         }
     }
 
@@ -333,11 +389,14 @@ impl Target {
 
     fn pick(&self, pick: Pick<'_>, accepts_suspended: bool, now: Instant, rng: &dyn Rng) -> Option<&Arc<Endpoint>> {
         let (mut candidates, mut best) = (Vec::with_capacity(self.members.len()), (true, true, u8::MAX));
+        // No call falls back to plain text after an attempt by mTLS.
+        let is_mesh_only = self.is_mixed && pick.excluded.iter().chain(pick.avoided).any(|it| it.is_in_mesh());
         for (at, Member { endpoint, priority, .. }) in self.members.iter().enumerate() {
             let is_in = |list: &[Arc<Endpoint>]| list.iter().any(|other| Arc::ptr_eq(other, endpoint));
             let is_allowed = || {
                 pick.within.is_none_or(|within| endpoint.is_within(within))
                     && pick.host.is_none_or(|host| endpoint.host() == Some(host))
+                    && (!is_mesh_only || endpoint.is_in_mesh())
             };
             let is_avoided = is_in(pick.avoided);
             if (is_avoided, false, *priority) > best || is_in(pick.excluded) || !is_allowed() {
@@ -361,7 +420,6 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use lictor_proxy_config::OutlierDetection;
     use lictor_runtime::SeededRng;
 
     use super::*;
@@ -394,7 +452,7 @@ mod tests {
     }
 
     fn backend(balancing: Balancing, targets: &[&[(&str, u32, u8)]]) -> Backend {
-        let target = |it: &&[_]| Target::of(&planned(it), balancing, outliers(), std::iter::empty());
+        let target = |it: &&[_]| Target::of(&planned(it), balancing, outliers(), |_| None);
         Backend { targets: targets.iter().map(target).collect(), connect_timeout: SUSPENSION, limiter: Arc::default() }
     }
 
@@ -512,7 +570,8 @@ mod tests {
     #[test]
     fn endpoints_survive_updates_and_unknown_instances() {
         let before = backend(Balancing::Random, &[&[("a", 1, 0), ("b", 1, 0)]]);
-        let next = |plan: &plan::Target| Target::of(plan, Balancing::Random, outliers(), before.targets.iter());
+        let earlier = |id: &TargetId| before.targets.iter().find(|it| it.id == *id);
+        let next = |plan: &plan::Target| Target::of(plan, Balancing::Random, outliers(), earlier);
         let changed = planned(&[("b", 2, 0)]);
         assert!(Arc::ptr_eq(&next(&changed).members[0].endpoint, &endpoint(&before, 1)));
         assert_eq!(next(&plan::Target { endpoints: None, ..changed.clone() }).size(), 2);

@@ -1,6 +1,5 @@
 //! An application's connection to an upstream: decides between bytes and HTTP, and finds an instance.
 
-use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,12 +12,10 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::affinity::Affinity;
-use super::balance::{Backend, Endpoint, Load, Pick, Silence, Target};
-use super::dialer::{ConnectError, Dialer, Hello};
-use super::hedge::{Attempt, Pacing, hedge};
-use super::limits::Permit;
+use super::balance::Backend;
+use super::connector::{Connected, Connector, Destination};
+use super::dialer::{ConnectError, Dialer};
 use super::upstream::{CompiledPlan, Upstream};
-use super::{dials, probe};
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::{Client, Outcome};
 use crate::http::server::{HEAD_MAX, Handler, Server};
@@ -40,6 +37,8 @@ pub(crate) struct OutboundConnection {
     pub(crate) affinity: Option<Arc<Affinity>>,
     /// How long a connection or request waits for a healthy instance.
     pub(crate) instance_wait: Duration,
+    /// See [`Dialled::rerouted`].
+    pub(crate) rerouted: Mutex<Option<Boxed<'static, ()>>>,
 }
 
 /// The mTLS addresses of the instances that a dialled address selects, as a Kubernetes Service does.
@@ -74,22 +73,15 @@ pub struct Dialled {
     pub reselect: Reselect,
     /// The application's session, if the address has session affinity.
     pub affinity: Option<Arc<Affinity>>,
+    /// Completes when routes begin to apply to the address. An HTTP connection then closes between two requests.
+    pub rerouted: Option<Boxed<'static, ()>>,
 }
 
 impl Dialled {
     /// An address without session affinity.
     pub fn new(address: SocketAddr, reselect: Reselect) -> Self {
-        Self { address, reselect, affinity: None }
+        Self { address, reselect, affinity: None, rerouted: None }
     }
-}
-
-/// What a TCP connection holds besides its stream, and the name and the metrics of its target.
-pub(crate) type Connected = (Load, Permit, Arc<str>, Arc<EdgeMetrics>);
-
-/// A backend, and the addresses that a connection is confined to.
-pub(crate) struct Destination {
-    pub(crate) backend: Arc<Backend>,
-    pub(crate) within: Option<Arc<[SocketAddr]>>,
 }
 
 impl Selection {
@@ -133,6 +125,7 @@ impl OutboundConnection {
             dialled: None,
             affinity: None,
             instance_wait: Duration::ZERO,
+            rerouted: Mutex::default(),
         }
     }
 
@@ -200,42 +193,26 @@ impl OutboundConnection {
 
     /// Passes the application's requests to `handler`.
     pub(crate) async fn serve_http(&self, handler: Arc<dyn Handler>, application: Stream, client: Client) {
-        let (counters, tasks) = (Arc::clone(&self.dialer.counters), self.dialer.tasks.clone());
-        count(&counters.carried);
-        let _connection = self.upstream_edge().open_http();
-        let server = Server { handler, client: Arc::new(client), counters, tasks: tasks.clone(), head_max: HEAD_MAX };
-        let stopping = pin!(tasks.stopping());
-        tokio::select! {
-            biased;
-            () = when_woken(stopping) => {}
-            () = server.serve(application, Box::pin(pending())) => {}
-        }
+        let rerouted = self.rerouted.lock().take();
+        self.dialer.serve_http(handler, (application, client), self.upstream_edge(), rerouted).await;
     }
 
     /// Connects to an instance for a TCP connection. Counts and logs a failure.
     pub(crate) async fn connect_bytes(&self, caller: SocketAddr) -> Option<(Stream, Connected)> {
         let connecting = async {
             let plan = self.upstream.plan();
-            let route = plan.routes.last().ok_or(ConnectError::NoInstance)?;
-            let split = route.draw(&*self.dialer.rng).ok_or(ConnectError::NoInstance)?;
-            let destination = self.destination(&plan, &split.backend).await.ok_or(ConnectError::NoInstance)?;
-            let backend = &*destination.backend;
-            let permit = backend.limiter.connection().ok_or(ConnectError::Overflow)?;
-            let (stream, load) = self.connect(backend, self.pick(&destination), None, None, &|_, dial| dial).await?;
-            let target = backend.target_of(load.endpoint());
-            if self.port.is_none() {
-                target.observe_success(load.endpoint());
-            }
-            Ok((stream, (load, permit, Arc::clone(&target.name), Arc::clone(self.edge(target)))))
+            let rule = plan.router.candidates().last().ok_or(ConnectError::NoInstance)?.rule();
+            let name = rule.draw(&*self.dialer.rng).and_then(|at| rule.splits[at].backend.as_deref());
+            let destination = self.destination(&plan, name.ok_or(ConnectError::NoInstance)?).await;
+            self.connector().connect_bytes(&destination.ok_or(ConnectError::NoInstance)?).await
         };
         let service = Some(self.upstream.service());
         connecting.await.inspect_err(|error| self.dialer.report(caller, service, self.dialled, error)).ok()
     }
 
-    /// The constraints on every choice of an endpoint of `destination`.
-    pub(crate) fn pick<'a>(&'a self, destination: &'a Destination) -> Pick<'a> {
-        let (within, affinity) = (destination.within.as_deref(), self.affinity.as_deref());
-        Pick { within, affinity, ignores_ejection: self.port.is_some(), ..Pick::default() }
+    /// How this connection reaches instances.
+    pub(super) fn connector(&self) -> Connector<'_> {
+        Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref() }
     }
 
     /// The backend `name`, after waiting for it to have an instance if this connection does.
@@ -257,75 +234,6 @@ impl OutboundConnection {
         find(&self.upstream.plan())
     }
 
-    /// Connects to `first`, or to an endpoint that `pick` allows, and to others if that fails or is slow. `establish`
-    /// gets each attempt's endpoint and its mTLS dial, which it need not use.
-    ///
-    /// Attempts overlap only within one target, and never for a call with affinity: only a failure moves a call to a
-    /// failover target, or away from the instance of its key or session.
-    pub(crate) async fn connect<'a, T>(
-        &'a self,
-        backend: &'a Backend,
-        pick: Pick<'a>,
-        first: Option<Arc<Endpoint>>,
-        alpn: Option<&'static [u8]>,
-        establish: &(dyn Fn(Arc<Endpoint>, Dial<'a, Stream>) -> Dial<'a, T> + Sync),
-    ) -> Result<(T, Load), ConnectError> {
-        let rng = &*self.dialer.rng;
-        let choose = |excluded: &[Arc<Endpoint>]| backend.pick(Pick { excluded, ..pick }, Instant::now(), rng);
-        let probe = |endpoint: &Arc<Endpoint>, silence| {
-            probe::start(&self.dialer, &backend.target_of(endpoint).id, endpoint, silence, backend.connect_timeout);
-        };
-        let attempt = |endpoint: Arc<Endpoint>| async move {
-            let target = backend.target_of(&endpoint);
-            let hello = self.dialer.hello_to(&target.id, self.port, alpn)?;
-            let dial = self.dial(hello, Arc::clone(&endpoint), backend.connect_timeout);
-            let establishing = async { establish(Arc::clone(&endpoint), dial).await };
-            let established = dials::queued(endpoint.address(), backend.connect_timeout, establishing).await;
-            if established.as_ref().is_err_and(probe::is_silence) {
-                probe(&endpoint, Silence::Lost);
-            }
-            if established.is_err() && self.port.is_none() {
-                self.observe_failure(target, &endpoint, "connect");
-            }
-            Attempt::Ok(established)
-        };
-        let pacing = if pick.has_affinity() { Pacing::Sequential } else { Pacing::Hedged };
-        // The endpoints of the targets that have failed.
-        let mut failed = Vec::new();
-        let mut next = first.or_else(|| Some(Arc::clone(choose(&failed)?.1)));
-        loop {
-            let target = backend.target_of(next.as_ref().ok_or(ConnectError::NoInstance)?);
-            let in_target = |tried: &[Arc<Endpoint>]| {
-                next.take().or_else(|| {
-                    let (of, endpoint) = choose(&[&failed, tried].concat())?;
-                    std::ptr::eq(of, target).then(|| Arc::clone(endpoint))
-                })
-            };
-            let error = match hedge(pacing, in_target, attempt, |endpoint| probe(endpoint, Silence::Slow)).await {
-                Err(error @ ConnectError::Unreachable { .. }) => error,
-                result => return result,
-            };
-            failed.extend(target.endpoints().cloned());
-            next = Some(Arc::clone(choose(&failed).ok_or(error)?.1));
-        }
-    }
-
-    fn dial(&self, hello: Hello, endpoint: Arc<Endpoint>, limit: Duration) -> Dial<'_, Stream> {
-        Box::pin(async move { self.dialer.dial(endpoint.address(), hello, limit).await })
-    }
-
-    /// Counts a failure of `endpoint` for outlier detection.
-    pub(crate) fn observe_failure(&self, target: &Target, endpoint: &Endpoint, reason: &'static str) {
-        if target.observe_failure(endpoint, Instant::now(), &*self.dialer.rng) {
-            self.edge(target).requests().ejected(reason);
-        }
-    }
-
-    /// The metrics of `target`.
-    pub(crate) fn edge<'a>(&self, target: &'a Target) -> &'a Arc<EdgeMetrics> {
-        target.edge.get_or_init(|| self.dialer.edge(&target.id.service, &target.name, true))
-    }
-
     /// The metrics of the calls that have no target.
     pub(crate) fn upstream_edge(&self) -> Arc<EdgeMetrics> {
         let name = self.upstream.service().as_str();
@@ -333,5 +241,29 @@ impl OutboundConnection {
     }
 }
 
-/// A connection attempt.
-pub(crate) type Dial<'a, T> = Boxed<'a, io::Result<T>>;
+impl Dialer {
+    /// Passes the application's requests to `handler`, until the connection ends or the proxy stops. After `closing`,
+    /// no further request begins.
+    pub(super) async fn serve_http(
+        &self,
+        handler: Arc<dyn Handler>,
+        (application, client): (Stream, Client),
+        edge: Arc<EdgeMetrics>,
+        closing: Option<Boxed<'static, ()>>,
+    ) {
+        let (counters, tasks) = (Arc::clone(&self.counters), self.tasks.clone());
+        count(&counters.carried);
+        let _connection = edge.open_http();
+        let server = Server { handler, client: Arc::new(client), counters, tasks: tasks.clone(), head_max: HEAD_MAX };
+        let closing: Boxed<'static, ()> = match closing {
+            Some(closing) => Box::pin(when_woken(closing)),
+            None => Box::pin(pending()),
+        };
+        let stopping = pin!(tasks.stopping());
+        tokio::select! {
+            biased;
+            () = when_woken(stopping) => {}
+            () = server.serve(application, closing) => {}
+        }
+    }
+}

@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hyper::http::request::Parts;
 use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name, peer_spiffe_id};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Rng, Tasks};
@@ -27,6 +28,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use super::balance::TargetId;
 use super::dials;
 use super::hedge::{Attempt, TRY_LIMIT};
+use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::io::alpn::port_protocol;
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::{End, Turn};
@@ -187,6 +189,16 @@ impl Dialer {
             };
             self.relay(&mut application.into(), &mut remote, edge, None, self.tasks.stopping()).await;
         })
+    }
+
+    /// Begins the exchange of a request, and its span if it is sampled.
+    pub(super) fn begin(&self, mut head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Exchange> {
+        let span = self.counters.tracer.start(&mut head.headers, &*client.clock, &*client.rng);
+        let exchange = Exchange::begin(head, client, policy);
+        if span.is_some() {
+            exchange.outcome().span = span;
+        }
+        exchange
     }
 
     /// Copies bytes until both sides have closed or `cut` completes. Returns the bytes carried forth and back.

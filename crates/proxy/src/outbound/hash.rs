@@ -43,7 +43,13 @@ pub(super) fn of_request(policies: &[HashPolicy], head: &Parts, client: &Client)
     (combined, cookies)
 }
 
-fn cookie<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
+/// Identifies an endpoint in a session's token.
+pub(super) fn of_address(address: &str) -> u64 {
+    xxh64(address.as_bytes(), 0)
+}
+
+/// The value of a cookie, unless it is empty.
+pub(super) fn cookie<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
     let lines = head.headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
     let mut pairs = lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim_start().split_once('='));
     let (_, value) = pairs.find(|(key, _)| *key == name)?;

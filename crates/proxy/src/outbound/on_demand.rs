@@ -1,7 +1,7 @@
 //! Calls to mesh services that are not declared as upstreams. An upstream is created at its first use.
 //!
 //! Invariants
-//! - At most [`UPSTREAMS_MAX`] upstreams are watched besides those of open connections, and an unused one is dropped.
+//! - At most [`UPSTREAMS_MAX`] upstreams are watched besides those of open connections and of route tables, and an unused one is dropped.
 //! - A call with selected instances can be the first to its service while the servers are down.
 
 use std::collections::BTreeMap;
@@ -33,6 +33,8 @@ const IDLE_LIMIT: Duration = Duration::from_secs(15 * 60);
 const CATALOG_WAIT: Duration = Duration::from_millis(500);
 /// How long a call waits for a healthy instance. It bridges the moment between two instances of a rolling update.
 const INSTANCE_WAIT: Duration = Duration::from_secs(1);
+/// How long after the start of a watch a call waits for its first result, if nothing can replace that.
+pub(super) const PLAN_WAIT: Duration = Duration::from_secs(2);
 
 /// A call to a mesh service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +50,7 @@ pub struct ServiceCall {
 
 /// The upstreams that the application has dialled.
 pub struct OnDemand {
-    dialer: Dialer,
+    pub(super) dialer: Dialer,
     plans: Arc<dyn PlanSource>,
     /// The application's identity, whose trust domain and datacenter the upstreams share.
     own: SpiffeId,
@@ -61,6 +63,20 @@ struct Watched {
     upstream: Arc<Upstream>,
     watch: Tasks,
     created: Instant,
+}
+
+/// An upstream that is not tied to one connection of the application.
+pub(super) struct HeldUpstream {
+    pub(super) outbound: OutboundConnection,
+    watched: Arc<Watched>,
+}
+
+impl HeldUpstream {
+    /// Whether the upstream has a plan, after waiting for it if the upstream is new.
+    pub(super) async fn has_plan(&self) -> bool {
+        let Watched { upstream, created, .. } = &*self.watched;
+        upstream.is_loaded() || Box::pin(timeout_at(*created + PLAN_WAIT, upstream.loaded())).await.is_ok()
+    }
 }
 
 impl ServiceCall {
@@ -79,7 +95,7 @@ impl OnDemand {
     }
 
     /// An empty set, whose upstreams will follow `plans`.
-    pub(crate) fn with_plans(dialer: Dialer, plans: Arc<dyn PlanSource>, own: SpiffeId) -> Self {
+    pub fn with_plans(dialer: Dialer, plans: Arc<dyn PlanSource>, own: SpiffeId) -> Self {
         Self { dialer, plans, own, upstreams: Mutex::default() }
     }
 
@@ -136,7 +152,7 @@ impl OnDemand {
 
     /// Waits for the upstream's first plan; only briefly if the selected instances can stand in for it.
     async fn connection(&self, watched: &Watched, call: ServiceCall, dialled: Dialled) -> OutboundConnection {
-        let Dialled { address, reselect, affinity } = dialled;
+        let Dialled { address, reselect, affinity, rerouted } = dialled;
         let upstream = Arc::clone(&watched.upstream);
         let has_plan = timeout_at(watched.created + CATALOG_WAIT, upstream.loaded()).await.is_ok();
         if !has_plan && call.selected.is_none() {
@@ -152,7 +168,20 @@ impl OnDemand {
             dialled: Some(address),
             affinity,
             instance_wait: INSTANCE_WAIT,
+            rerouted: Mutex::new(rerouted),
         }
+    }
+
+    /// The upstream of `service`, which stays watched until the result is dropped.
+    pub(super) fn hold(&self, service: &ServiceName) -> Result<HeldUpstream, ConnectError> {
+        let watched = self.watch(service)?;
+        let explicit = OutboundConnection::explicit(Arc::clone(&watched.upstream), self.dialer.clone());
+        Ok(HeldUpstream { outbound: OutboundConnection { instance_wait: INSTANCE_WAIT, ..explicit }, watched })
+    }
+
+    /// The application's service and datacenter.
+    pub(super) fn own_names(&self) -> (&str, &str) {
+        names(&self.own)
     }
 
     /// The service's upstream, which is watched from its first use.

@@ -18,7 +18,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::balance::{Endpoint, Target};
-use super::connection::{Connected, OutboundConnection};
+use super::connection::OutboundConnection;
+use super::connector::Connected;
 use super::upstream::Upstream;
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::Client;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hyper::{HeaderMap, StatusCode};
 use lictor_proxy_config::Retry;
+use lictor_route_table::{RouteKind, Rule};
 use lictor_runtime::Rng;
 
 use crate::http::message;
@@ -15,8 +16,32 @@ const BACKOFF_BASE: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// Retries in flight are limited to this share of requests, so that they cannot multiply an outage.
 const BUDGET_PERCENT: usize = 20;
-/// The retries in flight that are always allowed.
+/// The retries in flight that a router is always allowed, as in Envoy.
 const BUDGET_MIN: usize = 3;
+/// The same for Gateway API, whose retries also count while they wait out a backoff of the user's choice.
+const ROUTE_BUDGET_MIN: usize = 32;
+
+/// When and how a rule's requests are sent again.
+pub(super) struct RetryPolicy {
+    /// Has at least one condition.
+    pub(super) retry: Retry,
+    /// Added to the jittered backoff.
+    pub(super) backoff: Duration,
+    /// The longest wait for one attempt's response head.
+    pub(super) attempt_timeout: Option<Duration>,
+    pub(super) budget_min: usize,
+}
+
+impl RetryPolicy {
+    pub(super) fn of(rule: &Rule, kind: RouteKind) -> Option<Self> {
+        Some(Self {
+            retry: rule.retry.clone().filter(|retry| !retry.conditions.is_empty())?,
+            backoff: rule.retry_backoff.unwrap_or_default(),
+            attempt_timeout: rule.attempt_timeout.filter(|it| !it.is_zero()),
+            budget_min: if kind == RouteKind::Router { BUDGET_MIN } else { ROUTE_BUDGET_MIN },
+        })
+    }
+}
 
 /// The result of one attempt.
 #[derive(Clone, Copy)]
@@ -63,8 +88,8 @@ pub(super) fn backoff(retries: u32, rng: &dyn Rng) -> Duration {
     Duration::from_micros(rng.below(longest.as_micros() as u64))
 }
 
-/// The requests and retries in flight to one upstream.
-#[derive(Default)]
+/// The requests and retries in flight to one upstream or backend. Clones share them.
+#[derive(Clone, Default)]
 pub(crate) struct RetryBudget {
     requests: Arc<AtomicUsize>,
     retries: Arc<AtomicUsize>,
@@ -79,9 +104,9 @@ impl RetryBudget {
         InFlight(Arc::clone(&self.requests))
     }
 
-    /// `None` if the budget is used up.
-    pub(super) fn retry(&self) -> Option<InFlight> {
-        let allowed = (self.requests.load(Ordering::Relaxed) * BUDGET_PERCENT / 100).max(BUDGET_MIN);
+    /// `None` if the budget is used up. It always has room for `minimum` retries.
+    pub(super) fn retry(&self, minimum: usize) -> Option<InFlight> {
+        let allowed = (self.requests.load(Ordering::Relaxed) * BUDGET_PERCENT / 100).max(minimum);
         let before = self.retries.fetch_add(1, Ordering::Relaxed);
         Some(InFlight(Arc::clone(&self.retries))).filter(|_| before < allowed)
     }
@@ -144,7 +169,7 @@ mod tests {
     #[test]
     fn budget_allows_three_retries_or_a_fifth_of_requests() {
         let budget = RetryBudget::default();
-        let available = || std::iter::from_fn(|| budget.retry()).collect::<Vec<_>>().len();
+        let available = || std::iter::from_fn(|| budget.retry(BUDGET_MIN)).collect::<Vec<_>>().len();
         assert_eq!(available(), 3);
         let _requests: Vec<_> = (0..50).map(|_| budget.request()).collect();
         assert_eq!(available(), 10);

@@ -15,7 +15,8 @@ use lictor_types::{NodeService, ServiceName, service};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::balance::{Backend, OutlierPolicy, Target};
+use super::balance::{Backend, OutlierPolicy, Target, TargetId};
+use super::index::Index;
 use super::limits::Limiter;
 use super::retry::RetryBudget;
 use super::route::Route;
@@ -42,11 +43,11 @@ pub(crate) struct CompiledPlan {
     pub(crate) needs_http: bool,
     /// Whether all traffic goes to all instances of the service itself.
     pub(crate) is_direct: bool,
-    /// The last one matches every request.
-    pub(crate) routes: Arc<[Route]>,
+    /// Its last rule matches every request.
+    pub(super) router: Arc<Index>,
     pub(crate) backends: BTreeMap<String, Arc<Backend>>,
     pub(crate) access_log: Option<Arc<AccessLog>>,
-    /// What `routes` was compiled from. Most updates change only endpoints.
+    /// What `router` was compiled from. Most updates change only endpoints.
     planned_routes: Vec<plan::Route>,
 }
 
@@ -137,12 +138,16 @@ impl Upstream {
 impl ReportTargets for Upstream {
     fn report(&self, gauges: &mut TargetGauges) {
         let now = Instant::now();
-        for target in self.plan().targets() {
-            let ejected = target.ejected(now);
-            let instances = [target.size() - ejected, ejected, target.unhealthy];
-            let pools = target.pools().map(|pool| (Arc::as_ptr(pool).addr(), pool.counts()));
-            gauges.add(&target.name, &target.id.datacenter, instances, pools);
-        }
+        self.plan().targets().for_each(|target| target.report(gauges, now));
+    }
+}
+
+impl Target {
+    /// Adds its instances and pools to `gauges`.
+    pub(super) fn report(&self, gauges: &mut TargetGauges, now: Instant) {
+        let ejected = self.ejected(now);
+        let pools = self.pools().map(|pool| (Arc::as_ptr(pool).addr(), pool.counts()));
+        gauges.add(&self.name, &self.id.datacenter, [self.size() - ejected, ejected, self.unhealthy], pools);
     }
 }
 
@@ -152,20 +157,26 @@ impl CompiledPlan {
         let UpstreamPlan { protocol, needs_http, routes, backends: planned, settings, access_log } = plan;
         let outliers = OutlierPolicy::of(settings.outliers);
         let mut backends = BTreeMap::<String, Arc<Backend>>::new();
+        // Backends that have a target in common share its endpoints. Each entry is a backend and an offset in it.
+        let mut holders = BTreeMap::<TargetId, (Arc<Backend>, usize)>::new();
+        let hold = |holders: &mut BTreeMap<_, _>, backend: &Arc<Backend>| {
+            let targets = backend.targets.iter().enumerate();
+            holders.extend(targets.map(|(at, target)| (target.id.clone(), (Arc::clone(backend), at))));
+        };
+        before.backends.values().for_each(|backend| hold(&mut holders, backend));
         for (name, backend) in planned.into_iter().filter(|(_, backend)| !backend.targets.is_empty()) {
-            let target = |target| {
-                let earlier = backends.values().flat_map(|it| &it.targets).chain(before.targets());
-                Target::of(target, backend.balancing, outliers, earlier)
-            };
-            let compiled = Backend {
+            let earlier = |id: &TargetId| holders.get(id).map(|(backend, at)| &backend.targets[*at]);
+            let target = |target| Target::of(target, backend.balancing, outliers, earlier);
+            let compiled = Arc::new(Backend {
                 targets: backend.targets.iter().map(target).collect(),
                 connect_timeout: backend.connect_timeout,
                 limiter: Limiter::of(
                     settings.limits.unwrap_or_default(),
                     before.backends.get(&name).map(|it| &it.limiter),
                 ),
-            };
-            backends.insert(name, Arc::new(compiled));
+            });
+            hold(&mut holders, &compiled);
+            backends.insert(name, compiled);
         }
         let is_own = |Target { id, .. }: &Target| {
             id.service.eq_ignore_ascii_case(service) && id.subset.is_empty() && id.datacenter == datacenter
@@ -174,10 +185,12 @@ impl CompiledPlan {
             protocol,
             needs_http,
             is_direct: !needs_http && backends.values().flat_map(|it| &it.targets).all(is_own),
-            routes: if routes == before.planned_routes {
-                Arc::clone(&before.routes)
+            router: if routes == before.planned_routes {
+                Arc::clone(&before.router)
             } else {
-                routes.iter().filter_map(|route| Route::of(route, service)).collect()
+                let route = Route::compile(&lictor_route_table::Route::of_router(service, &routes), None, None);
+                let candidates = route.candidates().collect();
+                Arc::new(Index::of(candidates))
             },
             backends,
             access_log: AccessLog::of(access_log, before.access_log.as_ref()),

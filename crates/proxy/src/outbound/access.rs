@@ -1,0 +1,162 @@
+//! How the endpoints of a route table are reached: by mTLS or in plain text, and with or without TLS to the application.
+//!
+//! Invariant
+//! - An endpoint that is listed as outside the mesh is looked up in the catalog before it is dialled in plain text. Its
+//!   row may be older than its sidecar: docs/decisions/0036.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use lictor_types::address_table::{MeshPod, PodService};
+use tokio::net::TcpStream;
+
+use super::application_tls::ApplicationTls;
+use super::balance::TargetId;
+use super::catalog::{Catalog, Evidence, Registered};
+use super::dialer::Dialer;
+use crate::io::socket;
+use crate::io::stream::Stream;
+use crate::telemetry::EdgeMetrics;
+
+const MESH_ONLY: &str = "the endpoint is outside the mesh, and the mesh config entry sets meshDestinationsOnly";
+const LOCAL_ADDRESS: &str = "the ExternalName resolves to a loopback, link-local or unspecified address";
+
+/// What all endpoints of one group have in common.
+pub(super) struct Access {
+    pub(super) way: Way,
+    pub(super) tls: Option<Arc<ApplicationTls>>,
+    egress: Arc<Egress>,
+    edge: OnceLock<Arc<EdgeMetrics>>,
+}
+
+/// What is at an endpoint's address.
+#[derive(PartialEq, Eq)]
+pub(super) enum Way {
+    /// A sidecar of this service, with the application's port unless it is the main one.
+    Mesh(TargetId, Option<u16>),
+    /// An application, unless the catalog lists a sidecar in front of it.
+    Plain,
+    /// The host of an ExternalName.
+    External,
+}
+
+/// What decides whether a connection may leave the mesh.
+pub(super) struct Egress {
+    pub(super) catalog: Catalog,
+    pub(super) datacenter: String,
+    pub(super) allows_plain: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl Access {
+    pub(super) fn new(way: Way, tls: Option<Arc<ApplicationTls>>, egress: Arc<Egress>) -> Self {
+        Self { way, tls, egress, edge: OnceLock::new() }
+    }
+
+    /// The identity of the endpoints, if they are listed as in the mesh.
+    pub(super) fn mesh_id(&self) -> Option<&TargetId> {
+        if let Way::Mesh(id, _) = &self.way { Some(id) } else { None }
+    }
+
+    /// The metrics of that identity.
+    pub(super) fn mesh_edge(&self, dialer: &Dialer) -> Option<&Arc<EdgeMetrics>> {
+        let service = &self.mesh_id()?.service;
+        Some(self.edge.get_or_init(|| dialer.edge(service, service, true)))
+    }
+
+    /// Connects to the application at `address`, which is to speak `alpn`.
+    pub(super) async fn dial(
+        &self,
+        dialer: &Dialer,
+        address: &str,
+        alpn: Option<&'static [u8]>,
+        limit: Duration,
+    ) -> io::Result<Stream> {
+        let socket = match &self.way {
+            Way::Mesh(id, port) => return self.dial_mesh(dialer, address, (id, *port), alpn, limit).await,
+            Way::Plain => {
+                let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+                let registered = self.egress.catalog.at(address.ip(), false).await;
+                if let Registered::Pod(pod) = &registered
+                    && let Some(service) = service_at(pod, address.port())
+                {
+                    let inbound = SocketAddr::new(pod.address, service.inbound_port).to_string();
+                    let port = Some(address.port()).filter(|port| *port != service.port);
+                    let id = self.egress.identity_of(service.name.as_str());
+                    return self.dial_mesh(dialer, &inbound, (&id, port), alpn, limit).await;
+                }
+                let socket = self.dial_plain(address, limit).await?;
+                if matches!(registered, Registered::Nothing) {
+                    self.egress.catalog.confirm_outside(address.ip(), Evidence::Lookup);
+                }
+                socket
+            }
+            Way::External => self.dial_external(dialer, address, limit).await?,
+        };
+        match &self.tls {
+            Some(tls) => tls.over_socket(socket, alpn).await,
+            None => Ok(socket.into()),
+        }
+    }
+
+    async fn dial_mesh(
+        &self,
+        dialer: &Dialer,
+        inbound: &str,
+        (id, port): (&TargetId, Option<u16>),
+        alpn: Option<&'static [u8]>,
+        limit: Duration,
+    ) -> io::Result<Stream> {
+        // The sidecar sees no HTTP inside the application's TLS.
+        let hello = dialer.hello_to(id, port, alpn.filter(|_| self.tls.is_none())).map_err(io::Error::other)?;
+        let stream = dialer.dial(inbound, hello, limit).await?;
+        match &self.tls {
+            Some(tls) => tls.inside(stream, alpn).await,
+            None => Ok(stream),
+        }
+    }
+
+    /// Tries the addresses of `host` in turn: the first may be of a family that has no route.
+    async fn dial_external(&self, dialer: &Dialer, host: &str, limit: Duration) -> io::Result<TcpStream> {
+        let mut error = io::Error::new(io::ErrorKind::PermissionDenied, LOCAL_ADDRESS);
+        for address in dialer.resolver.resolve(host).await?.into_iter().filter(|it| is_external(it.ip())) {
+            match self.dial_plain(address, limit).await {
+                Ok(socket) => return Ok(socket),
+                Err(latest) => error = latest,
+            }
+        }
+        Err(error)
+    }
+
+    async fn dial_plain(&self, address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+        if !(self.egress.allows_plain)() {
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, MESH_ONLY));
+        }
+        socket::dial(address, limit).await
+    }
+}
+
+impl Egress {
+    /// The identity of a mesh service in the proxy's own datacenter.
+    pub(super) fn identity_of(&self, service: &str) -> TargetId {
+        TargetId { service: service.into(), datacenter: self.datacenter.clone(), ..TargetId::default() }
+    }
+}
+
+/// The service whose sidecar takes mTLS for `port`.
+fn service_at(pod: &MeshPod, port: u16) -> Option<&PodService> {
+    pod.service_at(port).or(pod.services.first().filter(|_| pod.accepts_any_port()))
+}
+
+/// Whether a name that a tenant controls may lead to `address`. The proxy's own ports and its node's are excluded.
+fn is_external(address: IpAddr) -> bool {
+    let is_link_local = match address.to_canonical() {
+        IpAddr::V4(it) => it.is_link_local(),
+        IpAddr::V6(it) => it.is_unicast_link_local(),
+    };
+    let address = address.to_canonical();
+    // Tests have no other host than this one.
+    let is_test_host = cfg!(test) && address == IpAddr::from([127, 0, 2, 2]);
+    is_test_host || !(is_link_local || address.is_loopback() || address.is_unspecified())
+}
