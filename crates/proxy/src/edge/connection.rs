@@ -132,7 +132,7 @@ async fn open_within_limits(port: &Port, socket: TcpStream, peer: SocketAddr) ->
     let mut opening = pin!(open(port, socket, peer));
     // These bytes do not pass the memory guard of a `Stream`, and an unfinished handshake can hold 128 KiB.
     let guarded = poll_fn(|cx| match memory::pressure() {
-        Pressure::Low | Pressure::High => opening.as_mut().poll(cx),
+        Pressure::Low | Pressure::Recovering | Pressure::High => opening.as_mut().poll(cx),
         Pressure::Critical | Pressure::Exhausted => Poll::Ready(Err(OpenError::Overloaded)),
     });
     timeout(OPEN_TIMEOUT, guarded).await.unwrap_or(Err(OpenError::Timeout))

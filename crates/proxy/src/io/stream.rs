@@ -27,7 +27,13 @@ pub struct Stream {
     peeked: Bytes,
 }
 
-enum Transport {
+struct Transport {
+    kind: Kind,
+    /// Whether the last read brought in bulk data.
+    is_bulk: bool,
+}
+
+enum Kind {
     Plain(TcpStream),
     Tls(Box<Tls>),
     /// TLS to an application, inside another stream.
@@ -50,47 +56,48 @@ pub(crate) struct ReadAhead {
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Self {
-        Self { transport: Transport::Plain(socket), peeked: Bytes::new() }
+        Self::new(Kind::Plain(socket))
     }
 }
 
 impl From<TlsStream<ReadAhead>> for Stream {
     fn from(stream: TlsStream<ReadAhead>) -> Self {
-        Self {
-            transport: Transport::Tls(Box::new(Tls { stream, error: None, has_grown: false })),
-            peeked: Bytes::new(),
-        }
+        Self::new(Kind::Tls(Box::new(Tls { stream, error: None, has_grown: false })))
     }
 }
 
 impl From<client::TlsStream<Self>> for Stream {
     fn from(stream: client::TlsStream<Self>) -> Self {
-        Self { transport: Transport::Nested(Box::new(stream)), peeked: Bytes::new() }
+        Self::new(Kind::Nested(Box::new(stream)))
     }
 }
 
 impl Stream {
+    fn new(kind: Kind) -> Self {
+        Self { transport: Transport { kind, is_bulk: false }, peeked: Bytes::new() }
+    }
+
     /// The underlying socket.
     pub(crate) fn socket(&self) -> &TcpStream {
-        match &self.transport {
-            Transport::Plain(socket) => socket,
-            Transport::Tls(tls) => &tls.stream.get_ref().0.socket,
-            Transport::Nested(tls) => tls.get_ref().0.socket(),
+        match &self.transport.kind {
+            Kind::Plain(socket) => socket,
+            Kind::Tls(tls) => &tls.stream.get_ref().0.socket,
+            Kind::Nested(tls) => tls.get_ref().0.socket(),
         }
     }
 
     /// The certificate chain of the peer at the socket's other end; empty for plain TCP.
     pub(crate) fn peer_certificates(&self) -> &[rustls::pki_types::CertificateDer<'static>] {
-        match &self.transport {
-            Transport::Plain(_) => &[],
-            Transport::Tls(tls) => tls.stream.get_ref().1.peer_certificates().unwrap_or_default(),
-            Transport::Nested(tls) => tls.get_ref().0.peer_certificates(),
+        match &self.transport.kind {
+            Kind::Plain(_) => &[],
+            Kind::Tls(tls) => tls.stream.get_ref().1.peer_certificates().unwrap_or_default(),
+            Kind::Nested(tls) => tls.get_ref().0.peer_certificates(),
         }
     }
 
     /// The SNI of an accepted TLS connection.
     pub(crate) fn server_name(&self) -> Option<&str> {
-        let Transport::Tls(tls) = &self.transport else { return None };
+        let Kind::Tls(tls) = &self.transport.kind else { return None };
         let TlsStream::Server(stream) = &tls.stream else { return None };
         stream.get_ref().1.server_name()
     }
@@ -126,10 +133,10 @@ impl Stream {
     }
 
     fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
-        match &mut self.transport {
-            Transport::Plain(socket) => Pin::new(socket),
-            Transport::Tls(tls) => Pin::new(&mut tls.stream),
-            Transport::Nested(tls) => Pin::new(&mut **tls),
+        match &mut self.transport.kind {
+            Kind::Plain(socket) => Pin::new(socket),
+            Kind::Tls(tls) => Pin::new(&mut tls.stream),
+            Kind::Nested(tls) => Pin::new(&mut **tls),
         }
     }
 }
@@ -153,13 +160,17 @@ impl AsyncRead for Stream {
 impl AsyncRead for Transport {
     /// Every byte that a connection can make the proxy hold passes here, so the memory guard applies here.
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, space: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let reader: Pin<&mut (dyn AsyncRead + Unpin)> = match self.get_mut() {
-            Self::Plain(socket) => Pin::new(socket),
-            Self::Tls(tls) => Pin::new(&mut **tls),
-            Self::Nested(tls) => Pin::new(&mut **tls),
+        let Self { kind, is_bulk } = self.get_mut();
+        let reader: Pin<&mut (dyn AsyncRead + Unpin)> = match kind {
+            Kind::Plain(socket) => Pin::new(socket),
+            Kind::Tls(tls) => Pin::new(&mut **tls),
+            Kind::Nested(tls) => Pin::new(&mut **tls),
         };
         let before = space.filled().len();
         if memory::was_short() {
+            if *is_bulk {
+                ready!(memory::poll_bulk(cx));
+            }
             // Otherwise each connection could fill one large buffer before it is reset.
             let size = space.remaining().min(BULK);
             let mut piece = ReadBuf::new(space.initialize_unfilled_to(size));
@@ -170,7 +181,8 @@ impl AsyncRead for Transport {
             ready!(reader.poll_read(cx, space))?;
         }
         let count = space.filled().len() - before;
-        if count > 0 && memory::pressure() >= if count < BULK { Pressure::Exhausted } else { Pressure::Critical } {
+        *is_bulk = count >= BULK;
+        if count > 0 && memory::pressure() >= if *is_bulk { Pressure::Critical } else { Pressure::Exhausted } {
             space.set_filled(before);
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, "the proxy is near its memory limit")));
         }
@@ -222,10 +234,10 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().transport {
-            Transport::Plain(socket) => poll_send(socket, cx, parts),
-            Transport::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, parts),
-            Transport::Nested(tls) => Pin::new(&mut **tls).poll_write_vectored(cx, parts),
+        match &mut self.get_mut().transport.kind {
+            Kind::Plain(socket) => poll_send(socket, cx, parts),
+            Kind::Tls(tls) => Pin::new(&mut tls.stream).poll_write_vectored(cx, parts),
+            Kind::Nested(tls) => Pin::new(&mut **tls).poll_write_vectored(cx, parts),
         }
     }
 
@@ -271,7 +283,7 @@ impl ReadAhead {
     /// Continues without TLS. `consumed` is read again first.
     pub(crate) fn into_plain(self, consumed: &[u8]) -> Stream {
         let rest = self.buffer.as_ref().map_or(&[][..], Buffer::bytes);
-        Stream { peeked: [consumed, rest].concat().into(), transport: Transport::Plain(self.socket) }
+        Stream { peeked: [consumed, rest].concat().into(), ..Stream::new(Kind::Plain(self.socket)) }
     }
 }
 
