@@ -4,6 +4,7 @@
 //! request ─> the namespace's rate ─> CSRMaxPerSecond, if set (services only) ─> the signing queue
 //! ```
 
+mod ingress_hosts;
 mod queue;
 
 use std::sync::Arc;
@@ -47,7 +48,10 @@ impl ServerDatacenter {
         // The namespace's rate first, so that a namespace over its own uses none of the shared one.
         self.admit_signature(namespace.as_ref())?;
         self.signatures.fixed.take(per_second)?;
-        self.sign(namespace, id, csr, lifetime).await
+        let hosts = self.published.look(|store| {
+            store.ingress_gateway(service.as_str()).map(|entry| ingress_hosts::of(entry, &self.settings.datacenter))
+        });
+        self.sign(namespace, (id, hosts.unwrap_or_default()), csr, lifetime).await
     }
 
     /// Signs the client certificate of `node`, which must already be authenticated.
@@ -60,7 +64,7 @@ impl ServerDatacenter {
         let id = SpiffeId::client(&self.trust_domain()?, &self.settings.datacenter, node)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
         self.admit_signature(namespace.as_ref())?;
-        self.sign(namespace, id, csr, self.settings.agent_lifetime).await
+        self.sign(namespace, (id, Vec::new()), csr, self.settings.agent_lifetime).await
     }
 
     fn admit_signature(&self, namespace: Option<&Arc<str>>) -> Result<(), ApiError> {
@@ -79,7 +83,7 @@ impl ServerDatacenter {
     async fn sign(
         &self,
         namespace: Option<Arc<str>>,
-        id: SpiffeId,
+        (id, hosts): (SpiffeId, Vec<String>),
         csr: &[u8],
         lifetime: Duration,
     ) -> Result<LeafCertificate, ApiError> {
@@ -91,7 +95,7 @@ impl ServerDatacenter {
             // Read only now, because the CA may have been rotated while the request was queued.
             let record = published.look(|store| stored_ca(store).cloned())?;
             let chain = ca::opened(&record, &seal)?
-                .sign_leaf(&csr, &id, lifetime, clock.now(), &*rng)
+                .sign_leaf_for_hosts(&csr, &id, &hosts, lifetime, clock.now(), &*rng)
                 .map_err(|error| ApiError::bad_request(error.to_string()))?;
             Ok(LeafCertificate {
                 serial_number: chain.serial,

@@ -22,7 +22,7 @@ use lictor_types::traffic::{
     Direction, Edge, Gap, GapKind, HIDDEN_PEER, OTHER_PEERS, Observation, ObservedEdge, RECENT_WINDOW, STEP,
     SUMMARY_EDGES_MAX, Summary, TrafficQuery, WINDOW_MAX,
 };
-use lictor_types::{ApiError, Credential, Requirement, Resource, Timestamp};
+use lictor_types::{ApiError, Credential, Requirement, Resource, Timestamp, gateway};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -186,6 +186,11 @@ impl ServerDatacenter {
             let registered = || catalog.instances_and_proxies(service).find_map(|(_, it)| it.meta.get(NAMESPACE_META));
             catalog.service_owner(service).or_else(|| registered().map(String::as_str)).unwrap_or_default().to_owned()
         };
+        let is_gateway = |service: &str| {
+            // A terminating gateway is among the proxies of the services behind it, after their own instances.
+            let first = catalog.instances_and_proxies(service).next();
+            first.is_some_and(|(_, it)| gateway::is_gateway(&it.kind) && it.name.as_str().eq_ignore_ascii_case(service))
+        };
         let is_readable = |service: &str| rules.allows(&Requirement::read(Resource::Service, service));
         let limit = if query.with_series { SERIES_MAX } else { EDGES_MAX };
         let services = self.traffic.state.lock().store.services();
@@ -194,12 +199,14 @@ impl ServerDatacenter {
                 observation.is_filtered = true;
                 continue;
             }
-            let own_namespace = namespace(&service);
+            let (own_namespace, is_own_gateway) = (namespace(&service), is_gateway(&service));
             let select = |edge: &Edge| {
                 let mut observed = ObservedEdge::default();
                 (observed.edge, observed.namespace) = (edge.clone(), own_namespace.clone());
+                observed.is_gateway = is_own_gateway;
                 if edge.peer.is_empty() || edge.peer == OTHER_PEERS || is_readable(&edge.peer) {
                     observed.peer_namespace = namespace(&edge.peer);
+                    observed.is_peer_gateway = is_gateway(&edge.peer);
                 } else {
                     HIDDEN_PEER.clone_into(&mut observed.edge.peer);
                     observation.is_filtered = true;

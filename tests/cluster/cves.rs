@@ -190,15 +190,15 @@ async fn incomplete_routers_and_ingress_gateways_do_not_stop_the_server() {
     assert!(!guarded.agent.log().contains("panicked"), "{}", guarded.agent.log_tail());
 }
 
-/// CVE-2023-1297, CVE-2023-3518.
+/// CVE-2023-1297.
 #[tokio::test]
-async fn peers_and_jwt_requirements_are_rejected_instead_of_ignored() {
+async fn peers_and_jwt_requirements_of_tcp_services_are_rejected_instead_of_ignored() {
     let guarded = Guarded::start().await;
     let imported = json!({"Node": "n2", "Address": "192.0.2.1", "PeerName": "other", "Service": {"Service": "web"}});
     fails_with(put(&guarded.root, "/v1/catalog/register", imported).await, "PeerName");
     let (sources, jwt) = (json!([{"Name": "web", "Action": "allow"}]), json!({"Providers": [{"Name": "okta"}]}));
     let intentions = json!({"Kind": "service-intentions", "Name": "db", "Sources": sources, "JWT": jwt});
-    fails_with(put(&guarded.root, "/v1/config", intentions).await, "JWT");
+    fails_with(put(&guarded.root, "/v1/config", intentions).await, "protocol");
 }
 
 /// CVE-2026-2808.

@@ -10,6 +10,7 @@ pub mod client_address;
 pub mod control;
 pub mod events;
 pub mod http_client;
+pub mod jwt;
 pub mod kubernetes;
 pub mod leaf_certs;
 pub mod listener_tls;

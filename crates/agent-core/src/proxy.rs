@@ -17,4 +17,5 @@ pub mod testing;
 mod transparent;
 mod watcher;
 
+pub use ingress::upstreams as ingress_upstreams;
 pub use watcher::{ProxyWatcher, WatchContext, WatchRequest};

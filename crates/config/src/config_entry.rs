@@ -2,6 +2,7 @@
 
 use lictor_types::command::IntentionsSet;
 use lictor_types::config_entry::{ConfigEntrySet, is_intentions};
+use lictor_types::intention_jwt::{self, JwtRequirement};
 use lictor_types::{ApiError, Command, ConfigEntry, ConfigKind, Index, ServiceIntentions};
 use serde_json::Value;
 
@@ -31,21 +32,53 @@ pub fn set(written: Value, cas: Option<Index>) -> Result<Command, ApiError> {
 }
 
 fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {
-    if let Some(entry) = value.as_object_mut() {
-        entry.retain(|key, _| !key.eq_ignore_ascii_case("Kind"));
-        let sources = entry.iter_mut().find(|(key, _)| key.eq_ignore_ascii_case("Sources"));
-        for (at, source) in sources.and_then(|(_, it)| it.as_array_mut()).into_iter().flatten().enumerate() {
-            settle_action(source, &format!("Sources[{at}]."))?;
-        }
+    take(&mut value, "Kind");
+    let (of_entry, mut of_sources) = (take_jwt(&mut value)?, Vec::new());
+    for (at, source) in elements(&mut value, "Sources").enumerate() {
+        settle_action(source, &format!("Sources[{at}]."))?;
+        of_sources.push(elements(source, "Permissions").map(take_jwt).collect::<Result<Vec<_>, _>>()?);
     }
-    let entry: ServiceIntentions = decode::from_value(value, Names::SnakeToo).map_err(|error| ApiError {
-        text: error.text.replacen("Request decode failed", "Request decoding failed", 1),
-        ..error
-    })?;
+    let mut entry: ServiceIntentions = decoded(value)?;
     if entry.name.is_empty() {
         return Err(ApiError::failed("Name is required"));
     }
+    if of_entry.is_some() && entry.name.ends_with('*') {
+        return Err(ApiError::failed("JWT cannot be specified on intentions with wildcarded destinations"));
+    }
+    for (source, of_permissions) in entry.sources.iter_mut().zip(&of_sources) {
+        intention_jwt::require(source, of_entry.as_ref(), of_permissions).map_err(ApiError::failed)?;
+    }
     Ok(entry)
+}
+
+fn decoded<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+    decode::from_value(value, Names::SnakeToo).map_err(|error| ApiError {
+        text: error.text.replacen("Request decode failed", "Request decoding failed", 1),
+        ..error
+    })
+}
+
+/// Removes the field `name` of `object` in every spelling, and returns a value that is not null.
+fn take(object: &mut Value, name: &str) -> Option<Value> {
+    let mut taken = None;
+    object.as_object_mut()?.retain(|key, value| {
+        let is_it = key.eq_ignore_ascii_case(name);
+        if is_it && !value.is_null() {
+            taken = Some(value.take());
+        }
+        !is_it
+    });
+    taken
+}
+
+fn take_jwt(object: &mut Value) -> Result<Option<JwtRequirement>, ApiError> {
+    take(object, "JWT").map(decoded).transpose()
+}
+
+/// The elements of the list `name` of `object`.
+fn elements<'a>(object: &'a mut Value, name: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    let list = object.as_object_mut().and_then(|it| it.iter_mut().find(|(key, _)| key.eq_ignore_ascii_case(name)));
+    list.and_then(|(_, list)| list.as_array_mut()).into_iter().flatten()
 }
 
 /// Checks that the intention source `written` has either an action, or permissions with an action each. An empty action
@@ -95,6 +128,22 @@ mod tests {
             "header": [{"name": "x-team", "contains": "a", "ignore_case": true}]}}]}]});
         let Ok(Command::IntentionsSet(again)) = set(snake, None) else { panic!("snake_case is refused") };
         assert_eq!(again.entry.sources[0].permissions, entry.sources[0].permissions);
+    }
+
+    #[test]
+    fn jwt_of_entry_and_permission_are_stored_in_the_permission() {
+        let claims = json!([{"path": ["role"], "value": "admin"}]);
+        let permission = json!({"action": "allow", "http": {"path_prefix": "/admin"},
+            "jwt": {"providers": [{"name": "own", "verify_claims": claims}]}});
+        let written = json!({"kind": "service-intentions", "name": "api", "jwt": {"providers": [{"name": "sso"}]},
+            "sources": [{"name": "web", "permissions": [permission]}]});
+        let Ok(Command::IntentionsSet(stored)) = set(written, None) else { panic!("they are refused") };
+        let (conditions, requirements) = intention_jwt::split(&stored.entry.sources[0].permissions[0].http);
+        let own = json!({"Name": "own", "VerifyClaims": [{"Path": ["role"], "Value": "admin"}]});
+        assert_eq!(
+            json!([conditions, requirements]),
+            json!([{"PathPrefix": "/admin"}, [{"Providers": [{"Name": "sso"}]}, {"Providers": [own]}]])
+        );
     }
 
     #[test]

@@ -151,7 +151,7 @@ fn absent(field: &str) -> Option<&'static str> {
         "namespace" => Some("Namespaces are a Consul Enterprise feature"),
         "partition" => Some("Partitions are a Consul Enterprise feature"),
         "peername" => Some(PEERS),
-        "jwt" => Some("intentions that require JSON Web Tokens (JWT) are not supported"),
+        "jwt" => Some("only a service-intentions config entry, or one of its permissions, can require a JWT"),
         _ => None,
     }
 }

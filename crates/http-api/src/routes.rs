@@ -214,6 +214,7 @@ fn kv_and_catalog() -> Table {
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
         ("/v1/internal/proxy-plan/inbound", endpoint().post(proxy_plan::inbound)),
         ("/v1/internal/proxy-plan/checks", endpoint().post(proxy_plan::checks)),
+        ("/v1/internal/proxy-plan/leaf", endpoint().post(proxy_plan::leaf)),
         ("/v1/internal/proxy-plan/transparent", endpoint().post(proxy_plan::transparent)),
         ("/v1/internal/proxy-plan/upstream", endpoint().post(proxy_plan::upstream)),
         ("/v1/internal/service-virtual-ip", endpoint().put(gateways::set_virtual_addresses)),

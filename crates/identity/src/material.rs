@@ -144,7 +144,8 @@ impl KeyedChain {
         Arc::new(SingleCertAndKey::from(self.certified()))
     }
 
-    pub(crate) fn certified(&self) -> Arc<CertifiedKey> {
+    /// The chain and its key as rustls takes them.
+    pub fn certified(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.certified)
     }
 }

@@ -10,7 +10,8 @@
 //! Invariants
 //! - Leaves are only [`SpiffeId::Service`] and [`SpiffeId::Client`], never a server or a CA.
 //! - An intermediate has path length 0 and only its trust domain's URI SAN, whatever its CSR requested.
-//! - A leaf carries exactly the one URI that was authorised, no DNS name and no address, and may not sign.
+//! - A leaf carries exactly the one URI that was authorised and no address, and may not sign.
+//! - A leaf's DNS names are the caller's, never the CSR's, and none matches the trust domain or a name under it.
 //! - A leaf never outlives the intermediate, nor the intermediate the root.
 
 mod custom_root;
@@ -20,6 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use lictor_runtime::Rng;
 use rcgen::{CertificateParams, KeyPair, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm};
+use rustls_pki_types::DnsName;
 use zeroize::Zeroizing;
 
 use crate::ca_error::CaError;
@@ -298,6 +300,23 @@ impl MeshCa {
         now: SystemTime,
         rng: &dyn Rng,
     ) -> Result<LeafChain, SignError> {
+        self.sign_leaf_for_hosts(csr_pem, authorised, &[], lifetime, now, rng)
+    }
+
+    /// Like [`MeshCa::sign_leaf`], with `hosts` as DNS names, for a gateway that terminates TLS for plain clients. A
+    /// host that is no DNS name, or that belongs to the trust domain, is left out.
+    ///
+    /// # Errors
+    /// As [`MeshCa::sign_leaf`].
+    pub fn sign_leaf_for_hosts(
+        &self,
+        csr_pem: &str,
+        authorised: &SpiffeId,
+        hosts: &[String],
+        lifetime: Duration,
+        now: SystemTime,
+        rng: &dyn Rng,
+    ) -> Result<LeafChain, SignError> {
         let signable = matches!(authorised, SpiffeId::Service { .. } | SpiffeId::Client { .. });
         if !signable || *authorised.trust_domain() != self.trust_domain {
             return Err(SignError::NotOurs { trust_domain: self.trust_domain.to_string(), id: authorised.to_string() });
@@ -314,6 +333,9 @@ impl MeshCa {
         let uri = authorised.to_string();
         let mut params: CertificateParams = pki::end_entity_params(&authorised.common_name());
         params.subject_alt_names = vec![SanType::URI(uri.clone().try_into().map_err(CaError::from)?)];
+        for host in hosts.iter().filter(|host| self.may_name(host)) {
+            params.subject_alt_names.push(SanType::DnsName(host.as_str().try_into().map_err(CaError::from)?));
+        }
         let serial = new_serial(rng);
         params.serial_number = Some(serial.clone());
         let (valid_after, valid_before) =
@@ -321,6 +343,16 @@ impl MeshCa {
         let leaf_pem = params.signed_by(&key, issuer).map_err(CaError::from)?.pem();
         let chain_pem = format!("{}\n{}", leaf_pem.trim_end(), self.intermediate.certificate_pem);
         Ok(LeafChain { leaf_pem, chain_pem, serial: pki::colon_hex(serial.as_ref()), valid_after, valid_before, uri })
+    }
+
+    /// Whether `host`, which may begin with `*.`, is a DNS name that cannot pass for the SNI of a mesh service.
+    fn may_name(&self, host: &str) -> bool {
+        let (host, domain) = (host.to_ascii_lowercase(), self.trust_domain.to_string().to_ascii_lowercase());
+        let parent = host.strip_prefix("*.");
+        let name = parent.unwrap_or(&host);
+        let covers_domain = parent.is_some() && parent == domain.split_once('.').map(|(_, rest)| rest);
+        let is_in_domain = name == domain || name.ends_with(&format!(".{domain}"));
+        DnsName::try_from(name).is_ok() && !name.ends_with('.') && !covers_domain && !is_in_domain
     }
 }
 
@@ -464,6 +496,22 @@ mod tests {
         assert!(!certificate.is_ca());
         assert_eq!(certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 1);
         assert!(!certificate.subject().to_string().contains("server.dc1"));
+    }
+
+    #[test]
+    fn hosts_become_dns_names_unless_they_belong_to_the_trust_domain() {
+        let id = SpiffeId::service(&domain(), "dc1", "edge").unwrap();
+        let (csr, domain) = (SigningRequest::create(&id).unwrap().csr_pem, domain().to_string());
+        let allowed = ["shop.example.com", "*.ingress.consul"].map(String::from);
+        let of_mesh = ["", "*.", "web.default.dc1.internal."].map(|prefix| format!("{prefix}{domain}").to_uppercase());
+        let others = ["*.consul".to_owned(), format!("{domain}."), "*".into(), "a b".into(), "10.0.0.1".into()];
+        let hosts = [&of_mesh[..], &allowed[..], &others[..]].concat();
+        let leaf = ca().sign_leaf_for_hosts(&csr, &id, &hosts, LEAF_LIFETIME, now(), &SystemRng).unwrap();
+        let der = pki::certificate_from_pem("leaf", &leaf.leaf_pem).unwrap();
+        let certificate = pki::parse_certificate("leaf", &der).unwrap();
+        let names = &certificate.subject_alternative_name().unwrap().unwrap().value.general_names;
+        let expected = allowed.each_ref().map(|host| x509_parser::extensions::GeneralName::DNSName(host));
+        assert_eq!(names[1..], expected);
     }
 
     #[test]

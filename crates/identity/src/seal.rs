@@ -4,7 +4,7 @@
 //! - Each use has its own key, derived from the one in the file; the key in the file encrypts nothing itself.
 //! - A ciphertext is bound to its context (its location in the state) and does not decrypt in another.
 //! - Nonces are random, so a key must not encrypt more than 2^32 times. That takes 49 days at one per millisecond,
-//!   and only token and CA writes encrypt.
+//!   and only writes of tokens, CAs and certificates encrypt.
 
 use std::fmt;
 
@@ -40,7 +40,7 @@ pub enum SealError {
     Cipher,
 }
 
-/// The datacenter's seal key.
+/// The seal key of a datacenter, or of one Gateway.
 pub struct SealKey {
     text: Zeroizing<String>,
     cipher: RandomizedNonceKey,
@@ -138,12 +138,40 @@ impl SealKey {
         Ok(body)
     }
 
+    /// Encrypts the private key of a gateway's certificate, and returns base64. Only
+    /// [`SealKey::unseal_private_key`] with the same Gateway UID and certificate id opens it.
+    ///
+    /// # Errors
+    /// The cipher failed.
+    pub fn seal_private_key(&self, pem: &[u8], gateway_uid: &str, certificate: &str) -> Result<String, SealError> {
+        Ok(STANDARD.encode(self.seal(pem, &private_key_context(gateway_uid, certificate))?))
+    }
+
+    /// Decrypts what [`SealKey::seal_private_key`] made.
+    ///
+    /// # Errors
+    /// It was made with another key, for another Gateway or certificate, or was changed.
+    pub fn unseal_private_key(
+        &self,
+        sealed: &str,
+        gateway_uid: &str,
+        certificate: &str,
+    ) -> Result<Zeroizing<Vec<u8>>, SealError> {
+        let sealed = STANDARD.decode(sealed).map_err(|_| SealError::UnknownFormat)?;
+        self.unseal(&sealed, &private_key_context(gateway_uid, certificate))
+    }
+
     /// The HMAC by which a token is looked up, so that its secret is not stored in plaintext.
     pub fn token_lookup(&self, secret: &str) -> [u8; 32] {
         let mut value = [0; 32];
         value.copy_from_slice(hmac::sign(&self.lookup, secret.as_bytes()).as_ref());
         value
     }
+}
+
+/// The length keeps the two parts apart.
+fn private_key_context(gateway_uid: &str, certificate: &str) -> Vec<u8> {
+    format!("gateway key {} {gateway_uid} {certificate}", gateway_uid.len()).into_bytes()
 }
 
 /// A key for one use, from the key in the file (HKDF-SHA256).
@@ -172,6 +200,18 @@ mod tests {
         assert_eq!(key(1).unseal(&sealed, b"acl token 7").unwrap().as_slice(), b"secret");
         assert_eq!(key(1).unseal(&sealed, b"acl token 8").unwrap_err(), SealError::DoesNotOpen);
         assert_eq!(key(2).unseal(&sealed, b"acl token 7").unwrap_err(), SealError::DoesNotOpen);
+    }
+
+    #[test]
+    fn private_key_opens_only_for_its_gateway_and_certificate() {
+        let sealed = key(1).seal_private_key(b"pem", "uid", "shop tls").unwrap();
+        assert_eq!(key(1).unseal_private_key(&sealed, "uid", "shop tls").unwrap().as_slice(), b"pem");
+        for (seed, uid, certificate) in
+            [(2, "uid", "shop tls"), (1, "other", "shop tls"), (1, "uid", "other"), (1, "uid shop", "tls")]
+        {
+            assert_eq!(key(seed).unseal_private_key(&sealed, uid, certificate).unwrap_err(), SealError::DoesNotOpen);
+        }
+        assert_eq!(key(1).unseal_private_key("not base64", "uid", "shop tls").unwrap_err(), SealError::UnknownFormat);
     }
 
     #[test]

@@ -53,7 +53,8 @@ impl Tls {
         &self.clock
     }
 
-    fn time(&self) -> Arc<dyn TimeProvider> {
+    /// The clock as rustls takes it.
+    pub fn time(&self) -> Arc<dyn TimeProvider> {
         Arc::new(ClockTime(Arc::clone(&self.clock)))
     }
 

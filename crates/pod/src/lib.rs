@@ -4,6 +4,7 @@
 //! unknown variable, and every reader of this document ignores unknown fields.
 
 pub mod failures;
+pub mod gateway;
 pub mod listeners;
 
 use std::collections::BTreeMap;

@@ -8,17 +8,20 @@
 //! The value of every [`Topic`] is a set of [`Records`], sent as a snapshot and then as deltas ([`patch`]).
 //!
 //! Invariants
-//! - Equal topics share one subscription, and one blocking query where the stream is unavailable.
+//! - Equal topics share one subscription, and one blocking query where the stream is unavailable. Only the
+//!   followers of a scope have one each, because they take its changes.
 //! - A subscriber never gets an older value than the last one, unless a restore has replaced the state.
 //! - While no server responds, there is no event, and the last value stays.
 
 mod endpoints;
 pub mod patch;
+mod scope;
 pub(crate) mod subscriptions;
 mod topic;
 mod watcher;
 pub mod wire;
 
 pub use patch::Records;
+pub use scope::{ScopeChanges, ScopeFollower};
 pub use subscriptions::{Event, Subscription};
 pub use topic::Topic;

@@ -15,9 +15,13 @@ use std::sync::Arc;
 
 use lictor_types::command::{BoundedRegistration, Effect};
 use lictor_types::query::KeysQuery;
+use lictor_types::route_table::{self, Scope, ScopeOwner};
 use lictor_types::session::SessionDestroy;
 use lictor_types::token::ANONYMOUS_ACCESSOR;
-use lictor_types::{Access, ApiError, Command, Query, Requirement, Resource, Timestamp, Token, Transaction};
+use lictor_types::transaction::TransactionOperation;
+use lictor_types::{
+    Access, ApiError, Command, Query, Requirement, Resource, Timestamp, Token, Transaction, address_table,
+};
 
 use crate::authorize::{needs_of_command, needs_of_query};
 use crate::prepared_query;
@@ -200,8 +204,9 @@ impl Authorizer {
         let rules = &*rules.for_command(&command);
         let needs = needs_of_command(store, rules, &command)?;
         needs.iter().try_for_each(|requirement| rules.require(requirement))?;
-        // The table decides what is encrypted. Checked only here and never at apply, where older servers would differ.
-        if crate::address_table::is_written_by(&command) {
+        // They decide where calls go and what is encrypted. Checked only here and never at apply, where older servers
+        // would differ.
+        if writes_mesh_table(&command) {
             rules.require(&Requirement::write(Resource::Mesh, ""))?;
         }
         Ok(Authorized { value: Self::bound(rules, store, needs, command), rules: rules.clone() })
@@ -294,6 +299,32 @@ impl Authorizer {
             crate::select::check(selection)?;
         }
         Ok(Authorized { value: query, rules: rules.clone() })
+    }
+
+    /// Authorizes reading a scope of the route table. A Gateway's has its certificates, so only the Gateway reads it.
+    ///
+    /// # Errors
+    /// 403 with the unmet requirement, or 400 for an invalid scope.
+    pub fn authorize_scope(&self, rules: &Rules, scope: Scope) -> Result<Authorized<Scope>, ApiError> {
+        match scope.owner() {
+            Some(ScopeOwner::Gateway(service)) => rules.require(&Requirement::write(Resource::Service, service))?,
+            Some(ScopeOwner::Service(..)) => drop(self.authorize_query(rules, Query::AddressTable(None))?),
+            _ => return Err(ApiError::bad_request("a scope is gateway/SERVICE or service/NAMESPACE/NAME")),
+        }
+        Ok(Authorized { value: scope, rules: rules.clone() })
+    }
+}
+
+/// Whether `command` changes a part of the address table or the route table. Deleting a tree above them does not count:
+/// that takes the headers too, so proxies keep what they have until the operator has published it again.
+fn writes_mesh_table(command: &Command) -> bool {
+    let is_inside = |key: &str| key.starts_with(address_table::PREFIX) || key.starts_with(route_table::PREFIX);
+    match command {
+        Command::Kv(kv) => is_inside(&kv.key),
+        Command::Transaction(it) => it.operations.iter().any(|operation| {
+            matches!(operation, TransactionOperation::Kv(kv) if is_inside(&kv.key)) && !operation.is_read()
+        }),
+        _ => false,
     }
 }
 

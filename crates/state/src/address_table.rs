@@ -1,4 +1,4 @@
-//! Reads of the address table, and the permission to write it. Its storage is the KV table: docs/decisions/0035.
+//! Reads of the address table. Its storage is the KV table: docs/decisions/0035.
 //!
 //! Invariants
 //! - A read costs what has changed since its cursor, not what the table holds.
@@ -9,15 +9,14 @@ use core::net::IpAddr;
 use std::collections::BTreeMap;
 
 use lictor_types::address_table::{
-    ANY_PORT_META, AddressEntry, Cursor, ExtraPort, HEADER_KEY, MeshPod, POD_UID_META, PREFIX, Page, PodService, Row,
-    row_key,
+    ANY_PORT_META, AddressEntry, Cursor, ExtraPort, GATEWAY_META, HEADER_KEY, MeshPod, POD_UID_META, PREFIX, Page,
+    PodService, Row, row_key,
 };
 use lictor_types::check::SERF_HEALTH;
 use lictor_types::encoding::decode;
 use lictor_types::gateway::VIRTUAL_NETWORK;
 use lictor_types::service::KIND_CONNECT_PROXY;
-use lictor_types::transaction::TransactionOperation;
-use lictor_types::{Access, Answer, ApiError, CheckStatus, Command, Index, Node, Query, Resource};
+use lictor_types::{Access, Answer, ApiError, CheckStatus, Index, Node, Query, Resource};
 
 use crate::access::Authorized;
 use crate::changes::Table;
@@ -32,18 +31,6 @@ use crate::watches::{Watch, WatchKey};
 const PAGE_BYTES: usize = 64 * 1024;
 /// What a row costs beside its value.
 const ROW_OVERHEAD_BYTES: usize = 48;
-
-/// Whether `command` changes a part of the table. Deleting a tree above it does not count: that takes the header too,
-/// so sidecars keep their table until the operator has published it again.
-pub(crate) fn is_written_by(command: &Command) -> bool {
-    match command {
-        Command::Kv(kv) => kv.key.starts_with(PREFIX),
-        Command::Transaction(it) => it.operations.iter().any(|operation| {
-            matches!(operation, TransactionOperation::Kv(kv) if kv.key.starts_with(PREFIX)) && !operation.is_read()
-        }),
-        _ => false,
-    }
-}
 
 /// The key of [`Table::Nodes`] that is touched when a node with this address is written or removed.
 pub(crate) fn occupancy_key(address: &str) -> Key {
@@ -186,6 +173,6 @@ impl Store {
 
     fn pod_nodes_at(&self, address: IpAddr) -> impl Iterator<Item = &Node> {
         let nodes = self.nodes.at_address(&address.to_string()).map(|node| &**node);
-        nodes.filter(|node| node.meta.contains_key(POD_UID_META))
+        nodes.filter(|node| node.meta.contains_key(POD_UID_META) && !node.meta.contains_key(GATEWAY_META))
     }
 }

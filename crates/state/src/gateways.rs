@@ -30,6 +30,11 @@ fn names(services: &[Value], service: &str) -> bool {
 }
 
 impl Store {
+    /// The config entry of the ingress gateway `name`.
+    pub fn ingress_gateway(&self, name: &str) -> Option<&ConfigEntry> {
+        self.config_entries.get(ConfigKind::IngressGateway, name).map(|entry| &**entry)
+    }
+
     /// Whether any terminating gateway has a wildcard service.
     pub(crate) fn has_gateway_for_all(&self) -> bool {
         let mut gateways = self.config_entries.of_kind(ConfigKind::TerminatingGateway);

@@ -13,6 +13,7 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 
 use crate::encoding::{decode, encode};
+use crate::route_table::Scope;
 use crate::{Index, ServiceName};
 
 pub use entry::AddressEntry;
@@ -23,6 +24,8 @@ pub const PREFIX: &str = "lictor/address-table/";
 pub const HEADER_KEY: &str = "lictor/address-table/header";
 /// The node meta key that marks a pod's catalog node.
 pub const POD_UID_META: &str = "pod-uid";
+/// The node meta key that marks a gateway's node, with its kind. To callers, its pod is outside the mesh.
+pub const GATEWAY_META: &str = "lictor-gateway";
 /// The meta key, with the value `true`, by which a sidecar says that it accepts mTLS for every port of its pod.
 pub const ANY_PORT_META: &str = "lictor-any-port";
 /// The most rows that each sidecar loads completely. From a larger table it subscribes to the addresses that it calls.
@@ -91,7 +94,7 @@ pub enum Row {
     PlainPod,
 }
 
-/// Further facts about a [`Row::Service`], [`Row::Pod`] or [`Row::PlainPod`].
+/// Further facts about a [`Row`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 #[non_exhaustive]
@@ -122,13 +125,20 @@ pub struct RowOptions {
     #[n(6)]
     #[cbor(default, skip_if = "Vec::is_empty")]
     pub mesh_endpoints: Vec<IpAddr>,
+    /// For a Service of any kind that has routes, their scope in the route table.
+    #[n(7)]
+    pub route_scope: Option<Scope>,
 }
 
-/// The variants of [`Row`] that can have options, without their own fields.
+/// The variants of [`Row`] without their own fields.
 #[derive(Decode)]
 enum OptionsOnly {
     #[n(0)]
     Service(#[n(1)] Option<RowOptions>),
+    #[n(1)]
+    NamedService(#[n(1)] Option<RowOptions>),
+    #[n(2)]
+    PlainService(#[n(1)] Option<RowOptions>),
     #[n(3)]
     Pod(#[n(1)] Option<RowOptions>),
     #[n(4)]
@@ -136,14 +146,18 @@ enum OptionsOnly {
 }
 
 impl Row {
-    /// Encodes the row with `options` as a further field of its variant. Only the rows that can have options get them.
+    /// Encodes the row with `options` as a further field of its variant. A Service without endpoints in its row gets
+    /// only [`RowOptions::route_scope`].
     pub fn encode_with(&self, options: &RowOptions) -> Vec<u8> {
+        let routes = || RowOptions { route_scope: options.route_scope.clone(), ..RowOptions::default() };
         match self {
             _ if *options == RowOptions::default() => encode(self),
             Self::Service(ports) => encode(&(0_u8, (ports, options))),
             Self::Pod(pod) => encode(&(3_u8, (pod, options))),
             Self::PlainPod => encode(&(4_u8, (None::<u8>, options))),
-            Self::NamedService(_) | Self::PlainService => encode(self),
+            Self::NamedService(_) | Self::PlainService if options.route_scope.is_none() => encode(self),
+            Self::NamedService(name) => encode(&(1_u8, (name, routes()))),
+            Self::PlainService => encode(&(2_u8, (None::<u8>, routes()))),
         }
     }
 }
@@ -152,10 +166,14 @@ impl RowOptions {
     /// The options of an encoded [`Row`]; the default if it has none.
     pub fn of(row: &[u8]) -> Self {
         match decode(row) {
-            Ok(OptionsOnly::Service(options) | OptionsOnly::Pod(options) | OptionsOnly::PlainPod(options)) => {
-                options.unwrap_or_default()
-            }
-            // Another kind of row.
+            Ok(
+                OptionsOnly::Service(options)
+                | OptionsOnly::NamedService(options)
+                | OptionsOnly::PlainService(options)
+                | OptionsOnly::Pod(options)
+                | OptionsOnly::PlainPod(options),
+            ) => options.unwrap_or_default(),
+            // A row of a later release.
             Err(_) => Self::default(),
         }
     }
@@ -324,6 +342,7 @@ mod tests {
             is_behind_mesh_service: true,
             selects_all: true,
             mesh_endpoints: vec![address],
+            route_scope: Some(Scope::service("shop", "web")),
         };
         let group = EndpointGroup { target_port: 1, service: None, ready: vec![address], unready: Vec::new() };
         let ports = vec![ServicePort { port: 80, groups: vec![group], ignores_health: false }];
@@ -334,6 +353,11 @@ mod tests {
             assert_eq!(row.encode_with(&RowOptions::default()), encode(&row));
             assert_eq!(RowOptions::of(&encode(&row)), RowOptions::default());
         }
-        assert_eq!(RowOptions::of(&Row::NamedService(name).encode_with(&options)), RowOptions::default());
+        let routes = RowOptions { route_scope: options.route_scope.clone(), ..RowOptions::default() };
+        for row in [Row::NamedService(name), Row::PlainService] {
+            let bytes = row.encode_with(&options);
+            assert_eq!((decode::<Row>(&bytes).unwrap(), RowOptions::of(&bytes)), (row.clone(), routes.clone()));
+            assert_eq!(row.encode_with(&RowOptions { route_scope: None, ..options.clone() }), encode(&row));
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::Index;
+use crate::{ConfigKind, Index, Query, Selection};
 
 /// The kind of an instance that carries calls between datacenters.
 pub const KIND_MESH_GATEWAY: &str = "mesh-gateway";
@@ -26,6 +26,12 @@ pub const VIRTUAL_LAST: u32 = (1 << 28) - 2;
 /// Whether an instance of this kind is a gateway.
 pub fn is_gateway(kind: &str) -> bool {
     matches!(kind, KIND_MESH_GATEWAY | KIND_TERMINATING_GATEWAY | KIND_INGRESS_GATEWAY | KIND_API_GATEWAY)
+}
+
+/// The query for the `service-defaults` that have a destination. Every transparent sidecar may list them.
+pub fn destinations_query() -> Query {
+    let (query, filter) = (Query::ConfigEntries(ConfigKind::ServiceDefaults), "Destination.Addresses is not empty");
+    Query::Selected(Box::new(Selection { query, filter: filter.into(), near: None, merge: None }))
 }
 
 /// One service behind one gateway, on one of its ports.

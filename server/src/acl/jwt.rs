@@ -1,7 +1,6 @@
 //! The `jwt` auth method: accepts JSON Web Tokens signed by a trusted key.
 
 mod key_sets;
-mod signature;
 #[cfg(test)]
 mod tests;
 
@@ -10,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::DecodingKey;
 use lictor_agent_core::http_client;
+use lictor_agent_core::jwt::{Algorithm, Unverified, audiences, scalar};
 use lictor_runtime::Resolver;
 use lictor_types::json::Opaque;
 use lictor_types::{ApiError, duration};
@@ -18,8 +18,7 @@ use serde_json::{Map, Value};
 
 use super::login::Outsider;
 pub(crate) use key_sets::KeySets;
-use key_sets::{KeySet, Source};
-use signature::{Algorithm, Unverified};
+use key_sets::{Published, Source};
 
 /// The auth method's `Type`.
 pub(super) const KIND: &str = "jwt";
@@ -61,7 +60,7 @@ impl Config {
     /// The accepted algorithms. Only asymmetric ones are allowed.
     fn algorithms(&self) -> Result<Vec<Algorithm>, String> {
         if self.algorithms.is_empty() {
-            return Ok(vec![Algorithm::Common(jsonwebtoken::Algorithm::RS256)]);
+            return Ok(vec![Algorithm::RS256]);
         }
         let known =
             |name: &String| Algorithm::named(name).ok_or_else(|| format!("Invalid supported algorithm: {name}"));
@@ -142,7 +141,8 @@ pub(super) async fn verify(
 ) -> Result<Outsider, ApiError> {
     let config = Config::read(config).map_err(ApiError::failed)?;
     let invalid = |reason: String| ApiError::permission_denied(format!("invalid JWT: {reason}"));
-    let token = Unverified::parse(token, &config.algorithms().map_err(ApiError::failed)?).map_err(invalid)?;
+    let algorithms = config.algorithms().map_err(ApiError::failed)?;
+    let token = Unverified::parse(token, |it| algorithms.contains(&it)).map_err(invalid)?;
     let signed = if config.public_keys.is_empty() {
         signed_by_issuer(resolver, keys, &config.source(), &token).await?
     } else {
@@ -164,7 +164,7 @@ async fn signed_by_issuer(
     token: &Unverified<'_>,
 ) -> Result<Option<(Map<String, Value>, Option<String>)>, ApiError> {
     let signed_by =
-        |keys: &KeySet| Some((token.claims_signed_by(keys.with_id(token.key_id.as_deref()))?, keys.issuer.clone()));
+        |it: &Published| Some((token.claims_signed_by(it.keys.with_id(token.key_id()))?, it.issuer.clone()));
     if let Some(signed) = keys.cached(source).and_then(|keys| signed_by(&keys)) {
         return Ok(Some(signed));
     }
@@ -213,11 +213,7 @@ fn check_origin(config: &Config, discovered: Option<&str>, claims: &Map<String, 
     if let Some(expected) = expected.filter(|expected| *expected != issuer) {
         return Err(format!("it is issued by {issuer:?} and not by {expected:?}"));
     }
-    let audiences: Vec<&str> = match claims.get("aud") {
-        Some(Value::String(one)) => vec![one],
-        Some(Value::Array(several)) => several.iter().filter_map(Value::as_str).collect(),
-        _ => Vec::new(),
-    };
+    let audiences = audiences(claims);
     match (config.bound_audiences.is_empty(), audiences.is_empty()) {
         (true, true) => Ok(()),
         (true, false) => Err("it is for an audience, but the auth method has no BoundAudiences".into()),
@@ -232,11 +228,11 @@ fn outsider(config: &Config, claims: &Map<String, Value>) -> Outsider {
         true => at(claims, name),
         false => claims.get(name),
     };
-    let values = config.claim_mappings.iter().filter_map(|(name, to)| Some((to.clone(), text(claim(name)?)?)));
+    let values = config.claim_mappings.iter().filter_map(|(name, to)| Some((to.clone(), scalar(claim(name)?)?)));
     let lists = config.list_claim_mappings.iter().filter_map(|(name, to)| {
         let list = match claim(name)? {
-            Value::Array(items) => items.iter().filter_map(text).collect(),
-            one => vec![text(one)?],
+            Value::Array(items) => items.iter().filter_map(scalar).collect(),
+            one => vec![scalar(one)?],
         };
         Some((to.clone(), list))
     });
@@ -248,12 +244,4 @@ fn at<'a>(claims: &'a Map<String, Value>, pointer: &str) -> Option<&'a Value> {
     let rest = pointer.strip_prefix('/')?;
     let (first, rest) = rest.split_once('/').map_or((rest, ""), |(first, _)| (first, &rest[first.len()..]));
     claims.get(&first.replace("~1", "/").replace("~0", "~"))?.pointer(rest)
-}
-
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
-        _ => None,
-    }
 }

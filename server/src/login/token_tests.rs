@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lictor_state::access::Authorizer;
 use lictor_types::acl::{AclRow, AclSet, Policy};
 use lictor_types::command::Effect;
-use lictor_types::config_entry::{ConfigEntryDelete, ConfigEntryKey};
+use lictor_types::config_entry::{ConfigEntry, ConfigEntryDelete, ConfigEntryKey, ConfigEntrySet};
 use lictor_types::query::{ServiceQuery, StateQuery};
 use lictor_types::transaction::{CheckOperation, RowVerb, ServiceOperation, TransactionOperation};
 use lictor_types::{
@@ -156,6 +156,28 @@ async fn restricted_token_writes_no_config_entry_and_no_gateway() {
         "Service": "api-sidecar-proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "api"},
     });
     assert_eq!(restricted.write(registration(OWN, proxy)).await, "");
+    let api_gateway = json!({"Service": "api", "Kind": "api-gateway", "Port": 443});
+    assert_eq!(restricted.write(registration(OWN, api_gateway)).await, "", "it receives no other service's traffic");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restricted_token_lists_only_destinations_and_terminating_gateways_of_others() {
+    let fixture = Fixture::new(true).await;
+    for (kind, written) in [
+        (ConfigKind::ServiceDefaults, json!({"Name": "db", "Destination": {"Addresses": ["db.example"], "Port": 1}})),
+        (ConfigKind::ServiceDefaults, json!({"Name": "web", "Protocol": "http"})),
+        (ConfigKind::TerminatingGateway, json!({"Name": "exit", "Services": [{"Name": "db"}]})),
+    ] {
+        let set = ConfigEntrySet { entry: ConfigEntry::parse(kind, &written).unwrap(), cas: None };
+        fixture.server.datacenter.carry_out(LeaderTask::Login, Command::ConfigEntrySet(set.into())).await.unwrap();
+    }
+    let names = |query| match fixture.read(query) {
+        Answer::ConfigEntries(entries) => Vec::from_iter(entries.into_iter().map(|entry| entry.name)).join(" "),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(names(lictor_types::gateway::destinations_query()), "db");
+    assert_eq!(names(Query::ConfigEntries(ConfigKind::TerminatingGateway)), "exit");
+    assert_eq!(names(Query::ConfigEntries(ConfigKind::ServiceDefaults)), "");
 }
 
 #[tokio::test(start_paused = true)]

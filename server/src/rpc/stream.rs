@@ -14,6 +14,7 @@
 
 mod addresses;
 mod feeds;
+mod routes;
 mod session;
 mod topics;
 

@@ -13,7 +13,7 @@ const LIMITS: [&str; 3] = ["MaxConnections", "MaxPendingRequests", "MaxConcurren
 const PASSED_ON: [&str; 3] = ["Hosts", "RequestHeaders", "ResponseHeaders"];
 
 /// One upstream per service and listener port. `entry` lists the services, except those matched by a wildcard.
-pub(super) fn upstreams(entry: &ConfigEntry, services: &[GatewayService]) -> Vec<Upstream> {
+pub fn upstreams(entry: &ConfigEntry, services: &[GatewayService]) -> Vec<Upstream> {
     services.iter().filter_map(|service| upstream(entry, service)).collect()
 }
 
@@ -41,7 +41,7 @@ fn upstream(entry: &ConfigEntry, service: &GatewayService) -> Option<Upstream> {
     Some(Upstream { local_bind_port: service.port, config: config.into(), ..Upstream::new(service.service.clone()) })
 }
 
-/// Whether the listener requires TLS, which ingress gateways do not support yet.
+/// Whether the listener requires TLS, which only the built-in gateway supports.
 pub(super) fn wants_tls(upstream: &Upstream) -> bool {
     upstream.config.get(TLS).is_some()
 }

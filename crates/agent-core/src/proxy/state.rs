@@ -65,7 +65,7 @@ fn obstacle(upstream: &Upstream) -> Option<&'static str> {
         return Some("unknown DestinationType: use service or prepared_query");
     }
     if ingress::wants_tls(upstream) {
-        return Some("TLS on ingress gateway listeners is not supported yet: remove TLS from the config entry");
+        return Some("TLS on ingress gateway listeners is not supported yet with Envoy: run `lictor connect gateway`");
     }
     let peer = upstream.destination_peer.as_ref().is_some_and(|peer| !peer.is_empty());
     peer.then_some("peered upstreams are not supported yet")

@@ -169,7 +169,7 @@ fn description(agent: &Agent, status: &Result<Status, ApiError>, wan: &[Member])
                 "prerelease": "",
                 "lictor": LICTOR_VERSION,
                 // The operator compares these with the keys of the login rules that it writes.
-                "features": "namespaced_naming,restricted_tokens",
+                "features": lictor_types::features::reported(),
             },
             "consul": agent_stats::of_servers(agent, status, wan),
             "runtime": agent_stats::of_runtime(),

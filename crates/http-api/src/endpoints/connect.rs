@@ -317,7 +317,7 @@ mod tests {
         let body = format!(r#"{{"Permissions":[{{"Action":"allow",{http},"JWT":{{"Providers":[]}}}}]}}"#);
         let got = tested.call("PUT", EXACT, &body).await;
         assert_eq!(got.status.as_u16(), 400);
-        assert!(got.body.ends_with("(JWT) are not supported"), "{}", got.body);
+        assert!(got.body.ends_with("can require a JWT"), "{}", got.body);
         assert!(tested.fake.asked.lock().writes.is_empty());
     }
 

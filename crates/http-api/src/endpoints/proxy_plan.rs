@@ -12,6 +12,7 @@ use data_encoding::HEXLOWER;
 use lictor_agent_core::proxy::plans::PlanWatcher;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
+use lictor_types::rpc::{Operation, Report, SignLeaf};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use lictor_types::{ApiError, NodeService, Requirement, Resource, ServiceName};
 use serde::Serialize;
@@ -63,6 +64,27 @@ pub(crate) async fn transparent(caller: Caller, JsonBody(body): JsonBody) -> Han
     let (watcher, latest) = (watcher(&caller), Latest::default());
     let watching = async { watcher.transparent(proxy, &mut |plan| publish(&latest, &plan)).await };
     respond(&caller, &service, &latest, Box::pin(watching)).await
+}
+
+/// `POST /v1/internal/proxy-plan/leaf`: signs the `CSR` of a gateway for `Service`. The agent's cached leaf certificate
+/// would not do, because the CA takes an ingress gateway's DNS names from its current config entry.
+pub(crate) async fn leaf(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
+    let request: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let service = request["Service"].as_str().and_then(|name| name.parse().ok());
+    let (Some(service), Some(csr)) = (service, request["CSR"].as_str()) else {
+        return Err(HttpError::bad_request("the body needs Service, a service name, and CSR, in PEM"));
+    };
+    let Report::Leaf(leaf) = caller.operate(Operation::SignLeaf(SignLeaf { service, csr: csr.into() })).await? else {
+        return Err(HttpError(lictor_rpc::datacenter::unexpected_answer()));
+    };
+    caller.json(&json!({
+        "SerialNumber": leaf.serial_number,
+        "Chain": leaf.chain_pem,
+        "Uri": leaf.uri,
+        "ValidAfter": leaf.valid_after,
+        "ValidBefore": leaf.valid_before,
+        "RootsIndex": leaf.roots_index,
+    }))
 }
 
 fn registration(body: &[u8]) -> Result<(ServiceName, NodeService), HttpError> {

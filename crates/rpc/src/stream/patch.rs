@@ -22,11 +22,16 @@ pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 pub struct Patch(Arc<[u8]>);
 
 /// The content of a [`Patch`]: whether it is a snapshot, and the changed records. `None` removes one.
-type Changes<'a> = (bool, Vec<(&'a ByteSlice, Option<&'a ByteSlice>)>);
+pub(super) type Changes<'a> = (bool, Vec<(&'a ByteSlice, Option<&'a ByteSlice>)>);
 
 impl Patch {
+    /// A snapshot or a delta with these records. `None` removes one.
+    pub fn new<'a>(is_snapshot: bool, records: impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)>) -> Self {
+        Self::of(&(is_snapshot, records.map(|(key, value)| (key.into(), value.map(Into::into))).collect()))
+    }
+
     fn snapshot(records: &Records) -> Self {
-        Self::of(&(true, records.iter().map(|(key, value)| (key[..].into(), Some(value[..].into()))).collect()))
+        Self::new(true, records.iter().map(|(key, value)| (&key[..], Some(&value[..]))))
     }
 
     /// The delta from this snapshot to `records`.
@@ -46,7 +51,7 @@ impl Patch {
         Self(encoding::encode(changes).into())
     }
 
-    fn changes(&self) -> Result<Changes<'_>, DecodeError> {
+    pub(super) fn changes(&self) -> Result<Changes<'_>, DecodeError> {
         encoding::decode(&self.0)
     }
 
@@ -86,20 +91,43 @@ impl<'b, C> Decode<'b, C> for Patch {
     }
 }
 
+/// The latest deltas of a value, each with the version that it applies to, oldest first.
+#[derive(Clone, Debug, Default)]
+pub struct Deltas(VecDeque<(u64, Patch)>);
+
+impl Deltas {
+    /// These deltas followed by `delta`, which applies to `version`: the newest that fit in less than `room` bytes.
+    #[must_use]
+    pub fn extended(&self, version: u64, delta: Patch, mut room: usize) -> Self {
+        let mut retained = VecDeque::new();
+        for (base, delta) in self.0.iter().chain([&(version, delta)]).rev().take(DELTAS_MAX) {
+            let Some(left) = room.checked_sub(delta.bytes()).filter(|left| *left > 0) else { break };
+            room = left;
+            retained.push_front((*base, delta.clone()));
+        }
+        Self(retained)
+    }
+
+    /// The deltas that follow `version`, if they are retained.
+    pub fn since(&self, version: Option<u64>) -> Option<Vec<Patch>> {
+        let first = self.0.iter().rposition(|(base, _)| Some(*base) == version)?;
+        Some(self.0.range(first..).map(|(_, delta)| delta.clone()).collect())
+    }
+}
+
 /// A topic's value on a server, with the deltas that led to it.
 #[derive(Clone, Debug)]
 pub struct History {
     version: u64,
     snapshot: Patch,
-    /// Each delta with the version that it applies to, oldest first.
-    deltas: VecDeque<(u64, Patch)>,
+    deltas: Deltas,
 }
 
 impl History {
     /// Starts with `records`. `digest` makes a version of their encoding, and must resist collisions.
     pub fn new(records: &Records, digest: fn(&[u8]) -> u64) -> Self {
         let snapshot = Patch::snapshot(records);
-        Self { version: digest(&snapshot.0), snapshot, deltas: VecDeque::new() }
+        Self { version: digest(&snapshot.0), snapshot, deltas: Deltas::default() }
     }
 
     /// The history with `records` as its value, or `None` if they are the value already.
@@ -110,12 +138,7 @@ impl History {
         }
         // A snapshot of this process always decodes. Without deltas, subscribers get the new snapshot.
         if let Ok(delta) = self.snapshot.delta_to(records) {
-            let mut room = next.snapshot.bytes();
-            for (base, delta) in self.deltas.iter().chain([&(self.version, delta)]).rev().take(DELTAS_MAX) {
-                let Some(left) = room.checked_sub(delta.bytes()).filter(|left| *left > 0) else { break };
-                room = left;
-                next.deltas.push_front((*base, delta.clone()));
-            }
+            next.deltas = self.deltas.extended(self.version, delta, next.snapshot.bytes());
         }
         Some(next)
     }
@@ -130,10 +153,7 @@ impl History {
         if version == Some(self.version) {
             return Vec::new();
         }
-        match self.deltas.iter().rposition(|(base, _)| Some(*base) == version) {
-            Some(first) => self.deltas.range(first..).map(|(_, delta)| delta.clone()).collect(),
-            None => vec![self.snapshot.clone()],
-        }
+        self.deltas.since(version).unwrap_or_else(|| vec![self.snapshot.clone()])
     }
 }
 

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use super::patch::Patch;
+use super::scope::SharedRows;
 use super::topic::compact;
 use super::wire::Subscribe;
 use super::{Records, Topic};
@@ -30,6 +31,8 @@ pub enum Event {
 pub struct Subscription {
     events: watch::Receiver<Option<Event>>,
     owner: Option<(Arc<Subscriptions>, u32)>,
+    /// Where the changes of a [`Topic::Routes`] arrive. Its events have no records.
+    pub(super) scope: Option<SharedRows>,
 }
 
 impl Subscription {
@@ -52,7 +55,7 @@ impl Subscription {
     #[cfg(any(test, feature = "testing"))]
     pub fn fake() -> (watch::Sender<Option<Event>>, Self) {
         let (sender, events) = watch::channel(None);
-        (sender, Self { events, owner: None })
+        (sender, Self { events, owner: None, scope: None })
     }
 }
 
@@ -88,6 +91,8 @@ struct Entry {
     handles: usize,
     events: watch::Sender<Option<Event>>,
     records: Arc<Records>,
+    /// Replaces `records` for a scope.
+    scope: Option<SharedRows>,
     /// The servers' version of `records`; `None` if they did not come from a stream.
     version: Option<u64>,
 }
@@ -98,24 +103,27 @@ impl Subscriptions {
     }
 
     pub(crate) fn subscribe(self: &Arc<Self>, topic: &Topic) -> Subscription {
+        let scope = matches!(topic, Topic::Routes(_)).then(SharedRows::default);
         let topic: Arc<[u8]> = compact(topic).into();
         let Table { ids, entries, last_id, .. } = &mut *self.table.lock();
-        let id = *ids.entry(Arc::clone(&topic)).or_insert_with(|| {
+        let mut new_id = || {
             self.changed.notify_one();
             *last_id = last_id.wrapping_add(1);
             *last_id
-        });
+        };
+        let id = if scope.is_some() { new_id() } else { *ids.entry(Arc::clone(&topic)).or_insert_with(new_id) };
         let entry = entries.entry(id).or_insert_with(|| Entry {
             topic,
             handles: 0,
             events: watch::Sender::new(None),
             records: Arc::default(),
+            scope: scope.clone(),
             version: None,
         });
         entry.handles += 1;
         let mut events = entry.events.subscribe();
         events.mark_changed();
-        Subscription { events, owner: Some((Arc::clone(self), id)) }
+        Subscription { events, owner: Some((Arc::clone(self), id)), scope }
     }
 
     fn release(&self, id: u32) {
@@ -151,6 +159,12 @@ impl Subscriptions {
     pub(crate) fn patch(&self, id: u32, index: Index, version: u64, patches: &[Patch]) -> Result<(), DecodeError> {
         self.update(id, index, |entry| {
             entry.version = None;
+            if let Some(rows) = &entry.scope {
+                rows.lock().patch(patches)?;
+                entry.version = Some(version);
+                entry.events.send_replace(Some(Event::Value(Arc::clone(&entry.records))));
+                return Ok(());
+            }
             let mut records = Arc::clone(&entry.records);
             patches.iter().try_for_each(|patch| patch.apply(Arc::make_mut(&mut records)))?;
             entry.set(records, Some(version));

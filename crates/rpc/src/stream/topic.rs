@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use lictor_types::encoding::{self, DecodeError};
 use lictor_types::query::ServiceQuery;
+use lictor_types::route_table::Scope;
 use lictor_types::{Answer, ApiError, CheckServiceNode, Index, NodeService, Query, Read, ServiceName};
 use minicbor::{Decode, Encode};
 
@@ -36,6 +37,9 @@ pub enum Topic {
     /// The addresses that a service is likely to call.
     #[n(4)]
     AddressPrefetch(#[n(0)] ServiceName),
+    /// The rows of one scope of the route table. [`super::ScopeFollower`] reads them.
+    #[n(5)]
+    Routes(#[n(0)] Scope),
 }
 
 impl Topic {
@@ -43,7 +47,7 @@ impl Topic {
     pub fn query(&self) -> Option<&Query> {
         match self {
             Self::Query(query) | Self::Endpoints(query) => Some(query),
-            Self::AddressHeader | Self::Address(_) | Self::AddressPrefetch(_) => None,
+            Self::AddressHeader | Self::Address(_) | Self::AddressPrefetch(_) | Self::Routes(_) => None,
         }
     }
 
@@ -123,6 +127,7 @@ impl fmt::Display for Topic {
             (Self::Query(Query::ConfigEntry(it)), _) => write!(f, "config entry {}/{}", it.kind.as_str(), it.name),
             (Self::Query(_) | Self::Endpoints(_), _) => f.write_str("catalog query"),
             (Self::AddressHeader | Self::Address(_) | Self::AddressPrefetch(_), _) => f.write_str("address table"),
+            (Self::Routes(scope), _) => write!(f, "routes of {scope}"),
         }
     }
 }

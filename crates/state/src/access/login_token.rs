@@ -2,16 +2,17 @@
 //!
 //! Invariants
 //! - The service identities of every login token write only the instances and checks of its own node.
-//! - Those of a restricted token also write no config entry and no gateway, list only its own node and services, and
-//!   read no check output of other nodes.
+//! - Those of a restricted token also write no config entry and no gateway but an API gateway, list only its own
+//!   node and services, and read no check output of other nodes.
 //! - Policies and roles are never limited, so an administrator can grant more.
 //! - The limits apply before the log and to reads, never in `apply`, so servers of all releases apply the same entries.
 
 use std::borrow::Cow;
 
+use lictor_types::gateway::{KIND_API_GATEWAY, destinations_query};
 use lictor_types::service::KIND_CONNECT_PROXY;
 use lictor_types::transaction::{RowVerb, TransactionOperation};
-use lictor_types::{Command, NodeName, NodeService, Query, Requirement, Token};
+use lictor_types::{Command, ConfigKind, NodeName, NodeService, Query, Requirement, Token};
 
 use super::Rules;
 use super::grant::Limits;
@@ -78,9 +79,10 @@ impl Rules {
 /// Whether the token's service identities may authorize `command`.
 fn is_own_registration(token: &Token, command: &Command) -> bool {
     let is_own = |node: &NodeName| token.login_node.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(node.as_str()));
-    // A gateway receives the traffic of other services.
-    let is_allowed =
-        |service: &NodeService| !is_restricted(token) || service.kind.is_empty() || service.kind == KIND_CONNECT_PROXY;
+    // The catalog sends the traffic of other services to every other kind of gateway.
+    let is_allowed = |service: &NodeService| {
+        !is_restricted(token) || matches!(service.kind.as_str(), "" | KIND_CONNECT_PROXY | KIND_API_GATEWAY)
+    };
     match command {
         Command::Register(it) => is_own(&it.node) && it.service.as_ref().is_none_or(is_allowed),
         Command::Deregister(it) => is_own(&it.node),
@@ -100,7 +102,9 @@ fn is_own_registration(token: &Token, command: &Command) -> bool {
 /// Whether `query` lists what a proxy needs only of its own node and services.
 fn is_listing(query: &Query) -> bool {
     match query {
-        Query::Selected(it) => is_listing(&it.query),
+        // Any pod may call a destination, through the gateway that links it.
+        Query::ConfigEntries(ConfigKind::TerminatingGateway) => false,
+        Query::Selected(it) => is_listing(&it.query) && *query != destinations_query(),
         Query::Nodes(_)
         | Query::Services(_)
         | Query::NodeServices(_)

@@ -374,6 +374,11 @@ impl Kv {
         under(&self.rows, prefix).map(|(key, stored)| (&**key, &**stored))
     }
 
+    /// Likewise, shared with the table. A write replaces the pointer of its entry.
+    pub(crate) fn shared_under(&self, prefix: &str) -> Vec<(Key, Arc<StoredEntry>)> {
+        under(&self.rows, prefix).map(|(key, stored)| (key.clone(), Arc::clone(stored))).collect()
+    }
+
     /// The keys from `start` on, in order.
     pub(crate) fn keys_from<'a>(&'a self, start: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.rows.range::<_, Key>((Bound::Included(Key::from(start)), Bound::Unbounded)).map(|(key, _)| &**key)

@@ -128,6 +128,8 @@ fn writing_needs_mesh_write_and_reading_needs_the_catalog() {
     let write = |verb, key| authorizer.authorize_command(&keys, &store, kv(verb, key, b"")).map(drop);
     assert!(write(KvVerb::Set, HEADER_KEY).unwrap_err().text.contains("mesh:write"));
     assert!(write(KvVerb::DeleteTree, PREFIX).is_err());
+    assert!(write(KvVerb::Set, "lictor/routes/gateway/edge/header").unwrap_err().text.contains("mesh:write"));
+    assert!(write(KvVerb::DeleteTree, lictor_types::route_table::PREFIX).is_err());
     assert_eq!((write(KvVerb::Set, "lictor/other"), write(KvVerb::DeleteTree, "")), (Ok(()), Ok(())));
     assert!(authorizer.authorize_query(&keys, Query::AddressTable(None)).is_err());
     assert!(authorizer.authorize_query(&pod, Query::AddressTable(None)).is_ok());
@@ -147,6 +149,18 @@ fn pod_is_found_by_its_address_and_other_nodes_are_not() {
     let services = vec![PodService { name: "web".parse().unwrap(), port: 8080, inbound_port: 20000 }];
     assert_eq!(at(1), Answer::Pod(Some(MeshPod { address: address(1), services, extra_ports: Vec::new() })));
     assert_eq!([at(2), at(3)], [Answer::Pod(None), Answer::Pod(None)]);
+}
+
+#[test]
+fn pod_of_a_gateway_is_outside_the_mesh() {
+    let mut store = Store::new();
+    let meta = serde_json::json!({ "pod-uid": "1", (lictor_types::address_table::GATEWAY_META): "api" });
+    let body = serde_json::json!({ "Node": "edge-0.apps", "Address": address(1), "NodeMeta": meta });
+    apply(&mut store, Timestamp(0), Command::Register(Box::new(serde_json::from_value(body).unwrap())));
+    assert_eq!(
+        store.answer(&Authorized::system(LeaderTask::Reconcile, Query::PodAt(address(1)))).answer,
+        Answer::Pod(None)
+    );
 }
 
 fn pod(node: &str, at: u32, service: &str, health: &str) -> Command {

@@ -62,6 +62,9 @@ pub struct Workload {
     /// The node of the proxy. A pod's node is `POD.NAMESPACE`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
+    /// Whether the service is a gateway.
+    #[serde(rename = "Gateway", skip_serializing_if = "std::ops::Not::not")]
+    pub is_gateway: bool,
 }
 
 /// The counts of one edge in the window.
@@ -99,14 +102,28 @@ pub struct ObservedEdge {
     /// The counts of each step that has any, by the step's start.
     #[n(9)]
     pub series: BTreeMap<Timestamp, Counts>,
+    /// Whether the edge's service is a gateway.
+    #[n(10)]
+    #[cbor(default)]
+    pub is_gateway: bool,
+    /// Whether its peer is one.
+    #[n(11)]
+    #[cbor(default)]
+    pub is_peer_gateway: bool,
 }
 
 impl ObservedEdge {
     /// The source and the destination.
     pub fn ends(&self) -> (Workload, Workload) {
         let Self { edge, node, namespace, peer_namespace, .. } = self;
-        let own = Workload { namespace: namespace.clone(), service: edge.service.clone(), node: node.clone() };
-        let peer = Workload { namespace: peer_namespace.clone(), service: edge.peer.clone(), node: String::new() };
+        let end = |namespace: &str, service: &str, node: &str, is_gateway| Workload {
+            namespace: namespace.into(),
+            service: service.into(),
+            node: node.into(),
+            is_gateway,
+        };
+        let own = end(namespace, &edge.service, node, self.is_gateway);
+        let peer = end(peer_namespace, &edge.peer, "", self.is_peer_gateway);
         match edge.direction {
             Direction::Inbound => (peer, own),
             Direction::Outbound => (own, peer),

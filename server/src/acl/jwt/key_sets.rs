@@ -7,12 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jsonwebtoken::DecodingKey;
 use lictor_agent_core::http_client;
+use lictor_agent_core::jwt::KeySet;
 use lictor_runtime::Resolver;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
 /// How long a key set is cached, and so how long a withdrawn key still works.
@@ -30,21 +29,14 @@ pub(super) struct Source {
     pub(super) is_discovery: bool,
 }
 
-/// The usable keys of a JWKS.
-pub(super) struct KeySet {
+/// The keys of a source.
+pub(super) struct Published {
     /// The issuer that discovery named.
     pub(super) issuer: Option<String>,
-    keys: Vec<(Option<String>, DecodingKey)>,
+    pub(super) keys: KeySet,
 }
 
-impl KeySet {
-    /// The keys that may have signed a token with this `kid`.
-    pub(super) fn with_id(&self, id: Option<&str>) -> impl Iterator<Item = &DecodingKey> {
-        self.keys.iter().filter(move |(its, _)| id.is_none() || its.is_none() || its.as_deref() == id).map(|it| &it.1)
-    }
-}
-
-type Fetched = Result<Arc<KeySet>, String>;
+type Fetched = Result<Arc<Published>, String>;
 
 /// Cached key sets, by source.
 #[derive(Default)]
@@ -52,14 +44,14 @@ pub(crate) struct KeySets(Mutex<BTreeMap<Source, Arc<Entry>>>);
 
 #[derive(Default)]
 struct Entry {
-    cached: Mutex<Option<(Instant, Arc<KeySet>)>>,
+    cached: Mutex<Option<(Instant, Arc<Published>)>>,
     /// When the last fetch began, and its result. Locked during a fetch.
     last: tokio::sync::Mutex<Option<(Instant, Fetched)>>,
 }
 
 impl KeySets {
     /// The cached keys of `source`, unless they are too old.
-    pub(super) fn cached(&self, source: &Source) -> Option<Arc<KeySet>> {
+    pub(super) fn cached(&self, source: &Source) -> Option<Arc<Published>> {
         let (at, keys) = self.0.lock().get(source)?.cached.lock().clone()?;
         (at.elapsed() < AGE_MAX).then_some(keys)
     }
@@ -102,12 +94,7 @@ struct Discovery {
     jwks_uri: String,
 }
 
-#[derive(Deserialize)]
-struct Jwks {
-    keys: Vec<Value>,
-}
-
-async fn fetch(resolver: &Resolver, source: &Source) -> Result<KeySet, String> {
+async fn fetch(resolver: &Resolver, source: &Source) -> Result<Published, String> {
     let roots = || if source.ca.is_empty() { http_client::machine_roots() } else { http_client::roots_of(&source.ca) };
     let (mut url, mut issuer) = (source.url.clone(), None);
     if source.is_discovery {
@@ -118,19 +105,5 @@ async fn fetch(resolver: &Resolver, source: &Source) -> Result<KeySet, String> {
         url = body.jwks_uri;
     }
     let body = http_client::get(resolver, &roots, &url).await?;
-    let body: Jwks = serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))?;
-    let keys = body.keys.iter().filter_map(|jwk| Some((super::text(&jwk["kid"]), signing_key(jwk)?)));
-    Ok(KeySet { issuer, keys: keys.collect() })
-}
-
-/// `None` for a key of another type or use, which RFC 7517, section 5, says to ignore.
-fn signing_key(jwk: &Value) -> Option<DecodingKey> {
-    let field = |name: &str| jwk[name].as_str().map(|it| it.trim_end_matches('='));
-    match (field("kty")?, field("crv")) {
-        _ if field("use") == Some("enc") => None,
-        ("RSA", _) => DecodingKey::from_rsa_components(field("n")?, field("e")?).ok(),
-        ("EC", Some("P-256" | "P-384" | "P-521")) => DecodingKey::from_ec_components(field("x")?, field("y")?).ok(),
-        ("OKP", Some("Ed25519")) => DecodingKey::from_ed_components(field("x")?).ok(),
-        _ => None,
-    }
+    Ok(Published { issuer, keys: KeySet::parse(&body).map_err(|error| format!("{url}: {error}"))? })
 }

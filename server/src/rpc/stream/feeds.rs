@@ -8,26 +8,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use lictor_rpc::limits::offload;
 use lictor_rpc::stream::Topic;
-use lictor_rpc::stream::patch::History;
 use lictor_state::Store;
-use lictor_state::access::{Audience, Authorized};
+use lictor_state::access::Audience;
 use lictor_state::watches::Watch;
-use lictor_types::{Index, Query};
+use lictor_types::Index;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::Subscriber;
-use super::topics::{self, Priority};
+use super::topics::{self, Access, Priority, Versions};
 use crate::datacenter::ServerDatacenter;
 
 /// The time between two evaluations of a changing topic is the minimum, plus a little for each subscriber.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The minimum for a scope of routes, whose evaluation costs only what has changed.
+const SCOPE_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_PER_SUBSCRIBER: Duration = Duration::from_micros(300);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Units of work between two yields. Waking a session is one.
@@ -63,7 +63,7 @@ pub(super) struct Feed {
     pub(super) topic: Topic,
     pub(super) priority: Priority,
     /// Authorized for the first subscriber. All its readers get the same result.
-    query: Authorized<Query>,
+    access: Access,
     state: Mutex<FeedState>,
     /// Ends the wait for a change, because a subscriber needs a newer value or the last one has left.
     interrupt: Notify,
@@ -80,7 +80,7 @@ struct FeedState {
 /// The result of an evaluation.
 #[derive(Clone)]
 pub(super) struct Value {
-    pub(super) history: Arc<History>,
+    pub(super) history: Versions,
     /// The indexes of the state before and after the evaluation.
     not_before: Index,
     pub(super) not_after: Index,
@@ -106,7 +106,7 @@ impl Feeds {
         &self,
         key: Key,
         topic: Topic,
-        query: Authorized<Query>,
+        access: Access,
         subscriber: &Arc<Subscriber>,
         id: u32,
     ) -> Arc<Feed> {
@@ -114,8 +114,8 @@ impl Feeds {
         let mut is_new = false;
         let feed = by_key.entry(key).or_insert_with_key(|key| {
             is_new = true;
-            let (key, priority) = (key.clone(), Priority::of(query.get()));
-            Arc::new(Feed { key, topic, priority, query, state: Mutex::default(), interrupt: Notify::new() })
+            let (key, priority) = (key.clone(), access.priority());
+            Arc::new(Feed { key, topic, priority, access, state: Mutex::default(), interrupt: Notify::new() })
         });
         feed.state.lock().subscribers.insert((subscriber.id, id), Arc::clone(subscriber));
         if is_new {
@@ -161,7 +161,7 @@ impl Feeds {
                 continue;
             }
             if has_changed && priority != Priority::Security {
-                rested = Instant::now() + interval(subscribers);
+                rested = Instant::now() + interval(&feed.access, subscribers);
             }
             let evaluated = offload::run(priority == Priority::Expensive, || feed.evaluate(datacenter)).await;
             // An overloaded server has waited for seconds already. Without a watch, the feed is due again at once.
@@ -195,14 +195,11 @@ impl Feed {
         let published = &datacenter.published;
         let mut watch = published.watches().empty();
         let not_before = published.look(Store::index);
-        let records = topics::evaluate(published, &self.topic, &self.query, &mut watch);
-        let not_after = published.look(Store::index);
         // Only this feed's lane writes the value, so the lock need not be held while encoding.
-        let before = self.state.lock().value.as_ref().map(|value| Arc::clone(&value.history));
-        let (history, has_changed) = match before {
-            Some(before) => before.advanced(&records, version).map_or((before, false), |it| (Arc::new(it), true)),
-            None => (Arc::new(History::new(&records, version)), true),
-        };
+        let before = self.state.lock().value.as_ref().map(|value| value.history.clone());
+        let history = topics::evaluate(published, (&self.topic, &self.access), before.as_ref(), &mut watch);
+        let not_after = published.look(Store::index);
+        let has_changed = before.is_none_or(|before| before.version() != history.version());
         let mut state = self.state.lock();
         state.value = Some(Value { history, not_before, not_after });
         let waiting = std::mem::take(&mut state.waiting);
@@ -233,13 +230,9 @@ async fn until_due(feed: Arc<Feed>, watch: Option<Watch>, rested: Instant) -> (A
     (feed, rested, has_changed)
 }
 
-fn interval(subscribers: usize) -> Duration {
-    (INTERVAL_MIN + INTERVAL_PER_SUBSCRIBER.saturating_mul(subscribers as u32)).min(INTERVAL_MAX)
-}
-
-/// A cryptographic digest, because a tenant must not be able to hide a change behind an equal version.
-fn version(snapshot: &[u8]) -> u64 {
-    digest(&SHA256, snapshot).as_ref().iter().take(8).fold(0, |version, byte| version << 8 | u64::from(*byte))
+fn interval(access: &Access, subscribers: usize) -> Duration {
+    let minimum = if matches!(access, Access::Scope(_)) { SCOPE_INTERVAL_MIN } else { INTERVAL_MIN };
+    (minimum + INTERVAL_PER_SUBSCRIBER.saturating_mul(subscribers as u32)).min(INTERVAL_MAX)
 }
 
 /// Counts a lane's work since its last yield.

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::feeds::{Feed, Key, Readers};
-use super::topics::{self, Priority};
+use super::topics::{self, Access, Priority};
 use super::{Streams, Subscriber};
 use crate::admission::{StreamGuard, WatchPermit};
 
@@ -253,13 +253,20 @@ impl Session {
     /// Authorizes `topic` and joins the feed that the token's permissions select.
     async fn join(&mut self, id: u32, encoded: Arc<[u8]>, topic: Topic) -> Result<Arc<Feed>, End> {
         let (datacenter, subscriber) = (&self.streams.datacenter, &self.subscriber);
-        let query = topics::guard(&topic).ok_or(End::Unsupported)?;
-        datacenter.options.admit_query(&query)?;
-        let (rules, is_expensive) = (subscriber.rules.lock().clone(), Priority::of(&query) == Priority::Expensive);
-        let query = offload::run(is_expensive, || datacenter.authorizer.authorize_query(&rules, query)).await??;
+        let rules = subscriber.rules.lock().clone();
+        let access = if let Topic::Routes(scope) = &topic {
+            // A scope of a later release.
+            scope.owner().ok_or(End::Unsupported)?;
+            Access::Scope(datacenter.authorizer.authorize_scope(&rules, scope.clone())?)
+        } else {
+            let query = topics::guard(&topic).ok_or(End::Unsupported)?;
+            datacenter.options.admit_query(&query)?;
+            let is_expensive = Priority::of(&query) == Priority::Expensive;
+            Access::Query(offload::run(is_expensive, || datacenter.authorizer.authorize_query(&rules, query)).await??)
+        };
         let private = Readers::Private { subscriber: subscriber.id, generation: self.generation };
-        let key = Key { topic: encoded, readers: query.audience().map_or(private, Readers::Shared) };
-        Ok(self.streams.feeds.join(key, topic, query, subscriber, id))
+        let key = Key { topic: encoded, readers: access.audience().map_or(private, Readers::Shared) };
+        Ok(self.streams.feeds.join(key, topic, access, subscriber, id))
     }
 
     fn unsubscribe(&mut self, id: u32) {

@@ -1,6 +1,7 @@
 //! Tests sessions and feeds against a single server, without a connection.
 
 mod addresses;
+mod routes;
 
 use futures_util::{StreamExt, stream};
 use lictor_rpc::stream::wire::{Request, Response, Responses, SUBSCRIPTIONS_MAX, Subscribe, Update};
