@@ -22,7 +22,11 @@ mod transparent;
 #[doc(hidden)]
 pub use compat::*;
 pub use lictor_proxy::{SettingsError, UpstreamSpec, Workers};
+#[doc(hidden)]
+pub use pod::certificate::renew_leaf;
 pub use pod::settings::PodSettings;
+#[doc(hidden)]
+pub use pod::startup::gateway::{GatewayHost, GatewayRole, GatewayStatus, ServeGateway};
 #[doc(hidden)]
 pub use pod::startup::simulated::SimulatedSidecar;
 pub use pod::startup::{Sidecar, SidecarAddresses, StartError};

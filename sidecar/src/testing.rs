@@ -362,6 +362,9 @@ impl Servers {
                 Answer::DiscoveryChain(Some(ChainAnswer::Compiled(Box::new(chain))))
             }
             Query::ConfigEntry(_) => Answer::ConfigEntry(None),
+            Query::Selected(_) if *query == lictor_types::gateway::destinations_query() => {
+                Answer::ConfigEntries(Vec::new())
+            }
             Query::CaRoots => {
                 let mut roots = self.roots();
                 roots.roots.extend(state.old_roots.iter().cloned());

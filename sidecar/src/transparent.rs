@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! application ─> 15001 ─ original destination ─> address table ─┬─> a mesh service or instance, by mTLS
+//!                                                               ├─> the routes on a Service ─> their backends
 //!                                                               ├─> catalog: no pod there ─> as dialled
 //!                                                               └─> unknown ClusterIP: wait, then reset
 //! plain caller ─> 15006 ─ permissive? ─> the address that was dialled
@@ -12,7 +13,7 @@
 //! - Nothing leaves in plain text only because the address table is late: docs/explanation/address-table.md.
 //! - No listener accepts connections before the address table and the mesh's settings are loaded.
 
-mod catalog;
+mod destinations;
 mod dns;
 mod fallback_log;
 mod on_demand;
@@ -20,8 +21,8 @@ mod outbound;
 mod plain;
 mod policy;
 mod ports;
-mod recent;
 mod route;
+mod scopes;
 mod sessions;
 mod table;
 #[cfg(test)]
@@ -46,6 +47,7 @@ use lictor_types::ServiceName;
 use tokio::sync::watch;
 
 use crate::settings::SidecarSettings;
+use destinations::Destinations;
 use dns::DnsSockets;
 use on_demand::Follower;
 use outbound::Origin;
@@ -68,6 +70,7 @@ pub(crate) struct Transparent {
     table: watch::Sender<Table>,
     usage: Arc<Usage>,
     policy: watch::Sender<Policy>,
+    destinations: Arc<Destinations>,
     pod: IpAddr,
     origin: Origin,
     /// Each service with its main port.
@@ -102,9 +105,12 @@ impl Transparent {
             table: watch::Sender::default(),
             usage: Arc::default(),
             policy: watch::Sender::default(),
+            destinations: Arc::default(),
             pod: settings.address,
             origin: Origin {
                 node: settings.node_meta.get(NODE_META).cloned(),
+                // The catalog node is `<pod>.<namespace>`, and a namespace has no dot.
+                namespace: settings.node.as_str().rsplit_once('.').map_or("", |(_, it)| it).to_owned(),
                 redirects_dns: redirect.dns_port.is_some(),
             },
             services: settings.services.iter().map(|service| (service.name.clone(), service.port)).collect(),
@@ -116,6 +122,7 @@ impl Transparent {
         let (table, usage) = (self.table.clone(), Arc::clone(&self.usage));
         let caller = self.services.first().map(|(name, _)| name.clone());
         tasks.spawn(Follower { watcher: watcher.clone(), table, usage, counters, pod: self.pod, caller }.run());
+        tasks.spawn(Arc::clone(&self.destinations).run(watcher.clone()));
         for key in Policy::keys(self.services.iter().map(|(name, _)| name)) {
             tasks.spawn(policy::run(watcher.clone(), key, self.policy.clone()));
         }
@@ -132,6 +139,7 @@ impl Transparent {
         // Neither can fail: `self` owns the senders.
         let _ = self.table.subscribe().wait_for(|table| table.is_loaded() && !table.is_pending(self.pod)).await;
         let _ = self.policy.subscribe().wait_for(|policy| keys.iter().all(|key| policy.has(key))).await;
+        self.destinations.loaded().await;
     }
 
     /// Opens the listeners for the application's connections and DNS queries. `own` is the application's identity.
@@ -144,12 +152,14 @@ impl Transparent {
         workers: &Workers,
     ) -> io::Result<Arc<Redirected>> {
         let (table, policy) = ((self.table.subscribe(), Arc::clone(&self.usage)), self.policy.subscribe());
+        self.destinations.dial_with(dialer.clone(), watcher.clone(), own.clone());
+        let (origin, destinations) = (self.origin.clone(), Arc::clone(&self.destinations));
         let redirected =
-            Redirected::start(dialer.clone(), watcher.clone(), own, self.origin.clone(), table.clone(), policy);
+            Redirected::start(dialer.clone(), watcher.clone(), own, origin, table.clone(), policy, destinations);
         for port in self.outbound.drain(..) {
             port.serve_on(workers, &dialer.tasks, |listener| Arc::clone(&redirected).serve(listener))?;
         }
-        dns::serve(std::mem::take(&mut self.dns), agent, table, &dialer.tasks)?;
+        dns::serve(std::mem::take(&mut self.dns), agent, table, Arc::clone(&self.destinations), &dialer.tasks)?;
         Ok(redirected)
     }
 

@@ -6,7 +6,7 @@
 //! ```
 
 mod addresses;
-mod client_cert;
+pub(crate) mod client_cert;
 mod drain;
 pub mod dry_run;
 mod exposed;
@@ -15,12 +15,15 @@ mod http;
 pub(crate) mod intention;
 mod listener;
 mod mesh_ports;
-mod normalize;
+pub(crate) mod normalize;
+mod opening;
 mod screen;
 mod tap;
+mod terminating;
 
 pub use addresses::{ApplicationAddresses, MESH_SOURCE, Reach, SourceError};
 pub use drain::{Drain, Phase};
 pub use intention::Intentions;
 pub use listener::{Acceptor, Inbound, MAX_CONNECTIONS};
 pub use mesh_ports::{MeshPorts, PortHealth, PublishedPorts};
+pub use terminating::{ExternalPlan, LinkedService, Origination, Terminating, destination_prefix};

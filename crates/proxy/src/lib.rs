@@ -1,8 +1,8 @@
 //! The built-in mTLS proxy for TCP, HTTP/1.1, HTTP/2 and gRPC. The sidecar and `lictor connect proxy` run it.
 //!
 //! ```text
-//! standalone ─┬─> inbound ──┬─> http ─> telemetry ─> io
-//!             └─> outbound ─┘
+//! standalone, edge ─┬─> inbound ──┬─> http ─> telemetry ─> io
+//!                   └─> outbound ─┘
 //! ```
 //!
 //! Imports follow the arrows, so another kind of listener can sit beside `inbound` and `outbound` and reuse `http`.
@@ -14,9 +14,11 @@
 //! - A public function that runs the data path returns a boxed future. Rust compiles an `async fn` in the crate that
 //!   awaits it, where the small functions of this crate would not be inlined.
 
+pub mod edge;
 mod http;
 pub mod inbound;
 pub mod io;
+mod jwt;
 pub mod outbound;
 mod plans;
 mod request_field;

@@ -9,9 +9,11 @@ use lictor_rpc::SharedDatacenter;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Rng;
 use lictor_runtime::transport::Boxed;
+use lictor_types::config_entry::ConfigEntryKey;
 use lictor_types::query::{IntentionMatch, ServiceQuery};
 use lictor_types::service::Upstream;
-use lictor_types::{Answer, Consistency, Credential, NodeService, Query, Read, ServiceName};
+use lictor_types::{Answer, ConfigKind, Consistency, Credential, NodeService, Query, Read, ServiceName};
+use serde_json::Value;
 
 /// Delivers plans. Each method publishes the current plan and every later one, until its future is dropped.
 pub trait PlanSource: Send + Sync {
@@ -40,9 +42,25 @@ pub trait PlanSource: Send + Sync {
     fn transparent<'a>(&'a self, _publish: &'a mut (dyn FnMut(Option<TransparentPlan>) + Send)) -> Boxed<'a, ()> {
         Box::pin(std::future::ready(()))
     }
+
+    /// Watches the `jwt-provider` config entry `name`, in Consul's JSON: `None` while there is none, which is the default.
+    fn jwt_provider<'a>(&'a self, _name: &'a str, publish: &'a mut (dyn FnMut(Option<Value>) + Send)) -> Boxed<'a, ()> {
+        Box::pin(async move { publish(None) })
+    }
 }
 
 impl PlanSource for PlanWatcher {
+    fn jwt_provider<'a>(&'a self, name: &'a str, publish: &'a mut (dyn FnMut(Option<Value>) + Send)) -> Boxed<'a, ()> {
+        let query = Query::ConfigEntry(ConfigEntryKey { kind: ConfigKind::JwtProvider, name: name.to_owned() });
+        let observe = move |Read { answer, .. }| match answer {
+            Answer::ConfigEntry(entry) => publish(entry.map(|entry| serde_json::json!(entry))),
+            _ => tracing::error!(provider = name, "unexpected response to JWT provider query"),
+        };
+        Box::pin(async move {
+            self.queries.follow(&format!("JWT provider {name}"), query, Consistency::Default, observe).await;
+        })
+    }
+
     fn inbound<'a>(
         &'a self,
         service: &'a ServiceName,

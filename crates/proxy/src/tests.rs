@@ -7,6 +7,8 @@ mod guards;
 #[cfg(test)]
 mod http;
 #[cfg(test)]
+mod jwt;
+#[cfg(test)]
 mod pool;
 #[cfg(test)]
 mod ports;

@@ -33,6 +33,8 @@ use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use super::startup::gateway::GatewayStatus;
+
 /// Maximum concurrent requests: enough for the probes and hooks of a pod with many containers.
 const MAX_REQUESTS: usize = 128;
 /// Maximum concurrent requests on the metrics listener, each of which buffers the application's metrics.
@@ -92,6 +94,8 @@ pub(crate) struct Health {
     pub(crate) drain: Drain,
     /// One per service. Populated after login.
     pub(crate) credentials: Vec<Credentials>,
+    /// Set if the process is a gateway.
+    pub(crate) gateway: Option<watch::Receiver<GatewayStatus>>,
     pub(crate) metrics: Metrics,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) pod: Arc<endpoints::PodEndpoints>,
@@ -214,6 +218,10 @@ impl Health {
         if self.drain.phase() != Phase::Serving {
             return Err("leaving".into());
         }
+        if let Some(status) = &self.gateway {
+            // An expired leaf does not count: the gateway still serves its backends outside the mesh.
+            return status.borrow().clone().map(drop);
+        }
         let now = self.clock.now();
         let valid = |credentials: &Credentials| {
             credentials.current().is_some_and(|credential| credential.chain().check_validity(now).is_ok())
@@ -255,6 +263,7 @@ mod tests {
             step: watch::channel(Step::Started).1,
             drain: Drain::new(),
             credentials: Vec::new(),
+            gateway: None,
             metrics: Metrics::new(1, 1),
             clock: Arc::new(SystemClock),
             pod: Arc::new(endpoints::PodEndpoints {
@@ -328,7 +337,8 @@ mod tests {
         assert!(send(address, "GET /secrets").await.starts_with("HTTP/1.1 404 "));
         assert!(send(address, "GET /metrics").await.contains("connections_open{direction=\"inbound\"} 0"));
 
-        tasks.spawn(crate::pod::drain::run(drain.clone(), std::future::ready(()), Connections::limited_to(1), LIMIT));
+        let inbound = Connections::limited_to(1);
+        tasks.spawn(crate::pod::drain::run(drain.clone(), std::future::ready(()), inbound, Duration::ZERO, LIMIT));
         assert!(send(address, "POST /drain?x=1").await.ends_with("drained\n"));
         assert!(send(address, "GET /ready").await.contains("leaving"));
         assert!(tasks.stop(LIMIT).await);

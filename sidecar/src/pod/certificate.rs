@@ -14,6 +14,7 @@ use lictor_identity::{
 };
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::Clock;
+use lictor_runtime::transport::Boxed;
 use lictor_types::rpc::{Operation, Report, SignLeaf};
 use lictor_types::{Answer, ApiError, CaRoots, Consistency, LeafCertificate, Query, Read, ServiceName};
 use tokio::sync::watch;
@@ -76,6 +77,29 @@ pub(crate) async fn watch_roots(
         }
     };
     watcher.follow("mesh roots", Query::CaRoots, Consistency::Default, observe).await;
+}
+
+/// Obtains and renews the leaf certificate of a further `service`, which the watcher's token must be allowed to write.
+/// Runs until dropped.
+pub fn renew_leaf(
+    service: ServiceName,
+    datacenter: String,
+    watcher: QueryWatcher,
+    clock: Arc<dyn Clock>,
+    publisher: CredentialsPublisher,
+) -> Boxed<'static, ()> {
+    Box::pin(async move {
+        let (latest, mut roots) = watch::channel(None);
+        let watching = watch_roots(watcher.clone(), latest, || ());
+        let renewing = async move {
+            let Some(first) = roots.wait_for(Option::is_some).await.ok().and_then(|it| it.clone()) else { return };
+            match first.trust_domain.parse().and_then(|it| SpiffeId::service(&it, &datacenter, service.as_str())) {
+                Ok(id) => Leaf { service, id, watcher, clock, roots, publisher }.run().await,
+                Err(error) => tracing::error!(%service, %error, "the service cannot have a certificate"),
+            }
+        };
+        tokio::join!(watching, renewing);
+    })
 }
 
 /// The renewal task for one service's leaf certificate.

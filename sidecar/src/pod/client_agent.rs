@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lictor_agent::client::{ClientDeps, compose, enter};
 use lictor_agent_core::serf::Pools;
@@ -12,6 +13,7 @@ use lictor_runtime::fs::RealFs;
 use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::Credential;
+use lictor_types::address_table::GATEWAY_META;
 
 use crate::settings::SidecarSettings;
 
@@ -74,6 +76,10 @@ pub(crate) fn configure(settings: &SidecarSettings, token: Credential) -> Result
     config.ports.https = None;
     config.addresses.dns = settings.dns_address.into_iter().collect();
     config.ports.dns = settings.dns_address.map(|address| address.port());
+    // The operator waits for the revision in the output of a gateway's check, so a new output cannot wait for minutes.
+    if settings.node_meta.contains_key(GATEWAY_META) {
+        config.check_settings.update_interval = Duration::ZERO;
+    }
     config.acl.enabled = true;
     config.acl.default_allow = false;
     config.acl.agent_token = token.clone();

@@ -69,4 +69,12 @@ impl PlanSource for Plans {
     ) -> Boxed<'a, ()> {
         Box::pin(self.watcher.upstream(proxy, upstream, publish))
     }
+
+    fn jwt_provider<'a>(
+        &'a self,
+        name: &'a str,
+        publish: &'a mut (dyn FnMut(Option<serde_json::Value>) + Send),
+    ) -> Boxed<'a, ()> {
+        PlanSource::jwt_provider(&self.watcher, name, publish)
+    }
 }

@@ -20,17 +20,24 @@ use tokio::time::{Instant, timeout};
 const WITHDRAW_LIMIT: Duration = Duration::from_secs(3);
 /// How long new connections are accepted after deregistration. Callers' blocking queries return within tens of
 /// milliseconds. Half a second covers a lost packet and a busy machine; later callers are refused and retry elsewhere.
-const GRACE: Duration = Duration::from_millis(500);
+pub(crate) const GRACE: Duration = Duration::from_millis(500);
 
-/// Waits for [`Drain::begin`], then completes the drain within `limit` of that call.
-pub(crate) async fn run(drain: Drain, withdraw: impl Future<Output = ()>, inbound: Connections, limit: Duration) {
+/// Waits for [`Drain::begin`], then completes the drain within `limit` of that call. Connections are accepted for
+/// `grace` after the deregistration.
+pub(crate) async fn run(
+    drain: Drain,
+    withdraw: impl Future<Output = ()>,
+    inbound: Connections,
+    grace: Duration,
+    limit: Duration,
+) {
     drain.reached(Phase::Leaving).await;
     let deadline = Instant::now() + limit;
     tracing::info!(open = inbound.open(), limit_seconds = limit.as_secs(), "draining; deregistering services");
     if timeout(WITHDRAW_LIMIT.min(limit), withdraw).await.is_err() {
         tracing::warn!("timed out deregistering services; continuing to drain");
     }
-    tokio::time::sleep_until(deadline.min(Instant::now() + GRACE)).await;
+    tokio::time::sleep_until(deadline.min(Instant::now() + grace)).await;
     drain.finish(&inbound, deadline).await;
 }
 
@@ -57,7 +64,7 @@ mod tests {
                 assert_eq!(confirmed.load(Ordering::SeqCst), 1);
             }
         };
-        tasks.spawn(run(drain.clone(), withdraw, connections.clone(), Duration::from_secs(60)));
+        tasks.spawn(run(drain.clone(), withdraw, connections.clone(), GRACE, Duration::from_secs(60)));
         drain.begin();
         drain.begin();
         assert_eq!(drain.phase(), Phase::Leaving);
@@ -76,7 +83,9 @@ mod tests {
         let _permit = connections.enter();
         drain.begin();
         let limit = Duration::from_millis(50);
-        timeout(Duration::from_secs(5), run(drain.clone(), std::future::pending(), connections, limit)).await.unwrap();
+        timeout(Duration::from_secs(5), run(drain.clone(), std::future::pending(), connections, GRACE, limit))
+            .await
+            .unwrap();
         assert_eq!(drain.phase(), Phase::Drained);
     }
 }

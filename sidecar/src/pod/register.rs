@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use lictor_agent_core::local::Local;
 use lictor_config::{CheckDefinition, ServiceDefinition};
+use lictor_pod::gateway::{self, GatewayKind};
 use lictor_pod::{ANY_PORT_META, READINESS_CHECK};
 use lictor_proxy::UpstreamSpec;
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
@@ -142,6 +143,12 @@ impl Registrations {
         is_own.then(|| self.ttl_checks(local, PORT_CHECK, [spec].into_iter()))
     }
 
+    /// The check that follows a gateway's status.
+    pub(crate) fn gateway_check(&self, local: &Arc<Local>) -> TtlChecks {
+        let ids = gateway::CHECK.parse().into_iter().collect();
+        TtlChecks { local: Arc::clone(local), ids, registrations: self.has_gained_port.subscribe() }
+    }
+
     fn ttl_checks<'a>(
         &self,
         local: &Arc<Local>,
@@ -154,8 +161,11 @@ impl Registrations {
         TtlChecks { local: Arc::clone(local), ids, registrations: self.has_gained_port.subscribe() }
     }
 
-    /// Each service, followed by its proxy.
+    /// Each service, followed by its proxy; or the gateway.
     fn definitions(&self) -> Vec<ServiceDefinition> {
+        if let Some(role) = self.pod.gateway {
+            return self.services.iter().map(|(spec, port)| self.gateway(role.kind, spec, *port)).collect();
+        }
         let pair = |(spec, port): &(ServiceSpec, u16)| {
             [Some(self.service(spec)), self.has_proxy(spec).then(|| self.proxy(spec, *port))]
         };
@@ -218,6 +228,22 @@ impl Registrations {
                 ..ConnectProxy::default()
             },
             ..ServiceDefinition::default()
+        }
+    }
+
+    fn gateway(&self, kind: GatewayKind, spec: &ServiceSpec, port: u16) -> ServiceDefinition {
+        let check = CheckDefinition {
+            id: gateway::CHECK.into(),
+            name: gateway::CHECK.into(),
+            ttl: Some(CHECK_TTL),
+            ..CheckDefinition::default()
+        };
+        // Its one check replaces those of a pod's probes.
+        ServiceDefinition {
+            kind: kind.service_kind().into(),
+            port,
+            checks: vec![check],
+            ..self.of_pod(self.service(spec))
         }
     }
 

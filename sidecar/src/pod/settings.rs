@@ -9,8 +9,10 @@ use lictor_proxy::{SettingsError, UpstreamSpec, Workers};
 use lictor_redirect::RedirectConfig;
 use lictor_types::Locality;
 use lictor_types::address_table::POD_UID_META;
+use lictor_types::route_table::FOLLOWS_ROUTES_META;
 use lictor_types::service::Upstream;
 
+use super::startup::gateway::GatewayRole;
 use crate::settings::SidecarSettings;
 
 /// What the injector and the kubelet pass besides [`SidecarSettings`]. The default is a sidecar outside Kubernetes.
@@ -27,6 +29,8 @@ pub struct PodSettings {
     pub other_addresses: Vec<SocketAddr>,
     /// Where connections are carried.
     pub workers: Workers,
+    /// Set if the process is a gateway.
+    pub(crate) gateway: Option<GatewayRole>,
 }
 
 impl PodSettings {
@@ -49,6 +53,9 @@ impl PodSettings {
         if self.redirect.is_some() {
             // The node stays in the catalog during the drain, after its services have left.
             settings.node_meta.insert(ANY_PORT_META.into(), "true".into());
+        }
+        if self.redirect.is_some() || settings.node_meta.contains_key(POD_UID_META) {
+            settings.node_meta.insert(FOLLOWS_ROUTES_META.into(), self.redirect.is_some().to_string());
         }
     }
 

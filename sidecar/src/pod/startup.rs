@@ -13,6 +13,7 @@
 
 mod boot;
 mod checks;
+pub(crate) mod gateway;
 pub(crate) mod simulated;
 
 use std::io;
@@ -49,6 +50,7 @@ use super::settings::PodSettings;
 use super::{client_agent, drain};
 use crate::settings::SidecarSettings;
 use crate::transparent::Transparent;
+use gateway::{GatewayStatus, ServeGateway};
 use simulated::Simulation;
 
 /// The domain of the servers' names, as in `server.<datacenter>.consul`.
@@ -135,6 +137,8 @@ struct Shared {
     member: OnceLock<Member>,
     /// Only in a simulated sidecar.
     simulation: Option<Arc<Simulation>>,
+    /// Only a gateway sets and reads it.
+    gateway_status: watch::Sender<GatewayStatus>,
     /// The first fatal error.
     broken: watch::Sender<Option<String>>,
 }
@@ -156,6 +160,7 @@ struct Ports {
     transport: SharedTransport,
     material: Arc<RpcMaterial>,
     transparent: Option<Transparent>,
+    gateway: Option<ServeGateway>,
 }
 
 /// What follows from valid settings.
@@ -165,6 +170,7 @@ struct Prepared {
     material: Arc<RpcMaterial>,
     transport: TlsTransport,
     simulation: Option<Arc<Simulation>>,
+    gateway: Option<ServeGateway>,
 }
 
 impl Prepared {
@@ -181,7 +187,7 @@ impl Prepared {
         let trust = RpcTrust::new(Roots::from_pem(&settings.ca_pem)?, &settings.datacenter, DOMAIN)?;
         let material = RpcMaterial::new(tls.clone(), Arc::new(trust), None);
         let transport = TlsTransport::dialling(Arc::clone(&material), deps.resolver.clone());
-        Ok(Self { application, tls, material, transport, simulation: None })
+        Ok(Self { application, tls, material, transport, simulation: None, gateway: None })
     }
 }
 
@@ -233,14 +239,24 @@ impl Sidecar {
                 service.inbound_address = *address;
             }
             let (shared, credentials) = Shared::start(settings, pod, deps, prepared, (inbound, upstreams, transparent));
-            let health_tasks = Tasks::new();
-            let health = shared.health(credentials, &health_tasks);
-            for (kind, _, listener) in admin {
-                health_tasks.spawn(health.clone().serve(listener, kind));
-            }
-            shared.upkeep_tasks.spawn(follow_memory_limit());
-            Ok(Self { shared, addresses, health_tasks })
+            Ok(Self::serving(shared, credentials, addresses, admin))
         })
+    }
+
+    /// Starts the admin server and the memory guard.
+    fn serving(
+        shared: Arc<Shared>,
+        credentials: Vec<Credentials>,
+        addresses: SidecarAddresses,
+        admin: Vec<(Listener, SocketAddr, TcpListener)>,
+    ) -> Self {
+        let health_tasks = Tasks::new();
+        let health = shared.health(credentials, &health_tasks);
+        for (kind, _, listener) in admin {
+            health_tasks.spawn(health.clone().serve(listener, kind));
+        }
+        shared.upkeep_tasks.spawn(follow_memory_limit());
+        Self { shared, addresses, health_tasks }
     }
 
     /// The listen addresses.
@@ -352,7 +368,12 @@ impl Shared {
         prepared: Prepared,
         (inbound, upstreams, transparent): (Vec<BoundPort>, Vec<BoundPort>, Option<Transparent>),
     ) -> (Arc<Self>, Vec<Credentials>) {
-        let Prepared { application, tls, material, transport, simulation } = prepared;
+        let Prepared { application, tls, material, transport, simulation, gateway } = prepared;
+        let metrics = match pod.gateway {
+            // Its own connections and the memory guard bound those to its backends.
+            Some(role) => Metrics::new(role.connection_limit, usize::MAX),
+            None => Metrics::new(inbound::MAX_CONNECTIONS, outbound::MAX_CONNECTIONS),
+        };
         let (publishers, credentials): (Vec<_>, Vec<_>) =
             settings.services.iter().map(|_| Credentials::closed()).unzip();
         let shared = Arc::new(Shared {
@@ -364,7 +385,7 @@ impl Shared {
             tls,
             drain: Drain::new(),
             step: watch::Sender::new(Step::LoggingIn),
-            metrics: Metrics::new(inbound::MAX_CONNECTIONS, outbound::MAX_CONNECTIONS),
+            metrics,
             upkeep_tasks: Tasks::new(),
             inbound_tasks: Tasks::new(),
             outbound_tasks: Tasks::new(),
@@ -372,11 +393,12 @@ impl Shared {
             upstreams: OnceLock::new(),
             member: OnceLock::new(),
             simulation,
+            gateway_status: watch::Sender::new(Err("waiting for its listeners".into())),
             broken: watch::Sender::new(None),
         });
         shared.upkeep_tasks.spawn(Arc::clone(&shared).leave());
         let (transport, for_health): (SharedTransport, _) = (Arc::new(transport), credentials.clone());
-        let ports = Ports { inbound, upstreams, publishers, credentials, transport, material, transparent };
+        let ports = Ports { inbound, upstreams, publishers, credentials, transport, material, transparent, gateway };
         shared.upkeep_tasks.spawn(Arc::clone(&shared).boot(ports));
         (shared, for_health)
     }
@@ -386,6 +408,7 @@ impl Shared {
             step: self.step.subscribe(),
             drain: self.drain.clone(),
             credentials,
+            gateway: self.pod.gateway.map(|_| self.gateway_status.subscribe()),
             metrics: self.metrics.clone(),
             clock: Arc::clone(&self.deps.clock),
             pod: Arc::new(PodEndpoints {
@@ -425,6 +448,9 @@ impl Shared {
             tokio::time::sleep_until(earliest).await;
         };
         let inbound = self.metrics.inbound.connections.clone();
-        drain::run(self.drain.clone(), withdraw, inbound, limit.saturating_sub(began.elapsed())).await;
+        // Load balancers follow a gateway's readiness, and are slower than the catalog.
+        let gateway = self.pod.gateway.filter(|_| self.gateway_status.borrow().is_ok());
+        let grace = gateway.map_or(drain::GRACE, |role| role.accept_limit);
+        drain::run(self.drain.clone(), withdraw, inbound, grace, limit.saturating_sub(began.elapsed())).await;
     }
 }

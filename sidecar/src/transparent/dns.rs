@@ -3,6 +3,8 @@
 //! The agent's recursors would not do: they answer reverse lookups from the catalog and replace error codes, which
 //! changes what applications get from the cluster's DNS.
 //!
+//! The hostname of a destination gets its virtual address instead.
+//!
 //! A ClusterIP in a response counts as in use, so that its row is on its way before the application dials it.
 
 mod addresses;
@@ -24,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Table;
+use super::destinations::Destinations;
 use super::usage::Usage;
 
 /// The port of name servers.
@@ -54,6 +57,7 @@ struct Relay {
     streams: Connections,
     table: watch::Receiver<Table>,
     usage: Arc<Usage>,
+    destinations: Arc<Destinations>,
     tasks: Tasks,
 }
 
@@ -70,6 +74,7 @@ pub(super) fn serve(
     sockets: Vec<DnsSockets>,
     agent: &Arc<Agent>,
     (table, usage): (watch::Receiver<Table>, Arc<Usage>),
+    destinations: Arc<Destinations>,
     tasks: &Tasks,
 ) -> io::Result<()> {
     if sockets.is_empty() {
@@ -85,7 +90,8 @@ pub(super) fn serve(
     let [resolving, relaying, streams] = [IN_FLIGHT_MAX; 3].map(Connections::limited_to);
     let handler = DnsHandler::of(agent, &resolv_conf);
     let relay =
-        Arc::new(Relay { handler, name_servers, resolving, relaying, streams, table, usage, tasks: tasks.clone() });
+        Relay { handler, name_servers, resolving, relaying, streams, table, usage, destinations, tasks: tasks.clone() };
+    let relay = Arc::new(relay);
     for DnsSockets { udp, tcp } in sockets {
         tasks.spawn(Arc::clone(&relay).serve_udp(Arc::new(UdpSocket::from_std(udp)?)));
         tasks.spawn(Arc::clone(&relay).serve_tcp(tcp.listen()?));
@@ -104,6 +110,12 @@ impl Relay {
                     continue;
                 }
             };
+            if let Some(response) = self.destinations.respond(&query) {
+                if let Err(error) = socket.send_to(&response, client).await {
+                    tracing::debug!(%error, "failed to send DNS response");
+                }
+                continue;
+            }
             let is_ours = is_for_consul(&query);
             // Beyond the limit a query is dropped, as by a full socket buffer.
             let Some(permit) = (if is_ours { &self.resolving } else { &self.relaying }).enter() else { continue };
@@ -150,6 +162,10 @@ impl Relay {
             lictor_proxy::io::socket::original_destination(&client).or(self.name_servers.first().copied());
         loop {
             let query = read_message(&mut client).await?;
+            if let Some(response) = self.destinations.respond(&query) {
+                write_message(&mut client, &response).await?;
+                continue;
+            }
             let response = if is_for_consul(&query) {
                 let response = reply_with(&self.handler, &query, Transport::Tcp, None, None).await;
                 response.ok_or(io::ErrorKind::InvalidData)?

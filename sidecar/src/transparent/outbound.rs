@@ -5,6 +5,7 @@
 //! - Any other address is dialled in plain text only after the catalog was consulted about it.
 //! - After an mTLS attempt has started, no plain one does.
 
+use std::future::pending;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -15,21 +16,24 @@ use futures_util::FutureExt;
 use lictor_identity::SpiffeId;
 use lictor_proxy::io::{Connections, socket};
 use lictor_proxy::outbound::{
-    Affinity, Attempt, ConnectError, Dialer, Dialled, Endpoint, OnDemand, Pacing, Remote, Reselect, ServiceCall,
-    TRY_LIMIT, Upstream, race,
+    Affinity, Attempt, Catalog, ConnectError, Dialer, Dialled, Endpoint, Evidence, OnDemand, Pacing, Registered,
+    Remote, Reselect, RouteContext, RoutedPort, ServiceCall, TRY_LIMIT, Upstream, race,
 };
 use lictor_proxy::telemetry::count;
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::shuffle;
+use lictor_runtime::transport::Boxed;
 use lictor_types::address_table::{MeshPod, PodService, Row};
+use lictor_types::route_table::Scope;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::catalog::{Catalog, Evidence, Registered};
+use super::destinations::Destinations;
 use super::fallback_log::FallbackLog;
 use super::policy::Policy;
 use super::route::{NO_RESPONSE, NO_VIRTUAL_OWNER, Peer, Route, fallback_reason, route};
+use super::scopes::{Followed, Scopes};
 use super::sessions::Sessions;
 use super::usage::{InUse, Usage};
 use super::{Table, dns};
@@ -46,7 +50,9 @@ const MESH_ONLY: &str = "the destination is outside the mesh, and the mesh confi
 /// Routes the application's redirected connections.
 pub(crate) struct Redirected {
     dialer: Dialer,
-    on_demand: OnDemand,
+    on_demand: Arc<OnDemand>,
+    scopes: Scopes,
+    destinations: Arc<Destinations>,
     catalog: Catalog,
     table: watch::Receiver<Table>,
     usage: Arc<Usage>,
@@ -62,8 +68,17 @@ pub(crate) struct Redirected {
 pub(super) struct Origin {
     /// Its Kubernetes node.
     pub(super) node: Option<String>,
+    /// Its Kubernetes namespace.
+    pub(super) namespace: String,
     /// Whether its DNS is redirected. `meshDestinationsOnly` then spares DNS over TCP, whichever server it is for.
     pub(super) redirects_dns: bool,
+}
+
+/// What decides where a connection goes.
+enum Resolved {
+    Table(Route),
+    /// The routes on the Service's port.
+    Routes(RoutedPort, Arc<Followed>),
 }
 
 /// How to reach one address.
@@ -90,15 +105,28 @@ impl Redirected {
         origin: Origin,
         (table, usage): (watch::Receiver<Table>, Arc<Usage>),
         policy: watch::Receiver<Policy>,
+        destinations: Arc<Destinations>,
     ) -> Arc<Self> {
-        let (on_demand, catalog) = (OnDemand::new(dialer.clone(), watcher.clone(), own), Catalog::new(watcher));
-        let held = Connections::limited_to(MAX_HELD);
-        let (sessions, fallbacks) = (Sessions::default(), FallbackLog::default());
-        let redirected =
-            Arc::new(Self { dialer, on_demand, catalog, table, usage, policy, held, origin, sessions, fallbacks });
+        let (on_demand, current) = (Arc::new(OnDemand::new(dialer.clone(), watcher.clone(), own)), policy.clone());
+        let allows_plain = Box::new(move || !current.borrow().is_mesh_only());
+        let context = RouteContext::with(Arc::clone(&on_demand), watcher.clone(), allows_plain);
+        let redirected = Arc::new(Self {
+            scopes: Scopes::new(context, origin.namespace.clone(), dialer.tasks.clone()),
+            dialer,
+            on_demand,
+            destinations,
+            catalog: Catalog::new(watcher),
+            table,
+            usage,
+            policy,
+            held: Connections::limited_to(MAX_HELD),
+            origin,
+            sessions: Sessions::default(),
+            fallbacks: FallbackLog::default(),
+        });
         let upkeep = Arc::clone(&redirected);
         redirected.dialer.tasks.spawn(async move {
-            tokio::join!(upkeep.on_demand.drop_idle(), upkeep.catalog.watch_virtual_addresses());
+            tokio::join!(upkeep.on_demand.drop_idle(), upkeep.catalog.watch_virtual_addresses(), upkeep.scopes.run());
         });
         redirected
     }
@@ -112,6 +140,9 @@ impl Redirected {
     /// Proxies one connection that the application made to `dialled`.
     pub(super) async fn proxy(self: Arc<Self>, application: TcpStream, caller: SocketAddr, dialled: SocketAddr) {
         socket::reset_on_drop(&application);
+        if let Some(destination) = self.destinations.at(dialled) {
+            return Box::pin(destination.proxy(application, caller, dialled)).await;
+        }
         let _in_use = self.enter(dialled.ip());
         // Connections that wait must not keep out those whose route is known.
         let held = self.held.enter();
@@ -125,18 +156,26 @@ impl Redirected {
             tracing::warn!(%dialled, "rejected connection: too many are waiting for the address table");
             return;
         }
-        let route = tokio::select! {
+        let resolved = tokio::select! {
             biased;
             () = self.dialer.tasks.stopping() => return,
-            route = Box::pin(self.resolve(dialled)) => route,
+            resolved = Box::pin(self.resolve(dialled)) => resolved,
         };
         drop(held);
+        let route = match resolved {
+            Resolved::Table(route) => route,
+            Resolved::Routes(port, followed) => {
+                let withdrawn = self.until_scope_is_not(dialled.ip(), Some(followed.scope.clone()));
+                return port.proxy(application, (caller, dialled), Box::pin(withdrawn.map(drop))).await;
+            }
+        };
         let affinity_seconds = self.table.borrow().options(dialled.ip()).affinity_seconds;
         let affinity = affinity_seconds.map(|seconds| self.sessions.join(dialled, Duration::from_secs(seconds.into())));
         match route {
             Route::Service(call) => {
                 let mut dialled = Dialled::new(dialled, self.reselect(dialled));
-                dialled.affinity = affinity;
+                (dialled.affinity, dialled.rerouted) =
+                    (affinity, Some(Arc::clone(&self).until_routed(dialled.address)));
                 self.on_demand.proxy(application, caller, call, dialled).await;
             }
             route => {
@@ -149,7 +188,7 @@ impl Redirected {
     /// Does what a connection to `dialled` does before it dials. Returns its upstream, if it leads to a mesh service.
     pub(crate) async fn upstream_at(&self, dialled: SocketAddr) -> Option<Arc<Upstream>> {
         let _in_use = self.enter(dialled.ip());
-        let Route::Service(call) = self.resolve(dialled).await else { return None };
+        let Resolved::Table(Route::Service(call)) = self.resolve(dialled).await else { return None };
         self.on_demand.upstream(&call.service).ok()
     }
 
@@ -169,18 +208,56 @@ impl Redirected {
         })
     }
 
-    /// The route to `dialled`, after waiting for the table if it has none.
-    async fn resolve(&self, dialled: SocketAddr) -> Route {
+    /// Waits until the row of `address` names another scope than `current`, and returns that.
+    fn until_scope_is_not(
+        &self,
+        address: IpAddr,
+        current: Option<Scope>,
+    ) -> impl Future<Output = Option<Scope>> + use<> {
+        let mut table = self.table.clone();
+        async move {
+            loop {
+                let scope = table.borrow_and_update().options(address).route_scope;
+                if scope != current {
+                    return scope;
+                }
+                if table.changed().await.is_err() {
+                    return pending().await;
+                }
+            }
+        }
+    }
+
+    /// Completes when the port at `dialled` has routes.
+    fn until_routed(self: Arc<Self>, dialled: SocketAddr) -> Boxed<'static, ()> {
+        Box::pin(async move {
+            let Some(scope) = self.until_scope_is_not(dialled.ip(), None).await else { return pending().await };
+            let followed = self.scopes.follow(scope);
+            followed.routes.until_routed(dialled.port()).await;
+        })
+    }
+
+    /// What decides about `dialled`, after waiting for the table if it has no route.
+    async fn resolve(&self, dialled: SocketAddr) -> Resolved {
         let (mut table, deadline) = (self.table.clone(), Instant::now() + HOLD_LIMIT);
         loop {
-            let route = route(&table.borrow_and_update(), dialled, self.origin.node.as_deref());
+            let (route, scope) = {
+                let table = table.borrow_and_update();
+                (route(&table, dialled, self.origin.node.as_deref()), table.options(dialled.ip()).route_scope)
+            };
+            // A Service with routes needs no endpoints of its own.
+            if let Some(followed) = scope.map(|it| self.scopes.follow(it))
+                && let Some(port) = followed.port(dialled.port()).await
+            {
+                return Resolved::Routes(port, followed);
+            }
             match route {
                 Route::Unknown(_) if matches!(timeout_at(deadline, table.changed()).await, Ok(Ok(()))) => {}
                 Route::Virtual => {
                     let owner = timeout_at(deadline, self.catalog.owner_of(dialled.ip())).await.ok().flatten();
-                    return owner.map_or(route, |service| Route::Service(ServiceCall::to(service)));
+                    return Resolved::Table(owner.map_or(route, |service| Route::Service(ServiceCall::to(service))));
                 }
-                route => return route,
+                route => return Resolved::Table(route),
             }
         }
     }
@@ -309,7 +386,7 @@ impl Redirected {
                 Registered::Unknown if may_be_new_pod => {
                     "the pod is not in the address table, and no server responded whether it is in the mesh"
                 }
-                Registered::Remembered | Registered::Unknown => return Ok(Way::Plain(None)),
+                _ => return Ok(Way::Plain(None)),
             };
             wait(&mut table, deadline, reason).await?;
         }

@@ -4,10 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_proxy::outbound::Affinity;
+use lictor_proxy::outbound::{Affinity, Recent};
 use parking_lot::Mutex;
-
-use super::recent::Recent;
 
 /// By ClusterIP and port, as kube-proxy has them.
 #[derive(Default)]

@@ -2,6 +2,7 @@
 
 mod on_demand;
 mod routing;
+mod services;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -139,10 +140,11 @@ impl Mesh {
         tasks.spawn(inbound.clone().serve(listener));
         let dialer = Dialer::new(tls(), credentials(&ca, "api"), &deps, &metrics, tasks.clone());
         let (own, counters) = (spiffe_id("api"), Arc::clone(&dialer.counters));
-        let origin = Origin { node: Some("here".into()), redirects_dns: true };
+        let origin = Origin { node: Some("here".into()), namespace: "apps".into(), redirects_dns: true };
         let usage = Arc::<Usage>::default();
         let addresses = (table.subscribe(), Arc::clone(&usage));
-        let redirected = Redirected::start(dialer, servers.watcher(), own, origin, addresses, policy.subscribe());
+        let redirected =
+            Redirected::start(dialer, servers.watcher(), own, origin, addresses, policy.subscribe(), Arc::default());
         Self { servers, table, usage, policy, redirected, web, extra_port, counters, inbound, tasks }
     }
 

@@ -37,6 +37,39 @@ pub(crate) enum Failure {
     /// Intentions deny the request.
     #[error("RBAC: access denied")]
     Denied,
+    /// An address list denies the client.
+    #[error("the client's address is not allowed")]
+    AddressDenied,
+    /// A rate limit is reached.
+    #[error("rate limit exceeded")]
+    RateLimited,
+    /// The request's body exceeds a limit.
+    #[error("the request's body is too large")]
+    BodyTooLarge,
+    /// The request has no valid JWT.
+    #[error("{0}")]
+    Unauthenticated(&'static str),
+    /// The request's JWT is valid, but not for this request.
+    #[error("{0}")]
+    JwtDenied(&'static str),
+    /// The authorization service denies the request.
+    #[error("the authorization service denied the request")]
+    ExternalDenied,
+    /// The authorization service did not decide.
+    #[error("the authorization service failed")]
+    ExternalFailed,
+    /// The request's host belongs to another listener than its connection.
+    #[error("the request is for another listener; use a new connection")]
+    Misdirected,
+    /// The matching route is invalid, or needs a later release.
+    #[error("the route is invalid or unsupported; see its status")]
+    InvalidRoute,
+    /// A filter or policy of the route is invalid, or needs a later release.
+    #[error("a filter or policy of the route is invalid or unsupported; see its status")]
+    InvalidFilter,
+    /// The route has no valid backend for the request.
+    #[error("the route has no valid backend; see its status")]
+    InvalidBackend,
     /// The method is `CONNECT`.
     #[error("the method CONNECT is not supported")]
     Tunnel,
@@ -84,6 +117,17 @@ impl Failure {
             Self::BadResponse(_) => (StatusCode::BAD_GATEWAY, "bad_response", "UPE"),
             Self::TransferEncoding => (StatusCode::NOT_IMPLEMENTED, "bad_request", "DPE"),
             Self::Denied => (StatusCode::FORBIDDEN, "denied", "-"),
+            Self::AddressDenied => (StatusCode::FORBIDDEN, "address_denied", "-"),
+            Self::RateLimited => (StatusCode::TOO_MANY_REQUESTS, "rate_limited", "RL"),
+            Self::BodyTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", "-"),
+            Self::Unauthenticated(_) => (StatusCode::UNAUTHORIZED, "jwt_invalid", "-"),
+            Self::JwtDenied(_) => (StatusCode::FORBIDDEN, "jwt_denied", "-"),
+            Self::ExternalDenied => (StatusCode::FORBIDDEN, "auth_denied", "UAEX"),
+            Self::ExternalFailed => (StatusCode::FORBIDDEN, "auth_failed", "UAEX"),
+            Self::Misdirected => (StatusCode::MISDIRECTED_REQUEST, "misdirected", "NR"),
+            Self::InvalidRoute => (StatusCode::INTERNAL_SERVER_ERROR, "invalid_route", "NR"),
+            Self::InvalidFilter => (StatusCode::INTERNAL_SERVER_ERROR, "invalid_filter", "NFCF"),
+            Self::InvalidBackend => (StatusCode::INTERNAL_SERVER_ERROR, "invalid_backend", "NC"),
             Self::Tunnel => (StatusCode::FORBIDDEN, "bad_request", "-"),
             Self::NoRoute => (StatusCode::NOT_FOUND, "no_route", "NR"),
             Self::NoInstance => (StatusCode::SERVICE_UNAVAILABLE, "no_instance", "UH"),
@@ -103,7 +147,11 @@ impl Failure {
     pub(crate) fn for_access_log(self) -> (&'static str, &'static str) {
         let (_, label, flag) = self.describe();
         match self {
-            Self::BadRequest(cause) | Self::HeadTooLarge(cause) | Self::BadResponse(cause) => (cause, flag),
+            Self::BadRequest(cause)
+            | Self::HeadTooLarge(cause)
+            | Self::BadResponse(cause)
+            | Self::Unauthenticated(cause)
+            | Self::JwtDenied(cause) => (cause, flag),
             _ => (label, flag),
         }
     }
@@ -126,7 +174,7 @@ impl Failure {
     }
 
     /// If a log line is due, the number of those that were suppressed before it.
-    pub(super) fn take_turn(self) -> Option<u64> {
+    pub(crate) fn take_turn(self) -> Option<u64> {
         let now = Instant::now();
         LOGGED.with_borrow_mut(|logged| match logged.iter_mut().find(|(failure, ..)| *failure == self) {
             Some((_, at, suppressed)) if now.duration_since(*at) < LOG_INTERVAL => {
@@ -144,9 +192,23 @@ impl Failure {
         })
     }
 
-    /// `PERMISSION_DENIED` for a denial, otherwise `UNAVAILABLE`.
+    /// Whether a policy does not let this caller make the request.
+    pub(crate) fn is_denial(self) -> bool {
+        matches!(
+            self,
+            Self::Denied | Self::AddressDenied | Self::Unauthenticated(_) | Self::JwtDenied(_) | Self::ExternalDenied
+        )
+    }
+
+    /// `UNIMPLEMENTED`, `UNAUTHENTICATED`, `RESOURCE_EXHAUSTED`, `PERMISSION_DENIED`, or else `UNAVAILABLE`.
     pub(crate) fn grpc_status(self) -> u8 {
-        if self == Self::Denied { 7 } else { 14 }
+        match self {
+            Self::NoRoute => 12,
+            Self::Unauthenticated(_) => 16,
+            Self::BodyTooLarge => 8,
+            _ if self.is_denial() => 7,
+            _ => 14,
+        }
     }
 }
 

@@ -241,7 +241,7 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin + Send + 'static> Body for
                     source.trailers.iter_mut().for_each(|trailers| drop(trailers.remove(CLIENT_CERT)));
                 }
                 Some(Err(error)) => {
-                    source.fail(Failure::Cancelled);
+                    source.fail(error.request_failure());
                     return Poll::Ready(Some(Err(error)));
                 }
                 None => {}

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use hyper::header::{CONTENT_TYPE, HeaderValue, UPGRADE};
+use hyper::header::{CONTENT_TYPE, HeaderValue, UPGRADE, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, Response, StatusCode, Version};
 use parking_lot::Mutex;
 
@@ -78,6 +78,9 @@ pub(crate) fn local_reply(exchange: Arc<Exchange>, failure: Failure) -> Response
         *response.status_mut() = failure.describe().0;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         *response.body_mut() = Some(Bytes::from(failure.to_string()));
+        if matches!(failure, Failure::Unauthenticated(_)) {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
     }
     local(exchange, response)
 }
@@ -173,6 +176,11 @@ fn grpc_trailers(failure: Failure) -> HeaderMap {
 }
 
 impl BodyError {
+    /// Why a request ends whose body has this error.
+    pub(crate) fn request_failure(&self) -> Failure {
+        if matches!(self, Self::Proxy(Failure::BodyTooLarge)) { Failure::BodyTooLarge } else { Failure::Cancelled }
+    }
+
     /// The code with which the next hop's HTTP/2 stream is reset.
     pub(super) fn reason(&self) -> h2::Reason {
         let mut sources = std::iter::successors(std::error::Error::source(self), |it| it.source());
@@ -266,6 +274,7 @@ impl Body for ResponseBody {
                 polled.unwrap_or(Poll::Ready(Err(Failure::Overloaded.into())))
             }
         };
+        this.exchange.client.observe_response_body(polled.is_pending());
         let (frame, is_last) = match ready!(polled) {
             Ok(next) => next,
             Err(error) => return Poll::Ready(Some(this.fail(error))),

@@ -13,29 +13,44 @@ use crate::http::message::CLIENT_CERT;
 
 /// The header's element for a caller with the verified `chain`, received by `own`.
 pub(super) fn element(own: &SpiffeId, caller: &SpiffeId, chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
+    describe(chain, Some((own, caller)))
+}
+
+/// The element for a gateway's client with the verified `chain`. It omits the chain, which may hold any other
+/// certificate too.
+pub(crate) fn external_element(chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
+    describe(chain, None)
+}
+
+fn describe(chain: &[CertificateDer<'_>], mesh: Option<(&SpiffeId, &SpiffeId)>) -> Option<HeaderValue> {
     let leaf = chain.first()?;
     let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
     // RFC 2253 lists the parts of a name in reverse. Quotes would end the field.
     let subject = parsed.subject().to_string().rsplit(", ").collect::<Vec<_>>().join(",").replace(['"', '\\'], "");
-    let mut element = format!(
-        "By={own};Hash={};Cert=\"{}\";Chain=\"{}\";Subject=\"{subject}\";URI={caller}",
-        HEXLOWER.encode(digest(&SHA256, leaf).as_ref()),
-        encoded_pem(leaf),
-        chain.iter().map(|it| encoded_pem(it)).collect::<String>(),
-    );
+    let own_fields = format!("Hash={};Cert=\"{}\"", HEXLOWER.encode(digest(&SHA256, leaf).as_ref()), encoded_pem(leaf));
+    let mut element = match mesh {
+        Some((own, caller)) => {
+            let chain: String = chain.iter().map(|it| encoded_pem(it)).collect();
+            format!("By={own};{own_fields};Chain=\"{chain}\";Subject=\"{subject}\";URI={caller}")
+        }
+        None => format!("{own_fields};Subject=\"{subject}\""),
+    };
     for name in parsed.subject_alternative_name().ok().flatten().iter().flat_map(|it| &it.value.general_names) {
-        if let GeneralName::DNSName(name) = name
-            && !name.contains([';', ',', '"', '='])
-        {
+        let (key, name) = match name {
+            GeneralName::DNSName(name) => ("DNS", name),
+            GeneralName::URI(name) if mesh.is_none() => ("URI", name),
+            _ => continue,
+        };
+        if !name.contains([';', ',', '"', '=']) {
             // Writing to a String cannot fail.
-            let _ = write!(element, ";DNS={name}");
+            let _ = write!(element, ";{key}={name}");
         }
     }
     HeaderValue::try_from(element).ok()
 }
 
 /// Appends `element` to the header, or removes the header if there is none. The last element is always ours.
-pub(super) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
+pub(crate) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
     // CGI, WSGI and PHP give the application one variable for all names that differ only in punctuation.
     while let Some(alias) = headers.keys().find(|name| is_alias(name)).cloned() {
         headers.remove(alias);

@@ -29,7 +29,8 @@ pub fn match_permission<'a>(
     if normalize::request(head, normalization).map_err(|failure| failure.to_string())? == Verdict::Redirect {
         return Err(format!("the path has escaped slashes, so it is redirected to {}", head.uri));
     }
-    let matchers: Result<Vec<_>, _> = permissions.iter().map(|it| Matcher::of_permission(&it.http)).collect();
+    let conditions = permissions.iter().map(|it| lictor_types::intention_jwt::split(&it.http).0);
+    let matchers: Result<Vec<_>, _> = conditions.map(|it| Matcher::of_permission(&it)).collect();
     let matchers = matchers.map_err(|error| error.to_string())?;
     Ok(matchers.iter().position(|matcher| matcher.matches(head)).map(|index| &permissions[index]))
 }

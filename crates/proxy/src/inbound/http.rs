@@ -10,6 +10,7 @@ use lictor_identity::SpiffeId;
 use lictor_proxy_config::Protocol;
 use lictor_runtime::Tasks;
 use rustls::pki_types::CertificateDer;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::addresses::{ApplicationAddresses, Reach};
@@ -19,7 +20,8 @@ use super::failures::InboundCall;
 use super::intention::{Access, Intentions, Rules};
 use super::listener::Inbound;
 use super::normalize::{self, Verdict};
-use crate::http::exchange::{Client, Exchange, RequestPolicy, Timeouts};
+use super::terminating::External;
+use crate::http::exchange::{Client, Exchange, Reauthorize, RequestPolicy, Timeouts};
 use crate::http::failure::Failure;
 use crate::http::message::{self, Hop};
 use crate::http::pool::{APPLICATION_IDLE, Connection, Pool};
@@ -27,11 +29,15 @@ use crate::http::response::{self, ResponseBody};
 use crate::http::server::{Handler, Incoming, Responding};
 use crate::http::target::Original;
 use crate::io::memory;
+use crate::jwt::KeyFetcher;
+use crate::telemetry::otlp::OpenSpan;
 use crate::telemetry::{Counters, EdgeMetrics, FailureCause};
 
 /// One port of the local application, with its pooled connections.
 pub(crate) struct Application {
     addresses: ApplicationAddresses,
+    /// Replaces `addresses` in a terminating gateway.
+    external: Option<Arc<External>>,
     port: u16,
     counters: Arc<Counters>,
     names: (Arc<str>, Arc<str>),
@@ -49,6 +55,16 @@ pub(crate) struct Authorizer {
     certificate: Option<HeaderValue>,
 }
 
+/// A normalized request, with the rules that decide on it.
+struct Received {
+    head: Parts,
+    body: Incoming,
+    client: Arc<Client>,
+    rules: Arc<Rules>,
+    updates: watch::Receiver<Arc<dyn Reauthorize>>,
+    span: Option<Box<OpenSpan>>,
+}
+
 impl Authorizer {
     /// For a connection from `caller`, who presented `chain` to `own`.
     pub(crate) fn new(
@@ -61,8 +77,8 @@ impl Authorizer {
         Self { application, intentions, drain, edge, certificate: client_cert::element(own, caller, chain) }
     }
 
-    /// Normalizes and authorizes an accepted request. `None` redirects it to its normalized path.
-    fn admit(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<Option<Access>, Failure> {
+    /// Normalizes an accepted request.
+    fn normalize(&self, head: &mut Parts, rules: &Rules) -> Result<Verdict, Failure> {
         let settings = &rules.settings;
         if rules.needs_http {
             message::restrict(head)?;
@@ -74,9 +90,25 @@ impl Authorizer {
         if normalize::request(head, settings.normalization)? == Verdict::Redirect {
             // gRPC clients do not follow redirects, and `//` would redirect to another host.
             let can_redirect = !message::is_grpc(&head.headers) && !head.uri.path().starts_with("//");
-            return if can_redirect { Ok(None) } else { Err(Failure::BadRequest("the path has escaped slashes")) };
+            return if can_redirect {
+                Ok(Verdict::Redirect)
+            } else {
+                Err(Failure::BadRequest("the path has escaped slashes"))
+            };
         }
         client_cert::forward(&mut head.headers, self.certificate.as_ref().filter(|_| settings.forwards_client_cert));
+        Ok(Verdict::Forward)
+    }
+
+    async fn authenticate(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<(), Failure> {
+        let Some(caller) = &client.identity else { return Err(Failure::Denied) };
+        let fetcher = KeyFetcher { resolver: None, tasks: self.application.tasks.clone() };
+        let result = rules.authenticate(caller, head, client.clock.now(), &fetcher).await;
+        result.inspect_err(|failure| self.application.call(client).record(FailureCause::Denied, failure))
+    }
+
+    #[inline]
+    fn authorize(&self, head: &Parts, client: &Client, rules: &Rules) -> Result<Option<Access>, Failure> {
         let access = client.identity.as_ref().and_then(|caller| rules.authorize_request(caller, head));
         if access.is_none() {
             tracing::debug!(service = rules.destination, caller = %client.remote, method = %head.method, "inbound request denied");
@@ -94,7 +126,30 @@ impl Handler for Authorizer {
         let accepted = message::accept(&mut head, &client);
         // First, because intentions must see the headers that the application receives.
         let span = self.application.counters.tracer.start(&mut head.headers, &*client.clock, &*client.rng);
-        let verdict = accepted.and_then(|()| self.admit(&mut head, &client, &rules));
+        let normalized = accepted.and_then(|()| self.normalize(&mut head, &rules));
+        let mut request = Received { head, body, client, rules, updates, span };
+        if request.rules.needs_jwt() && normalized == Ok(Verdict::Forward) {
+            return Box::pin(async move {
+                let authenticated = self.authenticate(&mut request.head, &request.client, &request.rules).await;
+                self.respond(request, authenticated.map(|()| Verdict::Forward)).await
+            });
+        }
+        self.respond(request, normalized)
+    }
+}
+
+impl Authorizer {
+    /// Authorizes a request that has `passed` the earlier steps, and responds to it.
+    #[inline(always)]
+    fn respond(self: Arc<Self>, request: Received, passed: Result<Verdict, Failure>) -> Responding {
+        let Received { mut head, body, client, rules, updates, span } = request;
+        let verdict = match passed {
+            Ok(Verdict::Redirect) => Ok(None),
+            passed => passed.and_then(|_| self.authorize(&head, &client, &rules)),
+        };
+        if let Some(external) = &self.application.external {
+            external.rewrite_host(&mut head);
+        }
         let settings = rules.settings;
         let timeouts = Timeouts::new(
             (settings.request_timeout, "local_request_timeout_ms"),
@@ -143,9 +198,10 @@ impl Application {
     pub(crate) fn at(inbound: &Inbound, port: u16, tasks: &Tasks) -> Arc<Self> {
         Arc::new(Self {
             addresses: inbound.application.clone(),
+            external: inbound.external.clone(),
             port,
             counters: Arc::clone(&inbound.counters),
-            names: Self::names(inbound.application.first(port)),
+            names: Self::names(inbound.application_name(port)),
             pool: Pool::new(APPLICATION_IDLE),
             tasks: tasks.clone(),
         })
@@ -164,11 +220,13 @@ impl Application {
         protocol: Protocol,
         connect_timeout: Duration,
     ) -> Response<ResponseBody> {
-        exchange.outcome().upstream = Some(self.names.clone());
+        let external = self.external.as_ref().map(|it| (Self::names(it.name()), it.pool()));
+        let (names, pool) = external.as_ref().map_or((&self.names, &self.pool), |(names, pool)| (names, pool));
+        exchange.outcome().upstream = Some(names.clone());
         let hop = Hop::of(protocol, &exchange.head);
         let client = Arc::clone(&exchange.client);
         let connect = |pool| Box::pin(self.connect(pool, &client, hop, connect_timeout)) as _;
-        self.pool.respond(exchange, body, hop, &connect).await
+        pool.respond(exchange, body, hop, &connect).await
     }
 
     async fn connect(
@@ -178,7 +236,12 @@ impl Application {
         hop: Hop,
         limit: Duration,
     ) -> Result<Connection, Failure> {
-        let dial = Box::pin(async { self.addresses.dial(self.port, Reach::All, limit).await.map(Into::into) });
+        let dial = Box::pin(async {
+            match &self.external {
+                Some(external) => external.dial(Some(hop), limit).await,
+                None => self.addresses.dial(self.port, Reach::All, limit).await.map(Into::into),
+            }
+        });
         let connected = timeout(limit, pool.connect(hop, dial, &self.tasks)).await;
         connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())).map_err(|error| {
             self.call(client).report_unreachable(&error);

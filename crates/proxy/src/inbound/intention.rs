@@ -4,22 +4,26 @@
 //! - Fails closed: all connections are denied until the intentions are fetched. An empty list counts as fetched.
 //! - While the servers are unreachable, the last known intentions stay active.
 //! - Audit mode replaces only the default policy. Whatever an intention or a permission denies stays denied.
+//! - The first permission that matches a request decides. If it needs a JWT that the request lacks, no later one applies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use hyper::http::request::Parts;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::{Bug, Tasks};
-use lictor_types::intention::{AUDIT_SOURCE, WILDCARD};
-use lictor_types::{Action, Intention, ServiceName, intention};
+use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD};
+use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt};
 use tokio::sync::watch;
 
 use crate::http::exchange::Reauthorize;
+use crate::http::failure::Failure;
 use crate::http::matcher::Matcher;
 use crate::http::message;
+use crate::jwt::{KeyFetcher, Requirement, Tokens, WatchedProviders};
 use crate::plans::PlanSource;
 use crate::telemetry::access_log::AccessLog;
 
@@ -38,6 +42,8 @@ pub(crate) struct Rules {
     decisions: BTreeMap<String, Decision>,
     /// The decision when no intention or permission matches; `None` denies.
     default: Option<Access>,
+    /// Set when the rules are published, if a permission needs a JWT.
+    providers: Option<WatchedProviders>,
 }
 
 /// Why a call may pass.
@@ -58,7 +64,14 @@ struct Decision {
 enum Effect {
     Always(Action),
     /// The first permission that matches decides.
-    PerRequest(Vec<(Matcher, Action)>),
+    PerRequest(Vec<Permission>),
+}
+
+struct Permission {
+    matcher: Matcher,
+    action: Action,
+    /// A request that matches is denied unless it satisfies all.
+    jwt: Vec<Requirement>,
 }
 
 impl Rules {
@@ -85,6 +98,7 @@ impl Rules {
             metrics_address,
             decisions,
             default: if default_allow { Some(Access::Allowed) } else { is_audited.then_some(Access::Audited) },
+            providers: None,
         }
     }
 
@@ -112,6 +126,35 @@ impl Rules {
         }
     }
 
+    /// Whether requests must pass [`Self::authenticate`].
+    pub(crate) fn needs_jwt(&self) -> bool {
+        self.providers.is_some()
+    }
+
+    /// Verifies the JWTs that the normalized request `head` of `caller` needs, and records them in its extensions.
+    pub(crate) async fn authenticate(
+        &self,
+        caller: &SpiffeId,
+        head: &mut Parts,
+        now: SystemTime,
+        fetcher: &KeyFetcher,
+    ) -> Result<(), Failure> {
+        let (Some(providers), SpiffeId::Service { service, .. }) = (&self.providers, caller) else { return Ok(()) };
+        let providers = providers.current().await;
+        // From every request: the application cannot tell which permission has allowed one.
+        providers.iter().for_each(|provider| provider.remove_payload(&mut head.headers));
+        let permissions = self.decision(service.as_str()).map_or(&[][..], Decision::permissions);
+        let permission = permissions.iter().find(|it| it.matcher.matches(head));
+        let Some(permission) = permission.filter(|it| it.action == Action::Allow) else { return Ok(()) };
+        let mut tokens = Tokens::default();
+        for requirement in &permission.jwt {
+            tokens.require(requirement, &providers, head, now, fetcher).await?;
+        }
+        tokens.forward(head)?;
+        head.extensions.insert(tokens);
+        Ok(())
+    }
+
     /// Authorizes the normalized request `head` of `caller`; `None` denies it.
     pub(crate) fn authorize_request(&self, caller: &SpiffeId, head: &Parts) -> Option<Access> {
         let SpiffeId::Service { service, .. } = caller else { return None };
@@ -120,7 +163,7 @@ impl Rules {
             Some(Effect::Always(action)) => Some(*action),
             Some(Effect::PerRequest(_)) if !self.settings.protocol.is_http() => Some(Action::Deny),
             Some(Effect::PerRequest(permissions)) => {
-                permissions.iter().find(|(it, _)| it.matches(head)).map(|(_, action)| *action)
+                permissions.iter().find(|it| it.matcher.matches(head)).map(|it| it.action_for(head))
             }
         };
         action.map_or(self.default, |action| (action == Action::Allow).then_some(Access::Allowed))
@@ -144,8 +187,11 @@ impl Reauthorize for Rules {
 impl Decision {
     fn of(Intention { source, destination, .. }: &Intention) -> Self {
         let intention = format!("{} => {destination}", source.name);
-        let permissions =
-            source.permissions.iter().map(|it| Matcher::of_permission(&it.http).map(|matcher| (matcher, it.action)));
+        let permissions = source.permissions.iter().map(|IntentionPermission { action, http }| {
+            let (conditions, jwt) = intention_jwt::split(http);
+            let jwt = jwt.into_iter().map(Requirement::from).collect();
+            Matcher::of_permission(&conditions).map(|matcher| Permission { matcher, action: *action, jwt })
+        });
         let effect = match (source.action_of_all(), permissions.collect()) {
             (Some(action), _) => Effect::Always(action),
             (None, Ok(permissions)) => Effect::PerRequest(permissions),
@@ -156,6 +202,20 @@ impl Decision {
             }
         };
         Self { intention, effect }
+    }
+
+    fn permissions(&self) -> &[Permission] {
+        match &self.effect {
+            Effect::Always(_) => &[],
+            Effect::PerRequest(permissions) => permissions,
+        }
+    }
+}
+
+impl Permission {
+    fn action_for(&self, head: &Parts) -> Action {
+        let is_satisfied = |it: &Requirement| head.extensions.get::<Tokens>().is_some_and(|tokens| tokens.satisfy(it));
+        if self.jwt.iter().all(is_satisfied) { self.action } else { Action::Deny }
     }
 }
 
@@ -171,6 +231,7 @@ pub struct Intentions {
 #[derive(Clone)]
 pub(crate) struct IntentionsPublisher {
     rules: watch::Sender<Option<Arc<Rules>>>,
+    providers: WatchedProviders,
     requests: watch::Sender<Arc<dyn Reauthorize>>,
 }
 
@@ -186,7 +247,8 @@ impl Intentions {
     pub(crate) fn closed() -> (IntentionsPublisher, Self) {
         let (sender, rules) = watch::channel(None);
         let requests = watch::Sender::<Arc<dyn Reauthorize>>::new(Arc::new(Rules::default()));
-        (IntentionsPublisher { rules: sender, requests: requests.clone() }, Self { rules, requests })
+        let providers = WatchedProviders::default();
+        (IntentionsPublisher { rules: sender, providers, requests: requests.clone() }, Self { rules, requests })
     }
 
     /// The rules for a new request, and a receiver of every later update. Without rules, the default ones deny.
@@ -244,7 +306,11 @@ impl Intentions {
 
 impl IntentionsPublisher {
     /// Activates `rules`, for open connections too.
-    pub(crate) fn publish(&self, rules: Rules) {
+    pub(crate) fn publish(&self, mut rules: Rules) {
+        let requirements = rules.decisions.values().flat_map(Decision::permissions).flat_map(|it| &it.jwt);
+        let names: BTreeSet<String> = requirements.flat_map(|it| &it.0).map(|it| it.provider.clone()).collect();
+        rules.providers = (!names.is_empty()).then(|| self.providers.clone());
+        self.providers.select(names);
         let rules = Arc::new(rules);
         self.rules.send_replace(Some(Arc::clone(&rules)));
         self.requests.send_replace(rules);
@@ -256,14 +322,14 @@ impl IntentionsPublisher {
             tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
             self.publish(Rules::of(plan));
         };
-        source.inbound(&service, registration(&service), &mut publish).await;
+        tokio::join!(source.inbound(&service, registration(&service), &mut publish), self.providers.follow(&*source));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use lictor_types::intention::{HttpPermission, IntentionPermission};
+    use lictor_types::intention::HttpPermission;
 
     use super::*;
     use crate::testing::{head, intention, spiffe_id};

@@ -21,10 +21,10 @@ use lictor_runtime::{AcceptFailures, Rng, Tasks};
 use lictor_types::ServiceName;
 use lictor_types::traffic::{Direction, Edge};
 use rustls::server::ClientHello;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::{LazyConfigAcceptor, TlsStream};
+use tokio_rustls::TlsStream;
 
 use super::addresses::{ApplicationAddresses, Reach};
 use super::drain::{Drain, Phase};
@@ -33,7 +33,9 @@ use super::failures::{InboundCall, service_name};
 use super::http::{Application, Authorizer};
 use super::intention::{Access, Intentions, Rules};
 use super::mesh_ports::{MeshPorts, Port};
+use super::opening::Opening;
 use super::screen::Screened;
+use super::terminating::External;
 use crate::http::detect::{Detected, detect};
 use crate::http::exchange::{Client, Outcome};
 use crate::http::message::Hop;
@@ -41,7 +43,7 @@ use crate::http::server::{HEAD_MAX, Server};
 use crate::io::alpn::{named_port, port_protocol};
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::End;
-use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
+use crate::io::stream::{Stream, TLS_BUFFER};
 use crate::io::wake_filter::when_woken;
 use crate::io::{memory, socket};
 use crate::settings::ProxyDeps;
@@ -50,13 +52,13 @@ use crate::telemetry::span::spawn_connection;
 use crate::telemetry::{EdgeMetrics, FailureCause, Rejection, tap};
 
 /// TLS handshake timeout.
-const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum concurrent handshakes across all services. Bounds the memory and CPU that unauthenticated peers can use.
 const MAX_HANDSHAKES: usize = 512;
 /// How long a handshake holds its slot. A slower one continues without it, so stalled peers delay others only briefly.
 const SLOT_LIMIT: Duration = Duration::from_secs(1);
 /// Maximum connections of one listener that have not completed a handshake. Further ones wait in the listen backlog.
-const MAX_UNAUTHENTICATED: usize = 2048;
+pub(crate) const MAX_UNAUTHENTICATED: usize = 2048;
 /// Maximum open connections across all services. Each costs two file descriptors. The memory guard may refuse earlier.
 pub const MAX_CONNECTIONS: usize = 8192;
 
@@ -69,9 +71,9 @@ pub struct Acceptor {
     tls: Tls,
     rng: Arc<dyn Rng>,
     handshakes: Connections,
-    metrics: DirectionMetrics,
-    drain: Drain,
-    tasks: Tasks,
+    pub(super) metrics: DirectionMetrics,
+    pub(super) drain: Drain,
+    pub(super) tasks: Tasks,
 }
 
 /// The inbound side of one service.
@@ -87,6 +89,8 @@ pub struct Inbound {
     pub ports: MeshPorts,
     /// Whether the mTLS port serves tap sessions.
     pub serves_taps: bool,
+    /// Replaces `application` at a terminating gateway.
+    pub(crate) external: Option<Arc<External>>,
     pub(crate) tls: Tls,
     pub(crate) rng: Arc<dyn Rng>,
     pub(crate) credentials: Credentials,
@@ -100,7 +104,7 @@ pub struct Inbound {
 }
 
 /// What the connections of one listener share.
-struct Listener {
+pub(crate) struct Listener {
     /// The application's main port.
     application: Arc<Application>,
     /// Counts the service's connections for `MaxInboundConnections`.
@@ -138,6 +142,7 @@ impl Acceptor {
             main_port: application.port(),
             ports: MeshPorts::default(),
             serves_taps: true,
+            external: None,
             tls: self.tls.clone(),
             rng: Arc::clone(&self.rng),
             credentials,
@@ -195,8 +200,7 @@ impl Inbound {
         let refusing = self.drain.clone();
         let refusing = refusing.reached(Phase::Refusing);
         tokio::pin!(refusing);
-        let application = Application::at(&self, self.main_port, &self.tasks);
-        let shared = Arc::new(Listener { application, open: Connections::limited_to(usize::MAX) });
+        let shared = Arc::new(self.listener());
         let mut failures = AcceptFailures::new(format!("a connection for {}", self.service));
         let unauthenticated = Connections::limited_to(MAX_UNAUTHENTICATED);
         loop {
@@ -209,7 +213,7 @@ impl Inbound {
             match accepted {
                 Ok((stream, caller)) => {
                     let (inbound, shared) = (self.clone(), Arc::clone(&shared));
-                    let task = async move { inbound.take(stream, caller, &shared, place).await };
+                    let task = async move { inbound.take(Opening::new(stream), caller, &shared, place).await };
                     spawn_connection(&self.tasks, "inbound", caller, task);
                 }
                 Err(error) => failures.rest(&error).await,
@@ -217,12 +221,26 @@ impl Inbound {
         }
     }
 
+    pub(crate) fn listener(&self) -> Listener {
+        let application = Application::at(self, self.main_port, &self.tasks);
+        Listener { application, open: Connections::limited_to(usize::MAX) }
+    }
+
+    /// The application's address at `port`, for logs.
+    pub(crate) fn application_name(&self, port: u16) -> String {
+        self.external.as_ref().map_or_else(|| self.application.first(port), |external| external.name())
+    }
+
     /// Authenticates, authorizes and proxies one connection.
-    async fn take(mut self, stream: TcpStream, caller: SocketAddr, shared: &Listener, place: ConnectionGuard) {
-        // Any early return is a failure, which the peer must see as a reset.
-        socket::reset_on_drop(&stream);
+    pub(crate) async fn take(
+        mut self,
+        opening: Opening,
+        caller: SocketAddr,
+        shared: &Listener,
+        place: ConnectionGuard,
+    ) {
         // Boxed: the handshake future is large and would otherwise occupy memory for the connection's lifetime.
-        let Some((mut accepted, permits)) = Box::pin(self.admit(stream, caller, shared)).await else { return };
+        let Some((mut accepted, permits)) = Box::pin(self.admit(opening, caller, shared)).await else { return };
         drop(place);
         if accepted.is_tap {
             // Sessions have a limit of their own, and must not prolong a drain.
@@ -267,6 +285,10 @@ impl Inbound {
     }
 
     async fn connect(&self, call: InboundCall<'_>, port: Port, limit: Duration) -> Option<(Stream, ())> {
+        if let (Some(external), Port::Main) = (&self.external, port) {
+            let connected = Box::pin(external.dial(None, limit)).await;
+            return connected.inspect_err(|error| self.report_unreachable(call, error)).ok().map(|it| (it, ()));
+        }
         let dial = |reach| self.application.dial(call.port, reach, limit);
         let connected = match port {
             Port::Main | Port::Named(_) => dial(Reach::All).await,
@@ -370,7 +392,7 @@ impl Inbound {
             End::Cancelled => socket::reset_on_drop(application.socket()),
         }
         if let Some(log) = intentions.current().and_then(|rules| rules.access_log.clone()) {
-            let address = self.application.first(self.number(port));
+            let address = self.application_name(self.number(port));
             let outcome = Outcome::of_bytes(received, sent, Application::names(address));
             let client = self.client(&stream, caller, peer);
             log.write(&outcome.record(&client, None, began.elapsed()));
@@ -422,7 +444,7 @@ impl Inbound {
     /// Checks the limits and performs the mTLS handshake. Logs the reason and returns `None` on rejection.
     async fn admit(
         &self,
-        stream: TcpStream,
+        opening: Opening,
         caller: SocketAddr,
         shared: &Listener,
     ) -> Option<(Accepted, [ConnectionGuard; 2])> {
@@ -439,7 +461,7 @@ impl Inbound {
             tracing::debug!(service = %self.service, %caller, "rejected connection: inbound or memory limit reached");
             return None;
         };
-        let handshake = self.queued_handshake(stream, caller, own, &rules);
+        let handshake = self.queued_handshake(opening, caller, own, &rules);
         let outcome = tokio::select! {
             biased;
             () = self.tasks.stopping() => return None,
@@ -467,13 +489,13 @@ impl Inbound {
     /// [`SLOT_LIMIT`] for each [`MAX_HANDSHAKES`] that are ahead, and is not the peer's time.
     async fn queued_handshake(
         &self,
-        stream: TcpStream,
+        opening: Opening,
         caller: SocketAddr,
         own: Arc<Credential>,
         rules: &Rules,
     ) -> io::Result<Option<Accepted>> {
         let began = Instant::now();
-        timeout(HANDSHAKE_LIMIT, stream.readable()).await??;
+        timeout(HANDSHAKE_LIMIT, opening.readable()).await??;
         let remaining = HANDSHAKE_LIMIT.saturating_sub(began.elapsed());
         let slot = self.handshakes.acquire().await;
         if !memory::has_room() {
@@ -482,7 +504,7 @@ impl Inbound {
             return Ok(None);
         }
         // Boxed, so that a connection in the queue does not occupy its memory.
-        let mut handshake = Box::pin(timeout(remaining, self.handshake(stream, caller, own, rules)));
+        let mut handshake = Box::pin(timeout(remaining, self.handshake(opening, caller, own, rules)));
         if let Ok(outcome) = timeout(SLOT_LIMIT, &mut handshake).await {
             return outcome?;
         }
@@ -493,13 +515,12 @@ impl Inbound {
     /// `None` if the caller's port is closed, which is reported here.
     async fn handshake(
         &self,
-        stream: TcpStream,
+        opening: Opening,
         caller: SocketAddr,
         own: Arc<Credential>,
         rules: &Rules,
     ) -> io::Result<Option<Accepted>> {
-        socket::prepare(&stream)?;
-        let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::from(stream)).await?;
+        let start = opening.hello().await?;
         let mut config = self.tls.mesh_server(&own).map_err(io::Error::other)?;
         let requested = start.client_hello().alpn().and_then(|mut offered| offered.find_map(named_port));
         let port = match requested.filter(|number| *number != self.main_port) {

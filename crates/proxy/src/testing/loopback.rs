@@ -77,6 +77,7 @@ impl Web {
             main_port: application.address.port(),
             ports: MeshPorts::default(),
             serves_taps: true,
+            external: None,
             tls: Tls::new(clock),
             rng: Arc::new(SystemRng),
             credentials: credentials_read,

@@ -90,6 +90,7 @@ impl Mesh {
                 main_port: application_address.port(),
                 ports: MeshPorts::default(),
                 serves_taps: true,
+                external: None,
                 tls: Tls::new(Arc::new(SystemClock)),
                 rng: Arc::new(SeededRng::new(6)),
                 credentials: credentials(&mesh.ca, "web"),

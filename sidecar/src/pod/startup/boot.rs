@@ -54,11 +54,15 @@ impl Shared {
         if let Err(error) = outcome {
             tracing::error!(%error, "failed to start sidecar");
             self.broken.send_replace(Some(error.to_string()));
+            return;
         }
+        self.step.send_replace(Step::Started);
+        tracing::info!(node = %self.settings.node, "started");
     }
 
     async fn try_boot(self: &Arc<Self>, ports: Ports) -> Result<(), BootError> {
-        let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent } = ports;
+        let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent, gateway } =
+            ports;
         let session = self.session(Arc::clone(&transport), material);
         let (granted, cluster_id) = session.login_to_cluster().await;
         let (trust_domain, workers) = (granted.trust_domain.clone(), &self.pod.workers);
@@ -94,6 +98,11 @@ impl Shared {
         telemetry::report_traffic(&self.metrics, &watcher, &self.upkeep_tasks);
         if let Some(first) = self.settings.services.first() {
             telemetry::export_spans(&self.metrics, &watcher, &first.name, &self.deps.resolver, &self.upkeep_tasks);
+        }
+        if let (Some(serve), [service], [own]) = (gateway, &self.settings.services[..], &credentials[..]) {
+            let own = (service.name.clone(), identity(service.name.as_str(), None)?, own.clone());
+            self.boot_gateway(member, plans, own, serve).await;
+            return Ok(());
         }
         let listening = member.registrations.lists_sockets.then(|| self.listening_ports());
         let inbounds = self.watch_intentions(&plans, &credentials, transparent.as_ref(), listening.as_ref());
@@ -140,8 +149,6 @@ impl Shared {
             simulation.handlers.get_or_init(|| (inbounds.clone(), outbound));
         }
         self.run_checks(member, inbounds, listening);
-        self.step.send_replace(Step::Started);
-        tracing::info!(node = %self.settings.node, "started");
         Ok(())
     }
 
@@ -284,14 +291,14 @@ impl Shared {
         Ok(())
     }
 
-    fn dialer(&self, own: &Credentials) -> Dialer {
+    pub(super) fn dialer(&self, own: &Credentials) -> Dialer {
         let tasks = self.outbound_tasks.clone();
         let mut dialer = Dialer::new(self.tls.clone(), own.clone(), &self.proxy_deps(), &self.metrics, tasks);
         dialer.locality = self.pod.locality.clone().map(Arc::new);
         dialer
     }
 
-    fn proxy_deps(&self) -> ProxyDeps {
+    pub(super) fn proxy_deps(&self) -> ProxyDeps {
         ProxyDeps::new(Arc::clone(&self.deps.clock), Arc::clone(&self.deps.rng), self.deps.resolver.clone())
     }
 }

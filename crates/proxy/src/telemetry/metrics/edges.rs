@@ -87,6 +87,8 @@ pub(crate) struct FinishedRequest<'a> {
     pub(crate) head: &'a Parts,
     pub(crate) peer_address: &'a dyn Display,
     pub(crate) class: Class,
+    /// The Gateway API route that has matched.
+    pub(crate) route: Option<&'a Arc<str>>,
     pub(crate) result: CallResult,
     pub(crate) is_audited: bool,
     pub(crate) duration: Duration,
@@ -200,8 +202,8 @@ impl EdgeMetrics {
 
     /// Counts the end of a request that [`Peer::opened`] has counted, and finishes its span.
     pub(crate) fn finish_request(&self, request: &FinishedRequest<'_>, span: Option<Box<OpenSpan>>) {
-        let FinishedRequest { head, peer_address, class, result, is_audited, duration, bytes } = *request;
-        self.requests().closed(class, duration);
+        let FinishedRequest { head, peer_address, class, route, result, is_audited, duration, bytes } = *request;
+        self.requests().closed(class, route, duration);
         self.series.traffic.forth.fetch_add(bytes.0, Ordering::Relaxed);
         self.series.traffic.back.fetch_add(bytes.1, Ordering::Relaxed);
         {

@@ -5,6 +5,7 @@
 //! - The number of series is bounded. Beyond the bound, requests count for the peer `other`.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,6 +16,8 @@ use tokio::time::Instant;
 
 /// The most series of one direction, leaving room for those of `other`.
 const SERIES_MAX: usize = 950;
+/// The number of series from which on a request without one loses its `route` label, so that room remains for peers.
+const ROUTE_SERIES_MAX: usize = 600;
 /// The finite upper bounds of the latency histogram, in seconds.
 const BUCKETS: [f64; 12] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
 /// The series that every peer has: buckets with `+Inf`, sum, count, open requests, and a share for retries and ejections.
@@ -52,6 +55,8 @@ pub(crate) struct Peer {
 struct Values {
     open: u64,
     requests: BTreeMap<Class, u64>,
+    /// The requests that have a route, by its label. They are not in `requests`.
+    routed: BTreeMap<(Arc<str>, Class), u64>,
     durations: Histogram,
     retries: BTreeMap<&'static str, u64>,
     ejections: BTreeMap<&'static str, u64>,
@@ -64,6 +69,7 @@ impl Default for Values {
         Self {
             open: 0,
             requests: BTreeMap::new(),
+            routed: BTreeMap::new(),
             durations: Histogram::new(&BUCKETS),
             retries: BTreeMap::new(),
             ejections: BTreeMap::new(),
@@ -84,7 +90,7 @@ impl Peers {
         prune(&mut peers);
         let new = |other| Arc::new(Peer { values: Mutex::default(), series: Arc::clone(&self.series), other });
         let other = Arc::clone(peers.entry((service.to_owned(), String::new())).or_insert_with(|| new(None)));
-        if key.1 == OTHER || !reserve(&self.series, FIXED_SERIES) {
+        if key.1 == OTHER || !reserve(&self.series, FIXED_SERIES, SERIES_MAX) {
             return other;
         }
         Arc::clone(peers.entry(key).or_insert(new(Some(other))))
@@ -94,6 +100,7 @@ impl Peers {
     pub(super) fn render(&self, direction: &str, out: &mut Encoder) {
         let mut peers = self.peers.lock();
         prune(&mut peers);
+        drop_deleted_routes(&peers);
         for ((service, name), peer) in &*peers {
             let values = peer.values.lock();
             if name.is_empty() && values.open == 0 && values.requests.is_empty() {
@@ -101,10 +108,12 @@ impl Peers {
             }
             let name = if name.is_empty() { OTHER } else { name };
             let labels = [("direction", direction), ("service", service), ("peer", name)];
-            for ((code, grpc, failure), count) in &values.requests {
+            let routed = values.routed.iter().map(|((route, class), count)| (Some(("route", &**route)), class, count));
+            let unrouted = values.requests.iter().map(|(class, count)| (None, class, count));
+            for (route, (code, grpc, failure), count) in unrouted.chain(routed) {
                 let (code, grpc) = (code.to_string(), grpc.map(|it| it.to_string()).unwrap_or_default());
                 let class = [("code", code.as_str()), ("grpc_status", &grpc), ("failure", failure)];
-                out.counter(REQUESTS, &[labels, class].concat(), *count);
+                out.counter(REQUESTS, &[&labels[..], route.as_slice(), &class].concat(), *count);
             }
             out.histogram(REQUEST_DURATION, &labels, &values.durations);
             out.gauge(REQUESTS_OPEN, &labels, values.open);
@@ -118,10 +127,8 @@ impl Peers {
     }
 }
 
-fn reserve(series: &AtomicUsize, count: usize) -> bool {
-    series
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(it + count).filter(|it| *it <= SERIES_MAX))
-        .is_ok()
+fn reserve(series: &AtomicUsize, count: usize, limit: usize) -> bool {
+    series.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(it + count).filter(|it| *it <= limit)).is_ok()
 }
 
 /// Removes the peers that nothing has referred to for [`RETENTION`].
@@ -130,6 +137,25 @@ fn prune(peers: &mut BTreeMap<(String, String), Arc<Peer>>) {
     peers.retain(|_, peer| {
         Arc::strong_count(peer) > 1 || now - *peer.values.lock().unused_since.get_or_insert(now) < RETENTION
     });
+}
+
+/// Removes the series of the routes whose label nothing but series refers to.
+fn drop_deleted_routes(peers: &BTreeMap<(String, String), Arc<Peer>>) {
+    let address = |route: &Arc<str>| Arc::as_ptr(route).addr();
+    let mut references = BTreeMap::<usize, usize>::new();
+    for peer in peers.values() {
+        peer.values.lock().routed.keys().for_each(|(route, _)| *references.entry(address(route)).or_default() += 1);
+    }
+    for peer in peers.values() {
+        peer.values.lock().routed.retain(|(route, _), _| {
+            let Some(count) = references.get_mut(&address(route)).filter(|it| **it == Arc::strong_count(route)) else {
+                return true;
+            };
+            *count -= 1;
+            peer.series.fetch_sub(1, Ordering::Relaxed);
+            false
+        });
+    }
 }
 
 impl Peer {
@@ -144,16 +170,26 @@ impl Peer {
     }
 
     /// An open request has ended.
-    pub(crate) fn closed(&self, class: Class, duration: Duration) {
+    pub(crate) fn closed(&self, class: Class, route: Option<&Arc<str>>, duration: Duration) {
         let mut values = self.values.lock();
         values.open -= 1;
+        if let Some(route) = route.filter(|_| self.other.is_some()) {
+            let count = match values.routed.entry((Arc::clone(route), class)) {
+                Entry::Occupied(entry) => Some(entry.into_mut()),
+                Entry::Vacant(entry) => reserve(&self.series, 1, ROUTE_SERIES_MAX).then(|| entry.insert(0)),
+            };
+            if let Some(count) = count {
+                *count += 1;
+                return values.durations.record(duration);
+            }
+        }
         let class = match &self.other {
             // Only the status class, so that the series of `other` are bounded too.
             None => (class.0.min(599) / 100 * 100, class.1.map(|it| if it == 0 { 0 } else { 2 }), ""),
-            Some(_) if values.requests.contains_key(&class) || reserve(&self.series, 1) => class,
+            Some(_) if values.requests.contains_key(&class) || reserve(&self.series, 1, SERIES_MAX) => class,
             Some(other) => {
                 other.opened();
-                return other.closed(class, duration);
+                return other.closed(class, None, duration);
             }
         };
         *values.requests.entry(class).or_default() += 1;
@@ -174,7 +210,8 @@ impl Peer {
 impl Drop for Peer {
     fn drop(&mut self) {
         if self.other.is_some() {
-            self.series.fetch_sub(FIXED_SERIES + self.values.get_mut().requests.len(), Ordering::Relaxed);
+            let Values { requests, routed, .. } = self.values.get_mut();
+            self.series.fetch_sub(FIXED_SERIES + requests.len() + routed.len(), Ordering::Relaxed);
         }
     }
 }
@@ -186,13 +223,31 @@ mod tests {
     fn request(peers: &Peers, peer: &str, code: u16) {
         let peer = peers.get("web", peer);
         peer.opened();
-        peer.closed((code, None, ""), Duration::from_millis(30));
+        peer.closed((code, None, ""), None, Duration::from_millis(30));
     }
 
     fn samples(peers: &Peers) -> Vec<String> {
         let mut out = Encoder::default();
         peers.render("inbound", &mut out);
         out.finish().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn route_series_are_bounded_lose_no_request_and_go_with_their_route() {
+        let peers = Peers::default();
+        let (peer, mut routes) = (peers.get("edge", "web"), Vec::<Arc<str>>::new());
+        for at in 0..1000 {
+            routes.push(format!("shop/route-{at}").into());
+            for code in [200, 404] {
+                peer.opened();
+                peer.closed((code, None, ""), routes.last(), Duration::ZERO);
+            }
+        }
+        let totals = || samples(&peers).into_iter().filter(|line| line.starts_with("lictor_sidecar_requests_total"));
+        assert_eq!(totals().map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>(), 2000);
+        assert_eq!(totals().filter(|line| line.contains("route=")).count(), ROUTE_SERIES_MAX - FIXED_SERIES);
+        routes.truncate(1);
+        assert_eq!(totals().filter(|line| line.contains("route=")).count(), 2);
     }
 
     /// linkerd2 #5746: labels grew until the proxy ran out of memory.

@@ -1,0 +1,42 @@
+//! An accepted connection before its mTLS handshake.
+
+use std::io;
+
+use tokio::net::TcpStream;
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+
+use crate::io::socket;
+use crate::io::stream::ReadAhead;
+
+/// A connection whose ClientHello may have been read already, by a listener that serves several services.
+pub(crate) enum Opening {
+    Unread(TcpStream),
+    Read(Box<StartHandshake<ReadAhead>>),
+}
+
+impl Opening {
+    /// Dropping the connection before it has finished is a failure, which the peer must see as a reset.
+    pub(crate) fn new(stream: TcpStream) -> Self {
+        socket::reset_on_drop(&stream);
+        Self::Unread(stream)
+    }
+
+    /// Waits until the peer has sent something.
+    pub(super) async fn readable(&self) -> io::Result<()> {
+        match self {
+            Self::Unread(stream) => stream.readable().await,
+            Self::Read(_) => Ok(()),
+        }
+    }
+
+    /// Reads the ClientHello.
+    pub(crate) async fn hello(self) -> io::Result<StartHandshake<ReadAhead>> {
+        match self {
+            Self::Unread(stream) => {
+                socket::prepare(&stream)?;
+                LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAhead::from(stream)).await
+            }
+            Self::Read(start) => Ok(*start),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Where a request carries a token.
+
+use hyper::header::{AUTHORIZATION, COOKIE, HeaderName};
+use hyper::http::request::Parts;
+use serde::Deserialize;
+
+use crate::http::failure::Failure;
+use crate::http::message;
+
+pub(super) enum Location {
+    Header { name: HeaderName, prefix: String, is_forwarded: bool },
+    Query(String),
+    Cookie(String),
+}
+
+/// An element of a provider's `Locations`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Definition {
+    header: Option<Named>,
+    query_param: Option<Named>,
+    cookie: Option<Named>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Named {
+    name: String,
+    value_prefix: Option<String>,
+    forward: Option<bool>,
+}
+
+impl Location {
+    /// Those of RFC 6750.
+    pub(super) fn defaults() -> Vec<Self> {
+        let header = Self::Header { name: AUTHORIZATION, prefix: "Bearer ".into(), is_forwarded: false };
+        vec![header, Self::Query("access_token".into())]
+    }
+
+    pub(super) fn compile(definition: Definition) -> Result<Self, String> {
+        match (definition.header, definition.query_param, definition.cookie) {
+            (Some(Named { name, value_prefix, forward }), None, None) => Ok(Self::Header {
+                name: super::provider::header_name(&name)?,
+                prefix: value_prefix.unwrap_or_default(),
+                is_forwarded: forward == Some(true),
+            }),
+            (None, Some(Named { name, .. }), None) => Ok(Self::Query(name)),
+            (None, None, Some(Named { name, .. })) => Ok(Self::Cookie(name)),
+            _ => Err("a location must set exactly one of Header, QueryParam and Cookie".into()),
+        }
+    }
+
+    /// Every token in this location. Bytes that are not UTF-8 make a token that is malformed.
+    pub(super) fn tokens<'a>(&self, head: &'a Parts) -> Vec<&'a str> {
+        let values: Vec<&[u8]> = match self {
+            Self::Header { name, prefix, .. } => {
+                let lines = head.headers.get_all(name).into_iter();
+                let split = lines.filter_map(|line| line.as_bytes().split_at_checked(prefix.len()));
+                split.filter(|(start, _)| start.eq_ignore_ascii_case(prefix.as_bytes())).map(|it| it.1).collect()
+            }
+            Self::Query(name) => {
+                let pairs = head.uri.query().unwrap_or_default().split('&');
+                pairs.filter_map(|pair| value_of(name, pair.as_bytes())).collect()
+            }
+            Self::Cookie(name) => {
+                let lines = head.headers.get_all(COOKIE).into_iter();
+                let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+                pairs.filter_map(|pair| value_of(name, pair.trim_ascii())).collect()
+            }
+        };
+        values.into_iter().map(|value| str::from_utf8(value).unwrap_or_default().trim().trim_matches('"')).collect()
+    }
+
+    /// Keeps the token from the application, unless it is in a cookie or in a header that is forwarded.
+    pub(super) fn remove(&self, head: &mut Parts) -> Result<(), Failure> {
+        if self.tokens(head).is_empty() {
+            return Ok(());
+        }
+        match self {
+            Self::Header { name, is_forwarded: false, .. } => drop(head.headers.remove(name)),
+            Self::Query(name) => {
+                let pairs = head.uri.query().unwrap_or_default().split('&');
+                let others: Vec<_> = pairs.filter(|pair| value_of(name, pair.as_bytes()).is_none()).collect();
+                let separator = if others.is_empty() { "" } else { "?" };
+                let target = format!("{}{separator}{}", head.uri.path(), others.join("&"));
+                head.uri = message::with_path(&hyper::Uri::default(), target)?;
+            }
+            Self::Header { .. } | Self::Cookie(_) => {}
+        }
+        Ok(())
+    }
+}
+
+fn value_of<'a>(name: &str, pair: &'a [u8]) -> Option<&'a [u8]> {
+    pair.strip_prefix(name.as_bytes())?.strip_prefix(b"=")
+}

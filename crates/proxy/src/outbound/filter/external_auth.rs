@@ -1,0 +1,162 @@
+//! Lets an authorization service decide, over HTTP or gRPC. Whatever is no clear decision denies the request.
+
+mod grpc;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HOST, HeaderMap, HeaderName, HeaderValue, SERVER};
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode};
+use lictor_route_table as table;
+use tokio::time::timeout;
+
+use super::headers::parse_name;
+use super::{Backends, Stop, side_call};
+use crate::http::exchange::Exchange;
+use crate::http::failure::Failure;
+use crate::http::message::{self, CLIENT_CERT, is_editable};
+use crate::http::response;
+use crate::http::server::Incoming;
+
+/// The largest response body of the service. A denial may be a login page.
+const RESPONSE_MAX: usize = 256 * 1024;
+/// The largest request body that is buffered for the service.
+const BODY_MAX: u32 = 1024 * 1024;
+
+pub(super) struct ExternalAuth {
+    backend: String,
+    is_grpc: bool,
+    path_prefix: String,
+    request_headers: Vec<HeaderName>,
+    response_headers: Vec<HeaderName>,
+    body_limit: usize,
+}
+
+enum Decision {
+    /// The request loses `removed`, and then gains `added`.
+    Allow { removed: Vec<HeaderName>, added: Vec<(HeaderName, HeaderValue)> },
+    /// The client gets this response.
+    Deny { status: StatusCode, headers: HeaderMap, body: Bytes },
+}
+
+impl ExternalAuth {
+    pub(super) fn compile(auth: &table::ExternalAuth) -> Result<Self, String> {
+        if auth.body_bytes > BODY_MAX {
+            return Err(format!("an authorization service receives at most {BODY_MAX} bytes of a body"));
+        }
+        if auth.path_prefix.contains(['?', '#']) {
+            return Err(format!("the authorization service's path {:?} has a query or fragment", auth.path_prefix));
+        }
+        let names = |names: &[String]| names.iter().map(|it| parse_name(it)).collect::<Result<Vec<_>, _>>();
+        Ok(Self {
+            backend: auth.backend.clone(),
+            is_grpc: auth.is_grpc,
+            path_prefix: auth.path_prefix.trim_end_matches('/').into(),
+            request_headers: names(&auth.request_headers)?,
+            response_headers: names(&auth.response_headers)?,
+            body_limit: auth.body_bytes as usize,
+        })
+    }
+
+    pub(super) async fn check(
+        &self,
+        exchange: &Arc<Exchange>,
+        head: &mut Cow<'_, Parts>,
+        body: &mut Incoming,
+        backends: &Arc<dyn Backends>,
+    ) -> Result<(), Stop> {
+        let mut content = Bytes::new();
+        if self.body_limit > 0 {
+            // A larger body is refused, not truncated: the rest would reach the backend unseen.
+            let read = side_call::read(super::take_body(body), self.body_limit).await;
+            content = read.map_err(|error| error.request_failure())?.0;
+            *body = Incoming::Complete(content.clone());
+        }
+        let (request, content) = if self.is_grpc {
+            grpc::request(exchange, head, &self.request_headers, content)
+        } else {
+            (self.http_request(head, content.len())?, content)
+        };
+        let call = self.call(side_call::exchange(request, &exchange.client), content, backends);
+        let decision = timeout(side_call::TIMEOUT, call).await.unwrap_or_else(|_| Err("it timed out".into()));
+        match decision {
+            Ok(Decision::Allow { removed, added }) => {
+                let is_allowed = |name: &HeaderName| is_editable(name) && name != CLIENT_CERT;
+                let headers = &mut head.to_mut().headers;
+                removed.into_iter().filter(is_allowed).for_each(|name| drop(headers.remove(name)));
+                for (name, value) in added.into_iter().filter(|(name, _)| is_allowed(name)) {
+                    // Fails only beyond 24,576 names.
+                    headers.try_append(name, value).map_err(|_| Failure::ExternalFailed)?;
+                }
+                Ok(())
+            }
+            Ok(Decision::Deny { status, headers, body }) => Err(denial(exchange, status, &headers, body)),
+            Err(error) => {
+                tracing::debug!(backend = self.backend, error, "authorization service failed");
+                Err(Failure::ExternalFailed.into())
+            }
+        }
+    }
+
+    /// The client's method and target, with the headers that the service may see.
+    fn http_request(&self, head: &Parts, body_length: usize) -> Result<Parts, Failure> {
+        let mut request = Request::new(()).into_parts().0;
+        request.method = head.method.clone();
+        request.uri = message::with_path(&head.uri, format!("{}{}", self.path_prefix, head.uri.path()))?;
+        for (name, value) in &head.headers {
+            if name == HOST || name == AUTHORIZATION || is_editable(name) && self.request_headers.contains(name) {
+                request.headers.append(name, value.clone());
+            }
+        }
+        request.headers.insert(CONTENT_LENGTH, body_length.into());
+        // So that cookies which HTTP/2 has split are joined again.
+        request.version = head.version;
+        Ok(request)
+    }
+
+    async fn call(&self, call: Arc<Exchange>, body: Bytes, backends: &Arc<dyn Backends>) -> Result<Decision, String> {
+        let body = Incoming::Complete(body);
+        let response = Arc::clone(backends).call(&self.backend, Arc::clone(&call), body, self.is_grpc).await;
+        let (head, body) = response.into_parts();
+        let (body, trailers) = side_call::read(body, RESPONSE_MAX).await.map_err(|error| error.to_string())?;
+        if let Some(failure) = call.outcome().failure {
+            return Err(failure.to_string());
+        }
+        match head.status {
+            StatusCode::OK if self.is_grpc => grpc::decision(&body, &trailers),
+            StatusCode::OK => Ok(self.allowance(&head.headers)),
+            status if !self.is_grpc && !status.is_server_error() => {
+                Ok(Decision::Deny { status, headers: head.headers, body })
+            }
+            status => Err(format!("it responded with status {status}")),
+        }
+    }
+
+    fn allowance(&self, headers: &HeaderMap) -> Decision {
+        // These describe the service's own response.
+        let is_own = |name: &HeaderName| name.as_str().starts_with("content-") || name == DATE || name == SERVER;
+        // A listed header is removed even if the service has not sent it, or the client could forge it.
+        let mut removed = self.response_headers.clone();
+        if removed.is_empty() {
+            removed.extend(headers.keys().filter(|name| !is_own(name)).cloned());
+        }
+        let added = headers.iter().filter(|(name, _)| removed.contains(name));
+        Decision::Allow { added: added.map(|(name, value)| (name.clone(), value.clone())).collect(), removed }
+    }
+}
+
+/// The service's response for the client, unless it would look like a success, or the client speaks gRPC.
+fn denial(exchange: &Arc<Exchange>, status: StatusCode, headers: &HeaderMap, body: Bytes) -> Stop {
+    if status.as_u16() < 300 || message::is_grpc(&exchange.head.headers) {
+        return Failure::ExternalDenied.into();
+    }
+    exchange.fail(Failure::ExternalDenied);
+    let mut response = Response::new(Some(body).filter(|it| !it.is_empty()));
+    *response.status_mut() = status;
+    for (name, value) in headers.iter().filter(|(name, _)| is_editable(name)) {
+        response.headers_mut().append(name, value.clone());
+    }
+    Stop::Response(Box::new(response::local(Arc::clone(exchange), response)))
+}

@@ -1,0 +1,237 @@
+//! The method `Check` of Envoy's `envoy.service.auth.v3.Authorization`, with the fields that the proxy uses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use bytes::{BufMut, Bytes};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE};
+use hyper::http::request::Parts;
+use hyper::{Method, Request, StatusCode, Uri, Version};
+use prost::Message;
+
+use super::Decision;
+use crate::http::exchange::Exchange;
+use crate::http::message::{self, REQUEST_ID};
+
+const PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
+/// The most headers in a decision.
+const HEADERS_MAX: usize = 256;
+
+#[derive(Message)]
+struct CheckRequest {
+    #[prost(message, optional, tag = "1")]
+    attributes: Option<AttributeContext>,
+}
+
+#[derive(Message)]
+struct AttributeContext {
+    #[prost(message, optional, tag = "1")]
+    source: Option<Peer>,
+    #[prost(message, optional, tag = "2")]
+    destination: Option<Peer>,
+    #[prost(message, optional, tag = "4")]
+    request: Option<RequestAttributes>,
+}
+
+#[derive(Message)]
+struct Peer {
+    #[prost(message, optional, tag = "1")]
+    address: Option<Address>,
+}
+
+#[derive(Message)]
+struct Address {
+    #[prost(message, optional, tag = "1")]
+    socket_address: Option<SocketAddress>,
+}
+
+#[derive(Message)]
+struct SocketAddress {
+    #[prost(string, tag = "2")]
+    address: String,
+    #[prost(uint32, tag = "3")]
+    port_value: u32,
+}
+
+#[derive(Message)]
+struct RequestAttributes {
+    #[prost(message, optional, tag = "2")]
+    http: Option<HttpRequest>,
+}
+
+#[derive(Message)]
+struct HttpRequest {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(btree_map = "string, string", tag = "3")]
+    headers: BTreeMap<String, String>,
+    /// With the query.
+    #[prost(string, tag = "4")]
+    path: String,
+    #[prost(string, tag = "5")]
+    host: String,
+    #[prost(string, tag = "6")]
+    scheme: String,
+    /// -1 if unknown.
+    #[prost(int64, tag = "9")]
+    size: i64,
+    #[prost(string, tag = "10")]
+    protocol: String,
+    #[prost(string, tag = "11")]
+    body: String,
+    /// Instead of `body`, which must be UTF-8.
+    #[prost(bytes = "vec", tag = "12")]
+    raw_body: Vec<u8>,
+}
+
+#[derive(Message)]
+struct CheckResponse {
+    #[prost(message, optional, tag = "1")]
+    status: Option<Status>,
+    #[prost(message, optional, tag = "2")]
+    denied_response: Option<DeniedResponse>,
+    #[prost(message, optional, tag = "3")]
+    ok_response: Option<OkResponse>,
+}
+
+/// Both `google.rpc.Status` and Envoy's `HttpStatus`.
+#[derive(Message)]
+struct Status {
+    #[prost(int32, tag = "1")]
+    code: i32,
+}
+
+#[derive(Message)]
+struct DeniedResponse {
+    #[prost(message, optional, tag = "1")]
+    status: Option<Status>,
+    #[prost(message, repeated, tag = "2")]
+    headers: Vec<HeaderOption>,
+    #[prost(string, tag = "3")]
+    body: String,
+}
+
+#[derive(Message)]
+struct OkResponse {
+    #[prost(message, repeated, tag = "2")]
+    headers: Vec<HeaderOption>,
+    #[prost(string, repeated, tag = "5")]
+    headers_to_remove: Vec<String>,
+}
+
+#[derive(Message)]
+struct HeaderOption {
+    #[prost(message, optional, tag = "1")]
+    header: Option<Header>,
+    /// A `google.protobuf.BoolValue`.
+    #[prost(message, optional, tag = "2")]
+    append: Option<bool>,
+}
+
+#[derive(Message)]
+struct Header {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    value: String,
+    #[prost(bytes = "vec", tag = "3")]
+    raw_value: Vec<u8>,
+}
+
+/// The call that describes `head` with `body`, and with the headers in `listed`, or all if it is empty.
+pub(super) fn request(exchange: &Exchange, head: &Parts, listed: &[HeaderName], body: Bytes) -> (Parts, Bytes) {
+    let (client, address) = (&exchange.client, message::client_address(&exchange.head, &exchange.client));
+    // Behind a trusted proxy, the client's port is unknown.
+    let port = if address == client.remote.ip().to_canonical() { client.remote.port() } else { 0 };
+    let attributes = AttributeContext {
+        source: Some(peer(address, port)),
+        destination: Some(peer(client.local.ip().to_canonical(), client.local.port())),
+        request: Some(RequestAttributes { http: Some(describe(head, message::scheme(&exchange.head), listed, body)) }),
+    };
+    let check = CheckRequest { attributes: Some(attributes) }.encode_to_vec();
+    // Not compressed.
+    let mut frame = vec![0];
+    frame.put_u32(check.len() as u32);
+    frame.extend(check);
+    let mut call = Request::new(()).into_parts().0;
+    (call.method, call.uri, call.version) = (Method::POST, Uri::from_static(PATH), Version::HTTP_2);
+    call.headers.insert(HOST, HeaderValue::from_static("ext-authz"));
+    call.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    call.headers.insert(TE, HeaderValue::from_static("trailers"));
+    (call, frame.into())
+}
+
+/// Reads the body and the trailers of the service's response.
+pub(super) fn decision(body: &[u8], trailers: &HeaderMap) -> Result<Decision, String> {
+    let encoded = match (message::grpc_status(trailers), body.split_first_chunk::<5>()) {
+        (Some(0), Some(([0, length @ ..], rest))) if u32::from_be_bytes(*length) as usize == rest.len() => rest,
+        (Some(0), _) => return Err("its response is not one uncompressed message".into()),
+        _ => return Err("its gRPC status is not OK".into()),
+    };
+    let CheckResponse { status, denied_response, ok_response } =
+        CheckResponse::decode(encoded).map_err(|error| error.to_string())?;
+    if status.is_none() && denied_response.is_none() && ok_response.is_none() {
+        return Err("its response is empty".into());
+    }
+    if denied_response.is_some() || status.is_some_and(|it| it.code != 0) {
+        let DeniedResponse { status, headers, body } = denied_response.unwrap_or_default();
+        let status = status.and_then(|it| StatusCode::from_u16(it.code.try_into().ok()?).ok());
+        let headers = parse_headers(&headers)?.into_iter().collect();
+        return Ok(Decision::Deny { status: status.unwrap_or(StatusCode::FORBIDDEN), headers, body: body.into() });
+    }
+    let OkResponse { headers, headers_to_remove } = ok_response.unwrap_or_default();
+    let added = parse_headers(&headers)?;
+    let replaced = added.iter().zip(&headers).filter(|(_, it)| it.append != Some(true)).map(|(it, _)| it.0.clone());
+    // No request has a header with an invalid name.
+    let removed = headers_to_remove.iter().filter_map(|name| name.parse().ok()).chain(replaced).collect();
+    Ok(Decision::Allow { removed, added })
+}
+
+fn peer(address: IpAddr, port: u16) -> Peer {
+    let socket_address = Some(SocketAddress { address: address.to_string(), port_value: port.into() });
+    Peer { address: Some(Address { socket_address }) }
+}
+
+fn describe(head: &Parts, scheme: &str, listed: &[HeaderName], body: Bytes) -> HttpRequest {
+    let joined = |name: &HeaderName| {
+        let values = head.headers.get_all(name).into_iter().map(|it| String::from_utf8_lossy(it.as_bytes()));
+        values.collect::<Vec<_>>().join(if name == COOKIE { "; " } else { "," })
+    };
+    let (method, path, host) = (head.method.to_string(), head.uri.to_string(), joined(&HOST));
+    let names = head.headers.keys().filter(|name| *name != HOST && (listed.is_empty() || listed.contains(name)));
+    let pseudo = [(":authority", &*host), (":method", &*method), (":path", &*path), (":scheme", scheme)];
+    let pseudo = pseudo.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let (body, raw_body) = match String::from_utf8(body.into()) {
+        Ok(text) => (text, Vec::new()),
+        Err(error) => (String::new(), error.into_bytes()),
+    };
+    let protocol = match head.version {
+        Version::HTTP_2 => "HTTP/2",
+        Version::HTTP_10 => "HTTP/1.0",
+        _ => "HTTP/1.1",
+    };
+    HttpRequest {
+        id: joined(&REQUEST_ID),
+        headers: names.map(|name| (name.to_string(), joined(name))).chain(pseudo).collect(),
+        scheme: scheme.into(),
+        size: joined(&CONTENT_LENGTH).parse().unwrap_or(-1),
+        protocol: protocol.into(),
+        method,
+        path,
+        host,
+        body,
+        raw_body,
+    }
+}
+
+fn parse_headers(options: &[HeaderOption]) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+    let parse = |option: &HeaderOption| {
+        let Header { key, value, raw_value } = option.header.as_ref()?;
+        let value = if value.is_empty() { raw_value.as_slice() } else { value.as_bytes() };
+        Some((key.parse().ok()?, HeaderValue::from_bytes(value).ok()?))
+    };
+    let parsed = (options.len() <= HEADERS_MAX).then(|| options.iter().map(parse).collect::<Option<Vec<_>>>());
+    parsed.flatten().ok_or_else(|| format!("its response has an invalid header, or more than {HEADERS_MAX}"))
+}

@@ -1,0 +1,65 @@
+//! The plans of a destination's service, with the SNI from which the gateway learns the address.
+
+use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_identity::{SpiffeId, mesh_server_name};
+use lictor_proxy::PlanSource;
+use lictor_proxy::inbound::destination_prefix;
+use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_runtime::transport::Boxed;
+use lictor_types::service::Upstream;
+use lictor_types::{NodeService, ServiceName};
+
+/// The plans for one address.
+pub(super) struct DestinationPlans {
+    plans: PlanWatcher,
+    own: SpiffeId,
+    prefix: String,
+}
+
+impl DestinationPlans {
+    /// `own` is the application's identity.
+    pub(super) fn new(queries: QueryWatcher, own: SpiffeId, address: &str) -> Self {
+        let datacenter = match &own {
+            SpiffeId::Service { datacenter, .. } => datacenter.to_string(),
+            _ => String::new(),
+        };
+        // Only inbound plans have a default policy.
+        let plans = PlanWatcher { queries, datacenter, default_allow: false };
+        Self { plans, own, prefix: destination_prefix(address) }
+    }
+}
+
+impl PlanSource for DestinationPlans {
+    fn inbound<'a>(
+        &'a self,
+        service: &'a ServiceName,
+        proxy: NodeService,
+        publish: &'a mut (dyn FnMut(InboundPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        PlanSource::inbound(&self.plans, service, proxy, publish)
+    }
+
+    fn upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let service = upstream.destination_name.clone();
+            let mut with_address = |mut plan: UpstreamPlan| {
+                // A router or a resolver may lead to other services, which have no such address.
+                let targets = plan.backends.values_mut().flat_map(|backend| &mut backend.targets);
+                for target in targets.filter(|it| it.service.eq_ignore_ascii_case(&service)) {
+                    let id = SpiffeId::service(self.own.trust_domain(), &target.datacenter, &target.service);
+                    if let Some(name) = id.ok().and_then(|id| mesh_server_name(&id).ok()) {
+                        target.sni = format!("{}{}", self.prefix, name.to_str());
+                    }
+                }
+                publish(plan);
+            };
+            self.plans.upstream(proxy, upstream, &mut with_address).await;
+        })
+    }
+}
