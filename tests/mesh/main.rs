@@ -3,6 +3,8 @@
 mod datacenters;
 mod demo;
 mod dev;
+mod gateway;
+mod gateways;
 mod machines;
 mod sockets;
 mod traffic;

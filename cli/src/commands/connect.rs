@@ -25,6 +25,8 @@ pub(crate) enum ConnectCommand {
     Expose(expose::ExposeFlags),
     /// Run the built-in mTLS proxy for a service
     Proxy(Box<proxy::ProxyFlags>),
+    /// Run the built-in ingress or terminating gateway
+    Gateway(Box<proxy::gateway::GatewayFlags>),
     /// Run or configure Envoy as a sidecar proxy or gateway
     Envoy(Box<envoy::EnvoyFlags>),
     /// Apply iptables rules that redirect a service's traffic through its proxy
@@ -70,6 +72,7 @@ pub(super) fn run(command: ConnectCommand) -> Result<Output, Failure> {
         ConnectCommand::Ca(command) => run_here(run_ca(command)),
         ConnectCommand::Expose(flags) => run_here(expose::run(flags)),
         ConnectCommand::Proxy(flags) => proxy::run(*flags),
+        ConnectCommand::Gateway(flags) => proxy::gateway::run(*flags),
         ConnectCommand::Envoy(flags) => envoy::run(*flags),
         ConnectCommand::RedirectTraffic(flags) => redirect_traffic::run(&flags),
     }

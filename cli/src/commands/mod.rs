@@ -9,6 +9,7 @@ mod config;
 mod connect;
 mod debug;
 mod event;
+mod gateway;
 mod info;
 mod init;
 mod intention;
@@ -80,6 +81,8 @@ pub(crate) enum Command {
     Exec(unsupported::Anything),
     /// Force a failed member into the "left" state
     ForceLeave(membership::ForceLeaveFlags),
+    /// Run a Gateway of Gateway API, an ingress gateway or a terminating gateway
+    Gateway(Box<gateway::GatewayFlags>),
     /// Print an agent's runtime statistics
     Info(ViewFlags),
     /// Write keys, certificates, tokens and configuration for a secure cluster on machines
@@ -186,6 +189,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Event(flags) => run_here(event::run(flags)),
         Command::Exec(_) => Err(Failure::new(unsupported::EXEC)),
         Command::ForceLeave(flags) => run_here(membership::force_leave(flags)),
+        Command::Gateway(flags) => gateway::run(*flags),
         Command::Info(flags) => run_here(info::run(flags)),
         Command::Init(flags) => init::run(&flags),
         Command::Intention(command) => run_here(intention::run(command)),

@@ -1,6 +1,6 @@
 //! `lictor sidecar`: runs the agent and mTLS proxy next to an application.
 
-mod pod;
+pub(super) mod pod;
 mod wait;
 
 use std::collections::BTreeMap;
@@ -18,7 +18,9 @@ use lictor_config::{Host, derived_node_id};
 use lictor_rpc::enrollment::Proof;
 use lictor_runtime::fs::RealFs;
 use lictor_runtime::{Resolver, SystemClock, SystemRng};
-use lictor_sidecar::{DEFAULT_DRAIN_LIMIT, PodSettings, ServiceSpec, Sidecar, SidecarSettings, UpstreamSpec};
+use lictor_sidecar::{
+    DEFAULT_DRAIN_LIMIT, PodSettings, ServiceSpec, Sidecar, SidecarSettings, StartError, UpstreamSpec,
+};
 use lictor_types::NodeName;
 
 use super::key_value;
@@ -45,15 +47,6 @@ const MACHINE_ID: &str = "/etc/machine-id";
 pub(crate) struct SidecarFlags {
     #[command(subcommand)]
     verb: Option<SidecarVerb>,
-    /// Datacenter to join.
-    #[arg(long, value_name = "NAME", default_value = "dc1")]
-    datacenter: String,
-    /// Host and server port of a server. May be specified multiple times.
-    #[arg(long, value_name = "HOST:PORT")]
-    server_address: Vec<String>,
-    /// File with the login credential: a ServiceAccount token or a join token.
-    #[arg(long, value_name = "FILE", required = true)]
-    login_token_file: Option<PathBuf>,
     /// Service that the application provides, and its port. May be specified multiple times.
     #[arg(long, value_name = "NAME:PORT")]
     service: Vec<String>,
@@ -63,6 +56,38 @@ pub(crate) struct SidecarFlags {
     /// Check a service with an HTTP GET of this path instead of a TCP connect. May be specified multiple times.
     #[arg(long, value_name = "NAME:/PATH")]
     check_http: Vec<String>,
+    /// Address that the application listens on.
+    #[arg(long, value_name = "ADDRESS", default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
+    local_address: IpAddr,
+    /// Address of 127.0.0.0/8 from which the application sees mesh callers. Defaults to 127.0.0.1, which many
+    /// applications trust, and in a transparent pod to the pod's own address.
+    #[arg(long, value_name = "ADDRESS", value_parser = source_address)]
+    source_address: Option<Ipv4Addr>,
+    /// Inbound mTLS listener of the first service. Each further service uses a port two higher.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:20000")]
+    inbound_address: SocketAddr,
+    /// Listen address of the HTTP API, or `none` to disable.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8500", value_parser = address_or_none)]
+    http_address: Where,
+    /// Listen address for DNS, or `none` to disable.
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8600", value_parser = address_or_none)]
+    dns_address: Where,
+    #[command(flatten)]
+    member: MemberFlags,
+}
+
+/// The flags that a sidecar and a gateway share.
+#[derive(Args)]
+pub(super) struct MemberFlags {
+    /// Datacenter to join.
+    #[arg(long, value_name = "NAME", default_value = "dc1")]
+    datacenter: String,
+    /// Host and server port of a server. May be specified multiple times.
+    #[arg(long, value_name = "HOST:PORT")]
+    server_address: Vec<String>,
+    /// File with the login credential: a ServiceAccount token or a join token.
+    #[arg(long, value_name = "FILE", required = true)]
+    login_token_file: Option<PathBuf>,
     /// File with the server CA certificate. Defaults to the PEM in LICTOR_CA_PEM.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -82,28 +107,19 @@ pub(crate) struct SidecarFlags {
     /// Address to advertise. Defaults to the pod IP, or 127.0.0.1 outside Kubernetes.
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<IpAddr>,
-    /// Address that the application listens on.
-    #[arg(long, value_name = "ADDRESS", default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
-    local_address: IpAddr,
-    /// Address of 127.0.0.0/8 from which the application sees mesh callers. Defaults to 127.0.0.1, which many
-    /// applications trust, and in a transparent pod to the pod's own address.
-    #[arg(long, value_name = "ADDRESS", value_parser = source_address)]
-    source_address: Option<Ipv4Addr>,
-    /// Inbound mTLS listener of the first service. Each further service uses a port two higher.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:20000")]
-    inbound_address: SocketAddr,
     /// Listen address for health probes and the preStop hook, or `none` to disable.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "0.0.0.0:20001", value_parser = address_or_none)]
     health_address: Where,
-    /// Listen address of the HTTP API, or `none` to disable.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8500", value_parser = address_or_none)]
-    http_address: Where,
-    /// Listen address for DNS, or `none` to disable.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8600", value_parser = address_or_none)]
-    dns_address: Where,
     /// Seconds to let open connections drain at shutdown.
     #[arg(long, value_name = "SECONDS", default_value_t = DEFAULT_DRAIN_LIMIT.as_secs())]
     drain_seconds: u64,
+    #[command(flatten)]
+    pub(super) process: ProcessFlags,
+}
+
+/// The flags for logs and threads.
+#[derive(Args, Clone, Copy)]
+pub(super) struct ProcessFlags {
     /// Log level.
     #[arg(long, value_enum, ignore_case = true, default_value = "info")]
     log_level: Level,
@@ -201,33 +217,50 @@ pub(super) fn run(flags: SidecarFlags) -> Result<Output, Failure> {
         Some(SidecarVerb::Wait(flags)) => return wait::run(flags),
         None => {}
     }
-    let (level, json, workers) = (flags.log_level, flags.log_json, flags.worker_threads);
-    let source = flags.source_address;
+    let (process, source) = (flags.member.process, flags.source_address);
     let settings = settings(flags, &variable, &Host::of_this_machine())?;
     let mut pod = pod::settings(&variable)?;
     pod.config.source_address = source.or(pod.config.source_address);
     pod::add_link_local_address(&mut pod);
     pod::verify_redirection(&pod)?;
-    logging::begin(level, json)?;
-    run_proxy(workers, |workers| {
-        pod.workers = workers;
-        serve(settings, pod)
-    })
+    process.run("sidecar", settings, pod, async |settings, pod, deps| Sidecar::start_in_pod(settings, pod, deps).await)
 }
 
-async fn serve(settings: SidecarSettings, pod: PodSettings) -> Result<Output, Failure> {
+impl ProcessFlags {
+    /// Runs the sidecar or gateway that `start` starts, until a signal or a fatal error.
+    pub(super) fn run(
+        self,
+        what: &str,
+        settings: SidecarSettings,
+        mut pod: PodSettings,
+        start: impl AsyncFnOnce(SidecarSettings, PodSettings, ClientDeps) -> Result<Sidecar, StartError>,
+    ) -> Result<Output, Failure> {
+        logging::begin(self.log_level, self.log_json)?;
+        run_proxy(self.worker_threads, |workers| {
+            pod.workers = workers;
+            serve(what, settings, pod, start)
+        })
+    }
+}
+
+async fn serve(
+    what: &str,
+    settings: SidecarSettings,
+    pod: PodSettings,
+    start: impl AsyncFnOnce(SidecarSettings, PodSettings, ClientDeps) -> Result<Sidecar, StartError>,
+) -> Result<Output, Failure> {
     let mut signals = Signals::take()?;
     let stop_limit = settings.drain_limit + STOP_SLACK;
     let resolver = Resolver::from_system().preferring(&pod.config.name_servers);
     let deps = ClientDeps { clock: Arc::new(SystemClock), rng: Arc::new(SystemRng), resolver };
     let is_in_kubernetes = pod.config.readiness.is_some();
-    let sidecar = Sidecar::start_in_pod(settings, pod, deps).await.map_err(|error| Failure::of(&error))?;
+    let sidecar = start(settings, pod, deps).await.map_err(|error| Failure::of(&error))?;
     let result = tokio::select! {
         stop = signals.stop() => {
-            tracing::info!(signal = stop.name(), "shutting down sidecar");
+            tracing::info!(signal = stop.name(), "shutting down {what}");
             // Only after a failure does the kubelet keep the end of the log, which has the cause of a stuck start.
             if is_in_kubernetes && sidecar.started().now_or_never().is_none() {
-                Err(Failure::new("the sidecar was stopped before it had started"))
+                Err(Failure::new(format!("the {what} was stopped before it had started")))
             } else {
                 Ok(Output::default())
             }
@@ -262,49 +295,62 @@ fn settings(
         .iter()
         .map(|text| UpstreamSpec::parse(text).map_err(wrong("-upstream")))
         .collect::<Result<Vec<_>, _>>()?;
-    let ca_pem = match &flags.ca_file {
-        Some(path) => read_ca(path)?,
-        None => variable("LICTOR_CA_PEM").unwrap_or_default(),
-    };
-    let node = flags.node.unwrap_or_else(|| match (variable("POD_NAME"), variable("POD_NAMESPACE")) {
-        (Some(pod), Some(namespace)) => format!("{pod}.{namespace}"),
-        _ => host.name.clone(),
-    });
-    let node = NodeName::try_from(node).map_err(Failure::because("-node"))?;
-    let address = match (flags.advertise, variable("POD_IP")) {
-        (Some(address), _) => address,
-        (None, Some(text)) => {
-            text.parse().map_err(|_| Failure::new(format!("POD_IP is {text:?}, which is not an IP address")))?
-        }
-        (None, None) => IpAddr::V4(Ipv4Addr::LOCALHOST),
-    };
+    let member = flags.member.settings(variable, host)?;
     for service in &mut services {
-        service.inbound_address = in_family_of(address, service.inbound_address);
+        service.inbound_address = in_family_of(member.address, service.inbound_address);
     }
-    let zone = variable("POD_ZONE").filter(|zone| !zone.is_empty());
-    let of_pod = [("k8s-node", variable("NODE_NAME")), ("pod-uid", variable("POD_UID")), ("zone", zone)];
-    let mut node_meta: BTreeMap<String, String> =
-        of_pod.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
-    node_meta.extend(flags.node_meta);
-    let login_token_file = flags.login_token_file.ok_or_else(|| Failure::new("-login-token-file is missing"))?;
-    let is_pod = node_meta.contains_key("pod-uid");
-    Ok(SidecarSettings {
-        node_id: node_id(flags.node_id, flags.data_dir.as_deref(), &flags.datacenter, &node, is_pod)?,
-        node,
-        node_meta,
-        address,
-        datacenter: flags.datacenter,
-        server_addresses: flags.server_address,
-        ca_pem,
-        login_token: Proof::File(login_token_file),
-        services,
-        upstreams,
-        local_address: flags.local_address,
-        health_address: flags.health_address.0.map(|health| in_family_of(address, health)),
-        http_address: flags.http_address.0,
-        dns_address: flags.dns_address.0,
-        drain_limit: Duration::from_secs(flags.drain_seconds),
-    })
+    let (local_address, http_address, dns_address) = (flags.local_address, flags.http_address.0, flags.dns_address.0);
+    Ok(SidecarSettings { services, upstreams, local_address, http_address, dns_address, ..member })
+}
+
+impl MemberFlags {
+    /// The settings of a member without services, upstreams, HTTP API and DNS.
+    pub(super) fn settings(
+        self,
+        variable: &dyn Fn(&str) -> Option<String>,
+        host: &Host,
+    ) -> Result<SidecarSettings, Failure> {
+        let ca_pem = match &self.ca_file {
+            Some(path) => read_ca(path)?,
+            None => variable("LICTOR_CA_PEM").unwrap_or_default(),
+        };
+        let node = self.node.unwrap_or_else(|| match (variable("POD_NAME"), variable("POD_NAMESPACE")) {
+            (Some(pod), Some(namespace)) => format!("{pod}.{namespace}"),
+            _ => host.name.clone(),
+        });
+        let node = NodeName::try_from(node).map_err(Failure::because("-node"))?;
+        let address = match (self.advertise, variable("POD_IP")) {
+            (Some(address), _) => address,
+            (None, Some(text)) => {
+                text.parse().map_err(|_| Failure::new(format!("POD_IP is {text:?}, which is not an IP address")))?
+            }
+            (None, None) => IpAddr::V4(Ipv4Addr::LOCALHOST),
+        };
+        let zone = variable("POD_ZONE").filter(|zone| !zone.is_empty());
+        let of_pod = [("k8s-node", variable("NODE_NAME")), ("pod-uid", variable("POD_UID")), ("zone", zone)];
+        let mut node_meta: BTreeMap<String, String> =
+            of_pod.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect();
+        node_meta.extend(self.node_meta);
+        let login_token_file = self.login_token_file.ok_or_else(|| Failure::new("-login-token-file is missing"))?;
+        let is_pod = node_meta.contains_key("pod-uid");
+        Ok(SidecarSettings {
+            node_id: node_id(self.node_id, self.data_dir.as_deref(), &self.datacenter, &node, is_pod)?,
+            node,
+            node_meta,
+            address,
+            datacenter: self.datacenter,
+            server_addresses: self.server_address,
+            ca_pem,
+            login_token: Proof::File(login_token_file),
+            services: Vec::new(),
+            upstreams: Vec::new(),
+            local_address: Ipv4Addr::LOCALHOST.into(),
+            health_address: self.health_address.0.map(|health| in_family_of(address, health)),
+            http_address: None,
+            dns_address: None,
+            drain_limit: Duration::from_secs(self.drain_seconds),
+        })
+    }
 }
 
 /// Widens `0.0.0.0` to `::`, which accepts both families, if the advertised address is IPv6.

@@ -3,6 +3,7 @@
 //! This is the sidecar's proxy. Like Consul's built-in proxy, it gets its certificate and configuration from the
 //! agent's HTTP API, so it works with both Lictor and Consul agents. Beside Consul's it carries only TCP.
 
+pub(super) mod gateway;
 mod listeners;
 mod plans;
 mod sockets;

@@ -28,17 +28,23 @@ impl Registration {
     /// Describes the proxy of `service` at `listens`. A non-empty `suffix` is appended to its ID.
     pub(super) fn new(client: Client, service: &str, listens: SocketAddr, suffix: &str) -> Self {
         let name = format!("{service}-proxy");
-        let id = if suffix.is_empty() { name.clone() } else { format!("{name}-{suffix}") };
+        let mut registration = Self::of_kind(client, KIND_CONNECT_PROXY, &name, listens, suffix);
+        registration.definition["Proxy"] = json!({ "DestinationServiceName": service });
+        registration
+    }
+
+    /// Describes a proxy or gateway `name` at `listens`. A non-empty `suffix` is appended to its ID.
+    pub(super) fn of_kind(client: Client, kind: &str, name: &str, listens: SocketAddr, suffix: &str) -> Self {
+        let id = if suffix.is_empty() { name.to_owned() } else { format!("{name}-{suffix}") };
         let check = format!("{id}-ttl");
         // For a wildcard IP, leave the address empty so that the node's applies.
         let address = if listens.ip().is_unspecified() { String::new() } else { listens.ip().to_string() };
         let definition = json!({
-            "Kind": KIND_CONNECT_PROXY,
+            "Kind": kind,
             "ID": id,
             "Name": name,
             "Address": address,
             "Port": listens.port(),
-            "Proxy": { "DestinationServiceName": service },
             "Check": { "CheckID": check, "Name": "proxy heartbeat", "TTL": TTL, "Status": "passing" },
         });
         Self { client, id, check, definition }

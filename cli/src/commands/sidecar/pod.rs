@@ -12,7 +12,7 @@ use crate::output::Failure;
 const EXPANDED: [&str; 2] = ["POD_NAME", "POD_UID"];
 
 /// Reads the variables that the injector sets. Outside Kubernetes there are none, and the result is the default.
-pub(super) fn settings(variable: &dyn Fn(&str) -> Option<String>) -> Result<PodSettings, Failure> {
+pub(in crate::commands) fn settings(variable: &dyn Fn(&str) -> Option<String>) -> Result<PodSettings, Failure> {
     let mut pod = PodSettings::default();
     if let Some(text) = variable(lictor_pod::CONFIG_VARIABLE) {
         pod.config = serde_json::from_str(&text).map_err(Failure::because(lictor_pod::CONFIG_VARIABLE))?;

@@ -1,6 +1,6 @@
 //! Fetches the proxy's plans from its agent. Beside an agent that has none, such as Consul's, the proxy carries TCP.
 
-use lictor_client::{Client, ClientError};
+use lictor_client::{Client, ClientError, encode_path};
 use lictor_identity::{Credentials, SpiffeId};
 use lictor_proxy::{PlanSource, TcpPlans};
 use lictor_proxy_config::{ChecksPlan, InboundPlan, Settings, TransparentPlan, UpstreamPlan};
@@ -10,10 +10,11 @@ use lictor_types::service::Upstream;
 use lictor_types::{NodeService, ServiceName};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{RETRY, WAIT};
+use super::{POLL_INTERVAL, RETRY, WAIT};
 
 /// Long-polls the agent for each listener's plan.
 pub(super) struct AgentPlans {
@@ -146,6 +147,33 @@ impl PlanSource for AgentPlans {
             log_fallback("upstream");
             let upstream = declared(self.registration.borrow().as_ref());
             self.fallback.upstream(proxy, upstream, publish).await;
+        })
+    }
+
+    fn jwt_provider<'a>(&'a self, name: &'a str, publish: &'a mut (dyn FnMut(Option<Value>) + Send)) -> Boxed<'a, ()> {
+        Box::pin(async move {
+            let path = format!("/v1/config/jwt-provider/{}", encode_path(name));
+            let (mut seen, mut failures) = (0, 0_u32);
+            loop {
+                let index = seen.to_string();
+                match self.agent.find_json(&path, &[("index", index.as_str()), WAIT]).await {
+                    Ok((entry, meta)) => {
+                        publish(entry);
+                        // A query without an index does not block.
+                        if meta.index == 0 {
+                            sleep(POLL_INTERVAL).await;
+                        }
+                        (seen, failures) = (meta.index, 0);
+                    }
+                    Err(error) => {
+                        if failures == 0 {
+                            tracing::warn!(provider = name, %error, "failed to fetch JWT provider; keeping the last one and retrying");
+                        }
+                        sleep(RETRY.after(failures, &SystemRng)).await;
+                        (seen, failures) = (0, failures.saturating_add(1));
+                    }
+                }
+            }
         })
     }
 

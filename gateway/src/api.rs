@@ -1,0 +1,125 @@
+//! A Gateway of Gateway API: follows its scope, and passes the rows to the route table and the listeners.
+//!
+//! Invariants
+//! - The gateway is ready from its first header on, whatever happens later. A listener that fails affects only itself.
+//! - A pod whose key opens no certificate never becomes ready, so it replaces no pod that serves them.
+//! - The catalog check names a revision only while all of its listeners are open.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_identity::SealKey;
+use lictor_pod::gateway::check_output;
+use lictor_proxy::edge::Edge;
+use lictor_proxy::outbound::{RouteContext, RouteTable};
+use lictor_route_table::{Header, Row};
+use lictor_rpc::stream::ScopeChanges;
+use lictor_sidecar::{GatewayHost, GatewayStatus};
+use lictor_types::route_table::Scope;
+use tokio::sync::watch;
+
+use crate::certificates::Certificates;
+
+/// How soon a listener that has failed is opened again.
+const LISTEN_RETRY: Duration = Duration::from_secs(1);
+
+struct Gateway {
+    table: Arc<RouteTable>,
+    edge: Edge,
+    certificates: Certificates,
+    /// `None` until one could be read.
+    header: Option<Header>,
+    /// Why a listener of the header is not open.
+    failure: Option<String>,
+    status: watch::Sender<GatewayStatus>,
+}
+
+/// Serves the Gateway whose mesh service is the host's, until dropped.
+pub(crate) async fn serve(host: GatewayHost, key: Option<SealKey>, address: Option<IpAddr>) -> Result<(), String> {
+    let GatewayHost { service, id, watcher, dialer, metrics, drain, workers, status, .. } = host;
+    let scope = Scope::gateway(service.as_str());
+    status.send_modify(|status| {
+        *status = Err(format!("waiting for the routes of {scope}, which the operator publishes"))
+    });
+    let mut follower = watcher.follow_scope(scope).ok_or("the gateway's agent has no update stream")?;
+    let table = RouteTable::new(RouteContext::new(dialer.clone(), watcher, id));
+    let mut edge = Edge::new(Arc::clone(&table), dialer, metrics.inbound.clone(), drain, workers);
+    if let Some(address) = address {
+        edge = edge.on_address(address);
+    }
+    let mut gateway =
+        Gateway { table, edge, certificates: Certificates::new(key), header: None, failure: None, status };
+    loop {
+        tokio::select! {
+            changes = follower.next() => gateway.apply(changes),
+            () = tokio::time::sleep(LISTEN_RETRY), if gateway.failure.is_some() => gateway.listen(),
+        }
+    }
+}
+
+impl Gateway {
+    fn apply(&mut self, changes: ScopeChanges) {
+        let (mut rows, mut affects_listeners) = (Vec::new(), false);
+        for (name, value) in changes.changed {
+            match Row::decode(&name, &value) {
+                Ok(Row::Certificate(certificate)) => {
+                    self.certificates.insert(certificate);
+                    affects_listeners = true;
+                }
+                Ok(row) => {
+                    if let Row::Header(header) = &row {
+                        self.header = Some(header.clone());
+                        affects_listeners = true;
+                    }
+                    rows.push((name, Some(row)));
+                }
+                Err(error) => tracing::error!(row = name, %error, "failed to read a row; keeping its last value"),
+            }
+        }
+        for name in changes.deleted {
+            if let Some(id) = name.strip_prefix(Row::CERTIFICATE_PREFIX) {
+                self.certificates.remove(id);
+                self.edge.remove_certificate(id);
+                affects_listeners = true;
+            } else {
+                rows.push((name, None));
+            }
+        }
+        if affects_listeners {
+            self.load_certificates();
+        }
+        // Before the listeners, so that a new one has its routes for its first request.
+        self.table.apply(rows);
+        // Steady changes would otherwise put off the retry for ever.
+        if affects_listeners || self.failure.is_some() {
+            self.listen();
+        }
+    }
+
+    fn load_certificates(&mut self) {
+        let Some(header) = &self.header else { return };
+        let edge = &mut self.edge;
+        self.certificates.load(&header.uid, |id, chain, key| edge.set_certificate(id, chain, key));
+    }
+
+    /// Opens and closes listeners as the header says, and reports the result.
+    fn listen(&mut self) {
+        let Some(header) = &self.header else { return };
+        let failure = self.edge.apply(header).first().map(ToString::to_string);
+        if let Some(error) = failure.as_ref().filter(|_| failure != self.failure) {
+            tracing::warn!(error, "failed to open a listener; retrying");
+        }
+        self.failure = failure;
+        let status = match self.certificates.key_error() {
+            Some(error) if self.status.borrow().is_err() => Err(error),
+            _ => Ok(self.failure.clone().unwrap_or_else(|| check_output(&header.revision))),
+        };
+        if *self.status.borrow() != status {
+            if status.is_ok() && self.failure.is_none() {
+                tracing::info!(revision = header.revision, listeners = header.listeners.len(), "serving");
+            }
+            self.status.send_modify(|current| *current = status);
+        }
+    }
+}
