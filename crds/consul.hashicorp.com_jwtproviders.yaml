@@ -40,7 +40,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: An issuer of JWTs. Stored without effect.
+        description: An issuer of JWTs, for intentions and gateways.
         properties:
           spec:
             properties:
@@ -50,7 +50,7 @@ spec:
                   type: string
                 type: array
               cacheConfig:
-                description: Cache of verified JWTs.
+                description: Cache of verified JWTs. Stored, but sidecars do not act on it.
                 properties:
                   size:
                     description: Maximum entries.
@@ -73,7 +73,7 @@ spec:
                 description: Required value of the claim `iss`.
                 type: string
               jsonWebKeySet:
-                description: The keys that sign the JWTs. Stored, but sidecars do not act on it.
+                description: The keys that sign the JWTs.
                 properties:
                   local:
                     description: A fixed key set.
@@ -92,22 +92,26 @@ spec:
                         description: How long the keys are cached.
                         type: string
                       fetchAsynchronously:
-                        description: Downloads at the first request.
+                        description: Downloads at the first request. Stored, but sidecars do not act on it.
                         type: boolean
                       jwksCluster:
                         description: The connection to the key server.
                         properties:
                           connectTimeout:
-                            description: Timeout for connecting.
+                            description: Timeout for connecting. Stored, but sidecars do not act on it.
                             type: string
                           discoveryType:
-                            description: Envoy's discovery type, such as `STRICT_DNS`.
+                            description: >-
+                              Envoy's discovery type, such as `STRICT_DNS`. Stored, but sidecars do not act
+                              on it.
                             type: string
                           tlsCertificates:
                             description: How to verify the server.
                             properties:
                               caCertificateProviderInstance:
-                                description: A certificate provider of Envoy.
+                                description: >-
+                                  A certificate provider of Envoy. The built-in proxy accepts no JWT of such a
+                                  provider. Stored, but sidecars do not act on it.
                                 properties:
                                   certificateName:
                                     description: Name of the certificate.
@@ -138,7 +142,7 @@ spec:
                         description: Timeout of the download.
                         type: integer
                       retryPolicy:
-                        description: Retries of the download.
+                        description: Retries of the download. Stored, but sidecars do not act on it.
                         properties:
                           numRetries:
                             description: Maximum retries.

@@ -42,14 +42,12 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: >-
-          Services behind the terminating gateway with this name. The operator runs no
-          gateway.
+        description: Services behind the terminating gateway with this name.
         properties:
           spec:
             properties:
               deployment:
-                description: A Deployment that runs the gateway. Not implemented.
+                description: "With `enabledDeployment: true`, the operator runs the gateway. It reads `replicas`, `resources`, `annotations`, `extraVolumes` of Secrets, and the scheduling fields."
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               services:
@@ -75,7 +73,7 @@ spec:
                       description: "Under `inject.naming: Namespaced`, the service's Kubernetes namespace, or `service.consul` for a name without one. Under any other naming, only `default` and `*` are accepted."
                       type: string
                     secretRef:
-                      description: A Secret with the certificates. Not implemented.
+                      description: "`name` of a Secret in the datacenter's namespace. The gateway mounts it at `/consul/userconfig/NAME`."
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
                     sni:

@@ -274,6 +274,240 @@ spec:
                   rule: has(self.primary) == has(oldSelf.primary)
                 - message: "spec.federation.primary and spec.federation.secondaries exclude each other: a federation has one primary"
                   rule: "!has(self.primary) || !has(self.secondaries)"
+              gateways:
+                description: >-
+                  The ingress and terminating gateways that run in this namespace. It needs the
+                  chart value `gateways.enabled`.
+                properties:
+                  ingress:
+                    description: >-
+                      Each runs the gateway of the IngressGateway with its name. The ports of its
+                      Service follow that resource.
+                    items:
+                      description: An ingress or terminating gateway.
+                      properties:
+                        name:
+                          description: The gateway's name in the mesh, which is also that of its config entry.
+                          maxLength: 63
+                          minLength: 1
+                          pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        parameters:
+                          description: The gateway's pods and Service, with the fields of a GatewayParameters.
+                          properties:
+                            accessLog:
+                              description: Logs requests and connections to standard output.
+                              type: boolean
+                            allowExternalName:
+                              description: >-
+                                Allows ExternalName Services as backends. They can name any namespace's
+                                Service. Admin namespaces only.
+                              type: boolean
+                            minTLSVersion:
+                              description: Lowest TLS version of the listeners. Defaults to `1.2`. One of `1.2`, `1.3`.
+                              enum:
+                              - "1.2"
+                              - "1.3"
+                              type: string
+                            podTemplate:
+                              description: A strategic merge patch for the pods. Admin namespaces only.
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                            proxyProtocol:
+                              description: Requires a PROXY protocol header, version 1 or 2, on every connection.
+                              type: boolean
+                            replicas:
+                              description: Number of pods. Defaults to 2. `null` leaves it to an autoscaler.
+                              maximum: 1000.0
+                              minimum: 0.0
+                              nullable: true
+                              type: integer
+                            resources:
+                              description: CPU and memory of each pod.
+                              properties:
+                                limits:
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                  description: Resource limits.
+                                  type: object
+                                requests:
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                  description: Resource requests.
+                                  type: object
+                              type: object
+                            service:
+                              description: The gateway's Service.
+                              properties:
+                                annotations:
+                                  additionalProperties:
+                                    type: string
+                                  description: Annotations of the Service.
+                                  type: object
+                                externalTrafficPolicy:
+                                  description: "`Local` preserves the client's address. One of `Cluster`, `Local`."
+                                  enum:
+                                  - Cluster
+                                  - Local
+                                  type: string
+                                loadBalancerClass:
+                                  description: The implementation of the load balancer.
+                                  type: string
+                                type:
+                                  description: >-
+                                    Type of the Service. Defaults to `LoadBalancer`. One of `ClusterIP`,
+                                    `NodePort`, `LoadBalancer`.
+                                  enum:
+                                  - ClusterIP
+                                  - NodePort
+                                  - LoadBalancer
+                                  type: string
+                              type: object
+                            trustedProxies:
+                              description: >-
+                                CIDRs whose `Forwarded`, `X-Forwarded-*` and `x-request-id` headers are
+                                believed.
+                              items:
+                                type: string
+                              maxItems: 256
+                              type: array
+                            workers:
+                              description: Worker threads of each pod.
+                              maximum: 64.0
+                              minimum: 1.0
+                              type: integer
+                          type: object
+                        serviceName:
+                          description: >-
+                            The name of the gateway's Kubernetes Service, such as the one that consul-k8s
+                            gave it.
+                          maxLength: 63
+                          minLength: 1
+                          nullable: true
+                          pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                      required:
+                      - name
+                      type: object
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                  terminating:
+                    description: Each runs the gateway of the TerminatingGateway with its name.
+                    items:
+                      description: An ingress or terminating gateway.
+                      properties:
+                        name:
+                          description: The gateway's name in the mesh, which is also that of its config entry.
+                          maxLength: 63
+                          minLength: 1
+                          pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                        parameters:
+                          description: The gateway's pods and Service, with the fields of a GatewayParameters.
+                          properties:
+                            accessLog:
+                              description: Logs requests and connections to standard output.
+                              type: boolean
+                            allowExternalName:
+                              description: >-
+                                Allows ExternalName Services as backends. They can name any namespace's
+                                Service. Admin namespaces only.
+                              type: boolean
+                            minTLSVersion:
+                              description: Lowest TLS version of the listeners. Defaults to `1.2`. One of `1.2`, `1.3`.
+                              enum:
+                              - "1.2"
+                              - "1.3"
+                              type: string
+                            podTemplate:
+                              description: A strategic merge patch for the pods. Admin namespaces only.
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                            proxyProtocol:
+                              description: Requires a PROXY protocol header, version 1 or 2, on every connection.
+                              type: boolean
+                            replicas:
+                              description: Number of pods. Defaults to 2. `null` leaves it to an autoscaler.
+                              maximum: 1000.0
+                              minimum: 0.0
+                              nullable: true
+                              type: integer
+                            resources:
+                              description: CPU and memory of each pod.
+                              properties:
+                                limits:
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                  description: Resource limits.
+                                  type: object
+                                requests:
+                                  additionalProperties:
+                                    x-kubernetes-int-or-string: true
+                                  description: Resource requests.
+                                  type: object
+                              type: object
+                            service:
+                              description: The gateway's Service.
+                              properties:
+                                annotations:
+                                  additionalProperties:
+                                    type: string
+                                  description: Annotations of the Service.
+                                  type: object
+                                externalTrafficPolicy:
+                                  description: "`Local` preserves the client's address. One of `Cluster`, `Local`."
+                                  enum:
+                                  - Cluster
+                                  - Local
+                                  type: string
+                                loadBalancerClass:
+                                  description: The implementation of the load balancer.
+                                  type: string
+                                type:
+                                  description: >-
+                                    Type of the Service. Defaults to `LoadBalancer`. One of `ClusterIP`,
+                                    `NodePort`, `LoadBalancer`.
+                                  enum:
+                                  - ClusterIP
+                                  - NodePort
+                                  - LoadBalancer
+                                  type: string
+                              type: object
+                            trustedProxies:
+                              description: >-
+                                CIDRs whose `Forwarded`, `X-Forwarded-*` and `x-request-id` headers are
+                                believed.
+                              items:
+                                type: string
+                              maxItems: 256
+                              type: array
+                            workers:
+                              description: Worker threads of each pod.
+                              maximum: 64.0
+                              minimum: 1.0
+                              type: integer
+                          type: object
+                        serviceName:
+                          description: >-
+                            The name of the gateway's Kubernetes Service, such as the one that consul-k8s
+                            gave it.
+                          maxLength: 63
+                          minLength: 1
+                          nullable: true
+                          pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                          type: string
+                      required:
+                      - name
+                      type: object
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
+                type: object
               gossip:
                 default:
                   rotation: 0

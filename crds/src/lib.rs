@@ -7,6 +7,7 @@
 
 pub mod backups;
 mod compat;
+pub mod gateways;
 pub mod policy;
 pub mod v1alpha1;
 
@@ -36,6 +37,9 @@ pub fn files() -> Vec<(String, String)> {
         files.push((name, render(&serde_json::to_value(definition).expect("the CRD serializes to JSON"))));
     }
     for kind in policy::Kind::ALL {
+        files.push((format!("{}_{}.yaml", kind.group(), kind.plural()), render(&kind.definition())));
+    }
+    for kind in gateways::Kind::ALL {
         files.push((format!("{}_{}.yaml", kind.group(), kind.plural()), render(&kind.definition())));
     }
     files

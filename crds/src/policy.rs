@@ -5,8 +5,8 @@
 
 mod acl;
 mod defaults;
-mod definition;
-mod field;
+pub(crate) mod definition;
+pub(crate) mod field;
 mod gateways;
 mod intentions;
 mod mesh;
@@ -151,12 +151,10 @@ impl Kind {
             Self::ServiceResolver => "Subsets, redirect, failover and load balancing of the service with this name.",
             Self::ServiceSplitter => "Splits the requests for the service with this name by weight.",
             Self::ServiceRouter => "Routes the requests for the service with this name by path, header or method.",
-            Self::IngressGateway => "Listeners of the ingress gateway with this name. The operator runs no gateway.",
-            Self::TerminatingGateway => {
-                "Services behind the terminating gateway with this name. The operator runs no gateway."
-            }
+            Self::IngressGateway => "Listeners of the ingress gateway with this name.",
+            Self::TerminatingGateway => "Services behind the terminating gateway with this name.",
             Self::ExportedServices => "Services exported to peers. Stored without effect. The name must be `default`.",
-            Self::JwtProvider => "An issuer of JWTs. Stored without effect.",
+            Self::JwtProvider => "An issuer of JWTs, for intentions and gateways.",
             Self::Registration => "A catalog registration of a service that runs outside Kubernetes.",
             Self::AclPolicy => "The ACL policy with this name.",
             Self::AclToken => "An ACL token, delivered in a Secret.",

@@ -6,6 +6,7 @@
 mod access;
 mod config;
 mod federation;
+mod gateways;
 mod inject;
 mod monitoring;
 mod recovery;
@@ -19,6 +20,7 @@ mod sync;
 pub use access::{Acl, Decision, Dns, Expose, ServiceType};
 pub use config::{Config, Mode, Trust};
 pub use federation::{Advertise, FederatedDatacenter, Federation, Primary, Secondary};
+pub use gateways::{ClassicGateway, GatewayParametersSpec, GatewayService, Gateways};
 pub use inject::{Binding, Inject, Naming, Redirect};
 pub use monitoring::Monitoring;
 pub use recovery::{Recovery, RecoveryPhase, RecoveryStatus};

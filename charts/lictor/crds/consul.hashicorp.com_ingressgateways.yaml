@@ -42,7 +42,7 @@ spec:
     name: v1alpha1
     schema:
       openAPIV3Schema:
-        description: Listeners of the ingress gateway with this name. The operator runs no gateway.
+        description: Listeners of the ingress gateway with this name.
         properties:
           spec:
             properties:
@@ -194,7 +194,9 @@ spec:
                             description: TLS of these hosts.
                             properties:
                               sds:
-                                description: Loads the certificate from a secret discovery service.
+                                description: >-
+                                  Loads the certificate from a secret discovery service. The built-in gateway
+                                  keeps such a listener closed. Stored, but sidecars do not act on it.
                                 properties:
                                   certResource:
                                     description: Name of the certificate.
@@ -210,15 +212,17 @@ spec:
                       description: TLS of this listener.
                       properties:
                         cipherSuites:
-                          description: Cipher suites for TLS 1.2 and earlier.
+                          description: Cipher suites for TLS 1.2 and earlier. Stored, but sidecars do not act on it.
                           items:
                             type: string
                           type: array
                         enabled:
-                          description: Terminates TLS.
+                          description: Terminates TLS with a certificate of the mesh CA.
                           type: boolean
                         sds:
-                          description: Loads the certificate from a secret discovery service.
+                          description: >-
+                            Loads the certificate from a secret discovery service. The built-in gateway
+                            keeps such a listener closed. Stored, but sidecars do not act on it.
                           properties:
                             certResource:
                               description: Name of the certificate.
@@ -228,7 +232,7 @@ spec:
                               type: string
                           type: object
                         tlsMaxVersion:
-                          description: Highest TLS version.
+                          description: Highest TLS version. Stored, but sidecars do not act on it.
                           type: string
                         tlsMinVersion:
                           description: Lowest TLS version, such as `TLSv1_2`.
@@ -240,15 +244,17 @@ spec:
                 description: TLS of all listeners.
                 properties:
                   cipherSuites:
-                    description: Cipher suites for TLS 1.2 and earlier.
+                    description: Cipher suites for TLS 1.2 and earlier. Stored, but sidecars do not act on it.
                     items:
                       type: string
                     type: array
                   enabled:
-                    description: Terminates TLS.
+                    description: Terminates TLS with a certificate of the mesh CA.
                     type: boolean
                   sds:
-                    description: Loads the certificate from a secret discovery service.
+                    description: >-
+                      Loads the certificate from a secret discovery service. The built-in gateway
+                      keeps such a listener closed. Stored, but sidecars do not act on it.
                     properties:
                       certResource:
                         description: Name of the certificate.
@@ -258,7 +264,7 @@ spec:
                         type: string
                     type: object
                   tlsMaxVersion:
-                    description: Highest TLS version.
+                    description: Highest TLS version. Stored, but sidecars do not act on it.
                     type: string
                   tlsMinVersion:
                     description: Lowest TLS version, such as `TLSv1_2`.

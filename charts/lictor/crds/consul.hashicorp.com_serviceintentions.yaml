@@ -64,7 +64,9 @@ spec:
                 - name
                 type: object
               jwt:
-                description: Requires a JWT. Not implemented, so all sources are denied.
+                description: >-
+                  Requires a JWT of every allowed request. It needs one destination with an HTTP
+                  protocol.
                 properties:
                   providers:
                     description: Accepted issuers.
@@ -177,7 +179,7 @@ spec:
                                 type: string
                             type: object
                           jwt:
-                            description: Requires a JWT. Not implemented, so the matching requests are denied.
+                            description: Requires a JWT of the matching requests.
                             properties:
                               providers:
                                 description: Accepted issuers.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_route_table::{ClientValidation, Filter, Listener, ListenerProtocol, Row};
+use lictor_route_table::{ClientValidation, Listener, ListenerProtocol, Row};
 
 use crate::backend::BackendKey;
 use crate::filter::Translator;
@@ -168,11 +168,8 @@ impl<'a> Listeners<'a> {
         if !is_own {
             filters.extend(policy::traffic_filters(&mut translator, owner, Some(&spec.name)));
         }
-        filters.retain(|filter| is_http || matches!(filter, Filter::AddressList(_) | Filter::Invalid { .. }));
         candidate.listener.filters = filters;
-        if is_http {
-            candidate.backends = translator.findings.backends;
-        }
+        candidate.backends = translator.findings.backends;
         candidate.state.unresolved = candidate.state.unresolved.or(translator.findings.unresolved);
         candidate
     }

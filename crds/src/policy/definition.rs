@@ -80,7 +80,7 @@ impl Kind {
     }
 }
 
-fn object(fields: Fields) -> Value {
+pub(crate) fn object(fields: Fields) -> Value {
     let mut properties = Map::new();
     for field in fields {
         let mut property = schema(field.shape);
@@ -109,27 +109,31 @@ fn schema(shape: Shape) -> Value {
 }
 
 fn status() -> Value {
-    let text = json!({ "type": "string" });
     json!({
         "type": "object",
         "properties": {
             "observedGeneration": { "type": "integer", "description": "The generation that this status describes." },
             "lastSyncedTime": { "type": "string", "format": "date-time", "description": "When a change last synced." },
-            "conditions": {
-                "type": "array",
-                "description": "`Synced`: the servers have this spec. `Enforced`: the sidecars act on all of it.",
-                "items": {
-                    "type": "object",
-                    "required": ["type", "status"],
-                    "properties": {
-                        "type": text,
-                        "status": text,
-                        "reason": text,
-                        "message": text,
-                        "observedGeneration": { "type": "integer" },
-                        "lastTransitionTime": { "type": "string", "format": "date-time" },
-                    },
-                },
+            "conditions": conditions("`Synced`: the servers have this spec. `Enforced`: the sidecars act on all of it."),
+        },
+    })
+}
+
+pub(crate) fn conditions(description: &str) -> Value {
+    let text = json!({ "type": "string" });
+    json!({
+        "type": "array",
+        "description": description,
+        "items": {
+            "type": "object",
+            "required": ["type", "status"],
+            "properties": {
+                "type": text,
+                "status": text,
+                "reason": text,
+                "message": text,
+                "observedGeneration": { "type": "integer" },
+                "lastTransitionTime": { "type": "string", "format": "date-time" },
             },
         },
     })

@@ -71,27 +71,27 @@ pub enum Handling {
 }
 
 impl Field {
-    pub(super) const fn required(self) -> Self {
+    pub(crate) const fn required(self) -> Self {
         Self { is_required: true, ..self }
     }
 
-    pub(super) const fn admin_only(self) -> Self {
+    pub(crate) const fn admin_only(self) -> Self {
         Self { is_admin_only: true, ..self }
     }
 
-    pub(super) const fn handled(self, handling: Handling) -> Self {
+    pub(crate) const fn handled(self, handling: Handling) -> Self {
         Self { handling, ..self }
     }
 
-    pub(super) const fn renamed(self, name: &'static str) -> Self {
+    pub(crate) const fn renamed(self, name: &'static str) -> Self {
         self.handled(Handling::Renamed(name))
     }
 
-    pub(super) const fn unenforced(self) -> Self {
+    pub(crate) const fn unenforced(self) -> Self {
         self.handled(Handling::Unenforced)
     }
 
-    pub(super) const fn dropped(self) -> Self {
+    pub(crate) const fn dropped(self) -> Self {
         self.handled(Handling::Dropped)
     }
 
@@ -118,35 +118,35 @@ impl Field {
     }
 }
 
-pub(super) const fn field(name: &'static str, shape: Shape, description: &'static str) -> Field {
+pub(crate) const fn field(name: &'static str, shape: Shape, description: &'static str) -> Field {
     Field { name, shape, handling: Handling::Stored, is_required: false, is_admin_only: false, description }
 }
 
-pub(super) const fn text(name: &'static str, description: &'static str) -> Field {
+pub(crate) const fn text(name: &'static str, description: &'static str) -> Field {
     field(name, Shape::Text, description)
 }
 
-pub(super) const fn texts(name: &'static str, description: &'static str) -> Field {
+pub(crate) const fn texts(name: &'static str, description: &'static str) -> Field {
     field(name, Shape::List(&Shape::Text), description)
 }
 
-pub(super) const fn text_map(name: &'static str, description: &'static str) -> Field {
+pub(crate) const fn text_map(name: &'static str, description: &'static str) -> Field {
     field(name, Shape::Map(&Shape::Text), description)
 }
 
-pub(super) const fn integer(name: &'static str, description: &'static str) -> Field {
+pub(crate) const fn integer(name: &'static str, description: &'static str) -> Field {
     field(name, Shape::Integer, description)
 }
 
-pub(super) const fn boolean(name: &'static str, description: &'static str) -> Field {
+pub(crate) const fn boolean(name: &'static str, description: &'static str) -> Field {
     field(name, Shape::Boolean, description)
 }
 
-pub(super) const fn duration(name: &'static str, description: &'static str) -> Field {
+pub(crate) const fn duration(name: &'static str, description: &'static str) -> Field {
     field(name, Shape::Duration, description)
 }
 
-pub(super) const fn object(name: &'static str, fields: Fields, description: &'static str) -> Field {
+pub(crate) const fn object(name: &'static str, fields: Fields, description: &'static str) -> Field {
     field(name, Shape::Object(fields), description)
 }
 

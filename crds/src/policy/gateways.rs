@@ -37,20 +37,36 @@ pub(super) const TERMINATING_GATEWAY: Fields = &[
             text("keyFile", "The gateway's file with that certificate's key."),
             text("sni", "TLS server name of the service."),
             boolean("disableAutoHostRewrite", "Keeps the request's `Host` header."),
-            field("secretRef", Free, "A Secret with the certificates.").dropped(),
+            field(
+                "secretRef",
+                Free,
+                "`name` of a Secret in the datacenter's namespace. The gateway mounts it at `/consul/userconfig/NAME`.",
+            ),
         ])),
         "The services behind the gateway.",
     ),
-    field("deployment", Free, "A Deployment that runs the gateway.").dropped(),
+    field(
+        "deployment",
+        Free,
+        "With `enabledDeployment: true`, the operator runs the gateway. It reads `replicas`, `resources`, \
+         `annotations`, `extraVolumes` of Secrets, and the scheduling fields.",
+    ),
 ];
 
 const SDS: Field = object(
     "sds",
     &[text("clusterName", "Envoy's cluster of the SDS server."), text("certResource", "Name of the certificate.")],
-    "Loads the certificate from a secret discovery service.",
-);
+    "Loads the certificate from a secret discovery service. The built-in gateway keeps such a listener closed.",
+)
+.unenforced();
 
-const TLS: Fields = &[boolean("enabled", "Terminates TLS."), SDS, TLS_MIN_VERSION, TLS_MAX_VERSION, CIPHER_SUITES];
+const TLS: Fields = &[
+    boolean("enabled", "Terminates TLS with a certificate of the mesh CA."),
+    SDS,
+    TLS_MIN_VERSION,
+    TLS_MAX_VERSION.unenforced(),
+    CIPHER_SUITES.unenforced(),
+];
 
 const INGRESS_SERVICE: Fields = &[
     text("name", "The service, or `*` for all."),

@@ -22,7 +22,8 @@ pub(super) const SERVICE_INTENTIONS: Fields = &[
         List(&Object(SOURCE)),
         "The callers. An exact name takes precedence over `*`. Required unless the annotation `lictor.dev/intentions` is set.",
     ),
-    object("jwt", JWT, "Requires a JWT. Not implemented, so all sources are denied.").handled(Handling::Withheld),
+    object("jwt", JWT, "Requires a JWT of every allowed request. It needs one destination with an HTTP protocol.")
+        .renamed("JWT"),
 ];
 
 const ACTIONS: &[&str] = &["allow", "deny"];
@@ -43,8 +44,7 @@ const PERMISSION: Fields = &[
     field("action", OneOf(ACTIONS), "Decides on the matching requests.").required(),
     object("http", &[PATH_EXACT, PATH_PREFIX, PATH_REGEX, HEADER, METHODS], "Conditions that must all match.")
         .renamed("HTTP"),
-    object("jwt", JWT, "Requires a JWT. Not implemented, so the matching requests are denied.")
-        .handled(Handling::Withheld),
+    object("jwt", JWT, "Requires a JWT of the matching requests.").renamed("JWT"),
 ];
 
 const HEADER: Field = field(

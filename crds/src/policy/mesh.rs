@@ -62,8 +62,7 @@ pub(super) const JWT_PROVIDER: Fields = &[
             object("remote", REMOTE_KEYS, "A key set to download."),
         ],
         "The keys that sign the JWTs.",
-    )
-    .unenforced(),
+    ),
     text("issuer", "Required value of the claim `iss`."),
     texts("audiences", "Accepted values of the claim `aud`."),
     field(
@@ -89,7 +88,7 @@ pub(super) const JWT_PROVIDER: Fields = &[
         "Passes the verified payload to the application.",
     ),
     integer("clockSkewSeconds", "Tolerance for `exp` and `nbf`."),
-    object("cacheConfig", &[integer("size", "Maximum entries.")], "Cache of verified JWTs."),
+    object("cacheConfig", &[integer("size", "Maximum entries.")], "Cache of verified JWTs.").unenforced(),
 ];
 
 const TLS: Fields = &[TLS_MIN_VERSION, TLS_MAX_VERSION.unenforced(), CIPHER_SUITES.unenforced()];
@@ -105,7 +104,7 @@ const REMOTE_KEYS: Fields = &[
     text("uri", "URL of the key set."),
     integer("requestTimeoutMs", "Timeout of the download."),
     duration("cacheDuration", "How long the keys are cached."),
-    boolean("fetchAsynchronously", "Downloads at the first request."),
+    boolean("fetchAsynchronously", "Downloads at the first request.").unenforced(),
     boolean("useSNI", "Sends the host name in the TLS handshake.").dropped(),
     object(
         "retryPolicy",
@@ -118,13 +117,14 @@ const REMOTE_KEYS: Fields = &[
             ),
         ],
         "Retries of the download.",
-    ),
+    )
+    .unenforced(),
     object(
         "jwksCluster",
         &[
-            text("discoveryType", "Envoy's discovery type, such as `STRICT_DNS`."),
+            text("discoveryType", "Envoy's discovery type, such as `STRICT_DNS`.").unenforced(),
             object("tlsCertificates", TRUST, "How to verify the server."),
-            duration("connectTimeout", "Timeout for connecting."),
+            duration("connectTimeout", "Timeout for connecting.").unenforced(),
         ],
         "The connection to the key server.",
     ),
@@ -134,8 +134,9 @@ const TRUST: Fields = &[
     object(
         "caCertificateProviderInstance",
         &[text("instanceName", "Name of the provider."), text("certificateName", "Name of the certificate.")],
-        "A certificate provider of Envoy.",
-    ),
+        "A certificate provider of Envoy. The built-in proxy accepts no JWT of such a provider.",
+    )
+    .unenforced(),
     object(
         "trustedCA",
         &[

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::access::{Acl, Dns, Expose};
 use super::config::{Config, Trust};
 use super::federation::Federation;
+use super::gateways::Gateways;
 use super::inject::{Inject, Naming};
 use super::monitoring::Monitoring;
 use super::recovery::Recovery;
@@ -164,6 +165,10 @@ pub struct ConsulDatacenterSpec {
     /// Catalog sync: Kubernetes Services in the catalog without a sidecar, and catalog services in Kubernetes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sync: Option<CatalogSync>,
+
+    /// The ingress and terminating gateways that run in this namespace. It needs the chart value `gateways.enabled`.
+    #[serde(default, skip_serializing_if = "Gateways::is_empty")]
+    pub gateways: Gateways,
 
     /// What happens to the data when this resource is deleted. `Retain` keeps the PersistentVolumeClaims and the
     /// Secrets with the seal key, the server CA and the bootstrap token. `Delete` deletes them.

@@ -38,6 +38,11 @@ fn policy_page_is_current() {
 }
 
 #[test]
+fn gateway_page_is_current() {
+    check("docs/reference/gateway-fields.md", "crds/src/gateways", &policy::gateway_page());
+}
+
+#[test]
 fn helm_values_page_is_current() {
     check("docs/reference/helm-values.md", "charts/lictor", &helm_values::page());
 }

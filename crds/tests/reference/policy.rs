@@ -1,4 +1,4 @@
-//! `docs/reference/policy-fields.md`, from the tables of fields.
+//! `docs/reference/policy-fields.md` and `gateway-fields.md`, from the tables of fields.
 
 use lictor_crds::policy::{Kind, Shape};
 use lictor_reference::{header, row};
@@ -14,6 +14,23 @@ pub(crate) fn page() -> String {
     let mut page = INTRODUCTION.to_owned();
     for kind in Kind::ALL {
         page.push_str(&format!("\n## {}\n\n`{}`. {}\n\n", kind.name(), kind.api_version(), kind.description()));
+        page.push_str(&header(&["field", "type", "description"]));
+        rows(&mut page, "", Shape::Object(kind.fields()));
+    }
+    page
+}
+
+const GATEWAY_INTRODUCTION: &str = "\
+# Fields of gateway resources
+
+The fields of `spec`, as `kubectl explain` shows them. `[]` stands for the items of a list and `*` for the keys of a map.
+[Gateway API](gateway-api.md) describes how these resources attach, and their conditions.
+";
+
+pub(crate) fn gateway_page() -> String {
+    let mut page = GATEWAY_INTRODUCTION.to_owned();
+    for kind in lictor_crds::gateways::Kind::ALL {
+        page.push_str(&format!("\n## {}\n\n`{}/v1alpha1`. {}\n\n", kind.name(), kind.group(), kind.description()));
         page.push_str(&header(&["field", "type", "description"]));
         rows(&mut page, "", Shape::Object(kind.fields()));
     }

@@ -24,6 +24,7 @@ mod claims;
 pub(crate) mod enforcement;
 mod entries;
 mod entry;
+pub(crate) mod gateways;
 mod intentions;
 mod names;
 pub(crate) mod owners;
@@ -55,6 +56,7 @@ use self::pass::{Job, Pass, Progress};
 use self::resource::{Problem, Reason};
 use self::status::{Outcome, Reporter};
 pub(crate) use self::watches::Watches;
+use super::gateways::classic::ClassicGateways;
 use crate::k8s::events::Events;
 use crate::servers::{Connector, Pool, RequestPolicy, is_bootstrapped};
 use crate::supervisor::{Reconciles, Watched, per_state};
@@ -64,22 +66,35 @@ const DEBOUNCE: Duration = Duration::from_millis(50);
 /// Between failed passes.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(1), longest: Duration::from_secs(3) };
 
-/// Syncs the resources of all datacenters. Never returns.
-pub(super) async fn run(client: Client, connector: Arc<dyn Connector>, watches: Watches, events: Events) {
+/// Syncs the resources of all datacenters. `image` is the operator's, which gateways run by default. Never returns.
+pub(super) async fn run(
+    client: Client,
+    connector: Arc<dyn Connector>,
+    watches: Watches,
+    events: Events,
+    image: String,
+) {
     watches.synced().await;
     let reporter = Reporter { client, events, clock: Arc::new(SystemClock) };
     tokio::join!(
         per_state(&watches.datacenters, &watches.tenure.restores, |watched| run_jobs(
-            watched, &connector, &watches, &reporter
+            watched, &connector, &watches, &reporter, &image
         )),
         unassigned::run(&watches, &reporter),
     );
 }
 
-async fn run_jobs(watched: Watched, connector: &Arc<dyn Connector>, watches: &Watches, reporter: &Reporter) {
+async fn run_jobs(
+    watched: Watched,
+    connector: &Arc<dyn Connector>,
+    watches: &Watches,
+    reporter: &Reporter,
+    image: &str,
+) {
     let survey = enforcement::SharedSurvey::default();
-    let jobs: [Box<dyn Job>; 5] = [
+    let jobs: [Box<dyn Job>; 6] = [
         Box::new(entries::Entries::new(survey.clone(), &watches.tenure)),
+        Box::new(ClassicGateways::new(image, survey.clone())),
         Box::new(enforcement::Surveyor::new(survey)),
         Box::new(registrations::Registrations::default()),
         Box::new(claims::Claims),

@@ -12,6 +12,9 @@ use crate::spec::service::ServiceSpec;
 use crate::store::View;
 use crate::{CONTROLLER, Kind, ObjectKey, Problem, policy, tls};
 
+const STREAMS_NOTE: &str =
+    "on TLS and TCP listeners, jwt and externalAuth close every connection, and maxRequestBody does not apply";
+
 /// A BackendTLSPolicy has an entry for each Gateway or Service whose routes lead to one of its targets.
 pub(super) fn backend_tls(view: &View, key: &ObjectKey) -> Option<Status> {
     let (meta, spec) = view.get::<TlsPolicySpec>(key)?;
@@ -80,7 +83,7 @@ fn target_context<'a>(
         Some(key) if matches!(key.kind, Kind::Gateway | Kind::ListenerSet) => view.parent(key).and_then(|parent| {
             let sections: Vec<_> = parent.sections.iter().filter(|it| is_named(&it.name)).collect();
             let has_streams = sections.iter().flat_map(|it| &it.kinds).any(|it| !it.is_http_route());
-            let note = has_streams.then(|| "TLS and TCP listeners apply only allowedCIDRs and deniedCIDRs".to_owned());
+            let note = has_streams.then(|| STREAMS_NOTE.to_owned());
             (!sections.is_empty()).then_some((&parent.context, note))
         }),
         Some(key) if key.kind.is_http_route() => {

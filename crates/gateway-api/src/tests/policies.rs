@@ -33,12 +33,12 @@ fn traffic_policies_apply_in_a_fixed_order_to_their_sections() {
     );
     let all = "AddressList RateLimit MaxRequestBody Jwt ExternalAuth";
     let (listeners, rules) = (&cluster.header().listeners, &cluster.web().rules);
-    assert_eq!([types(&listeners[0].filters), types(&listeners[1].filters)], [all, "AddressList"]);
+    assert_eq!([types(&listeners[0].filters), types(&listeners[1].filters)], [all, all]);
     assert_eq!([types(&rules[0].filters), types(&rules[1].filters)], [format!("{all} Cors"), String::new()]);
     assert_eq!(rules[0].filters[2], Filter::MaxRequestBody { bytes: 2048 });
     assert_ne!(rules[0].filters[1], listeners[0].filters[1], "each target has its own buckets");
     assert_eq!(cluster.problems(POLICY, "/ancestors/0") + &cluster.problems(POLICY, "/ancestors/1"), "");
-    cluster.assert_mentions(POLICY, "/ancestors/0", "TLS and TCP listeners apply only");
+    cluster.assert_mentions(POLICY, "/ancestors/0", "jwt and externalAuth close every connection");
     cluster.delete("HTTPRoute web");
     assert_eq!(cluster.problems(POLICY, "/ancestors/1"), "Accepted=False/TargetNotFound");
     assert_eq!(cluster.row_names("Gateway edge"), ["backend/Service/shop/api/90", "header"]);

@@ -6,6 +6,7 @@
 //! - A policy, role or Secret that the operator did not create is never overwritten.
 //! - A revoked token's secret is not used again. One that a restore has removed is created again from its Secret.
 
+mod gateways;
 mod grants;
 mod issued;
 mod policies;
@@ -23,6 +24,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::controllers::ReconcileError;
+use crate::controllers::policy::gateways::declared;
 use crate::controllers::policy::pass::{Job, Pass, Progress};
 use crate::controllers::policy::resource::{Desired, Problem, Resource};
 
@@ -87,6 +89,10 @@ impl Job for Acls {
         KINDS
     }
 
+    fn triggers(&self) -> &'static [Kind] {
+        &[Kind::AclPolicy, Kind::AclToken, Kind::IngressGateway, Kind::TerminatingGateway]
+    }
+
     fn interval(&self) -> Duration {
         // A pass lists all tokens, one for each pod.
         Duration::from_secs(10)
@@ -100,7 +106,9 @@ impl Job for Acls {
 impl Acls {
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
         let Pass { snapshot, datacenter, servers, reporter } = *pass;
-        let has_resources = snapshot.resources_of(datacenter, KINDS).len() > 0;
+        let declared = declared(pass).await?;
+        let has_gateways = declared.as_ref().is_some_and(|it| !it.gateways.is_empty());
+        let has_resources = has_gateways || snapshot.resources_of(datacenter, KINDS).len() > 0;
         let listed = KINDS.iter().filter(|kind| snapshot.manages(datacenter, **kind)).count();
         if listed == 0 || self.is_idle && !has_resources {
             return Ok(Progress::Done);
@@ -110,11 +118,14 @@ impl Acls {
         let tokens: Vec<AclEntry> = servers.get("/v1/acl/tokens", &[]).await?;
         let (mut outcomes, existing) = policies::sync(pass, &policies).await?;
         if snapshot.manages(datacenter, Kind::AclPolicy) {
-            grants::sync(pass, &mut outcomes, &existing, &tokens).await?;
+            let of_gateways = gateways::sync(pass, declared.as_ref(), &policies).await?;
+            grants::sync(pass, &mut outcomes, &existing, &of_gateways, &tokens).await?;
         }
         outcomes.extend(tokens::sync(pass, &tokens, &existing).await?);
         let owns = |entries: &[AclEntry], kind| entries.iter().any(|entry| entry.owner(kind, datacenter).is_some());
-        let has_entries = owns(&policies, Kind::AclPolicy) || owns(&tokens, Kind::AclToken);
+        let of_gateway = |policy: &AclEntry| gateways::account(policy, &datacenter.spec.datacenter).is_some();
+        let has_entries =
+            owns(&policies, Kind::AclPolicy) || owns(&tokens, Kind::AclToken) || policies.iter().any(of_gateway);
         self.is_idle = listed == KINDS.len() && !has_resources && !has_entries;
         Ok(reporter.report(outcomes).await)
     }

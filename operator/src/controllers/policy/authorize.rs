@@ -7,7 +7,9 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Trust};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::split;
+use serde_json::Value;
 
+use super::enforcement::is_gateway;
 use super::resource::{Problem, Reason, Resource};
 use super::snapshot::{Snapshot, full_name, is_admin};
 
@@ -128,14 +130,25 @@ fn check_owner(datacenter: &ConsulDatacenter, resource: &Resource, owners: &Owne
 /// A namespaced name says who owns it. `trust: Any` does not apply: one namespace decides nothing for another.
 pub(super) fn check_scope(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {
     let what = match split(&resource.target) {
-        _ if !is_of_services(resource) || is_admin(datacenter, &resource.namespace) => return Ok(()),
-        Some((namespace, _)) if namespace == resource.namespace => return Ok(()),
+        _ if !is_of_services(resource) && !is_gateway(resource) => return Ok(()),
+        _ if is_admin(datacenter, &resource.namespace) => return Ok(()),
+        Some((namespace, _)) if namespace == resource.namespace => match foreign_link(resource) {
+            Some(service) => format!("a link to {service:?}, which is not of this namespace,"),
+            None => return Ok(()),
+        },
         Some((namespace, name)) => format!("the destination {name:?} of namespace {namespace:?}"),
         None if resource.desired.is_err() => return Ok(()),
         None if resource.target == WILDCARD => "the destination \"*\" of all namespaces".to_owned(),
         None => format!("service {:?}, which has no namespace,", resource.target),
     };
     Err(admin_only(datacenter, &what))
+}
+
+/// A service of another namespace behind a TerminatingGateway, which would receive its calls.
+fn foreign_link(resource: &Resource) -> Option<String> {
+    let body: Value = resource.body().filter(|_| resource.kind == Kind::TerminatingGateway)?.parse().ok()?;
+    let mut names = body["Services"].as_array()?.iter().filter_map(|service| service["Name"].as_str());
+    names.find(|name| split(name).is_none_or(|(namespace, _)| namespace != resource.namespace)).map(str::to_owned)
 }
 
 fn check_spec(datacenter: &ConsulDatacenter, resource: &Resource) -> Result<(), Problem> {

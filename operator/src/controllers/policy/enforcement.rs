@@ -7,16 +7,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use lictor_client::encode_path;
 use lictor_crds::policy::Kind;
+use lictor_pod::gateway::GatewayKind;
 use lictor_runtime::transport::Boxed;
+use lictor_types::route_table::FOLLOWS_ROUTES_META;
 use tokio::time::Instant;
 
 use super::catalog::{self, Instance};
+use super::gateways::{self, Declared};
 use super::pass::{Job, Pass, Progress};
 use super::plan::ENTRY_KINDS;
 use super::resource::{Problem, Reason, Resource};
 use super::wildcards;
 use crate::controllers::ReconcileError;
+use crate::servers::ServerError;
 
 /// Selects the proxies of pods that do not advertise HTTP support.
 const OLD_SIDECARS: &str = r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and ("lictor-proxy-features" not in ServiceMeta or "http" not in ServiceMeta["lictor-proxy-features"])"#;
@@ -30,8 +35,10 @@ const NAMED_MAX: usize = 3;
 pub(super) struct Survey {
     /// `None` while no resource depends on them.
     old_sidecars: Option<OldSidecars>,
-    /// Whether each configured gateway has an instance.
-    gateways: BTreeMap<String, bool>,
+    /// The sidecars of release 0.2.0 and earlier. `None` while no resource depends on them.
+    earlier_sidecars: Option<OldSidecars>,
+    /// Whether a gateway carries the calls of each gateway's entry, and of each destination.
+    gateways: BTreeMap<(Kind, String), Result<(), Problem>>,
     /// The namespaced services of each datacenter, while a wildcard needs them. They include those without a pod here.
     services: BTreeMap<String, BTreeSet<String>>,
 }
@@ -47,7 +54,11 @@ struct OldSidecars {
 
 /// The latest survey. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct SharedSurvey(Arc<Mutex<Arc<Survey>>>);
+pub(crate) struct SharedSurvey {
+    survey: Arc<Mutex<Arc<Survey>>>,
+    /// Why the objects of a gateway could not be applied, by its mesh name.
+    failures: Arc<Mutex<BTreeMap<String, String>>>,
+}
 
 /// The job that refreshes the survey.
 pub(super) struct Surveyor {
@@ -66,13 +77,22 @@ impl Survey {
         if let Some(problem) = not_implemented(resource) {
             return Some(Err(problem));
         }
-        if is_gateway(resource) && !*self.gateways.get(&resource.target)? {
-            let message = format!(
-                "no instance of gateway {:?} is registered, and the operator runs none: start one with 'lictor connect \
-                 envoy -gateway'",
-                resource.name
-            );
-            return Some(Err(Problem::new(Reason::NotImplemented, message)));
+        if needs_gateway(resource)
+            && let Err(problem) = self.gateways.get(&(resource.kind, resource.target.clone()))?
+        {
+            return Some(Err(problem.clone()));
+        }
+        if let Some(field) = &desired.recent_field {
+            let earlier = self.earlier_sidecars.as_ref()?;
+            let (pods, effect) = match resource.kind {
+                Kind::ServiceIntentions => (earlier.by_service.get(&resource.target), "denies all that needs a JWT"),
+                _ => (Some(&earlier.transparent), "has no effect"),
+            };
+            if let Some(pods) = pods.filter(|pods| !pods.is_empty()).map(|pods| list(&Vec::from_iter(pods))) {
+                let message =
+                    format!("{field} {effect} in pods with a sidecar of 0.2.0 or earlier; restart them: {pods}");
+                return Some(Err(Problem::new(Reason::OldSidecar, message)));
+            }
         }
         let Some(field) = &desired.http_field else { return Some(Ok(())) };
         let old = self.old_sidecars.as_ref()?;
@@ -96,7 +116,14 @@ pub(crate) fn not_implemented(resource: &Resource) -> Option<Problem> {
     let fields: Vec<_> = resource.desired.as_ref().ok()?.unenforced.iter().collect();
     let effect = match resource.kind {
         _ if fields.is_empty() => return None,
-        Kind::ServiceIntentions => "sources of peers are left out, and what requires a JWT is denied",
+        Kind::ServiceIntentions => {
+            "sources of peers are left out, and a JWT requirement denies if it is incomplete or for a wildcard destination"
+        }
+        Kind::IngressGateway if fields.iter().any(|field| field.ends_with(".sds")) => {
+            let advice = "a listener with sds stays closed: use tls.enabled, or a Gateway with a certificate Secret";
+            return Some(Problem::new(Reason::Unsupported, format!("{}: not supported; {advice}", list(&fields))));
+        }
+        Kind::IngressGateway | Kind::TerminatingGateway => "no effect on the built-in gateway",
         _ => "no effect on sidecars",
     };
     Some(Problem::new(Reason::NotImplemented, format!("{}: not implemented; {effect}", list(&fields))))
@@ -104,13 +131,60 @@ pub(crate) fn not_implemented(resource: &Resource) -> Option<Problem> {
 
 impl SharedSurvey {
     pub(super) fn get(&self) -> Arc<Survey> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.survey.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn failure_of(&self, gateway: &str) -> Option<String> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner).get(gateway).cloned()
+    }
+
+    pub(crate) fn set_failures(&self, failures: BTreeMap<String, String>) {
+        *self.failures.lock().unwrap_or_else(PoisonError::into_inner) = failures;
     }
 }
 
 impl Surveyor {
     pub(super) fn new(survey: SharedSurvey) -> Self {
         Self { survey, refreshed: Instant::now() }
+    }
+
+    /// Whether the gateway of an entry runs, and does what the entry says.
+    async fn check_gateway(&self, pass: &Pass<'_>, resource: &Resource) -> Result<Result<(), Problem>, ServerError> {
+        let (name, is_ingress) = (&resource.target, resource.kind == Kind::IngressGateway);
+        let kind = if is_ingress { GatewayKind::Ingress } else { GatewayKind::Terminating };
+        let declared =
+            gateways::declarations(pass).gateways.into_iter().find(|it| it.kind == kind && it.mesh_name == *name);
+        let no_gateway = |message: String| Ok(Err(Problem::new(Reason::NoGateway, message)));
+        if let Some(failure) = self.survey.failure_of(name) {
+            return no_gateway(failure);
+        }
+        if catalog::instances(pass.servers, name, &[]).await?.is_empty() {
+            let advice = advice(pass, kind, declared.as_ref());
+            return no_gateway(format!("no instance of gateway {name:?} is registered: {advice}"));
+        }
+        let has_pods = resource.desired.as_ref().is_ok_and(|it| it.pods.is_some());
+        if has_pods && declared.as_ref().is_none_or(|it| it.pods.is_none()) {
+            let message =
+                "deployment and secretRef apply only from an admin namespace, to a gateway that the operator runs";
+            return Ok(Err(Problem::new(Reason::NotPermitted, message)));
+        }
+        let Some(Declared { listed, .. }) = declared else { return Ok(Ok(())) };
+        if let Some(it) = listed.map(|it| &it.parameters)
+            && (it.proxy_protocol || it.access_log || !it.trusted_proxies.is_empty() || it.min_tls_version.is_some())
+        {
+            let message =
+                "the parameters proxyProtocol, trustedProxies, minTLSVersion and accessLog apply only to a Gateway";
+            return Ok(Err(Problem::new(Reason::NotImplemented, message)));
+        }
+        let withheld = if is_ingress { Vec::new() } else { gateways::links(pass, name).await?.withheld };
+        if withheld.is_empty() {
+            return Ok(Ok(()));
+        }
+        let message = format!(
+            "{}: only an admin namespace may link services of other namespaces",
+            list(&Vec::from_iter(&withheld))
+        );
+        Ok(Err(Problem::new(Reason::NotPermitted, message)))
     }
 }
 
@@ -147,12 +221,22 @@ impl Job for Surveyor {
             if resources.iter().filter(is_intention).any(|it| it.body().is_some_and(wildcards::may_occur_in)) {
                 survey.services = catalog::namespaced_services(pass, &current.services).await?;
             }
-            resources.retain(|resource| is_gateway(resource));
-            for gateway in resources {
-                let is_running = !catalog::instances(pass.servers, &gateway.name, &[]).await?.is_empty();
-                survey.gateways.insert(gateway.target.clone(), is_running);
+            if resources.iter().any(|it| it.desired.as_ref().is_ok_and(|desired| desired.recent_field.is_some())) {
+                let filter = format!(
+                    r#"ServiceKind == "connect-proxy" and "pod-uid" in NodeMeta and {FOLLOWS_ROUTES_META:?} not in NodeMeta"#
+                );
+                survey.earlier_sidecars = Some(OldSidecars::of(&catalog::search(pass.servers, &filter).await?));
             }
-            *self.survey.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(survey);
+            resources.retain(|resource| needs_gateway(resource));
+            for resource in resources {
+                let result = if is_gateway(resource) {
+                    self.check_gateway(pass, resource).await?
+                } else {
+                    check_destination(pass, &resource.target).await?
+                };
+                survey.gateways.insert((resource.kind, resource.target.clone()), result);
+            }
+            *self.survey.survey.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(survey);
             self.refreshed = Instant::now();
             Ok(Progress::Done)
         })
@@ -180,6 +264,37 @@ impl OldSidecars {
 
 pub(crate) fn is_gateway(resource: &Resource) -> bool {
     matches!(resource.kind, Kind::IngressGateway | Kind::TerminatingGateway)
+}
+
+/// Whether `resource` is a gateway's, or has a destination.
+fn needs_gateway(resource: &Resource) -> bool {
+    let has_recent_field = resource.desired.as_ref().is_ok_and(|it| it.recent_field.is_some());
+    is_gateway(resource) || resource.kind == Kind::ServiceDefaults && has_recent_field
+}
+
+/// How to get an instance of a gateway.
+fn advice(pass: &Pass<'_>, kind: GatewayKind, declared: Option<&Declared<'_>>) -> String {
+    let namespace = pass.datacenter.metadata.namespace.as_deref().unwrap_or_default();
+    match declared {
+        None => format!(
+            "add it to spec.gateways.{} of the ConsulDatacenter, or run 'lictor connect gateway'",
+            kind.as_str()
+        ),
+        Some(_) if !gateways::may_run(pass.datacenter) => {
+            format!("set the chart's gateways.enabled, with {namespace:?} in gateways.namespaces if that is set")
+        }
+        Some(Declared { name, listed: None, .. }) if !pass.snapshot.has_member(pass.datacenter, namespace) => {
+            format!("its pods cannot log in; add {name:?} to spec.gateways.terminating of the ConsulDatacenter")
+        }
+        Some(Declared { name, .. }) => format!("see the pods of the Deployment {namespace}/{name}"),
+    }
+}
+
+async fn check_destination(pass: &Pass<'_>, name: &str) -> Result<Result<(), Problem>, ServerError> {
+    let instances: Vec<Instance> = pass.servers.get(&format!("/v1/catalog/connect/{}", encode_path(name)), &[]).await?;
+    let message =
+        "spec.destination: no running terminating gateway lists this service by name: add it to a TerminatingGateway";
+    Ok(if instances.is_empty() { Err(Problem::new(Reason::NoGateway, message)) } else { Ok(()) })
 }
 
 fn list(items: &[&String]) -> String {

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 
 use lictor_crds::policy::Kind;
 use lictor_types::intention::{WILDCARD, precedence};
-use lictor_types::{ConfigEntry, ConfigKind, SourceIntention};
+use lictor_types::intention_jwt::{self, JwtRequirement};
+use lictor_types::{Action, ConfigEntry, ConfigKind, SourceIntention};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -24,6 +25,12 @@ pub(super) fn normalize(kind: Kind, name: &str, mut body: Value, mut desired: De
         let keys = body["Config"].as_object().into_iter().flat_map(|config| config.keys());
         let envoy = keys.filter(|key| key.starts_with("envoy_") && *key != METRICS_ADDRESS);
         desired.unenforced.extend(envoy.map(|key| format!("spec.config.{key}")));
+    }
+    if kind == Kind::TerminatingGateway {
+        super::gateways::take_pods(name, &mut body, &mut desired)?;
+    }
+    if kind == Kind::ServiceDefaults && body["Destination"]["Addresses"].as_array().is_some_and(|it| !it.is_empty()) {
+        desired.recent_field = Some("spec.destination".to_owned());
     }
     let failovers = body["Failover"].as_object().into_iter().flatten();
     let policies = failovers.map(|(subset, failover)| (format!("failover[{subset}].policy"), &failover["Policy"]));
@@ -88,11 +95,12 @@ pub(super) fn sources_json(destination: &str, mut sources: Vec<SourceIntention>)
 
 /// Validates translated intentions, and completes `desired`. Names may be `NAMESPACE_*` if `is_namespaced`.
 ///
-/// Conditions that sidecars cannot check fail closed: a source of a peer is left out, and one that needs a JWT denies.
+/// Conditions that sidecars cannot check fail closed: a source of a peer is left out, and one whose JWT requirement cannot
+/// be stored denies.
 pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: bool) -> Result<Desired, Problem> {
     let destination = body["Destination"]["Name"].as_str().unwrap_or_default().to_owned();
     check_wildcard(&destination, "spec.destination.name", is_namespaced)?;
-    let needs_jwt = body.get(WITHHELD).is_some();
+    let of_entry = take_jwt(&mut body);
     let mut sources: Vec<SourceIntention> = Vec::new();
     let mut names = std::collections::BTreeSet::new();
     for (at, written) in body["Sources"].as_array_mut().into_iter().flatten().enumerate() {
@@ -101,7 +109,7 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
         }
         let path = format!("spec.sources[{at}]");
         check_wildcard(written["Name"].as_str().unwrap_or_default(), &format!("{path}.name"), is_namespaced)?;
-        let source = source(written, &path, needs_jwt)?;
+        let source = source(written, &path, of_entry.as_ref(), destination.ends_with(WILDCARD), &mut desired)?;
         if !names.insert(source.name.to_ascii_lowercase()) {
             return Err(Problem::invalid(format!("{path}.name: {:?} is listed twice", source.name)));
         }
@@ -117,26 +125,57 @@ pub(super) fn intentions(mut body: Value, mut desired: Desired, is_namespaced: b
     Ok(Desired { body, needs_mesh: true, ..desired })
 }
 
-fn source(written: &mut Value, path: &str, mut is_denied: bool) -> Result<SourceIntention, Problem> {
+/// Normalized intentions in which each source that needs a JWT denies, or `None` if none does. The servers refuse a JWT
+/// requirement for a service that is not HTTP, and its earlier intentions must not stay.
+pub(super) fn with_jwt_denied(body: &str) -> Option<String> {
+    let body: Value = body.parse().ok()?;
+    let (name, mut sources) = (body["Name"].as_str()?, Vec::<SourceIntention>::deserialize(&body["Sources"]).ok()?);
+    let needs_jwt = |it: &SourceIntention| it.permissions.iter().any(|it| !intention_jwt::split(&it.http).1.is_empty());
+    sources.iter().find(|it| needs_jwt(it))?;
+    sources.iter_mut().filter(|it| needs_jwt(it)).for_each(deny);
+    Some(intentions_json(name, &sources_json(name, sources)))
+}
+
+fn deny(source: &mut SourceIntention) {
+    (source.action, source.permissions) = (Action::Deny, Vec::new());
+}
+
+/// Removes the JWT requirement of an entry or a permission. One that cannot be read has no provider, so it denies.
+fn take_jwt(written: &mut Value) -> Option<JwtRequirement> {
+    let jwt = written.as_object_mut()?.remove("JWT")?;
+    let is_set = jwt["Providers"].as_array().is_some_and(|providers| !providers.is_empty());
+    is_set.then(|| JwtRequirement::deserialize(&jwt).unwrap_or_default())
+}
+
+fn source(
+    written: &mut Value,
+    path: &str,
+    of_entry: Option<&JwtRequirement>,
+    is_to_wildcard: bool,
+    desired: &mut Desired,
+) -> Result<SourceIntention, Problem> {
     let has_action = written["Action"].as_str().is_some_and(|action| !action.is_empty());
     if has_action == written["Permissions"].as_array().is_some_and(|permissions| !permissions.is_empty()) {
         return Err(Problem::invalid(format!("{path}: set either action (allow or deny) or permissions")));
     }
-    for permission in written.get_mut("Permissions").and_then(Value::as_array_mut).into_iter().flatten() {
-        if permission.as_object_mut().and_then(|fields| fields.remove(WITHHELD)).is_some() {
-            permission["Action"] = "deny".into();
-            // Without conditions it matches every request, which a permission cannot express.
-            is_denied |= permission.get("HTTP").is_none();
-        }
-    }
-    if is_denied {
-        written["Permissions"] = Value::Null;
-    }
-    if is_denied || !has_action {
+    let permissions = written.get_mut("Permissions").and_then(Value::as_array_mut).into_iter().flatten();
+    let of_permissions: Vec<_> = permissions.map(take_jwt).collect();
+    if !has_action {
         written["Action"] = "deny".into();
     }
     let mut source =
         SourceIntention::deserialize(&*written).map_err(|error| Problem::invalid(format!("{path}: {error}")))?;
+    let own = of_permissions.iter().position(Option::is_some).map(|at| format!("{path}.permissions[{at}].jwt"));
+    if let Some(field) = of_entry.map(|_| "spec.jwt".to_owned()).or(own) {
+        if !is_to_wildcard && intention_jwt::require(&mut source, of_entry, &of_permissions).is_ok() {
+            desired.recent_field.get_or_insert(field);
+        } else {
+            deny(&mut source);
+            if !desired.unenforced.contains(&field) {
+                desired.unenforced.push(field);
+            }
+        }
+    }
     for (at, permission) in source.permissions.iter_mut().enumerate() {
         permission.normalize().map_err(|problem| Problem::invalid(format!("{path}.permissions[{at}]: {problem}")))?;
     }

@@ -29,7 +29,12 @@ impl Scope<'_> {
         let mut problems = Vec::new();
         let annotation = format!("metadata.annotations[{SERVICE_NAMESPACE}]");
         let name = match self.kind {
-            Kind::ServiceDefaults | Kind::ServiceResolver | Kind::ServiceSplitter | Kind::ServiceRouter => {
+            Kind::ServiceDefaults
+            | Kind::ServiceResolver
+            | Kind::ServiceSplitter
+            | Kind::ServiceRouter
+            | Kind::IngressGateway
+            | Kind::TerminatingGateway => {
                 let name = self.mesh_name(self.name, self.service_namespace.unwrap_or_default());
                 self.or_own(name, self.name, &annotation, &mut problems)
             }

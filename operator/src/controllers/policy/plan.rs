@@ -25,7 +25,7 @@ pub(crate) const ENTRY_KINDS: &[Kind] = Kind::ALL.split_at(11).0;
 /// The meta key with the datacenter whose operator wrote an entry. consul-k8s writes it too.
 const SOURCE_DATACENTER: &str = "consul.hashicorp.com/source-datacenter";
 /// The meta key with the resource that an entry comes from.
-const OWNER: &str = "lictor.dev/owner";
+pub(super) const OWNER: &str = "lictor.dev/owner";
 /// Precedes `namespace/name` in the owner of an entry that comes from a Service's port.
 const SERVICE_OWNER: &str = "Service ";
 
@@ -299,6 +299,10 @@ impl<'a> Planner<'a> {
             let last_good = intentions.without(target, inputs.own_body(kind, target), self.holder(target));
             write.fallback = last_good.filter(|entry| !inputs.is_stored(kind, target, entry));
             write.wildcard = write.fallback.as_ref().and(intentions.wildcard_of(target));
+        }
+        if let Some(body) = entry::with_jwt_denied(&write.entry.body).filter(|_| kind == Kind::ServiceIntentions) {
+            let denying = Entry { body, owner: resource.id() };
+            write.fallback = (!inputs.is_stored(kind, target, &denying)).then_some(denying);
         }
         self.plan.writes.push(write);
     }

@@ -10,6 +10,7 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::gateways::Pods;
 use super::names::Scope;
 use super::snapshot::is_admin;
 use super::status::Status;
@@ -82,6 +83,10 @@ pub(crate) struct Desired {
     pub http_field: Option<String>,
     /// Whether a plain call of its service, which passes no sidecar, defeats it.
     pub needs_mesh: bool,
+    /// Path of a field that sidecars of release 0.2.0 do not know.
+    pub recent_field: Option<String>,
+    /// What a TerminatingGateway says about its pods.
+    pub pods: Option<Box<Pods>>,
 }
 
 /// Why a condition is false.
@@ -104,6 +109,7 @@ pub(crate) enum Reason {
     MigrationFailedError,
     SecretError,
     OldSidecar,
+    NoGateway,
     NotImplemented,
     Bypassed,
     Audit,

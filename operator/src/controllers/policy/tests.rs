@@ -6,6 +6,7 @@ mod catalog;
 mod cluster;
 mod entries;
 mod federation;
+mod gateways;
 mod names;
 mod protocols;
 mod translation;

@@ -104,7 +104,7 @@ pub(super) fn settings(datacenter: &ConsulDatacenter) -> Value {
 pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
     let names = Names::new(datacenter);
     let inject = &datacenter.spec.inject;
-    let bindings: Vec<_> = inject
+    let mut bindings: Vec<_> = inject
         .bindings
         .iter()
         .map(|binding| {
@@ -115,6 +115,11 @@ pub(super) fn login(datacenter: &ConsulDatacenter) -> ConfigMap {
             })
         })
         .collect();
+    // The datacenter's own namespace need not be a member.
+    let gateways = datacenter.spec.gateways.ingress.iter().chain(&datacenter.spec.gateways.terminating);
+    bindings.extend(
+        gateways.map(|it| json!({ "namespace": names.namespace, "service_account": it.name, "services": [it.name] })),
+    );
     let mut content = json!({
         "api_server": cluster::current().api_server,
         "ca_file": format!("{ACCOUNT_DIRECTORY}/ca.crt"),

@@ -8,7 +8,9 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::ResourceExt;
 use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_pod::gateway::OWNER_LABEL;
 
 use crate::k8s::names::{DNS_PORT, HTTP_PORT, HTTPS_PORT, Names, RPC_PORT, owned_metadata};
 
@@ -30,8 +32,8 @@ pub(super) fn disruption_budget(datacenter: &ConsulDatacenter) -> PodDisruptionB
     }
 }
 
-/// Opens gossip to servers and `allowedCIDRs`, and RPC also to namespaces that allow injection. HTTPS is open to all,
-/// because it requires an ACL token, and so are HTTP and DNS if the spec enables them.
+/// Opens gossip to servers and `allowedCIDRs`, and RPC also to gateways and to namespaces that allow injection. HTTPS is
+/// open to all, because it requires an ACL token, and so are HTTP and DNS if the spec enables them.
 ///
 /// Egress stays open: servers talk to the API server, whose address no policy can select.
 pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
@@ -55,7 +57,10 @@ pub(super) fn network_policy(datacenter: &ConsulDatacenter) -> NetworkPolicy {
     let selected = inject.namespace_selector.clone();
     let selected =
         selected.map(|it| NetworkPolicyPeer { namespace_selector: Some(it), ..NetworkPolicyPeer::default() });
-    let sidecars = sidecars.chain(selected);
+    // Ingress and terminating gateways run in the datacenter's namespace, which need not be a member.
+    let gateways = BTreeMap::from([(OWNER_LABEL.to_owned(), datacenter.uid().unwrap_or_default())]);
+    let gateways = NetworkPolicyPeer { pod_selector: Some(matching(gateways)), ..NetworkPolicyPeer::default() };
+    let sidecars = sidecars.chain(selected).chain([gateways]);
     let port = |number: i32, protocol: &str| NetworkPolicyPort {
         port: Some(IntOrString::Int(number)),
         protocol: Some(protocol.to_owned()),

@@ -36,6 +36,9 @@ struct GrantSpec {
 struct Grantee {
     namespace: String,
     service_account: String,
+    /// Whether its pods are those of a gateway, which have no sidecar.
+    #[serde(skip)]
+    is_gateway: bool,
 }
 
 /// A role as it should be.
@@ -49,10 +52,12 @@ struct Role {
 }
 
 /// Syncs the roles with the policy resources in `outcomes`, and records failures there. `existing` names all policies.
+/// `of_gateways` has the policies of gateways, each with its ServiceAccount in the datacenter's namespace.
 pub(super) async fn sync(
     pass: &Pass<'_>,
     outcomes: &mut [Outcome<'_>],
     existing: &BTreeSet<String>,
+    of_gateways: &BTreeMap<String, String>,
     tokens: &[AclEntry],
 ) -> Result<(), ReconcileError> {
     let datacenter = &pass.datacenter.spec.datacenter;
@@ -72,6 +77,12 @@ pub(super) async fn sync(
                 (role.grantee, role.secondary) = (Some(grantee.clone()), secondary.map(str::to_owned));
             }
         }
+    }
+    for (policy, account) in of_gateways {
+        let namespace = pass.datacenter.namespace().unwrap_or_default();
+        let role = roles.entry(service_account_role(datacenter, &namespace, account)).or_default();
+        role.policies.insert(policy.clone());
+        role.grantee = Some(Grantee { namespace, service_account: account.clone(), is_gateway: true });
     }
     // A resource that is not synced keeps its last good grants.
     let listed = &pass.snapshot.kinds[&lictor_crds::policy::Kind::AclPolicy].resources;
@@ -95,6 +106,9 @@ pub(super) async fn sync(
             };
         }
         if let Err(problem) = result {
+            if role.grantee.as_ref().is_some_and(|it| it.is_gateway) {
+                tracing::warn!(role = name, error = problem.message, "failed to grant a gateway its permissions");
+            }
             let affected = outcomes.iter_mut().filter(|it| role.policies.contains(&it.resource.name));
             affected.filter(|it| it.synced.is_ok()).for_each(|outcome| outcome.synced = Err(problem.clone()));
         }
@@ -150,11 +164,12 @@ async fn link_remote_pods(pass: &Pass<'_>, role: &str, grantee: &Grantee, second
 async fn link_running_pods(
     pass: &Pass<'_>,
     role: &str,
-    Grantee { namespace, service_account }: &Grantee,
+    Grantee { namespace, service_account, is_gateway }: &Grantee,
     tokens: &[AclEntry],
     query: Query<'_>,
 ) -> Result<Result<(), Problem>, ReconcileError> {
-    let (labels, fields) = (format!("{INJECTED_LABEL}=true"), format!("spec.serviceAccountName={service_account}"));
+    let labels = format!("{INJECTED_LABEL}={}", !is_gateway);
+    let fields = format!("spec.serviceAccountName={service_account}");
     let selector = ListParams::default().labels(&labels).fields(&fields);
     let pods = Api::<Pod>::namespaced(pass.reporter.client.clone(), namespace).list_metadata(&selector).await?;
     let logins: BTreeSet<_> = pods.iter().map(|pod| format!("{LOGIN_PREFIX}{}.{namespace}", pod.name_any())).collect();

@@ -34,7 +34,7 @@ async fn enforced_names_the_field_and_the_pods_until_they_are_replaced() {
     let [intentions, router, gateway] = enforced();
     assert!(intentions.starts_with("OldSidecar: spec.sources[0].permissions denies"), "{intentions}");
     assert!(intentions.ends_with("them: shop/api-1") && router.ends_with("them: shop/web-1"), "{intentions} {router}");
-    assert!(gateway.starts_with("NotImplemented: no instance of gateway"), "{gateway}");
+    assert!(gateway.starts_with("NoGateway: no instance of gateway"), "{gateway}");
 
     cluster.servers.state().entries.remove("/v1/catalog/service/proxies");
     cluster.servers.seed("/v1/catalog/service/egress", json!([{ "Node": "vm" }]));

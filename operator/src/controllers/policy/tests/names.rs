@@ -61,7 +61,12 @@ async fn every_field_that_names_a_service_gets_its_namespace() {
         (ServiceResolver, "shop/api", failover, json!({ "/Failover/*/Targets/2/Service": "c" })),
         (ServiceDefaults, "shop/api", overrides, json!({ "/UpstreamConfig/Overrides/0/Name": "shop_db" })),
         (ServiceDefaults, "shop/api", overrides, json!({ "/UpstreamConfig/Overrides/1/Name": "default_db" })),
-        (IngressGateway, "consul/in", ingress, json!({ "/Name": "in", "/Listeners/0/Services/0/Name": "shop_web" })),
+        (
+            IngressGateway,
+            "consul/in",
+            ingress,
+            json!({ "/Name": "consul_in", "/Listeners/0/Services/0/Name": "shop_web" }),
+        ),
         (TerminatingGateway, "consul/out", "services: [{name: '*'}]", json!({ "/Services/0/Name": "*" })),
         (Registration, "db", machine, json!({ "/Service/Service": "db" })),
         (

@@ -128,15 +128,30 @@ fn conditions_that_sidecars_cannot_check_grant_nothing() {
     let (body, notes) = sources("sources: [{name: web, peer: east, action: allow}]");
     assert_eq!((body, notes.unenforced), (Value::Null, vec!["spec.sources[0].peer".to_owned()]));
 
-    let (body, _) = sources(&format!("{JWT}, sources: [{{name: web, action: allow}}]"));
-    assert_eq!(body["Sources"][0]["Action"], "deny");
+    let web = "sources: [{name: web, action: allow}]";
+    for spec in [
+        format!("{{destination: {{name: '*'}}, {JWT}, {web}}}"),
+        format!("{{destination: {{name: api}}, jwt: {{providers: [{{}}]}}, {web}}}"),
+    ] {
+        let (body, notes) = desired(ServiceIntentions, "a", &spec);
+        assert_eq!((&body["Sources"][0]["Action"], notes.unenforced), (&json!("deny"), vec!["spec.jwt".to_owned()]));
+    }
+}
 
-    let permissions = |first: &str| {
-        let permissions = format!("[{{action: allow, {first}}}, {{action: allow, http: {{pathPrefix: /}}}}]");
-        sources(&format!("sources: [{{name: web, permissions: {permissions}}}]")).0["Sources"][0].clone()
-    };
-    let source = permissions(&format!("{JWT}, http: {{pathPrefix: /admin}}"));
-    assert_eq!([&source["Permissions"][0]["Action"], &source["Permissions"][1]["Action"]], ["deny", "allow"]);
-    let source = permissions(JWT);
-    assert_eq!((&source["Action"], &source["Permissions"]), (&json!("deny"), &Value::Null));
+#[test]
+fn jwt_becomes_permissions_and_a_denial_where_the_servers_refuse_those() {
+    let permissions = "[{action: allow, jwt: {providers: [{name: sso}]}}]";
+    let sources = format!("[{{name: web, permissions: {permissions}}}, {{name: cron, action: allow}}]");
+    let (body, notes) = desired(ServiceIntentions, "a", &format!("{{destination: {{name: api}}, sources: {sources}}}"));
+    assert_eq!(
+        (notes.unenforced.len(), notes.recent_field.as_deref()),
+        (0, Some("spec.sources[0].permissions[0].jwt"))
+    );
+    let stored = &body["Sources"][1]["Permissions"];
+    assert!(stored[0]["HTTP"]["Header"][0]["Exact"].as_str().unwrap().contains("sso") && stored[1]["Action"] == "deny");
+
+    let denying = crate::controllers::policy::entry::with_jwt_denied(&body.to_string()).unwrap();
+    assert_eq!(crate::controllers::policy::entry::with_jwt_denied(&denying), None);
+    let denying: Value = denying.parse().unwrap();
+    assert_eq!([&denying["Sources"][0]["Action"], &denying["Sources"][1]["Action"]], ["allow", "deny"]);
 }
