@@ -37,7 +37,8 @@ pub(crate) enum Verb {
     ///
     /// Examines the name, the endpoints, their health, the certificates, the intention, the application's port and the
     /// sidecars' recent failures, without making the call. Exits with 1 if something stops the call, or if it bypasses
-    /// the mesh by mistake.
+    /// the mesh by mistake. For a Gateway, and for a Service with routes, it first shows the rule, its filters and its
+    /// backends.
     Why(Box<why::Flags>),
     /// Print the live calls of a workload
     ///

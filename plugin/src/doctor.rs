@@ -1,9 +1,10 @@
-//! `doctor`: checks the installation, each datacenter, its pods, and the policy resources.
+//! `doctor`: checks the installation, each datacenter, its pods, the policy resources and the gateways.
 
 mod audit;
 mod cilium;
 mod conditions;
 mod exposure;
+mod gateways;
 mod installation;
 mod pods;
 mod policies;
@@ -69,6 +70,7 @@ async fn check_installation(cluster: &Cluster) -> Vec<Check> {
     add("injection", pods::uninjected(cluster).await);
     add("audit", audit::check(cluster).await);
     add("policies", policies::check(cluster).await);
+    add("gateways", gateways::check(cluster).await);
     checks
 }
 

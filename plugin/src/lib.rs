@@ -23,6 +23,7 @@ mod dns;
 mod doctor;
 mod error;
 mod follow;
+mod gateways;
 mod inject;
 mod intentions;
 mod migrate;

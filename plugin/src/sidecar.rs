@@ -9,6 +9,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use lictor_operator::shared::{INJECTED_LABEL, Names, SIDECAR, datacenter_of};
 use lictor_pod::PodConfig;
+use lictor_pod::gateway::OWNER_LABEL;
 use lictor_redirect::RedirectConfig;
 
 use crate::Result;
@@ -18,7 +19,7 @@ use crate::datacenter::Datacenter;
 /// Field selector of the pods that have not terminated.
 pub(crate) const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
 
-/// An injected pod. Displays as `namespace/name`.
+/// An injected pod, or the pod of a gateway. Displays as `namespace/name`.
 #[derive(Clone, Debug)]
 pub(crate) struct Sidecar {
     pub pod: Pod,
@@ -51,6 +52,24 @@ impl Sidecar {
         Ok(pods.into_iter().filter_map(Self::of).filter(|it| it.datacenter == datacenter.names).collect())
     }
 
+    /// The namespace's unfinished pods of the gateway whose owner has this UID, or of all gateways.
+    pub(crate) async fn gateways(cluster: &Cluster, owner: Option<&str>) -> Result<Vec<Self>> {
+        let selector = owner.map_or(OWNER_LABEL.to_owned(), |uid| format!("{OWNER_LABEL}={uid}"));
+        let api = Api::<Pod>::namespaced(cluster.client.clone(), cluster.namespace());
+        let pods =
+            list(&api, ListParams::default().labels(&selector).fields(UNFINISHED), "the pods of gateways").await?;
+        let gateway = |pod: Pod| {
+            let (namespace, name) = datacenter_of(&pod)?;
+            let container = pod.spec.as_ref()?.containers.iter().find(|it| runs_gateway(it))?.clone();
+            Some(Self { pod, datacenter: Names { namespace, name }, container })
+        };
+        Ok(pods.into_iter().filter_map(gateway).collect())
+    }
+
+    pub(crate) fn is_gateway(&self) -> bool {
+        runs_gateway(&self.container)
+    }
+
     pub(crate) fn namespace(&self) -> &str {
         self.pod.metadata.namespace.as_deref().unwrap_or_default()
     }
@@ -61,12 +80,12 @@ impl Sidecar {
 
     /// The first service, under whose identity the pod calls others.
     pub(crate) fn service(&self) -> &str {
-        self.flags("-service=").next().and_then(|flag| flag.split(':').next()).unwrap_or_default()
+        self.flags("service=").next().and_then(|flag| flag.split(':').next()).unwrap_or_default()
     }
 
     /// The mesh name and main port of each service. A pod without a port has a placeholder.
     pub(crate) fn services(&self) -> impl Iterator<Item = (&str, u16)> {
-        self.flags("-service=").filter_map(|flag| {
+        self.flags("service=").filter_map(|flag| {
             let mut parts = flag.split(':');
             Some((parts.next()?, parts.next()?.parse().ok()?))
         })
@@ -86,7 +105,7 @@ impl Sidecar {
             let (datacenter, is_query) = (parts.next().map(str::to_owned), config.prepared_queries.contains(&port));
             Some(Upstream { name, address, port, datacenter, is_query })
         };
-        self.flags("-upstream=").filter_map(upstream).collect()
+        self.flags("upstream=").filter_map(upstream).collect()
     }
 
     /// The rules of a transparent pod.
@@ -126,15 +145,17 @@ impl Sidecar {
     }
 
     pub(crate) fn logs_command(&self) -> String {
-        format!("kubectl -n {} logs {} -c {SIDECAR}", self.namespace(), self.pod.name_any())
+        format!("kubectl -n {} logs {} -c {}", self.namespace(), self.pod.name_any(), self.container.name)
     }
 
     fn state(&self) -> Option<&ContainerStatus> {
-        self.pod.status.as_ref()?.init_container_statuses.iter().flatten().find(|state| state.name == SIDECAR)
+        let status = self.pod.status.as_ref()?;
+        let mut states = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+        states.find(|state| state.name == self.container.name)
     }
 
     fn flags(&self, prefix: &'static str) -> impl Iterator<Item = &str> {
-        self.container.args.iter().flatten().filter_map(move |flag| flag.strip_prefix(prefix))
+        self.container.args.iter().flatten().filter_map(move |flag| flag.trim_start_matches('-').strip_prefix(prefix))
     }
 
     fn variable(&self, name: &str) -> Option<&str> {
@@ -146,6 +167,10 @@ impl fmt::Display for Sidecar {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}/{}", self.namespace(), self.pod.name_any())
     }
+}
+
+fn runs_gateway(container: &Container) -> bool {
+    container.args.iter().flatten().next().is_some_and(|command| command == "gateway")
 }
 
 /// The controller that `kubectl rollout restart` takes, such as `deployment/web`.

@@ -320,6 +320,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn gateway_is_marked_as_a_caller() {
+        let source = json!({"Namespace": "shop", "Service": "shop_edge", "Gateway": true});
+        let edge = json!([{"Source": source, "Destination": end("shop", "api")}]);
+        assert_has(&run("edges -n shop", Some(edge)).await, "\nedge (gateway)   api   ");
+        assert_has(&run("stat --to api -n shop", Some(json!([{"Source": source}]))).await, " edge (gateway) ");
+    }
+
+    #[tokio::test]
     async fn old_servers_are_named_as_the_cause() {
         assert_has(&run("stat", None).await, "upgrade it to release 0.3.0");
     }

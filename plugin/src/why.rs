@@ -4,6 +4,9 @@
 //! pod ─> name ─┬─> endpoints ─> health ─> certificate ─> intention ─> port ─> failures
 //!              │   └ once for each target of the discovery chain
 //!              └─> mtls ─> port, for a call in plain text
+//!
+//! gateway ─> listener ─────────────────┬─> route ─> filters ─> backend ─> endpoints ─> ...
+//! pod ─> name of a Service with routes ┘
 //! ```
 
 mod address;
@@ -11,6 +14,8 @@ mod caller;
 mod certificate;
 mod chain;
 mod failures;
+mod filters;
+mod gateway;
 mod instances;
 mod intention;
 mod lookup;
@@ -21,6 +26,7 @@ mod plain;
 mod port;
 mod request;
 mod route;
+mod rules;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -39,11 +45,13 @@ use failures::Outbound;
 use observed::Observed;
 use port::Delivery;
 use request::{Payload, RequestFlags};
-use target::{Target, Url};
+use route::Call;
+use target::Url;
 
 #[derive(Args)]
 pub(crate) struct Flags {
-    /// The calling pod: its name, or deployment/NAME for any pod of that Deployment.
+    /// The caller: a pod's name, deployment/NAME for any pod of that Deployment, or gateway/NAME for a request that
+    /// enters through that Gateway.
     pod: String,
     /// What its application dials: a service, HOST:PORT or a URL, such as api, 127.0.0.1:9090 or http://api.shop/v1.
     target: Url,
@@ -105,7 +113,9 @@ pub(crate) async fn run(cluster: &Cluster, flags: Flags) -> Result<Report> {
 fn summary(checks: &[Check]) -> &'static str {
     let has_step = |name: &str| checks.iter().any(|check| check.name == name);
     let has_result = |result: Outcome| checks.iter().any(|check| check.result == result);
-    if !has_step(intention::STEP) && has_step(plain::STEP) {
+    if has_step(rules::FILTERS) && !has_step(rules::BACKEND) {
+        "The proxy responds by itself, with a redirect."
+    } else if !has_step(intention::STEP) && has_step(plain::STEP) {
         "The call is plain text, and the destination accepts that."
     } else if !has_step(intention::STEP) {
         "The call goes to a destination outside the mesh."
@@ -119,13 +129,23 @@ fn summary(checks: &[Check]) -> &'static str {
 }
 
 async fn trace(cluster: &Cluster, flags: &Flags, checks: &mut Vec<Check>) -> Step<()> {
-    let (target, payload) = (&flags.target.target, Payload::new(&flags.target, &flags.request)?);
-    let pod = caller::find(cluster, &flags.pod).await?;
-    let Some(caller) = Sidecar::of(pod.clone()) else { return plain::follow(cluster, &pod, target, checks).await };
-    caller::require_started(cluster, &caller).await?;
+    let (url, gateway) = (&flags.target, gateway::name(&flags.pod));
+    let (caller, payload) = if let Some(name) = gateway {
+        let (pod, check) = gateway::find(cluster, name).await?;
+        checks.push(check);
+        (pod, Payload::http(url, &flags.request)?)
+    } else {
+        let payload = Payload::new(url, &flags.request)?;
+        let pod = caller::find(cluster, &flags.pod).await?;
+        let Some(caller) = Sidecar::of(pod.clone()) else {
+            return plain::follow(cluster, &pod, &url.target, checks).await;
+        };
+        caller::require_started(cluster, &caller).await?;
+        (caller, payload)
+    };
     let datacenter = cluster.datacenter_of(&caller).await?;
     let scope = Scope::new(&datacenter, caller.namespace());
-    checks.push(caller::describe(&caller, scope));
+    checks.extend(gateway.is_none().then(|| caller::describe(&caller, scope)));
     if datacenter.status.leader.is_none() {
         return Err(Stop::Error(Error::new(format!(
             "datacenter {datacenter} has no leader, so its sidecars use what they last knew, which cannot be read: see '{}'",
@@ -135,12 +155,14 @@ async fn trace(cluster: &Cluster, flags: &Flags, checks: &mut Vec<Check>) -> Ste
     let servers = Servers::connect(cluster, &datacenter).await?;
     let observed = &Observed::read(cluster, caller.clone()).await;
     let (servers, datacenter, caller) = (&servers, &datacenter, &caller);
-    Trace { cluster, servers, datacenter, scope, caller, observed, payload, checks }.follow(target).await
+    let mut trace = Trace { cluster, servers, datacenter, scope, caller, observed, payload, checks };
+    let calls = if gateway.is_some() { trace.enter_gateway(url).await? } else { trace.resolve(&url.target).await? };
+    trace.follow(calls).await
 }
 
 impl Trace<'_> {
-    async fn follow(&mut self, target: &Target) -> Step<()> {
-        for call in self.resolve(target).await? {
+    async fn follow(&mut self, calls: Vec<Call>) -> Step<()> {
+        for call in calls {
             for backend in self.backends(&call).await? {
                 self.check_endpoints(&call, &backend).await?;
                 self.check_health(&call, &backend)?;

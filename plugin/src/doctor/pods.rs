@@ -10,7 +10,7 @@ use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::TlsPhase;
 use lictor_operator::shared::{INJECTED_LABEL, parse_bool};
 use lictor_runtime::{Clock, SystemClock};
-use lictor_types::address_table::POD_UID_META;
+use lictor_types::address_table::{GATEWAY_META, POD_UID_META};
 use lictor_types::check::SERF_HEALTH;
 use serde::Deserialize;
 
@@ -95,7 +95,8 @@ pub(super) async fn catalog(cluster: &Cluster, datacenter: &Datacenter) -> Resul
     }
     let servers = Servers::connect(cluster, datacenter).await?;
     let before = Sidecar::all(cluster, datacenter).await?;
-    let nodes: Vec<Node> = servers.get("/v1/catalog/nodes", &[]).await?;
+    let mut nodes: Vec<Node> = servers.get("/v1/catalog/nodes", &[]).await?;
+    nodes.retain(|node| node.meta.as_ref().is_none_or(|meta| !meta.contains_key(GATEWAY_META)));
     let critical: Vec<CriticalCheck> = servers.get("/v1/health/state/critical", &[]).await?;
     Ok(evaluate_catalog(&before, &nodes, &critical, &Sidecar::all(cluster, datacenter).await?))
 }

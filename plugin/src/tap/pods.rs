@@ -48,7 +48,8 @@ async fn sources(cluster: &Cluster, target: Option<&str>, flags: &mut CommonFlag
     let namespace = cluster.namespace();
     let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
     let pods = list(&Api::<Pod>::namespaced(cluster.client.clone(), namespace), params, "the injected pods").await?;
-    let all: Vec<_> = pods.into_iter().filter_map(Sidecar::of).collect();
+    let mut all: Vec<_> = pods.into_iter().filter_map(Sidecar::of).collect();
+    all.extend(Sidecar::gateways(cluster, None).await?);
     let sidecars = select(&all, target, namespace)?;
     for name in [&mut flags.from, &mut flags.to].into_iter().flatten() {
         *name = Scope::of_sidecar(sidecars[0]).parse(name);
@@ -64,7 +65,9 @@ fn select<'a>(all: &'a [Sidecar], target: Option<&str>, namespace: &str) -> Resu
     let is_pod = |it: &Sidecar| it.pod.name_any() == name;
     let is_service = |it: &Sidecar| {
         let mesh_name = Scope::of_sidecar(it).parse(name);
-        it.services().any(|(service, _)| service.eq_ignore_ascii_case(&mesh_name))
+        // A gateway's service has no port.
+        let mut services = it.services().map(|(service, _)| service).chain([it.service()]);
+        services.any(|service| service.eq_ignore_ascii_case(&mesh_name))
     };
     let is_owned = |it: &Sidecar, kind: &str| workload(&it.pod) == Some(format!("{kind}/{name}"));
     let is_selected: &dyn Fn(&Sidecar) -> bool = match kind.trim_end_matches(".apps") {

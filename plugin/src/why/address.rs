@@ -63,7 +63,13 @@ impl Trace<'_> {
             self.record(Check::ok(STEP, format!("{what} is the pod itself, which is not redirected")))?;
             return Ok(Vec::new());
         }
-        let mut calls = match self.row(*address).await? {
+        let row = self.row(*address).await?;
+        if let (Some(scope), Some(port)) = (row.as_ref().and_then(|(_, options)| options.route_scope.as_ref()), *port)
+            && let Some(calls) = self.follow_service_routes(scope, (target, port), what).await?
+        {
+            return Ok(calls);
+        }
+        let mut calls = match row {
             Some((Row::Service(ports), options)) => self.follow_endpoints(&dialled, ports, &options).await?,
             Some((Row::NamedService(name), _)) => {
                 let message = format!("{what} stands for the mesh service {}", self.scope.short(name.as_str()));

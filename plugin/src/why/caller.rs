@@ -26,7 +26,9 @@ pub(super) async fn find(cluster: &Cluster, name: &str) -> Step<Pod> {
             pod.map_err(Error::during(format!("read pod {}/{name}", cluster.namespace())))?
         }
         ("deployment" | "deployments" | "deploy" | "deployment.apps", name) => pod_of_deployment(cluster, name).await?,
-        _ => return Err(Error::new(format!("{name:?} is neither a pod's name nor deployment/NAME")).into()),
+        _ => {
+            return Err(Error::new(format!("{name:?} is none of a pod's name, deployment/NAME and gateway/NAME")).into());
+        }
     };
     if let Some(phase @ ("Succeeded" | "Failed")) = pod.status.as_ref().and_then(|status| status.phase.as_deref()) {
         return Err(Error::new(format!("pod {} has ended: its phase is {phase}", pods::qualified(&pod))).into());

@@ -14,13 +14,23 @@ impl Trace<'_> {
         if !self.caller.is_ready() {
             return Err(unready(self.cluster, self.caller).await.into());
         }
-        let own = format!("the sidecar of {} has a valid leaf certificate", self.scope.short(self.caller.service()));
+        let own = match self.scope.short(self.caller.service()) {
+            // It stays ready while its certificate is not valid, for its other backends.
+            name if self.caller.is_gateway() => {
+                format!("the gateway calls as {name}, and has obtained a leaf certificate")
+            }
+            name => format!("the sidecar of {name} has a valid leaf certificate"),
+        };
         let service = self.scope.short(&backend.service);
         let check = match receivers.first() {
             None => Check::new(STEP, Outcome::Skipped, format!("{own}; no pod of {service} can be read from here")),
-            Some(_) if receivers.iter().any(|(it, _)| it.sidecar.is_ready()) => {
-                Check::ok(STEP, format!("{own}, and so has that of {service}"))
-            }
+            Some(_) if receivers.iter().any(|(it, _)| it.sidecar.is_ready()) => Check::ok(
+                STEP,
+                match self.caller.is_gateway() {
+                    true => format!("{own}; the sidecar of {service} has a valid one"),
+                    false => format!("{own}, and so has that of {service}"),
+                },
+            ),
             Some((first, _)) => unready(self.cluster, &first.sidecar).await,
         };
         self.record(check)

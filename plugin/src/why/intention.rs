@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use lictor_crds::v1alpha1::Decision;
 use lictor_proxy::inbound::dry_run;
 use lictor_proxy_config::{InboundSettings, Normalization};
-use lictor_types::Action;
 use lictor_types::intention::IntentionPermission;
+use lictor_types::{Action, intention_jwt};
 use serde_json::{Value, json};
 
 use super::instances::Backend;
@@ -135,7 +135,12 @@ impl Trace<'_> {
 }
 
 fn describe(permission: &IntentionPermission) -> String {
-    format!("{} {}", verb(permission.action == Action::Allow), json!(permission.http))
+    let (conditions, requirements) = intention_jwt::split(&permission.http);
+    let providers = |it: &intention_jwt::JwtRequirement| {
+        it.providers.iter().map(|provider| provider.name.as_str()).collect::<Vec<_>>().join(" or ")
+    };
+    let jwts: String = requirements.iter().map(|it| format!(" with a JWT of {}", providers(it))).collect();
+    format!("{} {}{jwts}", verb(permission.action == Action::Allow), json!(conditions))
 }
 
 fn verb(is_allowed: bool) -> &'static str {

@@ -6,8 +6,9 @@ use http::request::Parts;
 use http::{Method, Request};
 use lictor_proxy::inbound::dry_run;
 use lictor_proxy_config::{HeaderChanges, Match};
+use lictor_route_table::{Filter, PathChange, Rule};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::target::Url;
 use crate::{Error, Result};
@@ -44,6 +45,11 @@ impl Payload {
         if !is_http && !has_flags {
             return Ok(Self::Unknown);
         }
+        Self::http(url, flags)
+    }
+
+    /// The request for `url`, whatever its scheme.
+    pub(super) fn http(url: &Url, flags: &RequestFlags) -> Result<Self> {
         let path = if url.path.starts_with('/') { url.path.clone() } else { format!("/{}", url.path) };
         let mut request = Request::builder().method(flags.method.clone().unwrap_or_default()).uri(path);
         if flags.header.iter().all(|(name, _)| name != HOST) {
@@ -67,6 +73,32 @@ impl Payload {
         let mut head = head.clone();
         head.uri = format!("{path}{query}").parse().ok()?;
         Some(Self::Http(head))
+    }
+
+    /// Applies the changes that the filters of a Gateway API rule make to the request.
+    pub(super) fn through_rule(&mut self, rule: &Rule) {
+        for filter in &rule.filters {
+            match (filter, &mut *self) {
+                (Filter::RequestHeaders(changes), _) => self.edit_headers(&json!(changes)),
+                (Filter::Rewrite(rewrite), Self::Http(head)) => {
+                    head.headers
+                        .extend(rewrite.hostname.as_ref().and_then(|it| Some((HOST, it.parse::<HeaderValue>().ok()?))));
+                    let path = match (&rewrite.path, &rule.matches[..]) {
+                        (Some(PathChange::Full(path)), _) => path.clone(),
+                        // The standard allows it only in a rule with one prefix.
+                        (Some(PathChange::Segments(prefix)), matches) => {
+                            let matched = matches.first().map_or("", |it| it.path_prefix.trim_end_matches('/'));
+                            let rest = head.uri.path().strip_prefix(matched).unwrap_or_default();
+                            format!("/{}", format!("{}{rest}", prefix.trim_end_matches('/')).trim_start_matches('/'))
+                        }
+                        _ => continue,
+                    };
+                    let query = head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+                    head.uri = format!("{path}{query}").parse().unwrap_or_else(|_| head.uri.clone());
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Applies the `RequestHeaders` of a route or a split.

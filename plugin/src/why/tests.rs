@@ -1,5 +1,6 @@
 //! Traces calls through fakes of the API server and the servers.
 
+mod gateways;
 mod names;
 mod plain_text;
 mod ports;
@@ -29,6 +30,8 @@ struct Line {
 struct Fixture {
     api: FakeApi,
     servers: Responses,
+    /// The first argument of `why`.
+    subject: &'static str,
     caller: Value,
     callee: Value,
     /// What the sidecars serve on their health ports.
@@ -42,6 +45,7 @@ impl Fixture {
         let mut fixture = Self {
             api: FakeApi::default(),
             servers: Responses::new(),
+            subject: "web-5d-x",
             callee: pod("api", 1, &[], redirect.as_ref().map(|_| json!({}))),
             caller: pod("web", 9, upstreams, redirect),
             caller_reports: reports.clone(),
@@ -108,7 +112,7 @@ impl Fixture {
             self.api.hold(&format!("/api/v1/namespaces/{namespace}/pods/{name}"), pod.clone());
             cluster.fakes.insert(name.to_owned(), reports.clone());
         }
-        let line = Line::parse_from(["why", "-ojson", "web-5d-x"].into_iter().chain(arguments.split(' ')));
+        let line = Line::parse_from(["why", "-ojson", self.subject].into_iter().chain(arguments.split(' ')));
         let report = run(&cluster, line.flags).await.unwrap_or_else(|error| panic!("{arguments}: {error}"));
         let value: Value = serde_json::from_str(&report.text).unwrap();
         let has_failed = value["checks"].as_array().unwrap().iter().any(|check| check["result"] == "failed");

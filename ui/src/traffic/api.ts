@@ -8,6 +8,8 @@ export interface Workload {
   Namespace: string;
   /** The mesh name, a placeholder in parentheses, or empty for a peer without an identity. */
   Service: string;
+  /** Present for a gateway of any kind. */
+  Gateway?: boolean;
 }
 
 export interface Metrics {

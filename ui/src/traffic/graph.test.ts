@@ -27,6 +27,12 @@ test("a collapsed namespace sums its edges and keeps their flags", () => {
   expect(links[0]?.summary).toMatchObject({ rate: "20 req/s", p95: "≤2 ms", flags: [{ flag: { name: "denied" }, share: 0.5 }] });
 });
 
+test("a gateway is a node of its own kind", () => {
+  const entering = edge("shop_edge", "shop_web");
+  const { nodes } = build([{ ...entering, Source: { ...entering.Source, Gateway: true } }]);
+  expect(nodes.map(({ label, kind }) => `${label} ${kind}`)).toEqual(["edge gateway", "web service"]);
+});
+
 test("nameless callers and nameless destinations are different nodes", () => {
   const plain = { MTLSShare: 0 };
   expect(build([edge("", "api", plain), edge("api", "", plain)]).nodes).toHaveLength(3);

@@ -29,8 +29,8 @@ export interface Scope {
 export interface MapNode {
   id: string;
   label: string;
-  /** A collapsed namespace, a service, or a placeholder for peers without a name. */
-  kind: "namespace" | "service" | "placeholder";
+  /** A collapsed namespace, a service, a gateway, or a placeholder for peers without a name. */
+  kind: "namespace" | "service" | "gateway" | "placeholder";
   workload: Workload;
   /** The namespace whose frame surrounds the node; empty for none. */
   group: string;
@@ -128,7 +128,8 @@ function createNode(workload: Workload, side: string, scope: Scope, isCollapsed:
   if (!isService(workload)) return { ...node, id: `${side} ${Service}`, kind: "placeholder" };
   const isInFocus = isFocused(scope) && isFocus(scope, workload);
   if (isCollapsed && Namespace && !isInFocus) return { ...node, id: `namespace ${Namespace}`, kind: "namespace", label: Namespace };
-  return { ...node, id: `service ${Service}`, kind: "service", group: Namespace, isFocus: isInFocus && Boolean(scope.service || scope.search.trim()) };
+  const kind = workload.Gateway ? "gateway" : "service";
+  return { ...node, id: `service ${Service}`, kind, group: Namespace, isFocus: isInFocus && Boolean(scope.service || scope.search.trim()) };
 }
 
 const titleOf = (node: MapNode) => (node.kind === "namespace" ? `namespace ${node.label}` : fullName(node.workload));

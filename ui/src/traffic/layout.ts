@@ -53,7 +53,7 @@ export function shapeOf(graph: MapGraph): Shape {
   return {
     nodes: graph.nodes.map(({ id, group, label, kind }) => {
       const width = Math.max(kind === "namespace" ? 132 : 72, Math.round(Math.min(label.length, NAME_LENGTH_MAX) * CHARACTER_WIDTH) + 20);
-      return { id, group, width, height: kind === "namespace" ? 50 : 36 };
+      return { id, group, width, height: kind === "namespace" || kind === "gateway" ? 50 : 36 };
     }),
     links: graph.links.map(({ id, from, to }) => ({ id, from, to, ...label })),
   };

@@ -180,7 +180,7 @@ function Node({ node, box, open, hover }: { node: MapNode; box: Box; open: () =>
   const name = label.length > NAME_LENGTH_MAX ? `${label.slice(0, NAME_LENGTH_MAX - 1)}…` : label;
   const { flags } = summarize(inner);
   const contents = [plural(services.size, "service"), ...flags.map(flagText)].join(", ");
-  const description = kind === "namespace" ? `Namespace ${label}: ${contents}` : fullName(workload);
+  const description = kind === "namespace" ? `Namespace ${label}: ${contents}` : `${kind === "gateway" ? "Gateway " : ""}${fullName(workload)}`;
   return (
     <g
       class={`node ${kind}${isFocus ? " focus" : ""}`}
@@ -195,6 +195,11 @@ function Node({ node, box, open, hover }: { node: MapNode; box: Box; open: () =>
       <text class="name" x={box.width / 2} y="18">
         {name}
       </text>
+      {kind === "gateway" && (
+        <text class="measured" x={box.width / 2} y="36">
+          gateway
+        </text>
+      )}
       {kind === "namespace" && (
         <text class="measured" x={box.width / 2} y="36">
           {plural(services.size, "service")}

@@ -33,7 +33,7 @@ export function MapPage({ dc }: { dc: string }) {
   const [opened, setOpened] = useState<{ title: string; ids: Set<string> }>();
   const open = (title: string, edges: Edge[]) => setOpened({ title, ids: new Set(edges.map(edgeId)) });
   const openEdge = (edge: Edge) => open(edgeTitle(edge), [edge]);
-  const openNode = ({ kind, workload }: MapNode) => focus(workload.Namespace, kind === "service" ? workload.Service : "");
+  const openNode = ({ kind, workload }: MapNode) => focus(workload.Namespace, kind === "namespace" ? "" : workload.Service);
   return (
     <div class="map-page">
       <header class="head">
