@@ -17,6 +17,7 @@ mod disk;
 mod etcd;
 mod failover;
 mod fleet;
+mod gateway;
 mod growth;
 mod http1;
 mod idle;
@@ -69,6 +70,8 @@ enum Bench {
     FleetPublisher(fleet::publisher::Flags),
     /// Compare a pair of built-in proxies with a pair of Envoys, over TCP and HTTP, with ratios and goals
     Proxy(proxy::Flags),
+    /// Compare a gateway with Envoy and HAProxy, at one and at thousands of routes, and time its route changes
+    Gateway(gateway::Flags),
     /// Time from exec to the first response of `agent -dev`
     Start(start::Flags),
 }
@@ -116,6 +119,7 @@ fn main() -> anyhow::Result<()> {
         Bench::Fleet(flags) => fleet::run(&flags),
         Bench::FleetPublisher(flags) => fleet::publisher::run(&flags),
         Bench::Proxy(flags) => proxy::run(&flags),
+        Bench::Gateway(flags) => gateway::run(&flags),
         Bench::Start(flags) => start::run(&flags),
     }
 }

@@ -9,7 +9,7 @@
 mod grpc;
 mod haproxy;
 mod pair;
-mod traffic;
+pub(crate) mod traffic;
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -25,24 +25,24 @@ use pair::{Implementation, Mesh, Pair};
 use traffic::{Application, Shape};
 
 /// The response size of a usual request.
-const SMALL: usize = 64;
+pub(crate) const SMALL: usize = 64;
 /// What each idle connection has carried before its memory is measured.
 const CARRIED: usize = 1_200_000;
 /// Time for idle connections to free their buffers, and for the allocator to return them.
-const REST: Duration = Duration::from_secs(5);
+pub(crate) const REST: Duration = Duration::from_secs(5);
 
 /// A row of a table.
-struct Row {
+pub(crate) struct Row {
     name: &'static str,
     digits: usize,
     is_higher_better: bool,
 }
 
-const fn rate(name: &'static str, digits: usize) -> Row {
+pub(crate) const fn rate(name: &'static str, digits: usize) -> Row {
     Row { name, digits, is_higher_better: true }
 }
 
-const fn cost(name: &'static str, digits: usize) -> Row {
+pub(crate) const fn cost(name: &'static str, digits: usize) -> Row {
     Row { name, digits, is_higher_better: false }
 }
 
@@ -87,17 +87,36 @@ impl Protocol {
     }
 }
 
+/// The proxies that ours is compared with.
+#[derive(clap::Args)]
+pub(crate) struct Peers {
+    /// The Envoy binary. In `proxy` it runs with two workers.
+    #[arg(long, value_name = "PATH")]
+    envoy: PathBuf,
+    /// The HAProxy binary. In `proxy` it runs with one thread.
+    #[arg(long, value_name = "PATH", default_value = "/usr/sbin/haproxy")]
+    haproxy: PathBuf,
+}
+
+impl Peers {
+    /// The binaries of Envoy and HAProxy. Also raises the limit of open files, which all proxies inherit.
+    pub(crate) fn prepare(&self) -> anyhow::Result<(PathBuf, PathBuf)> {
+        let envoy = self.envoy.canonicalize().with_context(|| format!("no Envoy at {}", self.envoy.display()))?;
+        let haproxy = self.haproxy.canonicalize();
+        let haproxy = haproxy.with_context(|| format!("no HAProxy at {}; set --haproxy", self.haproxy.display()))?;
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: Some(maximum.unwrap_or(u64::MAX).min(65_536)), maximum })?;
+        Ok((envoy, haproxy))
+    }
+}
+
 /// Flags of `proxy`.
 #[derive(clap::Args)]
 pub(crate) struct Flags {
     #[command(flatten)]
     common: Common,
-    /// The Envoy binary. It runs with two workers.
-    #[arg(long, value_name = "PATH")]
-    envoy: PathBuf,
-    /// The HAProxy binary. It runs with one thread.
-    #[arg(long, value_name = "PATH", default_value = "/usr/sbin/haproxy")]
-    haproxy: PathBuf,
+    #[command(flatten)]
+    peers: Peers,
     /// The protocols to measure.
     #[arg(long, value_delimiter = ',', default_value = "tcp,http,grpc")]
     protocols: Vec<Protocol>,
@@ -115,13 +134,8 @@ pub(crate) struct Flags {
 /// Measures and prints.
 pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
     let (lictor, directory) = (flags.common.lictor()?, flags.common.directory()?);
-    let envoy = flags.envoy.canonicalize().with_context(|| format!("no Envoy at {}", flags.envoy.display()))?;
-    let haproxy = flags.haproxy.canonicalize();
-    let haproxy = haproxy.with_context(|| format!("no HAProxy at {}; set --haproxy", flags.haproxy.display()))?;
+    let (envoy, haproxy) = flags.peers.prepare()?;
     heading(&lictor);
-    // The proxies inherit the limit.
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: Some(maximum.unwrap_or(u64::MAX).min(65_536)), maximum })?;
     let host = address(1);
     let arguments = ["agent".to_owned(), "-dev".to_owned(), format!("-bind={host}"), format!("-client={host}")];
     let agent = Process::start(&lictor, directory.path(), "agent", &host, &arguments)?;
@@ -152,7 +166,7 @@ pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
 }
 
 /// Measures ours, Envoy and HAProxy, by their position, in alternating rounds, and prints the rows.
-fn print_rows<const N: usize>(
+pub(crate) fn print_rows<const N: usize>(
     rows: &[Row; N],
     rounds: u32,
     measure: impl Fn(usize) -> anyhow::Result<[f64; N]>,

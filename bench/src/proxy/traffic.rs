@@ -1,13 +1,14 @@
-//! The load and the application of the proxy benchmark. They share the cores with the proxies, so both do as little as
-//! HTTP/1.1 allows: `GET /bytes/N` returns N bytes.
+//! The load and the application of the proxy and gateway benchmarks. They share the cores with the proxies, so both do
+//! as little as HTTP/1.1 allows: `GET /bytes/N` returns N bytes.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use lictor_runtime::Tasks;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
@@ -16,37 +17,61 @@ use crate::connection::{REQUEST_TIMEOUT, runtime};
 /// The largest read or write.
 const CHUNK: usize = 256 * 1024;
 /// Room for a head. A request's has the caller's certificates.
-const HEAD_MAX: usize = 8 * 1024;
+pub(crate) const HEAD_MAX: usize = 8 * 1024;
 
 static ZEROS: [u8; CHUNK] = [0; CHUNK];
 
 /// The application, on a thread of its own until it is dropped.
-pub(super) struct Application {
-    pub(super) address: SocketAddr,
+pub(crate) struct Application {
+    pub(crate) address: SocketAddr,
     tasks: Tasks,
+}
+
+/// Where the load goes.
+pub(crate) trait Target: Copy {
+    type Stream: AsyncRead + AsyncWrite + Unpin;
+
+    async fn dial(self) -> anyhow::Result<Self::Stream>;
+
+    /// The `Host` of the next request.
+    fn host(self) -> impl Display;
+}
+
+impl Target for SocketAddr {
+    type Stream = TcpStream;
+
+    async fn dial(self) -> anyhow::Result<TcpStream> {
+        let stream = TcpStream::connect(self).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
+    }
+
+    fn host(self) -> impl Display {
+        "service"
+    }
 }
 
 /// A kind of load.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
-    pub(super) connections: usize,
-    pub(super) response_bytes: usize,
+pub(crate) struct Shape {
+    pub(crate) connections: usize,
+    pub(crate) response_bytes: usize,
     /// The time between the requests of one connection; `None` sends them back to back.
-    pub(super) interval: Option<Duration>,
+    pub(crate) interval: Option<Duration>,
     /// Whether each request gets a new connection.
-    pub(super) reconnects: bool,
+    pub(crate) reconnects: bool,
 }
 
 /// The requests of one measurement. All succeeded.
-pub(super) struct Measured {
+pub(crate) struct Measured {
     /// Sorted.
     latencies: Vec<Duration>,
-    pub(super) elapsed: Duration,
+    pub(crate) elapsed: Duration,
 }
 
 impl Application {
     /// Starts a listener that passes each connection to `serve`.
-    pub(super) fn start<F>(host: &str, serve: fn(TcpStream) -> F) -> anyhow::Result<Self>
+    pub(crate) fn start<F>(host: &str, serve: fn(TcpStream) -> F) -> anyhow::Result<Self>
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
@@ -75,7 +100,7 @@ impl Drop for Application {
     }
 }
 
-pub(super) async fn serve(mut stream: TcpStream) -> anyhow::Result<()> {
+pub(crate) async fn serve(mut stream: TcpStream) -> anyhow::Result<()> {
     stream.set_nodelay(true)?;
     let mut buffer = vec![0; HEAD_MAX];
     loop {
@@ -93,7 +118,7 @@ pub(super) async fn serve(mut stream: TcpStream) -> anyhow::Result<()> {
 }
 
 /// Returns the length of the head, and of all that was read.
-async fn read_head(stream: &mut TcpStream, buffer: &mut [u8]) -> anyhow::Result<(usize, usize)> {
+async fn read_head(stream: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> anyhow::Result<(usize, usize)> {
     let mut filled = 0;
     loop {
         let count = stream.read(&mut buffer[filled..]).await?;
@@ -110,12 +135,12 @@ async fn read_head(stream: &mut TcpStream, buffer: &mut [u8]) -> anyhow::Result<
 }
 
 impl Shape {
-    /// Sends requests to `address` for `duration`. Fails if any does.
-    pub(super) fn run(self, address: SocketAddr, duration: Duration) -> anyhow::Result<Measured> {
+    /// Sends requests to `target` for `duration`. Fails if any does.
+    pub(crate) fn run(self, target: impl Target, duration: Duration) -> anyhow::Result<Measured> {
         runtime()?.block_on(async {
-            let warm = try_join_all((0..self.connections).map(|_| connect(address, 1))).await?;
+            let warm = try_join_all((0..self.connections).map(|_| connect(target, 1))).await?;
             let begun = Instant::now();
-            let each = warm.into_iter().zip(0..).map(|(stream, at)| self.drive(stream, at, address, begun + duration));
+            let each = warm.into_iter().zip(0..).map(|(stream, at)| self.drive(stream, at, target, begun + duration));
             let mut latencies = try_join_all(each).await?.concat();
             let elapsed = begun.elapsed();
             ensure!(!latencies.is_empty(), "no request was sent");
@@ -124,11 +149,11 @@ impl Shape {
         })
     }
 
-    async fn drive(
+    async fn drive<T: Target>(
         self,
-        mut stream: TcpStream,
+        mut stream: T::Stream,
         at: u32,
-        address: SocketAddr,
+        target: T,
         end: Instant,
     ) -> anyhow::Result<Vec<Duration>> {
         let (mut latencies, mut buffer) = (Vec::new(), vec![0; self.response_bytes.clamp(HEAD_MAX, CHUNK)]);
@@ -141,9 +166,9 @@ impl Shape {
             }
             let sent = Instant::now();
             if self.reconnects {
-                stream = connect(address, self.response_bytes).await?;
+                stream = connect(target, self.response_bytes).await?;
             } else {
-                request(&mut stream, self.response_bytes, &mut buffer).await?;
+                request(target, &mut stream, self.response_bytes, &mut buffer).await?;
             }
             latencies.push(sent.elapsed());
         }
@@ -152,22 +177,27 @@ impl Shape {
 }
 
 /// Opens `count` connections, one after the other, and fetches `bytes` on each.
-pub(super) fn open(address: SocketAddr, count: u32, bytes: usize) -> anyhow::Result<Vec<std::net::TcpStream>> {
+pub(crate) fn open(address: SocketAddr, count: u32, bytes: usize) -> anyhow::Result<Vec<std::net::TcpStream>> {
     let runtime = runtime()?;
     (0..count).map(|_| Ok(runtime.block_on(connect(address, bytes))?.into_std()?)).collect()
 }
 
 /// A new connection that has fetched `bytes`.
-async fn connect(address: SocketAddr, bytes: usize) -> anyhow::Result<TcpStream> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.set_nodelay(true)?;
-    request(&mut stream, bytes, &mut vec![0; bytes.clamp(HEAD_MAX, CHUNK)]).await?;
+pub(crate) async fn connect<T: Target>(target: T, bytes: usize) -> anyhow::Result<T::Stream> {
+    let mut stream = target.dial().await?;
+    request(target, &mut stream, bytes, &mut vec![0; bytes.clamp(HEAD_MAX, CHUNK)]).await?;
     Ok(stream)
 }
 
-async fn request(stream: &mut TcpStream, bytes: usize, buffer: &mut [u8]) -> anyhow::Result<()> {
+/// Fetches `bytes`. Any status but 200 is an error.
+pub(crate) async fn request<T: Target>(
+    target: T,
+    stream: &mut T::Stream,
+    bytes: usize,
+    buffer: &mut [u8],
+) -> anyhow::Result<()> {
     let exchange = async {
-        stream.write_all(format!("GET /bytes/{bytes} HTTP/1.1\r\nhost: service\r\n\r\n").as_bytes()).await?;
+        stream.write_all(format!("GET /bytes/{bytes} HTTP/1.1\r\nhost: {}\r\n\r\n", target.host()).as_bytes()).await?;
         let (head, filled) = read_head(stream, buffer).await?;
         ensure!(buffer.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&buffer[..filled]));
         let mut received = filled - head;
@@ -182,15 +212,15 @@ async fn request(stream: &mut TcpStream, bytes: usize, buffer: &mut [u8]) -> any
 }
 
 impl Measured {
-    pub(super) fn count(&self) -> f64 {
+    pub(crate) fn count(&self) -> f64 {
         self.latencies.len() as f64
     }
 
-    pub(super) fn rate(&self) -> f64 {
+    pub(crate) fn rate(&self) -> f64 {
         self.count() / self.elapsed.as_secs_f64()
     }
 
-    pub(super) fn quantile(&self, share: f64) -> Duration {
+    pub(crate) fn quantile(&self, share: f64) -> Duration {
         self.latencies[((self.count() - 1.0) * share) as usize]
     }
 }

@@ -1,0 +1,150 @@
+//! A gateway beside Envoy and HAProxy, at one route and at thousands, and how it takes changes.
+//!
+//! ```text
+//! load ═══ TLS ═══> gateway ─> application       load and application are threads of this process
+//!                      ^
+//!         rows ─> servers                        written as the operator writes them
+//! ```
+
+mod changes;
+mod client;
+mod ours;
+mod peers;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use crate::Common;
+use crate::agents::{Cluster, Process, address, eventually};
+use crate::connection::runtime;
+use crate::proxy::traffic::{self, Application, Shape};
+use crate::proxy::{Peers, REST, Row, SMALL, cost, print_rows, rate};
+use crate::report::heading;
+use client::{Https, Pki};
+use ours::Ours;
+
+/// Every proxy listens on this port of its own address.
+const PORT: u16 = 8443;
+
+const MEMORY_ROWS: [Row; 3] = [
+    cost("private memory, one route, MB", 1),
+    cost("private memory, many routes to one backend, MB", 1),
+    cost("private memory, many routes with a backend each, MB", 1),
+];
+const REQUEST_ROWS: [Row; 6] = [
+    rate("requests/s, one route, 64 connections", 0),
+    cost("CPU per request there, µs", 1),
+    rate("requests/s, many routes", 0),
+    cost("CPU per request there, µs", 1),
+    rate("requests/s, many routes / one route", 2),
+    rate("new connections/s, full handshakes", 0),
+];
+
+/// Flags of `gateway`.
+#[derive(clap::Args)]
+pub(crate) struct Flags {
+    #[command(flatten)]
+    common: Common,
+    #[command(flatten)]
+    peers: Peers,
+    /// The worker threads of each proxy.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    workers: u32,
+    /// The routes of the rows with many routes.
+    #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..))]
+    routes: u32,
+    /// The routes that exist while changes are measured.
+    #[arg(long, default_value_t = 3000, value_parser = clap::value_parser!(u32).range(1..))]
+    routes_during_changes: u32,
+    /// New routes whose time to the first 200 is measured.
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..))]
+    new_routes: u32,
+    /// Rounds of each measurement; the table shows their median and range.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// Duration of each measurement.
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..))]
+    seconds: u64,
+}
+
+/// What a proxy is configured with. Route `n` has the hostname [`client::hostname`] and the backend `n % backends`.
+#[derive(Clone, Copy)]
+struct Setup<'a> {
+    routes: u32,
+    /// Each has one endpoint: the application.
+    backends: u32,
+    application: SocketAddr,
+    workers: u32,
+    pki: &'a Pki,
+}
+
+/// A running proxy.
+struct Proxy<'a> {
+    process: Process,
+    /// Cycles through all its routes.
+    target: Https<'a>,
+}
+
+/// Measures and prints.
+pub(crate) fn run(flags: &Flags) -> anyhow::Result<()> {
+    let (lictor, directory) = (flags.common.lictor()?, flags.common.directory()?);
+    let (envoy, haproxy) = flags.peers.prepare()?;
+    heading(&lictor);
+    let cluster = Cluster::start(&lictor, directory.path())?;
+    let (application, pki) = (Application::start(&address(4), traffic::serve)?, Pki::new()?);
+    let one = Setup { routes: 1, backends: 1, application: application.address, workers: flags.workers, pki: &pki };
+    let many = Setup { routes: flags.routes, ..one };
+    let start = |setup, first: u32| {
+        anyhow::Ok([
+            Ours::start(&lictor, &cluster, first, setup)?.proxy,
+            peers::envoy(&envoy, directory.path(), first + 1, setup)?,
+            peers::haproxy(&haproxy, directory.path(), first + 2, setup)?,
+        ])
+    };
+    let (with_one, with_many) = (start(one, 10)?, start(many, 20)?);
+    let with_backends = start(Setup { backends: flags.routes, ..many }, 30)?;
+    std::thread::sleep(REST);
+    println!("\n| many = {} routes | ours | Envoy | HAProxy | ours / the better peer |", flags.routes);
+    println!("|---|---|---|---|---|");
+    print_rows(&MEMORY_ROWS, 1, |at| {
+        Ok([with_one[at].megabytes()?, with_many[at].megabytes()?, with_backends[at].megabytes()?])
+    })?;
+    drop(with_backends);
+    let duration = Duration::from_secs(flags.seconds);
+    print_rows(&REQUEST_ROWS, flags.rounds, |at| round(&with_one[at], &with_many[at], duration))?;
+    drop((with_one, with_many));
+    let ours = Ours::start(&lictor, &cluster, 40, Setup { routes: flags.routes_during_changes, ..one })?;
+    changes::measure(&ours, flags.new_routes, duration)
+}
+
+fn round(one: &Proxy<'_>, many: &Proxy<'_>, duration: Duration) -> anyhow::Result<[f64; REQUEST_ROWS.len()]> {
+    let busy = Shape { connections: 64, response_bytes: SMALL, interval: None, reconnects: false };
+    let ((one_rate, one_cpu), (many_rate, many_cpu)) = (one.measure(busy, duration)?, many.measure(busy, duration)?);
+    let (handshakes, _) = one.measure(Shape { connections: 16, reconnects: true, ..busy }, duration)?;
+    Ok([one_rate, one_cpu, many_rate, many_cpu, many_rate / one_rate, handshakes])
+}
+
+impl<'a> Proxy<'a> {
+    /// Waits until the last route of `process` works.
+    fn ready(mut process: Process, setup: Setup<'a>) -> anyhow::Result<Self> {
+        let address = SocketAddr::new(process.address.parse()?, PORT);
+        let target = Https { address, pki: setup.pki, first_route: 0, routes: setup.routes };
+        eventually(&format!("a request passes {}", process.name), || {
+            process.still_runs()?;
+            runtime()?.block_on(traffic::connect(target.only(setup.routes - 1), SMALL)).map(drop)
+        })?;
+        Ok(Self { process, target })
+    }
+
+    fn megabytes(&self) -> anyhow::Result<f64> {
+        Ok(self.process.memory()?.private / 1e6)
+    }
+
+    /// The requests per second, and the proxy's CPU time per request in µs.
+    fn measure(&self, shape: Shape, duration: Duration) -> anyhow::Result<(f64, f64)> {
+        let before = self.process.thread_cpu_time()?;
+        let measured = shape.run(self.target, duration)?;
+        let cpu = self.process.thread_cpu_time()?.saturating_sub(before);
+        Ok((measured.rate(), cpu.as_secs_f64() / measured.count() * 1e6))
+    }
+}
