@@ -204,9 +204,9 @@ impl<'a> Run<'a> {
         if self.is_labelled {
             arguments.push("-namespace-labels=lictor.dev/inject=enabled".to_owned());
         }
-        if !self.tests.is_empty() {
-            arguments.push(format!("-test.run=TestConformance/^({})$", self.tests.join("|")));
-        }
+        // The executable also has the unit tests of the suite's own options.
+        let chosen = if self.tests.is_empty() { String::new() } else { format!("/^({})$", self.tests.join("|")) };
+        arguments.push(format!("-test.run=^TestConformance${chosen}"));
         Ok([arguments, self.flags.clone()].concat())
     }
 }
@@ -220,14 +220,16 @@ fn claimed_features(harness: &Harness) -> Outcome<Vec<String>> {
     })
 }
 
-/// Each run issues new certificates, and a backend reads its own only at its start. New pods wait for the new Secrets.
+/// Each run issues new certificates, and a backend reads its own only at its start. The kubelet caches a Secret
+/// while any pod mounts it, so the pods must be gone before the suite creates them again.
 fn forget_certificates(harness: &Harness) -> Outcome {
     let backends = "app in (tls-backend,tls-backend-2,tcp-backend)";
     let namespaces = harness.kubectl(&["get", "namespaces", "-o", "name"])?;
     for namespace in NAMESPACES.into_iter().filter(|name| namespaces.contains(name)) {
         let secrets = ["tls-checks-certificate", "tls-passthrough-checks-certificate"];
         harness.kubectl(&[&["delete", "secrets", "-n", namespace, "--ignore-not-found"][..], &secrets].concat())?;
-        harness.kubectl(&["delete", "pods", "-n", namespace, "-l", backends, "--grace-period=1"])?;
+        let delete = ["kubectl", "delete", "deployments", "-n", namespace, "-l", backends, "--cascade=foreground"];
+        harness.run(seconds(120), &delete)?;
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ mod applications;
 mod calls;
 mod capture;
 mod catalog_sync;
+mod classic_gateways;
 mod conformance;
 mod faults;
 mod federation;
@@ -74,7 +75,7 @@ fn mesh() {
         NODE,
         phase("sample", 60, install::sample).full_only(),
         CRDS,
-        CHART,
+        phase("chart", 120, |it| install::chart_with(it, &["--set", "gateways.enabled=true"])),
         phase("datacenter", 120, install::datacenter),
         phase("spread", 30, install::servers_spread_across_nodes),
         phase("rules", 30, operations::cel_rules_hold),
@@ -102,6 +103,7 @@ fn mesh() {
         phase("jobs", 120, lifecycle::jobs_and_quotas_work).full_only(),
         phase("rolling", 240, lifecycle::rolling_updates_lose_no_request),
         phase("routing", 120, routing::resources_split_retry_and_authorize),
+        phase("classic-gateways", 420, classic_gateways::consul_manifests_run_unchanged).full_only(),
         phase("cni", 150, transparent::pod_without_rules_does_not_start),
         phase("sidecar-0.1.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_1_0)).needs(V0_1_0),
         phase("sidecar-0.2.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_2_0)).needs(V0_2_0),

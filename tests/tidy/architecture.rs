@@ -73,8 +73,8 @@ fn untrusted_regular_expressions_have_a_compile_budget() {
     must_be_absent(
         PRODUCT,
         &["Regex::new(", "RegexBuilder", "RegexSet"],
-        // Address templates come from the agent's own configuration. The proxy matches bytes, and charges a budget itself.
-        &["crates/regex", "crates/config/src/sockaddr.rs", "crates/proxy/src/http/matcher.rs"],
+        // Address templates come from the agent's own configuration. Routes match bytes, and charge a budget themselves.
+        &["crates/regex", "crates/config/src/sockaddr.rs", "crates/route-table/src/pattern.rs"],
         "compile with lictor_regex, which rejects an expensive pattern first",
     );
 }
