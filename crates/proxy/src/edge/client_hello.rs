@@ -5,8 +5,8 @@ use std::io;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 
-/// The most bytes that are read, with their record headers.
-pub(super) const BYTES_MAX: usize = 64 * 1024;
+/// The most bytes that are read, with their record headers. rustls buffers no more.
+pub(super) const BYTES_MAX: usize = 64 * 1024 - 1;
 
 /// A complete ClientHello.
 pub(super) struct ClientHello {

@@ -198,7 +198,8 @@ mod tests {
             ("/a%2Fb/..c%2F", Some("/a%2Fb/..c%2F")),
             ("/open/..%2Fsecret", None),
             ("/open%2f%2e%2e/secret", None),
-            ("/open/..;x%5Csecret", None),
+            ("/open/a%5C..;x/secret", None),
+            ("/open/..;x%5Csecret", Some("/")),
         ] {
             let mut head = head(&format!("GET {input}"));
             assert_eq!(at_gateway(&mut head).ok().map(|()| head.uri.to_string()).as_deref(), expected, "{input}");

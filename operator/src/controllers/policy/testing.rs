@@ -272,7 +272,7 @@ impl ServerState {
             return Ok(false.into());
         }
         let defaults = self.entries.get(&format!("/v1/config/service-defaults/{}", string("Name")));
-        let needs_http = string("Kind") == "service-router" || body.to_string().contains("Permissions");
+        let needs_http = string("Kind") == "service-router" || body["Sources"].to_string().contains("Permissions");
         if needs_http && defaults.is_none_or(|defaults| defaults["Protocol"] != "http") {
             return refuse("the protocol is tcp");
         }

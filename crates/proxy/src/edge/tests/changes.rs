@@ -102,7 +102,10 @@ async fn broken_listener_affects_only_itself_and_keeps_its_name() {
 #[tokio::test]
 async fn request_that_races_a_new_client_check_must_pass_it() {
     let (old, new) = (Ca::new("old"), Ca::new("new"));
-    let listener = |roots: String| json!([{"name": "web", "port": 443, "protocol": "Https", "client_validation": {"roots": roots}}]);
+    let listener = |roots: String| {
+        json!([{"name": "web", "port": 443, "protocol": "Https", "certificates": ["default"],
+            "client_validation": {"roots": roots}}])
+    };
     for (roots, expected) in [(old.0.pem() + &new.0.pem(), 200), (new.0.pem(), 421)] {
         let mut gateway = Gateway::with(listener(old.0.pem())).await;
         let config = gateway.ca.client(rustls::ALL_VERSIONS, Some(&old.issue(&["client.test"]))).into();

@@ -2,6 +2,7 @@
 
 use lictor_crds::policy::Kind::{self, *};
 use lictor_crds::policy::{Handling, Shape};
+use lictor_types::intention_jwt::JwtRequirement;
 use lictor_types::{ConfigEntry, SourceIntention};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -45,9 +46,14 @@ fn sample(shape: Shape) -> Value {
 fn servers_know_every_field_that_is_sent() {
     assert!(Kind::ALL.iter().filter(|kind| kind.entry_kind().is_some()).eq(ENTRY_KINDS));
     for kind in ENTRY_KINDS {
-        let (body, _) = translate(*kind, &sample(Shape::Object(kind.fields()))).unwrap();
+        let (mut body, _) = translate(*kind, &sample(Shape::Object(kind.fields()))).unwrap();
         let parsed = match kind {
             ServiceIntentions => {
+                // The servers take the JWTs out first, and store them as conditions.
+                let of_permission = body["Sources"][0]["Permissions"][0].as_object_mut().unwrap().remove("JWT");
+                for jwt in [&body["JWT"], &of_permission.unwrap()] {
+                    JwtRequirement::deserialize(jwt).unwrap();
+                }
                 SourceIntention::deserialize(&body["Sources"][0]).map(drop).map_err(|it| it.to_string())
             }
             _ => ConfigEntry::parse(kind.entry_kind().unwrap().parse().unwrap(), &body).map(drop),
