@@ -27,7 +27,9 @@ pub(super) async fn find(cluster: &Cluster, name: &str) -> Step<Pod> {
         }
         ("deployment" | "deployments" | "deploy" | "deployment.apps", name) => pod_of_deployment(cluster, name).await?,
         _ => {
-            return Err(Error::new(format!("{name:?} is none of a pod's name, deployment/NAME and gateway/NAME")).into());
+            return Err(
+                Error::new(format!("{name:?} is none of a pod's name, deployment/NAME and gateway/NAME")).into()
+            );
         }
     };
     if let Some(phase @ ("Succeeded" | "Failed")) = pod.status.as_ref().and_then(|status| status.phase.as_deref()) {

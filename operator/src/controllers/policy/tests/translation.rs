@@ -47,6 +47,11 @@ fn servers_know_every_field_that_is_sent() {
     assert!(Kind::ALL.iter().filter(|kind| kind.entry_kind().is_some()).eq(ENTRY_KINDS));
     for kind in ENTRY_KINDS {
         let (mut body, _) = translate(*kind, &sample(Shape::Object(kind.fields()))).unwrap();
+        if *kind == TerminatingGateway {
+            // These configure the gateway's pods, and are not sent.
+            body.as_object_mut().unwrap().remove("Deployment").unwrap();
+            body["Services"][0].as_object_mut().unwrap().remove("SecretRef").unwrap();
+        }
         let parsed = match kind {
             ServiceIntentions => {
                 // The servers take the JWTs out first, and store them as conditions.
