@@ -4,115 +4,103 @@ use std::collections::BTreeSet;
 
 use crate::source::{files, read};
 
+/// The crates of ours that each crate may depend on.
+const ALLOWED: &[(&str, &[&str])] = &[
+    ("crates/types", &[]),
+    ("crates/runtime", &[]),
+    ("crates/regex", &[]),
+    ("crates/filter", &["types", "regex"]),
+    ("crates/proxy-config", &["types"]),
+    ("crates/route-table", &["types", "regex", "proxy-config"]),
+    ("crates/envoy", &["types", "proxy-config"]),
+    ("crates/state", &["types", "regex", "filter"]),
+    ("crates/identity", &["types", "runtime"]),
+    ("crates/gossip", &["runtime", "regex"]),
+    ("crates/client", &["runtime", "identity"]),
+    ("crates/pod", &[]),
+    ("crates/gateway-api", &["types", "identity", "proxy-config", "route-table", "pod"]),
+    ("crates/redirect", &["runtime"]),
+    ("crates/rpc", &["types", "runtime", "identity"]),
+    ("crates/config", &["types", "runtime", "identity", "gossip"]),
+    (
+        "crates/agent-core",
+        &["types", "runtime", "regex", "identity", "client", "gossip", "proxy-config", "rpc", "config"],
+    ),
+    ("crates/http-api", &["types", "runtime", "identity", "gossip", "filter", "rpc", "config", "agent-core"]),
+    ("crates/dns", &["types", "runtime", "rpc", "config", "agent-core"]),
+    ("crates/grpc", &["types", "runtime", "identity", "envoy", "rpc", "config", "agent-core", "dns"]),
+    ("crates/agent", &["runtime", "identity", "gossip", "rpc", "config", "agent-core", "http-api", "dns", "grpc"]),
+    (
+        "crates/proxy",
+        &["types", "runtime", "regex", "identity", "client", "proxy-config", "route-table", "rpc", "agent-core"],
+    ),
+    ("server", &["types", "runtime", "filter", "state", "identity", "gossip", "rpc", "config", "agent-core", "agent"]),
+    (
+        "sidecar",
+        &[
+            "types",
+            "runtime",
+            "identity",
+            "client",
+            "rpc",
+            "config",
+            "agent-core",
+            "dns",
+            "agent",
+            "proxy-config",
+            "proxy",
+            "pod",
+            "redirect",
+        ],
+    ),
+    ("crds", &[]),
+    (
+        "plugin",
+        &[
+            "types",
+            "runtime",
+            "client",
+            "pod",
+            "redirect",
+            "crds",
+            "operator",
+            "proxy",
+            "proxy-config",
+            "http-api",
+            "gateway-api",
+            "route-table",
+        ],
+    ),
+    (
+        "gateway",
+        &[
+            "types",
+            "runtime",
+            "identity",
+            "rpc",
+            "agent-core",
+            "agent",
+            "pod",
+            "proxy",
+            "proxy-config",
+            "route-table",
+            "sidecar",
+        ],
+    ),
+    ("fuzz", &["runtime"]),
+    (
+        "operator",
+        &["types", "config", "crds", "client", "identity", "runtime", "pod", "redirect", "gateway-api", "route-table"],
+    ),
+];
+
 #[test]
 fn crates_depend_in_one_direction_only() {
-    let allowed: &[(&str, &[&str])] = &[
-        ("crates/types", &[]),
-        ("crates/runtime", &[]),
-        ("crates/regex", &[]),
-        ("crates/filter", &["types", "regex"]),
-        ("crates/proxy-config", &["types"]),
-        ("crates/route-table", &["types", "regex", "proxy-config"]),
-        ("crates/envoy", &["types", "proxy-config"]),
-        ("crates/state", &["types", "regex", "filter"]),
-        ("crates/identity", &["types", "runtime"]),
-        ("crates/gossip", &["runtime", "regex"]),
-        ("crates/client", &["runtime", "identity"]),
-        ("crates/pod", &[]),
-        ("crates/gateway-api", &["types", "identity", "proxy-config", "route-table", "pod"]),
-        ("crates/redirect", &["runtime"]),
-        ("crates/rpc", &["types", "runtime", "identity"]),
-        ("crates/config", &["types", "runtime", "identity", "gossip"]),
-        (
-            "crates/agent-core",
-            &["types", "runtime", "regex", "identity", "client", "gossip", "proxy-config", "rpc", "config"],
-        ),
-        ("crates/http-api", &["types", "runtime", "identity", "gossip", "filter", "rpc", "config", "agent-core"]),
-        ("crates/dns", &["types", "runtime", "rpc", "config", "agent-core"]),
-        ("crates/grpc", &["types", "runtime", "identity", "envoy", "rpc", "config", "agent-core", "dns"]),
-        ("crates/agent", &["runtime", "identity", "gossip", "rpc", "config", "agent-core", "http-api", "dns", "grpc"]),
-        (
-            "crates/proxy",
-            &["types", "runtime", "regex", "identity", "client", "proxy-config", "route-table", "rpc", "agent-core"],
-        ),
-        (
-            "server",
-            &["types", "runtime", "filter", "state", "identity", "gossip", "rpc", "config", "agent-core", "agent"],
-        ),
-        (
-            "sidecar",
-            &[
-                "types",
-                "runtime",
-                "identity",
-                "client",
-                "rpc",
-                "config",
-                "agent-core",
-                "dns",
-                "agent",
-                "proxy-config",
-                "proxy",
-                "pod",
-                "redirect",
-            ],
-        ),
-        ("crds", &[]),
-        (
-            "plugin",
-            &[
-                "types",
-                "runtime",
-                "client",
-                "pod",
-                "redirect",
-                "crds",
-                "operator",
-                "proxy",
-                "proxy-config",
-                "http-api",
-                "gateway-api",
-                "route-table",
-            ],
-        ),
-        (
-            "gateway",
-            &[
-                "types",
-                "runtime",
-                "identity",
-                "rpc",
-                "agent-core",
-                "agent",
-                "pod",
-                "proxy",
-                "proxy-config",
-                "route-table",
-                "sidecar",
-            ],
-        ),
-        ("fuzz", &["runtime"]),
-        (
-            "operator",
-            &[
-                "types",
-                "config",
-                "crds",
-                "client",
-                "identity",
-                "runtime",
-                "pod",
-                "redirect",
-                "gateway-api",
-                "route-table",
-            ],
-        ),
-    ];
     for (manifest, _) in files("crates", &["toml"]) {
-        let is_listed = allowed.iter().any(|(directory, _)| manifest == format!("{directory}/Cargo.toml"));
+        let is_listed = ALLOWED.iter().any(|(directory, _)| manifest == format!("{directory}/Cargo.toml"));
         assert!(is_listed, "{manifest}: add the crate to this rule");
     }
-    for (directory, may) in allowed {
+    for (directory, may) in ALLOWED {
         let manifest = read(&format!("{directory}/Cargo.toml"));
         let section = manifest.split("[dependencies]").nth(1).unwrap_or_default();
         let section = section.split("\n[").next().unwrap_or_default();
