@@ -22,6 +22,9 @@ use crate::store::Store;
 use crate::tables::Key;
 use crate::tables::config_entries::{ConfigEntries, config_key};
 use crate::virtual_addresses::addressed_by;
+
+/// The watch key, beside those of the kinds, of the `service-defaults` that have a destination.
+pub(crate) const DESTINATIONS: &str = "destinations";
 use crate::{chain, re2};
 
 /// The permission needed to read an entry. `None` if every caller may read it.
@@ -213,6 +216,10 @@ impl Store {
             self.indexes.removed(commit, Table::ConfigEntries, key);
         }
         self.indexes.settled(commit, Table::ConfigKinds, Key::from(kind.as_str()), true);
+        // Of the `service-defaults`, only destinations have a virtual IP.
+        if kind == ConfigKind::ServiceDefaults && !(had.is_empty() && has.is_empty()) {
+            commit.touch(Table::ConfigKinds, Key::from(DESTINATIONS));
+        }
         if matches!(kind, ConfigKind::TerminatingGateway | ConfigKind::IngressGateway) {
             commit.touch(Table::Gateways, Key::from(name.to_ascii_lowercase()));
         }

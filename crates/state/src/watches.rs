@@ -13,12 +13,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use lictor_types::Query;
 use lictor_types::config_entry::ConfigKind;
+use lictor_types::gateway::destinations_query;
 use lictor_types::intention::WILDCARD;
 use lictor_types::query::SampleQuery;
 use lictor_types::query::{IntentionMatch, IntentionQuery};
 use parking_lot::Mutex;
 
 use crate::changes::{Changes, Table};
+use crate::config_entry::DESTINATIONS;
 use crate::discovery::EXPORTS;
 use crate::tables::config_entries::config_key;
 use crate::tables::intentions::intentions_key;
@@ -161,6 +163,8 @@ pub(crate) fn watch_keys(query: &Query) -> Vec<WatchKey> {
     let under = |table, key: &str| WatchKey::new(table, key, true);
     let all = |table| under(table, "");
     match query {
+        // Every transparent sidecar follows this, so other `service-defaults` must not wake it.
+        Query::Selected(_) if *query == destinations_query() => vec![exact(Table::ConfigKinds, DESTINATIONS)],
         Query::Selected(it) => {
             let mut watch_keys = watch_keys(&it.query);
             if it.merge.is_some() {

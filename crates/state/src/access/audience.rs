@@ -1,6 +1,6 @@
 //! Which callers get the same result for a query, so that a server can compute it once for all of them.
 
-use lictor_types::Query;
+use lictor_types::{ConfigKind, Query};
 
 use super::Authorized;
 
@@ -28,7 +28,11 @@ impl Authorized<Query> {
             | Query::IntentionMatch(_)
             | Query::VirtualAddress(_)
             | Query::AddressTable(_) => Some(Audience::All),
-            Query::HealthService(_) | Query::VirtualAddresses | Query::PodAt(_)
+            Query::HealthService(_)
+            | Query::VirtualAddresses
+            | Query::PodAt(_)
+            // Transparent sidecars list these for the destinations of terminating gateways.
+            | Query::ConfigEntries(ConfigKind::ServiceDefaults | ConfigKind::TerminatingGateway)
                 if self.rules.reads_every_instance() =>
             {
                 let is_restricted = self.rules.hides_check_details();

@@ -193,3 +193,26 @@ fn extended_watch_keeps_the_keys_of_earlier_queries() {
         assert_eq!(is_woken(&mut watch), wakes, "{service}");
     }
 }
+
+#[test]
+fn only_destinations_wake_the_list_of_destinations() {
+    let (mut fixture, query) = (Fixture::new(), lictor_types::gateway::destinations_query());
+    let plain = json!({"Kind": "service-defaults", "Name": "db", "Protocol": "http"});
+    let mut destination = plain.clone();
+    destination["Destination"] = json!({"Addresses": ["db.example.test"], "Port": 80});
+    for (step, (command, wakes)) in [
+        (set(&plain), false),
+        (set(&destination), true),
+        (set(&plain), true),
+        (delete(&plain), false),
+        (set(&destination), true),
+        (delete(&destination), true),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut watch = fixture.published.watch(&query);
+        assert!(fixture.apply(command));
+        assert_eq!(is_woken(&mut watch), wakes, "step {step}");
+    }
+}
