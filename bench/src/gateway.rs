@@ -14,6 +14,8 @@ mod peers;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::Context;
+
 use crate::Common;
 use crate::agents::{Cluster, Process, address, eventually};
 use crate::connection::runtime;
@@ -143,7 +145,8 @@ impl<'a> Proxy<'a> {
     /// The requests per second, and the proxy's CPU time per request in µs.
     fn measure(&self, shape: Shape, duration: Duration) -> anyhow::Result<(f64, f64)> {
         let before = self.process.thread_cpu_time()?;
-        let measured = shape.run(self.target, duration)?;
+        let measured =
+            shape.run(self.target, duration).with_context(|| format!("the load on {}", self.process.name))?;
         let cpu = self.process.thread_cpu_time()?.saturating_sub(before);
         Ok((measured.rate(), cpu.as_secs_f64() / measured.count() * 1e6))
     }
