@@ -94,7 +94,7 @@ gateways:
   # Namespaces whose Gateways, routes and certificates the operator reads, in addition to the release's namespace. The
   # namespaces must exist. If empty, it reads all. Ingress and terminating gateways need their datacenter's namespace.
   namespaces: []
-  # Let the `spec.addresses` of a Gateway become the `externalIPs` of its Service, unless that is a LoadBalancer. Whoever
+  # Let the `spec.addresses` of a Gateway become the `externalIPs` of its Service, unless that is a LoadBalancer. Anyone who
   # may create a Gateway can then intercept the cluster's traffic to any address.
   allowExternalIPs: false
   class:
