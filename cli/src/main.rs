@@ -33,6 +33,12 @@ use std::process::ExitCode;
 use arguments::Parsed;
 use output::report;
 
+// A test target in the same cargo invocation activates this package's dev-dependencies, and with them every test feature.
+const _: () = assert!(
+    cfg!(any(test, debug_assertions)) || !lictor_runtime::fault_injection::IS_COMPILED_IN,
+    "this release build would contain test features: build `lictor` without --all-targets, --tests or --examples"
+);
+
 fn main() -> ExitCode {
     if commands::redirect::is_cni_plugin_call() {
         return report(commands::redirect::run_cni_plugin());

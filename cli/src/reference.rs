@@ -10,8 +10,7 @@ const INTRODUCTION: &str = include_str!("reference/introduction.txt");
 
 #[test]
 fn cli_page_is_current() {
-    Page { path: "docs/reference/cli.md", source: "cli/src", test: "-p lictor-cli --bin lictor reference" }
-        .check(&page());
+    Page { path: "docs/reference/cli.md", source: "cli/src", test: "cli reference" }.check(&page());
 }
 
 fn page() -> String {

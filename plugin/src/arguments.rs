@@ -114,7 +114,7 @@ mod tests {
         let mut root = Arguments::command();
         root.build();
         let commands = Commands { name: NAME, dashes: "--", rewrite: str::to_owned, shared: &root, shared_note: None };
-        Page { path: "docs/reference/kubectl-lictor.md", source: "plugin/src", test: "-p lictor-plugin reference" }
+        Page { path: "docs/reference/kubectl-lictor.md", source: "plugin/src", test: "plugin reference" }
             .check(&format!("{}\n{}", include_str!("introduction.txt"), commands.render(&root)));
     }
 

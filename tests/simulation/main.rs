@@ -124,7 +124,7 @@ fn every_seed_upholds_invariants() {
         if !problems.is_empty() {
             failed += 1;
             println!("seed {} failed:\n  {}", report.seed, problems.join("\n  "));
-            println!("  replay: LICTOR_SEED={} cargo test -p lictor-tests --test simulation", report.seed);
+            println!("  replay: LICTOR_SEED={} cargo xtask test simulation", report.seed);
         }
     }
     let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();

@@ -2,6 +2,7 @@
 
 mod architecture;
 mod docs;
+mod features;
 mod imports;
 mod manifests;
 mod metrics;

@@ -126,13 +126,3 @@ fn versions_are_pinned_in_one_place() {
         }
     }
 }
-
-#[test]
-fn only_tests_enable_test_features() {
-    for (path, text) in files(".", &["toml"]) {
-        let dependencies =
-            text.split("dependencies]").nth(1).unwrap_or_default().split("\n[").next().unwrap_or_default();
-        let enables = ["\"fault-injection\"", "\"testing\""].iter().any(|feature| dependencies.contains(feature));
-        assert!(!enables || path == "tests/Cargo.toml", "{path}: enable test features under [dev-dependencies]");
-    }
-}

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub(crate) const PRODUCT: &[&str] = &["crates", "server", "sidecar", "operator", "plugin", "crds", "cli"];
 
 pub(crate) fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ is at the root").to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tests/ is at the root").to_owned()
 }
 
 pub(crate) fn read(path: &str) -> String {

@@ -1,11 +1,12 @@
 //! The test levels, their options and their results.
 
-use std::cell::OnceCell;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use anyhow::{Result, bail};
 use clap::Args;
 
+use crate::executables::Executable;
 use crate::kubernetes::{self, Suite};
 use crate::libtest::Tally;
 use crate::system::Release;
@@ -52,7 +53,7 @@ pub(crate) const LEVELS: &[Level] = &[
     Level::new("unit", "the unit and integration tests of every crate", unit::tests),
     Level::new("fuzz", "mutated DNS queries, gossip packets, check output and configuration", unit::fuzz),
     Level::new("tidy", "repository rules: banned constructs, crate dependencies", unit::tidy).runs("tidy"),
-    Level::new("docs", "doctests, and rustdoc with warnings denied", unit::docs),
+    Level::new("docs", "rustdoc with warnings denied, and doctests", unit::docs),
 ];
 
 /// A group of checks with one line in the summary.
@@ -61,7 +62,7 @@ pub(crate) struct Level {
     pub(crate) about: &'static str,
     /// Whether the level runs only under `--full` or when named.
     pub(crate) is_full_only: bool,
-    /// The test target of `lictor-tests` that the level runs.
+    /// The test target that the level runs.
     target: Option<&'static str>,
     pub(crate) run: fn(&Context) -> Result<Outcome>,
 }
@@ -84,6 +85,9 @@ pub(crate) struct TestOptions {
     /// Uses the full test sizes, checks advisories, and runs the mesh, traffic, Kubernetes and conformance levels on the packaged binary.
     #[arg(long)]
     pub(crate) full: bool,
+    /// Runs only the level's tests whose names contain this.
+    #[arg(long, value_name = "FILTER", requires = "levels")]
+    pub(crate) only: Option<String>,
     /// Simulation seeds [default: 6; 200 with --full].
     #[arg(long)]
     pub(crate) seeds: Option<u64>,
@@ -124,8 +128,10 @@ pub(crate) struct Context {
     pub(crate) selection: Selection,
     /// Cargo's target selection flags for the unit level.
     pub(crate) unit_targets: Vec<String>,
+    /// The system tests, once the build level has compiled them.
+    pub(crate) executables: OnceLock<Vec<Executable>>,
     /// The release artifacts, or why they could not be built. The first level that needs them builds them.
-    pub(crate) release: OnceCell<Result<Release, String>>,
+    pub(crate) release: OnceLock<Result<Release, String>>,
 }
 
 impl Level {
@@ -147,21 +153,41 @@ impl Context {
     pub(crate) fn new(workspace: Workspace, options: TestOptions, selection: Selection) -> Result<Self> {
         let claimed: Vec<_> = system_targets().collect();
         let unit_targets = targets::discover(&workspace, &claimed)?;
-        Ok(Self { workspace, options, selection, unit_targets, release: OnceCell::new() })
+        Ok(Self { workspace, options, selection, unit_targets, executables: OnceLock::new(), release: OnceLock::new() })
     }
 
     /// Returns `cargo test` for the size of this run, without a target selection.
     pub(crate) fn cargo_test(&self) -> Command {
         let mut command = self.workspace.cargo_workspace("test");
-        command.arg("--no-fail-fast").env("LICTOR_CACHE", &self.workspace.cache);
+        self.set_environment(command.arg("--no-fail-fast"));
+        command
+    }
+
+    /// Passes the cache and the size of this run to tests.
+    pub(crate) fn set_environment(&self, command: &mut Command) {
+        command.env("LICTOR_CACHE", &self.workspace.cache);
         if self.options.full {
             command.env("LICTOR_FULL", "1");
         }
-        command
     }
 }
 
-/// Returns the test targets of `lictor-tests` that the levels run.
+impl Selection {
+    /// Fails if `--only` would have no effect on a selected level.
+    pub(crate) fn check_filterable(&self) -> Result<()> {
+        for level in &self.levels {
+            match level.name {
+                KUBERNETES | "conformance" => bail!("--only selects no phase: name a suite, and set LICTOR_E2E_ONLY"),
+                "unit" | "fuzz" => bail!("--only selects no unit test: run `cargo xtask unit CRATE FILTER`"),
+                name if level.target.is_none() => bail!("the level {name} has no tests to select: remove --only"),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the test targets that the levels run.
 pub(crate) fn system_targets() -> impl Iterator<Item = &'static str> {
     LEVELS.iter().filter_map(|level| level.target)
 }

@@ -1,4 +1,4 @@
-//! Runs `cargo test` and extracts counts, durations, `summary:` notes and `not run:` lines from libtest's output.
+//! Runs tests and extracts counts, durations, `summary:` notes and `not run:` lines from libtest's output.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::process;
 
-/// The results of one or more `cargo test` invocations.
+/// The results of one or more test executables.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) passed: u64,
@@ -43,6 +43,15 @@ impl NotRun {
 }
 
 impl Tally {
+    /// Whether no test was selected.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.passed + self.failed == 0 && self.not_run.is_empty()
+    }
+
+    pub(crate) fn counts(&self) -> String {
+        format!("{} passed, {} failed, {} not run", self.passed, self.failed, self.not_run.len())
+    }
+
     pub(crate) fn add(&mut self, other: Self) {
         let Self { passed, failed, failures, not_run, notes, durations } = other;
         self.passed += passed;
@@ -54,20 +63,23 @@ impl Tally {
     }
 }
 
-/// Runs tests on `threads` threads and echoes their output. `command` must already contain the `--` separator.
+/// Runs tests on `threads` threads and echoes their output. A `cargo test` must already have its `--` separator.
 pub(crate) fn run(command: &mut Command, threads: usize) -> Result<Tally> {
     let tally = run_allowing_none(command, threads)?;
-    ensure!(tally.passed + tally.failed > 0 || !tally.not_run.is_empty(), "found no test");
+    ensure!(!tally.is_empty(), "found no test");
     Ok(tally)
 }
 
 /// Like [`run`], but finding no test is not an error.
 pub(crate) fn run_allowing_none(command: &mut Command, threads: usize) -> Result<Tally> {
-    command.arg(format!("--test-threads={threads}"));
+    // libtest rejects the flag twice, and `cargo xtask unit` passes the user's flags on.
+    if !command.get_args().any(|argument| argument.to_string_lossy().starts_with("--test-threads")) {
+        command.arg(format!("--test-threads={threads}"));
+    }
     let line = process::display(command);
     println!("    $ {}", line.split_once(" --exact ").map_or(line.as_str(), |(before_names, _)| before_names));
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("failed to start cargo")?;
-    let output = child.stdout.take().context("cargo has no stdout pipe")?;
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("failed to start the tests")?;
+    let output = child.stdout.take().context("the tests have no stdout pipe")?;
     let (start, mut parser) = (Instant::now(), Parser::new(threads));
     for line in BufReader::new(output).split(b'\n') {
         let line = line.context("failed to read the test output")?;

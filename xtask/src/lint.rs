@@ -19,7 +19,7 @@ pub(crate) fn rust(context: &Context) -> Result<Outcome> {
 }
 
 pub(crate) fn clippy(context: &Context) -> Command {
-    let mut command = context.workspace.cargo_unoptimised("clippy");
+    let mut command = context.workspace.cargo_workspace("clippy");
     command.args(["--all-targets", "--", "-D", "warnings"]);
     command
 }

@@ -4,6 +4,8 @@
 //! `~/.cache/lictor`. A level that cannot run on this machine is reported as not run; with `CI` set, it fails.
 
 mod demo;
+mod executables;
+mod focused;
 mod install;
 mod kubernetes;
 mod levels;
@@ -40,6 +42,8 @@ struct Arguments {
 enum Command {
     /// Runs the format check, clippy, the unit tests and tidy. Never writes to the sources.
     Check,
+    /// Runs the tests of one crate.
+    Unit(focused::UnitOptions),
     /// Runs every test level at a small size, or only the named levels.
     Test {
         /// Levels to run; all by default. `kubernetes` may be followed by the suites to run.
@@ -76,6 +80,7 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<bool> {
     match command {
         Command::Check => test(&levels::CHECK.map(String::from), TestOptions::default()),
+        Command::Unit(options) => focused::run(&Workspace::locate()?, &options),
         Command::Test { levels, options } => test(&levels, options),
         Command::Levels => {
             let suffix = |is_full_only| if is_full_only { " (--full)" } else { "" };
@@ -102,6 +107,9 @@ fn test(names: &[String], mut options: TestOptions) -> Result<bool> {
     // The full sizes need the whole machine.
     options.precompile = names.is_empty() && !options.full;
     let selection = levels::select(names, options.full)?;
+    if options.only.is_some() {
+        selection.check_filterable()?;
+    }
     let context = Context::new(Workspace::locate()?, options, selection)?;
     Ok(report::run_levels(&context))
 }

@@ -70,10 +70,8 @@ impl LevelReport {
                 (Tally { not_run: vec![NotRun::new("the entire level", &reason)], ..Tally::default() }, reason)
             }
             Ok(Outcome::Tested(tally)) => {
-                let counts =
-                    format!("{} passed, {} failed, {} not run", tally.passed, tally.failed, tally.not_run.len());
                 let details = if tally.failed == 0 { &tally.notes } else { &tally.failures };
-                let detail = [&[counts], details.as_slice()].concat().join("; ");
+                let detail = [&[tally.counts()], details.as_slice()].concat().join("; ");
                 (tally, detail)
             }
         };

@@ -1,11 +1,12 @@
-//! The system test levels: the test targets of `lictor-tests`, most of which run the real binary.
+//! The system test levels: most of them run the real binary.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 
+use crate::executables::{self, Executable};
 use crate::levels::{Context, Outcome};
 use crate::libtest::{self, NotRun, Tally};
 use crate::package::{self, PackageOptions};
@@ -14,7 +15,7 @@ use crate::workspace::Workspace;
 use crate::{install, released, schedule};
 
 /// Cargo's flags for the binaries that system tests start.
-pub(crate) const BINARIES: [&str; 6] = ["--bin", "lictor", "--bin", "sample", "--bin", "lictor-bench"];
+pub(crate) const BINARIES: [&str; 3] = ["--bin=lictor", "--bin=sample", "--bin=lictor-bench"];
 /// The default of `--test-threads`.
 const TEST_THREADS: u16 = 3;
 
@@ -27,8 +28,7 @@ pub(crate) struct Release {
 }
 
 pub(crate) fn simulation(context: &Context) -> Result<Outcome> {
-    let mut command = context.cargo_test();
-    command.args(["--test", "simulation", "--", "--nocapture"]);
+    let mut command = system_test(context, "simulation")?;
     // Time is virtual, so concurrent tests cannot affect each other.
     libtest::run(set_size(&mut command, "LICTOR_SEEDS", context.options.seeds), libtest::cores()).map(Outcome::Tested)
 }
@@ -38,8 +38,13 @@ pub(crate) fn cluster(context: &Context) -> Result<Outcome> {
     if process::is_root() {
         install::debian(&["ip"], &["iproute2"])?;
     }
-    let tests = libtest::list(&mut system_test(context, "cluster")?)?;
-    let schedule = schedule::cluster(tests, context.options.full)?;
+    let tests = libtest::list(&mut executable(context, "cluster")?.command())?;
+    let mut schedule = schedule::cluster(tests, context.options.full)?;
+    if let Some(filter) = &context.options.only {
+        for names in [&mut schedule.concurrent, &mut schedule.alone, &mut schedule.deferred] {
+            names.retain(|name| name.contains(filter));
+        }
+    }
     let mut tally = Tally::default();
     for (names, threads) in [(&schedule.concurrent, test_threads(context)), (&schedule.alone, 1)] {
         // Without a filter, libtest would run every test.
@@ -49,6 +54,7 @@ pub(crate) fn cluster(context: &Context) -> Result<Outcome> {
         }
     }
     tally.not_run.extend(schedule.deferred.iter().map(|name| NotRun::deferred(name)));
+    ensure!(!tally.is_empty(), "found no test");
     Ok(Outcome::Tested(tally))
 }
 
@@ -147,19 +153,32 @@ fn system_test_with_releases(context: &Context, target: &str) -> Result<Command>
     Ok(command)
 }
 
-/// Builds the binaries and returns the command that runs `target`. Further arguments go to libtest.
+/// Returns a test target. Unless the build level has run, builds it and the binaries that it starts.
+fn executable(context: &Context, target: &str) -> Result<Executable> {
+    let binaries = match target {
+        "simulation" => &[],
+        "fleet" => &BINARIES[..],
+        _ => &BINARIES[..2],
+    };
+    let built = match context.executables.get() {
+        Some(built) => built.clone(),
+        None => executables::build(context.workspace.cargo_workspace("build").args(["--test", target]).args(binaries))?,
+    };
+    built.into_iter().find(|it| it.target == target).with_context(|| format!("cargo built no test target {target}"))
+}
+
+/// Returns the command that runs `target`. Further arguments go to libtest.
 pub(crate) fn system_test(context: &Context, target: &str) -> Result<Command> {
     let workspace = &context.workspace;
-    // Selecting a test target activates dev-dependencies, so features resolve as they do for `cargo test`.
-    run(workspace.cargo_workspace("build").args(["--profile", "test", "--test", target]).args(BINARIES))?;
     // `kube golang` installs Go here if the machine has none.
     let mut path = vec![workspace.cache.join("kube/golang/go/bin")];
     path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
     let binaries = workspace.target_directory().join("debug");
-    let mut command = context.cargo_test();
+    let mut command = executable(context, target)?.command();
+    context.set_environment(&mut command);
     command.env("PATH", std::env::join_paths(path)?);
     command.env("LICTOR_BINARY", binaries.join("lictor")).env("SAMPLE_BINARY", binaries.join("sample"));
-    command.args(["--test", target, "--", "--nocapture"]);
+    command.arg("--nocapture").args(&context.options.only);
     Ok(command)
 }
 

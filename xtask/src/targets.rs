@@ -1,7 +1,7 @@
 //! Test target discovery from `cargo metadata`.
 //!
 //! Invariants
-//! - Every test target runs in some level: those of `lictor-tests` in the level that claims them, all others in `unit`.
+//! - Every test target runs in some level: those of the system packages in the level that claims them, all others in `unit`.
 
 use std::collections::BTreeSet;
 
@@ -11,13 +11,18 @@ use serde_json::Value;
 use crate::process;
 use crate::workspace::Workspace;
 
-/// The package of the system tests.
-const SYSTEM_PACKAGE: &str = "lictor-tests";
+/// The packages whose test targets have levels of their own.
+pub(crate) const SYSTEM_PACKAGES: [&str; 3] = ["lictor-tests", "lictor-simulation", "lictor-tidy"];
+
+/// Returns cargo's description of the workspace's packages.
+pub(crate) fn metadata(workspace: &Workspace) -> Result<Value> {
+    let metadata = process::stdout(workspace.cargo().args(["metadata", "--no-deps", "--format-version", "1"]))?;
+    serde_json::from_str(&metadata).context("failed to parse cargo metadata")
+}
 
 /// Returns cargo's target selection flags for the unit level. `claimed` are the targets that other levels run.
 pub(crate) fn discover(workspace: &Workspace, claimed: &[&str]) -> Result<Vec<String>> {
-    let metadata = process::stdout(workspace.cargo().args(["metadata", "--no-deps", "--format-version", "1"]))?;
-    unit_flags(&serde_json::from_str(&metadata).context("failed to parse cargo metadata")?, claimed)
+    unit_flags(&metadata(workspace)?, claimed)
 }
 
 fn unit_flags(metadata: &Value, claimed: &[&str]) -> Result<Vec<String>> {
@@ -26,9 +31,9 @@ fn unit_flags(metadata: &Value, claimed: &[&str]) -> Result<Vec<String>> {
         for target in package["targets"].as_array().into_iter().flatten() {
             let name = target["name"].as_str().unwrap_or_default();
             match target["kind"][0].as_str() {
-                Some("test") if package["name"] == SYSTEM_PACKAGE => ensure!(
+                Some("test") if SYSTEM_PACKAGES.iter().any(|system| package["name"] == *system) => ensure!(
                     claimed.contains(&name),
-                    "no level runs the test target {name:?} of {SYSTEM_PACKAGE}; add one in xtask/src/levels.rs"
+                    "no level runs the test target {name:?}; add one in xtask/src/levels.rs"
                 ),
                 Some("test") => {
                     // Cargo selects targets by name across the workspace.
@@ -62,13 +67,13 @@ mod tests {
 
     #[test]
     fn crate_tests_belong_to_the_unit_level() {
-        let unit = flags(&[("a", "integration"), ("b", "integration"), ("b", "pool"), (SYSTEM_PACKAGE, "cluster")]);
+        let unit = flags(&[("a", "integration"), ("b", "integration"), ("b", "pool"), (SYSTEM_PACKAGES[0], "cluster")]);
         assert_eq!(unit.unwrap(), ["--lib", "--bins", "--test=integration", "--test=pool"]);
     }
 
     #[test]
     fn unclaimed_system_test_is_an_error() {
-        assert!(flags(&[(SYSTEM_PACKAGE, "upgrade")]).unwrap_err().to_string().contains("no level runs"));
+        assert!(flags(&[(SYSTEM_PACKAGES[0], "upgrade")]).unwrap_err().to_string().contains("no level runs"));
     }
 
     #[test]

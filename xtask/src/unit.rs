@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::levels::{self, Context, Outcome};
 use crate::process::{self, run};
-use crate::{install, libtest, lint, system};
+use crate::{executables, install, libtest, lint, system};
 
 /// The test target of the tidy level.
 const TIDY: &str = "tidy";
@@ -16,51 +16,56 @@ const FUZZ_FILTER: &str = "fuzz_";
 const FUZZ_SECONDS_FULL: u64 = 60;
 /// More than any binary has fuzz targets, so that all of them share one time budget.
 const FUZZ_THREADS: usize = 16;
+/// Matches the fence of a code block in a doc comment.
+const FENCE: &str = r"^\s*//[/!]\s*(```|~~~)";
 
 pub(crate) fn build(context: &Context) -> Result<Outcome> {
     install::c_toolchain()?;
-    let optimised = levels::system_targets().filter(|target| *target != TIDY).flat_map(|target| ["--test", target]);
-    run(context.workspace.cargo_workspace("build").args(["--profile", "test"]).args(optimised).args(system::BINARIES))?;
+    let tests = levels::system_targets().filter(|target| *target != TIDY).flat_map(|target| ["--test", target]);
+    let built = executables::build(context.workspace.cargo_workspace("build").args(tests).args(system::BINARIES))?;
+    context.executables.get_or_init(|| built);
     if context.options.precompile {
-        let mut unit = cargo_test(context);
+        let mut unit = context.cargo_test();
         unit.args(&context.unit_targets).args(["--test", TIDY, "--no-run"]);
         process::run_in_background(vec![lint::clippy(context), unit, rustdoc(context)]);
     }
     Ok(Outcome::Passed("the binaries and the system tests".into()))
 }
 
-/// Returns `cargo test` for unit tests. At their small size they run faster than optimising them would take.
-fn cargo_test(context: &Context) -> Command {
-    if context.options.full {
-        return context.cargo_test();
-    }
-    let mut command = context.workspace.cargo_unoptimised("test");
-    command.arg("--no-fail-fast");
-    command
-}
-
 fn rustdoc(context: &Context) -> Command {
     let flags = format!("{} -D warnings", std::env::var("RUSTDOCFLAGS").unwrap_or_default());
-    let mut command = context.workspace.cargo_unoptimised("doc");
-    command.args(["--no-deps", "--keep-going"]).env("RUSTDOCFLAGS", flags);
+    let mut command = context.workspace.cargo_workspace("doc");
+    // `--examples` activates the dev-dependencies, so that rustdoc reuses the dependencies that clippy has checked.
+    command.args(["--lib", "--bins", "--examples", "--no-deps", "--keep-going"]).env("RUSTDOCFLAGS", flags);
     command
 }
 
 pub(crate) fn tests(context: &Context) -> Result<Outcome> {
-    let mut command = cargo_test(context);
+    let mut command = context.cargo_test();
     command.args(&context.unit_targets).args(["--", "--skip", FUZZ_FILTER]);
     libtest::run(&mut command, libtest::cores()).map(Outcome::Tested)
 }
 
 pub(crate) fn docs(context: &Context) -> Result<Outcome> {
     run(&mut rustdoc(context))?;
-    libtest::run_allowing_none(cargo_test(context).args(["--doc", "--"]), libtest::cores()).map(Outcome::Tested)
+    // Cargo would start rustdoc once more for each crate, to find no test.
+    let mut search = Command::new("grep");
+    search.current_dir(&context.workspace.root).args(["-rhE", "--include=*.rs", "--exclude-dir=target", FENCE, "."]);
+    if !has_doctest(&process::stdout(&mut search)?) {
+        return Ok(Outcome::Passed("rustdoc; no doctest exists".into()));
+    }
+    libtest::run_allowing_none(context.cargo_test().args(["--doc", "--"]), libtest::cores()).map(Outcome::Tested)
+}
+
+/// Whether one of these lines, which alternately open and close a code block, opens one that may be Rust.
+fn has_doctest(fences: &str) -> bool {
+    fences.lines().step_by(2).any(|opening| !opening.ends_with("text"))
 }
 
 /// Without a duration, each target tries a fixed, reproducible set of inputs.
 pub(crate) fn fuzz(context: &Context) -> Result<Outcome> {
     const VARIABLE: &str = "LICTOR_FUZZ_SECONDS";
-    let mut command = cargo_test(context);
+    let mut command = context.cargo_test();
     command.args(&context.unit_targets).args(["--", "--nocapture", FUZZ_FILTER]);
     let default = (context.options.full && std::env::var_os(VARIABLE).is_none()).then_some(FUZZ_SECONDS_FULL);
     if let Some(seconds) = context.options.seconds.or(default) {
@@ -70,5 +75,17 @@ pub(crate) fn fuzz(context: &Context) -> Result<Outcome> {
 }
 
 pub(crate) fn tidy(context: &Context) -> Result<Outcome> {
-    libtest::run(cargo_test(context).args(["--test", TIDY, "--"]), libtest::cores()).map(Outcome::Tested)
+    libtest::run(context.cargo_test().args(["--test", TIDY, "--"]).args(&context.options.only), libtest::cores())
+        .map(Outcome::Tested)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_without_a_language_is_a_doctest() {
+        assert!(!has_doctest("//! ```text\n//! ```\n"));
+        assert!(has_doctest("//! ```text\n//! ```\n/// ```\n/// ```\n"));
+    }
 }

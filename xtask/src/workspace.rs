@@ -57,21 +57,20 @@ impl Workspace {
         command
     }
 
-    /// Returns `cargo SUBCOMMAND --workspace --locked`.
+    /// Returns `cargo SUBCOMMAND` for the one build that all tests share, without a package selection.
     ///
-    /// Selecting fewer packages would resolve other features and recompile half of the dependencies.
-    pub(crate) fn cargo_workspace(&self, subcommand: &str) -> Command {
+    /// A selection must resolve the features of `--workspace`, or it recompiles half of the dependencies.
+    pub(crate) fn cargo_for_tests(&self, subcommand: &str) -> Command {
         let mut command = self.cargo();
-        command.args([subcommand, "--workspace", "--locked"]);
+        command.args([subcommand, "--locked", "--profile", "test"]);
+        command.env("RUSTC_WORKSPACE_WRAPPER", self.root.join("xtask/rustc-wrapper.sh"));
         command
     }
 
-    /// Returns [`Self::cargo_workspace`] for the `dev` profile.
-    ///
-    /// It has its own target directory, and so its own build lock: it can compile while the system tests run.
-    pub(crate) fn cargo_unoptimised(&self, subcommand: &str) -> Command {
-        let mut command = self.cargo_workspace(subcommand);
-        command.args(["--profile", "dev"]).env("CARGO_TARGET_DIR", self.target_directory().join("unoptimised"));
+    /// Returns [`Self::cargo_for_tests`] for all packages.
+    pub(crate) fn cargo_workspace(&self, subcommand: &str) -> Command {
+        let mut command = self.cargo_for_tests(subcommand);
+        command.arg("--workspace");
         command
     }
 

@@ -33,7 +33,7 @@ fn configuration_page_is_current() {
     Page {
         path: "docs/reference/configuration.md",
         source: "crates/config/src/{keys.rs,ignored_keys.rs,reference}",
-        test: "-p lictor-config --lib reference",
+        test: "config reference",
     }
     .check(&format!("{INTRODUCTION}{}{}{}", key_sections(), renamed_section(), ignored_section()));
 }

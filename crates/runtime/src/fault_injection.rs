@@ -12,6 +12,10 @@ thread_local! {
     static INJECTED: Cell<Option<Bug>> = const { Cell::new(None) };
 }
 
+/// Whether this build has the `fault-injection` feature.
+#[doc(hidden)]
+pub const IS_COMPILED_IN: bool = cfg!(feature = "fault-injection");
+
 /// All injectable faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
@@ -124,7 +128,7 @@ impl Bug {
     /// Whether the fault is injected on this thread. Constant `false` without the `fault-injection` feature.
     #[inline]
     pub fn is_injected(self) -> bool {
-        cfg!(feature = "fault-injection") && INJECTED.get() == Some(self)
+        IS_COMPILED_IN && INJECTED.get() == Some(self)
     }
 
     /// Injects the fault on this thread, replacing any other.

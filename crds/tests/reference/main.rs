@@ -1,6 +1,6 @@
 //! Generates the reference pages of the CRD and of the chart's values, and fails when a committed page is stale.
 //!
-//! `LICTOR_BLESS=1 cargo test -p lictor-crds --test reference` rewrites the pages.
+//! `LICTOR_BLESS=1 cargo xtask unit crds --test reference` rewrites the pages.
 
 mod crd;
 mod helm_values;
@@ -48,7 +48,7 @@ fn helm_values_page_is_current() {
 }
 
 fn check(path: &str, source: &str, body: &str) {
-    Page { path, source, test: "-p lictor-crds --test reference" }.check(body);
+    Page { path, source, test: "crds --test reference" }.check(body);
 }
 
 /// Formats a value as inline code. A list becomes its items, without the `null` of a nullable enum.

@@ -14,7 +14,7 @@ pub struct Page<'a> {
     pub path: &'a str,
     /// What to edit in order to change the page.
     pub source: &'a str,
-    /// The arguments of `cargo test` that run the generator.
+    /// The arguments of `cargo xtask unit` that run the generator.
     pub test: &'a str,
 }
 
@@ -25,7 +25,7 @@ impl Page<'_> {
     /// The page is stale, or cannot be read or written.
     pub fn check(self, body: &str) {
         let Self { path, source, test } = self;
-        let regenerate = format!("LICTOR_BLESS=1 cargo test {test}");
+        let regenerate = format!("LICTOR_BLESS=1 cargo xtask unit {test}");
         let generated = format!("<!-- Generated from {source} by `{regenerate}`. Do not edit. -->\n\n{body}");
         if env::var_os("LICTOR_BLESS").is_some() {
             fs::write(absolute(path), &generated).unwrap_or_else(|error| panic!("failed to write {path}: {error}"));

@@ -1,7 +1,7 @@
 //! Corrupt, truncated, spliced and random packets and streams: a member rejects them, stays within its limits and keeps
 //! running.
 //!
-//! `LICTOR_MALFORMED=1000000 cargo test --workspace --test integration malformed::` sets the number of inputs, and
+//! `LICTOR_MALFORMED=1000000 cargo xtask unit gossip --test integration malformed::` sets the number of inputs, and
 //! `LICTOR_SEED` the seed.
 
 use std::net::SocketAddr;

@@ -3,8 +3,8 @@
 //!
 //! - `cargo xtask test gossip --members 10000` sets the pool size of the `large` tests and runs them serially; 10,000
 //!   members need 12 GB. `LICTOR_GOSSIP_CUT=500` sets the partition size (default 100).
-//! - `LICTOR_GOSSIP_HOURS=24 cargo test --workspace --test pool long:: -- --nocapture` sets the soak duration.
-//! - `LICTOR_GOSSIP_JOINS=2000 cargo test --workspace --test pool join_one_by_one -- --nocapture` sets the join count.
+//! - `LICTOR_GOSSIP_HOURS=24 cargo xtask unit gossip --test pool long:: -- --nocapture` sets the soak duration.
+//! - `LICTOR_GOSSIP_JOINS=2000 cargo xtask unit gossip --test pool join_one_by_one -- --nocapture` sets the join count.
 
 mod allocator;
 mod incarnations;

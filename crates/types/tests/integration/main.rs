@@ -1,7 +1,7 @@
 //! Golden tests for every encoded type: each release must decode what any earlier release wrote.
 //!
-//! `golden/NAME.hex` holds the encoding of one value. Create new files with `LICTOR_BLESS=1 cargo test -p lictor-types
-//! --test integration`. A change to an existing file breaks compatibility with data on disk.
+//! `golden/NAME.hex` holds the encoding of one value. Create new files with `LICTOR_BLESS=1 cargo xtask unit types`.
+//! A change to an existing file breaks compatibility with data on disk.
 
 #![allow(clippy::too_many_lines, reason = "one line per message")]
 #![allow(clippy::unwrap_used, reason = "the whole file is a test; its names are legal or it fails")]

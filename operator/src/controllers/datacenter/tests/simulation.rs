@@ -40,7 +40,7 @@ fn every_seed_upholds_the_rules_and_converges() {
         let (steps, has_passed) = run(seed);
         if !has_passed || one.is_some() {
             println!("seed {seed}:\n  {}", steps.join("\n  "));
-            println!("  replay: LICTOR_SEED={seed} cargo test -p lictor-operator --lib every_seed -- --nocapture");
+            println!("  replay: LICTOR_SEED={seed} cargo xtask unit operator every_seed -- --nocapture");
         }
         failed.extend((!has_passed).then_some(seed));
         if failed.len() == FAILURES_MAX {
