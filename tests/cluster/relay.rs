@@ -7,7 +7,7 @@ use lictor_tests::dns::srv_ports;
 use lictor_tests::http::{self, Response};
 use lictor_tests::namespaces::Namespaces;
 use lictor_tests::process::lictor;
-use lictor_tests::released::{V0_1_0, V0_2_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
@@ -289,8 +289,18 @@ async fn server_of_0_1_0_on_the_way_refuses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "left to --full: needs the binary of release 0.2.0"]
 async fn server_of_0_2_0_on_the_way_relays() {
-    let old = V0_2_0.binary();
-    let Some(network) = Namespaces::enter("relay::server_of_0_2_0_on_the_way_relays") else { return };
+    released_server_relays(V0_2_0, "relay::server_of_0_2_0_on_the_way_relays").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.3.0"]
+async fn server_of_0_3_0_on_the_way_relays() {
+    released_server_relays(V0_3_0, "relay::server_of_0_3_0_on_the_way_relays").await;
+}
+
+async fn released_server_relays(release: Release, test: &str) {
+    let old = release.binary();
+    let Some(network) = Namespaces::enter(test) else { return };
     let federation = Federation::start(network, &[], &[], old).await;
     let Federation { cut, peers, remote, .. } = &federation;
     federation.links_to_peers(cut, Namespaces::cut);

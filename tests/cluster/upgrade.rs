@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lictor_tests::process::{START_LIMIT, lictor, next_address};
-use lictor_tests::released::{Release, V0_1_0, V0_2_0};
+use lictor_tests::released::{Release, V0_1_0, V0_2_0, V0_3_0};
 use lictor_tests::{Agent, eventually};
 use serde_json::{Value, json};
 
@@ -63,6 +63,12 @@ async fn three_servers_upgrade_from_0_1_0_under_writes_without_reporting_diverge
 #[ignore = "left to --full: needs the binary of release 0.2.0"]
 async fn three_servers_upgrade_from_0_2_0_under_writes_without_reporting_divergence() {
     upgrade_under_writes(V0_2_0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "left to --full: needs the binary of release 0.3.0"]
+async fn three_servers_upgrade_from_0_3_0_under_writes_without_reporting_divergence() {
+    upgrade_under_writes(V0_3_0).await;
 }
 
 async fn upgrade_under_writes(release: Release) {

@@ -45,7 +45,7 @@ mod writes;
 use std::{cell::OnceCell, time::Duration};
 
 use harness::{CLUSTER, Cluster, Harness};
-use lictor_tests::released::{V0_1_0, V0_2_0};
+use lictor_tests::released::{V0_1_0, V0_2_0, V0_3_0};
 use suite::{Phase, phase};
 
 /// State shared by the phases of a suite.
@@ -64,6 +64,8 @@ const NODE: Phase = phase("node", 120, install::node);
 const CRDS: Phase = phase("crds", 30, install::custom_resources);
 const CHART: Phase = phase("chart", 120, install::chart);
 const UNINSTALL: Phase = phase("uninstall", 150, install::uninstall);
+const UPGRADE: Phase = phase("upgrade", 700, upgrade::follow_the_guide);
+const OLD_BACKUP: Phase = phase("old-backup", 300, upgrade::old_backup_is_restored);
 const OPS_START: Phase = phase("ops-start", 300, operations::start);
 const OPS_STOP: Phase = phase("ops-stop", 150, operations::stop);
 
@@ -107,6 +109,7 @@ fn mesh() {
         phase("cni", 150, transparent::pod_without_rules_does_not_start),
         phase("sidecar-0.1.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_1_0)).needs(V0_1_0),
         phase("sidecar-0.2.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_2_0)).needs(V0_2_0),
+        phase("sidecar-0.3.0", 150, |it| old_sidecar::talks_with_new_ones(it, V0_3_0)).needs(V0_3_0),
         phase("node-loss", 240, faults::datacenter_survives_node_loss).needs_three_nodes(),
         phase("outage", 420, faults::traffic_outlives_the_control_plane).full_only(),
         UNINSTALL,
@@ -316,13 +319,13 @@ fn upgrade_0_1_0() {
 #[test]
 #[ignore = "needs root, a cluster and the binary of release 0.2.0: see tests/kubernetes/README.md"]
 fn upgrade_0_2_0() {
-    let phases = [
-        IMAGES,
-        NODE,
-        phase("release", 500, upgrade::install_0_2_0),
-        phase("upgrade", 700, upgrade::from_0_2_0),
-        phase("old-backup", 300, upgrade::backup_of_0_2_0_is_restored),
-        UNINSTALL,
-    ];
-    suite::run("upgrade_0_2_0", CLUSTER, &phases);
+    let install = phase("release", 500, |it| upgrade::install(it, V0_2_0));
+    suite::run("upgrade_0_2_0", CLUSTER, &[IMAGES, NODE, install, UPGRADE, OLD_BACKUP, UNINSTALL]);
+}
+
+#[test]
+#[ignore = "needs root, a cluster and the binary of release 0.3.0: see tests/kubernetes/README.md"]
+fn upgrade_0_3_0() {
+    let install = phase("release", 500, |it| upgrade::install(it, V0_3_0));
+    suite::run("upgrade_0_3_0", CLUSTER, &[IMAGES, NODE, install, UPGRADE, OLD_BACKUP, UNINSTALL]);
 }

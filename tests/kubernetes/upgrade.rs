@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use lictor_tests::{
-    released::{Release, V0_1_0, V0_2_0},
+    released::{Release, V0_1_0},
     tools,
 };
 use serde_json::{Value, json};
@@ -19,11 +19,11 @@ use crate::{
 };
 
 const API_VERSION: &str = "lictor.dev/v1alpha1";
-/// The name of the volume, the backup that release 0.2.0 writes to it, and its restore.
+/// The name of the volume, the backup that the release writes to it, and its restore.
 const BACKUP: &str = "before-upgrade";
 /// A key that changes after that backup.
 const KEY: &str = "/v1/kv/backup-marker";
-/// The Secrets that the operator of release 0.2.0 generates, without the datacenter's prefix.
+/// The Secrets that the released operator generates, without the datacenter's prefix.
 const SECRETS: [&str; 3] = ["seal-key", "server-ca", "bootstrap-token"];
 
 /// Installs release 0.1.0, with two workloads that call each other.
@@ -46,10 +46,10 @@ pub(crate) fn from_0_1_0(fixture: &Fixture) -> Outcome {
     wait_for_reported_version(&fixture.harness)
 }
 
-/// Installs release 0.2.0, also with the CNI plugin, transparent workloads and a ServiceIntentions, and takes a backup.
-pub(crate) fn install_0_2_0(fixture: &Fixture) -> Outcome {
+/// Installs 0.2.0 or later, with the CNI plugin, transparent workloads and a ServiceIntentions, and takes a backup.
+pub(crate) fn install(fixture: &Fixture, release: Release) -> Outcome {
     let harness = &fixture.harness;
-    install_chart(harness, V0_2_0, &["--set", &format!("cni.enabled=true,cni.namespace={CNI_NAMESPACE}")])?;
+    install_chart(harness, release, &["--set", &format!("cni.enabled=true,cni.namespace={CNI_NAMESPACE}")])?;
     harness.apply(&manifests::datacenter())?;
     start_workloads(fixture)?;
 
@@ -74,14 +74,14 @@ pub(crate) fn install_0_2_0(fixture: &Fixture) -> Outcome {
 }
 
 /// Follows the upgrade guide: the CRDs, the chart, and then a workload. No write fails, and no Secret changes.
-pub(crate) fn from_0_2_0(fixture: &Fixture) -> Outcome {
+pub(crate) fn follow_the_guide(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let secrets = secret_contents(harness)?;
     let writes = fixture.start_writes("upgrade", &[])?;
     upgrade_crds(harness)?;
     upgrade_chart(fixture)?;
     let writes = writes.finish(&fixture.server_addresses()?)?.without_failures()?;
-    harness.log(&format!("summary: upgrade from 0.2.0: writes: {writes}, none lost"));
+    harness.log(&format!("summary: upgrade: writes: {writes}, none lost"));
     wait_for_reported_version(harness)?;
     if secret_contents(harness)? != secrets {
         return Err(format!("the upgrade changed one of the Secrets {SECRETS:?}"));
@@ -101,7 +101,7 @@ pub(crate) fn from_0_2_0(fixture: &Fixture) -> Outcome {
     })
 }
 
-pub(crate) fn backup_of_0_2_0_is_restored(fixture: &Fixture) -> Outcome {
+pub(crate) fn old_backup_is_restored(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     let expect_key = |expected: u64| {
         harness.eventually(&format!("{KEY} to hold {expected}"), seconds(30), || {

@@ -4,3 +4,5 @@
 
 mod release_0_1_0;
 mod release_0_2_0;
+mod release_0_3_0;
+mod shapes;

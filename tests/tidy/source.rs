@@ -44,7 +44,7 @@ pub(crate) fn files(directory: &str, extensions: &[&str]) -> Vec<(String, String
 }
 
 /// Whether only tests compile this file.
-fn is_test_code(path: &str) -> bool {
+pub(crate) fn is_test_code(path: &str) -> bool {
     ["tests.rs", "/testing.rs"].iter().any(|end| path.ends_with(end))
         || ["/tests/", "/testing/"].iter().any(|directory| path.contains(directory))
 }

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use crate::levels::{Context, KUBERNETES, Outcome};
 use crate::libtest::{self, NotRun, Tally};
 use crate::process::{self, run};
-use crate::released::{self, Released, V0_1_0, V0_2_0};
+use crate::released::{self, Released, V0_1_0, V0_2_0, V0_3_0};
 use crate::system::{self, Release};
 use crate::workspace::Workspace;
 
@@ -27,6 +27,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("dual_stack", "a dual-stack cluster; Multus").full_only(),
     Suite::new("upgrade_0_1_0", "`helm upgrade` from release 0.1.0").full_only().uses(&[V0_1_0]),
     Suite::new("upgrade_0_2_0", "`helm upgrade` from release 0.2.0").full_only().uses(&[V0_2_0]),
+    Suite::new("upgrade_0_3_0", "`helm upgrade` from release 0.3.0").full_only().uses(&[V0_3_0]),
 ];
 
 /// The one other test of that file, which is a level of its own.

@@ -1,6 +1,7 @@
-//! Support for the tests that generate the pages in `docs/reference`: the staleness check and Markdown tables.
+//! Support for the tests that compare with committed files: the generated pages in `docs/reference`, and golden files.
 
 mod commands;
+pub mod golden;
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};

@@ -4,6 +4,7 @@
 
 mod fixture;
 mod foreign_ca;
+mod golden;
 mod mesh_handshakes;
 mod old_certificates;
 mod rpc_handshakes;

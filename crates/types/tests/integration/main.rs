@@ -24,13 +24,11 @@ mod raft;
 mod read_your_writes;
 mod selection;
 mod state_hash;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::fs;
-use std::path::PathBuf;
 
-use data_encoding::HEXLOWER;
 use lictor_types::ca::CaRecord;
 use lictor_types::check::{CheckDefinition, CheckDetails};
 use lictor_types::command::{
@@ -59,19 +57,7 @@ fn check<T>(name: &str, value: T)
 where
     T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug,
 {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden").join(format!("{name}.hex"));
-    let bytes = encoding::encode(&value);
-    let hex = HEXLOWER.encode(&bytes);
-    if std::env::var_os("LICTOR_BLESS").is_some() && !path.exists() {
-        fs::write(&path, format!("{hex}\n")).expect("a golden file");
-    }
-    let golden = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    let stored: Vec<u8> = (0..golden.trim().len() / 2)
-        .map(|at| u8::from_str_radix(&golden[2 * at..2 * at + 2], 16).expect("hex"))
-        .collect();
-    let read: T = encoding::decode(&stored).unwrap_or_else(|error| panic!("{name}: {error}"));
-    assert_eq!(read, value, "{name}: what was written then is read as something else now");
-    assert_eq!(hex, golden.trim(), "{name}: the bytes have changed");
+    lictor_reference::golden::check_encoding(&format!("crates/types/golden/{name}.hex"), &value);
 }
 
 fn pairs() -> BTreeMap<String, String> {

@@ -1,0 +1,13 @@
+//! Rows as release 0.3.0 encodes them, with every field and variant. A new field must be skipped while it is unset.
+
+use lictor_route_table::Row;
+
+#[test]
+fn rows_of_0_3_0_lose_nothing_and_keep_their_bytes() {
+    for line in include_str!("../golden/rows-0.3.0.txt").lines() {
+        let (name, value) = line.split_once(' ').unwrap();
+        let row = Row::decode(name, value.as_bytes()).unwrap_or_else(|error| panic!("{name}: {error}"));
+        assert_eq!(row.name(), name);
+        assert_eq!(String::from_utf8(row.encode()).unwrap(), value);
+    }
+}

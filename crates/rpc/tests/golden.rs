@@ -1,0 +1,88 @@
+//! Golden encodings of the messages that this crate defines: released peers must read them, and be read.
+
+use std::fmt::Debug;
+
+use lictor_rpc::forward::keepalive_batch::{BatchReport, BatchResponse, KeepaliveBatch};
+use lictor_rpc::stream::Topic;
+use lictor_rpc::stream::patch::Patch;
+use lictor_rpc::stream::wire::{Request, Response, Subscribe, Update};
+use lictor_rpc::testing::row;
+use lictor_rpc::traffic::{TrafficCall, TrafficRequest};
+use lictor_types::query::ServiceQuery;
+use lictor_types::route_table::Scope;
+use lictor_types::{Answer, ApiError, CheckStatus, Credential, Index, Locality, Query, Report, encoding};
+use minicbor::{Decode, Encode};
+
+fn check<T: Encode<()> + for<'b> Decode<'b, ()> + PartialEq + Debug>(name: &str, value: T) {
+    lictor_reference::golden::check_encoding(&format!("crates/rpc/golden/{name}.hex"), &value);
+}
+
+fn endpoints() -> Topic {
+    Topic::Endpoints(Query::HealthService(ServiceQuery::all("web".parse().expect("a name"))))
+}
+
+#[test]
+fn stream_messages_are_stable() {
+    let topics = vec![
+        Topic::Query(Query::CaRoots),
+        endpoints(),
+        Topic::AddressHeader,
+        Topic::Address("10.1.0.7".parse().unwrap()),
+        Topic::AddressPrefetch("web".parse().unwrap()),
+        Topic::Routes(Scope::gateway("edge")),
+    ];
+    check("stream-topics", topics);
+
+    let mut request = Request::default();
+    request.credential = Some(Credential::anonymous());
+    request.at_least = Some(Index(1));
+    request.subscribe = vec![Subscribe::new(2, encoding::encode(&Topic::AddressHeader), Some(3))];
+    request.unsubscribe = vec![4];
+    check("stream-request", request);
+
+    let patch = Patch::new(false, [(&b"set"[..], Some(&b"value"[..])), (&b"removed"[..], None)].into_iter());
+    let updates = vec![
+        (1, Update::Value { index: Index(2), version: 3, patches: vec![patch] }),
+        (4, Update::Rejected(ApiError::not_found("topic"))),
+        (5, Update::Unsupported),
+    ];
+    let refused = Response::Refused(ApiError::failed("stream"));
+    check("stream-responses", vec![Response::Accepted, Response::Updates(updates), refused, Response::Unsupported]);
+}
+
+#[test]
+fn endpoint_records_are_stable() {
+    let mut gateway = row("web-1", "10.1.0.8", "", CheckStatus::Warning);
+    gateway.service.kind = "mesh-gateway".into();
+    gateway.service.locality = Some(Locality { region: "r".into(), zone: "z".into() });
+    gateway.node.tagged_addresses.insert("wan".into(), "192.0.2.1".into());
+    let instances = vec![row("web-0", "10.1.0.7", "", CheckStatus::Critical), gateway];
+    let records = endpoints().records(Index(7), Answer::CheckServiceNodes(instances.into()), true);
+    assert_eq!(endpoints().records(Index(7), endpoints().read(&records).unwrap().answer, true), records);
+    check("stream-endpoints", records);
+}
+
+#[test]
+fn keepalive_batches_are_stable() {
+    let mut batch = KeepaliveBatch::default();
+    batch.server = "s1".into();
+    batch.sidecars = 2;
+    batch.keepalives = vec![vec![3].into()];
+    check("keepalive-batch", batch);
+
+    let mut report = BatchReport::default();
+    report.rejections = vec![None, Some(ApiError::failed("member"))];
+    report.report = Some(Report::Done);
+    report.sidecars = [("s1".to_owned(), 2)].into();
+    check::<Vec<BatchResponse>>("keepalive-batch-responses", vec![Ok(report), Err(ApiError::failed("batch"))]);
+}
+
+#[test]
+fn traffic_calls_are_stable() {
+    let report = TrafficCall::Report(Default::default());
+    check("traffic-request", encoding::encode(&TrafficRequest::new(Credential::anonymous(), report.clone())));
+    check(
+        "traffic-calls",
+        vec![report, TrafficCall::Read(Default::default()), TrafficCall::ReadLocal(Default::default())],
+    );
+}
