@@ -35,6 +35,7 @@ mod programs;
 mod proxies;
 mod recovery;
 mod relay;
+mod released_data;
 mod scaling;
 mod snapshot;
 mod startup_errors;
