@@ -34,7 +34,7 @@ const MESH_PROFILES: &str = "MESH-HTTP,MESH-GRPC";
 /// The namespaces of the suite's Gateways and their backends.
 const NAMESPACES: [&str; 3] =
     ["gateway-conformance-infra", "gateway-conformance-app-backend", "gateway-conformance-web-backend"];
-/// The tests of the default run. They use the base Gateways, so none waits for a new pod.
+/// The tests that run on the tutorial's cluster. They use the base Gateways, so none waits for a new pod.
 const SELECTION: [&str; 12] = [
     "GRPCExactMethodMatching",
     "HTTPRouteCrossNamespace",
@@ -129,7 +129,7 @@ pub(crate) fn gateway_profiles_pass_with_injected_backends(fixture: &Fixture) ->
     if pods.to_string().contains("lictor-sidecar") { Ok(()) } else { Err("the backends got no sidecar".into()) }
 }
 
-/// The part that the default run has time for, on the tutorial's cluster with its standard channel of CRDs.
+/// Runs a few tests on the tutorial's cluster with its standard channel of CRDs.
 pub(crate) fn selection_passes(fixture: &Fixture) -> Outcome {
     let harness = &fixture.harness;
     upstream::load_backend_images(harness)?;

@@ -4,8 +4,6 @@
 //!
 //! ```text
 //! cargo xtask test kubernetes mesh
-//! LICTOR_BINARY=…/lictor SAMPLE_BINARY=…/sample \
-//!   cargo test -p lictor-tests --test kubernetes -- --ignored --nocapture --exact mesh
 //! ```
 //!
 //! The phases of a suite depend on earlier ones and run in order. `README.md` lists the variables that select phases
@@ -131,7 +129,7 @@ fn tutorial() {
         phase("tenant", 120, observation::tenant_sees_and_taps_only_its_namespace).full_only(),
         phase("audit", 360, observation::suggested_intentions_end_audit_mode_without_a_failed_call).full_only(),
         phase("applications", 150, applications::selection),
-        phase("conformance", 1200, conformance::selection_passes),
+        phase("conformance", 1200, conformance::selection_passes).full_only(),
     ];
     suite::run("tutorial", CLUSTER, &phases);
 }

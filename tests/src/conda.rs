@@ -4,12 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::tools;
 
-/// One installation at a time.
-static INSTALLS: Mutex<()> = Mutex::new(());
 /// Installation timeout.
 const INSTALL_LIMIT: Duration = Duration::from_secs(300);
 
@@ -17,7 +13,7 @@ const INSTALL_LIMIT: Duration = Duration::from_secs(300);
 pub fn program(cache: &Path, package: &str, version: &str, executable: &str) -> Result<PathBuf, String> {
     let prefix = cache.join(format!("tools/{package}-{version}"));
     let path = prefix.join("bin").join(executable);
-    let _alone = INSTALLS.lock();
+    let _alone = tools::lock(&prefix)?;
     if !path.exists() {
         let mut create = Command::new("micromamba");
         create.args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"]);

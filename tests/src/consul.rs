@@ -4,12 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::{debian, tools};
-
-/// Tests that run in parallel share one build.
-static BUILD: Mutex<()> = Mutex::new(());
 
 /// A cold build downloads its modules and compiles for several minutes on two cores.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -53,7 +48,7 @@ fn build(directory: &Path) -> Result<PathBuf, String> {
     let manifest = module.join("go.mod");
     let pinned = std::fs::read(&manifest).map_err(|error| format!("failed to read {}: {error}", manifest.display()))?;
     let (binary, stamp) = (directory.join("consul"), directory.join("go.mod.stamp"));
-    let _guard = BUILD.lock();
+    let _guard = tools::lock(directory)?;
     if binary.exists() && std::fs::read(&stamp).is_ok_and(|built| built == pinned) {
         return Ok(binary);
     }

@@ -5,12 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
 use crate::tools;
-
-/// One download at a time.
-static DOWNLOADS: Mutex<()> = Mutex::new(());
 
 /// Where Debian keeps its packages.
 const MIRROR: &str = "http://deb.debian.org/debian";
@@ -80,7 +75,7 @@ impl Package {
         let home = cache.join(self.name);
         let program = home.join("root").join(self.program);
         // Parallel tests may need the same package.
-        let _alone = DOWNLOADS.lock();
+        let _alone = tools::lock(&home)?;
         if !program.exists() {
             self.download(&home).map_err(|error| format!("Debian's package {}: {error}", self.name))?;
         }

@@ -1,8 +1,9 @@
-//! Runs subprocesses with a timeout.
+//! Runs subprocesses with a timeout, and locks their installations.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read, Seek};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,17 @@ pub fn captured(command: &mut Command, limit: Duration) -> Result<String, String
     file.rewind().and_then(|()| file.read_to_end(&mut output)).map_err(|error| error.to_string())?;
     let output = String::from_utf8_lossy(&output).into_owned();
     ended.map(|()| output.clone()).map_err(|error| format!("`{command_line}` {error}:\n{output}"))
+}
+
+/// Locks an installation's directory against other threads and test processes, until the file is dropped.
+pub(crate) fn lock(directory: &Path) -> Result<File, String> {
+    let path = directory.with_added_extension("lock");
+    let open = || {
+        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        let file = File::create(&path)?;
+        file.lock().map(|()| file)
+    };
+    open().map_err(|error| format!("failed to lock {}: {error}", path.display()))
 }
 
 fn shown(command: &Command) -> String {

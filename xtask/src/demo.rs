@@ -28,7 +28,7 @@ const CALL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts a new cluster in place of an earlier demo's, installs the shop, and leaves it running.
 pub(crate) fn start(workspace: &Workspace) -> Result<()> {
-    if let Some(reason) = kubernetes::prepare(workspace)? {
+    if let Some(reason) = kubernetes::prepare(workspace, false)? {
         bail!("cannot start the demo: {reason}. The README's Kubernetes quickstart runs the same shop on kind");
     }
     let images = quickstart::write(workspace)?;

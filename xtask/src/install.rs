@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context as _, Result, bail};
 
@@ -14,8 +15,15 @@ const CARGO_DENY_VERSION: &str = "0.19.0";
 const HELM_VERSION: &str = "4.2.0";
 const SHELLCHECK_VERSION: &str = "0.11.0";
 
+/// Keeps the levels that run side by side from installing at the same time.
+pub(crate) fn lock() -> MutexGuard<'static, ()> {
+    static INSTALLING: Mutex<()> = Mutex::new(());
+    INSTALLING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Installs the Debian `packages` unless all of `executables` are in `PATH`.
 pub(crate) fn debian(executables: &[&str], packages: &[&str]) -> Result<()> {
+    let _installing = lock();
     if executables.iter().all(|name| which(name).is_some()) {
         return Ok(());
     }
@@ -40,6 +48,7 @@ pub(crate) fn node() -> Result<()> {
 
 /// Returns the path of `go`, which the `kube` script installs if the machine has no recent one.
 pub(crate) fn go(workspace: &Workspace) -> Result<PathBuf> {
+    let _installing = lock();
     let output = process::stdout(&mut workspace.kube_script("golang"))?;
     Ok(output.lines().last().context("`kube golang` printed no path")?.into())
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 
+use crate::install;
 use crate::levels::{Context, KUBERNETES, Outcome};
 use crate::libtest::{self, NotRun, Tally};
 use crate::process::{self, run};
@@ -14,10 +15,7 @@ use crate::workspace::Workspace;
 /// The tests of `tests/kubernetes/e2e.rs`, in the order they run.
 pub(crate) const SUITES: &[Suite] = &[
     Suite::new("mesh", "install, injection, mTLS, transparent mode, faults, uninstall").uses(&released::ALL),
-    Suite::new(
-        "tutorial",
-        "the commands of the tutorial and the README's quickstart; a few applications and conformance tests",
-    ),
+    Suite::new("tutorial", "the commands of the tutorial and the README's quickstart; a few applications"),
     Suite::new("applications", "PostgreSQL, MariaDB, etcd, Redis, nginx and ordinary manifests, unchanged").full_only(),
     Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
     Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),
@@ -48,6 +46,11 @@ impl Suite {
         Self { name, about, is_full_only: false, releases: &[] }
     }
 
+    /// The arguments of `cargo xtask test` that run it.
+    pub(crate) fn selector(&self) -> String {
+        format!("{KUBERNETES} {}", self.name)
+    }
+
     const fn full_only(self) -> Self {
         Self { is_full_only: true, ..self }
     }
@@ -63,25 +66,31 @@ pub(crate) fn suites_named(name: &str) -> Vec<&'static Suite> {
 }
 
 /// Installs and builds what a cluster needs. Returns why this machine cannot run one, if it cannot.
-pub(crate) fn prepare(workspace: &Workspace) -> Result<Option<&'static str>> {
+pub(crate) fn prepare(workspace: &Workspace, is_full: bool) -> Result<Option<&'static str>> {
     if !cfg!(target_os = "linux") {
         return Ok(Some("a Kubernetes node requires Linux"));
     }
     if !process::is_root() {
         return Ok(Some("a Kubernetes node requires root"));
     }
+    let _installing = install::lock();
     let script = |subcommand| run(&mut workspace.kube_script(subcommand));
     script("deps")?;
     if script("preflight").is_err() {
         return Ok(Some("this machine cannot run a Kubernetes node; see the preflight output"));
     }
-    script("build")?;
+    let mut build = workspace.kube_script("build");
+    // conda-forge's Kubernetes, etcd and CoreDNS are older than those that the Go modules pin.
+    if is_full && std::env::var_os("KUBE_SOURCE").is_none() {
+        build.env("KUBE_SOURCE", "go");
+    }
+    run(&mut build)?;
     Ok(None)
 }
 
 /// Runs the named suites or, without names, those of a run of this size. A failed suite does not stop the others.
 pub(crate) fn test(context: &Context) -> Result<Outcome> {
-    if let Some(reason) = prepare(&context.workspace)? {
+    if let Some(reason) = prepare(&context.workspace, context.options.full)? {
         return Ok(Outcome::Skipped(reason.into()));
     }
     let tests = BTreeSet::from_iter(libtest::list(&mut system::system_test(context, KUBERNETES)?)?);
@@ -96,11 +105,19 @@ pub(crate) fn test(context: &Context) -> Result<Outcome> {
     };
     let mut tally = Tally::default();
     for suite in suites {
-        tally.add(run_suite(context, suite).unwrap_or_else(|error| Tally {
+        if context.resumes_after(&suite.selector()) {
+            tally.not_run.push(NotRun::resumed(suite.name));
+            continue;
+        }
+        let result = run_suite(context, suite).unwrap_or_else(|error| Tally {
             failed: 1,
             failures: vec![format!("{}: {error:#}", suite.name)],
             ..Tally::default()
-        }));
+        });
+        if let Some(passes) = &context.passes {
+            passes.record(&suite.selector(), result.has_passed());
+        }
+        tally.add(result);
     }
     tally.not_run.extend(deferred.iter().map(|suite| NotRun::deferred(suite.name)));
     Ok(Outcome::Tested(tally))
@@ -108,13 +125,15 @@ pub(crate) fn test(context: &Context) -> Result<Outcome> {
 
 /// Runs the conformance suite of Gateway API, which writes its report if it passes.
 pub(crate) fn conformance(context: &Context) -> Result<Outcome> {
-    match prepare(&context.workspace)? {
+    match prepare(&context.workspace, context.options.full)? {
         Some(reason) => Ok(Outcome::Skipped(reason.into())),
         None => run_suite(context, &CONFORMANCE).map(Outcome::Tested),
     }
 }
 
 fn run_suite(context: &Context, suite: &Suite) -> Result<Tally> {
+    // The CRDs of Gateway API come from its Go module.
+    install::go(&context.workspace)?;
     let mut command = system::system_test(context, KUBERNETES)?;
     if context.options.full {
         let Release { binary, image } = system::release(context)?;

@@ -8,10 +8,12 @@ use clap::Args;
 
 use crate::executables::Executable;
 use crate::kubernetes::{self, Suite};
+use crate::lanes::Lane::{self, Background, First, Timed, Waiting};
 use crate::libtest::Tally;
+use crate::resume::Passes;
 use crate::system::Release;
 use crate::workspace::Workspace;
-use crate::{lint, scripts, system, targets, unit};
+use crate::{lint, process, scripts, system, targets, unit};
 
 /// The levels of `cargo xtask check`.
 pub(crate) const CHECK: [&str; 3] = ["lint", "unit", "tidy"];
@@ -19,45 +21,69 @@ pub(crate) const CHECK: [&str; 3] = ["lint", "unit", "tidy"];
 /// The level that has suites.
 pub(crate) const KUBERNETES: &str = "kubernetes";
 
-/// All levels, in the order they run. The system tests that mostly wait come first, so that clippy, the unit tests and
-/// rustdoc compile meanwhile.
+/// All levels. They run in this order, in a default run within each lane.
 pub(crate) const LEVELS: &[Level] = &[
-    Level::new("scripts", "linters and type checkers for workflows, TypeScript, Go, Python and shell", scripts::lint),
-    Level::new("dependencies", "cargo-deny: bans, licenses and sources", lint::dependencies),
-    Level::new("advisories", "cargo-deny: security advisories", lint::advisories).full_only(),
-    Level::new("build", "the optimised binaries and system tests, in one cargo invocation", unit::build),
-    Level::new("package", "builds the release artifacts and installs the tarball", system::package).full_only(),
-    Level::new(KUBERNETES, "real clusters: chart, operator, injection, mTLS", kubernetes::test).runs(KUBERNETES),
-    Level::new("conformance", "the conformance suite of Gateway API, in all profiles", kubernetes::conformance)
-        .full_only(),
-    Level::new("mesh", "`lictor dev`: two services, two sidecars, allow and deny", system::mesh).runs("mesh"),
-    Level::new("traffic", "a pair of proxies: differential test, soak, h2spec and gRPC interop", system::traffic)
-        .runs("traffic"),
-    Level::new("clients", "unmodified clients, the web UI, and responses compared with Consul's", system::clients)
-        .runs("compat"),
-    Level::new("gossip", "interoperability with real Serf and Consul agents", system::gossip).runs("gossip"),
-    Level::new("agents", "many real agents through a server outage; catalog convergence", system::agents)
-        .runs("agents"),
-    Level::new("fleet", "bytes and counts per sidecar at two sizes of a simulated fleet", system::fleet).runs("fleet"),
-    Level::new("histories", "linearizability of real processes under faults", system::histories).runs("histories"),
-    Level::new("cluster", "real processes on loopback: failover, recovery, overload", system::cluster).runs("cluster"),
     Level::new(
+        First,
+        "scripts",
+        "linters and type checkers for workflows, TypeScript, Go, Python and shell",
+        scripts::lint,
+    ),
+    Level::new(First, "dependencies", "cargo-deny: bans, licenses and sources", lint::dependencies),
+    Level::new(First, "advisories", "cargo-deny: security advisories", lint::advisories).full_only(),
+    Level::new(First, "build", "the optimised binaries and system tests, in one cargo invocation", unit::build),
+    Level::new(First, "package", "builds the release artifacts and installs the tarball", system::package).full_only(),
+    Level::new(Background, "lint", "rustfmt, and clippy with warnings denied", lint::rust),
+    Level::new(Background, "tidy", "repository rules: banned constructs, crate dependencies", unit::tidy).runs("tidy"),
+    Level::new(Background, "docs", "rustdoc with warnings denied, and doctests", unit::docs),
+    Level::new(
+        Background,
+        "simulation",
+        "three servers under seeded network, process and disk faults",
+        system::simulation,
+    )
+    .runs("simulation"),
+    Level::new(Background, "unit", "the unit and integration tests of every crate", unit::tests),
+    Level::new(Background, "fuzz", "mutated DNS queries, gossip packets, check output and configuration", unit::fuzz),
+    Level::new(Timed, KUBERNETES, "real clusters: chart, operator, injection, mTLS", kubernetes::test).runs(KUBERNETES),
+    Level::new(Timed, "conformance", "the conformance suite of Gateway API, in all profiles", kubernetes::conformance)
+        .full_only(),
+    Level::new(
+        Timed,
+        "traffic",
+        "a pair of proxies: differential test, soak, h2spec and gRPC interop",
+        system::traffic,
+    )
+    .runs("traffic"),
+    Level::new(Timed, "histories", "linearizability of real processes under faults", system::histories)
+        .runs("histories"),
+    Level::new(
+        Timed,
         "instructions",
         "instruction budgets of writes, reads, DNS queries and proxied requests",
         system::instructions,
     )
     .runs("instructions"),
-    Level::new("simulation", "three servers under seeded network, process and disk faults", system::simulation)
-        .runs("simulation"),
-    Level::new("lint", "rustfmt, and clippy with warnings denied", lint::rust),
-    Level::new("unit", "the unit and integration tests of every crate", unit::tests),
-    Level::new("fuzz", "mutated DNS queries, gossip packets, check output and configuration", unit::fuzz),
-    Level::new("tidy", "repository rules: banned constructs, crate dependencies", unit::tidy).runs("tidy"),
-    Level::new("docs", "rustdoc with warnings denied, and doctests", unit::docs),
+    Level::new(Waiting, "gossip", "interoperability with real Serf and Consul agents", system::gossip).runs("gossip"),
+    Level::new(Waiting, "mesh", "`lictor dev`: two services, two sidecars, allow and deny", system::mesh).runs("mesh"),
+    Level::new(
+        Waiting,
+        "clients",
+        "unmodified clients, the web UI, and responses compared with Consul's",
+        system::clients,
+    )
+    .runs("compat"),
+    Level::new(Waiting, "agents", "many real agents through a server outage; catalog convergence", system::agents)
+        .runs("agents"),
+    Level::new(Waiting, "fleet", "bytes and counts per sidecar at two sizes of a simulated fleet", system::fleet)
+        .runs("fleet"),
+    Level::new(Waiting, "cluster", "real processes on loopback: failover, recovery, overload", system::cluster)
+        .runs("cluster"),
 ];
 
 /// A group of checks with one line in the summary.
 pub(crate) struct Level {
+    pub(crate) lane: Lane,
     pub(crate) name: &'static str,
     pub(crate) about: &'static str,
     /// Whether the level runs only under `--full` or when named.
@@ -85,6 +111,9 @@ pub(crate) struct TestOptions {
     /// Uses the full test sizes, checks advisories, and runs the mesh, traffic, Kubernetes and conformance levels on the packaged binary.
     #[arg(long)]
     pub(crate) full: bool,
+    /// Goes on after the levels and suites that have passed with --full on this commit.
+    #[arg(long, requires = "full")]
+    pub(crate) resume: bool,
     /// Runs only the level's tests whose names contain this.
     #[arg(long, value_name = "FILTER", requires = "levels")]
     pub(crate) only: Option<String>,
@@ -106,9 +135,9 @@ pub(crate) struct TestOptions {
     /// Concurrent tests in the cluster, gossip and clients levels, for the tests that mostly wait [default: 3].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) test_threads: Option<u16>,
-    /// Whether the later levels compile in the background while the system tests run.
+    /// Whether the levels run side by side.
     #[arg(skip)]
-    pub(crate) precompile: bool,
+    pub(crate) has_lanes: bool,
 }
 
 /// What the command line selects.
@@ -128,6 +157,8 @@ pub(crate) struct Context {
     pub(crate) selection: Selection,
     /// Cargo's target selection flags for the unit level.
     pub(crate) unit_targets: Vec<String>,
+    /// Set if the results of this run count for `--resume`.
+    pub(crate) passes: Option<Passes>,
     /// The system tests, once the build level has compiled them.
     pub(crate) executables: OnceLock<Vec<Executable>>,
     /// The release artifacts, or why they could not be built. The first level that needs them builds them.
@@ -135,8 +166,8 @@ pub(crate) struct Context {
 }
 
 impl Level {
-    const fn new(name: &'static str, about: &'static str, run: fn(&Context) -> Result<Outcome>) -> Self {
-        Self { name, about, is_full_only: false, target: None, run }
+    const fn new(lane: Lane, name: &'static str, about: &'static str, run: fn(&Context) -> Result<Outcome>) -> Self {
+        Self { lane, name, about, is_full_only: false, target: None, run }
     }
 
     const fn full_only(self) -> Self {
@@ -153,7 +184,16 @@ impl Context {
     pub(crate) fn new(workspace: Workspace, options: TestOptions, selection: Selection) -> Result<Self> {
         let claimed: Vec<_> = system_targets().collect();
         let unit_targets = targets::discover(&workspace, &claimed)?;
-        Ok(Self { workspace, options, selection, unit_targets, executables: OnceLock::new(), release: OnceLock::new() })
+        let passes = Passes::of_run(&workspace, &options)?;
+        Ok(Self {
+            passes,
+            workspace,
+            options,
+            selection,
+            unit_targets,
+            executables: OnceLock::new(),
+            release: OnceLock::new(),
+        })
     }
 
     /// Returns `cargo test` for the size of this run, without a target selection.
@@ -161,6 +201,16 @@ impl Context {
         let mut command = self.workspace.cargo_workspace("test");
         self.set_environment(command.arg("--no-fail-fast"));
         command
+    }
+
+    /// Gives `command` the lowest priority if other levels run beside it.
+    pub(crate) fn in_background(&self, command: Command) -> Command {
+        if self.options.has_lanes { process::at_lowest_priority(&command) } else { command }
+    }
+
+    /// Whether `--resume` leaves this level or suite out.
+    pub(crate) fn resumes_after(&self, name: &str) -> bool {
+        self.options.resume && self.passes.as_ref().is_some_and(|passes| passes.contains(name))
     }
 
     /// Passes the cache and the size of this run to tests.
@@ -185,6 +235,12 @@ impl Selection {
         }
         Ok(())
     }
+}
+
+/// Returns the levels and suites of a full run that have not passed.
+pub(crate) fn remaining(passes: &Passes) -> Vec<String> {
+    let levels = LEVELS.iter().filter(|level| level.name != KUBERNETES).map(|level| level.name.to_owned());
+    levels.chain(kubernetes::SUITES.iter().map(Suite::selector)).filter(|name| !passes.contains(name)).collect()
 }
 
 /// Returns the test targets that the levels run.

@@ -1,5 +1,6 @@
 //! Runs tests and extracts counts, durations, `summary:` notes and `not run:` lines from libtest's output.
 
+use std::cell::RefCell;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -7,6 +8,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 
 use crate::process;
+
+thread_local! {
+    /// Starts each line of test output, so that the output of concurrent levels is distinguishable.
+    pub(crate) static PREFIX: RefCell<String> = const { RefCell::new(String::new()) };
+}
 
 /// The results of one or more test executables.
 #[derive(Default)]
@@ -36,6 +42,11 @@ impl NotRun {
         Self { name: name.to_owned(), reason: reason.to_owned() }
     }
 
+    /// One that `--resume` leaves out.
+    pub(crate) fn resumed(name: &str) -> Self {
+        Self::new(name, "passed earlier on this commit")
+    }
+
     /// One that only `--full` includes.
     pub(crate) fn deferred(name: &str) -> Self {
         Self::new(name, "left to --full")
@@ -46,6 +57,11 @@ impl Tally {
     /// Whether no test was selected.
     pub(crate) fn is_empty(&self) -> bool {
         self.passed + self.failed == 0 && self.not_run.is_empty()
+    }
+
+    /// Whether tests ran, and none failed.
+    pub(crate) fn has_passed(&self) -> bool {
+        self.passed > 0 && self.failed == 0
     }
 
     pub(crate) fn counts(&self) -> String {
@@ -84,7 +100,7 @@ pub(crate) fn run_allowing_none(command: &mut Command, threads: usize) -> Result
     for line in BufReader::new(output).split(b'\n') {
         let line = line.context("failed to read the test output")?;
         let line = String::from_utf8_lossy(&line);
-        println!("{line}");
+        PREFIX.with_borrow(|prefix| println!("{prefix}{line}"));
         parser.push(&line, start.elapsed());
     }
     let mut tally = parser.tally;

@@ -14,14 +14,9 @@ const FETCH_TIMEOUT: &str = "120";
 pub(crate) fn rust(context: &Context) -> Result<Outcome> {
     install::c_toolchain()?;
     run(context.workspace.cargo().args(["fmt", "--all", "--check"]))?;
-    run(&mut clippy(context))?;
+    let mut clippy = context.in_background(context.workspace.cargo_workspace("clippy"));
+    run(clippy.args(["--all-targets", "--keep-going", "--", "-D", "warnings"]))?;
     Ok(Outcome::Passed("rustfmt, clippy".into()))
-}
-
-pub(crate) fn clippy(context: &Context) -> Command {
-    let mut command = context.workspace.cargo_workspace("clippy");
-    command.args(["--all-targets", "--", "-D", "warnings"]);
-    command
 }
 
 pub(crate) fn dependencies(context: &Context) -> Result<Outcome> {

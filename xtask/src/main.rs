@@ -8,6 +8,7 @@ mod executables;
 mod focused;
 mod install;
 mod kubernetes;
+mod lanes;
 mod levels;
 mod libtest;
 mod lint;
@@ -15,6 +16,7 @@ mod package;
 mod process;
 mod released;
 mod report;
+mod resume;
 mod schedule;
 mod scripts;
 mod system;
@@ -105,7 +107,7 @@ fn run(command: Command) -> Result<bool> {
 
 fn test(names: &[String], mut options: TestOptions) -> Result<bool> {
     // The full sizes need the whole machine.
-    options.precompile = names.is_empty() && !options.full;
+    options.has_lanes = names.is_empty() && !options.full;
     let selection = levels::select(names, options.full)?;
     if options.only.is_some() {
         selection.check_filterable()?;

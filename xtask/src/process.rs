@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context as _, Result, bail, ensure};
 
 /// With scheduler autogroups, `nice` counts only within a session, and the test cluster's daemons have their own. So the
-/// command gets a session too, with the lowest priority. After Ctrl-C it runs on until it has compiled.
+/// command gets a session too, with the lowest priority. After Ctrl-C it runs on until it has finished.
 const LOWEST_PRIORITY: &str = r#"echo 19 > /proc/self/autogroup; exec nice -n 19 "$@""#;
 
 /// Runs a command with inherited output; a non-zero exit status is an error.
@@ -32,26 +32,18 @@ pub(crate) fn capture(command: &mut Command) -> Result<Output> {
     command.stdin(Stdio::null()).output().with_context(|| failed_to_start(command))
 }
 
-/// Runs commands one after another at the lowest priority, to fill build caches with CPU time that would be idle.
-///
-/// Output and failures are dropped: the caller runs each command again later, and reports that result.
-pub(crate) fn run_in_background(commands: Vec<Command>) {
-    std::thread::spawn(move || {
-        for command in commands {
-            let mut nice = Command::new("setsid");
-            nice.args(["--wait", "sh", "-c", LOWEST_PRIORITY, "sh"])
-                .arg(command.get_program())
-                .args(command.get_args());
-            nice.current_dir(command.get_current_dir().unwrap_or(".".as_ref()));
-            for (name, value) in command.get_envs() {
-                match value {
-                    Some(value) => nice.env(name, value),
-                    None => nice.env_remove(name),
-                };
-            }
-            drop(capture(&mut nice));
-        }
-    });
+/// Returns `command` at the lowest priority, so that it uses only CPU time that would be idle.
+pub(crate) fn at_lowest_priority(command: &Command) -> Command {
+    let mut nice = Command::new("setsid");
+    nice.args(["--wait", "sh", "-c", LOWEST_PRIORITY, "sh"]).arg(command.get_program()).args(command.get_args());
+    nice.current_dir(command.get_current_dir().unwrap_or(".".as_ref()));
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => nice.env(name, value),
+            None => nice.env_remove(name),
+        };
+    }
+    nice
 }
 
 /// Formats a command line for the log.

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::levels::{Context, Outcome};
-use crate::libtest::{NotRun, Tally};
+use crate::lanes::{self, Lane};
+use crate::levels::{self, Context, KUBERNETES, Level, Outcome};
+use crate::libtest::{self, NotRun, Tally};
 use crate::workspace::is_ci;
 
 /// Tests that take at least this long are listed with their duration.
@@ -21,25 +22,51 @@ struct LevelReport {
 
 /// Runs every selected level, even after a failure, and returns whether none failed.
 pub(crate) fn run_levels(context: &Context) -> bool {
-    let (levels, mut reports) = (&context.selection.levels, Vec::new());
-    for (index, level) in levels.iter().enumerate() {
-        println!("\n==> [{}/{}] {}: {}", index + 1, levels.len(), level.name, level.about);
-        let start = Instant::now();
-        let result = (level.run)(context);
-        let report = LevelReport::new(level.name, result, start.elapsed(), is_ci());
-        println!("==> {} {} after {:.1} s", level.name, report.status(), report.elapsed.as_secs_f64());
-        reports.push(report);
-    }
+    let start = Instant::now();
+    print_remaining(context);
+    let levels = &context.selection.levels;
+    let lanes: Vec<_> =
+        levels.iter().map(|level| if context.options.has_lanes { level.lane } else { Lane::First }).collect();
+    let mut reports = lanes::run(&lanes, |index| run_level(context, levels[index]));
     for level in &context.selection.deferred {
         let outcome = Outcome::NotRun(NotRun::deferred(level.name).reason);
         reports.push(LevelReport::new(level.name, Ok(outcome), Duration::ZERO, is_ci()));
     }
-    println!("{}", summary(&reports).join("\n"));
+    print_remaining(context);
+    println!("{}", summary(&reports, start.elapsed()).join("\n"));
     reports.iter().all(|report| report.tally.failed == 0)
 }
 
+fn run_level(context: &Context, level: &Level) -> LevelReport {
+    if context.resumes_after(level.name) {
+        let outcome = Outcome::NotRun(NotRun::resumed(level.name).reason);
+        return LevelReport::new(level.name, Ok(outcome), Duration::ZERO, is_ci());
+    }
+    println!("\n==> {}: {}", level.name, level.about);
+    if context.options.has_lanes {
+        libtest::PREFIX.set(format!("{}| ", level.name));
+    }
+    let start = Instant::now();
+    let result = (level.run)(context);
+    let report = LevelReport::new(level.name, result, start.elapsed(), is_ci());
+    println!("==> {}", report.summary_line().trim_start());
+    // The Kubernetes level records each of its suites.
+    if let Some(passes) = context.passes.as_ref().filter(|_| level.name != KUBERNETES) {
+        passes.record(level.name, report.tally.has_passed());
+    }
+    report
+}
+
+fn print_remaining(context: &Context) {
+    match context.passes.as_ref().map(levels::remaining) {
+        Some(names) if names.is_empty() => println!("\n==> Every level and suite has passed on this commit"),
+        Some(names) => println!("\n==> Left for `--full --resume` on this commit: {}", names.join(", ")),
+        None => {}
+    }
+}
+
 /// Returns the lines of the summary. Scripts read the start of the last one: `N passed, N failed`.
-fn summary(reports: &[LevelReport]) -> Vec<String> {
+fn summary(reports: &[LevelReport], total: Duration) -> Vec<String> {
     let mut lines = Vec::new();
     let mut section = |title: &str, entries: Vec<String>| {
         if !entries.is_empty() {
@@ -54,7 +81,6 @@ fn summary(reports: &[LevelReport]) -> Vec<String> {
     let passed: u64 = reports.iter().map(|report| report.tally.passed).sum();
     let failed: u64 = reports.iter().map(|report| report.tally.failed).sum();
     let not_run: usize = reports.iter().map(|report| report.tally.not_run.len()).sum();
-    let total: Duration = reports.iter().map(|report| report.elapsed).sum();
     lines.push(format!("\n{passed} passed, {failed} failed, {not_run} not run in {:.1} s", total.as_secs_f64()));
     lines
 }
@@ -148,6 +174,6 @@ mod tests {
     kubernetes   not run     1.0 s  needs root
 
 2 passed, 0 failed, 4 not run in 2.0 s";
-        assert_eq!(summary(&reports).join("\n"), expected);
+        assert_eq!(summary(&reports, Duration::from_secs(2)).join("\n"), expected);
     }
 }

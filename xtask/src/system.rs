@@ -12,7 +12,7 @@ use crate::libtest::{self, NotRun, Tally};
 use crate::package::{self, PackageOptions};
 use crate::process::{self, run};
 use crate::workspace::Workspace;
-use crate::{install, released, schedule};
+use crate::{install, lanes, released, schedule};
 
 /// Cargo's flags for the binaries that system tests start.
 pub(crate) const BINARIES: [&str; 3] = ["--bin=lictor", "--bin=sample", "--bin=lictor-bench"];
@@ -28,7 +28,7 @@ pub(crate) struct Release {
 }
 
 pub(crate) fn simulation(context: &Context) -> Result<Outcome> {
-    let mut command = system_test(context, "simulation")?;
+    let mut command = context.in_background(system_test(context, "simulation")?);
     // Time is virtual, so concurrent tests cannot affect each other.
     libtest::run(set_size(&mut command, "LICTOR_SEEDS", context.options.seeds), libtest::cores()).map(Outcome::Tested)
 }
@@ -49,6 +49,7 @@ pub(crate) fn cluster(context: &Context) -> Result<Outcome> {
     for (names, threads) in [(&schedule.concurrent, test_threads(context)), (&schedule.alone, 1)] {
         // Without a filter, libtest would run every test.
         if !names.is_empty() {
+            let _timed = (threads == 1).then(lanes::timed);
             let mut command = system_test_with_releases(context, "cluster")?;
             tally.add(libtest::run(command.arg("--exact").args(names), threads)?);
         }

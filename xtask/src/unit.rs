@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::levels::{self, Context, Outcome};
 use crate::process::{self, run};
-use crate::{executables, install, libtest, lint, system};
+use crate::{executables, install, lanes, libtest, system};
 
 /// The test target of the tidy level.
 const TIDY: &str = "tidy";
@@ -24,23 +24,21 @@ pub(crate) fn build(context: &Context) -> Result<Outcome> {
     let tests = levels::system_targets().filter(|target| *target != TIDY).flat_map(|target| ["--test", target]);
     let built = executables::build(context.workspace.cargo_workspace("build").args(tests).args(system::BINARIES))?;
     context.executables.get_or_init(|| built);
-    if context.options.precompile {
-        let mut unit = context.cargo_test();
-        unit.args(&context.unit_targets).args(["--test", TIDY, "--no-run"]);
-        process::run_in_background(vec![lint::clippy(context), unit, rustdoc(context)]);
-    }
     Ok(Outcome::Passed("the binaries and the system tests".into()))
 }
 
 fn rustdoc(context: &Context) -> Command {
     let flags = format!("{} -D warnings", std::env::var("RUSTDOCFLAGS").unwrap_or_default());
-    let mut command = context.workspace.cargo_workspace("doc");
+    let mut command = context.in_background(context.workspace.cargo_workspace("doc"));
     // `--examples` activates the dev-dependencies, so that rustdoc reuses the dependencies that clippy has checked.
     command.args(["--lib", "--bins", "--examples", "--no-deps", "--keep-going"]).env("RUSTDOCFLAGS", flags);
     command
 }
 
 pub(crate) fn tests(context: &Context) -> Result<Outcome> {
+    run(context.in_background(context.cargo_test()).args(&context.unit_targets).arg("--no-run"))?;
+    // Some unit tests have real timeouts, which the lowest priority would exceed.
+    let _timed = lanes::timed();
     let mut command = context.cargo_test();
     command.args(&context.unit_targets).args(["--", "--skip", FUZZ_FILTER]);
     libtest::run(&mut command, libtest::cores()).map(Outcome::Tested)
@@ -65,6 +63,7 @@ fn has_doctest(fences: &str) -> bool {
 /// Without a duration, each target tries a fixed, reproducible set of inputs.
 pub(crate) fn fuzz(context: &Context) -> Result<Outcome> {
     const VARIABLE: &str = "LICTOR_FUZZ_SECONDS";
+    let _timed = lanes::timed();
     let mut command = context.cargo_test();
     command.args(&context.unit_targets).args(["--", "--nocapture", FUZZ_FILTER]);
     let default = (context.options.full && std::env::var_os(VARIABLE).is_none()).then_some(FUZZ_SECONDS_FULL);
@@ -75,8 +74,11 @@ pub(crate) fn fuzz(context: &Context) -> Result<Outcome> {
 }
 
 pub(crate) fn tidy(context: &Context) -> Result<Outcome> {
-    libtest::run(context.cargo_test().args(["--test", TIDY, "--"]).args(&context.options.only), libtest::cores())
-        .map(Outcome::Tested)
+    libtest::run(
+        context.in_background(context.cargo_test()).args(["--test", TIDY, "--"]).args(&context.options.only),
+        libtest::cores(),
+    )
+    .map(Outcome::Tested)
 }
 
 #[cfg(test)]
