@@ -50,6 +50,8 @@ pub struct ServerMetrics {
     pub(crate) states_differed: Counter,
     /// Times that many instances of one service turned critical at once.
     pub(crate) mass_failures: Counter,
+    /// Nodes, other than servers, that this server marked failed as the leader.
+    pub(crate) members_failed: Counter,
     /// Warnings that the cluster has no leader.
     pub(crate) leaderless: Counter,
 }
@@ -81,6 +83,7 @@ impl Default for ServerMetrics {
             oldest: Mutex::default(),
             states_compared: metrics.counter("state.compared", &[]),
             mass_failures: metrics.counter("catalog.mass_failures", &[]),
+            members_failed: metrics.counter("members.failed", &[]),
             leaderless: metrics.counter("raft.leaderless", &[]),
             states_differed: metrics.counter("state.differed", &[]),
             metrics,

@@ -8,12 +8,14 @@
 //! [`Transport`]: lictor_runtime::Transport
 
 mod agents;
+mod budget;
 mod ca;
 mod checks;
 mod clients;
 mod delays;
 mod expiry;
 mod faults;
+mod fleet;
 mod groups;
 mod history;
 mod injected_faults;

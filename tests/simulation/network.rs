@@ -16,13 +16,15 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use lictor_runtime::transport::{Accepted, Boxed, SharedTransport, Transport};
+use lictor_identity::transport::CONNECT_LIMIT;
+use lictor_runtime::transport::{ALPN_RAFT, Accepted, Boxed, SharedTransport, Transport};
 use lictor_runtime::{PeerIdentity, Rng, SeededRng, Stream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, Sleep};
 
+use crate::budget::Budget;
 use crate::trace::Trace;
 
 /// Maximum bytes in flight in one direction of a connection.
@@ -79,6 +81,8 @@ struct Wires {
     /// Hosts that crashed without resetting their connections.
     silent: BTreeSet<String>,
     blocked: BTreeSet<(String, String)>,
+    /// The hosts whose work takes time.
+    budgets: BTreeMap<String, Arc<Budget>>,
     pipes: Vec<OpenConnection>,
     delay: Delay,
     rng: SeededRng,
@@ -118,6 +122,7 @@ impl Network {
             listeners: BTreeMap::new(),
             silent: BTreeSet::new(),
             blocked: BTreeSet::new(),
+            budgets: BTreeMap::new(),
             pipes: Vec::new(),
             delay,
             rng: SeededRng::new(seed),
@@ -148,6 +153,15 @@ impl Network {
             incoming: tokio::sync::Mutex::new(incoming),
         };
         Host { network: self.clone(), address: address.to_owned(), incarnation, alive, transport: Arc::new(wire) }
+    }
+
+    /// Charges the handshakes and requests that reach `address` to `budget`.
+    pub(crate) fn set_budget(&self, address: &str, budget: Arc<Budget>) {
+        self.0.wires.lock().budgets.insert(address.to_owned(), budget);
+    }
+
+    fn budget(&self, address: &str) -> Option<Arc<Budget>> {
+        self.0.wires.lock().budgets.get(address).cloned()
     }
 
     pub(crate) fn set_delay(&self, delay: Delay) {
@@ -218,11 +232,14 @@ impl Network {
             outgoing: Arc::clone(outgoing),
             alive,
             label,
+            charged: None,
             arrives: None,
             last: Instant::now(),
         };
         let label = format!("{}>{to} {protocol}", from.address);
-        let near = end(&back, &out, Some(Arc::clone(&from.alive)), label.clone());
+        let mut near = end(&back, &out, Some(Arc::clone(&from.alive)), label.clone());
+        // Raft has threads of its own.
+        near.charged = (protocol != ALPN_RAFT).then(|| (to.to_owned(), from.identity == PeerIdentity::Server));
         let far = end(&out, &back, None, format!("{label} back"));
         let accepted = Accepted {
             peer: from.identity.clone(),
@@ -301,6 +318,7 @@ impl Transport for Wire {
     fn dial<'a>(&'a self, address: &'a str, protocol: &'static str) -> Boxed<'a, io::Result<Stream>> {
         Box::pin(async move {
             let shared = &self.network.0;
+            let connect_by = Instant::now() + CONNECT_LIMIT;
             let delay = shared.wires.lock().delay() * 2;
             tokio::time::sleep(delay).await;
             loop {
@@ -316,7 +334,11 @@ impl Transport for Wire {
                 if reachable {
                     break;
                 }
-                healed.await;
+                tokio::time::timeout_at(connect_by, healed).await?;
+            }
+            let listens = shared.wires.lock().listeners.contains_key(address);
+            if let Some(budget) = self.network.budget(address).filter(|_| listens) {
+                budget.handshake(self.identity == PeerIdentity::Server).await;
             }
             let connected = self.network.connect(self, address, protocol);
             shared.trace.note(|| format!("{} dials {address} {protocol}: {}", self.address, connected.is_ok()));
@@ -343,6 +365,8 @@ struct End {
     /// Liveness of the dialing host. The accepting end fails through its pipes instead.
     alive: Option<Arc<AtomicBool>>,
     label: String,
+    /// The host that pays for what this end sends, and whether this end is a server.
+    charged: Option<(String, bool)>,
     arrives: Option<Pin<Box<Sleep>>>,
     /// Arrival time of the last write, which later writes must not overtake.
     last: Instant,
@@ -355,7 +379,10 @@ impl End {
 
     fn send(&mut self, bytes: Vec<u8>) {
         let delay = self.network.0.wires.lock().delay();
-        self.last = self.last.max(Instant::now() + delay);
+        let charge =
+            |(host, is_server): &(String, bool)| Some(self.network.budget(host)?.read(bytes.len(), *is_server));
+        let read_at = self.charged.as_ref().and_then(charge).unwrap_or_else(Instant::now);
+        self.last = self.last.max(read_at + delay);
         let reader = {
             let mut pipe = self.outgoing.lock();
             pipe.bytes += bytes.len();

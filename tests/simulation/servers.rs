@@ -283,6 +283,14 @@ impl Servers {
         self.tasks.spawn_to_end(async move { core.stop(CLEARED_WITHIN).await });
     }
 
+    /// SIGTERM.
+    pub(crate) async fn terminate(&self, server: usize) {
+        let Some(running) = self.machines.lock()[server].running.take() else { return };
+        running.core.hand_on_the_lead(HOLD).await;
+        self.machines.lock()[server].running = Some(running);
+        self.kill(server, Loss::None, false);
+    }
+
     /// Makes a server's disk fail after `after` more writes.
     pub(crate) fn break_disk(&self, server: usize, after: u64) {
         self.trace.note(|| format!("the disk of server {server} fails"));

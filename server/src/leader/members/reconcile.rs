@@ -246,6 +246,9 @@ async fn reconcile_one(
     let reconciled = if command.is_some() { Reconciled::Written } else { Reconciled::Unchanged };
     if let Some(command) = command {
         datacenter.carry_out(LeaderTask::Reconcile, command).await?;
+        if !gone && member.status == MemberStatus::Failed && !member.is_server() {
+            datacenter.server_metrics.members_failed.increment();
+        }
     }
     if gone {
         datacenter.members.forget(&member.name);

@@ -1,0 +1,116 @@
+//! A slow server gets less work, and finishes what it has admitted.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use lictor_rpc::Datacenter;
+use lictor_types::{Credential, Operation};
+use tokio::time::{Instant, sleep};
+
+use super::{Fleet, Version, seconds};
+use crate::run::on_simulated_time;
+use crate::servers::{Loss, SERVERS};
+
+#[test]
+#[ignore = "a known fault: see the limits in README.md"]
+fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
+    const PODS: usize = 12;
+    const INTERVALS: u64 = 24;
+    for millis in [100, 1_000, 4_000, 8_000, 15_000] {
+        for has_leader in [true, false] {
+            on_simulated_time(1, async {
+                let fleet = Fleet::start(PODS, Version::Current).await;
+                let requests = fleet.requests();
+                let dials = fleet.total(|it| it.handshakes);
+                fleet.budgets.iter().for_each(|it| it.state.lock().latency = Duration::from_millis(millis));
+                (0..SERVERS).filter(|_| !has_leader).for_each(|server| fleet.isolate(server));
+                sleep(seconds(5 * INTERVALS)).await;
+                let requests = (fleet.requests() - requests) / PODS as u64;
+                let dials = (fleet.total(|it| it.handshakes) - dials).div_ceil(PODS);
+                let case = format!("{millis} ms, leader: {has_leader}: {requests} calls and {dials} dials per pod");
+                assert!(requests <= 2 * INTERVALS && dials < SERVERS, "{case}");
+                assert_eq!(fleet.disturbed(), BTreeSet::new(), "{case}");
+            });
+        }
+    }
+}
+
+#[test]
+#[ignore = "a known fault: see the limits in README.md"]
+fn current_sidecars_survive_restarts_on_a_tight_budget() {
+    restart_on_a_tight_budget(Version::Current);
+}
+
+#[test]
+#[ignore = "a known fault: see the limits in README.md"]
+fn released_sidecars_survive_restarts_on_a_tight_budget() {
+    restart_on_a_tight_budget(Version::Released);
+}
+
+/// The servers have 1.5 times what idle released sidecars need.
+fn restart_on_a_tight_budget(version: Version) {
+    const PODS: usize = 300;
+    let idle_per_pod = on_simulated_time(1, async {
+        let fleet = Fleet::start(30, Version::Released).await;
+        let before = fleet.total(|it| it.spent);
+        sleep(seconds(10)).await;
+        (fleet.total(|it| it.spent) - before) as f64 / 10.0 / 30.0
+    });
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(PODS, version).await;
+        let servers = &fleet.cluster.servers;
+        for budget in &fleet.budgets {
+            let mut state = budget.state.lock();
+            state.per_second = 1.5 * idle_per_pod * (PODS / SERVERS) as f64;
+            state.handshakes = 0;
+            state.connections = 0;
+        }
+        let start = async |server: usize| {
+            fleet.budgets[server].state.lock().busy_until = Instant::now();
+            servers.start(server).await.expect("it starts");
+        };
+        fleet
+            .leader()
+            .datacenter
+            .operate(&Credential::anonymous(), Operation::TransferLeader)
+            .await
+            .expect("a transfer");
+        fleet.assert_current_within(seconds(30)).await;
+        for server in 0..SERVERS {
+            servers.terminate(server).await;
+            sleep(seconds(2)).await;
+            start(server).await;
+            sleep(seconds(5)).await;
+        }
+        fleet.assert_current_within(seconds(120)).await;
+        (0..SERVERS).for_each(|server| servers.kill(server, Loss::None, false));
+        for server in 0..SERVERS {
+            start(server).await;
+        }
+        sleep(seconds(5)).await;
+        fleet.assert_current_within(seconds(120)).await;
+        sleep(seconds(30)).await;
+        assert_eq!(fleet.disturbed(), BTreeSet::new());
+        let handshakes = fleet.total(|it| it.handshakes);
+        let connections = fleet.total(|it| it.connections);
+        assert!(connections * 10 >= handshakes * 9, "{connections} of {handshakes} handshakes led to a connection");
+    });
+}
+
+#[test]
+#[ignore = "a known fault: see the limits in README.md"]
+fn idle_sidecars_cause_no_request() {
+    let [few, many] = [50, 500].map(|pods| {
+        on_simulated_time(1, async {
+            let fleet = Fleet::start(pods, Version::Current).await;
+            // Each compares its node once after it has registered.
+            sleep(seconds(160)).await;
+            let before = fleet.requests();
+            sleep(seconds(lictor_tests::sized(160, 600))).await;
+            assert_eq!(fleet.disturbed(), BTreeSet::new());
+            fleet.requests() - before
+        })
+    });
+    // The servers' own periodic requests may fall on either side of the interval's ends.
+    assert!(many.abs_diff(few) <= 10, "{few} requests with 50 sidecars, and {many} with 500");
+}
