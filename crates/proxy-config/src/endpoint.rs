@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 const WEIGHT_MAX: u32 = 128;
 /// The tagged address that other datacenters dial.
 const WAN: &str = "wan";
+/// Added to the priority of an [unheard](Endpoint::unheard_priority) endpoint. The type is released and can gain no
+/// field, and a released proxy ignores the priority of an unhealthy endpoint.
+const UNHEARD: u8 = 128;
 
 /// An address that a target's traffic may go to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +27,23 @@ pub struct Endpoint {
     pub weight: u32,
     /// Endpoints with the lowest priority are used first: 0 in the caller's zone, 1 in its region, 2 elsewhere.
     pub priority: u8,
+}
+
+impl Endpoint {
+    /// The priority of an unhealthy endpoint whose only failing check is `serfHealth`. The servers have not heard from
+    /// its agent, which may still serve calls.
+    #[doc(hidden)]
+    pub fn unheard_priority(&self) -> Option<u8> {
+        self.priority.checked_sub(UNHEARD).filter(|_| !self.is_healthy)
+    }
+}
+
+/// Whether an instance may get calls, from worst to best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    Failing,
+    Unheard,
+    Healthy,
 }
 
 /// How instances are seen from one proxy.
@@ -47,7 +67,7 @@ impl View<'_> {
 /// Endpoints sorted by address. Of duplicates the healthier wins: a new pod may reuse an address before the catalog
 /// drops the old one.
 pub fn endpoints<'a>(view: View<'_>, instances: impl IntoIterator<Item = &'a CheckServiceNode>) -> Vec<Endpoint> {
-    let mut known = BTreeMap::<(&str, u16), ((bool, u32), u8)>::new();
+    let mut known = BTreeMap::<(&str, u16), ((Health, u32), u8)>::new();
     for instance in instances {
         let found = (health(instance, view.only_passing), priority(instance, view.locality));
         let best = known.entry(address(instance, instance.node.datacenter == view.datacenter)).or_insert(found);
@@ -55,12 +75,12 @@ pub fn endpoints<'a>(view: View<'_>, instances: impl IntoIterator<Item = &'a Che
     }
     let known = known.into_iter();
     known
-        .map(|((host, port), ((is_healthy, weight), priority))| Endpoint {
+        .map(|((host, port), ((health, weight), priority))| Endpoint {
             host: host.into(),
             port,
-            is_healthy,
+            is_healthy: health == Health::Healthy,
             weight,
-            priority,
+            priority: if health == Health::Unheard { priority + UNHEARD } else { priority },
         })
         .collect()
 }
@@ -80,8 +100,14 @@ pub fn address(instance: &CheckServiceNode, is_near: bool) -> (&str, u16) {
 }
 
 /// An instance's health and weight.
-fn health(instance: &CheckServiceNode, only_passing: bool) -> (bool, u32) {
-    let worst = instance.checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing);
+fn health(instance: &CheckServiceNode, only_passing: bool) -> (Health, u32) {
+    let worst = instance
+        .checks
+        .iter()
+        .filter(|check| !check.is_failed_serf_health())
+        .map(|check| check.status)
+        .max()
+        .unwrap_or(CheckStatus::Passing);
     let weights = instance.service.weights;
     let weight = if worst == CheckStatus::Passing { weights.passing } else { weights.warning };
     let is_healthy = match worst {
@@ -90,7 +116,12 @@ fn health(instance: &CheckServiceNode, only_passing: bool) -> (bool, u32) {
         CheckStatus::Critical => false,
     };
     // Weight 0 means no traffic, but Envoy does not accept it as a weight.
-    (is_healthy && weight > 0, weight.clamp(1, WEIGHT_MAX))
+    let health = match instance.checks.iter().find(|check| check.is_failed_serf_health()) {
+        _ if !is_healthy || weight == 0 => Health::Failing,
+        Some(_) => Health::Unheard,
+        None => Health::Healthy,
+    };
+    (health, weight.clamp(1, WEIGHT_MAX))
 }
 
 fn priority(instance: &CheckServiceNode, caller: Option<&Locality>) -> u8 {

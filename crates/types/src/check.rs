@@ -132,6 +132,12 @@ pub struct HealthCheck {
 }
 
 impl HealthCheck {
+    /// Whether this is the check by which the leader has marked the node failed.
+    #[doc(hidden)]
+    pub fn is_failed_serf_health(&self) -> bool {
+        self.status == CheckStatus::Critical && self.check_id.as_ref().is_some_and(|id| id.as_str() == SERF_HEALTH)
+    }
+
     /// Infers `kind` from the definition if it is empty.
     pub fn fill_kind(&mut self) {
         if self.kind.is_empty() {

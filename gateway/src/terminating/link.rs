@@ -123,8 +123,12 @@ async fn follow(watcher: QueryWatcher, service: ServiceName, datacenter: String,
             }
             Answer::CheckServiceNodes(instances) => {
                 let view = View { datacenter: &datacenter, only_passing: false, locality: None };
-                let healthy = endpoints(view, instances.iter()).into_iter().filter(|it| it.is_healthy);
-                replace(&mut current.instances, healthy.map(|it| (it.host, it.port)).collect())
+                let all = endpoints(view, instances.iter());
+                // An application would notice a probe, so instances that the servers have not heard are the last resort.
+                let has_healthy = all.iter().any(|it| it.is_healthy);
+                let usable =
+                    all.into_iter().filter(|it| it.is_healthy || !has_healthy && it.unheard_priority().is_some());
+                replace(&mut current.instances, usable.map(|it| (it.host, it.port)).collect())
             }
             _ => {
                 tracing::error!(%service, "unexpected response to a query for a linked service");

@@ -224,6 +224,14 @@ mod tests {
             let address = ServiceAddress { address: pick(&["", "192.0.2.2"]), port: rng.below(2) as u16 * 443 };
             instance.service.tagged_addresses.insert("wan".into(), address);
         }
+        if rng.below(2) == 0 {
+            instance.checks.push(lictor_types::HealthCheck::new(
+                "serfHealth".parse().unwrap(),
+                "",
+                CheckStatus::Critical,
+                "",
+            ));
+        }
         instance
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Two mechanisms take failing endpoints out. A failed connect suspends one briefly, which only makes others preferred.
 //! Consecutive failures eject it, as the upstream's `PassiveHealthCheck` says. Slowness is no failure.
+//!
+//! An endpoint is *unheard* if only the servers have lost contact with it. It keeps its weight while it responds to a probe.
 
 mod consistent;
 mod outlier;
@@ -9,7 +11,7 @@ mod policy;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -48,6 +50,7 @@ struct Health {
     suspended_until: Option<Instant>,
     /// Set while a probe runs.
     silence: Option<Silence>,
+    is_unheard: bool,
     outlier: Outlier,
 }
 
@@ -89,6 +92,8 @@ pub(crate) struct Target {
     /// Whether its endpoints are of several mesh services, or only some are in the mesh.
     pub(crate) is_mixed: bool,
     members: Vec<Member>,
+    /// Whether no call has started the probes of its unheard endpoints yet.
+    needs_probes: AtomicBool,
     policy: Policy,
     outliers: OutlierPolicy,
 }
@@ -193,6 +198,18 @@ impl Endpoint {
         let before = health.silence;
         health.silence = before.max(Some(silence));
         before.is_none()
+    }
+
+    pub(super) fn is_unheard(&self) -> bool {
+        self.health.lock().is_unheard
+    }
+
+    fn set_unheard(&self, is_unheard: bool) {
+        let was_unheard = std::mem::replace(&mut self.health.lock().is_unheard, is_unheard);
+        // Its agent is back, and the next probe may be seconds away.
+        if was_unheard && !is_unheard {
+            self.succeeded();
+        }
     }
 
     /// Its probe has ended.
@@ -311,9 +328,12 @@ impl Target {
             };
             let endpoint = existing.get(address.as_str()).map(|it| Arc::clone(it));
             let endpoint = endpoint.unwrap_or_else(|| Arc::new(Endpoint::new(address)));
-            Member { endpoint, weight: it.weight.max(1), priority: it.priority }
+            endpoint.set_unheard(!it.is_healthy);
+            Member { endpoint, weight: it.weight.max(1), priority: it.unheard_priority().unwrap_or(it.priority) }
         };
-        let is_usable = |it: &&plan::Endpoint| it.is_healthy && !it.host.is_empty() && it.port != 0;
+        let is_usable = |it: &&plan::Endpoint| {
+            (it.is_healthy || it.unheard_priority().is_some()) && !it.host.is_empty() && it.port != 0
+        };
         let members: Vec<Member> = endpoints
             .as_ref()
             .map_or_else(|| previous.to_vec(), |all| all.iter().filter(is_usable).map(member).collect());
@@ -324,6 +344,7 @@ impl Target {
             policy: Policy::new(balancing, before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default()),
             id,
             is_mixed: false,
+            needs_probes: members.iter().any(|it| it.endpoint.is_unheard()).into(),
             members,
             outliers,
         }
@@ -341,6 +362,7 @@ impl Target {
             unhealthy: 0,
             edge: OnceLock::new(),
             is_mixed,
+            needs_probes: false.into(),
             members: endpoints.into_iter().map(|endpoint| Member { endpoint, weight: 1, priority: 0 }).collect(),
             policy: Policy::new(
                 Balancing::RoundRobin,
@@ -358,6 +380,11 @@ impl Target {
     /// Its healthy endpoints, ejected or not.
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
         self.members.iter().map(|it| &it.endpoint)
+    }
+
+    /// Returns true once if it has unheard endpoints.
+    pub(super) fn take_needs_probes(&self) -> bool {
+        self.needs_probes.load(Ordering::Relaxed) && self.needs_probes.swap(false, Ordering::Relaxed)
     }
 
     /// The number of its ejected endpoints.

@@ -44,8 +44,9 @@ impl<'a> Connector<'a> {
         Self { dialer, port: None, affinity: None }
     }
 
-    /// The constraints on every choice of an endpoint of `destination`.
+    /// The constraints on every choice of an endpoint of `destination`. Also probes those that are newly unheard.
     pub(super) fn pick(self, destination: &'a Destination) -> Pick<'a> {
+        probe::start_for_unheard(self.dialer, &destination.backend);
         let (within, affinity) = (destination.within.as_deref(), self.affinity);
         Pick { within, affinity, ignores_ejection: self.port.is_some(), ..Pick::default() }
     }
@@ -91,6 +92,9 @@ impl<'a> Connector<'a> {
             let established = dials::queued(endpoint.address(), backend.connect_timeout, establishing).await;
             if established.as_ref().is_err_and(probe::is_silence) {
                 probe(&endpoint, Silence::Lost);
+            } else if established.is_err() && endpoint.is_unheard() {
+                // No check will take it out, so a probe must.
+                probe(&endpoint, Silence::Slow);
             }
             if established.is_err() && self.port.is_none() {
                 self.observe_failure(target, &endpoint, "connect");

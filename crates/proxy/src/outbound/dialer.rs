@@ -327,8 +327,11 @@ impl Dialer {
         socket.write_all(&record).await?;
         socket.read_u8().await?;
         // Closing with unread bytes would be a reset, which the peer logs.
-        socket.shutdown().await?;
-        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
+        if socket.shutdown().await.is_ok() {
+            // It has responded, even if it resets the connection now.
+            let _either = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
+        }
+        Ok(())
     }
 
     /// Connects to `address` within `limit`, and performs the handshake.

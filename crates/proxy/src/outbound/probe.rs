@@ -9,13 +9,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::balance::{Endpoint, Silence, TargetId};
+use super::balance::{Backend, Endpoint, Silence, TargetId};
 use super::dialer::Dialer;
 
 /// Probes in a row. After them, calls try the instance again; by then the catalog usually lists it as unhealthy.
+/// An unheard instance is probed until it responds or leaves the plan.
 const MAX_PROBES: usize = 60;
 /// The least time from one probe's start to the next.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The same after [`MAX_PROBES`]. A dead machine stays in the catalog for days.
+const LATE_PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Whether `error` means that the host did not respond, so that the next attempt would wait as long.
 pub(crate) fn is_silence(error: &io::Error) -> bool {
@@ -29,8 +32,17 @@ pub(crate) fn start(dialer: &Dialer, target: &TargetId, endpoint: &Arc<Endpoint>
     }
 }
 
+/// Probes the unheard endpoints of a new plan. Until one responds, calls prefer the others.
+pub(super) fn start_for_unheard(dialer: &Dialer, backend: &Backend) {
+    for target in backend.targets.iter().filter(|target| target.take_needs_probes()) {
+        for endpoint in target.endpoints().filter(|endpoint| endpoint.is_unheard()) {
+            start(dialer, &target.id, endpoint, Silence::Slow, backend.connect_timeout);
+        }
+    }
+}
+
 async fn run(dialer: Dialer, target: TargetId, endpoint: Weak<Endpoint>, limit: Duration) {
-    for _ in 0..MAX_PROBES {
+    for probes in 1.. {
         let Some(address) = endpoint.upgrade().map(|it| Arc::clone(it.shared_address())) else { return };
         let Ok(hello) = dialer.hello_to(&target, None, None) else { break };
         let began = Instant::now();
@@ -41,7 +53,7 @@ async fn run(dialer: Dialer, target: TargetId, endpoint: Weak<Endpoint>, limit: 
                 probed_endpoint.succeeded();
                 break;
             }
-            Err(error) if is_silence(&error) => {
+            Err(error) if probed_endpoint.is_unheard() || is_silence(&error) && probes < MAX_PROBES => {
                 tracing::debug!(%address, %error, "upstream instance does not respond");
                 probed_endpoint.mark_silent(Silence::Lost);
             }
@@ -49,7 +61,7 @@ async fn run(dialer: Dialer, target: TargetId, endpoint: Weak<Endpoint>, limit: 
             Err(_) => break,
         }
         drop(probed_endpoint);
-        sleep_until(began + PROBE_INTERVAL).await;
+        sleep_until(began + if probes < MAX_PROBES { PROBE_INTERVAL } else { LATE_PROBE_INTERVAL }).await;
     }
     if let Some(endpoint) = endpoint.upgrade() {
         endpoint.end_silence();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lictor_proxy_config::{Balancing, HashInput, HashPolicy, Protocol, UpstreamPlan};
+use lictor_types::{CheckStatus, HealthCheck};
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -164,6 +165,57 @@ async fn target_whose_instances_all_time_out_fails_over() {
     mesh.upstream.apply(plan);
     let mut client = mesh.send(GET).await;
     respond(&mut mesh.accept().await, &mut client).await;
+}
+
+/// Like [`plan`], where the instances of the first target have the critical checks `failing`.
+fn plan_with_checks(targets: &[&[SocketAddr]], failing: &[&str]) -> UpstreamPlan {
+    let checks = || failing.iter().map(|id| HealthCheck::new(id.parse().unwrap(), "", CheckStatus::Critical, ""));
+    let mut instances: Vec<_> = targets[0].iter().map(|it| instance("web", &it.to_string())).collect();
+    instances.iter_mut().for_each(|instance| instance.checks.extend(checks()));
+    let mut plan = plan(Protocol::Tcp, targets);
+    let first = UpstreamPlan::direct("web", "dc1", &instances).backends.pop_first().unwrap().1.targets.remove(0);
+    for backend in plan.backends.values_mut() {
+        backend.targets[0] = first.clone();
+        backend.connect_timeout = Duration::from_secs(2);
+    }
+    plan
+}
+
+#[tokio::test]
+async fn unheard_instance_gets_calls_while_it_responds_and_then_the_resolver_fails_over() {
+    let mesh = Mesh::start(Protocol::Tcp, 2).await;
+    let (_silent, lost) = listen().await;
+    let targets: [&[SocketAddr]; 2] = [&[lost, mesh.webs[0].address], &[mesh.webs[1].address]];
+    let call_reaches = async |web: usize| {
+        let mut client = mesh.send(GET).await;
+        respond(&mut accept(&mesh.webs[web].application).await, &mut client).await;
+    };
+    mesh.upstream.apply(plan_with_checks(&targets, &["serfHealth", "ready"]));
+    call_reaches(1).await;
+    mesh.upstream.apply(plan_with_checks(&targets, &["serfHealth"]));
+    for _ in 0..4 {
+        call_reaches(0).await;
+    }
+    let (_also_silent, also_lost) = listen().await;
+    mesh.upstream.apply(plan_with_checks(&[&[lost, also_lost], targets[1]], &["serfHealth"]));
+    call_reaches(1).await;
+}
+
+#[tokio::test]
+async fn dead_unheard_instances_use_up_no_attempt_of_a_call() {
+    let mesh = Mesh::start(Protocol::Tcp, 1).await;
+    let closed: Vec<_> =
+        (2..22).map(|host| SocketAddr::from(([127, 0, 0, host], mesh.webs[0].address.port()))).collect();
+    let mut plan = plan_with_checks(&[&closed, &[mesh.webs[0].address]], &["serfHealth"]);
+    for backend in plan.backends.values_mut() {
+        let healthy = backend.targets.remove(1).endpoints.unwrap();
+        backend.targets[0].endpoints.as_mut().unwrap().extend(healthy);
+    }
+    mesh.upstream.apply(plan);
+    for _ in 0..4 {
+        let mut client = mesh.send(GET).await;
+        respond(&mut mesh.accept().await, &mut client).await;
+    }
 }
 
 #[tokio::test]

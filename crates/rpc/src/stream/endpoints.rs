@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use lictor_types::check::SERF_HEALTH;
 use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::service::{ServiceAddress, Weights};
 use lictor_types::{CheckServiceNode, CheckStatus, HealthCheck, Index, Locality, Node, NodeService};
@@ -20,7 +21,7 @@ pub(super) struct Endpoint {
     /// The worst of its checks.
     #[n(2)]
     status: CheckStatus,
-    /// The weight for that status.
+    /// The weight for the worst status besides a critical `serfHealth`.
     #[n(3)]
     weight: u32,
     /// A terminating pod waits for a newer instance.
@@ -35,6 +36,9 @@ pub(super) struct Endpoint {
     wan: Option<ServiceAddress>,
     #[n(8)]
     is_mesh_gateway: Option<bool>,
+    /// That status, if `serfHealth` is the only critical check. Release 0.3.0 ignores it, and drops the instance.
+    #[n(9)]
+    status_if_heard: Option<CheckStatus>,
 }
 
 impl Endpoint {
@@ -50,12 +54,19 @@ impl Endpoint {
             port: tagged.map(|it| it.port).filter(|port| *port != 0).unwrap_or(port),
         };
         let status = checks.iter().map(|check| check.status).max().unwrap_or(CheckStatus::Passing);
+        let own = checks
+            .iter()
+            .filter(|it| !it.is_failed_serf_health())
+            .map(|it| it.status)
+            .max()
+            .unwrap_or(CheckStatus::Passing);
         Self {
+            status_if_heard: (own != status).then_some(own),
             wan: (wan.address != host || wan.port != port).then_some(wan),
             host,
             port,
             status,
-            weight: if status == CheckStatus::Passing { service.weights.passing } else { service.weights.warning },
+            weight: if own == CheckStatus::Passing { service.weights.passing } else { service.weights.warning },
             create_index: service.create_index,
             datacenter: node.datacenter.clone(),
             locality: service.locality.clone().or_else(|| node.locality.clone()),
@@ -87,10 +98,13 @@ impl Endpoint {
             locality: self.locality,
             ..template.clone()
         };
-        let checks = match self.status {
+        let mut checks = match self.status_if_heard.unwrap_or(self.status) {
             CheckStatus::Passing => Vec::new(),
             status => vec![HealthCheck::new("worst".parse().ok()?, "", status, "")],
         };
+        if self.status_if_heard.is_some() {
+            checks.push(HealthCheck::new(SERF_HEALTH.parse().ok()?, "", CheckStatus::Critical, ""));
+        }
         Some(CheckServiceNode { node, service, checks })
     }
 }
