@@ -165,6 +165,7 @@ impl Core {
                 replication: Replication::default(),
                 members: MemberTable::default(),
                 sidecars: Default::default(),
+                load: Default::default(),
                 keepalives: Default::default(),
                 expiries: Default::default(),
                 sessions: SessionTimers::default(),

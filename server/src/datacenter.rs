@@ -4,8 +4,10 @@
 //! its consistency mode and is then served from the local snapshot, so any server can serve any read and blocking
 //! queries cost the leader nothing.
 
+mod extension;
 mod keepalives;
 mod reads;
+mod reports;
 mod sidecars;
 mod unchanged;
 pub(crate) mod wan_relay;
@@ -21,6 +23,7 @@ use lictor_agent_core::local::Expiries;
 use lictor_agent_core::serf::Pools;
 use lictor_config::RequestLimits;
 use lictor_identity::seal::SealKey;
+use lictor_rpc::extension::{ExtendedCommand, ExtendedResponse};
 use lictor_rpc::forward::RpcPool;
 use lictor_rpc::limits::offload;
 use lictor_rpc::request_ids::RequestIds;
@@ -87,6 +90,7 @@ pub struct ServerDatacenter {
     pub(crate) replication: Replication,
     pub(crate) members: MemberTable,
     pub(crate) sidecars: sidecars::Sidecars,
+    pub(crate) load: crate::load::Load,
     pub(crate) keepalives: keepalives::KeepaliveQueue,
     /// Recent TTL check expiries across all agents.
     pub(crate) expiries: Mutex<Expiries>,
@@ -143,10 +147,12 @@ pub struct ServerSettings {
 }
 
 impl ServerDatacenter {
-    /// Spawns the tasks that forward keepalives and wake watches.
+    /// Spawns the tasks that forward keepalives, report to the leader and wake watches.
     pub(crate) fn spawn_tasks(self: &Arc<Self>, tasks: &Tasks) {
         self.admission.set_memory_limit(self.options.memory_bytes);
         tasks.spawn(keepalives::run(Arc::clone(self)));
+        tasks.spawn(crate::load::monitor(Arc::clone(self)));
+        tasks.spawn(reports::run(Arc::clone(self)));
         let mut pacer = self.published.watches().pace();
         tasks.spawn(async move {
             loop {
@@ -564,6 +570,10 @@ impl Datacenter for ServerDatacenter {
 
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(self.operate_anywhere(credential, operation))
+    }
+
+    fn execute<'a>(&'a self, credential: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(self.execute_with_retries(credential, command))
     }
 
     fn traffic<'a>(&'a self, credential: &'a Credential, call: TrafficCall) -> Boxed<'a, TrafficResponse> {

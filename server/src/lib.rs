@@ -26,6 +26,7 @@ mod events;
 pub mod fsm;
 mod gossip;
 pub mod leader;
+mod load;
 pub mod login;
 pub mod material;
 pub mod metrics;

@@ -169,6 +169,11 @@ impl ServerDatacenter {
         if self.consensus.is_leader() { Ok(()) } else { Err(ApiError::no_leader()) }
     }
 
+    /// Like [`Self::require_leader`], and a quorum must have responded recently.
+    pub(crate) fn require_quorum(&self) -> Result<(), ApiError> {
+        if self.is_led() { self.require_leader() } else { Err(ApiError::no_leader()) }
+    }
+
     /// Whether this server is in raft, as voter or learner.
     pub(crate) fn is_member(&self) -> bool {
         let members = self.consensus.membership();
@@ -176,7 +181,8 @@ impl ServerDatacenter {
     }
 
     fn keepalive(&self, credential: &Credential, member: Member) -> Result<Report, ApiError> {
-        self.require_leader()?;
+        // Otherwise agents would stay with a deposed leader, while the new one counts their silence.
+        self.require_quorum()?;
         if !member.is_server() {
             check_size(&member)?;
             self.may_have_id(credential, &member)?;

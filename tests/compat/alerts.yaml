@@ -451,6 +451,29 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorSidecarsUnbalanced", severity="warning", pod="s-0"}', value: 1}
 
+  - name: one pod is cut off, and later all are
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'consul_members_silent{lictor_datacenter="$datacenter", pod="s-0"}'
+        values: 1+0x9 90+0x9
+      - series: 'consul_members_mass_silence{lictor_datacenter="$datacenter", pod="s-0"}'
+        values: 0+0x9 1+0x9
+    promql_expr_test:
+      - eval_time: 4m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 11m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorPodsSilent", severity="warning"}', value: 1}
+      - eval_time: 12m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorPodsSilent", severity="warning"}', value: 1}
+          - {labels: '{alertname="LictorMassSilence", severity="critical"}', value: 1}
+
   - name: one burst exceeds a limit, and later a namespace keeps exceeding one
     interval: 1m
     input_series:

@@ -64,6 +64,8 @@ use journal::JournalStore;
 use runner::Running;
 use state::LocalState;
 
+#[doc(hidden)]
+pub use diff::POD_READY_CHECK;
 pub use health::ServiceHealth;
 use lictor_config::registration::sidecar::SidecarPorts;
 pub use mass_expiry::{Expiries, Group, Verdict};

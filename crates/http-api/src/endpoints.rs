@@ -30,6 +30,7 @@ pub(crate) mod monitor;
 pub(crate) mod operator;
 pub(crate) mod operator_raft;
 pub(crate) mod peering;
+pub(crate) mod pod_report;
 pub(crate) mod prepared_query;
 pub(crate) mod proxy_plan;
 pub(crate) mod service_claims;

@@ -33,6 +33,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 use tracing::{Instrument, Span};
 
+use crate::extension::{self, ExtendedRequest, ExtendedResponse};
 use crate::forward::keepalive_batch::{self, BatchResponse, KeepaliveBatch, MOVE_HEADER};
 use crate::limits::fair_queue::Source;
 use crate::relay::{self, RelayRequest, RelayResponse};
@@ -186,6 +187,15 @@ impl RpcConnection {
         self.exchange(METHOD, encoding::encode(&request), limit).await
     }
 
+    /// Like [`Self::call`], for an extended command.
+    pub(crate) async fn execute(
+        &self,
+        request: ExtendedRequest,
+        limit: Duration,
+    ) -> Result<ExtendedResponse, RpcError> {
+        self.exchange(extension::METHOD, encoding::encode(&request), limit).await
+    }
+
     /// Like [`Self::call`], for recent traffic.
     pub(crate) async fn traffic(&self, request: TrafficRequest, limit: Duration) -> Result<TrafficResponse, RpcError> {
         self.exchange(traffic::METHOD, encoding::encode(&request), limit).await
@@ -288,6 +298,12 @@ pub trait Handler: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(ApiError::no_leader())))
     }
 
+    /// Handles an extended command that another server forwards.
+    #[doc(hidden)]
+    fn execute(&self, _peer: PeerIdentity, _request: ExtendedRequest) -> Boxed<'_, ExtendedResponse> {
+        Box::pin(std::future::ready(Err(extension::unsupported())))
+    }
+
     /// Handles a report or a read of recent traffic.
     fn traffic(&self, _peer: PeerIdentity, _request: TrafficRequest) -> Boxed<'_, TrafficResponse> {
         Box::pin(std::future::ready(Err(traffic::unsupported())))
@@ -364,6 +380,9 @@ async fn respond<H: Handler>(
 ) -> http::Response<tonic::body::Body> {
     if request.uri().path() == keepalive_batch::METHOD {
         return Box::pin(async { unary(request, |batch| handler.keepalives(peer, batch)).await }).await;
+    }
+    if request.uri().path() == extension::METHOD {
+        return Box::pin(unary(request, |message| handler.execute(peer, message))).await;
     }
     if request.uri().path() == traffic::METHOD {
         let span = call_span(&peer);

@@ -15,6 +15,8 @@ use lictor_runtime::transport::Boxed;
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::{ApiError, Command, Credential, Outcome, Query, QueryOptions, Read};
 
+use crate::extension::{self, ExtendedCommand, ExtendedResponse};
+
 /// A datacenter's replicated state, local or remote.
 pub trait Datacenter: Send + Sync + 'static {
     /// Applies a write. The request id is generated here and reused for every retry, which makes retries idempotent.
@@ -39,6 +41,12 @@ pub trait Datacenter: Send + Sync + 'static {
     /// # Errors
     /// The operation was denied or failed.
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>>;
+
+    /// Runs a command that is newer than [`Command`] and [`Operation`].
+    #[doc(hidden)]
+    fn execute<'a>(&'a self, _credential: &'a Credential, _command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(std::future::ready(Err(extension::unsupported())))
+    }
 
     /// Returns the state version for `credential` if this process holds the state. The result of a stale read made
     /// after this call stays valid while the version is unchanged. `None` if the version is not immediately available

@@ -8,6 +8,8 @@ pub mod blocking_query;
 pub mod connection;
 pub mod datacenter;
 pub mod enrollment;
+#[doc(hidden)]
+pub mod extension;
 pub mod forward;
 pub mod limits;
 pub mod login;

@@ -2,6 +2,7 @@
 //!
 //! A sidecar runs its pod's network probes itself. This adds what only Kubernetes knows: exec probes, readiness gates,
 //! crashed containers, a lost node, and the moment at which the kubelet's own probe fails.
+//! Each pass ends with a report that the pod cache is current, by which the leader keeps silent but Ready pods in service.
 //!
 //! Invariants
 //! - The check exists only while its pod is not Ready, so a healthy pod never depends on the operator.
@@ -31,6 +32,8 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_millis(500), longest: Duration::from_secs(2) };
 /// Minimum interval between passes: changes within it share one.
 const DEBOUNCE: Duration = Duration::from_millis(100);
+/// Maximum nodes in a report. The longest names still fit the servers' limit on a request.
+const REPORTED_MAX: usize = 1_500;
 
 /// The catalog nodes of one datacenter, by whether they should have the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,6 +41,8 @@ struct Desired {
     not_ready: BTreeSet<String>,
     /// Nodes of terminating pods. Their sidecars are draining, so their check stays as it is.
     terminating: BTreeSet<String>,
+    /// Nodes of pods that are no longer Ready but get no check: terminating pods and pure clients.
+    unchecked: BTreeSet<String>,
 }
 
 #[derive(Deserialize)]
@@ -78,7 +83,12 @@ async fn follow(watched: Watched, mut pool: Pool, pods: &Cache<CachedPod>) {
             }
         }
         if Instant::now() >= resync_at {
-            if reconciles.run(async { write(pool.servers(&datacenter).await?, &desired).await }).await.is_err() {
+            let pass = async {
+                let servers = pool.servers(&datacenter).await?;
+                write(servers, &desired).await?;
+                if pods.is_current() { report(servers, &desired).await } else { Ok(()) }
+            };
+            if reconciles.run(pass).await.is_err() {
                 sleep(reconciles.backoff()).await;
                 continue;
             }
@@ -93,7 +103,13 @@ async fn follow(watched: Watched, mut pool: Pool, pods: &Cache<CachedPod>) {
 impl Desired {
     /// Takes the current state of the pod of `node`. Returns whether the node is to gain or lose the check.
     fn set(&mut self, node: String, pod: Option<&CachedPod>, datacenter: &Key) -> bool {
-        let pod = pod.filter(|pod| pod.datacenter.as_ref() == Some(datacenter) && !pod.services.is_empty());
+        let pod = pod.filter(|pod| pod.datacenter.as_ref() == Some(datacenter));
+        if pod.is_some_and(|pod| !pod.is_ready && (pod.is_terminating || pod.was_ready && pod.services.is_empty())) {
+            self.unchecked.insert(node.clone());
+        } else {
+            self.unchecked.remove(&node);
+        }
+        let pod = pod.filter(|pod| !pod.services.is_empty());
         let needs_check = pod.is_some_and(|pod| {
             !pod.is_terminating && !pod.is_ready && (pod.was_ready || pod.has_registered && !pod.probes_itself)
         });
@@ -114,6 +130,16 @@ async fn write(servers: &Servers, desired: &Desired) -> Result<(), ReconcileErro
         transact(servers, operations.to_vec()).await?;
     }
     Ok(())
+}
+
+async fn report(servers: &Servers, desired: &Desired) -> Result<(), ReconcileError> {
+    // The leader sees the others by their checks too, so they come last.
+    let not_ready: Vec<_> = desired.unchecked.iter().chain(&desired.not_ready).take(REPORTED_MAX).collect();
+    match servers.put("/v1/internal/pod-report", &[], &json!({ "NotReady": not_ready })).await {
+        // Servers before 0.4.0 take no report.
+        Ok(_) | Err(ServerError::Refused { status: 404, .. }) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Writes `operations` together, except those whose node is not in the catalog and so gets no traffic anyway.
@@ -223,6 +249,32 @@ mod tests {
         };
         run_for(Duration::from_secs(1), run(api.client(), FakeServers::connector(Arc::new(backend)), caches)).await;
         assert_eq!(*sent.lock().unwrap(), ["a.apps gone.apps z.apps", "a.apps z.apps"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn report_names_every_pod_that_is_no_longer_ready_and_old_servers_cause_no_warning() {
+        let api = FakeApi::default();
+        let caches = Caches::default();
+        let log = Log::capture();
+        caches.datacenters.seed("consul", "dc1", Some(datacenter(&api, "dc1")));
+        for pod in [
+            pod("ready", "sidecar", "True", 20),
+            pod("failing", "sidecar", "False", 30),
+            CachedPod { services: Vec::new(), ..pod("client", "sidecar", "False", 30) },
+            CachedPod { is_terminating: true, ..pod("draining", "sidecar", "False", 30) },
+        ] {
+            caches.pods.seed("apps", &pod.name.clone(), Some(pod));
+        }
+        let reports = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let record = reports.clone();
+        let backend = move |call: Call<'_>| {
+            let Some(nodes) = call.body.get("NotReady") else { return Ok(json!([])) };
+            record.lock().unwrap().push(nodes.clone());
+            Err(Fault::Status(404, ""))
+        };
+        run_for(Duration::from_secs(25), run(api.client(), FakeServers::connector(Arc::new(backend)), caches)).await;
+        assert_eq!(*reports.lock().unwrap(), vec![json!(["client.apps", "draining.apps", "failing.apps"]); 3]);
+        assert_eq!(log.take(), [""; 0]);
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod updates;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
@@ -27,6 +28,7 @@ use kube::{Api, Client, Resource, ResourceExt};
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::k8s::assignment::is_in_scope;
 use crate::k8s::names::INJECTED_LABEL;
@@ -40,6 +42,8 @@ pub(crate) use updates::Updates;
 
 /// Objects per page of a list. A page is decoded in full before it is trimmed.
 const PAGE_SIZE: u32 = 100;
+/// The longest backoff of a watch. One that has not failed again by then has reconnected.
+const WATCH_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Field selector that excludes terminated pods, so the watch reports termination as a deletion.
 const NOT_ENDED: &str = "status.phase!=Succeeded,status.phase!=Failed";
 
@@ -60,7 +64,10 @@ pub(crate) struct Caches {
 }
 
 /// The trimmed objects of one kind. Clones share them.
-pub(crate) struct Cache<T>(watch::Sender<Option<Objects<T>>>, Arc<Subscribers<T>>);
+pub(crate) struct Cache<T>(watch::Sender<Option<Objects<T>>>, Arc<Subscribers<T>>, Arc<FailedAt>);
+
+/// When the watch last failed, unless it has had an event since.
+type FailedAt = watch::Sender<Option<Instant>>;
 
 /// Namespace and name. The namespace of a cluster-scoped object is empty.
 pub(crate) type Key = (String, String);
@@ -153,6 +160,11 @@ impl<T: PartialEq> Cache<T> {
         self.0.borrow().is_some()
     }
 
+    /// Whether the cache holds a complete list, and its watch works.
+    pub(crate) fn is_current(&self) -> bool {
+        self.is_listed() && self.2.borrow().is_none_or(|at| at.elapsed() > WATCH_BACKOFF_MAX)
+    }
+
     /// Holds a complete list without any object.
     pub(crate) fn list_nothing(&self) {
         self.replace(Some(Objects::new()));
@@ -172,6 +184,10 @@ impl<T: PartialEq> Cache<T> {
         let mut events = watcher::watcher(api, config.page_size(PAGE_SIZE)).default_backoff().boxed();
         let mut listed = Objects::new();
         while let Some(event) = events.next().await {
+            // A list in progress has not reached the cache yet.
+            if !matches!(event, Ok(Event::Init | Event::InitApply(_))) {
+                self.2.send_replace(event.is_err().then(Instant::now));
+            }
             match event {
                 Ok(event) => self.apply(event, &mut listed, trim),
                 Err(error) => tracing::warn!(resource, %error, "watch failed; retrying"),
@@ -236,13 +252,13 @@ impl<T> Changes<T> {
 
 impl<T> Default for Cache<T> {
     fn default() -> Self {
-        Self(watch::Sender::new(None), Arc::default())
+        Self(watch::Sender::new(None), Arc::default(), Arc::default())
     }
 }
 
 impl<T> Clone for Cache<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), Arc::clone(&self.1))
+        Self(self.0.clone(), Arc::clone(&self.1), Arc::clone(&self.2))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_agent_core::local::Group;
+use lictor_agent_core::local::{Group, POD_READY_CHECK};
 use lictor_state::Store;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_types::check::SERF_HEALTH;
@@ -45,6 +45,32 @@ pub(crate) fn services_on(store: &Store, name: &NodeName, counted: &mut BTreeMap
 pub(crate) fn serf_health(store: &Store, name: &NodeName) -> Option<CheckStatus> {
     let Answer::Checks(checks) = run_query(store, Query::HealthNode(name.clone())) else { return None };
     checks.into_iter().find(|it| it.check_id.as_ref().is_some_and(|id| id.as_str() == SERF_HEALTH)).map(|it| it.status)
+}
+
+/// What the catalog says about a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listing {
+    Absent,
+    /// The operator has marked it as not Ready.
+    Vetoed,
+    Listed,
+}
+
+pub(crate) fn listing(store: &Store, name: &NodeName) -> Listing {
+    let Answer::Checks(checks) = run_query(store, Query::HealthNode(name.clone())) else { return Listing::Absent };
+    if checks.iter().any(|it| it.check_id.as_ref().is_some_and(|id| id.as_str() == POD_READY_CHECK)) {
+        Listing::Vetoed
+    } else if checks.is_empty() {
+        Listing::Absent
+    } else {
+        Listing::Listed
+    }
+}
+
+/// The ids of the sessions that end when this node fails.
+pub(crate) fn sessions_bound_to(store: &Store, name: &NodeName) -> Vec<String> {
+    let Answer::Sessions(sessions) = run_query(store, Query::NodeSessions(name.clone())) else { return Vec::new() };
+    sessions.iter().filter(|it| it.checks().any(|id| id == SERF_HEALTH)).map(|it| it.id.clone()).collect()
 }
 
 /// The nodes that are members: those with a [`SERF_HEALTH`] check, which says whether they are alive.

@@ -6,6 +6,7 @@
 //!   never revives one.
 //! - A member with an RPC session is alive whatever gossip says, so holding the gossip key is not enough to mark it
 //!   failed.
+//! - Silence alone counts only where the servers could have heard; see `silence`.
 //! - Gossip applies to the member with the same node id. A different id takes over the name only after that member has
 //!   failed, and only where gossip may create nodes.
 //! - No login, keepalive or leave visits other members. Only the periodic review does, for a comparison of two times.
@@ -13,6 +14,7 @@
 mod claims;
 mod reconcile;
 mod roster;
+mod silence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,10 +23,12 @@ use std::time::Duration;
 use lictor_agent_core::local::{Expiries, Group, Verdict};
 use lictor_rpc::forward::retry_spread;
 use lictor_state::Store;
+use lictor_types::address_table::POD_UID_META;
 use lictor_types::{ApiError, Member, MemberStatus, NodeName};
 use parking_lot::Mutex;
 pub(crate) use reconcile::reconcile;
 use roster::Roster;
+use silence::Hearing;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -43,9 +47,11 @@ pub struct MemberTable {
     members: Mutex<Roster>,
     /// All members known to gossip.
     gossiped: Mutex<BTreeMap<NodeName, Member>>,
+    /// Locked after `members` and `gossiped`.
+    hearing: Mutex<Hearing>,
     /// Whether gossip has changed since the last review.
     needs_review: AtomicBool,
-    /// Recent member failures. Many at once more likely indicate a problem on the leader's side.
+    /// Recent failures of members other than pods. Many at once more likely indicate a problem on the leader's side.
     expiries: Mutex<Expiries>,
     /// Members with a duplicate node id or name, so that each is logged once per leadership term.
     copies: Mutex<BTreeSet<NodeName>>,
@@ -63,6 +69,10 @@ struct TrackedMember {
     displaced: Option<(Box<Member>, Instant)>,
     /// Extra time granted during a mass expiry; see [`Expiries`].
     grace: Duration,
+    /// The part of its silence in which the servers were too busy to hear it.
+    uncounted: Duration,
+    /// Whether its node is a pod. Cached, because each review needs it.
+    is_pod: bool,
     /// When it failed, or when this leader took over if it had failed earlier.
     failed_at: Option<Instant>,
     /// Whether it sent a keepalive itself, authenticated by its own certificate.
@@ -72,7 +82,24 @@ struct TrackedMember {
 impl TrackedMember {
     fn of(member: Member, at: Instant) -> Self {
         let failed_at = (member.status == MemberStatus::Failed).then_some(at);
-        Self { member, at, before: None, displaced: None, grace: Duration::ZERO, failed_at, by_itself: false }
+        let is_pod = member.meta.contains_key(POD_UID_META) && !member.is_server();
+        Self {
+            member,
+            at,
+            uncounted: Duration::ZERO,
+            is_pod,
+            before: None,
+            displaced: None,
+            grace: Duration::ZERO,
+            failed_at,
+            by_itself: false,
+        }
+    }
+
+    fn fail(&mut self, now: Instant) {
+        tracing::warn!(node = %self.member.name, seconds = (now - self.at).as_secs(), "member has failed");
+        self.member.status = MemberStatus::Failed;
+        self.failed_at = Some(now);
     }
 }
 
@@ -98,6 +125,7 @@ impl MemberTable {
         // After an outage of all servers, agents spread their retries, and the first server that they try may still be
         // down.
         let back_at = now + 2 * retry_spread(cataloged.len());
+        self.hearing.lock().restart(cataloged.len());
         for member in cataloged {
             add(&mut members, member, back_at);
         }
@@ -130,6 +158,7 @@ impl MemberTable {
     /// Clears the table when leadership is lost.
     pub(crate) fn end(&self) {
         *self.members.lock() = Roster::default();
+        *self.hearing.lock() = Hearing::default();
         self.copies.lock().clear();
     }
 
@@ -203,6 +232,7 @@ impl MemberTable {
             .get(&tracked.member.name)
             .is_some_and(|it| it.status == MemberStatus::Failed && it.id.eq_ignore_ascii_case(&tracked.member.id));
         let has_failed = tracked.member.status == MemberStatus::Failed
+            || tracked.is_pod && tracked.at.elapsed() > FAILED_AFTER
             || is_dead_to_gossip && tracked.at.elapsed() > SESSION_OVER_AFTER / 2;
         if has_failed {
             tracked.member.status = MemberStatus::Left;
@@ -241,6 +271,7 @@ impl MemberTable {
         for member in gossiped.values().filter(|it| it.status == MemberStatus::Alive && takes(it)) {
             self.take(&mut members, member, now);
         }
+        let is_restarting = self.hearing.lock().is_restarting();
         let mut expiries = self.expiries.lock();
         let all = members.values().filter(|tracked| tracked.member.status != MemberStatus::Left).count();
         members.update_statuses(|tracked| {
@@ -259,7 +290,11 @@ impl MemberTable {
                     return;
                 }
                 Some(MemberStatus::Failed) => SESSION_OVER_AFTER,
-                _ => FAILED_AFTER,
+                // Raft shows whether a server can be heard, and autopilot waits for its failure.
+                _ if tracked.member.is_server() => FAILED_AFTER,
+                // `review_silence` decides on pods.
+                _ if tracked.is_pod || is_restarting => return,
+                _ => FAILED_AFTER + tracked.uncounted,
             };
             if tracked.member.status != MemberStatus::Alive || silent <= limit + tracked.grace {
                 return;
@@ -267,10 +302,7 @@ impl MemberTable {
             let mut groups = carry(name);
             groups.push((String::new(), all));
             match expiries.judge(&groups, FAILED_AFTER * 2, !tracked.grace.is_zero(), now) {
-                Verdict::Expired => {
-                    tracing::warn!(node = %tracked.member.name, seconds = silent.as_secs(), "member has failed");
-                    (tracked.member.status, tracked.failed_at) = (MemberStatus::Failed, Some(now));
-                }
+                Verdict::Expired => tracked.fail(now),
                 Verdict::Held { grace, first } => {
                     tracked.grace = grace;
                     if first {
@@ -477,8 +509,8 @@ pub(crate) mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn new_leader_grace_period_grows_with_member_count() {
-        let table = at_a_new_leader((0..1_000).map(|number| (format!("web-{number}"), "passing")));
-        tokio::time::advance(FAILED_AFTER + 2 * retry_spread(1_000)).await;
+        let table = at_a_new_leader((0..2_000).map(|number| (format!("web-{number}"), "passing")));
+        tokio::time::advance(FAILED_AFTER + 2 * retry_spread(2_000)).await;
         assert_eq!(status(&table, "web-0"), Some(MemberStatus::Alive));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(status(&table, "web-0"), Some(MemberStatus::Failed));

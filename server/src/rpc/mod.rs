@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_rpc::connection::{Handler, serve_connection};
+use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse};
 use lictor_rpc::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use lictor_rpc::login::LOGIN_LIMIT;
 use lictor_rpc::relay::{RelayRequest, RelayResponse};
@@ -142,6 +143,16 @@ impl Handler for RpcHandler {
 
     fn keepalives(&self, peer: PeerIdentity, batch: KeepaliveBatch) -> Boxed<'_, BatchResponse> {
         Box::pin(self.datacenter.serve_keepalives(peer, batch))
+    }
+
+    fn execute(&self, peer: PeerIdentity, (credential, command): ExtendedRequest) -> Boxed<'_, ExtendedResponse> {
+        Box::pin(async move {
+            if peer != PeerIdentity::Server {
+                return Err(ApiError::permission_denied("only servers may forward this request"));
+            }
+            self.datacenter.server_metrics.requests.increment();
+            self.datacenter.execute_here(&credential, command)
+        })
     }
 
     fn default_intention_allow(&self) -> Option<bool> {

@@ -2,14 +2,81 @@
 
 use std::collections::BTreeSet;
 
+use lictor_rpc::Datacenter;
+use lictor_rpc::extension::ExtendedCommand;
 use lictor_tests::sized;
+use lictor_types::session::{Session, SessionBehavior};
+use lictor_types::{Answer, Command, Credential, Index, Query};
 use tokio::time::{Instant, sleep};
 
+use super::pod::PODS_PER_NODE;
 use super::{Fleet, Version, seconds};
 use crate::run::on_simulated_time;
+use crate::servers::SERVERS;
+
+impl Fleet {
+    /// Reports as the operator does, at a follower.
+    async fn run_operator(&self, duration_seconds: u64, not_ready: &[usize]) {
+        let follower = self.cluster.servers.handle((self.leader().life.0 + 1) % SERVERS).expect("a follower");
+        for _ in 0..duration_seconds / 10 {
+            let report =
+                ExtendedCommand::ReportPods(not_ready.iter().map(|pod| self.pods[*pod].name.clone()).collect());
+            follower.datacenter.execute(&Credential::anonymous(), report).await.expect("a leader");
+            sleep(seconds(10)).await;
+        }
+    }
+
+    async fn create_session(&self, pod: usize) {
+        let session = Session {
+            id: format!("{pod:08}-0000-4000-8000-000000000001"),
+            name: String::new(),
+            node: self.pods[pod].name.parse().expect("a legal name"),
+            lock_delay: 0,
+            behavior: SessionBehavior::Release,
+            ttl: String::new(),
+            node_checks: vec!["serfHealth".into()],
+            service_checks: Vec::new(),
+            create_index: Index(0),
+            modify_index: Index(0),
+        };
+        self.write(Command::SessionCreate(session)).await;
+        assert!(self.has_session(pod));
+    }
+
+    fn has_session(&self, pod: usize) -> bool {
+        let node = self.pods[pod].name.parse().expect("a legal name");
+        matches!(self.read(Query::NodeSessions(node)), Answer::Sessions(sessions) if !sessions.is_empty())
+    }
+}
 
 #[test]
-#[ignore = "a known fault: see the limits in README.md"]
+fn kubernetes_overrules_silence_while_the_operator_reports() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(30, Version::Current).await;
+        fleet.create_session(0).await;
+        fleet.cut_off([0, PODS_PER_NODE]);
+        fleet.run_operator(30, &[]).await;
+        assert!(!fleet.has_session(0));
+        fleet.run_operator(60, &[]).await;
+        assert_eq!(fleet.disturbed(), BTreeSet::new());
+        fleet.run_operator(10, &[0, 1]).await;
+        assert_eq!(fleet.disturbed(), [0].into(), "a veto fails only a silent pod");
+        sleep(seconds(40)).await;
+        assert_eq!(fleet.disturbed(), [0, PODS_PER_NODE].into(), "without the operator, silence counts");
+    });
+}
+
+#[test]
+fn pods_of_a_lost_kubernetes_node_fail_before_kubernetes_notices() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(30, Version::Current).await;
+        fleet.cut_off(0..PODS_PER_NODE);
+        fleet.run_operator(20, &[]).await;
+        assert_eq!(fleet.disturbed(), (0..PODS_PER_NODE).collect());
+    });
+}
+
+#[test]
 fn third_of_the_pods_is_cut_off_and_none_fails() {
     for version in [Version::Current, Version::Released] {
         on_simulated_time(1, async {
@@ -29,11 +96,14 @@ fn third_of_the_pods_is_cut_off_and_none_fails() {
 fn only_the_crashed_pod_fails_while_a_third_is_cut_off() {
     on_simulated_time(1, async {
         let fleet = Fleet::start(90, Version::Current).await;
+        fleet.create_session(0).await;
+        fleet.create_session(50).await;
         fleet.cut_off(0..30);
         sleep(seconds(60)).await;
         fleet.pods[50].crash();
         sleep(seconds(30)).await;
         assert_eq!(fleet.disturbed(), [50].into());
+        assert!(fleet.has_session(0) && !fleet.has_session(50));
         // A failed pod is reaped after ten minutes.
         sleep(seconds(60 * sized(10, 20))).await;
         assert_eq!(fleet.disturbed(), [50].into());
@@ -41,7 +111,6 @@ fn only_the_crashed_pod_fails_while_a_third_is_cut_off() {
 }
 
 #[test]
-#[ignore = "a known fault: see the limits in README.md"]
 fn no_pod_fails_while_the_leader_stalls_or_loses_its_peers() {
     for version in [Version::Current, Version::Released] {
         on_simulated_time(1, async {

@@ -11,7 +11,7 @@ use lictor_types::{CheckId, HealthCheck, Index, Node, NodeService, ServiceId};
 use super::state::LocalState;
 
 /// The node check that the Kubernetes operator adds while a pod is not Ready. Only the operator removes it.
-const POD_READY_CHECK: &str = "kubernetes-pod-ready";
+pub const POD_READY_CHECK: &str = "kubernetes-pod-ready";
 
 /// This node's entries in the catalog.
 pub(super) struct Remote {

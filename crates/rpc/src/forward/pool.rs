@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::connection::{ClientStream, RpcConnection, RpcError};
+use crate::extension::{self, ExtendedRequest, ExtendedResponse};
 use crate::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use crate::relay::{RelayRequest, RelayResponse};
 use crate::stream::wire;
@@ -92,6 +93,26 @@ impl RpcPool {
     ) -> Boxed<'a, Result<Response, RpcError>> {
         // Boxed so that this future does not inflate callers that rarely need to call a server.
         Box::pin(self.on_connection(address, limit, |open, left| async move { open.call(request, left).await }))
+    }
+
+    /// Like [`Self::call`], for an extended command.
+    #[doc(hidden)]
+    pub fn execute<'a>(
+        &'a self,
+        address: &'a str,
+        request: ExtendedRequest,
+        limit: Duration,
+    ) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(async move {
+            match self
+                .on_connection(address, limit, |open, left| async move { open.execute(request, left).await })
+                .await
+            {
+                Ok(response) => response,
+                Err(RpcError::Message { .. }) => Err(extension::unsupported()),
+                Err(error) => Err(error.into_refusal()),
+            }
+        })
     }
 
     /// Like [`Self::call`], for recent traffic.

@@ -22,7 +22,8 @@ use lictor_types::{
 };
 use tokio::time::Instant;
 
-use crate::datacenter::ServerDatacenter;
+use super::silence::LeaderState;
+use crate::datacenter::{LEADER_SILENT_AFTER, ServerDatacenter};
 use crate::leader::{RETRY_INTERVAL, catalog};
 
 /// A failed node that is a pod is forgotten after this long.
@@ -41,6 +42,8 @@ const DELAY_FACTOR: u32 = 10;
 const SETTLED_SPARE: usize = 64;
 /// The maximum number of concurrent member writes.
 const WRITTEN_AT_ONCE: usize = 64;
+/// The maximum number of silent pods' sessions that one review ends.
+const ENDED_AT_ONCE: usize = 1_024;
 /// The maximum backoff for a member that could not be written.
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
 /// Node meta that marks a pod.
@@ -103,7 +106,10 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
             let settled = progress.settled.get(&member.name);
             settled.is_none_or(|it| it.member != *member || it.at != store.index_of_node(&member.name))
         };
+        let mut ending = Vec::new();
         let members = if is_review {
+            let spared = table.review_silence(leader_state(datacenter), |node| catalog::listing(&store, node));
+            ending.extend(spared.iter().flat_map(|node| catalog::sessions_bound_to(&store, node)).take(ENDED_AT_ONCE));
             let takes = |member: &Member| is_accepted_from_gossip(datacenter, member);
             let mut nodes_with = BTreeMap::new();
             let carry = |node: &NodeName| catalog::services_on(&store, node, &mut nodes_with);
@@ -115,10 +121,29 @@ pub(crate) async fn reconcile(datacenter: &ServerDatacenter) {
             table.take_changed(begun, is_unsettled)
         };
         drop(store);
+        end_sessions(datacenter, ending).await;
         progress.write(datacenter, members).await;
         tokio::time::sleep(RECONCILE_DELAY).await;
         let next = if table.needs_review.load(Ordering::Relaxed) { earliest } else { latest };
         let _either = tokio::time::timeout_at(next, table.changed.notified()).await;
+    }
+}
+
+fn leader_state(datacenter: &ServerDatacenter) -> LeaderState {
+    let contacts = datacenter.consensus.status().progress.into_values().filter_map(|progress| progress.contact);
+    LeaderState {
+        // A leader without a quorum acknowledges no keepalive.
+        is_busy: datacenter.load.is_busy() || !datacenter.is_led(),
+        followers: contacts.filter(|age| *age < LEADER_SILENT_AFTER).count(),
+    }
+}
+
+/// Ends the sessions of pods that are silent but stay in service. They can neither use nor release their locks.
+async fn end_sessions(datacenter: &ServerDatacenter, ids: Vec<String>) {
+    let Some(first) = ids.first() else { return };
+    tracing::warn!(sessions = ids.len(), first, "ending the sessions of silent pods");
+    if let Err(error) = datacenter.carry_out(LeaderTask::ExpireSessions, Command::SessionsExpire(ids)).await {
+        tracing::warn!(%error, "failed to end the sessions of silent pods; retrying");
     }
 }
 

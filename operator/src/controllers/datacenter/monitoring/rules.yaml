@@ -122,6 +122,20 @@ groups:
         annotations:
           summary: "Server {{ $labels.pod }} of $datacenter has more than its share of the sidecars."
           runbook: docs/how-to/kubernetes/runbook.md#lictorsidecarsunbalanced
+      - alert: LictorPodsSilent
+        expr: max by (lictor_datacenter) (consul_members_silent{lictor_datacenter="$datacenter"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Some pods of $datacenter reach no server, and get no updates."
+          runbook: docs/how-to/kubernetes/runbook.md#lictorpodssilent
+      - alert: LictorMassSilence
+        expr: max by (lictor_datacenter) (consul_members_mass_silence{lictor_datacenter="$datacenter"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Many pods of $datacenter reach no server, so silence fails none."
+          runbook: docs/how-to/kubernetes/runbook.md#lictormasssilence
       - alert: LictorRequestsOverLimit
         expr: >-
           sum by (lictor_datacenter, limit_type)

@@ -1,0 +1,62 @@
+//! The commands that are newer than the released, exhaustive `Command` and `Operation`. Internal.
+//!
+//! They share one gRPC method and [`crate::Datacenter::execute`]. A server that lacks the method or a variant rejects
+//! the call, which the caller sees as [`unsupported`]. Field numbers are permanent.
+
+use std::collections::BTreeSet;
+
+use lictor_types::{ApiError, Credential};
+use minicbor::{Decode, Encode};
+
+/// Path of the gRPC method.
+pub(crate) const METHOD: &str = "/lictor.Rpc/Execute";
+
+/// The request message.
+pub type ExtendedRequest = (Credential, ExtendedCommand);
+/// The response message.
+pub type ExtendedResponse = Result<ExtendedOutcome, ApiError>;
+
+/// A command for the leader.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ExtendedCommand {
+    /// The operator's pod cache is current, and the pods of these nodes are not Ready.
+    #[n(0)]
+    ReportPods(#[n(0)] BTreeSet<String>),
+    /// What one server knows about its own load and its sidecars.
+    #[n(1)]
+    ReportServer(#[n(0)] ServerReport),
+}
+
+/// The result of an [`ExtendedCommand`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ExtendedOutcome {
+    /// The command has no result.
+    #[n(0)]
+    Done,
+}
+
+/// See [`ExtendedCommand::ReportServer`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct ServerReport {
+    /// Its Raft ID.
+    #[n(0)]
+    pub server: String,
+    /// How many sidecars it serves.
+    #[n(1)]
+    pub sidecars: u32,
+    /// Whether it may not hear all agents that try to reach it.
+    #[n(2)]
+    pub is_busy: bool,
+}
+
+/// The error for a command that the leader, or this agent, does not know.
+pub fn unsupported() -> ApiError {
+    ApiError::not_found("this request needs a server, and a leader, of release 0.4.0 or later")
+}

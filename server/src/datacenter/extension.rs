@@ -1,0 +1,56 @@
+//! Runs extended commands on the leader.
+
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedResponse};
+use lictor_types::{ApiError, Credential, Requirement, Resource};
+use tokio::time::Instant;
+
+use super::ServerDatacenter;
+
+impl ServerDatacenter {
+    /// Retries within the hold time, so `command` must be idempotent.
+    pub(super) async fn execute_with_retries(
+        &self,
+        credential: &Credential,
+        command: ExtendedCommand,
+    ) -> ExtendedResponse {
+        let deadline = Instant::now() + self.settings.hold;
+        loop {
+            match self.execute_at_leader(credential, command.clone(), deadline).await {
+                Err(error) if error.may_retry() => self.back_off(deadline, error).await?,
+                done => return done,
+            }
+        }
+    }
+
+    pub(super) async fn execute_at_leader(
+        &self,
+        credential: &Credential,
+        command: ExtendedCommand,
+        deadline: Instant,
+    ) -> ExtendedResponse {
+        if self.consensus.is_leader() {
+            return self.execute_here(credential, command);
+        }
+        let leader = self.known_leader().ok_or_else(ApiError::no_leader)?;
+        let limit = deadline.saturating_duration_since(Instant::now());
+        tokio::select! {
+            biased;
+            response = self.peers.execute(&leader.address, (credential.clone(), command), limit) => response,
+            () = self.replaced(&leader) => Err(ApiError::no_leader()),
+        }
+    }
+
+    /// Runs a command of this server, or one that another server has forwarded.
+    pub(crate) fn execute_here(&self, credential: &Credential, command: ExtendedCommand) -> ExtendedResponse {
+        self.require_quorum()?;
+        match command {
+            ExtendedCommand::ReportPods(not_ready) => {
+                self.require(credential, &[Requirement::write(Resource::Operator, "")])?;
+                self.members.record_pod_report(not_ready);
+                Ok(ExtendedOutcome::Done)
+            }
+            ExtendedCommand::ReportServer(report) => self.serve_report(report),
+            _ => Err(lictor_rpc::extension::unsupported()),
+        }
+    }
+}

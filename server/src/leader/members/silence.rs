@@ -1,0 +1,270 @@
+//! Decides when the silence of a pod means that it has failed.
+//!
+//! Invariants
+//! - Timers stop while a server is busy, and restart after a lost server, a new leader or a mass silence. No keepalive
+//!   shortens a restarted timer.
+//! - During a mass silence, silence alone fails and reaps no pod, and ends no session. No timer ends that state.
+//! - While the operator reports, silence alone costs a pod only its sessions, unless its Kubernetes node is silent too.
+//! - Evidence always counts: the operator's veto, and a deregistration.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lictor_rpc::extension::ServerReport;
+use lictor_rpc::forward::{KEEPALIVE_INTERVAL, retry_spread};
+use lictor_types::{MemberStatus, NodeName};
+use tokio::time::Instant;
+
+use super::{FAILED_AFTER, MemberTable, Roster, TrackedMember};
+use crate::leader::catalog::Listing;
+
+/// A pod counts as silent after this long. Pods that are cut off together are all silent before the first one fails.
+const SILENT_AFTER: Duration = Duration::from_secs(9);
+/// A mass silence is more than this share of the pods, and at least [`MASS_PODS_MIN`].
+const MASS_PERCENT: usize = 15;
+const MASS_PODS_MIN: usize = 3;
+/// A server whose reports have stopped for this long is lost.
+const SERVER_REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// Covers a failover between the operator's replicas.
+const POD_REPORT_LIFETIME: Duration = Duration::from_secs(45);
+/// Node meta that names a pod's Kubernetes node.
+const KUBERNETES_NODE_META: &str = "k8s-node";
+
+/// How well the servers can hear, and what the operator has reported.
+#[derive(Default)]
+pub(super) struct Hearing {
+    reviewed_at: Option<Instant>,
+    /// The end of the restarted timers.
+    no_failure_before: Option<Instant>,
+    /// The followers that respond to Raft.
+    followers: usize,
+    /// The last report of each server, by Raft ID.
+    servers: BTreeMap<String, ReportingServer>,
+    /// The time of the operator's last report, and the pods that it listed as not Ready.
+    pod_report: Option<(Instant, BTreeSet<String>)>,
+    /// The silent pods, failed or not, without evidence that they have stopped.
+    silent: usize,
+    /// Those that Kubernetes keeps in service, so that each is logged once.
+    spared: BTreeSet<NodeName>,
+    is_mass: bool,
+}
+
+struct ReportingServer {
+    at: Instant,
+    has_sidecars: bool,
+    is_busy: bool,
+}
+
+/// What the leader observes of itself at a review.
+#[derive(Clone, Copy, Default)]
+pub(super) struct LeaderState {
+    pub(super) is_busy: bool,
+    /// The followers that respond to Raft.
+    pub(super) followers: usize,
+}
+
+impl Hearing {
+    /// Gives every member time to back off twice, because the first server that it tries may be down, and to be heard.
+    pub(super) fn restart(&mut self, members: usize) {
+        let backoff = KEEPALIVE_INTERVAL.max(2 * retry_spread(members));
+        self.no_failure_before = Some(Instant::now() + backoff + FAILED_AFTER);
+    }
+
+    pub(super) fn is_restarting(&self) -> bool {
+        self.no_failure_before.is_some_and(|end| Instant::now() <= end)
+    }
+
+    /// Restarts or stops the timers, and returns the time since the last review that does not count.
+    fn advance(&mut self, leader: LeaderState, members: usize) -> Duration {
+        let now = Instant::now();
+        let since = self.reviewed_at.replace(now).unwrap_or(now);
+        self.pod_report.take_if(|(at, _)| now - *at > POD_REPORT_LIFETIME);
+        let is_busy = leader.is_busy || self.servers.values().any(|server| server.is_busy);
+        let uncounted = if is_busy { now - since } else { Duration::ZERO };
+        self.no_failure_before = self.no_failure_before.filter(|end| *end >= since).map(|end| end + uncounted);
+        let lost = self.servers.extract_if(.., |_, server| now - server.at > SERVER_REPORT_LIFETIME);
+        let has_lost_sidecars = lost.filter(|(_, server)| server.has_sidecars).count() > 0;
+        if std::mem::replace(&mut self.followers, leader.followers) > leader.followers || has_lost_sidecars {
+            self.restart(members);
+        }
+        uncounted
+    }
+
+    fn detect_mass(&mut self, silent: usize, pods: usize) {
+        let is_mass = silent >= MASS_PODS_MIN && silent * 100 > pods * MASS_PERCENT;
+        match (std::mem::replace(&mut self.is_mass, is_mass), is_mass) {
+            (false, true) => tracing::warn!(
+                silent,
+                pods,
+                "many pods are silent at once, so silence fails none; check the servers' load and access to their RPC port"
+            ),
+            (true, false) => {
+                tracing::info!(silent, pods, "the mass silence of pods is over");
+                self.restart(pods);
+            }
+            _ => {}
+        }
+    }
+
+    fn is_vetoed(&self, node: &NodeName) -> bool {
+        self.pod_report.as_ref().is_some_and(|(_, not_ready)| not_ready.contains(node.as_str()))
+    }
+}
+
+impl TrackedMember {
+    fn is_silent(&self, now: Instant) -> bool {
+        now - self.at > SILENT_AFTER
+    }
+
+    fn kubernetes_node(&self) -> Option<&String> {
+        self.member.meta.get(KUBERNETES_NODE_META)
+    }
+}
+
+impl MemberTable {
+    pub(crate) fn record_pod_report(&self, not_ready: BTreeSet<String>) {
+        self.hearing.lock().pod_report = Some((Instant::now(), not_ready));
+    }
+
+    pub(crate) fn record_server_report(&self, report: &ServerReport) {
+        let server = ReportingServer { at: Instant::now(), has_sidecars: report.sidecars > 0, is_busy: report.is_busy };
+        self.hearing.lock().servers.insert(report.server.clone(), server);
+    }
+
+    pub(crate) fn silence_gauges(&self) -> [(&'static str, f64); 2] {
+        let hearing = self.hearing.lock();
+        [("members.silent", hearing.silent as f64), ("members.mass_silence", f64::from(u8::from(hearing.is_mass)))]
+    }
+
+    /// Advances every member's timer, and marks pods failed. Returns the pods that stay alive but lose their sessions.
+    pub(super) fn review_silence(&self, leader: LeaderState, listing: impl Fn(&NodeName) -> Listing) -> Vec<NodeName> {
+        let now = Instant::now();
+        let mut members = self.members.lock();
+        let gossiped = self.gossiped.lock();
+        let mut hearing = self.hearing.lock();
+        let uncounted = hearing.advance(leader, members.len());
+        let defers_reaping = hearing.is_mass || hearing.pod_report.is_some();
+        let mut pods = 0;
+        let mut silent = 0;
+        let mut failed = 0;
+        let mut timed_out = Vec::new();
+        members.update_statuses(|tracked| {
+            tracked.uncounted = (tracked.uncounted + uncounted).min(now - tracked.at);
+            let name = &tracked.member.name;
+            if !tracked.is_pod || gossiped.contains_key(name) {
+                return;
+            }
+            pods += usize::from(tracked.member.status == MemberStatus::Alive);
+            match tracked.member.status {
+                // Reaping would take the pod from the callers that still reach it. The operator removes a deleted one.
+                MemberStatus::Failed if defers_reaping && listing(name) != Listing::Absent => {
+                    failed += usize::from(!hearing.is_vetoed(name) && listing(name) == Listing::Listed);
+                    tracked.failed_at = Some(now);
+                }
+                MemberStatus::Alive if tracked.is_silent(now) => {
+                    let is_over = now - tracked.at > FAILED_AFTER + tracked.uncounted && !hearing.is_restarting();
+                    if !hearing.is_vetoed(name) && listing(name) == Listing::Listed {
+                        silent += 1;
+                        timed_out.extend(is_over.then(|| name.clone()));
+                    } else if is_over {
+                        tracked.fail(now);
+                    }
+                }
+                _ => {}
+            }
+        });
+        hearing.silent = silent + failed;
+        hearing.detect_mass(silent, pods);
+        let logged = std::mem::take(&mut hearing.spared);
+        if hearing.is_mass || hearing.is_restarting() || timed_out.is_empty() {
+            return Vec::new();
+        }
+        let spared =
+            if hearing.pod_report.is_some() { take_with_live_node(&mut timed_out, &members) } else { Vec::new() };
+        for name in &timed_out {
+            members.edit(name).into_iter().for_each(|tracked| tracked.fail(now));
+        }
+        hearing.spared = spared.iter().cloned().collect();
+        for node in hearing.spared.difference(&logged) {
+            tracing::warn!(%node, "pod is silent, and stays in service because Kubernetes reports it as Ready");
+        }
+        spared
+    }
+}
+
+/// Takes out those of `pods` whose Kubernetes node has a pod that is heard. Kubernetes needs 40 s to notice a lost node.
+fn take_with_live_node(pods: &mut Vec<NodeName>, members: &Roster) -> Vec<NodeName> {
+    let now = Instant::now();
+    let heard = members.values().filter(|it| it.member.status == MemberStatus::Alive && !it.is_silent(now));
+    let live_nodes: BTreeSet<&String> = heard.filter_map(TrackedMember::kubernetes_node).collect();
+    let node_of = |pod: &NodeName| members.get(pod)?.kubernetes_node();
+    pods.extract_if(.., |pod| node_of(pod).is_some_and(|node| live_nodes.contains(node))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use lictor_types::Member;
+
+    use super::super::tests::member;
+    use super::*;
+
+    const CALM: LeaderState = LeaderState { is_busy: false, followers: 2 };
+
+    /// Reviews once a second while the pods `heard` send keepalives. Returns the number of failed pods.
+    async fn run(
+        table: &MemberTable,
+        seconds: u64,
+        heard: Range<usize>,
+        leader: LeaderState,
+        listing: Listing,
+    ) -> usize {
+        for _ in 0..seconds {
+            for number in heard.clone() {
+                let meta = [("pod-uid".to_owned(), number.to_string())].into();
+                table.record_keepalive(Member { meta, ..member(&format!("pod-{number}"), "", "node") }).unwrap();
+            }
+            tokio::time::advance(Duration::from_secs(1)).await;
+            table.review_silence(leader, |_| listing);
+        }
+        table.list().iter().filter(|it| it.status == MemberStatus::Failed).count()
+    }
+
+    async fn ten_pods() -> MemberTable {
+        let table = MemberTable::default();
+        run(&table, 1, 0..10, CALM, Listing::Listed).await;
+        table
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timers_stop_while_a_server_is_busy() {
+        let table = ten_pods().await;
+        assert_eq!(run(&table, 60, 1..10, LeaderState { is_busy: true, ..CALM }, Listing::Listed).await, 0);
+        assert_eq!(run(&table, 14, 1..10, CALM, Listing::Listed).await, 0);
+        assert_eq!(run(&table, 1, 1..10, CALM, Listing::Listed).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_server_restarts_the_timers_and_no_keepalive_shortens_them() {
+        let table = ten_pods().await;
+        let one_follower = LeaderState { followers: 1, ..CALM };
+        run(&table, 2, 0..10, one_follower, Listing::Listed).await;
+        assert_eq!(run(&table, 19, 1..10, one_follower, Listing::Listed).await, 0);
+        assert_eq!(run(&table, 1, 1..10, one_follower, Listing::Listed).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn mass_silence_ends_by_keepalives_or_evidence_and_never_by_time() {
+        for (heard, listing, failed) in
+            [(1..10, Listing::Listed, 1), (3..10, Listing::Vetoed, 3), (3..10, Listing::Absent, 3)]
+        {
+            let table = ten_pods().await;
+            assert_eq!(run(&table, 1_200, 3..10, CALM, Listing::Listed).await, 0);
+            assert_eq!(table.silence_gauges().map(|(_, value)| value), [3.0, 1.0]);
+            let at_once = if listing == Listing::Listed { 0 } else { failed };
+            assert_eq!(run(&table, 20, heard.clone(), CALM, listing).await, at_once, "{listing:?}");
+            assert_eq!(run(&table, 2, heard, CALM, listing).await, failed, "{listing:?}");
+        }
+    }
+}

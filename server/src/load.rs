@@ -1,0 +1,61 @@
+//! Whether this server is too busy to hear its agents.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use crate::datacenter::ServerDatacenter;
+
+const TICK: Duration = Duration::from_millis(100);
+/// A longer time between two ticks means that requests wait as long.
+const LATE: Duration = Duration::from_millis(600);
+/// How long the server counts as busy afterwards, while it reads what has arrived meanwhile.
+const BUSY_FOR: Duration = Duration::from_secs(2);
+
+/// The lateness of the request workers' timers.
+#[derive(Default)]
+pub(crate) struct Load {
+    ticks: Mutex<Ticks>,
+}
+
+#[derive(Default)]
+struct Ticks {
+    last: Option<Instant>,
+    last_late: Option<Instant>,
+}
+
+impl Ticks {
+    fn is_overdue(&self) -> bool {
+        self.last.is_some_and(|at| at.elapsed() > LATE)
+    }
+}
+
+impl Load {
+    pub(crate) fn is_busy(&self) -> bool {
+        self.was_late_within(BUSY_FOR)
+    }
+
+    pub(crate) fn was_late_within(&self, period: Duration) -> bool {
+        let ticks = self.ticks.lock();
+        // After a stall, the caller may run before the next tick does.
+        ticks.is_overdue() || ticks.last_late.is_some_and(|at| at.elapsed() < period)
+    }
+
+    fn tick(&self) {
+        let mut ticks = self.ticks.lock();
+        if ticks.is_overdue() {
+            ticks.last_late = Some(Instant::now());
+        }
+        ticks.last = Some(Instant::now());
+    }
+}
+
+/// Measures the load until cancelled.
+pub(crate) async fn monitor(datacenter: Arc<ServerDatacenter>) {
+    loop {
+        datacenter.load.tick();
+        sleep(TICK).await;
+    }
+}
