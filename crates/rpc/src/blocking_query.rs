@@ -25,15 +25,6 @@ const RETRY: Backoff = Backoff { shortest: Duration::from_millis(200), longest: 
 /// Delay after an early response with an unchanged index, so that spurious wake-ups cannot cause a busy loop.
 const SPURIOUS_WAKE_DELAY: Duration = Duration::from_millis(100);
 
-tokio::task_local! {
-    static WATCHING: ();
-}
-
-/// Whether the current request is one of a watch, which nothing waits for and which is retried anyway.
-pub(crate) fn is_watching() -> bool {
-    WATCHING.try_with(|()| ()).is_ok()
-}
-
 /// Returns the backoff before attempt `failures + 1`.
 pub fn retry_pause(failures: u32, rng: &dyn Rng) -> Duration {
     RETRY.after(failures, rng)
@@ -161,7 +152,9 @@ impl QueryWatcher {
     async fn read_with_timeout(&self, query: Query, freshness: QueryOptions) -> Result<Read, ApiError> {
         let limit = freshness.block.map_or(FIRST_LIMIT, |block| block.wait() + OVERDUE);
         let token = self.token();
-        match tokio::time::timeout(limit, WATCHING.scope((), self.datacenter.read(&token, query, freshness))).await {
+        match tokio::time::timeout(limit, crate::forward::in_background(self.datacenter.read(&token, query, freshness)))
+            .await
+        {
             Ok(response) => response,
             Err(_) => Err(ApiError::failed(format!("query timed out after {} s", limit.as_secs()))),
         }

@@ -52,24 +52,35 @@ pub const REQUEST_BYTES_MAX: usize = 16 * 1024 * 1024;
 const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Maximum concurrent calls per connection. Most of them are blocking queries.
 pub const CONCURRENT_CALLS_MAX: u32 = 4096;
-/// Idle time before the client sends an HTTP/2 ping. Agent keepalives are more frequent, so the server that receives
-/// them is never pinged.
-const SERVER_PING_INTERVAL: Duration = Duration::from_secs(6);
-/// Timeout of that ping.
-const SERVER_PING_LIMIT: Duration = Duration::from_secs(3);
 /// Interval and timeout of the server's pings. They are longer: nothing waits on a dead client, and dropping a slow one
 /// costs a new handshake.
 const CALLER_PING_INTERVAL: Duration = Duration::from_secs(30);
 const CALLER_PING_LIMIT: Duration = Duration::from_secs(20);
-/// Timeout of the dial and handshake. Callers give up sooner, but later callers share the same dial, so one that was
-/// lost in a partition must not block them after the network recovers.
-const DIAL_LIMIT: Duration = Duration::from_secs(5);
 /// Drain time for in-flight calls when the server stops or the peer's certificate expires. Blocking queries are then
 /// dropped, and their clients retry.
 const DRAIN_LIMIT: Duration = Duration::from_secs(1);
 
 /// Initial size of a call's buffers, which grow as needed. A stream holds them for hours.
 const BUFFER_BYTES: usize = 1024;
+
+/// When a client gives a connection up.
+#[derive(Clone, Copy)]
+pub(crate) struct Timeouts {
+    /// Of the dial and handshake. Callers give up sooner, but later callers share the same dial.
+    dial: Duration,
+    /// Idle time before an HTTP/2 ping. Heartbeats are more frequent, so a server that responds to them is never pinged.
+    ping_interval: Duration,
+    ping: Duration,
+}
+
+impl Timeouts {
+    /// For a client that notices a lost server in no other way, such as another server.
+    pub(crate) const SHORT: Self =
+        Self { dial: Duration::from_secs(5), ping_interval: Duration::from_secs(6), ping: Duration::from_secs(3) };
+    /// For an agent with heartbeats. Thousands that hung up on a slow server would only give it more handshakes.
+    pub(crate) const LONG: Self =
+        Self { dial: Duration::from_secs(20), ping_interval: Duration::from_secs(10), ping: Duration::from_secs(20) };
+}
 
 /// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -121,6 +132,11 @@ impl RpcError {
         matches!(self, Self::Dial { reason, .. } | Self::Broken { reason, .. } if reason.contains("received fatal alert"))
     }
 
+    /// Whether there is no connection, as opposed to a slow one.
+    pub(crate) fn is_disconnection(&self) -> bool {
+        matches!(self, Self::Dial { .. } | Self::Broken { .. })
+    }
+
     /// Whether the connection must not be used again.
     pub fn breaks_connection(&self) -> bool {
         !matches!(self, Self::Message { .. })
@@ -152,11 +168,20 @@ impl RpcConnection {
     /// # Errors
     /// The server is unreachable or fails authentication.
     pub async fn connect(transport: &SharedTransport, address: &str, tasks: &Tasks) -> Result<Self, RpcError> {
+        Self::connect_with(transport, address, tasks, Timeouts::SHORT).await
+    }
+
+    pub(crate) async fn connect_with(
+        transport: &SharedTransport,
+        address: &str,
+        tasks: &Tasks,
+        timeouts: Timeouts,
+    ) -> Result<Self, RpcError> {
         let endpoint = Endpoint::from_static("http://server.lictor")
             .executor(tasks.executor())
-            .connect_timeout(DIAL_LIMIT)
-            .http2_keep_alive_interval(SERVER_PING_INTERVAL)
-            .keep_alive_timeout(SERVER_PING_LIMIT)
+            .connect_timeout(timeouts.dial)
+            .http2_keep_alive_interval(timeouts.ping_interval)
+            .keep_alive_timeout(timeouts.ping)
             .keep_alive_while_idle(true)
             .http2_adaptive_window(true);
         let shared: Arc<str> = address.into();
@@ -165,7 +190,7 @@ impl RpcConnection {
             let (transport, target) = (Arc::clone(&transport), Arc::clone(&target));
             async move { transport.dial(&target, ALPN_RPC).await.map(TokioIo::new) }
         });
-        let connected = tokio::time::timeout(DIAL_LIMIT, endpoint.connect_with_connector(connector)).await;
+        let connected = tokio::time::timeout(timeouts.dial, endpoint.connect_with_connector(connector)).await;
         let failed = |reason: String| RpcError::Dial { address: address.into(), reason };
         match connected {
             Ok(Ok(channel)) => Ok(Self {
@@ -175,7 +200,7 @@ impl RpcConnection {
                 move_target: Arc::default(),
             }),
             Ok(Err(error)) => Err(failed(innermost(&error))),
-            Err(_) => Err(failed(format!("dial {address}: timed out after {} ms", DIAL_LIMIT.as_millis()))),
+            Err(_) => Err(failed(format!("dial {address}: timed out after {} ms", timeouts.dial.as_millis()))),
         }
     }
 

@@ -26,6 +26,7 @@ use lictor_types::{ApiError, Credential, NodeName, ServiceName, Timestamp};
 use zeroize::Zeroizing;
 
 use crate::datacenter::SharedDatacenter;
+use crate::forward::in_background;
 use crate::login::{self, LoginError};
 use rejection::Origin;
 
@@ -360,7 +361,7 @@ impl Session {
         let id = peer_spiffe_id(present.certificates()).map_err(|error| error.to_string())?;
         let request = SigningRequest::create(&id).map_err(|error| error.to_string())?;
         let operation = Operation::SignAgent(request.csr_pem.into_bytes());
-        let response = tokio::time::timeout(SIGN_LIMIT, datacenter.operate(credential, operation))
+        let response = tokio::time::timeout(SIGN_LIMIT, in_background(datacenter.operate(credential, operation)))
             .await
             .map_err(|_| format!("certificate signing timed out after {SIGN_LIMIT:?}"))?;
         match response {
@@ -385,7 +386,7 @@ enum Due {
 /// Whether the servers report this token as not found. A timeout does not count.
 async fn is_lost(datacenter: &SharedDatacenter, credential: &Credential) -> bool {
     let authorization = datacenter.operate(credential, Operation::Authorize(Vec::new()));
-    match tokio::time::timeout(SIGN_LIMIT, authorization).await {
+    match tokio::time::timeout(SIGN_LIMIT, in_background(authorization)).await {
         Ok(Err(error)) => is_not_found(&error.text),
         Ok(Ok(_)) | Err(_) => false,
     }

@@ -1,8 +1,8 @@
 //! The `Datacenter` of a client agent: holds no state and forwards every request to a server.
 //!
 //! Invariants
-//! - The agent uses one connection to one server at a time. It fails over when a call fails or the server is
-//!   unresponsive: within a second, unless the call is a blocking query.
+//! - Watches and other background calls use the server that the keepalive task has chosen. A user's request leaves an
+//!   unresponsive server within a second, while the retry budget lasts, and moves no other call.
 //! - A request keeps its id across retries, so a write is applied at most once. It is not retried once the servers may
 //!   have forgotten the id, for example after the agent was suspended for minutes.
 //! - A stale read includes every write acknowledged to this agent, whichever server serves it: a lagging server
@@ -12,10 +12,13 @@
 //!   that a full server rejects goes to the other servers.
 //! - A request that no server can serve fails after the hold timeout with the last server's error.
 
+mod contact;
 mod keepalive;
 pub mod keepalive_batch;
+mod link;
 mod pool;
 mod remote_dc;
+mod retries;
 mod servers;
 mod stream;
 mod traffic;
@@ -24,7 +27,7 @@ mod watches;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -32,7 +35,7 @@ use lictor_runtime::metrics::{Counter, Metrics};
 use lictor_runtime::transport::{Boxed, SharedTransport};
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::error::ErrorKind;
-use lictor_types::rpc::{Operation, ReadRequest, RelayedWrite, Report, Request, RequestBody, Response, WriteRequest};
+use lictor_types::rpc::{Operation, ReadRequest, RelayedWrite, Report, RequestBody, Response, WriteRequest};
 use lictor_types::{ApiError, Command, Consistency, Credential, Index, Outcome, Query, QueryOptions, Read};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -42,16 +45,18 @@ use crate::connection::{CONCURRENT_CALLS_MAX, RpcError};
 use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::enrollment::is_not_found;
 use crate::limits::blocking_limit::BlockingLimit;
-use crate::limits::token_bucket::{Exceeded, TokenBucket};
+use crate::limits::token_bucket::TokenBucket;
 use crate::request_ids::RequestIds;
 use crate::stream::subscriptions::Subscriptions;
 use crate::stream::{Subscription, Topic};
 use crate::traffic::{TrafficCall, TrafficResponse};
 use crate::write_batcher::{self, WriteBatcher};
+use contact::Contact;
 use remote_dc::{DatacenterRoute, Others, RemoteDatacenter};
 use servers::Servers;
-use watches::{Contact, FailedDials, FullServers};
 
+#[doc(hidden)]
+pub use contact::in_background;
 pub use keepalive::{KEEPALIVE_INTERVAL, retry_spread};
 pub use pool::RpcPool;
 pub use servers::FoundServer;
@@ -61,8 +66,6 @@ const CALL_SLACK: Duration = Duration::from_secs(3);
 /// Retry window for a write with an unknown outcome. Servers remember its id for at least 30 s. On top of this window,
 /// the write may wait in the batcher and then at a server, each for the 7 s hold timeout.
 const UNCERTAIN_RETRY_WINDOW: Duration = Duration::from_secs(12);
-/// Time without a response after which the server's liveness is probed.
-const SILENCE: Duration = Duration::from_millis(300);
 /// Maximum concurrent blocking queries. An eighth of the connection's streams is reserved for other calls.
 const BLOCKING_QUERIES_MAX: usize = (CONCURRENT_CALLS_MAX - CONCURRENT_CALLS_MAX / 8) as usize;
 /// Prefix of every error that originates on a server.
@@ -93,11 +96,14 @@ pub struct Forwarder {
     /// The last rejection. The initial value is never read.
     rejections: watch::Sender<Rejection>,
     default_intention_allow: watch::Sender<Option<bool>>,
-    leaving: AtomicBool,
+    /// Stopped by a leave.
+    keepalive_tasks: Tasks,
+    /// How often users' requests may leave a server that is only slow.
+    retry_budget: TokenBucket,
     own: DatacenterRoute,
     others: Others,
-    /// Held by the keepalive task while a keepalive is in flight.
-    keepalive_lock: tokio::sync::Mutex<()>,
+    /// Read-locked while a keepalive is in flight.
+    keepalive_lock: tokio::sync::RwLock<()>,
     metrics: Arc<Metrics>,
     calls: Counter,
     failed: Counter,
@@ -143,6 +149,8 @@ impl Forwarder {
             request_ids: RequestIds::default(),
             hold,
             call_timeout: Mutex::new(hold + CALL_SLACK),
+            keepalive_tasks: tasks.child(),
+            retry_budget: retries::budget(),
             tasks,
             reconnections: watch::channel(0).0,
             members: watch::channel(0).0,
@@ -150,10 +158,9 @@ impl Forwarder {
             contact: Contact::default(),
             rejections: watch::channel(Rejection::Token).0,
             default_intention_allow: watch::channel(None).0,
-            leaving: AtomicBool::new(false),
             own: DatacenterRoute::default(),
             others: Others::default(),
-            keepalive_lock: tokio::sync::Mutex::default(),
+            keepalive_lock: tokio::sync::RwLock::default(),
         })
     }
 
@@ -240,34 +247,14 @@ impl Forwarder {
 
     /// Updates the servers from gossip. With `rebalance`, also picks a new preferred server.
     pub fn found(&self, servers: &[FoundServer], rebalance: bool) {
-        self.servers.lock().found(servers, rebalance, &*self.rng);
+        let mut known = self.servers.lock();
+        let before = known.first();
+        known.found(servers, rebalance, &*self.rng);
+        known.first().filter(|first| Some(first) != before.as_ref()).inspect(|first| self.contact.advise(first));
     }
 
     fn jitter(&self, around: Duration) -> Duration {
         Duration::from_millis(self.rng.below(around.as_millis() as u64))
-    }
-
-    /// Awaits `call`, probing the server's liveness after each `silence`. A partitioned or stopped server never
-    /// responds, whereas one that is legitimately slow responds to the probe immediately.
-    async fn watched(
-        &self,
-        address: &str,
-        silence: Duration,
-        call: impl Future<Output = Result<Response, RpcError>>,
-    ) -> Result<Response, RpcError> {
-        let mut call = std::pin::pin!(call);
-        loop {
-            if let Ok(result) = tokio::time::timeout(silence, &mut call).await {
-                return result;
-            }
-            tokio::select! {
-                biased;
-                result = &mut call => return result,
-                is_alive = self.pool.is_alive(address) => if !is_alive {
-                    return Err(RpcError::Silent { address: address.to_owned() });
-                },
-            }
-        }
     }
 
     /// Forwards another agent's request unchanged, preserving its request id and minimum index.
@@ -278,120 +265,6 @@ impl Forwarder {
         let wait = body.wait();
         let _permit = if wait.is_zero() { None } else { Some(self.blocking_queries.park()?) };
         self.call_with_retries(&self.own, credential, wait, |elapsed| body.clone().after(elapsed)).await
-    }
-
-    /// Tries each server in order until one responds for `datacenter` or the hold timeout expires. `wait` is how long
-    /// the request may block; `body` builds the request from the time already elapsed.
-    #[expect(clippy::too_many_lines, reason = "one loop decides every retry")]
-    async fn call_with_retries(
-        &self,
-        datacenter: &DatacenterRoute,
-        credential: &Credential,
-        wait: Duration,
-        body: impl Fn(Duration) -> RequestBody,
-    ) -> Result<Response, ApiError> {
-        if let Err(exceeded) = self.rate.take() {
-            self.exceeded.increment();
-            return Err(too_often(exceeded));
-        }
-        let start = Instant::now();
-        let mut give_up = wait.is_zero().then_some(start + self.hold);
-        let mut tried = 0;
-        // The last error that left the outcome unknown.
-        let mut doubt = None;
-        let is_watch = !wait.is_zero() || crate::blocking_query::is_watching();
-        let (mut failed_dials, mut full, mut previous) = (FailedDials::default(), FullServers::default(), None);
-        loop {
-            if is_watch && let Some(error) = self.outage() {
-                let now = Instant::now();
-                let left = give_up.get_or_insert(now + self.hold).saturating_duration_since(now);
-                if !Box::pin(self.await_server(left)).await {
-                    return Err(error);
-                }
-            }
-            let elapsed = start.elapsed();
-            let request =
-                Request { datacenter: datacenter.name.clone(), ..Request::new(credential.clone(), body(elapsed)) };
-            let address = full.next_server(self)?.or_else(|| self.servers.lock().for_request(&request.body));
-            let Some(address) = address else { return Err(no_servers()) };
-            let snapshot = match &request.body {
-                RequestBody::Operate(Operation::SnapshotOpen(open)) => Some(open.id),
-                _ => None,
-            };
-            let has_one_try = matches!(&request.body, RequestBody::Operate(it) if needs_live_server(it));
-            let is_read = matches!(request.body, RequestBody::Read(_));
-            let is_write = matches!(request.body, RequestBody::Write(_) | RequestBody::Relay(_));
-            if is_write
-                && elapsed >= UNCERTAIN_RETRY_WINDOW
-                && let Some(error) = doubt.take()
-            {
-                return Err(error);
-            }
-            let limit = wait.saturating_sub(elapsed) + *self.call_timeout.lock();
-            self.calls.increment();
-            let result = if wait.is_zero() {
-                self.watched(&address, SILENCE, self.pool.call(&address, request, limit)).await
-            } else if is_read {
-                let Some(result) = self.call_until_moved(&address, request, limit, &mut previous).await else {
-                    full = FullServers::default();
-                    continue;
-                };
-                result
-            } else {
-                self.pool.call(&address, request, limit).await
-            };
-            self.record_rejection(&result);
-            self.record_dial(&mut failed_dials, &address, &result);
-            if full.passes_over(&address, &result) {
-                continue;
-            }
-            let (error, from_server) = match result {
-                Ok(Response::Refused(error)) if error.may_retry() => (prefixed(error), true),
-                Ok(Response::Refused(error)) => return Err(prefixed(error)),
-                Ok(response) => {
-                    if let Some(snapshot) = snapshot {
-                        self.servers.lock().took(snapshot, address);
-                    }
-                    return Ok(response);
-                }
-                Err(error) => match error.into_refusal() {
-                    error if error.may_retry() => (error, false),
-                    error => return Err(error),
-                },
-            };
-            self.failed.increment();
-            if has_one_try {
-                return Err(error);
-            }
-            if error.kind == ErrorKind::Uncertain {
-                doubt = Some(error.clone());
-            }
-            tried += 1;
-            let server_count = {
-                let mut servers = self.servers.lock();
-                servers.failed(&address);
-                servers.len()
-            };
-            let all_tried = tried >= server_count;
-            let now = Instant::now();
-            let over = now >= *give_up.get_or_insert(now + self.hold);
-            // A connection that broke late says nothing about the other servers, so try each of them once.
-            if over && (from_server || all_tried) {
-                return Err(error);
-            }
-            tracing::debug!(server = address, %error, "RPC failed; trying the next server");
-            if all_tried {
-                self.back_off().await;
-            }
-        }
-    }
-
-    /// Backs off between rounds. While keepalives fail, all other agents are retrying too, so the backoff is longer,
-    /// but it stops as soon as a keepalive succeeds.
-    async fn back_off(&self) {
-        tokio::time::sleep(self.jitter(self.hold / 16)).await;
-        let spread = self.jitter(retry_spread(*self.members.borrow()).min(self.hold / 2));
-        self.is_reachable_within(spread).await;
     }
 
     async fn is_reachable_within(&self, limit: Duration) -> bool {
@@ -407,7 +280,9 @@ impl Forwarder {
     ) -> Result<Outcome, ApiError> {
         let request_id = self.request_ids.next(&*self.rng);
         let removes = matches!(command, Command::Deregister(_) | Command::Transaction(_));
-        let together = datacenter.name.is_none() && is_decided_here(&command);
+        // A batch counts as a user's request. A sidecar's own writes are too few to need one.
+        let is_sidecars_own = contact::is_in_background() && self.subscriptions.get().is_some();
+        let together = datacenter.name.is_none() && is_decided_here(&command) && !is_sidecars_own;
         let write = WriteRequest { request_id, command };
         let outcome = match self.relay.get().filter(|_| together) {
             Some(relay) => self.write_with_others(relay, credential, write).await?,
@@ -559,17 +434,6 @@ fn needs_live_server(operation: &Operation) -> bool {
     matches!(operation, Operation::FollowEvents(_))
 }
 
-fn too_often(limit: Exceeded) -> ApiError {
-    let Exceeded { per_second, burst } = limit;
-    ApiError::new(
-        ErrorKind::TooMany,
-        format!(
-            "RPC rate limit exceeded: this agent allows {per_second} requests per second with a burst of {burst} \
-             (limits.rpc_rate and limits.rpc_max_burst)"
-        ),
-    )
-}
-
 fn no_servers() -> ApiError {
     ApiError::new(ErrorKind::NoLeader, "No known Consul servers")
 }
@@ -580,4 +444,12 @@ fn prefixed(error: ApiError) -> ApiError {
         return error;
     }
     ApiError { text: format!("{PREFIX}{}", error.text), ..error }
+}
+
+/// Awaits `future`; never completes without one.
+async fn completion<F: Future>(future: Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
 }

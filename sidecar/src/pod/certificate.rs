@@ -224,7 +224,10 @@ pub(crate) async fn signed(
     operation: Operation,
 ) -> Result<LeafCertificate, LeafError> {
     let token = watcher.token();
-    let signing = tokio::time::timeout(SIGN_LIMIT, watcher.datacenter.operate(&token, operation));
+    let signing = tokio::time::timeout(
+        SIGN_LIMIT,
+        lictor_rpc::forward::in_background(watcher.datacenter.operate(&token, operation)),
+    );
     match signing.await.map_err(|_| LeafError::TimedOut)?? {
         Report::Leaf(leaf) => Ok(leaf),
         _ => Err(LeafError::NotTheLeaf(id.clone())),

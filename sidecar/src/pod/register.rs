@@ -104,7 +104,7 @@ impl Registrations {
     async fn confirm(&self, watcher: &QueryWatcher) -> Result<(), ApiError> {
         let token = watcher.token();
         let read = watcher.datacenter.read(&token, Query::NodeServices(self.node.clone()), QueryOptions::default());
-        let read = tokio::time::timeout(CONFIRM_LIMIT, read).await;
+        let read = tokio::time::timeout(CONFIRM_LIMIT, lictor_rpc::forward::in_background(read)).await;
         let read =
             read.map_err(|_| ApiError::failed(format!("catalog query timed out after {}s", CONFIRM_LIMIT.as_secs())))??;
         let there: BTreeSet<String> = match read.answer {

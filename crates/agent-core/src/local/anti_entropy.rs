@@ -73,7 +73,7 @@ impl Local {
         self.expect_catalog();
         self.datacenter.send_replace(Some(Arc::clone(&datacenter)));
         let driver = Driver { local: Arc::clone(self), datacenter, members };
-        self.tasks.spawn(driver.run(reconnections));
+        self.tasks.spawn(lictor_rpc::forward::in_background(driver.run(reconnections)));
     }
 
     /// Returns the desired catalog entry of this node.

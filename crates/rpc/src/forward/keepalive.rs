@@ -1,38 +1,41 @@
-//! Keepalives and graceful leave. Keepalives show the servers that an agent is alive, find the agent a reachable
-//! server, and move a sidecar when its server has more than its share.
+//! The task that chooses an agent's server and proves to it that the agent is alive, and the graceful leave.
+//!
+//! Invariants
+//! - It has one server, and tries at most one other at a time.
+//! - Slowness and a missing leader close no connection. The agent stays until another server acknowledges a heartbeat.
+//! - The backoff grows with each attempt, and resets only once a server has acknowledged several heartbeats in a row.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use lictor_runtime::Backoff;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, Credential, Member, NodeName};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use super::Forwarder;
-use super::watches::FailedDials;
+use super::contact::Choice;
+use super::keepalive_batch::Keepalive;
+use super::link::{Acknowledgement, Event, Link};
+use super::{Forwarder, completion, no_servers};
+use crate::connection::RpcError;
 use crate::datacenter::Datacenter;
-use crate::relay;
 
 /// Interval between keepalives.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Backoff after a failed keepalive. It grows with each failed round over all servers, so that thousands of agents do
-/// not add load to servers that are already overloaded.
-const KEEPALIVE_RETRY: Backoff = Backoff { shortest: Duration::from_millis(1000), longest: KEEPALIVE_INTERVAL };
+/// The search for another server starts this long after a heartbeat, when the next one is unacknowledged too.
+const OVERDUE_AFTER: Duration = KEEPALIVE_INTERVAL.saturating_add(Duration::from_millis(500));
+/// Backoff between attempts in a small cluster.
+const RETRY: Backoff = Backoff { shortest: Duration::from_millis(100), longest: Duration::from_secs(3) };
 /// Approximate cluster-wide retry rate while no server is reachable. Each retry may cost a TLS handshake.
 const RETRIES_PER_SECOND: u32 = 500;
 /// Upper bound on the retry delay, regardless of cluster size.
 const RETRY_SPREAD_MAX: Duration = Duration::from_secs(10);
-/// Timeout of a keepalive.
-const KEEPALIVE_LIMIT: Duration = Duration::from_secs(6);
-/// Like `SILENCE`, but longer, because no caller waits on a keepalive. Thousands of agents that probed and failed over
-/// sooner would keep busy servers overloaded. Two unresponsive servers in a row still leave time to reach a third.
-const KEEPALIVE_SILENCE: Duration = Duration::from_secs(2);
-/// After this many keepalives to one server, the connections to the others are closed. While all servers are
+/// After this many acknowledgements in a row, the connections to the other servers are closed. While all servers are
 /// overloaded, an agent soon returns to them, and each new handshake would add to the load.
-const SETTLED_AFTER: u32 = 3;
+const SETTLED_AFTER: usize = 3;
+/// Timeout of the request whether a server has a leader.
+const STATUS_LIMIT: Duration = Duration::from_secs(2);
 /// Timeout of a graceful leave.
 const LEAVE_LIMIT: Duration = Duration::from_secs(3);
 /// The part of that timeout spent waiting for an in-flight keepalive.
@@ -43,11 +46,30 @@ pub fn retry_spread(members: usize) -> Duration {
     (Duration::from_secs(members as u64) / RETRIES_PER_SECOND).min(RETRY_SPREAD_MAX)
 }
 
+/// The longest backoff after `attempts` earlier ones. All agents of a lost server retry together, so it scales with the
+/// cluster.
+pub(super) fn backoff_limit(attempts: u32, members: usize) -> Duration {
+    let spread = retry_spread(members);
+    Backoff { shortest: RETRY.shortest.max(spread / 4), longest: RETRY.longest.max(spread) }.delay(attempts)
+}
+
 impl Forwarder {
     /// Sends a keepalive for `member` every few seconds until it leaves.
     pub fn keep_alive(self: &Arc<Self>, credential: Credential, member: Member) {
-        let forwarder = Arc::clone(self);
-        self.tasks.spawn(async move { forwarder.run_keepalive(credential, member).await });
+        self.pool.tolerate_slowness();
+        self.contact.set(Choice::Searching(no_servers()));
+        let task = KeepaliveTask {
+            forwarder: Arc::clone(self),
+            keepalive: Arc::new((credential, member)),
+            current: None,
+            candidate: None,
+            search_at: Some(Instant::now()),
+            is_searching: true,
+            tried: Vec::new(),
+            attempts: 0,
+            acknowledged: 0,
+        };
+        self.keepalive_tasks.spawn(task.run());
     }
 
     /// Leaves gracefully and stops sending keepalives.
@@ -55,153 +77,226 @@ impl Forwarder {
     /// # Errors
     /// No server acknowledged the leave; the member will be marked as failed.
     pub async fn leave(&self, credential: &Credential, node: NodeName) -> Result<(), ApiError> {
-        self.leaving.store(true, Ordering::Release);
         let graceful_leave = async {
             // A keepalive that arrived after the leave would revive the member, which would then be marked as failed.
-            drop(tokio::time::timeout(LAST_KEEPALIVE_LIMIT, self.keepalive_lock.lock()).await);
+            let _no_keepalive = timeout(LAST_KEEPALIVE_LIMIT, self.keepalive_lock.write()).await;
+            self.keepalive_tasks.stop(LAST_KEEPALIVE_LIMIT).await;
+            self.contact.set(Choice::Unmonitored);
             self.operate(credential, Operation::Leave(node)).await
         };
-        match tokio::time::timeout(LEAVE_LIMIT, graceful_leave).await {
+        match timeout(LEAVE_LIMIT, graceful_leave).await {
             Ok(result) => result.map(|_| ()),
             Err(_) => Err(ApiError::new(ErrorKind::Uncertain, "graceful leave timed out: no server acknowledged it")),
         }
     }
 
-    async fn run_keepalive(&self, credential: Credential, member: Member) {
-        let (mut last, mut failures): (Option<String>, u32) = (None, 0);
-        let (mut relayed_keepalives, mut successes, mut failed_dials) = (0, 0, FailedDials::default());
-        self.contact.set_monitored(true);
-        while !self.leaving.load(Ordering::Acquire) {
-            let address = self.servers.lock().first();
-            let (reached, relayed_via) = match &address {
-                Some(address) => {
-                    relay::observe(self.send_keepalive(address, &credential, &member, &mut failed_dials)).await
-                }
-                None => (false, None),
-            };
-            self.is_reachable.send_replace(reached);
-            if !reached {
-                last = None;
-                failures = failures.saturating_add(1);
-                tokio::time::sleep(self.keepalive_pause(failures)).await;
-                continue;
-            }
-            failures = 0;
-            if last != address {
-                tracing::info!(server = address.as_deref(), "reached a server");
-                self.reconnections.send_modify(|count| *count += 1);
-                (last, successes) = (address, 0);
-            }
-            successes = u32::saturating_add(successes, 1);
-            if successes == SETTLED_AFTER {
-                self.close_other_connections();
-            }
-            let next = Instant::now() + KEEPALIVE_INTERVAL;
-            if relayed_via.is_some() {
-                self.prefer_server_with_leader(relayed_keepalives).await;
-                relayed_keepalives += 1;
-            } else if let Some(current) = &last {
-                let target = Box::pin(self.follow_move(current, &credential, &member)).await;
-                last = target.or(last);
-            }
-            if let Some(current) = &last {
-                self.contact.set_server(current);
-            }
-            // Watches that find no server wait for this task to find one.
-            let _either = tokio::time::timeout_at(next, self.contact.next_outage()).await;
-        }
-        self.contact.set_monitored(false);
-    }
-
-    /// Moves to the server that the one at `current` has named, if that acknowledges a keepalive by itself, and returns
-    /// its address. Both hold the same state, so a move is no reconnection.
-    async fn follow_move(&self, current: &str, credential: &Credential, member: &Member) -> Option<String> {
-        let target = self.pool.take_move_target(current).filter(|it| it != current && self.servers().contains(it))?;
-        let mut failed_dials = FailedDials::default();
-        if relay::observe(self.send_keepalive(&target, credential, member, &mut failed_dials)).await != (true, None) {
-            self.close_other_connections();
-            return None;
-        }
-        tracing::info!(from = current, to = target, "moving to a server with fewer sidecars");
-        self.servers.lock().prefer(&target);
-        self.close_other_connections();
-        Some(target)
-    }
-
-    /// Closes the connections to all but the preferred server once their calls have completed. Otherwise each failover
-    /// would leave a server with thousands of idle connections for minutes.
-    fn close_other_connections(&self) {
-        self.servers().iter().skip(1).for_each(|address| self.pool.close(address));
-    }
-
-    /// Tries one of the other servers, a different one in each `round`, and moves to it if it has contact with the
+    /// Tries one of the other servers, a different one in each `round`, and advises it if it has contact with the
     /// leader. The current server relays through another datacenter, which is slow and costs WAN traffic.
-    async fn prefer_server_with_leader(&self, round: usize) {
+    async fn advise_server_with_leader(self: Arc<Self>, round: usize) {
         let servers = self.servers();
         let Some(offset) = round.checked_rem(servers.len().saturating_sub(1)) else { return };
         let address = &servers[1 + offset];
         let request = Request::new(Credential::anonymous(), RequestBody::Operate(Operation::Status));
-        if let Ok(Response::Report(Report::Status(status))) = self.pool.call(address, request, KEEPALIVE_SILENCE).await
+        if let Ok(Response::Report(Report::Status(status))) = self.pool.call(address, request, STATUS_LIMIT).await
             && status.leader.is_some()
         {
-            self.servers.lock().prefer(address);
+            self.contact.advise(address);
         }
     }
+}
 
-    /// Returns the backoff after `failures` consecutive failed keepalives. The first round over all servers is fast and
-    /// the backoff grows per round. After a failed round all other agents are retrying too, so it also scales with
-    /// cluster size.
-    pub(super) fn keepalive_pause(&self, failures: u32) -> Duration {
-        let server_count = self.servers.lock().len().max(1) as u32;
-        let rounds = if failures.is_multiple_of(server_count) { failures / server_count - 1 } else { 0 };
-        let spread = retry_spread(if failures < server_count { 0 } else { *self.members.borrow() });
-        let Backoff { shortest, longest } = KEEPALIVE_RETRY;
-        Backoff { shortest: shortest.max(spread), longest: longest.max(spread) }.after(rounds, &*self.rng)
-    }
+struct KeepaliveTask {
+    forwarder: Arc<Forwarder>,
+    keepalive: Arc<Keepalive>,
+    /// The chosen server.
+    current: Option<Link>,
+    /// The server that replaces it by acknowledging a heartbeat, or without one by connecting.
+    candidate: Option<Link>,
+    /// When to try the next server, unless the current one acknowledges a heartbeat first.
+    search_at: Option<Instant>,
+    /// Whether the current server is missing or overdue. Otherwise a candidate comes from advice.
+    is_searching: bool,
+    /// The servers of this round of the search.
+    tried: Vec<String>,
+    attempts: u32,
+    /// The current server's acknowledgements in a row.
+    acknowledged: usize,
+}
 
-    async fn send_keepalive(
-        &self,
-        address: &str,
-        credential: &Credential,
-        member: &Member,
-        failed_dials: &mut FailedDials,
-    ) -> bool {
-        let _on_its_way = self.keepalive_lock.lock().await;
-        if self.leaving.load(Ordering::Acquire) {
-            return false;
-        }
-        let body = RequestBody::Operate(Operation::Keepalive(member.clone()));
-        let request = Request::new(credential.clone(), body);
-        let begun = Instant::now();
-        let result = self.watched(address, KEEPALIVE_SILENCE, self.pool.call(address, request, KEEPALIVE_LIMIT)).await;
-        self.record_rejection(&result);
-        self.record_dial(failed_dials, address, &result);
-        if matches!(result, Ok(Response::Report(_))) {
-            self.pool.set_pace(address, begun.elapsed());
-            if let allow @ Some(_) = self.pool.default_intention_allow(address) {
-                self.default_intention_allow.send_if_modified(|current| std::mem::replace(current, allow) != allow);
+impl KeepaliveTask {
+    async fn run(mut self) {
+        loop {
+            let search_at = self.search_at.filter(|_| self.candidate.is_none());
+            tokio::select! {
+                biased;
+                event = completion(self.current.as_mut().map(Link::next)) => self.handle_current(event),
+                event = completion(self.candidate.as_mut().map(Link::next)) => self.handle_candidate(event),
+                advice = self.forwarder.contact.next_advice() => advice.into_iter().for_each(|it| self.follow_advice(it)),
+                () = completion(search_at.map(sleep_until)) => self.search(),
             }
         }
-        let problem = match result {
-            Ok(Response::Report(Report::Servers(servers, members))) => {
-                if let Some(members) = members {
-                    let members = members as usize;
-                    self.members.send_if_modified(|current| std::mem::replace(current, members) != members);
+    }
+
+    fn handle_current(&mut self, event: Event) {
+        let Some(server) = self.current.as_ref().map(|link| link.address.clone()) else { return };
+        match event {
+            Event::Connected => {}
+            Event::Sent => self.search_at = self.search_at.or(Some(Instant::now() + OVERDUE_AFTER)),
+            Event::Acknowledged(acknowledgement) => self.acknowledge(&server, *acknowledgement),
+            Event::Unavailable(error) => {
+                tracing::warn!(server, %error, "keepalive failed");
+                self.acknowledged = 0;
+                self.forwarder.is_reachable.send_replace(false);
+                // A server that has never acknowledged gets no second heartbeat to do so.
+                if self.is_searching {
+                    self.search_at = self.search_at.min(Some(self.next_attempt()));
                 }
-                self.servers.lock().learn(servers.into_iter().map(|server| server.address).collect(), &*self.rng);
-                return true;
             }
-            Ok(Response::Refused(error)) if !error.may_retry() => {
-                // The server is reachable but rejects this member. Another server would do the same.
-                tracing::warn!(server = address, %error, "server rejected this member's keepalive");
-                return true;
+            Event::Lost(error) => {
+                self.current = None;
+                self.begin_search();
+                self.tried.push(server.clone());
+                self.lose(&server, error);
             }
-            Ok(Response::Refused(error)) => error.text,
-            Ok(_) => return true,
-            Err(error) => error.to_string(),
-        };
-        tracing::warn!(server = address, problem, "keepalive failed; trying the next server");
-        self.servers.lock().failed(address);
-        false
+        }
+    }
+
+    fn handle_candidate(&mut self, event: Event) {
+        let Some(server) = self.candidate.as_ref().map(|link| link.address.clone()) else { return };
+        match event {
+            Event::Lost(error) => {
+                self.candidate = None;
+                self.lose(&server, error);
+            }
+            // Even without a leader, it serves stale reads and the stream.
+            event if self.current.is_none() => {
+                self.adopt_candidate(&server);
+                self.search_at = Some(Instant::now() + OVERDUE_AFTER);
+                self.handle_current(event);
+            }
+            Event::Connected | Event::Sent => {}
+            Event::Acknowledged(acknowledgement) if self.is_searching => {
+                self.adopt_candidate(&server);
+                self.acknowledge(&server, *acknowledgement);
+            }
+            Event::Acknowledged(acknowledgement) if !acknowledgement.is_relayed => {
+                tracing::info!(to = server, "moving to another server");
+                self.adopt_candidate(&server);
+                self.forwarder.pool.close_others(&server, Duration::ZERO);
+                self.acknowledge(&server, *acknowledgement);
+            }
+            Event::Acknowledged(_) | Event::Unavailable(_) => {
+                self.candidate = None;
+                self.back_off();
+            }
+        }
+    }
+
+    fn adopt_candidate(&mut self, server: &str) {
+        self.current = self.candidate.take();
+        self.acknowledged = 0;
+        self.forwarder.contact.set(Choice::Server(server.to_owned()));
+    }
+
+    fn lose(&mut self, server: &str, error: RpcError) {
+        tracing::warn!(server, %error, "keepalive failed; trying the next server");
+        let forwarder = &self.forwarder;
+        forwarder.record_rejection(&Err(error.clone()));
+        forwarder.pool.close(server);
+        forwarder.servers.lock().failed(server);
+        if self.current.is_none() {
+            forwarder.contact.set(Choice::Searching(error.into_refusal()));
+        }
+        self.back_off();
+    }
+
+    fn acknowledge(&mut self, server: &str, acknowledgement: Acknowledgement) {
+        let Acknowledgement { servers, move_to, default_intention_allow: allow, is_relayed } = acknowledgement;
+        let forwarder = Arc::clone(&self.forwarder);
+        forwarder.servers.lock().prefer(server);
+        if let Some(Report::Servers(servers, members)) = servers {
+            if let Some(members) = members.map(|members| members as usize) {
+                forwarder.members.send_if_modified(|current| std::mem::replace(current, members) != members);
+            }
+            forwarder.servers.lock().learn(servers.into_iter().map(|it| it.address).collect(), &*forwarder.rng);
+        }
+        if allow.is_some() {
+            forwarder.default_intention_allow.send_if_modified(|current| std::mem::replace(current, allow) != allow);
+        }
+        forwarder.is_reachable.send_replace(true);
+        self.search_at = None;
+        self.tried.clear();
+        if std::mem::take(&mut self.is_searching) {
+            tracing::info!(server, "reached a server");
+            self.candidate = None;
+            forwarder.reconnections.send_modify(|count| *count += 1);
+        }
+        self.acknowledged += 1;
+        if is_relayed {
+            forwarder.keepalive_tasks.spawn(Arc::clone(&forwarder).advise_server_with_leader(self.acknowledged - 1));
+        } else if self.acknowledged >= SETTLED_AFTER && self.candidate.is_none() {
+            self.attempts = 0;
+            forwarder.pool.close_others(server, KEEPALIVE_INTERVAL);
+        }
+        // Another server is first only if this one has left the cluster.
+        let first = forwarder.servers.lock().first();
+        move_to.or(first).into_iter().for_each(|address| self.follow_advice(address));
+    }
+
+    fn follow_advice(&mut self, address: String) {
+        let is_linked = self.current.iter().chain(&self.candidate).any(|link| link.address == address);
+        // Without a server, the candidate may hang for the time of a dial, while the advised one is known to respond.
+        let is_free = self.candidate.is_none() || self.current.is_none();
+        if is_free && !is_linked && self.forwarder.servers().contains(&address) {
+            self.try_server(address);
+        }
+    }
+
+    fn begin_search(&mut self) {
+        self.is_searching = true;
+        self.acknowledged = 0;
+        self.forwarder.is_reachable.send_replace(false);
+    }
+
+    fn search(&mut self) {
+        if !self.is_searching {
+            tracing::warn!("keepalive failed twice; trying the next server");
+        }
+        // The very first attempt follows no failure.
+        if self.current.is_some() || self.attempts > 0 {
+            self.begin_search();
+        }
+        let mut others = self.forwarder.servers();
+        others.retain(|address| self.current.as_ref().is_none_or(|link| link.address != *address));
+        if others.iter().all(|address| self.tried.contains(address)) {
+            self.tried.clear();
+        }
+        match others.into_iter().find(|address| !self.tried.contains(address)) {
+            Some(address) => {
+                self.tried.push(address.clone());
+                self.try_server(address);
+            }
+            None => self.back_off(),
+        }
+    }
+
+    fn try_server(&mut self, address: String) {
+        self.candidate = Some(Link::open(Arc::clone(&self.forwarder), address, Arc::clone(&self.keepalive)));
+    }
+
+    /// Schedules the next attempt of a search. Advice that has failed is not retried.
+    fn back_off(&mut self) {
+        if self.is_searching {
+            self.search_at = Some(self.next_attempt());
+            self.attempts = self.attempts.saturating_add(1);
+        }
+    }
+
+    fn next_attempt(&self) -> Instant {
+        let forwarder = &self.forwarder;
+        let jitter = forwarder.jitter(backoff_limit(self.attempts, *forwarder.members.borrow()));
+        // After one round, the others are probably no better than the server that is still connected.
+        let is_unhurried = self.current.is_some() && self.attempts as usize >= forwarder.servers.lock().len();
+        Instant::now() + jitter + if is_unhurried { KEEPALIVE_INTERVAL } else { Duration::ZERO }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::connection::{ClientStream, RpcConnection, RpcError};
+use crate::connection::{ClientStream, RpcConnection, RpcError, Timeouts};
 use crate::extension::{self, ExtendedRequest, ExtendedResponse};
 use crate::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use crate::relay::{RelayRequest, RelayResponse};
@@ -42,6 +43,7 @@ pub struct RpcPool {
     transport: SharedTransport,
     tasks: Tasks,
     slots: Mutex<BTreeMap<String, Slot>>,
+    tolerates_slowness: AtomicBool,
 }
 
 struct Slot {
@@ -71,7 +73,22 @@ struct Connection {
 impl RpcPool {
     /// Creates an empty pool whose background tasks run in `tasks`.
     pub fn new(transport: SharedTransport, tasks: &Tasks) -> Self {
-        Self { transport, tasks: tasks.child(), slots: Mutex::new(BTreeMap::new()) }
+        Self {
+            transport,
+            tasks: tasks.child(),
+            slots: Mutex::new(BTreeMap::new()),
+            tolerates_slowness: AtomicBool::new(false),
+        }
+    }
+
+    /// From now on, a deadline discards no connection, and new connections have long timeouts.
+    pub(super) fn tolerate_slowness(&self) {
+        self.tolerates_slowness.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the connection to `address`. Unlike a call, it waits as long as a dial takes.
+    pub(super) async fn connect(&self, address: &str) -> Result<RpcConnection, RpcError> {
+        Ok(self.open(address, &self.slot(address, Instant::now())).await?.0)
     }
 
     /// Resolves `addresses` to a deduplicated list of servers.
@@ -165,6 +182,12 @@ impl RpcPool {
         self.slots.lock().remove(address);
     }
 
+    /// Like [`Self::close`], for all other servers that have had no call for `idle`. Otherwise each failover would leave
+    /// a server with thousands of idle connections.
+    pub(super) fn close_others(&self, address: &str, idle: Duration) {
+        self.slots.lock().retain(|other, slot| other == address || slot.last_used.elapsed() < idle);
+    }
+
     /// Opens an update stream to `address`, as [`RpcConnection::open_stream`] does. `limit` includes dialling.
     pub(super) async fn open_stream(
         &self,
@@ -191,7 +214,12 @@ impl RpcPool {
             Err(RpcError::Dial { address: address.into(), reason })
         })?;
         let result = call(connection, limit.saturating_sub(start.elapsed())).await;
-        if result.as_ref().is_err_and(RpcError::breaks_connection) {
+        let is_tolerant = self.tolerates_slowness.load(Ordering::Relaxed);
+        if result.as_ref().is_err_and(if is_tolerant {
+            RpcError::is_disconnection
+        } else {
+            RpcError::breaks_connection
+        }) {
             let mut slot = slot.lock();
             if slot.generation == generation {
                 slot.open = None;
@@ -253,10 +281,7 @@ impl RpcPool {
 
     /// Records the latency of a cheap exchange with the server at `address`.
     pub(super) fn set_pace(&self, address: &str, took: Duration) {
-        let slot = self.slots.lock().get(address).map(|slot| Arc::clone(&slot.connection));
-        if let Some(slot) = slot {
-            slot.lock().pace = took;
-        }
+        self.slot(address, Instant::now()).lock().pace = took;
     }
 
     /// What the server at `address` reported with its last keepalive response.
@@ -306,9 +331,10 @@ impl RpcPool {
     /// Dials `address` and publishes the result to `done`.
     fn dial(&self, address: String, slot: Arc<Mutex<Connection>>, done: watch::Sender<Option<Dialled>>) {
         let (transport, tasks) = (Arc::clone(&self.transport), self.tasks.clone());
+        let timeouts = if self.tolerates_slowness.load(Ordering::Relaxed) { Timeouts::LONG } else { Timeouts::SHORT };
         self.tasks.spawn(async move {
             let begun = Instant::now();
-            let opened = RpcConnection::connect(&transport, &address, &tasks).await;
+            let opened = RpcConnection::connect_with(&transport, &address, &tasks, timeouts).await;
             let dialled = {
                 let mut slot = slot.lock();
                 slot.dialling = None;

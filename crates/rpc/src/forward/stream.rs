@@ -3,7 +3,7 @@
 //! Invariants
 //! - One source at a time sets a topic's value, and a new stream learns the newest index only after the old source has
 //!   stopped. So no value goes back.
-//! - The stream follows the preferred server. The old stream serves until the new one is accepted.
+//! - The stream follows the server of the keepalives. The old stream serves until the new one is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -19,7 +19,7 @@ use lictor_types::{ApiError, Consistency, Credential, encoding, rpc};
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{CALL_SLACK, Forwarder, KEEPALIVE_INTERVAL, prefixed, retry_spread};
+use super::{CALL_SLACK, Forwarder, KEEPALIVE_INTERVAL, completion, prefixed, retry_spread};
 use crate::blocking_query::{QueryWatcher, retry_pause};
 use crate::connection::{ClientStream, RpcError};
 use crate::datacenter::unexpected_answer;
@@ -31,6 +31,8 @@ use crate::stream::{Event, Subscription, Topic};
 /// How long blocking queries serve before the stream is tried again. The server may have been upgraded, have stopped
 /// relaying, or have room.
 const UNSUPPORTED_RETRY: Duration = Duration::from_secs(30);
+/// Timeout for a stream to be accepted. Opening another would only queue behind it.
+const OPEN_LIMIT: Duration = Duration::from_secs(20);
 /// A stream that ends sooner counts as a failed attempt.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
@@ -41,6 +43,12 @@ impl Forwarder {
         if self.subscriptions.set(Arc::clone(&subscriptions)).is_ok() {
             self.tasks.spawn(StreamTask::new(Arc::clone(self), subscriptions).run());
         }
+    }
+
+    fn leave_full_server(&self, server: &str) {
+        let mut servers = self.servers.lock();
+        servers.failed(server);
+        servers.first().inspect(|next| self.contact.advise(next));
     }
 
     pub(super) fn subscription(&self, token: &Arc<ArcSwap<Credential>>, topic: &Topic) -> Option<Subscription> {
@@ -124,7 +132,7 @@ impl StreamTask {
                 attempt = completion(self.opening.as_mut()) => Step::Opened(Box::new(attempt)),
                 () = self.subscriptions.changed.notified() => Step::Changed,
                 Ok(()) = reconnections.changed(), if !is_opening => Step::Check,
-                () = completion(server.as_deref().map(|it| self.forwarder.moved_from(it))), if !is_opening => Step::Check,
+                () = completion(server.as_deref().map(|it| self.forwarder.contact.moved_from(it))), if !is_opening => Step::Check,
                 () = sleep_until(self.due), if !is_opening => Step::Check,
                 step = self.source.next() => step,
                 Some(done) = self.background.next() => match done {
@@ -146,10 +154,12 @@ impl StreamTask {
     /// Starts to open a stream, unless the source is the preferred server already.
     fn check_source(&mut self) {
         self.due = Instant::now() + KEEPALIVE_INTERVAL;
-        let Some(preferred) = self.forwarder.servers.lock().first() else { return };
+        let chosen = self.forwarder.contact.server();
+        let Some(preferred) = chosen.clone().ok().flatten().or_else(|| self.forwarder.servers.lock().first()) else {
+            return;
+        };
         let credential = Credential::clone(&self.subscriptions.token.load());
-        // While keepalives fail, the preferred server changes all the time, and is no better than this one.
-        let stays = |server: &String| *server == preferred || !*self.forwarder.is_reachable.borrow();
+        let stays = |server: &String| *server == preferred || chosen.is_err();
         let is_current = match &self.source {
             Source::Nothing => false,
             Source::Stream(open) => stays(&open.server) && open.credential == credential,
@@ -164,9 +174,13 @@ impl StreamTask {
         forwarder.calls.increment();
         self.opening = Some(Box::pin(async move {
             // In an outage, only the keepalive task dials.
-            while !forwarder.await_server(KEEPALIVE_INTERVAL).await {}
-            let server = forwarder.servers.lock().first().unwrap_or(preferred);
-            let result = forwarder.pool.open_stream(&server, request, forwarder.hold + CALL_SLACK).await;
+            let server = loop {
+                if let Ok(chosen) = forwarder.contact.await_server(KEEPALIVE_INTERVAL).await {
+                    break chosen.unwrap_or(preferred);
+                }
+            };
+            let result =
+                forwarder.pool.open_stream(&server, request, OPEN_LIMIT.max(forwarder.hold + CALL_SLACK)).await;
             Attempt { server, credential, result }
         }));
     }
@@ -185,7 +199,8 @@ impl StreamTask {
                     knows_newest: false,
                     is_outdated: true,
                 })));
-                self.due = Instant::now() + KEEPALIVE_INTERVAL;
+                // The keepalives may have moved meanwhile.
+                self.due = Instant::now();
             }
             Ok(None | Some((_, Response::Unsupported))) => self.fall_back(server),
             Ok(Some((_, Response::Refused(error)))) => self.failed(&server, Ok(error)),
@@ -236,7 +251,7 @@ impl StreamTask {
                         self.divert(id, timeout(UNSUPPORTED_RETRY, query).map(drop));
                         return Ok(());
                     }
-                    self.forwarder.servers.lock().failed(server);
+                    self.forwarder.leave_full_server(server);
                     self.due = self.due.min(Instant::now() + STABLE_AFTER);
                 }
                 self.subscriptions.interrupt(id, Event::Rejected(prefixed(error)));
@@ -362,8 +377,13 @@ impl StreamTask {
         let forwarder = &self.forwarder;
         forwarder.failed.increment();
         forwarder.record_rejection(&failure.clone().map(rpc::Response::Refused));
+        if failure.as_ref().is_err_and(RpcError::is_disconnection) {
+            forwarder.contact.observe(server, false);
+        }
         let error = failure.unwrap_or_else(RpcError::into_refusal);
-        if error.may_retry() || is_server_full(&error) {
+        if is_server_full(&error) {
+            forwarder.leave_full_server(server);
+        } else if error.may_retry() && !forwarder.contact.is_monitored() {
             forwarder.servers.lock().failed(server);
         }
         if self.failures == 0 {
@@ -407,14 +427,6 @@ impl Source {
             Ok(permit) = completion(room) => Step::MaySend(permit),
             response = open.stream.next() => Step::Received(response),
         }
-    }
-}
-
-/// Awaits `future`; never completes without one.
-async fn completion<F: Future>(future: Option<F>) -> F::Output {
-    match future {
-        Some(future) => future.await,
-        None => pending().await,
     }
 }
 

@@ -4,9 +4,10 @@ use lictor_runtime::{PeerIdentity, SeededRng};
 use lictor_types::archive::{SnapshotOpen, SnapshotRead};
 use lictor_types::command::{Effect, IntentionsDelete, KvCommand};
 use lictor_types::event::FollowEvents;
-use lictor_types::rpc::ServerAddress;
+use lictor_types::rpc::{Request, ServerAddress};
 use lictor_types::{Answer, Block, Deregistration, KvVerb, Member, RequestId, encoding};
 
+use super::retries::SILENCE;
 use super::*;
 use crate::connection::Handler;
 use crate::testing::Network;
@@ -191,7 +192,7 @@ async fn snapshot_is_read_from_server_that_took_it() {
     let (forwarder, anonymous) = (&fixture.forwarder, Credential::anonymous());
     let open = SnapshotOpen { id: [7; 16], stale: true };
     forwarder.operate(&anonymous, Operation::SnapshotOpen(open)).await.unwrap();
-    // Without a leader, every keepalive rotates the servers like this.
+    // Without a leader, requests rotate the servers like this.
     let first = forwarder.servers()[0].clone();
     forwarder.servers.lock().failed(&first);
     let read = |id| forwarder.operate(&anonymous, Operation::SnapshotRead(SnapshotRead { id: [id; 16], piece: 0 }));
@@ -344,18 +345,30 @@ async fn event_watch_waits_for_keepalive_instead_of_failing_over() {
     follows.await.unwrap();
 }
 
-#[tokio::test(start_paused = true)]
-async fn keepalive_backoff_scales_with_cluster_size_after_first_round() {
-    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
-    let seconds = |members: usize, failures| {
-        fixture.forwarder.members.send_replace(members);
-        fixture.forwarder.keepalive_pause(failures).as_secs_f64()
-    };
-    for (members, failures, longest) in [(7, 3, 1.0), (7, 20, 5.0), (5_000, 1, 1.0), (2_000, 3, 4.0), (50_000, 2, 10.0)]
+#[test]
+fn keepalive_backoff_grows_with_attempts_and_cluster_size() {
+    for (members, attempts, millis) in
+        [(7, 0, 100), (7, 3, 800), (7, 20, 3_000), (5_000, 0, 2_500), (50_000, 2, 10_000)]
     {
-        let interval = seconds(members, failures);
-        assert!((longest / 2.0..=longest).contains(&interval), "{interval} s of {members} after {failures}");
+        assert_eq!(keepalive::backoff_limit(attempts, members).as_millis(), millis);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_users_request_leaves_a_slow_server_and_it_moves_nothing() {
+    let fixture = fixture(Behaviour::Serves, Behaviour::Serves);
+    let anonymous = Credential::anonymous();
+    fixture.forwarder.keep_alive(anonymous.clone(), member());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let reconnections = fixture.forwarder.reconnections();
+    *fixture.servers[0].mood.lock() = Behaviour::IsBusy;
+    in_background(fixture.forwarder.operate(&anonymous, Operation::Members)).await.unwrap();
+    assert_eq!(fixture.network.dials(), 1);
+    fixture.forwarder.write(&anonymous, put()).await.unwrap();
+    assert_eq!(fixture.servers[1].writes.lock().len(), 1);
+    tokio::time::sleep(KEEPALIVE_INTERVAL * 4).await;
+    assert_eq!(*fixture.servers[1].keepalives.lock(), 0);
+    assert!(!reconnections.has_changed().unwrap());
 }
 
 #[tokio::test(start_paused = true)]

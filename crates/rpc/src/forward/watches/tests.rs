@@ -1,6 +1,7 @@
 //! Tests moves, full servers and outages against in-memory servers.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use lictor_runtime::{PeerIdentity, SeededRng, Tasks};

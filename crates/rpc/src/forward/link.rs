@@ -1,0 +1,126 @@
+//! The heartbeats to one server. They have a fixed rate, whatever the server responds.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lictor_runtime::transport::Boxed;
+use lictor_types::ApiError;
+use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout_at};
+
+use super::keepalive_batch::Keepalive;
+use super::{Forwarder, KEEPALIVE_INTERVAL};
+use crate::connection::RpcError;
+use crate::relay;
+
+/// Timeout of a keepalive. It is far above the servers' hold, and only ends the call.
+const KEEPALIVE_LIMIT: Duration = Duration::from_secs(20);
+
+/// What happens on a link.
+pub(super) enum Event {
+    Connected,
+    /// A heartbeat was sent.
+    Sent,
+    Acknowledged(Box<Acknowledgement>),
+    /// The server responds, but the leader may not hear of this agent through it.
+    Unavailable(ApiError),
+    /// The last event.
+    Lost(RpcError),
+}
+
+/// What a server reports with the response to a heartbeat.
+pub(super) struct Acknowledgement {
+    pub(super) servers: Option<Report>,
+    pub(super) move_to: Option<String>,
+    pub(super) default_intention_allow: Option<bool>,
+    pub(super) is_relayed: bool,
+}
+
+/// It runs only while [`Link::next`] is polled. Dropping it stops the heartbeats, and leaves the connection open.
+pub(super) struct Link {
+    pub(super) address: String,
+    events: mpsc::Receiver<Event>,
+    running: Boxed<'static, Result<Infallible, RpcError>>,
+}
+
+struct Heartbeats {
+    forwarder: Arc<Forwarder>,
+    address: String,
+    keepalive: Arc<Keepalive>,
+    events: mpsc::Sender<Event>,
+}
+
+impl Link {
+    pub(super) fn open(forwarder: Arc<Forwarder>, address: String, keepalive: Arc<Keepalive>) -> Self {
+        let (sender, events) = mpsc::channel(2);
+        let heartbeats = Heartbeats { forwarder, address: address.clone(), keepalive, events: sender };
+        Self { address, events, running: Box::pin(heartbeats.run()) }
+    }
+
+    /// Cancel-safe.
+    pub(super) async fn next(&mut self) -> Event {
+        tokio::select! {
+            biased;
+            Some(event) = self.events.recv() => event,
+            Err(error) = &mut self.running => Event::Lost(error),
+        }
+    }
+}
+
+impl Heartbeats {
+    async fn run(self) -> Result<Infallible, RpcError> {
+        self.forwarder.pool.connect(&self.address).await?;
+        self.emit(Event::Connected).await;
+        loop {
+            let next = Instant::now() + KEEPALIVE_INTERVAL;
+            self.send_keepalive().await?;
+            let _either = timeout_at(next, self.forwarder.contact.broken.notified()).await;
+        }
+    }
+
+    async fn emit(&self, event: Event) {
+        // The receiver outlives this future.
+        let _ = self.events.send(event).await;
+    }
+
+    async fn send_keepalive(&self) -> Result<(), RpcError> {
+        let pool = &self.forwarder.pool;
+        let (credential, member) = Keepalive::clone(&self.keepalive);
+        let request = Request::new(credential, RequestBody::Operate(Operation::Keepalive(member)));
+        let _in_flight = self.forwarder.keepalive_lock.read().await;
+        self.emit(Event::Sent).await;
+        let begun = Instant::now();
+        let (result, relayed_via) = relay::observe(pool.call(&self.address, request, KEEPALIVE_LIMIT)).await;
+        self.forwarder.record_rejection(&result);
+        let result = match result {
+            Ok(Response::Refused(error)) => Err(error),
+            Ok(Response::Report(report)) => Ok(Some(report)),
+            Ok(_) => Ok(None),
+            Err(error) if error.is_disconnection() => return Err(error),
+            Err(error) => Err(error.into_refusal()),
+        };
+        let servers = match result {
+            Ok(servers) => servers,
+            Err(error) if error.may_retry() => {
+                self.emit(Event::Unavailable(error)).await;
+                return Ok(());
+            }
+            Err(error) => {
+                // The server is reachable but rejects this member. Another server would do the same.
+                tracing::warn!(server = self.address, %error, "server rejected this member's keepalive");
+                None
+            }
+        };
+        pool.set_pace(&self.address, begun.elapsed());
+        let acknowledgement = Acknowledgement {
+            servers,
+            move_to: pool.take_move_target(&self.address),
+            default_intention_allow: pool.default_intention_allow(&self.address),
+            is_relayed: relayed_via.is_some(),
+        };
+        self.emit(Event::Acknowledged(Box::new(acknowledgement))).await;
+        Ok(())
+    }
+}
