@@ -287,6 +287,7 @@ impl Server {
 
     /// Transfers leadership, closes the listeners and stops all tasks within `limit`.
     pub async fn stop(self, limit: Duration) {
+        self.core.hand_over_sidecars(limit).await;
         // Transfer leadership first, so that in-flight requests complete on the new leader instead of failing.
         self.core.hand_on_the_lead(limit / 2).await;
         self.end(limit).await;
@@ -310,6 +311,9 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     let expiries = Expiries::default();
     expiries.track(cert_expiry::RPC, &material.own);
     let rpc_material = RpcMaterial::new(Tls::new(Arc::clone(&clock)), Arc::clone(&trust), Some(material.own));
+    if directory.cluster_id().is_some() {
+        rpc_material.expect_mesh_roots();
+    }
     let rpc_files = Arc::new(FilesInForce::from_pointee(config.rpc_tls.clone()));
     if material.is_of_files {
         let (files, trust) = (Arc::clone(&rpc_files), Arc::clone(&trust));

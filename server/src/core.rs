@@ -33,6 +33,7 @@ use crate::leader::members::MemberTable;
 use crate::leader::sessions::SessionTimers;
 use crate::leader::state_hash::StateHashTable;
 use crate::leader::{self, Founding};
+use crate::load::Load;
 use crate::login::LoginMethods;
 use crate::metrics::{self, ServerMetrics};
 use crate::monotonic_time::MonotonicTime;
@@ -165,7 +166,7 @@ impl Core {
                 replication: Replication::default(),
                 members: MemberTable::default(),
                 sidecars: Default::default(),
-                load: Default::default(),
+                load: Load::new(Arc::clone(&deps.transport)),
                 keepalives: Default::default(),
                 expiries: Default::default(),
                 sessions: SessionTimers::default(),
@@ -240,6 +241,14 @@ impl Core {
     /// This server's current Raft status.
     pub fn status(&self) -> raft::Status {
         self.datacenter.consensus.status()
+    }
+
+    /// Sends this server's sidecars to the others, and serves them for up to `limit` while they move.
+    #[doc(hidden)]
+    pub async fn hand_over_sidecars(&self, limit: Duration) {
+        if tokio::time::timeout(limit, self.datacenter.hand_over_sidecars()).await.is_err() {
+            tracing::info!("stopping before all sidecars have moved to other servers");
+        }
     }
 
     /// Transfers leadership if this server is the leader.

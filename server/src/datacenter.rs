@@ -50,7 +50,7 @@ use lictor_types::{
 use minicbor::bytes::ByteVec;
 use parking_lot::Mutex;
 pub(crate) use reads::refuse_read;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use crate::admission::{Admission, permits_for};
 use crate::csr_rate_limit::SignatureLimit;
@@ -392,7 +392,7 @@ impl ServerDatacenter {
         self.write_here(credential, request_id, command).await
     }
 
-    /// Waits for the backoff or a leader change. Returns the given error at the deadline.
+    /// Waits for a leader or, with one, for the backoff. Returns the given error at the deadline.
     async fn back_off(&self, deadline: Instant, error: ApiError) -> Result<(), ApiError> {
         if Instant::now() + RETRY_BACKOFF >= deadline {
             // Report an unreachable, silent leader as "no leader". An unknown outcome is returned unchanged.
@@ -401,7 +401,18 @@ impl ServerDatacenter {
         }
         let mut leader = self.consensus.leader();
         leader.mark_unchanged();
-        match timeout(RETRY_BACKOFF, leader.changed()).await {
+        let mut is_led = self.load.is_led.subscribe();
+        // Without a leader, a retry cannot succeed. The last one only gets the error to report.
+        let is_leaderless = !*is_led.borrow_and_update() && !self.is_led();
+        let retry_at = if is_leaderless { deadline - RETRY_BACKOFF } else { Instant::now() + RETRY_BACKOFF };
+        let change = Box::pin(async {
+            tokio::select! {
+                biased;
+                changed = leader.changed() => changed,
+                changed = is_led.changed() => changed,
+            }
+        });
+        match timeout_at(retry_at, change).await {
             // Raft has shut down, so retrying would spin.
             Ok(Err(_)) => Err(error),
             Ok(Ok(())) | Err(_) => Ok(()),

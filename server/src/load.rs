@@ -1,9 +1,11 @@
-//! Whether this server is too busy to hear its agents.
+//! Whether this server is too busy to hear its agents, and whether it has a leader for the requests that it holds.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_runtime::transport::SharedTransport;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::datacenter::ServerDatacenter;
@@ -14,9 +16,11 @@ const LATE: Duration = Duration::from_millis(600);
 /// How long the server counts as busy afterwards, while it reads what has arrived meanwhile.
 const BUSY_FOR: Duration = Duration::from_secs(2);
 
-/// The lateness of the request workers' timers.
-#[derive(Default)]
+/// The lateness of the request workers' timers, and the backlog of the server port.
 pub(crate) struct Load {
+    transport: SharedTransport,
+    /// Contact with the leader has no event, so one task polls it for all held requests.
+    pub(crate) is_led: watch::Sender<bool>,
     ticks: Mutex<Ticks>,
 }
 
@@ -33,8 +37,12 @@ impl Ticks {
 }
 
 impl Load {
+    pub(crate) fn new(transport: SharedTransport) -> Self {
+        Self { transport, is_led: watch::Sender::new(false), ticks: Mutex::default() }
+    }
+
     pub(crate) fn is_busy(&self) -> bool {
-        self.was_late_within(BUSY_FOR)
+        self.was_late_within(BUSY_FOR) || self.transport.is_busy()
     }
 
     pub(crate) fn was_late_within(&self, period: Duration) -> bool {
@@ -56,6 +64,8 @@ impl Load {
 pub(crate) async fn monitor(datacenter: Arc<ServerDatacenter>) {
     loop {
         datacenter.load.tick();
+        let is_led = datacenter.is_led();
+        datacenter.load.is_led.send_if_modified(|was_led| std::mem::replace(was_led, is_led) != is_led);
         sleep(TICK).await;
     }
 }

@@ -338,12 +338,16 @@ impl Transport for Wire {
             }
             let listens = shared.wires.lock().listeners.contains_key(address);
             if let Some(budget) = self.network.budget(address).filter(|_| listens) {
-                budget.handshake(self.identity == PeerIdentity::Server).await;
+                budget.handshake(self.identity == PeerIdentity::Server).await?;
             }
             let connected = self.network.connect(self, address, protocol);
             shared.trace.note(|| format!("{} dials {address} {protocol}: {}", self.address, connected.is_ok()));
             connected
         })
+    }
+
+    fn is_busy(&self) -> bool {
+        self.network.budget(&self.address).is_some_and(|budget| budget.queue.is_busy())
     }
 
     fn accept(&self) -> Boxed<'_, io::Result<Accepted>> {
@@ -379,8 +383,7 @@ impl End {
 
     fn send(&mut self, bytes: Vec<u8>) {
         let delay = self.network.0.wires.lock().delay();
-        let charge =
-            |(host, is_server): &(String, bool)| Some(self.network.budget(host)?.read(bytes.len(), *is_server));
+        let charge = |(host, is_server): &(String, bool)| Some(self.network.budget(host)?.read(&bytes, *is_server));
         let read_at = self.charged.as_ref().and_then(charge).unwrap_or_else(Instant::now);
         self.last = self.last.max(read_at + delay);
         let reader = {

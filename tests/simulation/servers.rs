@@ -286,6 +286,7 @@ impl Servers {
     /// SIGTERM.
     pub(crate) async fn terminate(&self, server: usize) {
         let Some(running) = self.machines.lock()[server].running.take() else { return };
+        running.core.hand_over_sidecars(Duration::from_secs(10)).await;
         running.core.hand_on_the_lead(HOLD).await;
         self.machines.lock()[server].running = Some(running);
         self.kill(server, Loss::None, false);

@@ -134,6 +134,10 @@ impl Transport for SwitchedTransport {
         })
     }
 
+    fn is_busy(&self) -> bool {
+        self.transport.is_busy()
+    }
+
     fn all_behind<'a>(&'a self, address: &'a str) -> Boxed<'a, Vec<String>> {
         self.transport.all_behind(address)
     }

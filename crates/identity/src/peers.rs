@@ -162,6 +162,10 @@ impl RpcTrust {
         Ok(())
     }
 
+    pub(crate) fn has_mesh_roots(&self) -> bool {
+        self.mesh.load().is_some()
+    }
+
     /// The name `server.<datacenter>.<domain>` that servers are dialled by.
     pub fn server_name(&self) -> &ServerName<'static> {
         &self.name

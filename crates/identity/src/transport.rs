@@ -6,27 +6,29 @@
 //! - Handshakes are limited in duration and number. Per-address limits on handshakes and connections keep one client
 //!   from starving others; authenticated servers do not count.
 //! - A stalled peer does not delay others, before or after its ClientHello.
+//! - A handshake that is turned away, or whose peer has hung up, costs no cryptography.
 
 use std::fmt;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwapOption;
-use lictor_runtime::transport::{ALPN_LOGIN, Accepted, Boxed, Stream};
+use lictor_runtime::handshake_queue::{HandshakeQueue, Priority};
+use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, ALPN_RPC, Accepted, Boxed, Stream};
 use lictor_runtime::{
     AcceptFailures, ConnLimit, ConnPermit, PeerIdentity, Resolver, Rng, SystemRng, Tasks, Transport, shuffle,
 };
 use rustls::pki_types::ServerName;
-use rustls::server::Acceptor;
+use rustls::server::{Acceptor, ClientHello};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Mutex, Semaphore, SemaphorePermit, mpsc};
-use tokio::time::timeout;
+use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::time::{Instant, timeout};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
 use crate::material::KeyedChain;
@@ -37,14 +39,17 @@ use crate::tls::Tls;
 pub const HANDSHAKE_LIMIT: Duration = Duration::from_secs(5);
 /// Timeout for outbound TLS handshakes, which may queue in the server's backlog. Callers that need a shorter timeout
 /// apply their own.
-const DIALLED_HANDSHAKE_LIMIT: Duration = Duration::from_secs(15);
+const DIALLED_HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
 /// TCP connect timeout per address.
 pub const CONNECT_LIMIT: Duration = Duration::from_secs(3);
-/// Maximum active handshakes, so that each completes in time. Others wait for a permit after their ClientHello.
+/// Maximum handshakes that are computed at once, on the largest machines. Others wait for a permit after their ClientHello.
 pub const MAX_HANDSHAKES: usize = 256;
-/// How long a handshake holds its permit. A slower one continues without it. If all unauthenticated peers stalled
-/// after ClientHello and reconnected on timeout, they would hold 164 permits.
-const PERMIT_HOLD_LIMIT: Duration = Duration::from_millis(200);
+const HANDSHAKES_PER_WORKER: usize = 2;
+/// A server offers this beside [`ALPN_RPC`], for the priority of its handshake. No listener selects it.
+const ALPN_SERVER: &str = "server/1";
+/// How long a restarted server closes agents' connections while it lacks the mesh roots. Released servers look like
+/// agents, and it may need their RPC to get the roots.
+const MESH_ROOTS_LIMIT: Duration = Duration::from_secs(30);
 /// Maximum connections that have not completed a handshake, including silent ones, which cost no CPU. Further
 /// connections wait in the listen backlog.
 const MAX_UNAUTHENTICATED: usize = 4_096;
@@ -67,6 +72,7 @@ pub struct RpcMaterial {
     own: ArcSwapOption<KeyedChain>,
     accept_limit_millis: AtomicU64,
     connections_of_one: AtomicUsize,
+    mesh_roots_due: OnceLock<Instant>,
 }
 
 impl RpcMaterial {
@@ -80,6 +86,7 @@ impl RpcMaterial {
             own: ArcSwapOption::from(own.map(Arc::new)),
             accept_limit_millis,
             connections_of_one,
+            mesh_roots_due: OnceLock::new(),
         })
     }
 
@@ -87,6 +94,17 @@ impl RpcMaterial {
     pub fn limit_accepted(&self, handshake: Duration, connections: usize) {
         self.accept_limit_millis.store(u64::try_from(handshake.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
         self.connections_of_one.store(connections, Ordering::Relaxed);
+    }
+
+    /// Closes agents' connections until the stored mesh roots are loaded. An agent would follow the rejection of its
+    /// certificate with further handshakes.
+    #[doc(hidden)]
+    pub fn expect_mesh_roots(&self) {
+        self.mesh_roots_due.get_or_init(|| Instant::now() + MESH_ROOTS_LIMIT);
+    }
+
+    fn is_loading_mesh_roots(&self) -> bool {
+        !self.trust.has_mesh_roots() && self.mesh_roots_due.get().is_some_and(|due| Instant::now() < *due)
     }
 
     /// Activates a certificate for all future handshakes.
@@ -115,6 +133,8 @@ pub struct TlsTransport {
     source: Option<IpAddr>,
     incoming: Option<Mutex<mpsc::Receiver<Accepted>>>,
     local_address: Option<SocketAddr>,
+    handshakes: Option<HandshakeQueue>,
+    is_server: bool,
 }
 
 impl fmt::Debug for TlsTransport {
@@ -127,7 +147,16 @@ impl TlsTransport {
     /// A dial-only transport, for client agents and sidecars.
     pub fn dialling(material: Arc<RpcMaterial>, resolver: Resolver) -> Self {
         let name = material.trust.server_name().clone();
-        Self { material, name, resolver, source: None, incoming: None, local_address: None }
+        Self {
+            material,
+            name,
+            resolver,
+            source: None,
+            incoming: None,
+            local_address: None,
+            handshakes: None,
+            is_server: false,
+        }
     }
 
     /// Dials from `bound`, the agent's `bind_addr`, as Consul does: firewalls and the servers' per-address limits key
@@ -141,7 +170,7 @@ impl TlsTransport {
     /// A transport to another datacenter's servers; `None` if `datacenter` does not form a valid server name.
     pub fn toward(datacenter: &str, material: Arc<RpcMaterial>, resolver: Resolver) -> Option<Self> {
         let name = material.trust.server_name_in(datacenter)?;
-        Some(Self { name, ..Self::dialling(material, resolver) })
+        Some(Self { name, is_server: true, ..Self::dialling(material, resolver) })
     }
 
     /// A server's transport: listens on and dials from `address`. Stopping `tasks` closes the listener.
@@ -158,9 +187,17 @@ impl TlsTransport {
             .map_err(|error| io::Error::new(error.kind(), format!("cannot listen for RPC on {address}: {error}")))?;
         let local_address = Some(listener.local_addr()?);
         let (ready, incoming) = mpsc::channel(MAX_WAITING);
-        tasks.spawn(accept_loop(listener, Arc::clone(&material), ready, tasks.clone()));
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
+        let queue = HandshakeQueue::new(MAX_HANDSHAKES.min(HANDSHAKES_PER_WORKER * workers));
+        tasks.spawn(accept_loop(listener, Arc::clone(&material), queue.clone(), ready, tasks.clone()));
         let dialling = Self::dialling(material, resolver).with_source(address.ip());
-        Ok(Self { incoming: Some(Mutex::new(incoming)), local_address, ..dialling })
+        Ok(Self {
+            incoming: Some(Mutex::new(incoming)),
+            local_address,
+            handshakes: Some(queue),
+            is_server: true,
+            ..dialling
+        })
     }
 
     /// The listen address, with port 0 resolved to the actual port.
@@ -176,11 +213,14 @@ impl TlsTransport {
         }
         let stream = self.connect(address).await?;
         let failed = |error: io::Error| io::Error::new(error.kind(), format!("TLS with {address}: {error}"));
-        let config = self
+        let mut config = self
             .material
             .tls
             .rpc_client(own.as_deref(), &self.material.trust, protocol)
             .map_err(|error| failed(io::Error::other(error)))?;
+        if self.is_server && protocol == ALPN_RPC {
+            Arc::make_mut(&mut config).alpn_protocols.push(ALPN_SERVER.into());
+        }
         let stream = timeout(DIALLED_HANDSHAKE_LIMIT, TlsConnector::from(config).connect(self.name.clone(), stream))
             .await
             .map_err(|_| failed(io::ErrorKind::TimedOut.into()))?
@@ -234,6 +274,10 @@ impl Transport for TlsTransport {
         })
     }
 
+    fn is_busy(&self) -> bool {
+        self.handshakes.as_ref().is_some_and(HandshakeQueue::is_busy)
+    }
+
     fn accept(&self) -> Boxed<'_, io::Result<Accepted>> {
         Box::pin(async move {
             let Some(incoming) = &self.incoming else {
@@ -268,9 +312,14 @@ async fn connect_from(source: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpS
     socket.connect(to).await
 }
 
-async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: mpsc::Sender<Accepted>, tasks: Tasks) {
-    let (strangers, permits) =
-        (Arc::new(Semaphore::new(MAX_UNAUTHENTICATED)), Arc::new(Semaphore::new(MAX_HANDSHAKES)));
+async fn accept_loop(
+    listener: TcpListener,
+    material: Arc<RpcMaterial>,
+    queue: HandshakeQueue,
+    ready: mpsc::Sender<Accepted>,
+    tasks: Tasks,
+) {
+    let strangers = Arc::new(Semaphore::new(MAX_UNAUTHENTICATED));
     let (open, under_way) = (Arc::new(ConnLimit::default()), Arc::new(ConnLimit::default()));
     let mut failures = AcceptFailures::new("a connection on the server port");
     loop {
@@ -283,11 +332,15 @@ async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: m
                     continue;
                 };
                 let Some(share) = under_way.take(address.ip(), MAX_HANDSHAKES_PER_ADDRESS) else { continue };
-                let (material, ready, permits) = (Arc::clone(&material), ready.clone(), Arc::clone(&permits));
+                let material = Arc::clone(&material);
+                let ready = ready.clone();
+                let queue = queue.clone();
+                let owner = tasks.clone();
                 tasks.spawn(async move {
                     let _held = (stranger, share);
-                    match handshake(stream, address, permit, &material, &permits).await {
-                        Ok(accepted) => {
+                    match handshake(stream, address, permit, &material, &queue, &owner).await {
+                        Ok(None) => tracing::debug!(%address, "closed a connection before its handshake"),
+                        Ok(Some(accepted)) => {
                             // The receiver is dropped only at shutdown.
                             let _ = ready.send(accepted).await;
                         }
@@ -300,13 +353,15 @@ async fn accept_loop(listener: TcpListener, material: Arc<RpcMaterial>, ready: m
     }
 }
 
+/// Returns `None` if the handshake was not admitted.
 async fn handshake(
     stream: TcpStream,
     address: SocketAddr,
     slot: ConnPermit,
     material: &RpcMaterial,
-    permits: &Semaphore,
-) -> io::Result<Accepted> {
+    queue: &HandshakeQueue,
+    tasks: &Tasks,
+) -> io::Result<Option<Accepted>> {
     prepare(&stream)?;
     let limit = Duration::from_millis(material.accept_limit_millis.load(Ordering::Relaxed));
     let (incoming, outgoing) = stream.into_split();
@@ -314,21 +369,26 @@ async fn handshake(
     // Take no permit before the ClientHello, so that silent connections cannot delay others.
     let mut hello = timeout(limit, LazyConfigAcceptor::new(Acceptor::default(), stream)).await??;
     hello.io.reader_mut().set_limit(u64::MAX);
-    let permit = handshake_permit(permits).await?;
+    let priority = priority(&hello.client_hello());
+    if priority == Priority::Agent && material.is_loading_mesh_roots() {
+        return Ok(None);
+    }
+    let mut next_byte = [0];
+    let permit = tokio::select! {
+        biased;
+        Ok(0) | Err(_) = hello.io.reader_mut().get_mut().peek(&mut next_byte) => None,
+        permit = queue.admit(priority) => permit,
+    };
+    let Some(permit) = permit.filter(|_| !has_hung_up(hello.io.reader().get_ref().as_ref())) else { return Ok(None) };
     let own = material
         .own
         .load_full()
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "this server has no certificate yet"))?;
     let config = material.tls.rpc_server(&own, &material.trust).map_err(io::Error::other)?;
-    let mut shaking = pin!(timeout(limit, hello.into_stream(config)));
-    let shaken = match timeout(PERMIT_HOLD_LIMIT, &mut shaking).await {
-        Ok(shaken) => shaken,
-        Err(_) => {
-            drop(permit);
-            shaking.await
-        }
-    };
-    let stream = shaken??;
+    // This call computes the key exchange and the signature.
+    let shaking = hello.into_stream(config);
+    tasks.spawn(permit.rest());
+    let stream = timeout(limit, shaking).await??;
     let session = stream.get_ref().1;
     let protocol = session.alpn_protocol();
     let (chain, now) = (session.peer_certificates(), material.tls.clock().now());
@@ -340,12 +400,30 @@ async fn handshake(
     };
     let protocol = String::from_utf8_lossy(protocol.unwrap_or_default()).into_owned();
     let slot = Some(slot).filter(|_| peer != PeerIdentity::Server);
-    Ok(Accepted { peer, protocol, address: address.to_string(), stream: Box::new(stream), place: slot, valid_for })
+    Ok(Some(Accepted {
+        peer,
+        protocol,
+        address: address.to_string(),
+        stream: Box::new(stream),
+        place: slot,
+        valid_for,
+    }))
 }
 
-/// Acquires a handshake permit. Gives up after the client's own timeout, as the handshake would then be wasted work.
-async fn handshake_permit(permits: &Semaphore) -> io::Result<SemaphorePermit<'_>> {
-    timeout(DIALLED_HANDSHAKE_LIMIT, permits.acquire()).await?.map_err(io::Error::other)
+/// Reads the socket itself, since the runtime learns of a hang-up only at its next poll.
+fn has_hung_up(stream: &TcpStream) -> bool {
+    matches!(SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]), Ok(0))
+}
+
+fn priority(hello: &ClientHello<'_>) -> Priority {
+    let offers = |protocol: &str| hello.alpn().into_iter().flatten().any(|offered| offered == protocol.as_bytes());
+    if offers(ALPN_RAFT) || offers(ALPN_SERVER) {
+        Priority::Server
+    } else if offers(ALPN_RPC) {
+        Priority::Agent
+    } else {
+        Priority::Login
+    }
 }
 
 /// Enables `TCP_NODELAY`, and keepalive to detect dead peers.
@@ -369,15 +447,5 @@ mod tests {
             addresses[0]
         };
         assert_eq!((0..32).map(first).collect::<std::collections::BTreeSet<_>>(), [resolved[0], resolved[2]].into());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn permit_wait_is_bounded_by_dial_timeout() {
-        let permits = Semaphore::new(1);
-        let held = handshake_permit(&permits).await.unwrap();
-        let late = timeout(2 * DIALLED_HANDSHAKE_LIMIT, handshake_permit(&permits)).await.expect("it waits on");
-        assert_eq!(late.unwrap_err().kind(), io::ErrorKind::TimedOut);
-        drop(held);
-        assert!(handshake_permit(&permits).await.is_ok());
     }
 }

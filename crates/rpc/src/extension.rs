@@ -3,7 +3,7 @@
 //! They share one gRPC method and [`crate::Datacenter::execute`]. A server that lacks the method or a variant rejects
 //! the call, which the caller sees as [`unsupported`]. Field numbers are permanent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_types::{ApiError, Credential};
 use minicbor::{Decode, Encode};
@@ -37,6 +37,9 @@ pub enum ExtendedOutcome {
     /// The command has no result.
     #[n(0)]
     Done,
+    /// Of [`ExtendedCommand::ReportServer`].
+    #[n(1)]
+    Receipt(#[n(0)] Receipt),
 }
 
 /// See [`ExtendedCommand::ReportServer`].
@@ -51,9 +54,23 @@ pub struct ServerReport {
     /// How many sidecars it serves.
     #[n(1)]
     pub sidecars: u32,
-    /// Whether it may not hear all agents that try to reach it.
+    /// Whether it may not hear all agents that try to reach it, or is stopping.
     #[n(2)]
     pub is_busy: bool,
+}
+
+/// What the leader knows from the reports of all servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct Receipt {
+    /// The number of sidecars on each server, by Raft ID.
+    #[n(0)]
+    pub sidecars: BTreeMap<String, u32>,
+    /// Whether any server is busy.
+    #[n(1)]
+    pub is_any_busy: bool,
 }
 
 /// The error for a command that the leader, or this agent, does not know.

@@ -15,6 +15,8 @@ pub mod conn_limit;
 pub mod error_chain;
 pub mod fault_injection;
 pub mod fs;
+#[doc(hidden)]
+pub mod handshake_queue;
 pub mod listen;
 pub mod log_stream;
 pub mod memory_limit;

@@ -116,6 +116,12 @@ pub trait Transport: Send + Sync + 'static {
         Box::pin(async move { vec![address.to_owned()] })
     }
 
+    /// Whether the listener delays or turns away the handshakes of agents.
+    #[doc(hidden)]
+    fn is_busy(&self) -> bool {
+        false
+    }
+
     /// Waits for the next incoming stream whose handshake succeeded. Failed handshakes are logged and skipped.
     ///
     /// # Errors

@@ -82,7 +82,7 @@ impl ServerDatacenter {
             return None;
         }
         let keepalive = encoding::encode(&(credential, member));
-        // Without a leader the caller retries every few milliseconds, and an oversized member is rejected anyway.
+        // Without a leader the caller waits for one, and an oversized member is rejected anyway.
         if keepalive.len() > BATCHES.bytes || self.consensus.leader().borrow().is_none() {
             return None;
         }

@@ -6,6 +6,7 @@
 //! Invariants
 //! - A sidecar is sent only to a server that was recently in contact with the leader and has at least two fewer, so
 //!   moves end.
+//! - Levelling waits until no server is busy. A stopping server sends all its sidecars away, whatever the counts.
 //! - A move is advice. A sidecar that ignores it counts again at its next keepalive, and others move instead.
 
 use std::collections::BTreeMap;
@@ -32,6 +33,8 @@ const MOVES_PER_SECOND: f64 = 100.0;
 const MOVE_ALL_WITHIN: Duration = Duration::from_secs(60);
 /// Keepalives arrive in bunches after an outage, so this much of the rate may be used at once.
 const BURST: Duration = Duration::from_secs(2);
+/// How long levelling waits after a server was busy. A stopped one has left the counts by then.
+const CALM_FOR: Duration = Duration::from_secs(5);
 
 /// The sidecars of this server, and the counts of the others.
 #[derive(Default)]
@@ -50,6 +53,9 @@ struct Table {
     scanned_at: Option<Instant>,
     /// Until when the moves so far have used up the rate.
     rate_used_until: Option<Instant>,
+    /// When a server was last reported as busy.
+    busy_at: Option<Instant>,
+    is_stopping: bool,
 }
 
 impl Table {
@@ -118,17 +124,26 @@ impl Sidecars {
         self.table().others = others.map(|(id, count)| (id, (count, Instant::now()))).collect();
     }
 
+    pub(crate) fn defer_levelling(&self) {
+        self.table().busy_at = Some(Instant::now());
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.table().is_stopping
+    }
+
     /// Decides whether `node` should move, and returns the Raft ID of the server with the fewest sidecars if so.
     fn send_away(&self, node: &NodeName) -> Option<String> {
         let (now, table) = (Instant::now(), &mut *self.table());
         let (own, used_until) = (table.own.len(), table.rate_used_until.unwrap_or(now).max(now));
-        if own as f64 <= table.share() * SHARE_TOLERANCE || used_until > now + BURST || table.staying.contains_key(node)
-        {
+        let is_calm = table.busy_at.is_none_or(|at| now - at > CALM_FOR);
+        let levels = is_calm && own as f64 > table.share() * SHARE_TOLERANCE && used_until <= now + BURST;
+        if !(table.is_stopping || levels && !table.staying.contains_key(node)) {
             return None;
         }
         let rate = MOVES_PER_SECOND.max(table.total() / MOVE_ALL_WITHIN.as_secs_f64());
         let (id, (count, _)) = table.others.iter_mut().min_by_key(|(_, (count, _))| *count)?;
-        if own < *count as usize + 2 {
+        if own < *count as usize + 2 && !table.is_stopping {
             return None;
         }
         table.moving.insert(node.clone(), table.own.remove(node)?);
@@ -140,6 +155,15 @@ impl Sidecars {
 }
 
 impl ServerDatacenter {
+    /// Completes once each sidecar was advised to move. Each stays until another server admits it.
+    pub(crate) async fn hand_over_sidecars(&self) {
+        let has_targets = || self.is_led() && !self.sidecars.table().others.is_empty();
+        while self.sidecars.count() > 0 && has_targets() {
+            self.sidecars.table().is_stopping = true;
+            tokio::time::sleep(SCAN_INTERVAL).await;
+        }
+    }
+
     /// The address of the server to which the sidecar `node` should move, if any.
     pub(crate) fn move_target(&self, node: &str) -> Option<String> {
         let id = self.sidecars.send_away(&node.parse().ok()?)?;
@@ -192,6 +216,18 @@ mod tests {
             let needed: usize = start.iter().map(|count| count.saturating_sub(share as usize)).sum();
             assert!(moves <= needed, "{start:?} took {moves} moves");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stopping_server_sends_sidecars_away_while_one_is_busy() {
+        let server = Sidecars::default();
+        let nodes: Vec<NodeName> = (0..10).map(|number| format!("pod-{number}").parse().unwrap()).collect();
+        nodes.iter().for_each(|node| server.record(node));
+        server.record_server("other".into(), 0);
+        server.defer_levelling();
+        assert!(nodes.iter().all(|node| server.send_away(node).is_none()));
+        server.table().is_stopping = true;
+        assert!(nodes.iter().all(|node| server.send_away(node).is_some()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,7 +12,6 @@ use crate::run::on_simulated_time;
 use crate::servers::{Loss, SERVERS};
 
 #[test]
-#[ignore = "a known fault: see the limits in README.md"]
 fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
     const PODS: usize = 12;
     const INTERVALS: u64 = 24;
@@ -20,15 +19,18 @@ fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
         for has_leader in [true, false] {
             on_simulated_time(1, async {
                 let fleet = Fleet::start(PODS, Version::Current).await;
-                let requests = fleet.requests();
+                let at_start = fleet.total(|it| it.calls);
+                sleep(seconds(5 * INTERVALS)).await;
+                let calls = fleet.total(|it| it.calls);
+                let usual = (calls - at_start).div_ceil(PODS) as u64;
                 let dials = fleet.total(|it| it.handshakes);
                 fleet.budgets.iter().for_each(|it| it.state.lock().latency = Duration::from_millis(millis));
                 (0..SERVERS).filter(|_| !has_leader).for_each(|server| fleet.isolate(server));
                 sleep(seconds(5 * INTERVALS)).await;
-                let requests = (fleet.requests() - requests) / PODS as u64;
+                let calls = ((fleet.total(|it| it.calls) - calls) / PODS) as u64;
                 let dials = (fleet.total(|it| it.handshakes) - dials).div_ceil(PODS);
-                let case = format!("{millis} ms, leader: {has_leader}: {requests} calls and {dials} dials per pod");
-                assert!(requests <= 2 * INTERVALS && dials < SERVERS, "{case}");
+                let case = format!("{millis} ms, leader: {has_leader}: {calls} calls and {dials} dials per pod");
+                assert!(calls <= usual + INTERVALS && dials < SERVERS, "{case}; usually {usual} calls");
                 assert_eq!(fleet.disturbed(), BTreeSet::new(), "{case}");
             });
         }
@@ -36,13 +38,11 @@ fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
 }
 
 #[test]
-#[ignore = "a known fault: see the limits in README.md"]
 fn current_sidecars_survive_restarts_on_a_tight_budget() {
     restart_on_a_tight_budget(Version::Current);
 }
 
 #[test]
-#[ignore = "a known fault: see the limits in README.md"]
 fn released_sidecars_survive_restarts_on_a_tight_budget() {
     restart_on_a_tight_budget(Version::Released);
 }
@@ -106,8 +106,11 @@ fn idle_sidecars_cause_no_request() {
             // Each compares its node once after it has registered.
             sleep(seconds(160)).await;
             let before = fleet.requests();
+            let calls = fleet.total(|it| it.calls);
+            assert!(calls > pods, "each start takes calls");
             sleep(seconds(lictor_tests::sized(160, 600))).await;
             assert_eq!(fleet.disturbed(), BTreeSet::new());
+            assert_eq!(fleet.total(|it| it.calls), calls);
             fleet.requests() - before
         })
     });

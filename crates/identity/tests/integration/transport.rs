@@ -137,7 +137,7 @@ async fn thousand_stalled_handshakes_do_not_block_others() {
             silent.push(stream);
         }
         let both = async { tokio::join!(server.accept(), client.dial(&address, ALPN_RPC)) };
-        // Without `PERMIT_HOLD_LIMIT`, each could hold one of the 256 permits until the handshake timeout.
+        // None of them may hold a permit while the server waits for it.
         let (accepted, dialled) = timeout(2 * LIMIT, both).await.expect("it waits for those before it");
         assert_eq!(accepted.unwrap().peer, PeerIdentity::Client { node: "node-1".into() });
         dialled.unwrap();
@@ -215,4 +215,33 @@ async fn dial_error_names_address() {
     assert_eq!(client.accept().await.err().unwrap().kind(), std::io::ErrorKind::Unsupported);
     let roots = Roots::from_pem(fixture.server_ca.certificate_pem()).unwrap();
     assert!(RpcTrust::new(roots, "no spaces", "consul").is_err());
+}
+
+#[tokio::test]
+async fn restarted_server_shakes_hands_only_with_servers_until_it_has_the_mesh_roots() {
+    let fixture = Fixture::new();
+    let tasks = Tasks::new();
+    let trust = RpcTrust::new(Roots::from_pem(fixture.server_ca.certificate_pem()).unwrap(), "dc1", "consul").unwrap();
+    let loading = RpcMaterial::new(tls_at(now()), Arc::new(trust), Some(fixture.server()));
+    let loaded = material(&fixture, Some(fixture.server()));
+    loading.expect_mesh_roots();
+    loaded.expect_mesh_roots();
+    let (_loading, loading_address) = listening(&loading, &tasks).await;
+    let (server, loaded_address) = listening(&loaded, &tasks).await;
+    let agent = dialler(material(&fixture, Some(fixture.client().chain().clone())));
+    assert!(agent.dial(&loading_address, ALPN_RPC).await.is_err());
+    assert!(agent.dial(&loaded_address, ALPN_RPC).await.is_ok());
+    assert!(server.dial(&loading_address, ALPN_RPC).await.is_ok());
+}
+
+#[tokio::test]
+async fn peer_that_has_hung_up_gets_no_server_hello() {
+    let fixture = Fixture::new();
+    let (_server, address) = listening(&material(&fixture, Some(fixture.server())), &Tasks::new()).await;
+    // Blocking calls, so that the listener runs only after the hang-up.
+    let mut stream = std::net::TcpStream::connect(address).unwrap();
+    io::Write::write_all(&mut stream, &hello(&fixture)).unwrap();
+    stream.shutdown(std::net::Shutdown::Write).unwrap();
+    stream.set_nonblocking(true).unwrap();
+    assert_eq!(TcpStream::from_std(stream).unwrap().read_to_end(&mut Vec::new()).await.unwrap(), 0);
 }

@@ -131,6 +131,10 @@ impl MemberTable {
         self.hearing.lock().servers.insert(report.server.clone(), server);
     }
 
+    pub(crate) fn is_any_server_busy(&self) -> bool {
+        self.hearing.lock().servers.values().any(|server| server.is_busy)
+    }
+
     pub(crate) fn silence_gauges(&self) -> [(&'static str, f64); 2] {
         let hearing = self.hearing.lock();
         [("members.silent", hearing.silent as f64), ("members.mass_silence", f64::from(u8::from(hearing.is_mass)))]
