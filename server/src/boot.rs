@@ -285,7 +285,8 @@ impl Server {
         self.core.fatal.subscribe()
     }
 
-    /// Transfers leadership, closes the listeners and stops all tasks within `limit`.
+    /// Sends the sidecars away within `limit`. Then transfers leadership, closes the listeners and stops all tasks
+    /// within `limit`.
     pub async fn stop(self, limit: Duration) {
         self.core.hand_over_sidecars(limit).await;
         // Transfer leadership first, so that in-flight requests complete on the new leader instead of failing.
@@ -316,9 +317,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     }
     let rpc_files = Arc::new(FilesInForce::from_pointee(config.rpc_tls.clone()));
     if material.is_of_files {
-        let (files, trust) = (Arc::clone(&rpc_files), Arc::clone(&trust));
-        let install_roots = move |roots| trust.set_server_roots(roots);
-        tasks.spawn(follow_authorities(files, cert_expiry::RPC, LOOK_INTERVAL, install_roots));
+        follow_server_roots(Arc::clone(&rpc_files), Arc::clone(&trust), tasks);
         let (rpc_material, expiries) = (Arc::clone(&rpc_material), expiries.clone());
         let install_roots = move |chain| {
             expiries.track(cert_expiry::RPC, &chain);
@@ -333,13 +332,12 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
     let identity =
         AgentIdentity { server_port: rpc.port(), ..AgentIdentity::new(&config, directory.server_id().to_string()) };
     let (founding, config_entries) = founding(&config, material.loopback_join_token);
-    let settings = core_settings(&config, &identity, rpc, founding);
     let pools = Pools::new(&config, &identity, resolver.clone(), Arc::clone(&rng), tasks);
     // Raft does not depend on gossip: it dials peers by address.
     let keys = pools.own_keys(Some(&material.seal.gossip_key()))?;
     pools.start(&keys.unwrap_or_default()).await?;
     let core = Core::start_with(
-        settings,
+        core_settings(&config, &identity, rpc, founding),
         ServerOptions { memory_bytes: lictor_runtime::memory_limit::detect(), ..ServerOptions::of(&config) },
         CoreDeps {
             clock: Arc::clone(&clock),
@@ -394,6 +392,11 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
         core,
         tasks: tasks.clone(),
     })
+}
+
+fn follow_server_roots(files: Arc<FilesInForce>, trust: Arc<RpcTrust>, tasks: &Tasks) {
+    let install_roots = move |roots| trust.set_server_roots(roots);
+    tasks.spawn(follow_authorities(files, cert_expiry::RPC, LOOK_INTERVAL, install_roots));
 }
 
 fn dial_elsewhere(material: &Arc<RpcMaterial>, resolver: &Resolver) -> Dial {

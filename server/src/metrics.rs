@@ -171,7 +171,8 @@ fn gauges_of(datacenter: &ServerDatacenter) -> Vec<Gauge> {
     // Only the leader tracks clients, server health and state hashes.
     if raft.role == Role::Leader {
         gauges.push(("members.clients", datacenter.members.clients() as f64));
-        gauges.extend(datacenter.members.silence_gauges());
+        gauges.push(("members.silent", datacenter.members.silent_pods() as f64));
+        gauges.push(("members.mass_silence", f64::from(u8::from(datacenter.members.is_mass_silence()))));
         gauges.push(("members.held_back", datacenter.members.held_back() as f64));
         gauges.push(("catalog.held_back", datacenter.expiries.lock().held_back() as f64));
         let autopilot = autopilot::state(datacenter);

@@ -5,6 +5,7 @@
 use std::io;
 use std::time::Duration;
 
+use lictor_runtime::Tasks;
 use lictor_runtime::handshake_queue::{HandshakeQueue, Priority};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -18,6 +19,7 @@ pub(crate) struct Budget {
     pub(crate) state: Mutex<State>,
     /// That of a production listener with one worker.
     pub(crate) queue: HandshakeQueue,
+    tasks: Tasks,
 }
 
 pub(crate) struct State {
@@ -46,7 +48,7 @@ impl Budget {
             handshakes: 0,
             connections: 0,
         };
-        Self { state: Mutex::new(state), queue: HandshakeQueue::new(2) }
+        Self { state: Mutex::new(state), queue: HandshakeQueue::new(2), tasks: Tasks::new() }
     }
 
     /// Returns when the server has read these bytes.
@@ -64,7 +66,7 @@ impl Budget {
         let permit = permit.ok_or(io::ErrorKind::UnexpectedEof)?;
         self.state.lock().handshakes += usize::from(!is_from_server);
         let done = self.charge(HANDSHAKE);
-        tokio::spawn(async move {
+        self.tasks.spawn(async move {
             sleep_until(done).await;
             permit.rest().await;
         });

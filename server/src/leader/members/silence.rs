@@ -135,9 +135,12 @@ impl MemberTable {
         self.hearing.lock().servers.values().any(|server| server.is_busy)
     }
 
-    pub(crate) fn silence_gauges(&self) -> [(&'static str, f64); 2] {
-        let hearing = self.hearing.lock();
-        [("members.silent", hearing.silent as f64), ("members.mass_silence", f64::from(u8::from(hearing.is_mass)))]
+    pub(crate) fn silent_pods(&self) -> usize {
+        self.hearing.lock().silent
+    }
+
+    pub(crate) fn is_mass_silence(&self) -> bool {
+        self.hearing.lock().is_mass
     }
 
     /// Advances every member's timer, and marks pods failed. Returns the pods that stay alive but lose their sessions.
@@ -265,7 +268,7 @@ mod tests {
         {
             let table = ten_pods().await;
             assert_eq!(run(&table, 1_200, 3..10, CALM, Listing::Listed).await, 0);
-            assert_eq!(table.silence_gauges().map(|(_, value)| value), [3.0, 1.0]);
+            assert_eq!((table.silent_pods(), table.is_mass_silence()), (3, true));
             let at_once = if listing == Listing::Listed { 0 } else { failed };
             assert_eq!(run(&table, 20, heard.clone(), CALM, listing).await, at_once, "{listing:?}");
             assert_eq!(run(&table, 2, heard, CALM, listing).await, failed, "{listing:?}");
