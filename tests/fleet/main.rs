@@ -44,13 +44,19 @@ const WITHIN_TARGET: [(&str, &str); 9] = [
     ("stop", "passed_calls"),
 ];
 /// Those of the further phases of a full run.
-const WITHIN_TARGET_FULL: [(&str, &str); 6] = [
+const WITHIN_TARGET_FULL: [(&str, &str); 12] = [
     ("churn", "bystander"),
     ("comparison", "bytes"),
     ("traffic", "lost_edges"),
     ("leader", "share"),
+    ("leader", "failed_nodes"),
+    ("leader", "failed_calls"),
     ("rolling-restart", "share"),
+    ("rolling-restart", "failed_nodes"),
+    ("rolling-restart", "failed_calls"),
     ("full-restart", "share"),
+    ("full-restart", "failed_nodes"),
+    ("full-restart", "failed_calls"),
 ];
 
 /// The results of one run.

@@ -1,5 +1,6 @@
 //! The order of the phases, and the running fleet that they act on.
 
+mod calls;
 mod changes;
 mod comparison;
 mod lifecycle;

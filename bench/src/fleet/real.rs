@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::thread::{Uid, set_thread_res_uid};
@@ -25,6 +26,11 @@ const GREETING: &[u8] = b"hello";
 pub(super) struct RealPod {
     pub(super) id: Pod,
     pub(super) sidecar: Process,
+    pub(super) application: Arc<Application>,
+}
+
+/// The calling side of a pod's application.
+pub(super) struct Application {
     /// What the application dials for each upstream.
     upstreams: Vec<SocketAddr>,
     network: PodNetwork,
@@ -58,7 +64,7 @@ impl RealPod {
             (0..called.count()).map(local_upstream).collect()
         };
         let sidecar = network.within(|| Process::of(&mut command, directory, &name, ""))?;
-        Ok(Self { id, sidecar, upstreams, network })
+        Ok(Self { id, sidecar, application: Arc::new(Application { upstreams, network }) })
     }
 
     pub(super) fn has_started(&self) -> bool {
@@ -67,12 +73,20 @@ impl RealPod {
 
     /// Starts an application that greets each caller, until the benchmark exits.
     pub(super) fn start_application(&self) -> anyhow::Result<()> {
-        let listener = self.network.within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, APPLICATION_PORT))?))?;
+        let listener =
+            self.application.network.within(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, APPLICATION_PORT))?))?;
         // The caller reports a greeting that is lost.
         std::thread::spawn(move || listener.incoming().flatten().for_each(|mut it| drop(it.write_all(GREETING))));
         Ok(())
     }
 
+    /// The RPCs so far, including those that authorize this request.
+    pub(super) fn rpcs(&self) -> anyhow::Result<f64> {
+        self.application.network.within(|| servers::metric("127.0.0.1:8500", "consul_client_rpc"))
+    }
+}
+
+impl Application {
     /// Calls the upstream at `position`. Only an instance with a sidecar process responds.
     pub(super) fn call(&self, position: usize) -> anyhow::Result<()> {
         self.network.within(|| {
@@ -84,10 +98,5 @@ impl RealPod {
             stream.write_all(GREETING)?;
             Ok(stream.read_exact(&mut [0; GREETING.len()])?)
         })
-    }
-
-    /// The RPCs so far, including those that authorize this request.
-    pub(super) fn rpcs(&self) -> anyhow::Result<f64> {
-        self.network.within(|| servers::metric("127.0.0.1:8500", "consul_client_rpc"))
     }
 }

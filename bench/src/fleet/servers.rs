@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::isolation::output;
 
 /// Valid only in the benchmark's own network.
 pub(super) const MANAGEMENT_TOKEN: &str = "00000000-0000-4000-8000-00000000f1ee";
+const FAILURES: &str = "consul_members_failed";
 
 pub(super) struct Servers {
     lictor: PathBuf,
@@ -28,6 +30,8 @@ pub(super) struct Servers {
     processes: Vec<Process>,
     /// The CPU time of the processes that have exited.
     past_cpu: Duration,
+    /// The nodes that those processes marked failed.
+    past_failures: f64,
     pub(super) ca_pem: String,
 }
 
@@ -108,7 +112,8 @@ impl Servers {
         let ca = ServerCa::create("dc1", "consul", SystemClock.now())?;
         configure(lictor, directory, mesh, &ca)?;
         let (lictor, directory, ca_pem) = (lictor.to_owned(), directory.to_owned(), ca.certificate_pem().to_owned());
-        let mut servers = Self { lictor, directory, processes: Vec::new(), past_cpu: Duration::ZERO, ca_pem };
+        let mut servers =
+            Self { lictor, directory, processes: Vec::new(), past_cpu: Duration::ZERO, past_failures: 0.0, ca_pem };
         for server in 0..SERVERS.len() {
             servers.processes.push(servers.spawn(server)?);
         }
@@ -122,11 +127,19 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Stops a server as the kubelet does, or with SIGKILL.
-    pub(super) fn stop(&mut self, server: usize, is_graceful: bool) -> anyhow::Result<()> {
-        let process = &mut self.processes[server];
-        self.past_cpu += process.cpu_time()?;
-        if is_graceful { process.terminate() } else { process.kill() }
+    /// Stops some of the running servers as the kubelet does, or with SIGKILL.
+    pub(super) fn stop(&mut self, servers: Range<usize>, is_graceful: bool) -> anyhow::Result<()> {
+        self.past_failures += metric_of_each(FAILURES)?[servers.clone()].iter().sum::<f64>();
+        for process in &mut self.processes[servers] {
+            self.past_cpu += process.cpu_time()?;
+            if is_graceful { process.terminate() } else { process.kill() }?;
+        }
+        Ok(())
+    }
+
+    /// How often the servers have marked a node failed, across restarts. Releases before 0.4.0 count nothing.
+    pub(super) fn failures(&self) -> anyhow::Result<f64> {
+        Ok(self.past_failures + metric_of_each(FAILURES)?.iter().sum::<f64>())
     }
 
     /// Starts a stopped server, without waiting for it.

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use lictor_agent::client::ClientDeps;
 use lictor_pod::{PodConfig, Readiness};
@@ -161,6 +162,12 @@ impl Simulation {
 }
 
 impl SimulatedPod {
+    /// The upstreams to which a call would fail now, for lack of an instance.
+    pub(super) fn empty_upstreams(&self) -> usize {
+        let upstreams = self.upstreams.get().into_iter().flatten();
+        upstreams.filter(|(_, upstream)| upstream.reachable().now_or_never().is_none()).count()
+    }
+
     /// Waits until the healthy endpoints of the upstream `service` meet a condition.
     pub(super) async fn until_endpoints(&self, service: u32, is_met: impl Fn(&[&str]) -> bool) -> anyhow::Result<()> {
         let upstream = self.upstreams.get().into_iter().flatten().find(|(called, _)| *called == service);

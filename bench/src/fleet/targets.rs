@@ -100,6 +100,10 @@ pub(super) const CURRENT: Measure = measure("current", "all sidecars are current
 pub(super) const SHARE: Measure = measure("share", "the fullest server has", "times its share", 2).at_most(1.2);
 pub(super) const SHARE_TIME: Measure = measure("share_time", "that was measured after", "s", 0).at_most(120.0);
 pub(super) const FAILED_NODES: Measure = measure("failed_nodes", "nodes marked failed", "", 0).at_most(0.0);
+pub(super) const CALLS: Measure = measure("calls", "calls between sidecar processes", "", 0);
+pub(super) const EMPTY_UPSTREAMS: Measure =
+    measure("empty_upstreams", "times that a simulated pod had no instance to call", "", 0).at_most(0.0);
+pub(super) const DRIVER_LAG: Measure = measure("driver_lag", "the driver's timers were late by up to", "s", 2);
 pub(super) const RESTART_BYTES: Measure = measure("bytes", "bytes per sidecar", "kB", 1);
 
 pub(super) const STOP_TIME: Measure = measure("time", "all simulated pods stop at once", "s", 1);

@@ -46,7 +46,7 @@ impl Fleet {
         rows.push(targets::START_CALLS.took(&calls.wait(began, self.limit), 100));
         // These fail where they reach a simulated pod, but have then made the sidecar follow the upstream.
         crate::kubernetes::create(self.real.len(), |pod| {
-            (0..UPSTREAMS as usize).for_each(|upstream| drop(self.real[pod].call(upstream)));
+            (0..UPSTREAMS as usize).for_each(|upstream| drop(self.real[pod].application.call(upstream)));
             Ok(())
         })?;
         self.settle(began)?;
@@ -93,7 +93,7 @@ impl Fleet {
             let mut wrong = 0;
             // A timeout leaves the count above zero.
             let _ = eventually("every call has its expected result", || {
-                wrong = callers.iter().filter(|pod| pod.call(0).is_ok() != is_allowed).count();
+                wrong = callers.iter().filter(|pod| pod.application.call(0).is_ok() != is_allowed).count();
                 ensure!(wrong == 0, "{wrong} have not");
                 Ok(())
             });

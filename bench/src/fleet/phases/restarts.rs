@@ -13,8 +13,8 @@ use crate::fleet::report::Row;
 use crate::fleet::{servers, targets};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a leader waits for a keepalive before it marks a node failed, and one more interval.
-const FAILURE_DELAY: Duration = Duration::from_secs(20);
+/// The longest that a new leader waits for a keepalive before it marks a node failed, and one more interval.
+const FAILURE_DELAY: Duration = Duration::from_secs(40);
 
 impl Fleet {
     /// Calls `disturb`, which returns when its last step began. Then changes an intention and an instance: a sidecar is
@@ -24,7 +24,10 @@ impl Fleet {
         disturb: fn(&mut Self) -> anyhow::Result<Instant>,
         rows: &mut Vec<Row>,
     ) -> anyhow::Result<()> {
-        let (pods, before) = (self.all_pods(), ByteCounts::read()?);
+        let pods = self.all_pods();
+        let failures_before = self.servers.failures()?;
+        let calls = self.begin_calls()?;
+        let before = ByteCounts::read()?;
         let disturbed = disturb(self)?;
         let (intention, _) = self.set_wildcard(!self.is_allowed, &pods)?;
         let (instance, _) = self.set_instance_health(false)?;
@@ -50,7 +53,9 @@ impl Fleet {
         };
         rows.push(targets::SHARE.is(share));
         rows.extend(even_since.map(|it| targets::SHARE_TIME.is(it.as_secs_f64())));
-        rows.push(targets::FAILED_NODES.is(failed.len() as f64));
+        // Older servers have no counter, so only the catalog shows their failures.
+        rows.push(targets::FAILED_NODES.is((self.servers.failures()? - failures_before).max(failed.len() as f64)));
+        rows.extend(calls.end());
         Ok(())
     }
 
@@ -68,7 +73,7 @@ impl Fleet {
         let (leader, mut began) = (servers::leader()?, Instant::now());
         for server in (1..=SERVERS.len()).map(|step| (leader + step) % SERVERS.len()) {
             began = Instant::now();
-            self.servers.stop(server, true)?;
+            self.servers.stop(server..server + 1, true)?;
             self.servers.start_again(server)?;
             servers::await_ready(server)?;
         }
@@ -77,7 +82,7 @@ impl Fleet {
 
     /// Kills all servers, and starts them again.
     pub(super) fn restart_all(&mut self) -> anyhow::Result<Instant> {
-        (0..SERVERS.len()).try_for_each(|server| self.servers.stop(server, false))?;
+        self.servers.stop(0..SERVERS.len(), false)?;
         let began = Instant::now();
         (0..SERVERS.len()).try_for_each(|server| self.servers.start_again(server))?;
         Ok(began)
