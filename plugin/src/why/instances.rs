@@ -9,6 +9,7 @@ use kube::Api;
 use lictor_client::encode_path;
 use lictor_pod::ANY_PORT_META;
 use lictor_types::address_table::{POD_UID_META, Row};
+use lictor_types::check::SERF_HEALTH;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -62,6 +63,8 @@ struct Node {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct HealthCheck {
+    #[serde(default, rename = "CheckID")]
+    id: String,
     name: String,
     status: String,
     #[serde(default)]
@@ -245,6 +248,17 @@ impl Trace<'_> {
         if healthy > 0 || call.is_direct {
             let remark = if call.is_direct { "; a call to these addresses ignores health" } else { "" };
             return self.record(Check::ok(STEP, format!("{healthy} of {all} healthy{remark}")));
+        }
+        if backend.instances.iter().any(|it| it.failing(backend.is_only_passing).all(|check| check.id == SERF_HEALTH)) {
+            let message = format!(
+                "the servers hear no healthy instance of {}; sidecars of 0.4.0 or later call those that respond",
+                backend.label
+            );
+            return self.record(Check::warning(
+                STEP,
+                message,
+                "check that its pods run, and reach port 8300 of the servers",
+            ));
         }
         let quoted = backend.instances.iter().flat_map(|instance| {
             let line = |check: &HealthCheck| {
