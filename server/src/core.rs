@@ -168,6 +168,7 @@ impl Core {
                 sidecars: Default::default(),
                 load: Load::new(Arc::clone(&deps.transport)),
                 keepalives: Default::default(),
+                heard: Default::default(),
                 expiries: Default::default(),
                 sessions: SessionTimers::default(),
                 health: HealthTable::default(),

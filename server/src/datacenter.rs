@@ -5,6 +5,7 @@
 //! queries cost the leader nothing.
 
 mod extension;
+pub(crate) mod heard;
 mod keepalives;
 mod reads;
 mod reports;
@@ -90,6 +91,7 @@ pub struct ServerDatacenter {
     pub(crate) replication: Replication,
     pub(crate) members: MemberTable,
     pub(crate) sidecars: sidecars::Sidecars,
+    pub(crate) heard: heard::HeardSidecars,
     pub(crate) load: crate::load::Load,
     pub(crate) keepalives: keepalives::KeepaliveQueue,
     /// Recent TTL check expiries across all agents.

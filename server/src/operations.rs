@@ -194,7 +194,7 @@ impl ServerDatacenter {
     /// Checks a member's node id. Using another node's id replaces that node in the catalog and deletes its services
     /// and sessions. The id must therefore match the member's login or, without a login, the member needs write access
     /// to the replaced node, as for a catalog registration.
-    fn may_have_id(&self, credential: &Credential, member: &Member) -> Result<(), ApiError> {
+    pub(crate) fn may_have_id(&self, credential: &Credential, member: &Member) -> Result<(), ApiError> {
         let replaced = self.published.look(|store| match store.login_node_id(&member.name) {
             Some(id) if id.eq_ignore_ascii_case(&member.id) => Ok(None),
             Some(id) => Err(ApiError::permission_denied(format!(

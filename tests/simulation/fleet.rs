@@ -1,5 +1,6 @@
 //! Many pods on servers that are slow, lost or restarted: no live pod fails, and a dead one does.
 
+mod idle;
 mod overload;
 mod pod;
 mod silence;

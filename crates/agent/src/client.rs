@@ -246,8 +246,7 @@ pub fn compose(
 /// Starts keepalives and anti-entropy.
 pub fn enter(agent: &Agent, forwarder: &Arc<Forwarder>) {
     forwarder.keep_alive(agent.tokens.agent(), agent.identity.member());
-    let (reconnections, members) = (forwarder.reconnections(), forwarder.members());
-    agent.local.keep_in_sync(Arc::clone(&agent.datacenter), reconnections, members);
+    agent.local.keep_in_sync_through(forwarder);
 }
 
 /// Starts gossip with the local keys, or in the background with keys fetched from the servers.

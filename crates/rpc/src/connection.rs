@@ -35,6 +35,7 @@ use tracing::{Instrument, Span};
 
 use crate::extension::{self, ExtendedRequest, ExtendedResponse};
 use crate::forward::keepalive_batch::{self, BatchResponse, KeepaliveBatch, MOVE_HEADER};
+use crate::heartbeats::{self, Heartbeats, Notices};
 use crate::limits::fair_queue::Source;
 use crate::relay::{self, RelayRequest, RelayResponse};
 use crate::stream::wire;
@@ -281,7 +282,7 @@ impl RpcConnection {
         }
     }
 
-    fn failure(&self, status: &Status) -> RpcError {
+    pub(crate) fn failure(&self, status: &Status) -> RpcError {
         let address = self.address.to_string();
         // HTTP/2 and transport errors have a source; codec errors and statuses sent by the peer do not.
         match (status.code(), status.source()) {
@@ -339,6 +340,12 @@ pub trait Handler: Send + Sync + 'static {
         None
     }
 
+    /// Serves a heartbeat stream of `peer`. With `None`, the client sends keepalives.
+    #[doc(hidden)]
+    fn heartbeats(&self, _peer: PeerIdentity, _heartbeats: Heartbeats) -> Option<Notices> {
+        None
+    }
+
     /// Handles one message of the relay through another datacenter.
     fn relay(&self, _peer: PeerIdentity, _request: RelayRequest) -> Boxed<'_, RelayResponse> {
         Box::pin(std::future::ready(Err(ApiError::failed("this server does not relay requests"))))
@@ -359,11 +366,15 @@ pub async fn serve_connection<H: Handler>(
     let is_draining = draining.clone();
     let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (handler, peer, source) = (Arc::clone(&handler), peer.clone(), source.clone());
-        let draining = (request.uri().path() == wire::METHOD).then(|| is_draining.clone());
+        let draining = [wire::METHOD, heartbeats::METHOD].contains(&request.uri().path()).then(|| is_draining.clone());
         async move {
             Ok::<_, Infallible>(match draining {
-                Some(draining) => stream::respond(&*handler, peer, request.into_body(), draining),
-                None => source.works(respond(handler, peer, request)).await,
+                Some(draining) if request.uri().path() == wire::METHOD => {
+                    stream::respond(request.into_body(), draining, |requests| handler.stream(peer, requests))
+                }
+                Some(draining) => stream::respond(request.into_body(), draining, |it| handler.heartbeats(peer, it)),
+                // Boxed, because the task of an open stream would otherwise retain the room for a call.
+                None => Box::pin(source.works(respond(handler, peer, request))).await,
             })
         }
     });

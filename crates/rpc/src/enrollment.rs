@@ -26,7 +26,7 @@ use lictor_types::{ApiError, Credential, NodeName, ServiceName, Timestamp};
 use zeroize::Zeroizing;
 
 use crate::datacenter::SharedDatacenter;
-use crate::forward::in_background;
+use crate::forward::{Forwarder, in_background};
 use crate::login::{self, LoginError};
 use rejection::Origin;
 
@@ -225,7 +225,7 @@ impl Session {
         relogged: impl Fn(Credential) + Send + Sync,
     ) {
         loop {
-            chain = self.next_certificate(&chain, &datacenter, &credential, &relogged).await;
+            chain = self.next_certificate(&chain, &datacenter, None, &credential, &relogged).await;
         }
     }
 
@@ -234,10 +234,11 @@ impl Session {
         &self,
         present: &KeyedChain,
         datacenter: &SharedDatacenter,
+        forwarder: Option<&Forwarder>,
         credential: &(impl Fn() -> Credential + Sync),
         relogged: &(impl Fn(Credential) + Sync),
     ) -> KeyedChain {
-        let chain = if self.until_renewal(present, datacenter, credential).await == Due::Renewal {
+        let chain = if self.until_renewal(present, datacenter, forwarder, credential).await == Due::Renewal {
             self.renew(present, datacenter, credential, relogged).await
         } else {
             tracing::warn!(node = %self.node, "login token no longer exists on the servers; logging in again");
@@ -300,6 +301,7 @@ impl Session {
         &self,
         chain: &KeyedChain,
         datacenter: &SharedDatacenter,
+        forwarder: Option<&Forwarder>,
         credential: &(impl Fn() -> Credential + Sync),
     ) -> Due {
         let moment = renewal_moment(chain.not_before(), chain.not_after(), self.clock.now(), self.rng.next_u64());
@@ -309,7 +311,8 @@ impl Session {
                 return Due::Renewal;
             }
             tokio::time::sleep(left.min(CLOCK_STEP)).await;
-            if self.watches_token && is_lost(datacenter, &credential()).await {
+            let polls = self.watches_token && !forwarder.is_some_and(Forwarder::notices_lost_token);
+            if polls && is_lost(datacenter, &credential()).await {
                 return Due::Login;
             }
         }

@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_types::{ApiError, Credential};
+use lictor_types::{ApiError, Credential, NodeName};
+use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 
 /// Path of the gRPC method.
@@ -57,6 +58,24 @@ pub struct ServerReport {
     /// Whether it may not hear all agents that try to reach it, or is stopping.
     #[n(2)]
     pub is_busy: bool,
+    /// A random ID of its list of open heartbeat streams, which the reports build up.
+    #[n(3)]
+    pub list: u64,
+    /// Counts the reports of that list. 0 begins it.
+    #[n(4)]
+    pub sequence: u64,
+    /// The encoded keepalives of the streams that join the list.
+    #[n(5)]
+    pub opened: Vec<ByteVec>,
+    /// The nodes whose streams have missed a heartbeat.
+    #[n(6)]
+    pub silent: Vec<NodeName>,
+    /// The nodes that have closed their streams.
+    #[n(7)]
+    pub closed: Vec<NodeName>,
+    /// The nodes whose streams have ended in a manner that proves nothing.
+    #[n(8)]
+    pub ended: Vec<NodeName>,
 }
 
 /// What the leader knows from the reports of all servers.
@@ -71,6 +90,12 @@ pub struct Receipt {
     /// Whether any server is busy.
     #[n(1)]
     pub is_any_busy: bool,
+    /// Whether the leader has every report of the sender's list. Otherwise the sender must begin another.
+    #[n(2)]
+    pub has_list: bool,
+    /// The number of members.
+    #[n(3)]
+    pub members: u32,
 }
 
 /// The error for a command that the leader, or this agent, does not know.

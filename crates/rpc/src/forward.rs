@@ -18,6 +18,7 @@ pub mod keepalive_batch;
 mod link;
 mod pool;
 mod remote_dc;
+mod reported;
 mod retries;
 mod servers;
 mod stream;
@@ -53,6 +54,7 @@ use crate::traffic::{TrafficCall, TrafficResponse};
 use crate::write_batcher::{self, WriteBatcher};
 use contact::Contact;
 use remote_dc::{DatacenterRoute, Others, RemoteDatacenter};
+use reported::Reported;
 use servers::Servers;
 
 #[doc(hidden)]
@@ -93,6 +95,7 @@ pub struct Forwarder {
     /// Whether the last keepalive was acknowledged. Initially true.
     is_reachable: watch::Sender<bool>,
     contact: Contact,
+    reported: watch::Sender<Reported>,
     /// The last rejection. The initial value is never read.
     rejections: watch::Sender<Rejection>,
     default_intention_allow: watch::Sender<Option<bool>>,
@@ -156,6 +159,7 @@ impl Forwarder {
             members: watch::channel(0).0,
             is_reachable: watch::channel(true).0,
             contact: Contact::default(),
+            reported: watch::Sender::default(),
             rejections: watch::channel(Rejection::Token).0,
             default_intention_allow: watch::channel(None).0,
             own: DatacenterRoute::default(),
@@ -217,6 +221,7 @@ impl Forwarder {
     /// Reports a reconnection, because the servers' state may have been replaced. That starts a full anti-entropy sync,
     /// and ends the backoff of failing watches.
     pub fn resync(&self) {
+        self.set_reported(Reported::Nothing);
         self.reconnections.send_modify(|count| *count += 1);
     }
 
@@ -366,6 +371,11 @@ impl Forwarder {
         credential: &Credential,
         operation: Operation,
     ) -> Result<Report, ApiError> {
+        if let (Operation::FollowEvents(request), None) = (&operation, &datacenter.name)
+            && let Some(batch) = self.follow_events_locally(request).await
+        {
+            return Ok(Report::Events(batch));
+        }
         let wait = operation.wait();
         if needs_live_server(&operation) && !self.is_reachable_within(wait).await {
             return Err(ApiError::no_leader());

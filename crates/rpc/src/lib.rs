@@ -11,6 +11,8 @@ pub mod enrollment;
 #[doc(hidden)]
 pub mod extension;
 pub mod forward;
+#[doc(hidden)]
+pub mod heartbeats;
 pub mod limits;
 pub mod login;
 pub mod relay;

@@ -1,7 +1,7 @@
 //! Forwards keepalives from a follower to the leader in batches.
 //!
-//! 10,000 sidecars send 2,000 keepalives per second. A call for each would cost the followers and the leader more than
-//! the calls of the sidecars do.
+//! 10,000 agents without a heartbeat stream send 2,000 keepalives per second. A call for each would cost the followers
+//! and the leader more than the calls of the agents do.
 //!
 //! Invariants
 //! - A keepalive is acknowledged only after the leader has recorded it, as without batches.

@@ -1,40 +1,70 @@
-//! Each server reports its load to the leader, which counts silence only while all servers can hear.
+//! Each server reports its load and its [sidecars](super::heard) to the leader, which counts silence only while all
+//! servers can hear.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedResponse, Receipt, ServerReport};
-use lictor_types::Credential;
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedResponse, Receipt, ServerReport, unsupported};
+use lictor_rpc::forward::keepalive_batch::Keepalive;
+use lictor_types::{Credential, encoding};
 use tokio::time::{Instant, sleep};
 
 use super::ServerDatacenter;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while the leader lacks a part of the list.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends reports until cancelled.
 pub(super) async fn run(datacenter: Arc<ServerDatacenter>) {
-    let mut reported = 0;
+    let heard = &datacenter.heard;
+    let mut was_idle = true;
+    let mut interval = REPORT_INTERVAL;
     loop {
-        sleep(REPORT_INTERVAL).await;
+        sleep(std::mem::replace(&mut interval, REPORT_INTERVAL)).await;
         let mut report = ServerReport::default();
         report.server = datacenter.consensus.id().to_string();
         report.sidecars = datacenter.sidecars.count();
         report.is_busy = datacenter.load.is_busy() || datacenter.sidecars.is_stopping();
-        if std::mem::replace(&mut reported, report.sidecars) == 0 && report.sidecars == 0 && !report.is_busy {
+        // A busy server may not have read the heartbeats that have arrived.
+        if !report.is_busy {
+            heard.remove_silent();
+        }
+        let is_idle = report.sidecars == 0 && !report.is_busy && heard.is_empty();
+        if std::mem::replace(&mut was_idle, is_idle) && is_idle {
             continue;
         }
+        let has_more = heard.fill(&mut report, || datacenter.rng.next_u64());
+        let ServerReport { list, sequence, .. } = report;
         let deadline = Instant::now() + datacenter.settings.hold;
         let command = ExtendedCommand::ReportServer(report);
         match datacenter.execute_at_leader(&Credential::anonymous(), command, deadline).await {
-            Ok(ExtendedOutcome::Receipt(receipt)) => datacenter.take_receipt(receipt),
-            result => tracing::debug!(?result, "failed to report to the leader"),
+            Ok(ExtendedOutcome::Receipt(receipt)) => {
+                if receipt.has_list {
+                    heard.confirm(list, sequence);
+                } else {
+                    heard.discard_list(false);
+                }
+                if has_more || !receipt.has_list {
+                    interval = CATCH_UP_INTERVAL;
+                }
+                datacenter.take_receipt(receipt);
+            }
+            result => {
+                tracing::debug!(?result, "failed to report to the leader");
+                heard.discard_list(result == Err(unsupported()));
+            }
         }
     }
 }
 
 impl ServerDatacenter {
     pub(super) fn serve_report(&self, report: ServerReport) -> ExtendedResponse {
-        self.members.record_server_report(&report);
+        // The sender has checked that each member opened its own stream.
+        let opened = report.opened.iter().filter_map(|bytes| encoding::decode::<Keepalive>(bytes).ok());
+        let opened = opened.filter(|(credential, member)| self.may_have_id(credential, member).is_ok());
+        let opened = opened.map(|(_, member)| member).collect();
+        let has_list = self.members.record_server_report(&report, opened, &self.published);
         let own_id = self.consensus.id().to_string();
         if report.server != own_id {
             self.sidecars.record_server(report.server, report.sidecars);
@@ -42,10 +72,13 @@ impl ServerDatacenter {
         let mut receipt = Receipt::default();
         receipt.sidecars = self.sidecars.counts(own_id);
         receipt.is_any_busy = self.members.is_any_server_busy();
+        receipt.has_list = has_list;
+        receipt.members = self.members.count() as u32;
         Ok(ExtendedOutcome::Receipt(receipt))
     }
 
     fn take_receipt(&self, receipt: Receipt) {
+        self.heard.set_servers(self.servers(), receipt.members);
         if receipt.is_any_busy {
             self.sidecars.defer_levelling();
         }

@@ -1,7 +1,7 @@
 //! Counts this server's sidecars, and sends some to another server when it has more than its share.
 //!
-//! Sidecars do not gossip, so only the servers can know where there is room. Each reports its count to the leader with
-//! its [keepalives](super::keepalives) and gets all counts back.
+//! Sidecars do not gossip, so only the servers can know where there is room. Each [reports](super::reports) its count
+//! to the leader and gets all counts back.
 //!
 //! Invariants
 //! - A sidecar is sent only to a server that was recently in contact with the leader and has at least two fewer, so

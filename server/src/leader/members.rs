@@ -15,6 +15,7 @@ mod claims;
 mod reconcile;
 mod roster;
 mod silence;
+mod streams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,7 +62,11 @@ pub struct MemberTable {
 #[derive(Clone)]
 struct TrackedMember {
     member: Member,
+    /// When it was last heard: by a keepalive, or by the report of a server that has its heartbeat stream.
     at: Instant,
+    keepalive_at: Instant,
+    /// When it closed its last heartbeat stream, unless it was heard since.
+    closed_at: Option<Instant>,
     /// The id of the name's previous owner, and when it counts as failed. Its catalog row holds the name until then,
     /// and nothing else tracks it.
     before: Option<(String, Instant)>,
@@ -86,6 +91,8 @@ impl TrackedMember {
         Self {
             member,
             at,
+            keepalive_at: at,
+            closed_at: None,
             uncounted: Duration::ZERO,
             is_pod,
             before: None,
@@ -167,8 +174,11 @@ impl MemberTable {
     /// # Errors
     /// 403: another live member has the same node id.
     pub(crate) fn record_keepalive(&self, member: Member) -> Result<(), ApiError> {
-        let mut members = self.members.lock();
-        self.claim_id(&mut members, &member)?;
+        self.revive(&mut self.members.lock(), member)
+    }
+
+    fn revive(&self, members: &mut Roster, member: Member) -> Result<(), ApiError> {
+        self.claim_id(members, &member)?;
         let previous = members.get(&member.name);
         let before = previous.and_then(|previous| match previous.member.id == member.id {
             true => previous.before.clone(),
@@ -176,9 +186,7 @@ impl MemberTable {
         });
         let displaced = previous.and_then(|previous| self.displaced_by(previous, &member));
         let tracked = TrackedMember { before, displaced, by_itself: true, ..TrackedMember::of(member, Instant::now()) };
-        let is_news = members.insert(tracked);
-        drop(members);
-        if is_news {
+        if members.insert(tracked) {
             self.changed.notify_one();
         }
         Ok(())

@@ -16,7 +16,7 @@
 
 pub(crate) mod autopilot;
 pub(crate) mod ca;
-mod catalog;
+pub(crate) mod catalog;
 pub mod coordinates;
 pub mod establish;
 mod initial_tokens;

@@ -7,6 +7,7 @@
 //! The TLS handshake identifies the peer before any protocol data is read. Connection limits for agents and logins
 //! never lock out another server.
 
+mod heartbeats;
 mod stream;
 
 use std::io;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use lictor_rpc::connection::{Handler, serve_connection};
 use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse};
 use lictor_rpc::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
+use lictor_rpc::heartbeats::{Heartbeats, Notices};
 use lictor_rpc::login::LOGIN_LIMIT;
 use lictor_rpc::relay::{RelayRequest, RelayResponse};
 use lictor_rpc::stream::wire::{Requests, Responses};
@@ -101,6 +103,7 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
 }
 
 /// Handles RPC requests. Checks the peer's certificate identity before `ServerDatacenter` authorizes the token.
+#[derive(Clone)]
 struct RpcHandler {
     datacenter: Arc<ServerDatacenter>,
     streams: Arc<Streams>,
@@ -165,6 +168,11 @@ impl Handler for RpcHandler {
 
     fn stream(&self, peer: PeerIdentity, requests: Requests) -> Option<Responses> {
         Some(Arc::clone(&self.streams).serve(peer, requests))
+    }
+
+    fn heartbeats(&self, peer: PeerIdentity, heartbeats: Heartbeats) -> Option<Notices> {
+        let PeerIdentity::Client { node } = peer else { return None };
+        Some(heartbeats::serve(self.clone(), node.parse().ok()?, heartbeats))
     }
 
     fn relay(&self, peer: PeerIdentity, request: RelayRequest) -> Boxed<'_, RelayResponse> {

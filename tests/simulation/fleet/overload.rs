@@ -106,24 +106,3 @@ fn restart_on_a_tight_budget(version: Version) {
         assert!(connections * 10 >= handshakes * 9, "{connections} of {handshakes} handshakes led to a connection");
     });
 }
-
-#[test]
-#[ignore = "a known fault: see the limits in README.md"]
-fn idle_sidecars_cause_no_request() {
-    let [few, many] = [50, 500].map(|pods| {
-        on_simulated_time(1, async {
-            let fleet = Fleet::start(pods, Version::Current).await;
-            // Each compares its node once after it has registered.
-            sleep(seconds(160)).await;
-            let before = fleet.requests();
-            let calls = fleet.total(|it| it.calls);
-            assert!(calls > pods, "each start takes calls");
-            sleep(seconds(lictor_tests::sized(160, 600))).await;
-            assert_eq!(fleet.disturbed(), BTreeSet::new());
-            assert_eq!(fleet.total(|it| it.calls), calls);
-            fleet.requests() - before
-        })
-    });
-    // The servers' own periodic requests may fall on either side of the interval's ends.
-    assert!(many.abs_diff(few) <= 10, "{few} requests with 50 sidecars, and {many} with 500");
-}

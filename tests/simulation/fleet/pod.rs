@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use lictor_agent::client::{ClientDeps, compose, enter};
-use lictor_agent_core::AgentIdentity;
 use lictor_agent_core::serf::Pools;
+use lictor_agent_core::{Agent, AgentIdentity, events};
 use lictor_config::{Config, Flags, Host as Machine};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::forward::{KEEPALIVE_INTERVAL, RpcPool};
@@ -34,6 +34,8 @@ pub(super) enum Version {
 
 pub(super) struct Pod {
     pub(super) name: String,
+    /// The model of a released sidecar has none.
+    pub(super) agent: Option<Arc<Agent>>,
     last_intention: Arc<Mutex<Index>>,
     host: Host,
     tasks: Tasks,
@@ -62,7 +64,7 @@ impl Pod {
         let identity = AgentIdentity::new(&config, id);
         let host = network.host(&name, PeerIdentity::Client { node: name.clone() });
         let transport = Arc::clone(&host.transport);
-        let pod = Self { name, last_intention: Arc::default(), host, tasks: Tasks::new() };
+        let mut pod = Self { name, agent: None, last_intention: Arc::default(), host, tasks: Tasks::new() };
         let seen = Arc::clone(&pod.last_intention);
         let observe = move |read: Read| {
             let Answer::Intentions(intentions) = read.answer else { panic!("no intentions") };
@@ -80,6 +82,8 @@ impl Pod {
         let (agent, forwarder) = composed.expect("an agent");
         agent.local.combine_writes();
         enter(&agent, &forwarder);
+        pod.tasks.spawn(events::follow(Arc::clone(&agent)));
+        pod.agent = Some(agent);
         let token = Arc::new(Arc::new(Credential::anonymous()).into());
         forwarder.stream_for(&token);
         let watcher = QueryWatcher { datacenter: forwarder, token, rng: deps.rng };

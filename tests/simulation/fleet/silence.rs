@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::pod::PODS_PER_NODE;
 use super::{Fleet, Version, seconds};
 use crate::run::on_simulated_time;
-use crate::servers::SERVERS;
+use crate::servers::{Loss, SERVERS};
 
 impl Fleet {
     /// Reports as the operator does, at a follower.
@@ -92,7 +92,6 @@ fn third_of_the_pods_is_cut_off_and_none_fails() {
 }
 
 #[test]
-#[ignore = "a known fault: see the limits in README.md"]
 fn only_the_crashed_pod_fails_while_a_third_is_cut_off() {
     on_simulated_time(1, async {
         let fleet = Fleet::start(90, Version::Current).await;
@@ -124,4 +123,30 @@ fn no_pod_fails_while_the_leader_stalls_or_loses_its_peers() {
             assert_eq!(fleet.disturbed(), BTreeSet::new(), "{version:?} beside a leader without a quorum");
         });
     }
+}
+
+#[test]
+fn reset_connections_cost_ready_pods_only_their_sessions() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(9, Version::Current).await;
+        fleet.create_session(0).await;
+        fleet.cut_off(0..9);
+        fleet.cluster.network.reset_where(|from, to| from.starts_with("pod") || to.starts_with("pod"));
+        fleet.run_operator(60, &[]).await;
+        assert!(!fleet.has_session(0));
+        assert_eq!(fleet.disturbed(), BTreeSet::new());
+    });
+}
+
+#[test]
+fn pod_that_dies_with_the_leader_fails_and_no_other_does() {
+    on_simulated_time(1, async {
+        let fleet = Fleet::start(9, Version::Current).await;
+        fleet.cluster.servers.kill(fleet.leader().life.0, Loss::None, false);
+        fleet.pods[4].crash();
+        sleep(seconds(30)).await;
+        assert_eq!(fleet.disturbed(), [4].into());
+        sleep(seconds(60)).await;
+        assert_eq!(fleet.disturbed(), [4].into());
+    });
 }

@@ -1,7 +1,8 @@
 //! Anti-entropy: keeps this node's catalog entries equal to the local state.
 //!
 //! Changes are synced immediately. A full sync runs at startup, after a reconnect or a token change, and at least once
-//! per [`Local::SYNC_INTERVAL`]. That interval scales with cluster size and is jittered to spread the load.
+//! per [`Local::SYNC_INTERVAL`]. That interval scales with cluster size and is jittered to spread the load. A sidecar reads
+//! nothing for it while its server reports the same version of the node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,12 +11,15 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use lictor_rpc::datacenter::{SharedDatacenter, unexpected_answer};
+use lictor_rpc::forward::Forwarder;
+use lictor_rpc::heartbeats::NodeVersion;
 use lictor_runtime::Backoff;
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
 use lictor_types::{
     Answer, ApiError, Command, Credential, Deregistration, Index, Node, NodeService, Query, QueryOptions, Registration,
 };
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -70,9 +74,26 @@ impl Local {
         reconnections: watch::Receiver<u64>,
         members: watch::Receiver<usize>,
     ) {
+        self.spawn_driver(datacenter, None, reconnections, members);
+    }
+
+    /// Like [`Local::keep_in_sync`], for a client.
+    #[doc(hidden)]
+    pub fn keep_in_sync_through(self: &Arc<Self>, forwarder: &Arc<Forwarder>) {
+        let datacenter = Arc::clone(forwarder) as SharedDatacenter;
+        self.spawn_driver(datacenter, Some(Arc::clone(forwarder)), forwarder.reconnections(), forwarder.members());
+    }
+
+    fn spawn_driver(
+        self: &Arc<Self>,
+        datacenter: SharedDatacenter,
+        forwarder: Option<Arc<Forwarder>>,
+        reconnections: watch::Receiver<u64>,
+        members: watch::Receiver<usize>,
+    ) {
         self.expect_catalog();
         self.datacenter.send_replace(Some(Arc::clone(&datacenter)));
-        let driver = Driver { local: Arc::clone(self), datacenter, members };
+        let driver = Driver { local: Arc::clone(self), datacenter, forwarder, members, compared: Mutex::default() };
         self.tasks.spawn(lictor_rpc::forward::in_background(driver.run(reconnections)));
     }
 
@@ -96,7 +117,10 @@ impl Local {
 struct Driver {
     local: Arc<Local>,
     datacenter: SharedDatacenter,
+    forwarder: Option<Arc<Forwarder>>,
     members: watch::Receiver<usize>,
+    /// The node's version before the last comparison, unless another would now have a different result.
+    compared: Mutex<Option<NodeVersion>>,
 }
 
 /// The outcome of a sync round.
@@ -136,6 +160,7 @@ impl Driver {
                     None
                 }
                 Ok(Round::Denied) => {
+                    *self.compared.lock() = None;
                     next_full = next_full.min(Instant::now() + denied);
                     denied = DENIED.next(denied);
                     None
@@ -164,7 +189,11 @@ impl Driver {
             tokio::select! {
                 // The senders live in `local`, so these never fail.
                 _ = changes.changed() => {}
-                _ = tokens.changed() => (next_full, denied) = (Instant::now(), DENIED.shortest),
+                _ = tokens.changed() => {
+                    *self.compared.lock() = None;
+                    next_full = Instant::now();
+                    denied = DENIED.shortest;
+                }
                 () = tokio::time::sleep_until(timer) => {}
                 reconnected = reconnections.changed(), if reconnectable => {
                     reconnectable = reconnected.is_ok();
@@ -185,7 +214,7 @@ impl Driver {
     /// that nothing was denied recently.
     async fn round(&self, next_full: Option<&mut Instant>, first: bool) -> Result<Round, ApiError> {
         if let Some(next_full) = next_full {
-            self.compare().await?;
+            self.compare_if_changed().await?;
             let interval = Local::SYNC_INTERVAL * scale(*self.members.borrow());
             // Leave the last sixth of the interval for the sync itself.
             *next_full = Instant::now() + interval / 2 + self.jitter(interval / 3);
@@ -264,6 +293,19 @@ impl Driver {
             }
         }
         Ok(round)
+    }
+
+    async fn compare_if_changed(&self) -> Result<(), ApiError> {
+        let version = match &self.forwarder {
+            Some(forwarder) => forwarder.node_version().await,
+            None => None,
+        };
+        // An absent node has the same version before its registration and after its removal.
+        if version.is_none_or(|it| it.index.is_none()) || version != *self.compared.lock() {
+            self.compare().await?;
+            *self.compared.lock() = version;
+        }
+        Ok(())
     }
 
     async fn compare(&self) -> Result<(), ApiError> {

@@ -69,7 +69,9 @@ impl Session {
             let trust_domain = peer_spiffe_id(chain.certificates()).map(|id| id.trust_domain().to_string());
             let origin = Origin { trust_domain: trust_domain.unwrap_or_default(), cluster_id: cluster_id.as_deref() };
             (chain, cluster_id) = tokio::select! {
-                next = self.next_certificate(&chain, &datacenter, &credential, &relogged) => (next, cluster_id.clone()),
+                next = self.next_certificate(&chain, &datacenter, Some(&forwarder), &credential, &relogged) => {
+                    (next, cluster_id.clone())
+                }
                 (granted, cluster_id) = self.login_after_rejection(&forwarder, &origin, &credential) => {
                     relogged(granted.grant.token);
                     forwarder.resync();

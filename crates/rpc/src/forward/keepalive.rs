@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::contact::Choice;
 use super::keepalive_batch::Keepalive;
-use super::link::{Acknowledgement, Event, Link};
+use super::link::{Acknowledgement, Event, Link, has_stream};
+use super::reported::Reported;
 use super::{Forwarder, completion, no_servers};
 use crate::connection::RpcError;
 use crate::datacenter::Datacenter;
@@ -58,9 +59,13 @@ impl Forwarder {
     pub fn keep_alive(self: &Arc<Self>, credential: Credential, member: Member) {
         self.pool.tolerate_slowness();
         self.contact.set(Choice::Searching(no_servers()));
+        let keepalive = Arc::new((credential, member));
+        if has_stream(&keepalive) {
+            self.set_reported(Reported::Pending);
+        }
         let task = KeepaliveTask {
             forwarder: Arc::clone(self),
-            keepalive: Arc::new((credential, member)),
+            keepalive,
             current: None,
             candidate: None,
             search_at: Some(Instant::now()),
@@ -141,6 +146,7 @@ impl KeepaliveTask {
         let Some(server) = self.current.as_ref().map(|link| link.address.clone()) else { return };
         match event {
             Event::Connected => {}
+            Event::Changed(versions) => self.forwarder.set_reported(Reported::Versions(*versions)),
             Event::Sent => self.search_at = self.search_at.or(Some(Instant::now() + OVERDUE_AFTER)),
             Event::Acknowledged(acknowledgement) => self.acknowledge(&server, *acknowledgement),
             Event::Unavailable(error) => {
@@ -174,7 +180,7 @@ impl KeepaliveTask {
                 self.search_at = Some(Instant::now() + OVERDUE_AFTER);
                 self.handle_current(event);
             }
-            Event::Connected | Event::Sent => {}
+            Event::Connected | Event::Sent | Event::Changed(_) => {}
             Event::Acknowledged(acknowledgement) if self.is_searching => {
                 self.adopt_candidate(&server);
                 self.acknowledge(&server, *acknowledgement);
@@ -211,7 +217,8 @@ impl KeepaliveTask {
     }
 
     fn acknowledge(&mut self, server: &str, acknowledgement: Acknowledgement) {
-        let Acknowledgement { servers, move_to, default_intention_allow: allow, is_relayed } = acknowledgement;
+        let Acknowledgement { servers, move_to, default_intention_allow: allow, is_relayed, versions } =
+            acknowledgement;
         let forwarder = Arc::clone(&self.forwarder);
         forwarder.servers.lock().prefer(server);
         if let Some(Report::Servers(servers, members)) = servers {
@@ -223,6 +230,7 @@ impl KeepaliveTask {
         if allow.is_some() {
             forwarder.default_intention_allow.send_if_modified(|current| std::mem::replace(current, allow) != allow);
         }
+        forwarder.set_reported(versions.map_or(Reported::Nothing, Reported::Versions));
         forwarder.is_reachable.send_replace(true);
         self.search_at = None;
         self.tried.clear();

@@ -1,4 +1,8 @@
 //! The heartbeats to one server. They have a fixed rate, whatever the server responds.
+//!
+//! A sidecar sends them on a stream where the server has one. Otherwise each is a keepalive call.
+
+mod streaming;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -11,9 +15,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
 use super::keepalive_batch::Keepalive;
+use super::reported::Versions;
 use super::{Forwarder, KEEPALIVE_INTERVAL};
 use crate::connection::RpcError;
 use crate::relay;
+use lictor_types::address_table::POD_UID_META;
 
 /// Timeout of a keepalive. It is far above the servers' hold, and only ends the call.
 const KEEPALIVE_LIMIT: Duration = Duration::from_secs(20);
@@ -24,6 +30,8 @@ pub(super) enum Event {
     /// A heartbeat was sent.
     Sent,
     Acknowledged(Box<Acknowledgement>),
+    /// The server reports a change between two heartbeats.
+    Changed(Box<Versions>),
     /// The server responds, but the leader may not hear of this agent through it.
     Unavailable(ApiError),
     /// The last event.
@@ -36,6 +44,7 @@ pub(super) struct Acknowledgement {
     pub(super) move_to: Option<String>,
     pub(super) default_intention_allow: Option<bool>,
     pub(super) is_relayed: bool,
+    pub(super) versions: Option<Versions>,
 }
 
 /// It runs only while [`Link::next`] is polled. Dropping it stops the heartbeats, and leaves the connection open.
@@ -71,11 +80,15 @@ impl Link {
 
 impl Heartbeats {
     async fn run(self) -> Result<Infallible, RpcError> {
-        self.forwarder.pool.connect(&self.address).await?;
+        let connection = self.forwarder.pool.connect(&self.address).await?;
         self.emit(Event::Connected).await;
+        if has_stream(&self.keepalive) {
+            self.stream(&connection).await?;
+        }
+        drop(connection);
         loop {
             let next = Instant::now() + KEEPALIVE_INTERVAL;
-            self.send_keepalive().await?;
+            Box::pin(self.send_keepalive()).await?;
             let _either = timeout_at(next, self.forwarder.contact.broken.notified()).await;
         }
     }
@@ -101,26 +114,39 @@ impl Heartbeats {
             Err(error) if error.is_disconnection() => return Err(error),
             Err(error) => Err(error.into_refusal()),
         };
+        let acknowledgement = |servers| Acknowledgement {
+            servers,
+            move_to: pool.take_move_target(&self.address),
+            default_intention_allow: pool.default_intention_allow(&self.address),
+            is_relayed: relayed_via.is_some(),
+            versions: None,
+        };
+        self.emit(self.event_of(result, begun, acknowledgement)).await;
+        Ok(())
+    }
+
+    /// Interprets the response to a heartbeat that was sent at `begun`.
+    fn event_of(
+        &self,
+        result: Result<Option<Report>, ApiError>,
+        begun: Instant,
+        acknowledgement: impl FnOnce(Option<Report>) -> Acknowledgement,
+    ) -> Event {
         let servers = match result {
             Ok(servers) => servers,
-            Err(error) if error.may_retry() => {
-                self.emit(Event::Unavailable(error)).await;
-                return Ok(());
-            }
+            Err(error) if error.may_retry() => return Event::Unavailable(error),
             Err(error) => {
                 // The server is reachable but rejects this member. Another server would do the same.
                 tracing::warn!(server = self.address, %error, "server rejected this member's keepalive");
                 None
             }
         };
-        pool.set_pace(&self.address, begun.elapsed());
-        let acknowledgement = Acknowledgement {
-            servers,
-            move_to: pool.take_move_target(&self.address),
-            default_intention_allow: pool.default_intention_allow(&self.address),
-            is_relayed: relayed_via.is_some(),
-        };
-        self.emit(Event::Acknowledged(Box::new(acknowledgement))).await;
-        Ok(())
+        self.forwarder.pool.set_pace(&self.address, begun.elapsed());
+        Event::Acknowledged(Box::new(acknowledgement(servers)))
     }
+}
+
+/// Only pods open a stream. The leader compares the times of other agents' keepalives with gossip.
+pub(super) fn has_stream((_, member): &Keepalive) -> bool {
+    member.meta.contains_key(POD_UID_META)
 }

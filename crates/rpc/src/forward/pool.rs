@@ -279,6 +279,11 @@ impl RpcPool {
         });
     }
 
+    /// Counts the connection to `address` as used now.
+    pub(super) fn retain(&self, address: &str) {
+        self.slot(address, Instant::now());
+    }
+
     /// Records the latency of a cheap exchange with the server at `address`.
     pub(super) fn set_pace(&self, address: &str, took: Duration) {
         self.slot(address, Instant::now()).lock().pace = took;

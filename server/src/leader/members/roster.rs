@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Deref};
 
-use lictor_types::{Member, NodeName};
+use lictor_types::{Member, MemberStatus, NodeName};
 
 use super::TrackedMember;
 
@@ -93,6 +93,11 @@ impl Roster {
         let tracked = self.members.get_mut(name)?;
         self.changed.insert(name.clone());
         Some(tracked)
+    }
+
+    /// A live member whose timers to set, which is no change for the reconciler.
+    pub(super) fn timers(&mut self, name: &NodeName, id: &str) -> Option<&mut TrackedMember> {
+        self.members.get_mut(name).filter(|it| it.member.status == MemberStatus::Alive && it.member.id == id)
     }
 
     /// Lets `update` set the status of each member.

@@ -5,16 +5,17 @@
 //!   shortens a restarted timer.
 //! - During a mass silence, silence alone fails and reaps no pod, and ends no session. No timer ends that state.
 //! - While the operator reports, silence alone costs a pod only its sessions, unless its Kubernetes node is silent too.
-//! - Evidence always counts: the operator's veto, and a deregistration.
+//! - Evidence always counts: the operator's veto, and a deregistration. So does a closed heartbeat stream, but a
+//!   firewall can close one too, so while the operator reports it only ends the pod's sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use lictor_rpc::extension::ServerReport;
 use lictor_rpc::forward::{KEEPALIVE_INTERVAL, retry_spread};
 use lictor_types::{MemberStatus, NodeName};
 use tokio::time::Instant;
 
+use super::streams::ReportingServer;
 use super::{FAILED_AFTER, MemberTable, Roster, TrackedMember};
 use crate::leader::catalog::Listing;
 
@@ -34,12 +35,13 @@ const KUBERNETES_NODE_META: &str = "k8s-node";
 #[derive(Default)]
 pub(super) struct Hearing {
     reviewed_at: Option<Instant>,
+    restarted_at: Option<Instant>,
     /// The end of the restarted timers.
     no_failure_before: Option<Instant>,
     /// The followers that respond to Raft.
     followers: usize,
     /// The last report of each server, by Raft ID.
-    servers: BTreeMap<String, ReportingServer>,
+    pub(super) servers: BTreeMap<String, ReportingServer>,
     /// The time of the operator's last report, and the pods that it listed as not Ready.
     pod_report: Option<(Instant, BTreeSet<String>)>,
     /// The silent pods, failed or not, without evidence that they have stopped.
@@ -47,12 +49,6 @@ pub(super) struct Hearing {
     /// Those that Kubernetes keeps in service, so that each is logged once.
     spared: BTreeSet<NodeName>,
     is_mass: bool,
-}
-
-struct ReportingServer {
-    at: Instant,
-    has_sidecars: bool,
-    is_busy: bool,
 }
 
 /// What the leader observes of itself at a review.
@@ -67,6 +63,7 @@ impl Hearing {
     /// Gives every member time to back off twice, because the first server that it tries may be down, and to be heard.
     pub(super) fn restart(&mut self, members: usize) {
         let backoff = KEEPALIVE_INTERVAL.max(2 * retry_spread(members));
+        self.restarted_at = Some(Instant::now());
         self.no_failure_before = Some(Instant::now() + backoff + FAILED_AFTER);
     }
 
@@ -126,11 +123,6 @@ impl MemberTable {
         self.hearing.lock().pod_report = Some((Instant::now(), not_ready));
     }
 
-    pub(crate) fn record_server_report(&self, report: &ServerReport) {
-        let server = ReportingServer { at: Instant::now(), has_sidecars: report.sidecars > 0, is_busy: report.is_busy };
-        self.hearing.lock().servers.insert(report.server.clone(), server);
-    }
-
     pub(crate) fn is_any_server_busy(&self) -> bool {
         self.hearing.lock().servers.values().any(|server| server.is_busy)
     }
@@ -155,6 +147,7 @@ impl MemberTable {
         let mut silent = 0;
         let mut failed = 0;
         let mut timed_out = Vec::new();
+        let mut closed = Vec::new();
         members.update_statuses(|tracked| {
             tracked.uncounted = (tracked.uncounted + uncounted).min(now - tracked.at);
             let name = &tracked.member.name;
@@ -170,8 +163,12 @@ impl MemberTable {
                 }
                 MemberStatus::Alive if tracked.is_silent(now) => {
                     let is_over = now - tracked.at > FAILED_AFTER + tracked.uncounted && !hearing.is_restarting();
-                    if !hearing.is_vetoed(name) && listing(name) == Listing::Listed {
+                    // A pod that closed its stream before a restart may have moved to the server that is lost.
+                    let has_closed = tracked.closed_at > hearing.restarted_at;
+                    let has_evidence = has_closed && hearing.pod_report.is_none() || hearing.is_vetoed(name);
+                    if !has_evidence && listing(name) == Listing::Listed {
                         silent += 1;
+                        closed.extend((is_over && has_closed).then(|| name.clone()));
                         timed_out.extend(is_over.then(|| name.clone()));
                     } else if is_over {
                         tracked.fail(now);
@@ -184,7 +181,7 @@ impl MemberTable {
         hearing.detect_mass(silent, pods);
         let logged = std::mem::take(&mut hearing.spared);
         if hearing.is_mass || hearing.is_restarting() || timed_out.is_empty() {
-            return Vec::new();
+            return closed;
         }
         let spared =
             if hearing.pod_report.is_some() { take_with_live_node(&mut timed_out, &members) } else { Vec::new() };

@@ -1,0 +1,73 @@
+//! The leader's copy of each server's list of heartbeat streams.
+//!
+//! Invariant: a member counts as heard only when a report confirms a list that has it. So no lost report, server or
+//! leader keeps a dead pod alive.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use lictor_rpc::extension::ServerReport;
+use lictor_state::published::Published;
+use lictor_types::{Member, MemberStatus, NodeName};
+use tokio::time::Instant;
+
+use super::MemberTable;
+use crate::datacenter::heard::STREAM_SILENT_AFTER;
+use crate::leader::catalog;
+
+/// What one server has reported.
+pub(super) struct ReportingServer {
+    pub(super) at: Instant,
+    pub(super) has_sidecars: bool,
+    pub(super) is_busy: bool,
+    /// The ID and sequence number of the report that continues the list.
+    next: Option<(u64, u64)>,
+    /// The node id of each stream.
+    streams: BTreeMap<NodeName, String>,
+}
+
+impl MemberTable {
+    /// Applies a report, whose new streams are those of `opened`. Returns whether it begins or continues a list.
+    pub(crate) fn record_server_report(&self, report: &ServerReport, opened: Vec<Member>, state: &Published) -> bool {
+        let now = Instant::now();
+        let mut members = self.members.lock();
+        let servers = &mut self.hearing.lock().servers;
+        let continued = servers.remove(&report.server).filter(|it| it.next == Some((report.list, report.sequence)));
+        let has_list = continued.is_some() || report.sequence == 0;
+        let mut streams = continued.map(|server| server.streams).unwrap_or_default();
+        for member in opened.into_iter().filter(|_| has_list) {
+            streams.insert(member.name.clone(), member.id.clone());
+            // The report may be older than a leave. A new leader may not have read the catalog yet.
+            let is_member = match members.get(&member.name) {
+                Some(tracked) => tracked.member.status != MemberStatus::Left,
+                None => catalog::serf_health(&state.load(), &member.name).is_some(),
+            };
+            if is_member && let Err(error) = self.revive(&mut members, member) {
+                tracing::debug!(%error, "rejected a heartbeat stream");
+            }
+        }
+        let silent_since = now.checked_sub(STREAM_SILENT_AFTER).unwrap_or(now);
+        for (nodes, heard_at, closed_at) in
+            [(&report.silent, silent_since, None), (&report.closed, now, Some(now)), (&report.ended, now, None)]
+        {
+            for node in nodes {
+                let has_moved = servers.values().any(|other| other.streams.contains_key(node));
+                let id = streams.remove(node).filter(|_| !has_moved);
+                let Some(tracked) = id.and_then(|id| members.timers(node, &id)) else { continue };
+                tracked.at = tracked.keepalive_at.max(heard_at);
+                tracked.closed_at = closed_at;
+            }
+        }
+        for (node, id) in &streams {
+            let Some(tracked) = members.timers(node, id) else { continue };
+            tracked.at = now;
+            tracked.uncounted = Duration::ZERO;
+            tracked.closed_at = None;
+        }
+        let next = has_list.then_some((report.list, report.sequence.wrapping_add(1)));
+        let has_sidecars = report.sidecars > 0;
+        let server = ReportingServer { at: now, has_sidecars, is_busy: report.is_busy, next, streams };
+        servers.insert(report.server.clone(), server);
+        has_list
+    }
+}
