@@ -32,7 +32,9 @@ const FLAT: [(&str, &str); 9] = [
     ("stop", "writes"),
 ];
 /// The results that meet their target at any size.
-const WITHIN_TARGET: [(&str, &str); 9] = [
+const WITHIN_TARGET: [(&str, &str); 11] = [
+    ("start", "first_dials"),
+    ("start", "first_rpcs"),
     ("start", "bytes"),
     ("instance", "bytes"),
     ("instance", "other_bytes"),

@@ -55,9 +55,20 @@ pub(super) fn prepare() -> anyhow::Result<()> {
         )
     };
     let (sent, received) = (count("sent", "input", "dport", "saddr"), count("received", "output", "sport", "daddr"));
-    output(Command::new("nft").arg(format!("table ip fleet {{ {sent} {received} }}")))
+    let dials = format!(
+        "chain dials {{ type filter hook input priority 0; \
+         tcp flags & syn != 0 tcp dport {RPC_PORT} ip saddr {POD_RANGE} counter; }};"
+    );
+    output(Command::new("nft").arg(format!("table ip fleet {{ {sent} {received} {dials} }}")))
         .context("failed to add the byte counters; install nftables")?;
     Ok(())
+}
+
+/// How often pods have dialled a server.
+pub(super) fn dials() -> anyhow::Result<f64> {
+    let listed = output(Command::new("nft").args(["list", "chain", "ip", "fleet", "dials"]))?;
+    let packets = listed.split_whitespace().skip_while(|field| *field != "packets").nth(1);
+    packets.and_then(|count| count.parse().ok()).with_context(|| format!("no counter in {listed:?}"))
 }
 
 /// The number of pods' open RPC connections at each server.

@@ -228,7 +228,7 @@ pub(crate) fn trust_domain_of(root: &CertificateDer<'_>) -> Option<TrustDomain> 
 }
 
 /// Every certificate of PEM text; never empty.
-fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, MaterialError> {
+pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, MaterialError> {
     if pem.len() > pki::MAX_PEM_BYTES {
         return Err(MaterialError::TooLong);
     }

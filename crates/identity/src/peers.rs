@@ -94,6 +94,12 @@ pub(crate) fn valid_until(chain: &[CertificateDer<'_>]) -> Result<SystemTime, Pe
     Ok(pki::validity_of(&certificate).1)
 }
 
+/// The expiry of the first certificate of a chain, if it is readable.
+#[doc(hidden)]
+pub fn expiry_of(chain_pem: &str) -> Option<SystemTime> {
+    valid_until(&crate::material::certificates(chain_pem).ok()?).ok()
+}
+
 /// Whether a certificate has exactly this DNS SAN, ignoring case. Wildcards do not match.
 pub(crate) fn has_dns_name(certificate: &CertificateDer<'_>, wanted: &str) -> Result<bool, PeerError> {
     find_dns_name(certificate, |name| name.eq_ignore_ascii_case(wanted).then_some(())).map(|found| found.is_some())

@@ -64,7 +64,7 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(1);
 /// Initial size of a call's buffers, which grow as needed. A stream holds them for hours.
 const BUFFER_BYTES: usize = 1024;
 
-/// When a client gives a connection up.
+/// When a client pings, and when it gives a connection up.
 #[derive(Clone, Copy)]
 pub(crate) struct Timeouts {
     /// Of the dial and handshake. Callers give up sooner, but later callers share the same dial.
@@ -72,15 +72,25 @@ pub(crate) struct Timeouts {
     /// Idle time before an HTTP/2 ping. Heartbeats are more frequent, so a server that responds to them is never pinged.
     ping_interval: Duration,
     ping: Duration,
+    /// The flow-control window of a call. An adaptive one sends pings, which double the packets of an idle agent.
+    fixed_window: Option<u32>,
 }
 
 impl Timeouts {
     /// For a client that notices a lost server in no other way, such as another server.
-    pub(crate) const SHORT: Self =
-        Self { dial: Duration::from_secs(5), ping_interval: Duration::from_secs(6), ping: Duration::from_secs(3) };
+    pub(crate) const SHORT: Self = Self {
+        dial: Duration::from_secs(5),
+        ping_interval: Duration::from_secs(6),
+        ping: Duration::from_secs(3),
+        fixed_window: None,
+    };
     /// For an agent with heartbeats. Thousands that hung up on a slow server would only give it more handshakes.
-    pub(crate) const LONG: Self =
-        Self { dial: Duration::from_secs(20), ping_interval: Duration::from_secs(10), ping: Duration::from_secs(20) };
+    pub(crate) const LONG: Self = Self {
+        dial: Duration::from_secs(20),
+        ping_interval: Duration::from_secs(10),
+        ping: Duration::from_secs(20),
+        fixed_window: Some(512 * 1024),
+    };
 }
 
 /// Why a call got no response.
@@ -169,14 +179,16 @@ impl RpcConnection {
     /// # Errors
     /// The server is unreachable or fails authentication.
     pub async fn connect(transport: &SharedTransport, address: &str, tasks: &Tasks) -> Result<Self, RpcError> {
-        Self::connect_with(transport, address, tasks, Timeouts::SHORT).await
+        Self::connect_with(transport, address, tasks, Timeouts::SHORT, None).await
     }
 
+    /// The `adopted` stream replaces the first dial.
     pub(crate) async fn connect_with(
         transport: &SharedTransport,
         address: &str,
         tasks: &Tasks,
         timeouts: Timeouts,
+        mut adopted: Option<Stream>,
     ) -> Result<Self, RpcError> {
         let endpoint = Endpoint::from_static("http://server.lictor")
             .executor(tasks.executor())
@@ -184,12 +196,19 @@ impl RpcConnection {
             .http2_keep_alive_interval(timeouts.ping_interval)
             .keep_alive_timeout(timeouts.ping)
             .keep_alive_while_idle(true)
-            .http2_adaptive_window(true);
+            .initial_stream_window_size(timeouts.fixed_window)
+            .http2_adaptive_window(timeouts.fixed_window.is_none());
         let shared: Arc<str> = address.into();
         let (transport, target) = (Arc::clone(transport), Arc::clone(&shared));
         let connector = tower::service_fn(move |_: http::Uri| {
             let (transport, target) = (Arc::clone(&transport), Arc::clone(&target));
-            async move { transport.dial(&target, ALPN_RPC).await.map(TokioIo::new) }
+            let adopted = adopted.take();
+            async move {
+                match adopted {
+                    Some(stream) => Ok(TokioIo::new(stream)),
+                    None => transport.dial(&target, ALPN_RPC).await.map(TokioIo::new),
+                }
+            }
         });
         let connected = tokio::time::timeout(timeouts.dial, endpoint.connect_with_connector(connector)).await;
         let failed = |reason: String| RpcError::Dial { address: address.into(), reason };
@@ -364,6 +383,7 @@ pub async fn serve_connection<H: Handler>(
 ) {
     let (source, draining) = (Source::default(), Tasks::new());
     let is_draining = draining.clone();
+    let is_agent = matches!(peer, PeerIdentity::Client { .. });
     let service = hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
         let (handler, peer, source) = (Arc::clone(&handler), peer.clone(), source.clone());
         let draining = [wire::METHOD, heartbeats::METHOD].contains(&request.uri().path()).then(|| is_draining.clone());
@@ -382,7 +402,8 @@ pub async fn serve_connection<H: Handler>(
         .timer(TokioTimer::new())
         .keep_alive_interval(CALLER_PING_INTERVAL)
         .keep_alive_timeout(CALLER_PING_LIMIT)
-        .adaptive_window(true)
+        // See `Timeouts::fixed_window`.
+        .adaptive_window(!is_agent)
         // The Date header is unused and would make runs nondeterministic.
         .auto_date_header(false)
         .max_concurrent_streams(CONCURRENT_CALLS_MAX)

@@ -27,7 +27,7 @@ use zeroize::Zeroizing;
 
 use crate::datacenter::SharedDatacenter;
 use crate::forward::{Forwarder, in_background};
-use crate::login::{self, LoginError};
+use crate::login::{self, LoginConnection, LoginError};
 use rejection::Origin;
 
 /// Maximum size of a login credential. A ServiceAccount token is 1 to 2 KB.
@@ -150,6 +150,13 @@ pub struct Granted {
     pub chain: KeyedChain,
 }
 
+/// The result of a successful attempt.
+struct LoggedIn {
+    granted: Granted,
+    cluster_id: Option<String>,
+    connection: LoginConnection,
+}
+
 impl Session {
     /// Logs in, retrying until it succeeds.
     pub async fn login(&self) -> Granted {
@@ -158,10 +165,22 @@ impl Session {
 
     /// Like [`Session::login`], and also returns the cluster's ID, for [`Session::run`].
     pub async fn login_to_cluster(&self) -> (Granted, Option<String>) {
+        let LoggedIn { granted, cluster_id, .. } = self.try_until_granted().await;
+        (granted, cluster_id)
+    }
+
+    /// Like [`Session::login_to_cluster`], and also returns the connection if [`Forwarder::adopt`] can use it.
+    #[doc(hidden)]
+    pub async fn login_and_connect(&self) -> (Granted, Option<String>, Option<LoginConnection>) {
+        let LoggedIn { granted, cluster_id, connection } = self.try_until_granted().await;
+        (granted, cluster_id, connection.if_offered().await)
+    }
+
+    async fn try_until_granted(&self) -> LoggedIn {
         let mut failures = 0;
         loop {
-            if let Ok(granted) = self.try_next(&mut failures).await {
-                return granted;
+            if let Ok(logged_in) = self.try_next(&mut failures).await {
+                return logged_in;
             }
         }
     }
@@ -171,7 +190,7 @@ impl Session {
         let mut failures = 0;
         loop {
             let is_refused = match self.try_next(&mut failures).await {
-                Ok((granted, _)) => return granted.chain,
+                Ok(logged_in) => return logged_in.granted.chain,
                 Err(error) => error.is_some_and(|error| error.is_final()),
             };
             if is_refused && let Some(chain) = self.persisted_certificate() {
@@ -184,17 +203,18 @@ impl Session {
     }
 
     /// Tries the next server in round-robin order, and backs off on failure. The error is `None` if no server is known.
-    async fn try_next(&self, failures: &mut u32) -> Result<(Granted, Option<String>), Option<AttemptError>> {
+    async fn try_next(&self, failures: &mut u32) -> Result<LoggedIn, Option<AttemptError>> {
         let servers = (self.servers)();
         let Some(server) = servers.get(*failures as usize % servers.len().max(1)) else {
             tokio::time::sleep(NO_SERVER_INTERVAL).await;
             return Err(None);
         };
         match self.attempt(server, None).await {
-            Ok((granted, cluster_id)) => {
+            Ok(logged_in) => {
+                let granted = &logged_in.granted;
                 tracing::info!(node = %self.node, server, datacenter = granted.grant.datacenter,
                     not_after = %shown(&granted.chain), "logged in");
-                Ok((granted, cluster_id))
+                Ok(logged_in)
             }
             Err(error) => {
                 tracing::warn!(node = %self.node, server, %error, attempt = *failures + 1, "login failed; retrying");
@@ -248,12 +268,8 @@ impl Session {
         chain
     }
 
-    /// Logs in at `server`, unless it has replaced `origin` with an empty state. Also returns the cluster's ID.
-    async fn attempt(
-        &self,
-        server: &str,
-        origin: Option<&Origin<'_>>,
-    ) -> Result<(Granted, Option<String>), AttemptError> {
+    /// Logs in at `server`, unless it has replaced `origin` with an empty state.
+    async fn attempt(&self, server: &str, origin: Option<&Origin<'_>>) -> Result<LoggedIn, AttemptError> {
         let proof = read_login_credential(&self.proof)?;
         let (mut key_pem, mut cluster_id, mut is_empty) = (None, None, false);
         let build_request = |hello: &LoginHello| {
@@ -269,12 +285,14 @@ impl Session {
             let node_id = Some(self.node_id.clone());
             Ok(Login { proof, node, services, csr: request.csr_pem.into_bytes(), node_id })
         };
-        let grant = login::login(&*self.transport, server, build_request).await;
-        let grant = grant.map_err(|error| if is_empty { AttemptError::EmptyCluster } else { error.into() })?;
+        let grant = login::login_and_retain(&*self.transport, server, build_request).await;
+        let (grant, connection) =
+            grant.map_err(|error| if is_empty { AttemptError::EmptyCluster } else { error.into() })?;
         let key_pem =
             key_pem.ok_or_else(|| LoginError::Request("the server granted a login that was not requested".into()))?;
         let chain = self.take(&grant.chain_pem, &key_pem).await?;
-        Ok((Granted { trust_domain: grant.trust_domain.parse()?, grant, chain }, cluster_id))
+        let granted = Granted { trust_domain: grant.trust_domain.parse()?, grant, chain };
+        Ok(LoggedIn { granted, cluster_id, connection })
     }
 
     fn agent_id(&self, trust_domain: &str, datacenter: &str) -> Result<SpiffeId, String> {

@@ -47,6 +47,7 @@ use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::enrollment::is_not_found;
 use crate::limits::blocking_limit::BlockingLimit;
 use crate::limits::token_bucket::TokenBucket;
+use crate::login::LoginConnection;
 use crate::request_ids::RequestIds;
 use crate::stream::subscriptions::Subscriptions;
 use crate::stream::{Subscription, Topic};
@@ -191,6 +192,13 @@ impl Forwarder {
                 write_batcher::run(writes, pass_on).await;
             });
         }
+    }
+
+    /// Begins at the server of the login, on its connection. Call it before any request.
+    #[doc(hidden)]
+    pub fn adopt(&self, connection: LoginConnection) {
+        self.servers.lock().prefer(&connection.address);
+        self.pool.adopt(connection);
     }
 
     /// Returns the agent's metrics registry, which includes the RPC metrics.

@@ -1,12 +1,14 @@
 //! The `login/1` protocol for agents that have no certificate yet: server hello, request, reply.
 //!
-//! A frame is a four-byte big-endian length followed by that many bytes of CBOR.
+//! A frame is a four-byte big-endian length followed by that many bytes of CBOR. After a grant, a server may send
+//! one more frame, `true`, and then serves RPC on the connection as it would for the new certificate. Clients and servers
+//! of 0.3.0 and older close the connection instead.
 
 use std::io;
 use std::time::Duration;
 
-use lictor_runtime::Transport;
 use lictor_runtime::transport::ALPN_LOGIN;
+use lictor_runtime::{Stream, Transport};
 use lictor_types::rpc::{Login, LoginGrant, LoginHello, LoginReply};
 use lictor_types::{ApiError, encoding};
 use minicbor::{Decode, Encode};
@@ -18,6 +20,25 @@ use crate::connection::invalid;
 const FRAME_BYTES_MAX: usize = 64 * 1024;
 /// Timeout of a login, including the server's call to Kubernetes.
 pub const LOGIN_LIMIT: Duration = Duration::from_secs(15);
+
+/// Timeout of the frame that offers RPC, which follows the grant at once.
+const OFFER_LIMIT: Duration = Duration::from_secs(1);
+
+/// The connection of a granted login.
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct LoginConnection {
+    pub(crate) address: String,
+    pub(crate) stream: Stream,
+}
+
+impl LoginConnection {
+    /// Returns the connection if the server serves RPC on it.
+    pub(crate) async fn if_offered(mut self) -> Option<Self> {
+        let offer = tokio::time::timeout(OFFER_LIMIT, read_frame::<bool, _>(&mut self.stream)).await;
+        matches!(offer, Ok(Ok(true))).then_some(self)
+    }
+}
 
 /// Why a login failed.
 #[derive(Debug, thiserror::Error)]
@@ -58,6 +79,15 @@ pub async fn login<A>(transport: &dyn Transport, address: &str, build_request: A
 where
     A: FnOnce(&LoginHello) -> Result<Login, String> + Send,
 {
+    Ok(login_and_retain(transport, address, build_request).await?.0)
+}
+
+/// Like [`login`], and leaves the connection open.
+pub(crate) async fn login_and_retain(
+    transport: &dyn Transport,
+    address: &str,
+    build_request: impl FnOnce(&LoginHello) -> Result<Login, String> + Send,
+) -> Result<(LoginGrant, LoginConnection), LoginError> {
     let broken = |source: io::Error| LoginError::Connection { address: address.into(), source };
     let exchange = async {
         let mut stream = transport.dial(address, ALPN_LOGIN).await.map_err(broken)?;
@@ -68,7 +98,7 @@ where
         let request = build_request(&hello).map_err(LoginError::Request)?;
         write_frame(&mut stream, &request).await.map_err(broken)?;
         match read_frame(&mut stream).await.map_err(broken)? {
-            LoginReply::Granted(grant) => Ok(grant),
+            LoginReply::Granted(grant) => Ok((grant, LoginConnection { address: address.into(), stream })),
             LoginReply::Refused(error) => Err(LoginError::Refused { address: address.into(), refusal: error }),
         }
     };

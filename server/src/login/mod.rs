@@ -14,7 +14,7 @@
 mod api_client;
 pub mod kubernetes;
 mod names;
-mod pacing;
+pub(crate) mod pacing;
 pub(crate) mod review;
 mod selector;
 #[cfg(test)]
@@ -22,6 +22,9 @@ mod start_tests;
 #[cfg(test)]
 mod token_tests;
 
+use std::time::Duration;
+
+use lictor_identity::peers::expiry_of;
 use lictor_rpc::login::{self, LOGIN_LIMIT};
 use lictor_runtime::{Resolver, Stream};
 use lictor_state::access::{LeaderTask, RESTRICTED_LOGIN};
@@ -49,16 +52,23 @@ pub struct LoginMethods {
     pub(crate) first_claims: names::ClaimLocks,
 }
 
-/// Serves one login connection. After a grant it completes only when the agent has started; see [`pacing`].
-pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, mut stream: Stream) {
+/// The agent that a login has authenticated.
+pub(crate) struct Admitted {
+    pub(crate) node: NodeName,
+    /// The remaining validity of its new certificate.
+    pub(crate) valid_for: Duration,
+}
+
+/// Serves one login.
+pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, stream: &mut Stream) -> Option<Admitted> {
     let exchange = async {
         let hello = LoginHello {
             trust_domain: datacenter.trust_domain().map(|domain| domain.to_string()).unwrap_or_default(),
             datacenter: datacenter.settings.datacenter.clone(),
             cluster_id: datacenter.published.load().cluster().map(|it| it.cluster_id.clone()),
         };
-        login::write_frame(&mut stream, &hello).await?;
-        let request: Login = login::read_frame(&mut stream).await?;
+        login::write_frame(stream, &hello).await?;
+        let request: Login = login::read_frame(stream).await?;
         let node = request.node.clone();
         let operation = Operation::Login(Box::new(request));
         let reply = match datacenter.operate_anywhere(&Credential::anonymous(), operation).await {
@@ -69,17 +79,17 @@ pub(crate) async fn serve(datacenter: &ServerDatacenter, address: &str, mut stre
                 LoginReply::Refused(error)
             }
         };
-        let granted = matches!(reply, LoginReply::Granted(_)).then_some(node);
-        login::write_frame(&mut stream, &reply).await.map(|()| granted)
+        login::write_frame(stream, &reply).await?;
+        let LoginReply::Granted(grant) = reply else { return Ok(None) };
+        let valid_for = expiry_of(&grant.chain_pem).and_then(|end| end.duration_since(datacenter.clock.now()).ok());
+        Ok::<_, std::io::Error>(Some(Admitted { node, valid_for: valid_for.unwrap_or_default() }))
     };
-    let result = tokio::time::timeout(LOGIN_LIMIT, exchange).await;
-    drop(stream);
-    match result {
-        Ok(Ok(Some(node))) => pacing::await_registration(&datacenter.published, node).await,
-        Ok(Ok(None)) => {}
+    match tokio::time::timeout(LOGIN_LIMIT, exchange).await {
+        Ok(Ok(admitted)) => return admitted,
         Ok(Err(error)) => tracing::debug!(%address, %error, "login connection ended early"),
         Err(_) => tracing::warn!(%address, seconds = LOGIN_LIMIT.as_secs(), "login timed out"),
     }
+    None
 }
 
 /// What a verified credential grants.

@@ -13,7 +13,7 @@ use lictor_types::{Answer, NodeName, Query};
 const REGISTRATION_LIMIT: Duration = Duration::from_secs(5);
 
 /// Completes when `node` is in the catalog, or after [`REGISTRATION_LIMIT`]. The caller holds its permit meanwhile.
-pub(super) async fn await_registration(published: &Published, node: NodeName) {
+pub(crate) async fn await_registration(published: &Published, node: NodeName) {
     let query = Authorized::system(LeaderTask::Login, Query::Node(node));
     let mut watch = published.watches().register(query.get());
     let registration = async {

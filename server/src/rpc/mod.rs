@@ -2,7 +2,7 @@
 //!
 //! - `raft/1`: servers only; handed to consensus.
 //! - `h2`: RPC of agents and servers.
-//! - `login/1`: any client with a login credential.
+//! - `login/1`: any client with a login credential. After a grant, the connection serves the RPC of that agent.
 //!
 //! The TLS handshake identifies the peer before any protocol data is read. Connection limits for agents and logins
 //! never lock out another server.
@@ -18,7 +18,7 @@ use lictor_rpc::connection::{Handler, serve_connection};
 use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse};
 use lictor_rpc::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use lictor_rpc::heartbeats::{Heartbeats, Notices};
-use lictor_rpc::login::LOGIN_LIMIT;
+use lictor_rpc::login::{LOGIN_LIMIT, write_frame};
 use lictor_rpc::relay::{RelayRequest, RelayResponse};
 use lictor_rpc::stream::wire::{Requests, Responses};
 use lictor_rpc::traffic::{TrafficRequest, TrafficResponse};
@@ -26,7 +26,8 @@ use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, Accepted, Boxed, SharedTr
 use lictor_runtime::{AcceptFailures, Bug, PeerIdentity, Tasks};
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, Credential, LeafCertificate, NodeName, Requirement};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 
 use crate::datacenter::ServerDatacenter;
 use crate::login;
@@ -41,64 +42,86 @@ const LOGINS_WAITING_MAX: usize = 2_048;
 /// How long a login waits in the queue. One that began later would end after the client's timeout, for nothing.
 const LOGIN_QUEUE_LIMIT: Duration = LOGIN_LIMIT.saturating_sub(Duration::from_secs(5));
 
+/// What the connections of the server port share.
+#[derive(Clone)]
+struct Port {
+    handler: Arc<RpcHandler>,
+    agents: Arc<Semaphore>,
+    logins: Arc<Semaphore>,
+    tasks: Tasks,
+}
+
 /// Accepts and serves connections until the tasks are stopped.
 pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport, tasks: Tasks) {
-    let agents = Arc::new(Semaphore::new(AGENTS_MAX));
-    let (logins, logins_waiting) = (Arc::new(Semaphore::new(LOGINS_MAX)), Arc::new(Semaphore::new(LOGINS_WAITING_MAX)));
     let streams = Streams::start(Arc::clone(&datacenter), &tasks);
+    let port = Port {
+        handler: Arc::new(RpcHandler { datacenter: Arc::clone(&datacenter), streams }),
+        agents: Arc::new(Semaphore::new(AGENTS_MAX)),
+        logins: Arc::new(Semaphore::new(LOGINS_MAX)),
+        tasks: tasks.clone(),
+    };
+    let logins_waiting = Arc::new(Semaphore::new(LOGINS_WAITING_MAX));
     let mut failures = AcceptFailures::new("a connection of a peer");
     loop {
-        let Accepted { peer, protocol, address, stream, place: connection_permit, valid_for } =
-            match transport.accept().await {
-                Ok(accepted) => accepted,
-                // The listener was closed during shutdown.
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
-                Err(error) => {
-                    failures.rest(&error).await;
-                    continue;
-                }
-            };
-        let datacenter = Arc::clone(&datacenter);
+        let accepted = match transport.accept().await {
+            Ok(accepted) => accepted,
+            // The listener was closed during shutdown.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return,
+            Err(error) => {
+                failures.rest(&error).await;
+                continue;
+            }
+        };
         datacenter.server_metrics.connections.increment();
-        match protocol.as_str() {
-            ALPN_RAFT => tasks.spawn(async move {
-                if let Err(error) = datacenter.consensus.serve(&peer, stream).await {
-                    tracing::debug!(%address, %error, "Raft stream closed");
-                }
-            }),
-            ALPN_LOGIN => {
-                let logins = Arc::clone(&logins);
-                let Ok(waiting) = Arc::clone(&logins_waiting).try_acquire_owned() else {
-                    tracing::info!(%address, at_most = LOGINS_WAITING_MAX, "too many concurrent logins; closing the connection");
-                    continue;
-                };
+        match accepted.protocol.as_str() {
+            ALPN_RAFT => {
+                let datacenter = Arc::clone(&datacenter);
                 tasks.spawn(async move {
-                    let _held = (waiting, connection_permit);
-                    if let Ok(Ok(_login)) = tokio::time::timeout(LOGIN_QUEUE_LIMIT, logins.acquire()).await {
-                        login::serve(&datacenter, &address, stream).await;
+                    if let Err(error) = datacenter.consensus.serve(&accepted.peer, accepted.stream).await {
+                        tracing::debug!(address = %accepted.address, %error, "Raft stream closed");
                     }
                 });
             }
-            _ => {
-                let permit = match &peer {
-                    PeerIdentity::Server => None,
-                    _ => match Arc::clone(&agents).try_acquire_owned() {
-                        Ok(permit) => Some(permit),
-                        Err(_) => {
-                            tracing::warn!(%address, at_most = AGENTS_MAX, "too many agent connections; closing the connection");
-                            continue;
-                        }
-                    },
+            ALPN_LOGIN => {
+                let Ok(waiting) = Arc::clone(&logins_waiting).try_acquire_owned() else {
+                    tracing::info!(address = %accepted.address, at_most = LOGINS_WAITING_MAX,
+                        "too many concurrent logins; closing the connection");
+                    continue;
                 };
-                let (owner, handler) =
-                    (tasks.child(), Arc::new(RpcHandler { datacenter, streams: Arc::clone(&streams) }));
-                // Not cancelled on shutdown, so that in-flight calls complete.
-                tasks.spawn_to_end(async move {
-                    let _held = (permit, connection_permit);
-                    serve_connection(stream, peer, valid_for, handler, &owner).await;
-                });
+                tasks.spawn(port.clone().serve_login(accepted, waiting));
             }
+            _ => port.spawn_rpc(accepted),
         }
+    }
+}
+
+impl Port {
+    /// After a grant it completes only when the agent has started; see [`login::pacing`].
+    async fn serve_login(self, mut accepted: Accepted, _waiting: OwnedSemaphorePermit) {
+        let datacenter = &self.handler.datacenter;
+        let Ok(Ok(_login)) = timeout(LOGIN_QUEUE_LIMIT, self.logins.acquire()).await else { return };
+        let Some(agent) = login::serve(datacenter, &accepted.address, &mut accepted.stream).await else { return };
+        // This peer has presented the credential for which the certificate was signed, so it is that certificate's holder.
+        if let Ok(Ok(())) = timeout(LOGIN_LIMIT, write_frame(&mut accepted.stream, &true)).await {
+            let peer = PeerIdentity::Client { node: agent.node.to_string() };
+            self.spawn_rpc(Accepted { peer, valid_for: Some(agent.valid_for), ..accepted });
+        }
+        login::pacing::await_registration(&datacenter.published, agent.node).await;
+    }
+
+    fn spawn_rpc(&self, Accepted { peer, address, stream, place: connection_permit, valid_for, .. }: Accepted) {
+        let permit = (peer != PeerIdentity::Server).then(|| Arc::clone(&self.agents).try_acquire_owned());
+        let Ok(permit) = permit.transpose() else {
+            tracing::warn!(%address, at_most = AGENTS_MAX, "too many agent connections; closing the connection");
+            return;
+        };
+        let owner = self.tasks.child();
+        let handler = Arc::clone(&self.handler);
+        // Not cancelled on shutdown, so that in-flight calls complete.
+        self.tasks.spawn_to_end(async move {
+            let _held = (permit, connection_permit);
+            serve_connection(stream, peer, valid_for, handler, &owner).await;
+        });
     }
 }
 

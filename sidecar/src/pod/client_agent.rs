@@ -9,6 +9,7 @@ use lictor_agent_core::serf::Pools;
 use lictor_agent_core::{Agent, AgentIdentity};
 use lictor_config::{Config, ConfigErrors, Flags, Host};
 use lictor_rpc::forward::Forwarder;
+use lictor_rpc::login::LoginConnection;
 use lictor_runtime::fs::RealFs;
 use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Rng, Tasks};
@@ -26,6 +27,7 @@ pub(crate) fn start(
     node_id: String,
     token: Credential,
     transport: SharedTransport,
+    connection: Option<LoginConnection>,
     deps: &ClientDeps,
     tasks: &Tasks,
 ) -> Result<(Arc<Agent>, Arc<Forwarder>), AgentError> {
@@ -33,6 +35,9 @@ pub(crate) fn start(
     let identity = AgentIdentity::new(&config, node_id);
     let composed = compose(config, identity, Arc::new(RealFs), transport, Pools::none(), deps, tasks);
     let (agent, forwarder) = composed.map_err(AgentError::Local)?;
+    if let Some(connection) = connection {
+        forwarder.adopt(connection);
+    }
     agent.local.combine_writes();
     enter(&agent, &forwarder);
     Ok((agent, forwarder))

@@ -2,7 +2,7 @@
 //!
 //! Invariants
 //! - A service is registered only while its inbound port is open, and is deregistered before that port closes.
-//! - Registration counts as complete only after it has been read back from the servers.
+//! - Registration counts as complete only after the servers have acknowledged it, or it has been read back from them.
 //! - A service without a port has no proxy instance, so no caller selects it, until a Service gives it a port.
 
 use std::collections::BTreeSet;
@@ -97,7 +97,7 @@ impl Registrations {
         // login replaces.
         let registered = missing.into_iter().map(|it| local.register_service(it, true, Credential::anonymous()));
         join_all(registered).await.into_iter().collect::<Result<(), _>>()?;
-        self.confirm(watcher).await
+        if local.are_services_acknowledged() { Ok(()) } else { self.confirm(watcher).await }
     }
 
     /// Checks that the catalog has every service.

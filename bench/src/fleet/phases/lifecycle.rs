@@ -12,7 +12,7 @@ use super::{Fleet, bytes_between, mean, write_intentions};
 use crate::agents::eventually;
 use crate::fleet::arrivals::{Arrivals, Expected};
 use crate::fleet::mesh::{Pod, UPSTREAMS, service_name};
-use crate::fleet::network::ByteCounts;
+use crate::fleet::network::{self, ByteCounts};
 use crate::fleet::real::RealPod;
 use crate::fleet::report::Row;
 use crate::fleet::{servers, targets};
@@ -21,10 +21,15 @@ use crate::fleet::{servers, targets};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Fleet {
-    /// Starts a fifth of the pods at once, then all others. The first calls follow when every upstream exists.
+    /// Starts one pod, then a fifth of them at once, then all others. The first calls follow when every upstream exists.
     pub(super) fn start(&mut self, rows: &mut Vec<Row>) -> anyhow::Result<()> {
         let (counters, cpu) = (servers::counters()?, self.cpu()?);
         let (real, simulated): (Vec<Pod>, Vec<Pod>) = self.mesh.initial_pods().partition(|pod| pod.is_real);
+        let (first, simulated) = simulated.split_at(1);
+        let first = self.start_at_once(first, &[])?;
+        self.settle(Instant::now())?;
+        rows.push(targets::FIRST_DIALS.is(network::dials()?).after(&first));
+        rows.push(targets::FIRST_RPCS.is(self.all_pods().iter().map(|pod| pod.sidecar.rpcs() as f64).sum()));
         // The youngest first, so that the sidecar processes start together with the pods that they are compared with.
         let (others, fifth) = simulated.split_at(simulated.len() - self.mesh.pods as usize / 5);
         let fifth = self.start_at_once(fifth, &[])?;

@@ -5,7 +5,7 @@
 //! nothing for it while its server reports the same version of the node.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -93,8 +93,22 @@ impl Local {
     ) {
         self.expect_catalog();
         self.datacenter.send_replace(Some(Arc::clone(&datacenter)));
-        let driver = Driver { local: Arc::clone(self), datacenter, forwarder, members, compared: Mutex::default() };
+        let driver = Driver {
+            local: Arc::clone(self),
+            datacenter,
+            forwarder,
+            members,
+            compared: Mutex::default(),
+            has_compared: AtomicBool::new(false),
+        };
         self.tasks.spawn(lictor_rpc::forward::in_background(driver.run(reconnections)));
+    }
+
+    /// Whether the catalog is known to have every service.
+    #[doc(hidden)]
+    pub fn are_services_acknowledged(&self) -> bool {
+        let state = self.state.lock();
+        !state.has_been_refused && state.services.values().all(|entry| entry.in_sync)
     }
 
     /// Returns the desired catalog entry of this node.
@@ -121,6 +135,7 @@ struct Driver {
     members: watch::Receiver<usize>,
     /// The node's version before the last comparison, unless another would now have a different result.
     compared: Mutex<Option<NodeVersion>>,
+    has_compared: AtomicBool,
 }
 
 /// The outcome of a sync round.
@@ -198,6 +213,9 @@ impl Driver {
                 reconnected = reconnections.changed(), if reconnectable => {
                     reconnectable = reconnected.is_ok();
                     retry = RETRY.shortest;
+                    if self.node_version().await.is_some_and(|it| Some(it) == *self.compared.lock()) {
+                        continue;
+                    }
                     let soon = Instant::now() + self.jitter(stagger(*self.members.borrow()));
                     // An overdue sync is overdue on all agents, so stagger it too.
                     next_full = if next_full > Instant::now() { next_full.min(soon) } else { soon };
@@ -295,20 +313,27 @@ impl Driver {
         Ok(round)
     }
 
+    async fn node_version(&self) -> Option<NodeVersion> {
+        self.forwarder.as_ref()?.node_version().await
+    }
+
     async fn compare_if_changed(&self) -> Result<(), ApiError> {
-        let version = match &self.forwarder {
-            Some(forwarder) => forwarder.node_version().await,
-            None => None,
-        };
+        let version = self.node_version().await;
         // An absent node has the same version before its registration and after its removal.
-        if version.is_none_or(|it| it.index.is_none()) || version != *self.compared.lock() {
-            self.compare().await?;
-            *self.compared.lock() = version;
+        let is_absent = version.is_some_and(|it| it.index.is_none());
+        if version.is_some() && !is_absent && version == *self.compared.lock() {
+            return Ok(());
         }
+        // Later, the version may predate this agent's own registration.
+        let is_new = !self.has_compared.swap(true, Ordering::Relaxed) && is_absent;
+        let remote =
+            if is_new { Remote { node: None, services: Vec::new(), checks: Vec::new() } } else { self.read().await? };
+        self.compare(&remote);
+        *self.compared.lock() = version;
         Ok(())
     }
 
-    async fn compare(&self) -> Result<(), ApiError> {
+    async fn read(&self) -> Result<Remote, ApiError> {
         let node = &self.local.identity.node_name;
         let token = self.token(&self.local.tokens.agent());
         let services = self.datacenter.read(&token, Query::NodeServices(node.clone()), QueryOptions::default()).await?;
@@ -322,14 +347,16 @@ impl Driver {
         };
         let checks = self.datacenter.read(&token, Query::HealthNode(node.clone()), QueryOptions::default()).await?;
         let Answer::Checks(checks) = checks.answer else { return Err(unexpected_answer()) };
-        let remote = Remote { node: catalog_node, services, checks };
+        Ok(Remote { node: catalog_node, services, checks })
+    }
+
+    fn compare(&self, remote: &Remote) {
         let mut state = self.local.state.lock();
         let own = self.local.own_node();
-        let difference = difference(&own, &state, &remote);
+        let difference = difference(&own, &state, remote);
         tracing::debug!(?difference, "compared local state with the catalog");
         state.apply(difference);
         state.is_node_absent = remote.node.is_none();
-        Ok(())
     }
 
     /// Syncs one job. An error is retryable; a denial is not retried until the next full sync.

@@ -115,6 +115,8 @@ pub(super) struct LocalState {
     pub(super) node_in_sync: bool,
     /// Whether the last comparison found no node in the catalog, and none was written since.
     pub(super) is_node_absent: bool,
+    /// Whether the catalog has ever rejected a job, whose entries then count as synced until the next comparison.
+    pub(super) has_been_refused: bool,
     node_revision: u64,
     pub(super) services: BTreeMap<ServiceId, ServiceEntry>,
     pub(super) checks: BTreeMap<CheckId, CheckEntry>,
@@ -315,6 +317,7 @@ impl LocalState {
 
     /// Records that the catalog rejected `job`. It is not retried until the next full sync.
     pub(super) fn refused(&mut self, job: &Job) {
+        self.has_been_refused = true;
         let gone = match job {
             Job::ServiceGone(id) => self.gone_services.get_mut(id),
             Job::CheckGone(id) => self.gone_checks.get_mut(id),

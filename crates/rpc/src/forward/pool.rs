@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::connection::{ClientStream, RpcConnection, RpcError, Timeouts};
 use crate::extension::{self, ExtendedRequest, ExtendedResponse};
 use crate::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
+use crate::login::LoginConnection;
 use crate::relay::{RelayRequest, RelayResponse};
 use crate::stream::wire;
 use crate::traffic::{TrafficRequest, TrafficResponse};
@@ -44,6 +45,8 @@ pub struct RpcPool {
     tasks: Tasks,
     slots: Mutex<BTreeMap<String, Slot>>,
     tolerates_slowness: AtomicBool,
+    /// Replaces the next dial, if that is to its address.
+    adopted: Mutex<Option<LoginConnection>>,
 }
 
 struct Slot {
@@ -78,7 +81,12 @@ impl RpcPool {
             tasks: tasks.child(),
             slots: Mutex::new(BTreeMap::new()),
             tolerates_slowness: AtomicBool::new(false),
+            adopted: Mutex::default(),
         }
+    }
+
+    pub(super) fn adopt(&self, connection: LoginConnection) {
+        *self.adopted.lock() = Some(connection);
     }
 
     /// From now on, a deadline discards no connection, and new connections have long timeouts.
@@ -337,9 +345,10 @@ impl RpcPool {
     fn dial(&self, address: String, slot: Arc<Mutex<Connection>>, done: watch::Sender<Option<Dialled>>) {
         let (transport, tasks) = (Arc::clone(&self.transport), self.tasks.clone());
         let timeouts = if self.tolerates_slowness.load(Ordering::Relaxed) { Timeouts::LONG } else { Timeouts::SHORT };
+        let adopted = self.adopted.lock().take().filter(|it| it.address == address).map(|it| it.stream);
         self.tasks.spawn(async move {
             let begun = Instant::now();
-            let opened = RpcConnection::connect_with(&transport, &address, &tasks, timeouts).await;
+            let opened = RpcConnection::connect_with(&transport, &address, &tasks, timeouts, adopted).await;
             let dialled = {
                 let mut slot = slot.lock();
                 slot.dialling = None;

@@ -15,6 +15,7 @@ use lictor_proxy::outbound::{Dialer, Outbound, Upstream};
 use lictor_proxy::{PlanSource, ProxyDeps};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_rpc::enrollment::{Granted, Session};
+use lictor_rpc::login::LoginConnection;
 use lictor_runtime::transport::SharedTransport;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -64,11 +65,11 @@ impl Shared {
         let Ports { inbound, upstreams, publishers, credentials, transport, material, mut transparent, gateway } =
             ports;
         let session = self.session(Arc::clone(&transport), material);
-        let (granted, cluster_id) = session.login_to_cluster().await;
+        let (granted, cluster_id, connection) = session.login_and_connect().await;
         let (trust_domain, workers) = (granted.trust_domain.clone(), &self.pod.workers);
         let default_allow = granted.grant.default_intention_allow;
 
-        let member = self.join(&granted, transport)?;
+        let member = self.join(&granted, transport, connection)?;
         let watcher = member.watcher.clone();
         listeners::open(&member.agent, None, &self.agent_tasks).await.map_err(AgentError::Listeners)?;
         let (present, relogged, agent) =
@@ -157,7 +158,9 @@ impl Shared {
             transport,
             material,
             servers: Box::new({
-                let servers = self.settings.server_addresses.clone();
+                // A sidecar stays with the server of its login.
+                let mut servers = self.settings.server_addresses.clone();
+                lictor_runtime::shuffle(&mut servers, &*self.deps.rng);
                 move || servers.clone()
             }),
             proof: self.settings.login_token.clone(),
@@ -172,11 +175,24 @@ impl Shared {
     }
 
     /// Becomes a member of the datacenter.
-    fn join(&self, granted: &Granted, transport: SharedTransport) -> Result<&Member, BootError> {
+    fn join(
+        &self,
+        granted: &Granted,
+        transport: SharedTransport,
+        connection: Option<LoginConnection>,
+    ) -> Result<&Member, BootError> {
         let token = granted.grant.token.clone();
         let (agent, forwarder) = {
             let id = self.node_id.clone();
-            client_agent::start(&self.settings, id, token.clone(), transport, &self.deps, &self.agent_tasks)?
+            client_agent::start(
+                &self.settings,
+                id,
+                token.clone(),
+                transport,
+                connection,
+                &self.deps,
+                &self.agent_tasks,
+            )?
         };
         let watcher = QueryWatcher {
             datacenter: Arc::clone(&agent.datacenter),
