@@ -198,8 +198,7 @@ impl Core {
             tasks.spawn(archive::restore::run(Arc::clone(&datacenter), restores));
             tasks.spawn(archive::sweep(Arc::clone(&datacenter)));
             tasks.spawn(report_broken(datacenter.consensus.fatal(), fatal.clone()));
-            let directory = Arc::clone(&deps.directory);
-            tasks.spawn(follow_cluster(Arc::clone(&datacenter), directory, deps.trust, fatal.clone()));
+            tasks.spawn(follow_cluster(Arc::clone(&datacenter), deps.directory.clone(), deps.trust, fatal.clone()));
             let join: Vec<String> = settings.join.into_iter().filter(|it| *it != settings.own.address).collect();
             let own = settings.own.clone();
             presence.spawn(rejoin::watch(Arc::clone(&datacenter), deps.directory, join.clone(), own, fatal.clone()));

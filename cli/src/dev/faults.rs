@@ -134,6 +134,10 @@ impl Transport for SwitchedTransport {
         })
     }
 
+    fn hold_logins(&self, is_held: bool) {
+        self.transport.hold_logins(is_held);
+    }
+
     fn is_busy(&self) -> bool {
         self.transport.is_busy()
     }

@@ -274,6 +274,10 @@ impl Transport for TlsTransport {
         })
     }
 
+    fn hold_logins(&self, is_held: bool) {
+        self.handshakes.iter().for_each(|queue| queue.hold_logins(is_held));
+    }
+
     fn is_busy(&self) -> bool {
         self.handshakes.as_ref().is_some_and(HandshakeQueue::is_busy)
     }

@@ -4,6 +4,7 @@
 //! - The newest handshake of a priority is first: its peer is the least likely to give up before it ends.
 //! - A permit rests for as long as its task waited for a worker and computed, so a late runtime admits few. It never
 //!   waits for the peer.
+//! - No handshake is admitted that would end after its peer's timeout, if it takes as long as the last one did.
 //! - A peer claims its priority before it is authenticated, so each priority has a share that no other can take.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,10 @@ use tokio::time::{Instant, sleep, timeout};
 const WAITING_MAX: usize = 3_072;
 /// Leaves a quarter of a client's timeout for the handshake itself.
 const WAIT_LIMIT: Duration = Duration::from_secs(15);
+/// Leaves a third of a login's timeout for the login itself.
+const LOGIN_WAIT_LIMIT: Duration = Duration::from_secs(10);
+/// A client's timeout for a dial.
+const DIAL_LIMIT: Duration = Duration::from_secs(20);
 const REST_MAX: Duration = Duration::from_secs(1);
 /// Each lower priority is first once in this many permits.
 const ROUND: u64 = 8;
@@ -52,6 +57,9 @@ struct State {
     tickets: u64,
     admissions: u64,
     turned_away_at: Option<Instant>,
+    /// How long the last permit was held.
+    last_took: Duration,
+    holds_logins: bool,
 }
 
 /// The right to compute a handshake.
@@ -73,8 +81,16 @@ impl HandshakeQueue {
         let (sender, admission) = oneshot::channel();
         let ticket = self.0.lock().enqueue(priority, sender);
         let mut permit = Permit { queue: self.clone(), priority, ticket, since: Instant::now() };
-        permit.since = timeout(WAIT_LIMIT, admission).await.ok()?.ok()?;
+        let limit = if priority == Priority::Login { LOGIN_WAIT_LIMIT } else { WAIT_LIMIT };
+        permit.since = timeout(limit, admission).await.ok()?.ok()?;
         Some(permit)
+    }
+
+    /// Sets whether the handshakes of logins wait, because the server could not serve their logins in time.
+    pub fn hold_logins(&self, is_held: bool) {
+        let mut state = self.0.lock();
+        state.holds_logins = is_held;
+        state.dispatch();
     }
 
     /// Whether agents wait long, or were recently turned away.
@@ -104,9 +120,14 @@ impl State {
                 7 => Priority::Login,
                 _ => Priority::Server,
             };
-            let next = self.waiting[first as usize].pop_last();
-            let next = next.or_else(|| self.waiting.iter_mut().find_map(BTreeMap::pop_last));
-            let Some((ticket, (_, admission))) = next else { return };
+            let open = &mut self.waiting[..Priority::Login as usize + usize::from(!self.holds_logins)];
+            let next = open.get_mut(first as usize).and_then(BTreeMap::pop_last);
+            let next = next.or_else(|| open.iter_mut().find_map(BTreeMap::pop_last));
+            let Some((ticket, (arrival, admission))) = next else { return };
+            // A new one always gets its chance, or a single stall would close the port for good.
+            if arrival.elapsed() > DIAL_LIMIT.saturating_sub(self.last_took).max(LONG_WAIT) {
+                continue;
+            }
             self.admissions += 1;
             self.admitted.insert(ticket);
             // A waiter that is gone drops its permit next, which frees the ticket.
@@ -126,6 +147,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = self.queue.0.lock();
         if state.admitted.remove(&self.ticket) {
+            state.last_took = self.since.elapsed();
             return state.dispatch();
         }
         let was_evicted = state.waiting[self.priority as usize].remove(&self.ticket).is_none();
@@ -167,6 +189,17 @@ mod tests {
             admissions([Priority::Login, Priority::Agent].into_iter().chain([Priority::Server; WAITING_MAX])).await;
         assert_eq!(order.len(), WAITING_MAX);
         assert!([0, 1].iter().all(|other| order[..ROUND as usize].contains(other)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn held_logins_wait_while_agents_pass() {
+        let queue = HandshakeQueue::new(1);
+        queue.hold_logins(true);
+        let mut login = std::pin::pin!(queue.admit(Priority::Login));
+        assert!(timeout(LONG_WAIT, &mut login).await.is_err());
+        assert!(queue.admit(Priority::Agent).await.is_some());
+        queue.hold_logins(false);
+        assert!(login.await.is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -122,6 +122,10 @@ pub trait Transport: Send + Sync + 'static {
         false
     }
 
+    /// Sets whether the listener delays the handshakes of logins.
+    #[doc(hidden)]
+    fn hold_logins(&self, _is_held: bool) {}
+
     /// Waits for the next incoming stream whose handshake succeeded. Failed handshakes are logged and skipped.
     ///
     /// # Errors

@@ -12,7 +12,6 @@ mod stream;
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lictor_rpc::connection::{Handler, serve_connection};
 use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse};
@@ -26,28 +25,22 @@ use lictor_runtime::transport::{ALPN_LOGIN, ALPN_RAFT, Accepted, Boxed, SharedTr
 use lictor_runtime::{AcceptFailures, Bug, PeerIdentity, Tasks};
 use lictor_types::rpc::{Operation, Report, Request, RequestBody, Response};
 use lictor_types::{ApiError, Credential, LeafCertificate, NodeName, Requirement};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::datacenter::ServerDatacenter;
-use crate::login;
+use crate::login::{self, pacing::LoginQueue};
 use stream::Streams;
 
 /// The maximum number of agent connections. Excess agents are disconnected and try another server.
 pub(crate) const AGENTS_MAX: usize = 20_000;
-/// Logins served at once. Each counts until its agent has registered.
-const LOGINS_MAX: usize = 64;
-/// Logins in progress or queued.
-const LOGINS_WAITING_MAX: usize = 2_048;
-/// How long a login waits in the queue. One that began later would end after the client's timeout, for nothing.
-const LOGIN_QUEUE_LIMIT: Duration = LOGIN_LIMIT.saturating_sub(Duration::from_secs(5));
 
 /// What the connections of the server port share.
 #[derive(Clone)]
 struct Port {
     handler: Arc<RpcHandler>,
     agents: Arc<Semaphore>,
-    logins: Arc<Semaphore>,
+    logins: Arc<LoginQueue>,
     tasks: Tasks,
 }
 
@@ -57,10 +50,9 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
     let port = Port {
         handler: Arc::new(RpcHandler { datacenter: Arc::clone(&datacenter), streams }),
         agents: Arc::new(Semaphore::new(AGENTS_MAX)),
-        logins: Arc::new(Semaphore::new(LOGINS_MAX)),
+        logins: Arc::new(LoginQueue::new(Arc::clone(&transport))),
         tasks: tasks.clone(),
     };
-    let logins_waiting = Arc::new(Semaphore::new(LOGINS_WAITING_MAX));
     let mut failures = AcceptFailures::new("a connection of a peer");
     loop {
         let accepted = match transport.accept().await {
@@ -82,14 +74,7 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
                     }
                 });
             }
-            ALPN_LOGIN => {
-                let Ok(waiting) = Arc::clone(&logins_waiting).try_acquire_owned() else {
-                    tracing::info!(address = %accepted.address, at_most = LOGINS_WAITING_MAX,
-                        "too many concurrent logins; closing the connection");
-                    continue;
-                };
-                tasks.spawn(port.clone().serve_login(accepted, waiting));
-            }
+            ALPN_LOGIN => tasks.spawn(port.clone().serve_login(accepted)),
             _ => port.spawn_rpc(accepted),
         }
     }
@@ -97,9 +82,9 @@ pub async fn serve(datacenter: Arc<ServerDatacenter>, transport: SharedTransport
 
 impl Port {
     /// After a grant it completes only when the agent has started; see [`login::pacing`].
-    async fn serve_login(self, mut accepted: Accepted, _waiting: OwnedSemaphorePermit) {
+    async fn serve_login(self, mut accepted: Accepted) {
         let datacenter = &self.handler.datacenter;
-        let Ok(Ok(_login)) = timeout(LOGIN_QUEUE_LIMIT, self.logins.acquire()).await else { return };
+        let Some(_login) = self.logins.admit(&accepted.address).await else { return };
         let Some(agent) = login::serve(datacenter, &accepted.address, &mut accepted.stream).await else { return };
         // This peer has presented the credential for which the certificate was signed, so it is that certificate's holder.
         if let Ok(Ok(())) = timeout(LOGIN_LIMIT, write_frame(&mut accepted.stream, &true)).await {

@@ -335,7 +335,7 @@ mod tests {
                 resolver: Resolver::from_system(),
             };
             let (id, token) = ("id".to_owned(), Credential::new("token"));
-            let started = client_agent::start(&settings, id, token, Arc::new(Nowhere), &deps, &tasks);
+            let started = client_agent::start(&settings, id, token, Arc::new(Nowhere), None, &deps, &tasks);
             let (agent, _forwarder) = started.unwrap();
             let registrations = Registrations {
                 node: settings.node,

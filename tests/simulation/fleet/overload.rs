@@ -13,17 +13,10 @@ use crate::servers::{Loss, SERVERS};
 
 #[test]
 fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
-    for millis in [100, 1_000, 4_000, 8_000] {
+    for millis in [100, 1_000, 4_000, 8_000, 15_000] {
         check_latency(millis, true);
         check_latency(millis, false);
     }
-    check_latency(15_000, true);
-}
-
-#[test]
-#[ignore = "a known fault: see docs/explanation/server-outages.md"]
-fn latency_of_15_seconds_without_a_leader_adds_one_dial_per_server() {
-    check_latency(15_000, false);
 }
 
 fn check_latency(millis: u64, has_leader: bool) {
