@@ -5,6 +5,7 @@
 //! queries cost the leader nothing.
 
 mod extension;
+mod features;
 pub(crate) mod heard;
 mod keepalives;
 mod reads;
@@ -243,6 +244,9 @@ impl ServerDatacenter {
         } else {
             self.published.look(authorize)?
         };
+        if let Command::IntentionsSet(set) = authorized.get() {
+            Box::pin(self.admit_intentions(&set.entry)).await?;
+        }
         let mut outcome = self.propose(request_id, authorized).await?;
         rules.filter_effect(&mut outcome.effect);
         Ok(outcome)

@@ -18,6 +18,7 @@ pub(crate) mod coordinate;
 pub(crate) mod debug_config;
 pub(crate) mod discovery_chain;
 pub(crate) mod event;
+pub(crate) mod features;
 pub(crate) mod gateways;
 pub(crate) mod health;
 pub(crate) mod intentions_by_id;

@@ -15,7 +15,7 @@ use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use crate::HttpState;
 use crate::endpoints::{
     acl, acl_tokens, agent, agent_checks, agent_health, agent_membership, agent_services, agent_tokens, authorize,
-    ca_configuration, catalog, config_entries, connect, coordinate, discovery_chain, event, gateways, health,
+    ca_configuration, catalog, config_entries, connect, coordinate, discovery_chain, event, features, gateways, health,
     intentions_by_id, internal_ui, keyring, kv, leaf, metrics, monitor, operator, operator_raft, peering, pod_report,
     prepared_query, proxy_plan, service_claims, session, snapshot, status, traffic, txn, ui, usage,
 };
@@ -212,6 +212,7 @@ fn kv_and_catalog() -> Table {
         ("/v1/health/connect/{*name}", endpoint().instances(health::connect)),
         ("/v1/health/ingress/{*name}", endpoint().instances(health::ingress)),
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
+        ("/v1/internal/features", endpoint().get(features::list)),
         ("/v1/internal/pod-report", endpoint().put(pod_report::put)),
         ("/v1/internal/proxy-plan/inbound", endpoint().post(proxy_plan::inbound)),
         ("/v1/internal/proxy-plan/checks", endpoint().post(proxy_plan::checks)),

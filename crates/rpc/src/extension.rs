@@ -17,7 +17,7 @@ pub type ExtendedRequest = (Credential, ExtendedCommand);
 /// The response message.
 pub type ExtendedResponse = Result<ExtendedOutcome, ApiError>;
 
-/// A command for the leader.
+/// A command for the leader, unless it says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[doc(hidden)]
 #[non_exhaustive]
@@ -28,6 +28,12 @@ pub enum ExtendedCommand {
     /// What one server knows about its own load and its sidecars.
     #[n(1)]
     ReportServer(#[n(0)] ServerReport),
+    /// Lists the features that every server has.
+    #[n(2)]
+    CommonFeatures,
+    /// Lists the features of the server that receives it.
+    #[n(3)]
+    OwnFeatures,
 }
 
 /// The result of an [`ExtendedCommand`].
@@ -41,6 +47,9 @@ pub enum ExtendedOutcome {
     /// Of [`ExtendedCommand::ReportServer`].
     #[n(1)]
     Receipt(#[n(0)] Receipt),
+    /// The names of features.
+    #[n(2)]
+    Features(#[n(0)] BTreeSet<String>),
 }
 
 /// See [`ExtendedCommand::ReportServer`].

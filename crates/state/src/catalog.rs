@@ -381,6 +381,9 @@ impl Store {
             let has_connect = self.services.of_connect(&key).next().is_some();
             self.indexes.settled(commit, Table::Connect, key.clone(), has_connect);
         }
+        if key.contains('_') && exists != self.indexes.keys.contains_key(&(Table::Services, key.clone())) {
+            self.touch_namespace(commit, &key);
+        }
         self.indexes.settled(commit, Table::Services, key, exists);
         if let Some(key) = connect_key(service) {
             let exists = self.services.of_connect(&key).next().is_some();

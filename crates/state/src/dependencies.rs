@@ -13,6 +13,7 @@ use lictor_types::{NodeService, Query, Selection};
 
 use crate::chain;
 use crate::changes::Table;
+use crate::intention_queries::entry_keys;
 use crate::store::Store;
 use crate::tables::config_entries::config_key;
 use crate::tables::nodes::node_key;
@@ -22,6 +23,7 @@ use crate::watches::{WatchKey, watch_keys};
 pub(crate) fn superset(query: &Query) -> Option<Vec<WatchKey>> {
     let depends_on_state = match query {
         Query::Completed(_) | Query::DiscoveryChain(_) | Query::GatewayServices(_) | Query::ExportedServices => true,
+        Query::IntentionMatch(it) => !it.by_source,
         Query::Selected(it) => it.merge.is_some() || superset(&it.query).is_some(),
         _ => service_query(query).is_some_and(|it| it.connect),
     };
@@ -51,6 +53,7 @@ impl Store {
     pub(crate) fn dependencies(&self, query: &Query) -> Vec<WatchKey> {
         match query {
             Query::Completed(service) => self.merged_keys([&**service]),
+            Query::IntentionMatch(it) if !it.by_source => [entry_keys(&it.name), self.names_keys(&it.name)].concat(),
             Query::Selected(it) => self.selection_keys(it).unwrap_or_else(|| watch_keys(query)),
             // The trust domain changes only the names of targets.
             Query::DiscoveryChain(it) => match chain::compile(&self.config_entries, it, "") {

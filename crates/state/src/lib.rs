@@ -31,6 +31,7 @@ mod gateways;
 mod health;
 mod import;
 mod indexes;
+mod intention_queries;
 mod kv_keys;
 mod login;
 mod near;

@@ -1,15 +1,15 @@
 //! Query execution: selects the rows, computes the index and filters by ACLs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use lictor_types::intention::{Action, WILDCARD, decide};
-use lictor_types::query::{IntentionMatch, IntentionQuery, ServiceQuery};
-use lictor_types::{Access, Answer, Index, Intention, Node, NodeName, Query, Resource, Session};
+use lictor_types::intention::{Action, decide};
+use lictor_types::query::ServiceQuery;
+use lictor_types::{Access, Answer, Index, Node, NodeName, Query, Resource, Session};
 
 use crate::access::{Authorized, Rules};
 use crate::changes::Table;
 use crate::store::{INITIAL_INDEX, Store};
-use crate::tables::intentions::{Destination, sort};
+use crate::tables::intentions::Destination;
 use crate::tables::kv::StoredEntry;
 use crate::tables::nodes::node_key;
 
@@ -38,7 +38,7 @@ impl Filter<'_> {
     }
 
     /// Reading an intention requires intention read on its source or its destination.
-    fn may_read_intention(&mut self, source: &str, destination: &str) -> bool {
+    pub(crate) fn may_read_intention(&mut self, source: &str, destination: &str) -> bool {
         let may =
             [destination, source].into_iter().any(|name| self.rules.permits(Resource::Intention, name, Access::Read));
         self.filtered |= !may;
@@ -142,7 +142,7 @@ impl Store {
                 (self.indexes.of_table(Table::Authority), Answer::AuthoritySettings(settings))
             }
             Query::Intentions => {
-                (self.indexes.of_table(Table::Intentions), Answer::Intentions(self.intentions_where(filter, |_| true)))
+                (self.indexes.of_table(Table::Intentions), Answer::Intentions(self.all_intentions(filter)))
             }
             Query::IntentionExact(it) => self.intention_exact(it),
             Query::IntentionMatch(it) => {
@@ -209,52 +209,5 @@ impl Store {
         let index = node.map_or_else(|| self.indexes.of_extinction(Table::Nodes), |node| node.modify_index);
         let node = node.filter(|node| filter.may_read(Resource::Node, node.name.as_str()));
         (index, Answer::Node(node.map(|node| (**node).clone())))
-    }
-
-    fn intentions_where(&self, filter: &mut Filter<'_>, is_match: impl Fn(&Intention) -> bool) -> Vec<Intention> {
-        let mut intentions: Vec<Intention> = self
-            .intentions
-            .rows()
-            .flat_map(Destination::intentions)
-            .filter(is_match)
-            .filter(|it| filter.may_read_intention(&it.source.name, &it.destination))
-            .collect();
-        sort(&mut intentions);
-        intentions
-    }
-
-    fn intention_exact(&self, query: &IntentionQuery) -> (Index, Answer) {
-        let entry = self.intentions.get(&query.destination);
-        let found = entry.and_then(|entry| entry.intention(&query.source));
-        (self.intentions.index_of(&query.destination, &self.indexes), Answer::Intention(found))
-    }
-
-    /// The intentions that could decide a call.
-    fn intentions_between(&self, IntentionQuery { source, destination }: &IntentionQuery) -> (Index, Vec<Intention>) {
-        let destinations = [destination.as_str(), WILDCARD];
-        let index = destinations.iter().map(|it| self.intentions.index_of(it, &self.indexes)).max();
-        let entries = destinations.into_iter().filter_map(|it| self.intentions.get(it));
-        let found = entries.flat_map(|entry| [entry.intention(source), entry.intention(WILDCARD)]).flatten();
-        (index.unwrap_or_default(), found.collect())
-    }
-
-    /// Returns all matching intentions without ACL filtering, because omitting one could turn a deny into an allow.
-    fn intention_match(&self, query: &IntentionMatch) -> (Index, Vec<Intention>) {
-        let name = query.name.as_str();
-        let (index, mut found): (Index, Vec<Intention>) = if query.by_source {
-            let rows = self
-                .intentions
-                .of_source(name)
-                .chain(self.intentions.of_source(WILDCARD).filter(|_| name != WILDCARD))
-                .collect();
-            (self.indexes.of_table(Table::Intentions), rows)
-        } else {
-            let destinations: BTreeSet<&str> = [name, WILDCARD].into();
-            let index = destinations.iter().map(|it| self.intentions.index_of(it, &self.indexes)).max();
-            let entries = destinations.into_iter().filter_map(|it| self.intentions.get(it));
-            (index.unwrap_or_default(), entries.flat_map(Destination::intentions).collect())
-        };
-        sort(&mut found);
-        (index, found)
     }
 }

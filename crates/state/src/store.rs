@@ -178,8 +178,14 @@ impl Store {
             Command::JoinTokenUse(lookup) => self.tokens.use_join_token(lookup),
             Command::ClusterInitialize(it) => Ok(self.cluster.initialize(it)),
             Command::AuthorityInitialize(it) => Ok(self.cluster.initialize_ca(commit, indexes, it)),
-            Command::ServiceClaim(it) => self.cluster.claim(it),
-            Command::ServiceRelease(it) => Ok(self.cluster.release(it)),
+            Command::ServiceClaim(it) => {
+                self.touch_namespace(commit, &it.service);
+                self.cluster.claim(it)
+            }
+            Command::ServiceRelease(it) => {
+                self.touch_namespace(commit, &it.service);
+                Ok(self.cluster.release(it))
+            }
             Command::CoordinatesSet(rows) => Ok(self.set_coordinates(commit, rows)),
             Command::ServerRemoved(id) => Ok(self.cluster.remember_removed(id)),
             Command::NodeLogin(it) => self.node_login(commit, it),

@@ -14,14 +14,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use lictor_types::Query;
 use lictor_types::config_entry::ConfigKind;
 use lictor_types::gateway::destinations_query;
-use lictor_types::intention::WILDCARD;
 use lictor_types::query::SampleQuery;
-use lictor_types::query::{IntentionMatch, IntentionQuery};
 use parking_lot::Mutex;
 
 use crate::changes::{Changes, Table};
 use crate::config_entry::DESTINATIONS;
 use crate::discovery::EXPORTS;
+use crate::intention_queries::{NAMES_PREFIX, entry_keys};
 use crate::tables::config_entries::config_key;
 use crate::tables::intentions::intentions_key;
 use crate::tables::nodes::may_be_id;
@@ -157,7 +156,6 @@ fn central() -> Vec<WatchKey> {
 }
 
 /// The keys that the result of a query can depend on in any state.
-#[expect(clippy::too_many_lines, reason = "one arm per query")]
 pub(crate) fn watch_keys(query: &Query) -> Vec<WatchKey> {
     let exact = |table, key: &str| WatchKey::new(table, key, false);
     let under = |table, key: &str| WatchKey::new(table, key, true);
@@ -241,12 +239,9 @@ pub(crate) fn watch_keys(query: &Query) -> Vec<WatchKey> {
         Query::CaRoots | Query::AuthoritySettings => vec![all(Table::Authority)],
         Query::Autopilot => vec![all(Table::Autopilot)],
         Query::Intentions | Query::ServiceIntentionsList => vec![all(Table::Intentions)],
-        Query::IntentionExact(it) => vec![exact(Table::Intentions, &intentions_key(&it.destination))],
+        Query::IntentionExact(it) | Query::IntentionCheck(it) => entry_keys(&it.destination),
         Query::IntentionMatch(it) if it.by_source => vec![all(Table::Intentions)],
-        Query::IntentionMatch(IntentionMatch { name, .. })
-        | Query::IntentionCheck(IntentionQuery { destination: name, .. }) => {
-            vec![exact(Table::Intentions, &intentions_key(name)), exact(Table::Intentions, WILDCARD)]
-        }
+        Query::IntentionMatch(it) => [entry_keys(&it.name), vec![under(Table::Intentions, NAMES_PREFIX)]].concat(),
         Query::Session(id) => vec![exact(Table::Sessions, id)],
         Query::NodeSessions(node) => vec![exact(Table::NodeSessions, &node.key())],
         Query::Sessions => vec![all(Table::Sessions)],

@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::config_entry::is_method;
-use crate::{Index, Timestamp, json};
+use crate::{Index, Timestamp, json, namespace_wildcard};
 
 /// The name that stands for every service.
 pub const WILDCARD: &str = "*";
@@ -416,9 +416,11 @@ pub fn decide<'a>(
     source: &str,
     destination: &str,
 ) -> Option<&'a Intention> {
+    let pattern = namespace_wildcard::pattern_for(source);
+    let names = [WILDCARD, pattern.as_deref().unwrap_or(source), source];
     intentions
         .into_iter()
         .filter(|it| it.destination == WILDCARD || it.destination.eq_ignore_ascii_case(destination))
-        .filter(|it| it.source.name == WILDCARD || it.source.name.eq_ignore_ascii_case(source))
-        .max_by_key(|it| it.source.precedence)
+        .filter(|it| names.iter().any(|name| it.source.name.eq_ignore_ascii_case(name)))
+        .max_by_key(|it| (it.source.precedence, it.source.name.eq_ignore_ascii_case(source)))
 }

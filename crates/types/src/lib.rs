@@ -29,6 +29,8 @@ pub mod keyring;
 pub mod kv;
 pub mod member;
 pub mod name;
+#[doc(hidden)]
+pub mod namespace_wildcard;
 pub mod namespaced;
 pub mod node;
 pub mod ports;

@@ -29,7 +29,7 @@ impl ServerDatacenter {
         deadline: Instant,
     ) -> ExtendedResponse {
         if self.consensus.is_leader() {
-            return self.execute_here(credential, command);
+            return self.execute_here(credential, command).await;
         }
         let leader = self.known_leader().ok_or_else(ApiError::no_leader)?;
         let limit = deadline.saturating_duration_since(Instant::now());
@@ -41,7 +41,10 @@ impl ServerDatacenter {
     }
 
     /// Runs a command of this server, or one that another server has forwarded.
-    pub(crate) fn execute_here(&self, credential: &Credential, command: ExtendedCommand) -> ExtendedResponse {
+    pub(crate) async fn execute_here(&self, credential: &Credential, command: ExtendedCommand) -> ExtendedResponse {
+        if command == ExtendedCommand::OwnFeatures {
+            return Ok(ExtendedOutcome::Features(super::features::own()));
+        }
         self.require_quorum()?;
         match command {
             ExtendedCommand::ReportPods(not_ready) => {
@@ -50,6 +53,10 @@ impl ServerDatacenter {
                 Ok(ExtendedOutcome::Done)
             }
             ExtendedCommand::ReportServer(report) => self.serve_report(report),
+            ExtendedCommand::CommonFeatures => {
+                self.require(credential, &[Requirement::read(Resource::Operator, "")])?;
+                Ok(ExtendedOutcome::Features(self.common_features().await))
+            }
             _ => Err(lictor_rpc::extension::unsupported()),
         }
     }

@@ -162,7 +162,7 @@ impl Handler for RpcHandler {
                 return Err(ApiError::permission_denied("only servers may forward this request"));
             }
             self.datacenter.server_metrics.requests.increment();
-            self.datacenter.execute_here(&credential, command)
+            self.datacenter.execute_here(&credential, command).await
         })
     }
 

@@ -16,7 +16,7 @@ use lictor_identity::SpiffeId;
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::{Bug, Tasks};
 use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD};
-use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt};
+use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt, namespace_wildcard};
 use tokio::sync::watch;
 
 use crate::http::exchange::Reauthorize;
@@ -40,6 +40,8 @@ pub(crate) struct Rules {
     pub(crate) access_log: Option<Arc<AccessLog>>,
     /// The intention of highest precedence for each source that one names, in lowercase, and for the wildcard.
     decisions: BTreeMap<String, Decision>,
+    /// The same for each `NAMESPACE_*`, by namespace.
+    namespaces: BTreeMap<String, Decision>,
     /// The decision when no intention or permission matches; `None` denies.
     default: Option<Access>,
     /// Set when the rules are published, if a permission needs a JWT.
@@ -79,9 +81,14 @@ impl Rules {
     pub(crate) fn of(plan: InboundPlan) -> Self {
         let InboundPlan { service, intentions, default_allow, settings, exposed, metrics_address, access_log } = plan;
         let mut decisions = BTreeMap::new();
+        let mut namespaces = BTreeMap::new();
         for source in intentions.iter().map(|it| it.source.name.to_ascii_lowercase()) {
             if let Some(intention) = intention::decide(&intentions, &source, &service) {
-                decisions.entry(source).or_insert_with(|| Decision::of(intention));
+                let entry = match namespace_wildcard::namespace_of(&source) {
+                    Some(namespace) => namespaces.entry(namespace.to_owned()),
+                    None => decisions.entry(source),
+                };
+                entry.or_insert_with(|| Decision::of(intention));
             }
         }
         let is_audited = intentions.iter().any(|Intention { source, destination, .. }| {
@@ -97,6 +104,7 @@ impl Rules {
             exposed,
             metrics_address,
             decisions,
+            namespaces,
             default: if default_allow { Some(Access::Allowed) } else { is_audited.then_some(Access::Audited) },
             providers: None,
         }
@@ -170,10 +178,11 @@ impl Rules {
     }
 
     fn decision(&self, source: &str) -> Option<&Decision> {
-        let has_capitals = source.bytes().any(|byte| byte.is_ascii_uppercase());
-        let named =
-            if has_capitals { self.decisions.get(&source.to_ascii_lowercase()) } else { self.decisions.get(source) };
-        named.or_else(|| self.decisions.get(WILDCARD))
+        if source.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            return self.decision(&source.to_ascii_lowercase());
+        }
+        let of_namespace = || self.namespaces.get(namespace_wildcard::covering(source)?);
+        self.decisions.get(source).or_else(of_namespace).or_else(|| self.decisions.get(WILDCARD))
     }
 }
 
@@ -307,7 +316,8 @@ impl Intentions {
 impl IntentionsPublisher {
     /// Activates `rules`, for open connections too.
     pub(crate) fn publish(&self, mut rules: Rules) {
-        let requirements = rules.decisions.values().flat_map(Decision::permissions).flat_map(|it| &it.jwt);
+        let decisions = rules.decisions.values().chain(rules.namespaces.values());
+        let requirements = decisions.flat_map(Decision::permissions).flat_map(|it| &it.jwt);
         let names: BTreeSet<String> = requirements.flat_map(|it| &it.0).map(|it| it.provider.clone()).collect();
         rules.providers = (!names.is_empty()).then(|| self.providers.clone());
         self.providers.select(names);
@@ -460,5 +470,32 @@ mod tests {
         let of_the_start = denies_until_loaded_and_revokes_on_update;
         assert!(Bug::DenialByDefaultForgotten.is_noticed_by(of_the_default));
         assert!(Bug::UnknownIntentionsAllow.is_noticed_by(of_the_start));
+    }
+
+    #[test]
+    fn namespace_wildcard_ranks_between_a_name_and_the_wildcard() {
+        let intention = |(name, action): (&str, Action)| {
+            let mut source = lictor_types::SourceIntention::new(name, action);
+            source.precedence = lictor_types::intention::precedence(name, "api");
+            let index = lictor_types::Index(1);
+            Intention {
+                destination: "api".into(),
+                source,
+                create_index: index,
+                modify_index: index,
+                meta: BTreeMap::new(),
+            }
+        };
+        let sources = [("shop_web", Action::Deny), ("shop_*", Action::Allow), ("*", Action::Deny)];
+        let rules = Rules::of_tcp("api", sources.map(intention).into(), true);
+        for (caller, expected) in [
+            ("shop_web", "shop_web => api"),
+            ("Shop_Cart", "shop_* => api"),
+            ("shop_web-sidecar-proxy", "* => api"),
+            ("shop_a_b", "* => api"),
+            ("shopping_cart", "* => api"),
+        ] {
+            assert_eq!(rules.decision(caller).unwrap().intention, expected, "{caller}");
+        }
     }
 }

@@ -40,13 +40,17 @@ pub enum Topic {
     /// The rows of one scope of the route table. [`super::ScopeFollower`] reads them.
     #[n(5)]
     Routes(#[n(0)] Scope),
+    /// The result of a match of intentions by destination, whose sources may be `NAMESPACE_*`.
+    #[doc(hidden)]
+    #[n(6)]
+    Intentions(#[n(0)] Query),
 }
 
 impl Topic {
     /// The query that yields the topic's value, if one does. It serves the topic where the stream cannot.
     pub fn query(&self) -> Option<&Query> {
         match self {
-            Self::Query(query) | Self::Endpoints(query) => Some(query),
+            Self::Query(query) | Self::Endpoints(query) | Self::Intentions(query) => Some(query),
             Self::AddressHeader | Self::Address(_) | Self::AddressPrefetch(_) | Self::Routes(_) => None,
         }
     }
@@ -121,11 +125,13 @@ impl fmt::Display for Topic {
         match (self, self.service()) {
             (_, Some(query)) => write!(f, "instances of {}", query.service),
             (Self::Query(Query::CaRoots), _) => f.write_str("mesh roots"),
-            (Self::Query(Query::IntentionMatch(it)), _) => write!(f, "intentions of {}", it.name),
+            (Self::Query(Query::IntentionMatch(it)) | Self::Intentions(Query::IntentionMatch(it)), _) => {
+                write!(f, "intentions of {}", it.name)
+            }
             (Self::Query(Query::DiscoveryChain(it)), _) => write!(f, "chain of {}", it.service),
             (Self::Query(Query::Completed(it)), _) => write!(f, "registration of {}", it.name),
             (Self::Query(Query::ConfigEntry(it)), _) => write!(f, "config entry {}/{}", it.kind.as_str(), it.name),
-            (Self::Query(_) | Self::Endpoints(_), _) => f.write_str("catalog query"),
+            (Self::Query(_) | Self::Endpoints(_) | Self::Intentions(_), _) => f.write_str("catalog query"),
             (Self::AddressHeader | Self::Address(_) | Self::AddressPrefetch(_), _) => f.write_str("address table"),
             (Self::Routes(scope), _) => write!(f, "routes of {scope}"),
         }

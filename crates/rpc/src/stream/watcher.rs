@@ -23,10 +23,11 @@ impl QueryWatcher {
 
     /// Like [`Self::follow`], but returns at once if the datacenter has no stream for this watcher's token.
     pub(crate) async fn follow_on_stream(&self, what: &str, query: &Query, observe: &mut impl FnMut(Read)) {
-        let topic = Topic::Query(match query {
-            Query::Completed(instance) => Query::Completed(Box::new(without_identity(instance))),
-            query => query.clone(),
-        });
+        let topic = match query {
+            Query::Completed(instance) => Topic::Query(Query::Completed(Box::new(without_identity(instance)))),
+            Query::IntentionMatch(it) if !it.by_source => Topic::Intentions(query.clone()),
+            query => Topic::Query(query.clone()),
+        };
         let Some(subscription) = self.datacenter.subscribe(&self.token, &topic) else { return };
         follow(what, &topic, subscription, |mut read| {
             if let (Query::Completed(instance), Answer::Completed(merged)) = (query, &mut read.answer) {

@@ -10,6 +10,7 @@ use lictor_types::access::{Level, Rule};
 use lictor_types::acl::{GLOBAL_MANAGEMENT, Link, NodeIdentity, Policy, Role, ServiceIdentity, TemplatedPolicy};
 use lictor_types::config_entry::ConfigKind;
 use lictor_types::intention::WILDCARD;
+use lictor_types::namespace_wildcard::namespace_of;
 use lictor_types::{Access, Resource, Token};
 
 use crate::store::Store;
@@ -225,7 +226,9 @@ impl RuleBook {
             (Resource::Acl, _) => self.level(resource, name).is_some_and(|level| level.grants(access)),
             (Resource::KeyPrefix, _) => self.permits_under(Resource::Key, name, access),
             // Wildcard intentions affect every service: writing needs access to all, reading to any.
-            (Resource::Intention, Access::Write) if name == WILDCARD => self.permits_under(resource, "", access),
+            (Resource::Intention, Access::Write) if name == WILDCARD || namespace_of(name).is_some() => {
+                self.permits_under(resource, name.trim_end_matches(WILDCARD), access)
+            }
             (Resource::Intention, _) if name == WILDCARD => self.default_allow || self.permits_any(resource, access),
             // Any service must be able to read the JWT providers that authenticate its callers.
             (Resource::Mesh, Access::Read)

@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 use imbl::{OrdMap, OrdSet};
 use lictor_types::command::{Effect, IntentionDelete, IntentionUpsert, IntentionsDelete, IntentionsSet};
 use lictor_types::intention::{Action, WILDCARD, precedence};
+use lictor_types::namespace_wildcard::{ENABLING_META, namespace_of, pattern_for};
 use lictor_types::{ApiError, Index, Intention, ServiceIntentions, SourceIntention};
 
 pub(crate) use destination::Destination;
@@ -48,6 +49,11 @@ impl Intentions {
         let source = lowercase(source);
         let pairs = self.by_source.range((source.clone(), Key::default())..).take_while(move |(of, _)| *of == source);
         pairs.filter_map(|(source, destination)| self.rows.get(destination)?.intention(source))
+    }
+
+    /// The entry for all services of the namespace of `destination`, unless an entry of the API replaces it.
+    pub(crate) fn inherited(&self, destination: &str) -> Option<&Destination> {
+        self.get(&pattern_for(destination)?).filter(|_| self.get(destination).is_none_or(Destination::inherits))
     }
 
     /// The entry's modify index, or the table's last deletion if it does not exist.
@@ -120,7 +126,7 @@ impl Intentions {
         };
         let mut source = command.source.clone();
         let before = old.source(&source.name);
-        normalize_source(&mut source, old.len() - usize::from(before.is_some()), old.name())?;
+        normalize_source(&mut source, old.len() - usize::from(before.is_some()), old.name(), old.may_have_patterns())?;
         stamp(&mut source, before, commit);
         let is_changed = before != Some(&source);
         let (name, mut new) = (lowercase(&source.name), old.clone());
@@ -144,12 +150,14 @@ impl Intentions {
         config: &ConfigEntries,
         command: &IntentionUpsert,
     ) -> Result<Effect, ApiError> {
+        // One more intention must not detach a service from its namespace's.
+        let meta = self.inherited(&command.destination).map(|_| (ENABLING_META.to_owned(), "true".to_owned()));
         let mut entry = self.get(&command.destination).map_or_else(
             || ServiceIntentions {
                 kind: ServiceIntentions::KIND.into(),
                 name: command.destination.clone(),
                 sources: Vec::new(),
-                meta: std::collections::BTreeMap::new(),
+                meta: meta.into_iter().collect(),
                 create_index: Index(0),
                 modify_index: Index(0),
             },
@@ -252,14 +260,15 @@ fn normalize_sources(mut entry: ServiceIntentions) -> Result<ServiceIntentions, 
     if entry.name.is_empty() {
         return refused("Name is required".into());
     }
-    if is_partial_wildcard(&entry.name) {
+    let may_have_patterns = entry.meta.contains_key(ENABLING_META);
+    if is_partial_wildcard(&entry.name, may_have_patterns) {
         return refused("Name: wildcard character '*' cannot be used with partial values".into());
     }
     if entry.sources.is_empty() {
         return refused("At least one source must be specified".into());
     }
     for (position, source) in entry.sources.iter_mut().enumerate() {
-        normalize_source(source, position, &entry.name)?;
+        normalize_source(source, position, &entry.name, may_have_patterns)?;
     }
     entry.kind = ServiceIntentions::KIND.into();
     sort_sources(&mut entry.sources);
@@ -270,12 +279,17 @@ fn normalize_sources(mut entry: ServiceIntentions) -> Result<ServiceIntentions, 
 }
 
 /// Checks the source at `position` of an entry and computes its precedence.
-fn normalize_source(source: &mut SourceIntention, position: usize, destination: &str) -> Result<(), ApiError> {
+fn normalize_source(
+    source: &mut SourceIntention,
+    position: usize,
+    destination: &str,
+    may_have_patterns: bool,
+) -> Result<(), ApiError> {
     let refused = |text: String| Err(ApiError::failed(text));
     if source.name.is_empty() {
         return refused(format!("Sources[{position}].Name is required"));
     }
-    if is_partial_wildcard(&source.name) {
+    if is_partial_wildcard(&source.name, may_have_patterns) {
         return refused(format!("Sources[{position}].Name: wildcard character '*' cannot be used with partial values"));
     }
     if source.kind.is_empty() {
@@ -285,7 +299,7 @@ fn normalize_source(source: &mut SourceIntention, position: usize, destination: 
         return refused(format!("Sources[{position}].Type must be set to 'consul'"));
     }
     if !source.permissions.is_empty() {
-        if destination == WILDCARD {
+        if destination.ends_with(WILDCARD) {
             return refused(format!(
                 "Sources[{position}].Permissions cannot be specified on intentions with wildcarded destinations"
             ));
@@ -306,8 +320,8 @@ fn sort_sources(sources: &mut [SourceIntention]) {
     sources.sort_by_cached_key(|source| (Reverse(source.precedence), source.name.to_ascii_lowercase()));
 }
 
-fn is_partial_wildcard(name: &str) -> bool {
-    name != WILDCARD && name.contains('*')
+fn is_partial_wildcard(name: &str, may_be_pattern: bool) -> bool {
+    name != WILDCARD && name.contains('*') && !(may_be_pattern && namespace_of(name).is_some())
 }
 
 /// Sorts intentions, the most specific first.

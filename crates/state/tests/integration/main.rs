@@ -5,6 +5,7 @@
 mod address_table;
 mod dependencies;
 mod golden_snapshot;
+mod namespace_wildcards;
 mod reference;
 mod replay;
 mod rng;

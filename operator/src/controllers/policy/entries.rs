@@ -12,6 +12,7 @@ use lictor_client::encode_path;
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Profile};
 use lictor_runtime::transport::Boxed;
+use lictor_types::namespace_wildcard::FEATURE;
 use serde_json::value::RawValue;
 
 use super::audit;
@@ -139,8 +140,18 @@ impl Entries {
             Protocols::new()
         };
         let audited = &audit::services(&audited, &self.workloads, &owners);
+        let stores_wildcards = is_namespaced && self.may_store_wildcards(pass).await?;
         let (entries, owners, services, protocols) = (&self.cache.entries, &owners, &services, &protocols);
-        let mut plan = plan::plan(Inputs { snapshot, datacenter, entries, owners, services, protocols, audited });
+        let mut plan = plan::plan(Inputs {
+            snapshot,
+            datacenter,
+            entries,
+            owners,
+            services,
+            protocols,
+            audited,
+            stores_wildcards,
+        });
 
         let is_deleted = self.attempts.delete(pass, &mut plan).await?;
         let (mut outcomes, has_more) = self.attempts.write(pass, &mut plan).await?;
@@ -157,6 +168,24 @@ impl Entries {
         }
         let reported = reporter.report(outcomes).await;
         Ok(if is_deleted || has_more { Progress::More } else { reported })
+    }
+
+    /// Whether the servers get `NAMESPACE_*` as it is. A federation does not: its datacenters are upgraded separately, and
+    /// each knows only its own names.
+    async fn may_store_wildcards(&self, pass: &Pass<'_>) -> Result<bool, ServerError> {
+        let kind = Kind::ServiceIntentions;
+        let stored = self.cache.entries.get(&kind).filter(|_| pass.datacenter.spec.federation.secondaries.is_empty());
+        let Some(stored) = stored else { return Ok(false) };
+        if stored.values().any(|entry| entry.may_have_patterns) {
+            return Ok(true);
+        }
+        let has_wildcard = |it: &Resource| it.kind == kind && it.body().is_some_and(wildcards::may_occur_in);
+        if !pass.snapshot.resources_of(pass.datacenter, ENTRY_KINDS).any(|it| has_wildcard(it)) {
+            return Ok(false);
+        }
+        // Earlier releases lack the endpoint.
+        let features = split_rejection(pass.servers.get::<BTreeSet<String>>("/v1/internal/features", &[]).await)?;
+        Ok(features.is_ok_and(|features| features.contains(FEATURE)))
     }
 
     /// The services in the stored expansions, once: their pods may be restarting while the leader changes.

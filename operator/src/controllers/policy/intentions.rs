@@ -1,4 +1,6 @@
 //! The intentions entry that each destination should have under `Namespaced` naming. Pure.
+//!
+//! Invariant: a change between expanded and stored wildcards removes the old form only after the new one is stored.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,32 +18,44 @@ pub(super) struct Intentions<'a, 's> {
     /// By namespace.
     wildcards: BTreeMap<&'a str, Wildcard<'a>>,
     services: &'s BTreeSet<String>,
+    /// Whether the servers get `NAMESPACE_*` as it is.
+    stores_wildcards: bool,
 }
 
 struct Wildcard<'a> {
     resource: &'a Resource,
-    /// `None` while its spec is rejected: each entry then keeps the sources that it has from this resource.
+    /// `None` while its spec is rejected and it has no entry of its own: each entry then keeps the sources that it has
+    /// from this resource.
     sources: Option<Sources>,
+    /// Whether it has an entry of its own.
+    is_stored: bool,
     /// The expansion, which all destinations without a resource of their own share.
     expanded: OnceCell<Option<String>>,
 }
 
 impl<'a, 's> Intentions<'a, 's> {
-    pub(super) fn new(services: &'s BTreeSet<String>) -> Self {
-        Self { wildcards: BTreeMap::new(), services }
+    pub(super) fn new(services: &'s BTreeSet<String>, stores_wildcards: bool) -> Self {
+        Self { wildcards: BTreeMap::new(), services, stores_wildcards }
     }
 
     /// Adds the resource for all services of `namespace`. An accepted one replaces a rejected one.
-    pub(super) fn add(&mut self, namespace: &'a str, resource: &'a Resource, is_accepted: bool) {
+    pub(super) fn add(&mut self, namespace: &'a str, resource: &'a Resource, is_accepted: bool, stored: Option<&str>) {
         let sources = is_accepted.then(|| resource.body().map(Sources::of).unwrap_or_default());
+        let sources = sources.or_else(|| stored.map(Sources::of));
+        let is_stored = stored.is_some();
         if is_accepted || !self.wildcards.contains_key(namespace) {
-            self.wildcards.insert(namespace, Wildcard { resource, sources, expanded: OnceCell::new() });
+            self.wildcards.insert(namespace, Wildcard { resource, sources, is_stored, expanded: OnceCell::new() });
         }
     }
 
     /// The services that a wildcard has as its destination.
     pub(super) fn destinations(&self) -> impl Iterator<Item = &'s String> {
         self.wildcards.keys().flat_map(|namespace| wildcards::in_namespace(self.services, namespace))
+    }
+
+    /// The destinations of the form `NAMESPACE_*`.
+    pub(super) fn patterns(&self) -> impl Iterator<Item = &'a String> {
+        self.wildcards.values().map(|wildcard| &wildcard.resource.target)
     }
 
     /// The resource for all services of the namespace of `destination`.
@@ -60,10 +74,15 @@ impl<'a, 's> Intentions<'a, 's> {
 
     /// The entry of a destination without an accepted resource. The sources of `holder`, if any, stay as they are stored.
     pub(super) fn without(&self, destination: &str, stored: Option<&str>, holder: Option<&str>) -> Option<Entry> {
+        if wildcards::namespace_of(destination).is_some() {
+            let wildcard = self.wildcard(destination).filter(|_| self.stores_wildcards)?;
+            return Some(Entry { body: wildcard.sources.as_ref()?.unexpanded()?, owner: wildcard.resource.id() });
+        }
         if let Some((holder, sources)) = holder.and_then(|it| Some((it, Sources::recover(stored?, destination)?))) {
             return Some(Entry { body: self.merge(destination, Some(&sources), stored)?, owner: holder.to_owned() });
         }
-        let wildcard = self.wildcard(destination).filter(|_| self.services.contains(destination))?;
+        let needs_entry = self.services.contains(destination) && self.expands(destination, stored);
+        let wildcard = self.wildcard(destination).filter(|_| needs_entry)?;
         let body = match &wildcard.sources {
             Some(sources) => {
                 let expanded =
@@ -79,7 +98,16 @@ impl<'a, 's> Intentions<'a, 's> {
         self.wildcards.get(split(destination)?.0)
     }
 
+    /// Whether the entry of `destination` gets the expansion, or retains it until its wildcard has an entry.
+    fn expands(&self, destination: &str, stored: Option<&str>) -> bool {
+        let pending = self.wildcard(destination).filter(|wildcard| !wildcard.is_stored);
+        !self.stores_wildcards || pending.and_then(|it| Sources::recover(stored?, &it.resource.target)).is_some()
+    }
+
     fn merge(&self, destination: &str, own: Option<&Sources>, stored: Option<&str>) -> Option<String> {
+        if !self.expands(destination, stored) {
+            return own?.unexpanded();
+        }
         let wildcard = self.wildcard(destination);
         let last_good = wildcard
             .filter(|it| it.sources.is_none())

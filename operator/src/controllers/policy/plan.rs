@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use lictor_crds::policy::{AUDIT, Kind};
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
+use lictor_types::namespace_wildcard::{ENABLING_META, OWNER_META};
 use lictor_types::namespaced::split;
 use serde_json::{Value, json};
 
@@ -25,7 +26,7 @@ pub(crate) const ENTRY_KINDS: &[Kind] = Kind::ALL.split_at(11).0;
 /// The meta key with the datacenter whose operator wrote an entry. consul-k8s writes it too.
 const SOURCE_DATACENTER: &str = "consul.hashicorp.com/source-datacenter";
 /// The meta key with the resource that an entry comes from.
-pub(super) const OWNER: &str = "lictor.dev/owner";
+pub(super) const OWNER: &str = OWNER_META;
 /// Precedes `namespace/name` in the owner of an entry that comes from a Service's port.
 const SERVICE_OWNER: &str = "Service ";
 
@@ -42,6 +43,8 @@ pub(super) struct Stored {
     pub is_permissive: Option<bool>,
     /// Whether it has the source of audit mode, which `body` omits.
     pub is_audited: bool,
+    /// Whether it may have `NAMESPACE_*`, which shows that all servers can store that.
+    pub may_have_patterns: bool,
 }
 
 /// The stored entries, by kind and lower-case name.
@@ -59,6 +62,8 @@ pub(super) struct Inputs<'a> {
     pub protocols: &'a Protocols,
     /// The services of the namespaces that are in audit mode.
     pub audited: &'a BTreeSet<String>,
+    /// Whether the servers get `NAMESPACE_*` as it is.
+    pub stores_wildcards: bool,
 }
 
 /// The steps of one pass.
@@ -139,6 +144,7 @@ impl Stored {
             owner: meta(OWNER),
             body: entry::normalize_stored(kind, stripped.as_ref().unwrap_or(entry)),
             is_audited: stripped.is_some(),
+            may_have_patterns: meta(ENABLING_META).is_some(),
             is_permissive: entry["MutualTLSMode"].as_str().filter(|it| !it.is_empty()).map(|it| it == "permissive"),
         }
     }
@@ -152,7 +158,8 @@ impl Stored {
 /// Plans a pass.
 pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     let Inputs { snapshot, datacenter, owners, services, .. } = inputs;
-    let intentions = (datacenter.spec.naming() == Naming::Namespaced).then(|| Intentions::new(services));
+    let intentions =
+        (datacenter.spec.naming() == Naming::Namespaced).then(|| Intentions::new(services, inputs.stores_wildcards));
     let (accepted, trespassers, emptied) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let mut planner = Planner { inputs, intentions, accepted, trespassers, emptied, plan: Plan::default() };
     let holds = |it: &Resource| match inputs.wildcard_namespace(it) {
@@ -189,6 +196,11 @@ pub(super) fn request(datacenter: &ConsulDatacenter, write: &Write<'_>, entry: &
         SOURCE_DATACENTER: datacenter.spec.datacenter,
         OWNER: entry.owner,
     });
+    let is_pattern = |it: &Value| it["Name"].as_str().and_then(namespace_of).is_some();
+    let has_pattern = is_pattern(&request) || request["Sources"].as_array().is_some_and(|it| it.iter().any(is_pattern));
+    if write.kind == Kind::ServiceIntentions && has_pattern {
+        request["Meta"][ENABLING_META] = "true".into();
+    }
     request
 }
 
@@ -264,7 +276,7 @@ impl<'a> Planner<'a> {
         for (resource, is_accepted) in decisions.iter().map(|it| (it.resource, it.verdict.is_ok())).chain(unassigned) {
             let Some(namespace) = inputs.wildcard_namespace(resource) else { continue };
             if is_accepted || resource.status.has_synced() && check_scope(datacenter, resource).is_ok() {
-                intentions.add(namespace, resource, is_accepted);
+                intentions.add(namespace, resource, is_accepted, inputs.own_body(resource.kind, &resource.target));
             }
         }
     }
@@ -312,10 +324,15 @@ impl<'a> Planner<'a> {
         let (inputs, kind, Some(intentions)) = (self.inputs, Kind::ServiceIntentions, &self.intentions) else { return };
         let Some(stored) = inputs.entries.get(&kind) else { return };
         let own = stored.keys().filter(|target| inputs.own_body(kind, target).is_some());
-        let destinations: BTreeSet<&'a String> = own.chain(intentions.destinations()).collect();
+        let destinations: BTreeSet<&'a String> =
+            own.chain(intentions.destinations()).chain(intentions.patterns()).collect();
         for target in destinations.into_iter().filter(|target| !self.accepted.contains(&(kind, target.as_str()))) {
             let wildcard = intentions.wildcard_of(target);
-            if stored.contains_key(target) && inputs.owner(kind, target).is_none() {
+            if let Some(foreign) = stored.get(target).filter(|_| inputs.owner(kind, target).is_none()) {
+                // The servers apply the wildcard beside such an entry.
+                if inputs.stores_wildcards && foreign.may_have_patterns && namespace_of(target).is_none() {
+                    continue;
+                }
                 let settled = self.plan.settled.iter_mut().filter(|(_, synced)| synced.is_ok());
                 for (_, synced) in
                     settled.filter(|(it, _)| wildcard.is_some_and(|wildcard| std::ptr::eq(*it, wildcard)))
@@ -335,6 +352,9 @@ impl<'a> Planner<'a> {
                     self.plan.writes.push(Write { wildcard, ..inputs.write(kind, target, entry, Origin::Expansion) });
                 }
             }
+        }
+        for wildcard in self.plan.writes.iter().filter_map(|write| write.wildcard) {
+            self.emptied.remove(&(kind, wildcard.target.as_str()));
         }
     }
 

@@ -9,6 +9,7 @@ mod federation;
 mod gateways;
 mod names;
 mod protocols;
+mod stored_wildcards;
 mod translation;
 mod trust;
 mod wildcards;

@@ -1,4 +1,4 @@
-//! Expands `NAMESPACE_*` in intentions, because the servers know no wildcard but `*`. Pure.
+//! Expands `NAMESPACE_*` in intentions, for servers that cannot store it. Pure.
 //!
 //! The entry of a destination merges two resources: the one that names it, and the one for all of its namespace. As in
 //! Consul, the more specific destination decides first, then the more specific source. The servers apply the entry of the
@@ -12,10 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_types::SourceIntention;
 use lictor_types::intention::WILDCARD;
+use lictor_types::namespace_wildcard::describe;
+pub(super) use lictor_types::namespace_wildcard::namespace_of;
 use lictor_types::namespaced::{join, split};
 use serde::Deserialize;
 
-use super::entry::sources_json;
+use super::entry::{intentions_json, sources_json};
 
 /// The sources that one resource gives to its destination.
 #[derive(Clone, Debug, Default)]
@@ -40,11 +42,6 @@ pub(crate) fn patterns(name: &str) -> Vec<String> {
     patterns.push(WILDCARD.to_owned());
     patterns.dedup();
     patterns
-}
-
-/// The namespace of `NAMESPACE_*`; `None` for any other name.
-pub(super) fn namespace_of(pattern: &str) -> Option<&str> {
-    split(pattern).filter(|(_, name)| *name == WILDCARD).map(|(namespace, _)| namespace)
 }
 
 /// Whether the normalized intentions `body` may contain `NAMESPACE_*`, without parsing it.
@@ -78,8 +75,8 @@ pub(super) fn merge(destination: &str, resources: &[&Sources], services: &BTreeS
             return None;
         }
         if pattern != caller || namespace_of(&resource.destination).is_some() {
-            let described = format!("{} [{pattern} => {}]", source.description, resource.destination);
-            (source.name, source.description) = (caller.clone(), described.trim_start().to_owned());
+            source.description = describe(&source.description, pattern, &resource.destination);
+            source.name.clone_from(caller);
         }
         Some(source)
     };
@@ -93,7 +90,8 @@ pub(super) fn expanded_services(stored: &str) -> Vec<String> {
     let origins: Vec<_> = sources.iter().map(|source| (source, origin(source, &name))).collect();
     let is_expanded = !origins.is_empty() && origins.iter().all(|(_, it)| namespace_of(&it.destination).is_some());
     let callers = origins.iter().filter(|(_, origin)| namespace_of(&origin.source).is_some());
-    callers.map(|(source, _)| source.name.clone()).chain(is_expanded.then_some(name)).collect()
+    let names = callers.map(|(source, _)| source.name.clone()).chain(is_expanded.then_some(name));
+    names.filter(|name| namespace_of(name).is_none()).collect()
 }
 
 impl Sources {
@@ -104,6 +102,12 @@ impl Sources {
         Self { destination: name.to_ascii_lowercase(), sources: sources.collect() }
     }
 
+    /// The normalized entry with these sources as they are, or `None` if there are none.
+    pub(super) fn unexpanded(&self) -> Option<String> {
+        let sources = sources_json(&self.destination, self.sources.values().cloned().collect());
+        (!self.sources.is_empty()).then(|| intentions_json(&self.destination, &sources))
+    }
+
     /// Reads back what the resource with this `destination` gave to a stored entry. `None` if that is nothing.
     pub(super) fn recover(stored: &str, destination: &str) -> Option<Self> {
         let Body { name, sources: merged } = serde_json::from_str(stored).ok()?;
@@ -112,6 +116,9 @@ impl Sources {
             let origin = origin(&source, &name);
             if origin.destination == destination {
                 source.description.truncate(origin.description_bytes);
+                if namespace_of(&origin.source).is_some() {
+                    source.name.clone_from(&origin.source);
+                }
                 sources.insert(origin.source, source);
             }
         }

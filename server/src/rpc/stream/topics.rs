@@ -89,6 +89,7 @@ impl Priority {
 pub(super) fn guard(topic: &Topic) -> Option<Query> {
     match topic {
         Topic::Query(query) if configures_proxies(query) => Some(query.clone()),
+        Topic::Intentions(query @ Query::IntentionMatch(_)) => Some(query.clone()),
         Topic::Endpoints(query) if topic.service().is_some() => Some(query.clone()),
         Topic::AddressHeader | Topic::Address(_) | Topic::AddressPrefetch(_) => Some(Query::AddressTable(None)),
         _ => None,
@@ -143,7 +144,10 @@ fn records(published: &Published, topic: &Topic, query: &Authorized<Query>, watc
         return super::addresses::evaluate(published, topic, query, watch);
     }
     published.extend_watch(watch, query.get());
-    let result = published.answer(&published.load(), query);
+    let result = match topic {
+        Topic::Intentions(_) => published.load().intention_patterns(query),
+        _ => published.answer(&published.load(), query),
+    };
     topic.records(result.index, result.answer, result.filtered)
 }
 

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use lictor_types::namespace_wildcard::{ENABLING_META, OWNER_META};
 use lictor_types::{Index, Intention, ServiceIntentions, SourceIntention};
 
 use crate::tables::{Key, lowercase};
@@ -34,6 +35,16 @@ impl Destination {
 
     pub(crate) fn modify_index(&self) -> Index {
         self.head.modify_index
+    }
+
+    /// Whether its name and its sources may be `NAMESPACE_*`.
+    pub(crate) fn may_have_patterns(&self) -> bool {
+        self.head.meta.contains_key(ENABLING_META)
+    }
+
+    /// Whether the entry of its namespace applies where it has no matching source.
+    pub(super) fn inherits(&self) -> bool {
+        self.may_have_patterns() || self.head.meta.contains_key(OWNER_META)
     }
 
     /// Whether any source has L7 permissions.
@@ -70,7 +81,7 @@ impl Destination {
         self.sources.get(&lowercase(name)).map(|source| &**source)
     }
 
-    pub(super) fn source_keys(&self) -> impl Iterator<Item = &Key> {
+    pub(crate) fn source_keys(&self) -> impl Iterator<Item = &Key> {
         self.sources.keys()
     }
 

@@ -1,0 +1,35 @@
+//! `NAMESPACE_*` in intentions: all services of a [namespace](crate::namespaced). Internal.
+//!
+//! The more specific destination decides first, and then the more specific source.
+
+use crate::intention::WILDCARD;
+use crate::namespaced::{join, split};
+
+/// The feature that every server must have before one is stored.
+pub const FEATURE: &str = "namespace-wildcards";
+/// The meta key of an entry that may have one. Other entries are rejected as before, so an old log replays unchanged.
+pub const ENABLING_META: &str = "lictor.dev/namespace-wildcards";
+/// The meta key with the Kubernetes resource that an entry comes from.
+pub const OWNER_META: &str = "lictor.dev/owner";
+
+/// The namespace of `NAMESPACE_*`; `None` for any other name.
+pub fn namespace_of(pattern: &str) -> Option<&str> {
+    pattern.strip_suffix("_*").filter(|namespace| !namespace.is_empty() && !namespace.contains(['_', '*']))
+}
+
+/// The namespace whose wildcard matches the lower-case `name`. A service can also get the certificates of its proxy and
+/// of its taps. They match none, or they would evade a deny of that service.
+pub fn covering(name: &str) -> Option<&str> {
+    let (namespace, short_name) = split(name)?;
+    (!short_name.ends_with("-sidecar-proxy") && !short_name.ends_with(".tap")).then_some(namespace)
+}
+
+/// The wildcard that matches `name`, in lower case.
+pub fn pattern_for(name: &str) -> Option<String> {
+    covering(&name.to_ascii_lowercase()).map(|namespace| join(namespace, WILDCARD))
+}
+
+/// The description of a source that was expanded from the pair `source` and `destination`.
+pub fn describe(description: &str, source: &str, destination: &str) -> String {
+    format!("{description} [{source} => {destination}]").trim_start().to_owned()
+}
