@@ -1,4 +1,4 @@
-//! Sidecars that all start on one server spread over three, and followers forward their keepalives in batches.
+//! Sidecars that all start on one server spread over three, and the leader gets no call for any of them.
 
 use lictor_rpc::forward::KEEPALIVE_INTERVAL;
 use lictor_types::address_table::POD_UID_META;
@@ -44,8 +44,8 @@ async fn sidecars_spread_from_one_follower_over_all_servers() {
     let requests = at_leader.metrics().counter("rpc.request", &[]);
     let before = requests.total();
     tokio::time::sleep(KEEPALIVE_INTERVAL * 2).await;
-    let of_followers = (requests.total() - before) as usize / 2 - counts[leader];
-    assert!(of_followers < (SIDECARS - counts[leader]) / 2, "{of_followers} calls of followers per interval");
+    let calls = (requests.total() - before) as usize / 2;
+    assert!(calls < SIDECARS / 4, "{calls} calls per interval");
 
     let Ok(Report::Members(members)) = at_leader.operate(&Credential::anonymous(), Operation::Members).await else {
         panic!("no members");
