@@ -250,6 +250,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn stream_that_closes_soon_after_another_has_opened_is_no_evidence() {
+        for (steady_seconds, failed) in [(10, 0), (70, 1)] {
+            let table = ten_pods().await;
+            let mut report = lictor_rpc::extension::ServerReport::default();
+            table.record_server_report(&report, vec![table.list().remove(0)], &Default::default());
+            for second in 1..=steady_seconds {
+                run(&table, 1, 4..10, CALM, Listing::Listed).await;
+                report.sequence = second;
+                report.closed.extend((second == steady_seconds).then(|| "pod-0".parse().unwrap()));
+                table.record_server_report(&report, Vec::new(), &Default::default());
+            }
+            assert_eq!(run(&table, 30, 4..10, CALM, Listing::Listed).await, failed, "{steady_seconds} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn lost_server_restarts_the_timers_and_no_keepalive_shortens_them() {
         let table = ten_pods().await;
         let one_follower = LeaderState { followers: 1, ..CALM };

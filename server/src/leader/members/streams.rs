@@ -15,6 +15,9 @@ use super::MemberTable;
 use crate::datacenter::heard::STREAM_SILENT_AFTER;
 use crate::leader::catalog;
 
+/// A sidecar that changes or tries servers closes one of its two streams, which a slow one does this much later.
+const SETTLED_AFTER: Duration = Duration::from_secs(60);
+
 /// What one server has reported.
 pub(super) struct ReportingServer {
     pub(super) at: Instant,
@@ -55,7 +58,7 @@ impl MemberTable {
                 let id = streams.remove(node).filter(|_| !has_moved);
                 let Some(tracked) = id.and_then(|id| members.timers(node, &id)) else { continue };
                 tracked.at = tracked.keepalive_at.max(heard_at);
-                tracked.closed_at = closed_at;
+                tracked.closed_at = closed_at.filter(|_| now - tracked.keepalive_at > SETTLED_AFTER);
             }
         }
         for (node, id) in &streams {
