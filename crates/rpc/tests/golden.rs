@@ -2,12 +2,15 @@
 
 use std::fmt::Debug;
 
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, Receipt, ServerReport};
 use lictor_rpc::forward::keepalive_batch::{BatchReport, BatchResponse, KeepaliveBatch};
+use lictor_rpc::heartbeats::{Heartbeat, NodeVersion, Notice};
 use lictor_rpc::stream::Topic;
 use lictor_rpc::stream::patch::Patch;
 use lictor_rpc::stream::wire::{Request, Response, Subscribe, Update};
 use lictor_rpc::testing::row;
 use lictor_rpc::traffic::{TrafficCall, TrafficRequest};
+use lictor_types::event::EventBatch;
 use lictor_types::query::ServiceQuery;
 use lictor_types::route_table::Scope;
 use lictor_types::{Answer, ApiError, CheckStatus, Credential, Index, Locality, Query, Report, encoding};
@@ -32,6 +35,7 @@ fn stream_messages_are_stable() {
         Topic::Routes(Scope::gateway("edge")),
     ];
     check("stream-topics", topics);
+    check("stream-topic-intentions", Topic::Intentions(Query::Intentions));
 
     let mut request = Request::default();
     request.credential = Some(Credential::anonymous());
@@ -85,4 +89,46 @@ fn traffic_calls_are_stable() {
         "traffic-calls",
         vec![report, TrafficCall::Read(Default::default()), TrafficCall::ReadLocal(Default::default())],
     );
+}
+
+#[test]
+fn heartbeat_messages_are_stable() {
+    let mut node = NodeVersion::default();
+    node.index = Some(Index(1));
+    node.restored_at = Index(2);
+    let mut notice = Notice::default();
+    notice.error = Some(ApiError::failed("leader"));
+    notice.servers = Some(Report::Servers(Vec::new(), Some(3)));
+    notice.move_to = Some("s2:8300".into());
+    notice.default_intention_allow = Some(false);
+    notice.node = Some(node);
+    notice.events = Some(EventBatch { ring: "r".into(), next: 4, clock: 5, events: Vec::new() });
+    notice.is_relayed = true;
+    notice.is_unsolicited = true;
+    check("heartbeats", (Heartbeat::default(), Notice::default(), notice));
+}
+
+#[test]
+fn extended_commands_are_stable() {
+    let mut report = ServerReport::default();
+    report.server = "s1".into();
+    report.sidecars = 1;
+    report.list = 2;
+    report.sequence = 3;
+    report.opened = vec![vec![4].into()];
+    [report.silent, report.closed, report.ended] = ["a", "b", "c"].map(|node| vec![node.parse().unwrap()]);
+    let commands = vec![
+        ExtendedCommand::ReportPods(["a".into()].into()),
+        ExtendedCommand::ReportServer(report),
+        ExtendedCommand::CommonFeatures,
+        ExtendedCommand::OwnFeatures,
+    ];
+    check("extended-commands", commands);
+
+    let mut receipt = Receipt::default();
+    receipt.sidecars = [("s1".into(), 1)].into();
+    receipt.has_list = true;
+    receipt.members = 2;
+    let features = ExtendedOutcome::Features(["f".into()].into());
+    check("extended-outcomes", vec![ExtendedOutcome::Done, ExtendedOutcome::Receipt(receipt), features]);
 }
