@@ -5,12 +5,14 @@
 
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::{Method, Request, Response};
 use kube::Client;
 use kube::client::Body;
 
 /// Deadline of a call, including its response body. For a watch it covers only the response headers.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A page of a list gets this many deadlines, since a timeout makes its cache request all pages again.
+const PAGE_DEADLINES: u32 = 6;
 
 /// A call exceeded its deadline.
 #[derive(Debug, thiserror::Error)]
@@ -23,11 +25,13 @@ pub(crate) fn connect(mut config: kube::Config) -> Result<Client, kube::Error> {
     Ok(with_deadline(Client::try_from(config)?, CALL_TIMEOUT))
 }
 
-/// Wraps `client` so that each call fails after `timeout`.
+/// Wraps `client` so that each call fails after `timeout`, and a page of a list after six times that.
 pub fn with_deadline(client: Client, timeout: Duration) -> Client {
     let namespace = client.default_namespace().to_owned();
     let service = tower::service_fn(move |request: Request<Body>| {
         let client = client.clone();
+        let is_page = request.method() == Method::GET && parameters(&request).any(|pair| pair.starts_with("limit="));
+        let timeout = if is_page { timeout.saturating_mul(PAGE_DEADLINES) } else { timeout };
         async move {
             let called = tokio::time::timeout(timeout, call(&client, request)).await;
             called.unwrap_or_else(|_| Err(kube::Error::Service(Box::new(TimedOut(timeout)))))
@@ -36,8 +40,12 @@ pub fn with_deadline(client: Client, timeout: Duration) -> Client {
     Client::new(service, namespace)
 }
 
+fn parameters(request: &Request<Body>) -> impl Iterator<Item = &str> {
+    request.uri().query().unwrap_or_default().split('&')
+}
+
 async fn call(client: &Client, request: Request<Body>) -> Result<Response<Body>, kube::Error> {
-    let is_watch = request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "watch=true"));
+    let is_watch = parameters(&request).any(|pair| pair == "watch=true");
     let response = client.send(request).await?;
     if is_watch {
         return Ok(response);
@@ -63,5 +71,21 @@ mod tests {
         let error = pods.get("web").await.expect_err("it hangs");
         assert!(error.to_string().contains("did not respond within 10s"), "{error}");
         assert_eq!(began.elapsed(), CALL_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_page_of_a_list_is_not_given_up() {
+        let api = FakeApi::default();
+        let fast = api.client();
+        let slow = tower::service_fn(move |request| {
+            let fast = fast.clone();
+            async move {
+                tokio::time::sleep(3 * CALL_TIMEOUT).await;
+                fast.send(request).await
+            }
+        });
+        let pods = Api::<Pod>::all(with_deadline(Client::new(slow, "apps"), CALL_TIMEOUT));
+        pods.list(&kube::api::ListParams::default().limit(500)).await.expect("a page");
+        pods.list(&kube::api::ListParams::default()).await.expect_err("any other call times out");
     }
 }
