@@ -14,16 +14,30 @@ use crate::servers::{Loss, SERVERS};
 #[test]
 fn latency_adds_one_attempt_at_a_time_and_one_dial_per_server() {
     for millis in [100, 1_000, 4_000, 8_000, 15_000] {
-        check_latency(millis, true);
-        check_latency(millis, false);
+        for has_leader in [true, false] {
+            let failed = check_latency(Version::Current, millis, has_leader);
+            assert_eq!(failed, BTreeSet::new(), "{millis} ms, leader: {has_leader}");
+        }
     }
 }
 
-fn check_latency(millis: u64, has_leader: bool) {
+/// These have no gossip, so some fail under this latency: docs/explanation/server-outages.md.
+#[test]
+fn client_agents_add_no_load_to_slow_servers() {
+    check_latency(Version::ClientAgent, 8_000, true);
+}
+
+#[test]
+fn client_agents_survive_restarts_on_a_tight_budget() {
+    restart_on_a_tight_budget(Version::ClientAgent);
+}
+
+/// Checks the calls and dials, and returns the pods that have failed.
+fn check_latency(version: Version, millis: u64, has_leader: bool) -> BTreeSet<usize> {
     const PODS: usize = 12;
     const INTERVALS: u64 = 24;
     on_simulated_time(1, async {
-        let fleet = Fleet::start(PODS, Version::Current).await;
+        let fleet = Fleet::start(PODS, version).await;
         let at_start = fleet.total(|it| it.calls);
         sleep(seconds(5 * INTERVALS)).await;
         let calls = fleet.total(|it| it.calls);
@@ -36,8 +50,8 @@ fn check_latency(millis: u64, has_leader: bool) {
         let dials = (fleet.total(|it| it.handshakes) - dials).div_ceil(PODS);
         let case = format!("{millis} ms, leader: {has_leader}: {calls} calls and {dials} dials per pod");
         assert!(calls <= usual + INTERVALS && dials < SERVERS, "{case}; usually {usual} calls");
-        assert_eq!(fleet.disturbed(), BTreeSet::new(), "{case}");
-    });
+        fleet.disturbed()
+    })
 }
 
 #[test]

@@ -30,6 +30,8 @@ pub(super) enum Version {
     Current,
     /// A model of 0.3.0 and older, with their timeouts.
     Released,
+    /// A current client agent without gossip, which is no pod.
+    ClientAgent,
 }
 
 pub(super) struct Pod {
@@ -49,10 +51,11 @@ impl Pod {
     pub(super) fn start(number: usize, version: Version, network: &Network) -> Self {
         let name = format!("pod-{number}.shop");
         let id = format!("{number:08}-0000-4000-8000-000000000000");
+        let pod_meta = vec![format!("pod-uid:{id}"), format!("k8s-node:n{}", number / PODS_PER_NODE)];
         let flags = Flags {
             server: Some(false),
             node: Some(name.clone()),
-            node_meta: vec![format!("pod-uid:{id}"), format!("k8s-node:n{}", number / PODS_PER_NODE)],
+            node_meta: if version == Version::ClientAgent { Vec::new() } else { pod_meta },
             bind: Some("127.0.0.1".into()),
             serf_lan_port: Some(-1),
             data_dir: Some("/data".into()),
