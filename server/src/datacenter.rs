@@ -234,11 +234,12 @@ impl ServerDatacenter {
         let command = self.bounded(self.sealed(command)?);
         let has_patterns = matches!(command, Command::PreparedQuerySet(_) | Command::ConfigEntrySet(_));
         let authorize = |store: &Store| {
-            let authorized = self.authorizer.authorize_command(&rules, store, command)?;
+            let mut authorized = self.authorizer.authorize_command(&rules, store, command)?;
             self.members.may_register(store, authorized.get())?;
-            Ok::<_, ApiError>(authorized)
+            let rewrite = authorized.spare_reserved_keys(store);
+            Ok::<_, ApiError>((authorized, rewrite))
         };
-        let authorized = if has_patterns {
+        let (authorized, rewrite) = if has_patterns {
             // Validation compiles regular expressions, and `look` would block Raft's apply meanwhile.
             Box::pin(offload::run(true, || authorize(&self.published.load()))).await??
         } else {
@@ -248,6 +249,7 @@ impl ServerDatacenter {
             Box::pin(self.admit_intentions(&set.entry)).await?;
         }
         let mut outcome = self.propose(request_id, authorized).await?;
+        rewrite.restore(&mut outcome.effect);
         rules.filter_effect(&mut outcome.effect);
         Ok(outcome)
     }

@@ -213,6 +213,7 @@ fn kv_and_catalog() -> Table {
         ("/v1/health/ingress/{*name}", endpoint().instances(health::ingress)),
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
         ("/v1/internal/features", endpoint().get(features::list)),
+        ("/v1/internal/kv-digest", endpoint().get(kv::digest)),
         ("/v1/internal/pod-report", endpoint().put(pod_report::put)),
         ("/v1/internal/proxy-plan/inbound", endpoint().post(proxy_plan::inbound)),
         ("/v1/internal/proxy-plan/checks", endpoint().post(proxy_plan::checks)),

@@ -10,18 +10,16 @@
 mod audience;
 mod grant;
 mod login_token;
+pub(crate) mod reserved_keys;
 
 use std::sync::Arc;
 
 use lictor_types::command::{BoundedRegistration, Effect};
 use lictor_types::query::KeysQuery;
-use lictor_types::route_table::{self, Scope, ScopeOwner};
+use lictor_types::route_table::{Scope, ScopeOwner};
 use lictor_types::session::SessionDestroy;
 use lictor_types::token::ANONYMOUS_ACCESSOR;
-use lictor_types::transaction::TransactionOperation;
-use lictor_types::{
-    Access, ApiError, Command, Query, Requirement, Resource, Timestamp, Token, Transaction, address_table,
-};
+use lictor_types::{Access, ApiError, Command, Query, Requirement, Resource, Timestamp, Token, Transaction};
 
 use crate::authorize::{needs_of_command, needs_of_query};
 use crate::prepared_query;
@@ -30,6 +28,8 @@ use crate::transaction::{TransactionGrants, filter_results};
 pub use audience::Audience;
 use grant::Grant;
 pub use login_token::RESTRICTED_LOGIN;
+#[doc(hidden)]
+pub use reserved_keys::Rewrite;
 
 #[doc(hidden)]
 pub use crate::compat::access::*;
@@ -204,11 +204,7 @@ impl Authorizer {
         let rules = &*rules.for_command(&command);
         let needs = needs_of_command(store, rules, &command)?;
         needs.iter().try_for_each(|requirement| rules.require(requirement))?;
-        // They decide where calls go and what is encrypted. Checked only here and never at apply, where older servers
-        // would differ.
-        if writes_mesh_table(&command) {
-            rules.require(&Requirement::write(Resource::Mesh, ""))?;
-        }
+        reserved_keys::authorize(rules, &command)?;
         Ok(Authorized { value: Self::bound(rules, store, needs, command), rules: rules.clone() })
     }
 
@@ -312,19 +308,6 @@ impl Authorizer {
             _ => return Err(ApiError::bad_request("a scope is gateway/SERVICE or service/NAMESPACE/NAME")),
         }
         Ok(Authorized { value: scope, rules: rules.clone() })
-    }
-}
-
-/// Whether `command` changes a part of the address table or the route table. Deleting a tree above them does not count:
-/// that takes the headers too, so proxies keep what they have until the operator has published it again.
-fn writes_mesh_table(command: &Command) -> bool {
-    let is_inside = |key: &str| key.starts_with(address_table::PREFIX) || key.starts_with(route_table::PREFIX);
-    match command {
-        Command::Kv(kv) => is_inside(&kv.key),
-        Command::Transaction(it) => it.operations.iter().any(|operation| {
-            matches!(operation, TransactionOperation::Kv(kv) if is_inside(&kv.key)) && !operation.is_read()
-        }),
-        _ => false,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Key listings. With a separator, the cost depends on the listed folders, not on the keys inside them.
 
 use lictor_types::query::KeysQuery;
+use lictor_types::reserved_keys::hidden_under;
 use lictor_types::{Access, Resource};
 
 use crate::query::Filter;
@@ -10,8 +11,13 @@ impl Store {
     /// The readable keys under a prefix, each cut after the first separator, in order and without duplicates.
     pub(crate) fn keys(&self, filter: &mut Filter<'_>, KeysQuery { prefix, separator }: &KeysQuery) -> Vec<String> {
         let mut listed = Vec::new();
+        let hidden = hidden_under(prefix);
         let mut keys = self.kv.keys_from(prefix);
         while let Some(key) = keys.next().filter(|key| key.starts_with(prefix)) {
+            if let Some(next) = hidden.iter().find(|it| key.starts_with(**it)).and_then(|it| after_prefix(it)) {
+                keys = self.kv.keys_from(&next);
+                continue;
+            }
             let Some(at) = key[prefix.len()..].find(separator).filter(|_| !separator.is_empty()) else {
                 listed.extend(filter.may_read(Resource::Key, key).then(|| key.to_owned()));
                 continue;
@@ -41,7 +47,7 @@ impl Store {
 }
 
 /// The least string that is greater than all strings with this prefix, if there is one.
-fn after_prefix(prefix: &str) -> Option<String> {
+pub(crate) fn after_prefix(prefix: &str) -> Option<String> {
     let mut next = prefix.trim_end_matches(char::MAX).to_owned();
     let last = next.pop()?;
     next.extend((last..=char::MAX).nth(1));

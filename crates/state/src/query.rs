@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use lictor_types::intention::{Action, decide};
 use lictor_types::query::ServiceQuery;
+use lictor_types::reserved_keys::hidden_under;
 use lictor_types::{Access, Answer, Index, Node, NodeName, Query, Resource, Session};
 
 use crate::access::{Authorized, Rules};
@@ -192,7 +193,9 @@ impl Store {
         filter: &'a mut Filter<'_>,
         prefix: &'a str,
     ) -> impl Iterator<Item = (&'a str, &'a StoredEntry)> + 'a {
-        self.kv.under(prefix).filter(move |(key, _)| filter.may_read(Resource::Key, key))
+        let hidden = hidden_under(prefix);
+        let visible = self.kv.under(prefix).filter(move |(key, _)| !hidden.iter().any(|it| key.starts_with(it)));
+        visible.filter(move |(key, _)| filter.may_read(Resource::Key, key))
     }
 
     fn nodes_with(&self, filter: &mut Filter<'_>, meta: &BTreeMap<String, String>) -> Vec<Node> {

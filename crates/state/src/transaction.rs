@@ -23,6 +23,7 @@ use lictor_types::{
 };
 
 use crate::access::Rules;
+use crate::access::reserved_keys::{hide_results, named_folders};
 use crate::authorize::{needs_of_deregistration, needs_of_registration};
 use crate::changes::Commit;
 use crate::query::Filter;
@@ -177,6 +178,7 @@ impl Store {
                 Err(what) => outcome.errors.push(TransactionError { op_index: at as u64, what }),
             }
         }
+        hide_results(&mut outcome.results, &named_folders(operations));
         outcome.results.retain(|result| match result {
             TransactionResult::Kv(entry) => filter.may_read(Resource::Key, &entry.key),
             _ => true,

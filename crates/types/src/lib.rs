@@ -37,6 +37,8 @@ pub mod ports;
 pub mod prepared_query;
 pub mod query;
 pub mod query_options;
+#[doc(hidden)]
+pub mod reserved_keys;
 pub mod route_table;
 pub mod rows;
 pub mod rpc;

@@ -2,10 +2,15 @@
 //! them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use lictor_types::reserved_keys::digest_entry;
 use lictor_types::transaction::OPERATIONS_MAX;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::servers::{Request, ServerError, Servers};
 
@@ -13,6 +18,10 @@ use crate::servers::{Request, ServerError, Servers};
 const PAYLOAD_BYTES_MAX: usize = 496 * 1024;
 /// The largest value that fits in a transaction.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 480 * 1024;
+
+/// Interval at which a table is compared with what its publisher wrote.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+pub(super) const DIGEST_PATH: &str = "/v1/internal/kv-digest";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -28,6 +37,31 @@ pub(super) async fn read_tree(servers: &Servers, prefix: &str) -> Result<BTreeMa
         read => read?,
     };
     Ok(entries.into_iter().map(|it| (it.key, it.value.unwrap_or_default())).collect())
+}
+
+/// Whether the keys under `prefix` are known to differ from `entries`. Servers up to 0.3.0 have no digest.
+pub(super) async fn is_damaged(
+    servers: &Servers,
+    prefix: &str,
+    entries: &BTreeMap<String, String>,
+) -> Result<bool, ServerError> {
+    let stored: Vec<u8> = match servers.get(DIGEST_PATH, &[("prefix", prefix)]).await {
+        Err(ServerError::Refused { status: 404, .. }) => return Ok(false),
+        read => read?,
+    };
+    let is_damaged = stored != digest(entries);
+    if is_damaged {
+        tracing::warn!(prefix, "another writer or a restore has changed the table; repairing it");
+    }
+    Ok(is_damaged)
+}
+
+pub(super) fn digest(entries: &BTreeMap<String, String>) -> Vec<u8> {
+    let mut hasher = Sha256::new();
+    for (key, value) in entries {
+        digest_entry(key, &STANDARD.decode(value).unwrap_or_default(), |bytes| hasher.update(bytes));
+    }
+    hasher.finalize().to_vec()
 }
 
 /// Sends one of [`transactions`].

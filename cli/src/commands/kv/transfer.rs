@@ -74,6 +74,12 @@ pub(super) async fn import(flags: &ImportFlags) -> Result<Output, Failure> {
         } else {
             format!("{}/{}", without_slash(&flags.prefix).trim_end_matches('/'), without_slash(&key))
         };
+        // Exports of releases up to 0.3.0 have them.
+        if lictor_types::reserved_keys::folder_of(&key).is_some() {
+            "Skipped Lictor's own entries under lictor/, which would replace newer ones.\n"
+                .clone_into(&mut output.remark);
+            continue;
+        }
         let number = number.to_string();
         let reply = api.client().put_bytes(&path_of(&key), &[("flags", &number)], Bytes::from(value)).await;
         match reply.map_err(Failure::because(format!("Error! Failed writing data for key {key}")))? {
@@ -110,6 +116,16 @@ mod tests {
         let failed = import(&flags(r#"[{"key":"b","flags":0,"value":""}]"#)).await.unwrap_err();
         assert!(failed.to_string().starts_with("Error! Failed writing data for key p/b"), "{failed}");
         assert!(import(&flags("x")).await.unwrap_err().to_string().starts_with("Cannot unmarshal data"));
+    }
+
+    #[tokio::test]
+    async fn import_skips_the_tables_in_an_old_export() {
+        let fake = Fake::responding(&[("PUT /v1/kv/z?flags=0", 200, "true")]).await;
+        let data =
+            r#"[{"key":"lictor/routes/gateway/a/header","flags":0,"value":""},{"key":"z","flags":0,"value":""}]"#;
+        let done = import(&ImportFlags { data: data.into(), prefix: String::new(), api: fake.flags() }).await.unwrap();
+        assert_eq!(done.bytes, b"Imported: z\n");
+        assert!(done.remark.starts_with("Skipped"));
     }
 
     #[tokio::test]

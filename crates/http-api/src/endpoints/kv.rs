@@ -1,5 +1,6 @@
 //! `/v1/kv`: the key/value store.
 
+use aws_lc_rs::digest::{Context, SHA256};
 use axum::response::Response;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, StatusCode, header};
@@ -7,6 +8,7 @@ use lictor_types::command::KvCommand;
 use lictor_types::error::ErrorKind;
 use lictor_types::kv::KEY_BYTES_MAX;
 use lictor_types::query::KeysQuery;
+use lictor_types::reserved_keys::digest_entry;
 use lictor_types::{Answer, ApiError, Command, Index, KvEntry, KvVerb, Query};
 use serde::{Serialize, Serializer};
 
@@ -33,6 +35,15 @@ pub(crate) async fn get(ctx: ReadContext, PathSuffix(key): PathSuffix) -> Handle
         Some(entry) if ctx.params.has("raw") => Ok(meta.onto(raw(entry.value))),
         Some(entry) => ctx.respond(meta, &[EntryJson::of(&entry)]),
     }
+}
+
+/// `GET /v1/internal/kv-digest?prefix=`: the SHA-256 of a tree, as a list of bytes. The operator verifies its tables by it.
+pub(crate) async fn digest(ctx: ReadContext) -> HandlerResult {
+    let prefix = ctx.params.get("prefix").unwrap_or_default().to_owned();
+    let (meta, Answer::KvEntries(entries)) = ctx.read(Query::KvList(prefix)).await? else { return unexpected() };
+    let mut context = Context::new(&SHA256);
+    entries.iter().for_each(|entry| digest_entry(&entry.key, &entry.value, |bytes| context.update(bytes)));
+    ctx.respond(meta, context.finish().as_ref())
 }
 
 /// The JSON of a [`KvEntry`], whose own serializer would scan the base64 of the value twice for characters to escape.

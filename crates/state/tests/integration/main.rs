@@ -8,6 +8,7 @@ mod golden_snapshot;
 mod namespace_wildcards;
 mod reference;
 mod replay;
+mod reserved_keys;
 mod rng;
 mod script;
 mod scripts;

@@ -14,6 +14,7 @@ use super::index::Index;
 use super::on_demand::{Coverage, prefetched};
 use super::store::{self, Stored};
 use super::warnings::MixedService;
+use crate::controllers::kv::CHECK_INTERVAL;
 use crate::k8s::cache::slices::CachedSlice;
 use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Key, Updates};
 use crate::k8s::cluster;
@@ -22,9 +23,7 @@ use crate::supervisor::Reconciles;
 
 /// Minimum interval between two writes: changes within it share one.
 const DEBOUNCE: Duration = Duration::from_millis(100);
-/// Interval at which the header, the claims and the resolvers are read. The header shows a restore or a deletion.
-const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Interval at which the complete table is read back and built again, which repairs any other change.
+/// Interval at which the complete table is read back and built again.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The inputs and outputs of one datacenter's table.
@@ -76,6 +75,11 @@ impl Publisher<'_> {
                 has_prefetch_lists = true;
             }
             self.mixed.send_replace(index.mixed_services());
+            // A header declares the table complete.
+            if stored.replaces_header(&changes) && stored.was_replaced().await? {
+                sleep(DEBOUNCE).await;
+                break;
+            }
             stored.write(std::mem::take(&mut changes)).await?;
             self.reconciles.succeeded();
             sleep(DEBOUNCE).await;

@@ -96,9 +96,15 @@ impl<'a> Stored<'a> {
         })
     }
 
-    /// Whether the table was deleted, or restored from a snapshot, since it was read.
+    /// Whether another writer or a restore has changed the table since it was read.
     pub(super) async fn was_replaced(&self) -> Result<bool, ServerError> {
-        Ok(self.read_header_index().await? != self.header_index)
+        Ok(self.read_header_index().await? != self.header_index
+            || kv::is_damaged(self.servers, PREFIX, &self.entries).await?)
+    }
+
+    /// Whether `changes` have another header than the one that is stored.
+    pub(super) fn replaces_header(&self, changes: &Changes) -> bool {
+        self.entries.get(HEADER_KEY).zip(changes.get(HEADER_KEY)).is_some_and(|(old, new)| Some(old) != new.as_ref())
     }
 
     /// Reads the claims, and the resolvers that resources have written.

@@ -363,7 +363,7 @@ async fn failed_write_is_not_repeated_before_the_table_is_read_from_the_next_ser
         }
         match call.path {
             "/v1/txn" if call.ordinal == 0 => Err(Fault::Hang),
-            path if path.starts_with("/v1/kv/") => Err(Fault::Status(404, "")),
+            path if path.contains("/kv") => Err(Fault::Status(404, "")),
             "/v1/catalog/services" => Ok(json!({})),
             _ => Ok(json!([])),
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 use lictor_gateway_api::{Kind, ObjectKey, RowChange};
 use lictor_identity::SealKey;
+use lictor_route_table::Row;
 use lictor_runtime::Backoff;
 use lictor_types::route_table::{Scope, ScopeOwner};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -18,11 +19,12 @@ use super::Context;
 use super::state::State;
 use super::store::Stored;
 use crate::controllers::ReconcileError;
+use crate::controllers::kv::CHECK_INTERVAL;
 use crate::k8s::error::chain;
 use crate::servers::{Failover, Pool, RequestPolicy, is_writable};
 use crate::supervisor::{Reconciles, Watched};
 
-/// Interval at which the complete table is read back, which repairs any other change.
+/// Interval at which the complete table is read back. Only that repairs it on servers up to 0.3.0.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Between failed writes.
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_millis(200), longest: Duration::from_secs(2) };
@@ -40,6 +42,12 @@ pub(super) struct Batch {
     /// The UIDs of Gateways whose scopes are exempt from that. Their parameters are invalid, so their mesh names are
     /// unknown to a new leader, but their pods still run.
     pub retained: BTreeSet<String>,
+}
+
+impl Batch {
+    fn has_header(&self) -> bool {
+        self.scopes.values().flat_map(|rows| &rows.changes).any(|it| matches!(it, RowChange::Put(Row::Header(_))))
+    }
 }
 
 /// The rows of one scope.
@@ -79,7 +87,18 @@ async fn sync(
 ) -> Result<(), ReconcileError> {
     let (names, resync_at) = (watched.names(), Instant::now() + RESYNC_INTERVAL);
     let (id, mut stored) = (names.full_name(), Stored::read(pool.servers(datacenter).await?).await?);
-    while let Ok(batch) = timeout_at(resync_at, context.shared.wait(|state| state.take_batch(&id))).await {
+    let mut check_at = Instant::now() + CHECK_INTERVAL;
+    while Instant::now() < resync_at {
+        let batch = timeout_at(check_at, context.shared.wait(|state| state.take_batch(&id))).await.ok();
+        // A header declares its scope complete. The first batch follows the read, and has every row.
+        let has_header = batch.as_ref().is_some_and(|it| !it.is_complete && it.has_header());
+        if has_header || Instant::now() >= check_at {
+            if stored.is_damaged().await? {
+                break;
+            }
+            check_at = Instant::now() + CHECK_INTERVAL;
+        }
+        let Some(batch) = batch else { continue };
         reconciles.begin();
         let is_complete = batch.is_complete;
         if stored.write(batch).await? || is_complete {
@@ -87,9 +106,6 @@ async fn sync(
             context.caches.routed_services.seed(&names.namespace, &names.name, Some(stored.routed_services()));
         }
         reconciles.succeeded();
-        if Instant::now() >= resync_at {
-            break;
-        }
     }
     Ok(())
 }

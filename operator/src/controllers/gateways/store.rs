@@ -44,6 +44,10 @@ impl<'a> Stored<'a> {
         Ok(Self { servers, entries: kv::read_tree(servers, PREFIX).await? })
     }
 
+    pub(super) async fn is_damaged(&self) -> Result<bool, ServerError> {
+        kv::is_damaged(self.servers, PREFIX, &self.entries).await
+    }
+
     /// The namespace and name of each Service that has a complete scope.
     pub(super) fn routed_services(&self) -> BTreeSet<Key> {
         let service = |key: &String| {

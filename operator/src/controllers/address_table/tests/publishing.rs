@@ -9,6 +9,7 @@ use lictor_types::address_table::{ExtendedHeader, prefetch_key};
 use lictor_types::encoding::decode;
 
 use super::*;
+use crate::controllers::kv::{DIGEST_PATH, digest};
 use crate::servers::testing::Backend;
 use crate::servers::{Credentials, Servers};
 
@@ -50,6 +51,7 @@ impl Backend for Kv {
             "/v1/connect/intentions" => {
                 json!([intention("api", "allow"), intention("job", "deny"), intention("*", "allow")])
             }
+            DIGEST_PATH => digest(&entries).into(),
             "/v1/catalog/services" => json!({}),
             _ => json!([]),
         })
@@ -82,6 +84,10 @@ async fn large_table_is_marked_for_reading_on_demand_and_only_changes_are_writte
     let second = Duration::from_secs(1);
     run_for::<()>(second, &mut running).await;
     assert_eq!((kv.on_demand_ranges(), kv.entries.lock().unwrap().len()), (None, 9), "the rows and the header");
+
+    let (damaged, _) = kv.entries.lock().unwrap().pop_first().unwrap();
+    run_for::<()>(3 * second, &mut running).await;
+    assert!(kv.value(&damaged).is_some(), "a deleted row is written again");
 
     kv.take_written();
     set_pod(8, true);

@@ -14,6 +14,7 @@ use lictor_types::route_table::PREFIX;
 use super::super::Context;
 use super::super::watches::definition_name;
 use super::*;
+use crate::controllers::kv;
 use crate::k8s::cache::{Cache, CachedNamespace, CachedPod, Caches, slices};
 use crate::k8s::cluster::GatewaySettings;
 use crate::k8s::json::typed;
@@ -71,6 +72,9 @@ impl Backend for Servers {
         Ok(match call.path {
             "/v1/kv/lictor/routes/" => {
                 stored.rows.iter().map(|(key, it)| json!({ "Key": format!("{PREFIX}{key}"), "Value": it })).collect()
+            }
+            kv::DIGEST_PATH => {
+                kv::digest(&stored.rows.iter().map(|(key, it)| (format!("{PREFIX}{key}"), it.clone())).collect()).into()
             }
             "/v1/agent/self" if stored.old_server == Some(call.ordinal) => json!({}),
             "/v1/agent/self" => json!({ "Stats": { "build": { "features": lictor_types::features::reported() } } }),

@@ -201,3 +201,20 @@ async fn service_with_a_route_gets_a_scope_and_a_mark_and_reports_old_sidecars()
     cluster.run(SECOND).await;
     assert_eq!((marked(&cluster).len(), cluster.servers().rows.len()), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn damage_is_repaired_within_seconds_and_before_a_header_is_written() {
+    let mut cluster = Cluster::with_gateway().await;
+    let rows = cluster.servers().rows.clone();
+    cluster.servers().rows.insert(format!("{SCOPE}/{ROUTE_ROW}"), "e30=".to_owned());
+    cluster.run(3 * SECOND).await;
+    assert_eq!(cluster.servers().rows, rows);
+
+    cluster.servers().rows.clear();
+    cluster.take_written();
+    let listeners = json!([{ "name": "other", "port": 81, "protocol": "HTTP" }]);
+    cluster.hold_gateway("shop", json!({ "spec": { "listeners": listeners } }));
+    cluster.run(3 * SECOND).await;
+    let written = cluster.take_written();
+    assert_eq!(written.iter().position(|it| it == "set header"), Some(rows.len() - 1), "{written:?}");
+}
