@@ -11,7 +11,7 @@ use crate::spec::ObjectRef;
 use crate::spec::policy::TlsPolicySpec;
 use crate::spec::service::{MeshServiceSpec, ServiceSpec};
 use crate::store::View;
-use crate::{Kind, ObjectKey, Problem, tls};
+use crate::{Kind, ObjectKey, Problem, reach, tls};
 
 /// The most addresses of one backend, which keeps its row below the size limit.
 const ADDRESSES_MAX: usize = 10_000;
@@ -23,11 +23,21 @@ pub(crate) struct BackendKey {
     port: u16,
     /// Whether the Service's BackendTLSPolicies are left out, because the client's own TLS passes through.
     skips_tls_policy: bool,
+    /// The kind and namespace of what refers to it, if their grants limit its [reach](crate::reach).
+    pub(crate) referrer: Option<(Kind, String)>,
 }
 
 impl BackendKey {
     pub(crate) fn id(&self) -> String {
-        format!("{}/{}{}", self.object.id(), self.port, if self.skips_tls_policy { "/passthrough" } else { "" })
+        let tls = if self.skips_tls_policy { "/passthrough" } else { "" };
+        let referrer = match &self.referrer {
+            Some((kind, namespace)) if *kind != Kind::HttpRoute || *namespace != self.object.namespace => {
+                format!("/from/{}/{namespace}", kind.name())
+            }
+            // Session cookies hold the id, so the usual referrer leaves it as earlier releases wrote it.
+            _ => String::new(),
+        };
+        format!("{}/{}{tls}{referrer}", self.object.id(), self.port)
     }
 
     pub(crate) fn row_name(&self) -> String {
@@ -51,11 +61,12 @@ pub(crate) fn resolve(
     if !context.is_consumer {
         view.check_grant(from, &object, field)?;
     }
+    let referrer = context.limits_reach.then(|| (from.kind, from.namespace.clone()));
     if object.kind == Kind::MeshService {
         let spec = view.require::<MeshServiceSpec>(&object).map_err(|cause| problem("BackendNotFound", cause))?;
         check_mesh_service(view, &object, spec)
             .map_err(|it| problem(it.reason, format!("{object}: {}", it.message)))?;
-        return Ok(BackendKey { object, port: 0, skips_tls_policy: false });
+        return Ok(BackendKey { object, port: 0, skips_tls_policy: false, referrer });
     }
     let service = view.require::<ServiceSpec>(&object).map_err(|cause| problem("BackendNotFound", cause))?;
     let port = reference.port.ok_or_else(|| problem("UnsupportedValue", "a Service needs a port".to_owned()))?;
@@ -71,7 +82,7 @@ pub(crate) fn resolve(
     }
     let skips_tls_policy =
         context.is_passthrough && !view.attached::<TlsPolicySpec>(Kind::BackendTlsPolicy, &object).is_empty();
-    Ok(BackendKey { object, port, skips_tls_policy })
+    Ok(BackendKey { object, port, skips_tls_policy, referrer })
 }
 
 fn check_mesh_service(view: &View, key: &ObjectKey, spec: &MeshServiceSpec) -> Result<(), Problem> {
@@ -96,6 +107,7 @@ fn check_mesh_service(view: &View, key: &ObjectKey, spec: &MeshServiceSpec) -> R
 pub(crate) fn translate(view: &View, key: &BackendKey) -> Backend {
     let mut backend = Backend::default();
     backend.id = key.id();
+    backend.reach = reach::of(view, key);
     if let Some((_, spec)) = view.get::<MeshServiceSpec>(&key.object) {
         backend.target = BackendTarget::Catalog;
         backend.chain = Some(spec.name.clone());

@@ -64,6 +64,7 @@ pub(crate) fn translate(view: &View, key: &ObjectKey, previous: Option<Settings>
     let context = Context {
         datacenter: view.datacenter(&key.namespace).unwrap_or("").to_owned(),
         allows_external_name: proxy.allow_external_name,
+        limits_reach: view.namespace(&key.namespace).is_some_and(|it| it.has_namespaced_names),
         ..Context::default()
     };
     let requires_tls13 = proxy.min_tls_version.as_deref() == Some("1.3");

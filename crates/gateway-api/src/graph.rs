@@ -25,6 +25,7 @@ pub(crate) enum Key {
     Workload(ObjectKey),
     MeshName(ObjectKey),
     JwtProvider(String, String),
+    ChainTargets(String, String),
     Call(Call),
     OldSidecars(String),
     Gateway(ObjectKey),

@@ -31,6 +31,7 @@ mod object;
 mod output;
 mod parent;
 mod policy;
+mod reach;
 mod route;
 mod rule;
 mod spec;

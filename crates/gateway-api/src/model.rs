@@ -105,6 +105,15 @@ impl Model {
         }
     }
 
+    /// Sets or removes the services that the router, splitter and resolver of `service` lead to. All names are in lower case.
+    #[doc(hidden)]
+    pub fn set_chain_targets(&mut self, datacenter: &str, service: &str, targets: Option<BTreeSet<String>>) {
+        let key = (datacenter.to_owned(), service.to_owned());
+        if update(&mut self.store.chain_targets, &key, targets) {
+            self.graph.invalidate(&Key::ChainTargets(key.0, key.1));
+        }
+    }
+
     /// Sets whether intentions allow a call, or at least some of its requests. `None` means unknown.
     pub fn set_allowed(&mut self, call: &Call, is_allowed: Option<bool>) {
         if update(&mut self.store.calls, call, is_allowed) {

@@ -88,6 +88,11 @@ pub(crate) fn grant_key(from: &str, to: &str) -> ObjectKey {
     ObjectKey::new(Kind::ReferenceGrant, to, from)
 }
 
+/// The index key of all ReferenceGrants that mention the namespace `from`.
+pub(crate) fn grants_for(from: &str) -> ObjectKey {
+    grant_key(from, "")
+}
+
 impl Object {
     /// Decodes an object. `previous` is its last version.
     pub(crate) fn decode(kind: Kind, object: &Value, previous: Option<&Self>) -> Self {
@@ -131,7 +136,11 @@ impl Object {
         let namespace = &self.meta.key.namespace;
         match &self.spec {
             Spec::ListenerSet(spec) => spec.parent_ref.key(Kind::Gateway, namespace).into_iter().collect(),
-            Spec::Grant(spec) => spec.from.iter().map(|from| grant_key(&from.namespace, namespace)).collect(),
+            Spec::Grant(spec) => spec
+                .from
+                .iter()
+                .flat_map(|it| [grant_key(&it.namespace, namespace), grants_for(&it.namespace)])
+                .collect(),
             Spec::TlsPolicy(spec) => {
                 spec.target_refs.iter().filter_map(|it| it.local_key(Kind::Service, namespace)).collect()
             }

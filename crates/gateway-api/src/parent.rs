@@ -43,6 +43,9 @@ pub(crate) struct Context {
     pub(crate) allows_external_name: bool,
     /// Whether the route only directs callers of its own namespace. It then needs no ReferenceGrant.
     pub(crate) is_consumer: bool,
+    /// Whether the parent is a Gateway, and mesh names have namespaces. A sidecar calls under its own intentions, and a
+    /// global name needs no grant.
+    pub(crate) limits_reach: bool,
     /// Whether the client's TLS reaches the backend.
     pub(crate) is_passthrough: bool,
     /// The GatewayPolicy of the listener.

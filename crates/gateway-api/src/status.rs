@@ -12,7 +12,7 @@ pub(crate) use self::patch::Observed;
 use crate::route::ParentState;
 use crate::spec::ObjectRef;
 use crate::store::View;
-use crate::{Call, Kind, ObjectKey, Problem};
+use crate::{Call, Kind, ObjectKey, Problem, reach};
 
 #[derive(PartialEq)]
 pub(crate) enum Status {
@@ -94,9 +94,10 @@ pub(crate) fn desired(view: &View, key: &ObjectKey) -> Option<Status> {
 }
 
 fn route_entry(view: &View, parent: &ParentState) -> Entry {
+    let unresolved = parent.unresolved.clone().or_else(|| reach::violation(view, parent));
     let mut conditions = vec![
         Condition::unless("Accepted", parent.rejection.as_ref()),
-        Condition::unless("ResolvedRefs", parent.unresolved.as_ref()),
+        Condition::unless("ResolvedRefs", unresolved.as_ref()),
     ];
     conditions.extend(parent.invalid_rule.as_ref().map(|it| Condition::new("PartiallyInvalid", true, it)));
     if parent.scope.kind == Kind::Gateway {

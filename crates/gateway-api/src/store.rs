@@ -27,6 +27,8 @@ pub(crate) struct Store {
     pub(crate) workloads: BTreeMap<ObjectKey, WorkloadState>,
     /// By datacenter and name.
     pub(crate) jwt_providers: BTreeMap<(String, String), Value>,
+    /// The services that the config entries of a service lead to, by datacenter and name.
+    pub(crate) chain_targets: BTreeMap<(String, String), BTreeSet<String>>,
     pub(crate) calls: BTreeMap<Call, bool>,
     /// The datacenters that have old sidecars.
     pub(crate) old_sidecars: BTreeMap<String, ()>,
@@ -186,6 +188,11 @@ impl<'a> View<'a> {
     pub(crate) fn jwt_provider(&self, datacenter: &str, name: &str) -> Option<&'a Value> {
         let key = (datacenter.to_owned(), name.to_owned());
         self.read(Key::JwtProvider(key.0.clone(), key.1.clone())).jwt_providers.get(&key)
+    }
+
+    pub(crate) fn chain_targets(&self, datacenter: &str, service: &str) -> Option<&'a BTreeSet<String>> {
+        let key = (datacenter.to_owned(), service.to_owned());
+        self.read(Key::ChainTargets(key.0.clone(), key.1.clone())).chain_targets.get(&key)
     }
 
     pub(crate) fn is_denied(&self, call: &Call) -> bool {

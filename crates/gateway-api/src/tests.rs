@@ -4,6 +4,7 @@ mod backends;
 mod gateways;
 mod incremental;
 mod policies;
+mod reach;
 mod routes;
 mod status;
 

@@ -1,7 +1,10 @@
 //! Backends: where a rule sends its traffic.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use lictor_types::namespace_wildcard::namespace_of;
+use lictor_types::namespaced::split;
 use serde::{Deserialize, Serialize};
 
 /// One port of a Service, or one mesh service.
@@ -19,6 +22,44 @@ pub struct Backend {
     pub protocol: Option<AppProtocol>,
     /// TLS to the application, from a BackendTLSPolicy.
     pub tls: Option<BackendTls>,
+    /// Where the router, splitter and resolver of `chain` may lead. `None` is anywhere.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Reach>,
+}
+
+/// Mesh names and `NAMESPACE_*`, in lower case. A name without a namespace needs no grant, so it is always permitted.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Reach(BTreeSet<String>);
+
+impl Reach {
+    /// Whether requests may go to the service, or to all those of a `NAMESPACE_*`.
+    pub fn permits(&self, service: &str) -> bool {
+        let Some((namespace, _)) = split(service) else { return true };
+        let is_wildcard = |pattern: &str| namespace_of(pattern).is_some_and(|it| it.eq_ignore_ascii_case(namespace));
+        self.0.iter().any(|pattern| pattern.eq_ignore_ascii_case(service) || is_wildcard(pattern))
+    }
+
+    /// What both permit.
+    pub fn intersection(self, other: Self) -> Self {
+        self.0.union(&other.0).filter(|it| self.permits(it) && other.permits(it)).cloned().collect()
+    }
+
+    /// Also permits `service`.
+    pub fn with(mut self, service: &str) -> Self {
+        if !self.permits(service) {
+            self.0.insert(service.to_ascii_lowercase());
+        }
+        self
+    }
+}
+
+impl FromIterator<String> for Reach {
+    fn from_iter<I: IntoIterator<Item = String>>(patterns: I) -> Self {
+        Self(patterns.into_iter().map(|it| it.to_ascii_lowercase()).collect())
+    }
 }
 
 /// How the endpoints of a backend are found.

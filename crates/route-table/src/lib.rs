@@ -22,6 +22,8 @@ mod router;
 mod row;
 mod validate;
 
+#[doc(hidden)]
+pub use backend::Reach;
 pub use backend::{AppProtocol, Backend, BackendTarget, BackendTls, EndpointGroup, MeshEndpoint, SubjectAltName};
 pub use filter::{
     AddressList, Cors, ExternalAuth, Filter, Jwt, JwtClaim, Mirror, PathChange, RateLimit, RateLimitKey, Redirect,

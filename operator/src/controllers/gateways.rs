@@ -15,6 +15,7 @@
 //! - A private key leaves the operator only encrypted with the key of its Gateway.
 //! - No resource gets a finalizer.
 
+mod chains;
 pub(crate) mod classic;
 mod deploy;
 mod inputs;

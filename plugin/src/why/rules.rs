@@ -236,7 +236,7 @@ impl Trace<'_> {
 pub(super) fn title(id: &str) -> String {
     match id.split('/').collect::<Vec<_>>()[..] {
         [kind, namespace, name] => format!("{kind} {namespace}/{name}"),
-        [kind, namespace, name, port] => format!("{kind} {namespace}/{name}:{port}"),
+        [kind, namespace, name, port, ..] => format!("{kind} {namespace}/{name}:{port}"),
         _ => id.to_owned(),
     }
 }

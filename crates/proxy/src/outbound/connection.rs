@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::pending;
+use lictor_route_table::Reach;
 use lictor_runtime::transport::Boxed;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -39,6 +40,8 @@ pub(crate) struct OutboundConnection {
     pub(crate) instance_wait: Duration,
     /// See [`Dialled::rerouted`].
     pub(crate) rerouted: Mutex<Option<Boxed<'static, ()>>>,
+    /// The services that the plan may lead to, for a backend of a Gateway.
+    pub(crate) reach: Option<Arc<Reach>>,
 }
 
 /// The mTLS addresses of the instances that a dialled address selects, as a Kubernetes Service does.
@@ -126,6 +129,7 @@ impl OutboundConnection {
             affinity: None,
             instance_wait: Duration::ZERO,
             rerouted: Mutex::default(),
+            reach: None,
         }
     }
 
@@ -218,7 +222,7 @@ impl OutboundConnection {
     /// The backend `name`, after waiting for it to have an instance if this connection does.
     pub(crate) async fn destination(&self, plan: &CompiledPlan, name: &str) -> Option<Destination> {
         let find = |plan: &CompiledPlan| {
-            let backend = Arc::clone(plan.backends.get(name)?);
+            let backend = Arc::clone(plan.backends.get(name).filter(|it| self.may_reach(it))?);
             // A resolver, router or splitter overrides the selection.
             let within = self.selection.as_ref().filter(|_| plan.is_direct).and_then(|it| it.lock().among(&backend));
             Some(Destination { backend, within })
@@ -232,6 +236,11 @@ impl OutboundConnection {
         // After the timeout, the connect reports that there is no instance.
         let _ = Box::pin(timeout(self.instance_wait, waiting)).await;
         find(&self.upstream.plan())
+    }
+
+    /// Whether every target of `backend` is permitted, also those of a failover.
+    pub(super) fn may_reach(&self, backend: &Backend) -> bool {
+        self.reach.as_ref().is_none_or(|reach| backend.targets.iter().all(|it| reach.permits(&it.id.service)))
     }
 
     /// The metrics of the calls that have no target.

@@ -68,6 +68,7 @@ impl OutboundConnection {
             return self.refuse(exchange, Failure::InvalidBackend);
         };
         match plan.backends.get(name) {
+            Some(backend) if !self.may_reach(backend) => return self.refuse(exchange, Failure::InvalidBackend),
             Some(backend) => exchange.count_for(self.connector().edge(&backend.targets[0])),
             None => exchange.count_for(&self.upstream_edge()),
         }

@@ -169,6 +169,7 @@ impl OnDemand {
             affinity,
             instance_wait: INSTANCE_WAIT,
             rerouted: Mutex::new(rerouted),
+            reach: None,
         }
     }
 

@@ -163,7 +163,10 @@ impl State {
         let Some(datacenter) = self.datacenters.get_mut(id).filter(|it| it.survey.as_ref() != Some(&survey)) else {
             return;
         };
-        let before = datacenter.survey.take().unwrap_or_default().jwt_providers;
+        let Survey { jwt_providers: before, chain_targets, .. } = datacenter.survey.take().unwrap_or_default();
+        for service in chain_targets.keys().chain(survey.chain_targets.keys()) {
+            self.model.set_chain_targets(id, service, survey.chain_targets.get(service).cloned());
+        }
         let names: BTreeSet<_> = before.keys().chain(survey.jwt_providers.keys()).collect();
         for name in names.into_iter().filter(|name| before.get(*name) != survey.jwt_providers.get(*name)) {
             self.model.set_jwt_provider(id, name, survey.jwt_providers.get(name).cloned());

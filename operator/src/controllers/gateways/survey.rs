@@ -17,8 +17,8 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Context;
 use super::state::State;
+use super::{Context, chains};
 use crate::controllers::ReconcileError;
 use crate::controllers::lookup::Observed;
 use crate::controllers::policy::owners::claims;
@@ -47,6 +47,8 @@ pub(super) struct Survey {
     pub names: Observed,
     /// Read only while the cluster has a Gateway.
     pub intentions: Option<Intentions>,
+    /// Likewise.
+    pub chain_targets: chains::Targets,
     pub jwt_providers: BTreeMap<String, Value>,
     /// Looked for only while a Service has routes.
     pub has_old_sidecars: bool,
@@ -144,6 +146,7 @@ impl Survey {
                 (names, it.action.as_deref() != Some("deny"))
             };
             self.intentions = Some(Intentions(all.into_iter().map(entry).collect()));
+            self.chain_targets = chains::read(servers).await?;
         }
         if has_routed_services {
             let filter = format!(r#""pod-uid" in Meta and "{FOLLOWS_ROUTES_META}" not in Meta"#);

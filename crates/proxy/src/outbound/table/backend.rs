@@ -64,8 +64,10 @@ impl TableBackend {
         };
         let service = row.chain.filter(|_| follows_chain && tls.is_none()).and_then(|name| name.parse().ok());
         let chain = service.map(|service| {
-            let unchanged = before.and_then(|it| it.chain.clone()).filter(|it| it.service == service);
-            unchanged.unwrap_or_else(|| Arc::new(ServiceChain::new(service)))
+            let reach = row.reach.map(Arc::new);
+            let unchanged =
+                before.and_then(|it| it.chain.clone()).filter(|it| it.service == service && it.reach == reach);
+            unchanged.unwrap_or_else(|| Arc::new(ServiceChain::new(service, reach)))
         });
         let earlier = before.and_then(|it| it.endpoints.as_ref()).map(|it| &it.targets[0]);
         let endpoints = groups.map(|groups| {

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lictor_proxy_config::Protocol;
+use lictor_route_table::Reach;
 use lictor_runtime::Tasks;
 use lictor_types::discovery_chain::{ChainAnswer, ChainQuery};
 use lictor_types::{Answer, Consistency, Query, Read, ServiceName};
@@ -24,6 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The discovery chain of one service. It outlives changes of the backend's row.
 pub(super) struct ServiceChain {
     pub(super) service: ServiceName,
+    pub(super) reach: Option<Arc<Reach>>,
     watch: OnceLock<Watch>,
     /// `None` if no certificate can name the service.
     upstream: OnceLock<Option<Box<HeldUpstream>>>,
@@ -44,8 +46,8 @@ pub(super) struct Summary {
 }
 
 impl ServiceChain {
-    pub(super) fn new(service: ServiceName) -> Self {
-        Self { service, watch: OnceLock::new(), upstream: OnceLock::new() }
+    pub(super) fn new(service: ServiceName, reach: Option<Arc<Reach>>) -> Self {
+        Self { service, reach, watch: OnceLock::new(), upstream: OnceLock::new() }
     }
 
     /// The chain's summary. If the servers have never responded, it is that of a service without config entries, so that
@@ -63,7 +65,12 @@ impl ServiceChain {
 
     /// The service as an upstream, unless it has no plan.
     pub(super) async fn upstream(&self, context: &RouteContext) -> Option<&OutboundConnection> {
-        let held = self.upstream.get_or_init(|| context.on_demand.hold(&self.service).ok().map(Box::new)).as_ref()?;
+        let hold = || {
+            let mut held = context.on_demand.hold(&self.service).ok()?;
+            held.outbound.reach.clone_from(&self.reach);
+            Some(Box::new(held))
+        };
+        let held = self.upstream.get_or_init(hold).as_ref()?;
         held.has_plan().await.then_some(&held.outbound)
     }
 

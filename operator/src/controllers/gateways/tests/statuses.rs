@@ -68,3 +68,27 @@ async fn gateway_outside_the_mesh_or_without_a_binding_names_the_fix() {
     assert_condition(&cluster.object(&path), "Programmed", "False Invalid", "serviceAccount: edge-lictor");
     assert!(!cluster.api.contains(&DEPLOYMENT.replace("shop", "outside")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn route_reports_a_chain_that_leads_into_another_namespace() {
+    let mut cluster = Cluster::with_gateway().await;
+    cluster.datacenter.spec.profile = lictor_crds::v1alpha1::Profile::Kubernetes;
+    for (path, entry) in [
+        (
+            "/v1/config/service-router",
+            json!({ "Name": "shop_web", "Routes": [{ "Destination": { "Service": "shop_a" } }] }),
+        ),
+        ("/v1/config/service-splitter", json!({ "Name": "shop_a", "Splits": [{ "Service": "shop_b" }] })),
+        (
+            "/v1/config/service-resolver",
+            json!({ "Name": "shop_b", "Failover": { "*": { "Targets": [{ "Service": "blog_api" }] } } }),
+        ),
+    ] {
+        cluster.servers().responses.insert(path, json!([entry]));
+    }
+    cluster.run(5 * SECOND).await;
+    assert!(cluster.object(ROUTE)["status"].to_string().contains("leads to Service blog/api"));
+    cluster.servers().responses.clear();
+    cluster.run(5 * SECOND).await;
+    assert!(!cluster.object(ROUTE)["status"].to_string().contains("RefNotPermitted"));
+}

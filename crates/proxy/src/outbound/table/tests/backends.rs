@@ -271,6 +271,29 @@ async fn router_of_the_service_follows_the_route_and_retries_do_not_multiply() {
 }
 
 #[tokio::test]
+async fn plan_leads_no_request_or_connection_beyond_the_reach_of_its_backend() {
+    let gateway = Gateway::start();
+    let orders = gateway.app("orders").await;
+    let sidecar = gateway.sidecar("shop_orders", orders.address, &[]).await.to_string();
+    let plan = UpstreamPlan::direct("shop_orders", "dc1", &[instance("shop_orders", &sidecar)]);
+    *gateway.plans.plan.lock() = UpstreamPlan { protocol: Protocol::Http, ..plan };
+    let raw = json!({"id": "raw", "kind": "Tcp", "attachments": [{"listener": "raw"}], "rules": [rule("/", "side")]});
+    gateway.set([route("blog", json!([rule("/", "side")])), route_with(raw)]);
+    for (granted, status, requests) in [("shop_cart", "500", 0), ("shop_orders", "200", 2), ("blog_*", "500", 0)] {
+        let row = json!({"id": "side", "chain": "blog_side", "target": {"type": "Catalog"}, "reach": [granted]});
+        gateway.set([backend(row)]);
+        assert_eq!(gateway.status("/").await, status, "{granted}");
+        let (mut caller, stream, client) = gateway.accept().await;
+        caller.write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await.unwrap();
+        // A connection without a backend is reset.
+        let reading = async move { drop(caller.read_to_end(&mut Vec::new()).await) };
+        let (relayed, ()) = tokio::join!(timeout(LIMIT, gateway.table.relay("raw", stream, client, None)), reading);
+        relayed.expect("the connection ends");
+        assert_eq!(orders.take_requests(), requests, "{granted}");
+    }
+}
+
+#[tokio::test]
 async fn byte_streams_are_routed_by_server_name() {
     let gateway = Gateway::start();
     let (named, other) = (Application::start(&gateway.tasks).await, Application::start(&gateway.tasks).await);
