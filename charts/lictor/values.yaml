@@ -106,6 +106,14 @@ gateways:
     # The spec of the GatewayParameters of these classes, such as `{replicas: 1, service: {type: ClusterIP}}`.
     parameters: {}
 
+namespaceBudgets:
+  # The [estimated memory](limits.md#budgets-of-a-namespace) that one namespace's routes may take in one Gateway.
+  gatewayMiB: 128
+  # The same for all its routes on Services, which run in sidecars.
+  sidecarMiB: 64
+  # Its share of the listeners and certificates of another namespace's Gateway.
+  listenerPercent: 25
+
 # PriorityClass of the operator pods.
 priorityClassName: ""
 # Node selector of the operator pods.

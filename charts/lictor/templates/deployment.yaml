@@ -95,6 +95,10 @@ spec:
             - name: LICTOR_GATEWAY_EXTERNAL_IPS
               value: {{ .Values.gateways.allowExternalIPs | default false | quote }}
             {{- end }}
+            {{- with .Values.namespaceBudgets }}
+            - name: LICTOR_NAMESPACE_BUDGETS
+              value: {{ toJson . | quote }}
+            {{- end }}
             - name: LICTOR_ASSIGNED_UIDS
               value: {{ include "lictor.assignedUIDs" . | quote }}
             - name: LICTOR_DEPLOYMENT

@@ -11,7 +11,7 @@ use crate::spec::ObjectRef;
 use crate::spec::policy::TlsPolicySpec;
 use crate::spec::service::{MeshServiceSpec, ServiceSpec};
 use crate::store::View;
-use crate::{Kind, ObjectKey, Problem, reach, tls};
+use crate::{Endpoints, Kind, ObjectKey, Problem, reach, tls};
 
 /// The most addresses of one backend, which keeps its row below the size limit.
 const ADDRESSES_MAX: usize = 10_000;
@@ -105,6 +105,22 @@ fn check_mesh_service(view: &View, key: &ObjectKey, spec: &MeshServiceSpec) -> R
 
 /// The row of a backend that [`resolve`] returned.
 pub(crate) fn translate(view: &View, key: &BackendKey) -> Backend {
+    build(view, key, || view.endpoints(&key.object))
+}
+
+/// The part of the row that no change of endpoints affects.
+pub(crate) fn without_endpoints(view: &View, key: &BackendKey) -> Backend {
+    build(view, key, || None)
+}
+
+/// The addresses of the largest port, rounded up so that few changes of endpoints change a route's cost.
+pub(crate) fn endpoint_count(endpoints: Option<&Endpoints>) -> usize {
+    let ports = endpoints.into_iter().flat_map(|it| it.ports.values());
+    let largest = ports.map(|groups| groups.iter().map(|it| it.addresses.len()).sum::<usize>()).max();
+    largest.unwrap_or(0).next_power_of_two().clamp(4, ADDRESSES_MAX)
+}
+
+fn build<'a>(view: &View, key: &BackendKey, endpoints: impl FnOnce() -> Option<&'a Endpoints>) -> Backend {
     let mut backend = Backend::default();
     backend.id = key.id();
     backend.reach = reach::of(view, key);
@@ -126,7 +142,7 @@ pub(crate) fn translate(view: &View, key: &BackendKey) -> Backend {
         backend.target = BackendTarget::External(format!("{host}:{}", key.port));
         return backend;
     }
-    let groups = view.endpoints(&key.object).and_then(|it| it.ports.get(port_name)).map_or(&[][..], Vec::as_slice);
+    let groups = endpoints().and_then(|it| it.ports.get(port_name)).map_or(&[][..], Vec::as_slice);
     backend.chain = chain(view, &key.object, groups);
     backend.target = BackendTarget::Endpoints(normalize(groups));
     backend

@@ -9,6 +9,10 @@ use crate::{Call, Kind, ObjectKey, Reference};
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Task {
     Gateway(ObjectKey),
+    /// What a route would cost.
+    Demand(ObjectKey),
+    /// Which routes of a namespace fit its budget.
+    Budget(String),
     Route(ObjectKey),
     Backend(BackendKey),
     Status(ObjectKey),
@@ -22,6 +26,7 @@ pub(crate) enum Key {
     Namespace(String),
     ServesConsulClass,
     Endpoints(ObjectKey),
+    EndpointCount(ObjectKey),
     Workload(ObjectKey),
     MeshName(ObjectKey),
     JwtProvider(String, String),
@@ -92,7 +97,10 @@ impl Graph {
     fn note_reference(&mut self, key: &Key, is_read: bool) {
         let reference = match key {
             Key::Object(key) if matches!(key.kind, Kind::Secret | Kind::ConfigMap) => Reference::Object(key.clone()),
-            Key::Endpoints(key) => Reference::Endpoints(key.clone()),
+            // Either keeps the endpoints supplied.
+            Key::Endpoints(key) if self.readers.contains_key(&Key::EndpointCount(key.clone())) => return,
+            Key::EndpointCount(key) if self.readers.contains_key(&Key::Endpoints(key.clone())) => return,
+            Key::Endpoints(key) | Key::EndpointCount(key) => Reference::Endpoints(key.clone()),
             Key::Call(call) => Reference::Call(call.clone()),
             _ => return,
         };

@@ -19,6 +19,7 @@
 //! - A private key leaves only in a [`PlainCertificate`].
 
 mod backend;
+mod budget;
 mod class;
 mod filter;
 mod gateway;
@@ -41,6 +42,8 @@ mod store;
 mod tests;
 mod tls;
 
+#[doc(hidden)]
+pub use budget::Budgets;
 pub use class::{FEATURES, MESH_FEATURES};
 pub use input::{CONSUL_CONTROLLER, CONTROLLER, Call, Endpoints, Kind, Namespace, ObjectKey, Problem, WorkloadState};
 pub use model::Model;

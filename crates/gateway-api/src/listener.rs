@@ -55,6 +55,8 @@ pub(crate) struct Listeners<'a> {
     /// The transport and hostnames of each port that an accepted listener has.
     ports: BTreeMap<u16, (Transport, BTreeSet<String>)>,
     bytes: usize,
+    /// The bytes and certificates of each namespace.
+    shares: BTreeMap<String, (usize, usize)>,
     pub(crate) open: Vec<Listener>,
     pub(crate) certificates: BTreeMap<String, &'a KeyPair>,
     pub(crate) backends: BTreeSet<BackendKey>,
@@ -77,7 +79,19 @@ impl<'a> Listeners<'a> {
         requires_tls13: bool,
     ) -> Self {
         let (ports, open, certificates, backends) = Default::default();
-        Self { view, gateway, context, frontend, requires_tls13, ports, bytes: 0, open, certificates, backends }
+        Self {
+            view,
+            gateway,
+            context,
+            frontend,
+            requires_tls13,
+            ports,
+            bytes: 0,
+            shares: BTreeMap::new(),
+            open,
+            certificates,
+            backends,
+        }
     }
 
     pub(crate) fn ports(&self) -> Vec<u16> {
@@ -101,16 +115,22 @@ impl<'a> Listeners<'a> {
             others.find_map(|(it, _)| conflict(listener, transport(it.protocol), it.hostname == listener.hostname))
         });
         let conflicts: Vec<_> = conflicts.collect();
-        candidates.into_iter().zip(conflicts).map(|(candidate, conflict)| self.admit(candidate, conflict)).collect()
+        candidates
+            .into_iter()
+            .zip(conflicts)
+            .map(|(candidate, conflict)| self.admit(&owner.namespace, candidate, conflict))
+            .collect()
     }
 
-    fn admit(&mut self, candidate: Candidate<'a>, conflict: Option<Problem>) -> ListenerState {
+    fn admit(&mut self, namespace: &str, candidate: Candidate<'a>, conflict: Option<Problem>) -> ListenerState {
         let Candidate { mut state, listener, certificates, backends } = candidate;
         let bytes = serde_json::to_vec(&listener).expect("every map in a listener has string keys").len() + 1;
         let added = certificates.iter().filter(|(id, _)| !self.certificates.contains_key(id)).count();
         let is_full = self.bytes + bytes > LISTENERS_BYTES_MAX || self.certificates.len() + added > CERTIFICATES_MAX;
         let full = || Problem::new("TooManyListeners", format!("{} has no room for more listeners", self.gateway));
-        state.rejection = state.rejection.or(conflict).or_else(|| is_full.then(full));
+        let share = self.shares.get(namespace).map_or((bytes, added), |used| (used.0 + bytes, used.1 + added));
+        state.rejection =
+            state.rejection.or(conflict).or_else(|| self.excess(namespace, share)).or_else(|| is_full.then(full));
         state.is_open &= state.rejection.is_none();
         if state.rejection.is_none() {
             let (_, names) = self.ports.entry(listener.port).or_insert((transport(listener.protocol), BTreeSet::new()));
@@ -118,11 +138,23 @@ impl<'a> Listeners<'a> {
         }
         if state.is_open {
             self.bytes += bytes;
+            self.shares.insert(namespace.to_owned(), share);
             self.open.push(listener);
             self.certificates.extend(certificates);
             self.backends.extend(backends);
         }
         state
+    }
+
+    /// Why `namespace` may not have this much of another namespace's Gateway.
+    fn excess(&self, namespace: &str, (bytes, certificates): (usize, usize)) -> Option<Problem> {
+        let budgets = self.view.budgets(namespace).filter(|_| namespace != self.gateway.namespace)?;
+        let percent = usize::from(budgets.listener_percent);
+        (bytes * 100 > LISTENERS_BYTES_MAX * percent || certificates * 100 > CERTIFICATES_MAX * percent).then(|| {
+            let fix = "use fewer, or raise the chart value namespaceBudgets.listenerPercent";
+            let message = format!("the namespace has {percent}% of the room for listeners in {}; {fix}", self.gateway);
+            Problem::new("BudgetExceeded", message)
+        })
     }
 
     fn candidate(&self, owner: &ObjectKey, spec: &ListenerSpec, index: usize) -> Candidate<'a> {

@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use self::commit::Published;
 use self::table::Table;
+use crate::backend::endpoint_count;
+use crate::budget::Budgets;
 use crate::graph::{Graph, Key, Task};
 use crate::object::{Object, key_of};
 use crate::status::{self, Observed, Status};
@@ -39,6 +41,12 @@ impl Model {
     /// Returns an empty model.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Returns an empty model with other budgets than the default ones.
+    #[doc(hidden)]
+    pub fn with_budgets(budgets: Budgets) -> Self {
+        Self { store: Store { budgets, ..Store::default() }, ..Self::default() }
     }
 
     /// Adds or replaces an object, given as the API server returns it. Apply every watch event, also one that changes
@@ -82,6 +90,9 @@ impl Model {
 
     /// Sets or removes the endpoints of a Service.
     pub fn set_endpoints(&mut self, service: &ObjectKey, endpoints: Option<Endpoints>) {
+        if endpoint_count(self.store.endpoints.get(service)) != endpoint_count(endpoints.as_ref()) {
+            self.graph.invalidate(&Key::EndpointCount(service.clone()));
+        }
         if update(&mut self.store.endpoints, service, endpoints) {
             self.graph.invalidate(&Key::Endpoints(service.clone()));
         }
@@ -203,6 +214,7 @@ impl Model {
         if key.kind == Kind::Gateway {
             self.graph.schedule(Task::Gateway(key.clone()));
         } else if key.kind.is_route() {
+            self.graph.schedule(Task::Demand(key.clone()));
             self.graph.schedule(Task::Route(key.clone()));
         }
         if status::exists_for(key.kind) {
@@ -224,6 +236,7 @@ impl Model {
         let Store { attached, parents, routes, admissions, destinations, .. } = &self.store;
         self.graph.is_empty()
             && self.scopes().is_empty()
+            && [self.store.demands.len(), self.store.excess.len()] == [0; 2]
             && [self.published.len(), self.statuses.len(), self.observed.len(), attached.len()] == [0; 4]
             && [parents.len(), routes.len(), admissions.len(), destinations.len()] == [0; 4]
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_route_table::{Attachment, Route, RouteKind, Row};
 
 use crate::backend::BackendKey;
+use crate::budget::Demand;
 use crate::model::admission::ROUTES_MAX;
 use crate::object::Meta;
 use crate::output::Contribution;
@@ -57,7 +58,7 @@ pub(crate) fn translate(view: &View, key: &ObjectKey) -> Option<(RouteState, Con
     if bindings.is_empty() {
         return None;
     }
-    let mut drafts = drafts(view, meta, spec, &bindings);
+    let mut drafts = drafts(view, meta, spec, &bindings, |scope| view.excess(scope, key).is_none());
     let mut state = RouteState::default();
     for binding in bindings {
         let contexts: BTreeSet<_> = contexts(&binding).cloned().collect();
@@ -75,13 +76,33 @@ pub(crate) fn translate(view: &View, key: &ObjectKey) -> Option<(RouteState, Con
     Some((state, contribution(drafts)))
 }
 
+/// What the route would cost in the scopes that admit it, if there are any.
+pub(crate) fn demand(view: &View, key: &ObjectKey) -> Option<Demand> {
+    let (meta, spec) = view.get::<RouteSpec>(key)?;
+    let bindings = spec.parent_refs.iter().filter_map(|it| parent::bind(view, key, spec, it));
+    let bindings: Vec<_> = bindings.filter(|it| it.has_scope && it.targets.is_ok()).collect();
+    let mut demand = Demand { created: meta.created, ..Demand::default() };
+    for ((scope, _), draft) in drafts(view, meta, spec, &bindings, |_| false) {
+        let Ok(route) = draft.route else { continue };
+        demand.scopes.entry(scope).or_default().add(view, route, draft.findings.backends);
+    }
+    (!demand.scopes.is_empty()).then_some(demand)
+}
+
 /// The contexts of a binding's targets. A route without any is still translated, to report its references.
 fn contexts(binding: &Binding) -> impl Iterator<Item = &Context> {
     let targets = binding.targets.iter().flatten().map(|target| &target.context);
     targets.chain(binding.targets.is_err().then_some(&binding.context))
 }
 
-fn drafts(view: &View, meta: &Meta, spec: &RouteSpec, bindings: &[Binding]) -> Drafts {
+/// Validation compiles expressions, so it runs only where the route may be published.
+fn drafts(
+    view: &View,
+    meta: &Meta,
+    spec: &RouteSpec,
+    bindings: &[Binding],
+    may_publish: impl Fn(&ObjectKey) -> bool,
+) -> Drafts {
     let mut attachments = BTreeMap::<_, Vec<Attachment>>::new();
     for binding in bindings {
         for context in contexts(binding) {
@@ -92,8 +113,9 @@ fn drafts(view: &View, meta: &Meta, spec: &RouteSpec, bindings: &[Binding]) -> D
             attachments.entry(key).or_default().push(target.attachment.clone());
         }
     }
-    let draft = |context: &Context, attachments: Vec<Attachment>| {
-        let (rules, findings) = rule::translate(view, context, meta, spec);
+    let draft = |(scope, context): &(ObjectKey, Context), attachments: Vec<Attachment>| {
+        let validates = !attachments.is_empty() && may_publish(scope);
+        let (rules, findings) = rule::translate(view, context, meta, spec, validates);
         let route = rules.and_then(|rules| {
             let mut route = Route::default();
             route.id = meta.key.id();
@@ -101,13 +123,15 @@ fn drafts(view: &View, meta: &Meta, spec: &RouteSpec, bindings: &[Binding]) -> D
             route.created = meta.created;
             route.attachments = attachments;
             route.rules = rules;
-            route.validate().map_err(|invalid| Problem::new("UnsupportedValue", format!("spec.{invalid}")))?;
+            if validates {
+                route.validate().map_err(|invalid| Problem::new("UnsupportedValue", format!("spec.{invalid}")))?;
+            }
             Ok(route)
         });
         Draft { route, findings, attachments: BTreeMap::new() }
     };
     let drafts = attachments.into_iter().map(|(key, attachments)| {
-        let draft = draft(&key.1, attachments);
+        let draft = draft(&key, attachments);
         (key, draft)
     });
     drafts.collect()
@@ -125,6 +149,9 @@ fn accept(
     let mut targets: Vec<&Target> = binding.targets.as_ref().map_err(Problem::clone)?.iter().collect();
     for target in &targets {
         drafts[&(scope.clone(), target.context.clone())].route.as_ref().map_err(Problem::clone)?;
+    }
+    if let Some(problem) = view.excess(scope, &meta.key) {
+        return Err(problem.clone());
     }
     state.scopes.insert((scope.clone(), meta.created));
     if view.is_beyond_limit(scope, meta) {

@@ -34,16 +34,17 @@ pub(crate) fn translate(
     context: &Context,
     meta: &Meta,
     spec: &RouteSpec,
+    validates: bool,
 ) -> (Result<Vec<Rule>, Problem>, Findings) {
     let mut translator = Translator::new(view, context, &meta.key);
     let rules = match &meta.error {
         Some(error) => Err(error.clone()),
-        None => rules(&mut translator, spec),
+        None => rules(&mut translator, spec, validates),
     };
     (rules.map_err(|message| Problem::new("UnsupportedValue", message)), translator.findings)
 }
 
-fn rules(translator: &mut Translator, spec: &RouteSpec) -> Result<Vec<Rule>, String> {
+fn rules(translator: &mut Translator, spec: &RouteSpec, validates: bool) -> Result<Vec<Rule>, String> {
     let (mut rules, mut errors) = (Vec::new(), Vec::new());
     for (index, spec) in spec.rules.iter().enumerate() {
         let field = format!("spec.rules[{index}]");
@@ -51,11 +52,13 @@ fn rules(translator: &mut Translator, spec: &RouteSpec) -> Result<Vec<Rule>, Str
         bare.name = spec.name.clone();
         let matches = spec.matches.iter().enumerate().map(|(at, it)| matcher(it, &format!("{field}.matches[{at}]")));
         bare.matches = matches.collect::<Result<_, _>>()?;
-        match actions(translator, bare.clone(), spec, &field) {
+        match actions(translator, bare.clone(), spec, &field, validates) {
             Ok(rule) => rules.push(rule),
             Err(reason) => {
                 bare.filters = vec![Filter::Invalid { reason: reason.clone() }];
-                bare.validate().map_err(|invalid| format!("{field}.{invalid}"))?;
+                if validates {
+                    bare.validate().map_err(|invalid| format!("{field}.{invalid}"))?;
+                }
                 rules.push(bare);
                 errors.push(reason);
             }
@@ -73,7 +76,13 @@ fn rules(translator: &mut Translator, spec: &RouteSpec) -> Result<Vec<Rule>, Str
 }
 
 /// Adds all but the matches to a rule.
-fn actions(translator: &mut Translator, mut rule: Rule, spec: &RuleSpec, field: &str) -> Result<Rule, String> {
+fn actions(
+    translator: &mut Translator,
+    mut rule: Rule,
+    spec: &RuleSpec,
+    field: &str,
+    validates: bool,
+) -> Result<Rule, String> {
     rule.request_timeout = duration(spec.timeouts.request.as_deref(), &format!("{field}.timeouts.request"))?;
     let attempt_timeout = spec.timeouts.backend_request.as_deref();
     rule.attempt_timeout = duration(attempt_timeout, &format!("{field}.timeouts.backendRequest"))?;
@@ -96,7 +105,9 @@ fn actions(translator: &mut Translator, mut rule: Rule, spec: &RuleSpec, field: 
         backend.filters = policy::auth_filter(translator, &auth, None).into_iter().chain(filters).collect();
         rule.backends.push(backend);
     }
-    rule.validate().map_err(|invalid| format!("{field}.{invalid}"))?;
+    if validates {
+        rule.validate().map_err(|invalid| format!("{field}.{invalid}"))?;
+    }
     if translator.owner.kind.is_http_route() {
         // Policies precede the rule's own filters, which may respond or mirror.
         let (owner, context) = (translator.owner, translator.context);

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::backend::BackendKey;
+use crate::backend::{BackendKey, endpoint_count};
+use crate::budget::{Budgets, Demand, Excess};
 use crate::gateway::GatewayState;
 use crate::graph::Key;
 use crate::model::admission::Admission;
@@ -40,6 +41,11 @@ pub(crate) struct Store {
     pub(crate) route_counts: Counts<ObjectKey, String>,
     /// How many routes of each kind apply to each listener of a Service.
     pub(crate) claims: Counts<ObjectKey, (String, Kind)>,
+    pub(crate) budgets: Budgets,
+    /// By namespace and route.
+    pub(crate) demands: BTreeMap<String, BTreeMap<ObjectKey, Demand>>,
+    /// The routes over the budget, likewise.
+    pub(crate) excess: BTreeMap<String, BTreeMap<ObjectKey, Excess>>,
     /// The routes of each scope, in order of age.
     pub(crate) admissions: BTreeMap<ObjectKey, Admission>,
     /// The mesh services behind a backend. A change of addresses does not change them.
@@ -174,6 +180,20 @@ impl<'a> View<'a> {
 
     pub(crate) fn endpoints(&self, service: &ObjectKey) -> Option<&'a Endpoints> {
         self.read(Key::Endpoints(service.clone())).endpoints.get(service)
+    }
+
+    pub(crate) fn endpoint_count(&self, service: &ObjectKey) -> usize {
+        endpoint_count(self.read(Key::EndpointCount(service.clone())).endpoints.get(service))
+    }
+
+    /// `None` for an admin namespace.
+    pub(crate) fn budgets(&self, namespace: &str) -> Option<Budgets> {
+        self.namespace(namespace).is_none_or(|it| !it.is_admin).then_some(self.store.budgets)
+    }
+
+    /// Why a route is over its namespace's budget. The model schedules the route itself when that changes.
+    pub(crate) fn excess(&self, scope: &ObjectKey, route: &ObjectKey) -> Option<&'a Problem> {
+        self.store.excess.get(&route.namespace)?.get(route)?.get(scope)
     }
 
     pub(crate) fn workload(&self, gateway: &ObjectKey) -> Option<&'a WorkloadState> {

@@ -1,6 +1,7 @@
 //! Tests of the model through its public interface, against a fake API server and route table.
 
 mod backends;
+mod budgets;
 mod gateways;
 mod incremental;
 mod policies;
@@ -72,7 +73,12 @@ impl Cluster {
     /// The member namespaces `shop`, `blog` and `admin`; the class `lictor`; the Gateway `edge` with the HTTP listener
     /// `web` for all namespaces; and the Services `shop/api` and `blog/posts`.
     fn new() -> Self {
-        let mut cluster = Self::default();
+        Self::with_budgets("{}")
+    }
+
+    fn with_budgets(budgets: &str) -> Self {
+        let model = Model::with_budgets(serde_json::from_value(yaml(budgets)).unwrap());
+        let mut cluster = Self { model, ..Self::default() };
         for name in ["shop", "blog", "admin"] {
             cluster.model.set_namespace(name, Some(member(name)));
         }

@@ -8,7 +8,10 @@
 //! - The estimate depends only on the pattern, never on time.
 
 mod cost;
+mod fixed;
 
+#[doc(hidden)]
+pub use fixed::FixedRegex;
 pub use regex::Regex;
 use regex::RegexBuilder;
 

@@ -31,6 +31,8 @@ pub use filter::{
 };
 pub use listener::{Certificate, ClientValidation, Header, Listener, ListenerProtocol};
 pub use pattern::compile_regex;
+#[doc(hidden)]
+pub use pattern::{compile_fixed_regex, regex_memory};
 pub use route::{Attachment, BackendRef, Route, RouteKind, Rule, SessionPersistence};
 pub use row::{Row, RowError};
 pub use validate::Invalid;

@@ -1,5 +1,7 @@
-//! The regular expressions of routes and intentions. The operator and the proxy compile them with the same code.
+//! The regular expressions of routes and intentions. The operator accepts only what [`compile_regex`] does, which
+//! proxies up to 0.3.0 run.
 
+use lictor_regex::FixedRegex;
 use regex::bytes::{Regex, RegexBuilder};
 
 /// The most memory that one compiled expression, and separately its match cache, may use.
@@ -10,7 +12,7 @@ const REGEX_BYTES_MAX: usize = 1024 * 1024;
 /// # Errors
 /// The pattern is invalid, too large or too expensive.
 pub fn compile_regex(pattern: &str) -> Result<Regex, lictor_regex::Error> {
-    let anchored = format!(r"\A(?:{})\z", from_re2(pattern));
+    let anchored = anchored(pattern);
     lictor_regex::Budget::default().charge(&anchored)?;
     let build = |is_unicode| {
         let mut builder = RegexBuilder::new(&anchored);
@@ -18,6 +20,25 @@ pub fn compile_regex(pattern: &str) -> Result<Regex, lictor_regex::Error> {
     };
     // `\d` and `\w` are ASCII in RE2. Unicode mode is needed only for classes such as `\pL`.
     build(false).or_else(|_| build(true)).map_err(|error| lictor_regex::Error::Invalid(error.to_string()))
+}
+
+/// Like [`compile_regex`], in the form whose memory a namespace's budget counts.
+///
+/// # Errors
+/// The pattern is invalid, too large or too expensive.
+#[doc(hidden)]
+pub fn compile_fixed_regex(pattern: &str) -> Result<FixedRegex, lictor_regex::Error> {
+    FixedRegex::new(&anchored(pattern), REGEX_BYTES_MAX)
+}
+
+/// An upper bound on the memory of that form.
+#[doc(hidden)]
+pub fn regex_memory(pattern: &str) -> usize {
+    FixedRegex::memory_bound(&anchored(pattern), REGEX_BYTES_MAX)
+}
+
+fn anchored(pattern: &str) -> String {
+    format!(r"\A(?:{})\z", from_re2(pattern))
 }
 
 /// Rewrites what RE2 reads differently: `\Q…\E`, a brace that starts no repetition (`/users/{id}`), and characters

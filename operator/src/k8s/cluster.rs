@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::sync::OnceLock;
 
+use lictor_gateway_api::Budgets;
 use lictor_types::address_table::COMPLETE_ROWS_MAX;
 
 /// The domain of a cluster that does not say otherwise.
@@ -35,6 +36,8 @@ pub(crate) struct Cluster {
     pub datacenter_namespaces: Vec<String>,
     /// The most rows of an address table that sidecars load completely.
     pub complete_rows_max: usize,
+    /// The chart's `namespaceBudgets`.
+    pub budgets: Budgets,
     /// Set if the chart has `gateways.enabled`.
     pub gateways: Option<GatewaySettings>,
 }
@@ -93,6 +96,7 @@ impl Default for Cluster {
             name_servers: Vec::new(),
             datacenter_namespaces: Vec::new(),
             complete_rows_max: COMPLETE_ROWS_MAX,
+            budgets: Budgets::default(),
             gateways: None,
         }
     }
@@ -100,8 +104,9 @@ impl Default for Cluster {
 
 impl Cluster {
     /// Reads `LICTOR_CLUSTER_DOMAIN`, `LICTOR_ASSIGNED_UIDS`, `LICTOR_DATACENTER_NAMESPACES`,
-    /// `LICTOR_COMPLETE_TABLE_ROWS`, `LICTOR_GATEWAYS`, `LICTOR_GATEWAY_NAMESPACES`, `LICTOR_GATEWAY_EXTERNAL_IPS` and
-    /// `POD_IP`. Without the first, the domain comes from the search list that the kubelet wrote to `resolv_conf`.
+    /// `LICTOR_COMPLETE_TABLE_ROWS`, `LICTOR_GATEWAYS`, `LICTOR_GATEWAY_NAMESPACES`, `LICTOR_GATEWAY_EXTERNAL_IPS`,
+    /// `LICTOR_NAMESPACE_BUDGETS` and `POD_IP`. Without the first, the domain comes from the search list that
+    /// the kubelet wrote to `resolv_conf`.
     fn detect(read: impl Fn(&str) -> Option<String>, resolv_conf: &str) -> Result<Self, ClusterError> {
         let read = |name: &str| read(name).filter(|value| !value.is_empty());
         let domain = match read("LICTOR_CLUSTER_DOMAIN") {
@@ -135,6 +140,14 @@ impl Cluster {
             })?,
             None => COMPLETE_ROWS_MAX,
         };
+        let budgets = match read("LICTOR_NAMESPACE_BUDGETS") {
+            Some(value) => serde_json::from_str(&value).map_err(|_| ClusterError {
+                name: "LICTOR_NAMESPACE_BUDGETS",
+                value,
+                expected: "the chart value namespaceBudgets in JSON",
+            })?,
+            None => Budgets::default(),
+        };
         let api_server = api_server(&domain, read("KUBERNETES_SERVICE_HOST").zip(read("KUBERNETES_SERVICE_PORT")));
         let gateways = GatewaySettings {
             namespaces: list("LICTOR_GATEWAY_NAMESPACES"),
@@ -148,6 +161,7 @@ impl Cluster {
             name_servers: name_servers(resolv_conf),
             datacenter_namespaces: list("LICTOR_DATACENTER_NAMESPACES"),
             complete_rows_max,
+            budgets,
             gateways: switch("LICTOR_GATEWAYS")?.then_some(gateways),
         })
     }
@@ -239,6 +253,7 @@ mod tests {
         assert_eq!(
             cluster,
             Cluster {
+                budgets: Budgets::default(),
                 domain,
                 is_ipv6: true,
                 assigns_uids: true,

@@ -7,6 +7,7 @@ use lictor_route_table::{Backend, Header, Row};
 use super::admission::ROUTES_MAX;
 use super::{Model, update};
 use crate::backend::{self, BackendKey};
+use crate::budget::Excess;
 use crate::gateway::{self, TranslatedGateway};
 use crate::graph::{Key, Task};
 use crate::output::Contribution;
@@ -32,6 +33,22 @@ impl Model {
                 let previous = self.store.gateways.get(key).and_then(|state| state.settings.clone());
                 let gateway = self.compute(task, key, |view| gateway::translate(view, key, previous));
                 self.commit_gateway(key, gateway);
+            }
+            Task::Demand(key) => {
+                let demand = self.compute(task, key, |view| route::demand(view, key));
+                let demands = self.store.demands.entry(key.namespace.clone()).or_default();
+                if update(demands, key, demand) {
+                    self.graph.schedule(Task::Budget(key.namespace.clone()));
+                }
+                if demands.is_empty() {
+                    self.store.demands.remove(&key.namespace);
+                }
+            }
+            Task::Budget(namespace) => {
+                let view = View::new(&self.store);
+                let excess = self.store.demands.get(namespace).and_then(|it| Some(view.budgets(namespace)?.excess(it)));
+                self.graph.record(task, view.into_reads());
+                self.commit_excess(namespace, excess.unwrap_or_default());
             }
             Task::Route(key) => {
                 let (state, contribution) = self.compute(task, key, |view| route::translate(view, key)).unzip();
@@ -81,6 +98,16 @@ impl Model {
         }
         if update(&mut self.store.gateways, key, state) {
             self.graph.invalidate(&Key::Gateway(key.clone()));
+        }
+    }
+
+    fn commit_excess(&mut self, namespace: &str, excess: BTreeMap<ObjectKey, Excess>) {
+        let previous = self.store.excess.remove(namespace).unwrap_or_default();
+        for route in previous.keys().chain(excess.keys()).filter(|it| previous.get(*it) != excess.get(*it)) {
+            self.graph.schedule(Task::Route(route.clone()));
+        }
+        if !excess.is_empty() {
+            self.store.excess.insert(namespace.to_owned(), excess);
         }
     }
 

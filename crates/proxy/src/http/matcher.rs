@@ -2,9 +2,9 @@
 
 use hyper::http::request::Parts;
 use lictor_proxy_config::Match;
-use lictor_route_table::compile_regex;
+use lictor_regex::FixedRegex;
+use lictor_route_table::compile_fixed_regex;
 use lictor_types::intention::{HeaderPermission, HttpPermission};
-use regex::bytes::Regex;
 
 use super::target;
 use crate::request_field::Field;
@@ -42,7 +42,7 @@ enum Pattern {
         literal: String,
         ignores_case: bool,
     },
-    Regex(Regex),
+    Regex(FixedRegex),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +73,7 @@ impl Matcher {
 
     /// Compiles the conditions that are valid, and leaves out the others. It matches all that `conditions` might mean.
     pub(crate) fn of_valid_part(conditions: &Match) -> Self {
-        let is_valid = |regex: &str| regex.is_empty() || compile_regex(regex).is_ok();
+        let is_valid = |regex: &str| regex.is_empty() || compile_fixed_regex(regex).is_ok();
         let mut valid = conditions.clone();
         if !is_valid(&valid.path_regex) {
             valid.path_regex.clear();
@@ -191,9 +191,9 @@ impl Pattern {
                 Ok(Self::Literal { position: *position, literal: (*literal).clone(), ignores_case })
             }
             None if regex.is_empty() => Ok(Self::Any),
-            None => {
-                compile_regex(regex).map(Self::Regex).map_err(|source| InvalidRegex { pattern: regex.into(), source })
-            }
+            None => compile_fixed_regex(regex)
+                .map(Self::Regex)
+                .map_err(|source| InvalidRegex { pattern: regex.into(), source }),
         }
     }
 
@@ -283,10 +283,10 @@ mod tests {
         Target { name: "route-expressions", seeds, words, cases: 400 }.run(|bytes| {
             let text = String::from_utf8_lossy(&bytes[..bytes.len().min(64)]);
             if !text.contains(r"\E") {
-                let quoted = compile_regex(&format!(r"\Q{text}\E")).unwrap();
+                let quoted = compile_fixed_regex(&format!(r"\Q{text}\E")).unwrap();
                 assert!(quoted.is_match(text.as_bytes()) && !quoted.is_match(format!("{text}x").as_bytes()));
             }
-            outcome(compile_regex(&text).ok().map(|regex| regex.is_match(b"/users/{id}/b1")))
+            outcome(compile_fixed_regex(&text).ok().map(|regex| regex.is_match(b"/users/{id}/b1")))
         });
     }
 }

@@ -17,6 +17,7 @@ use super::survey::Survey;
 use super::workload::Login;
 use crate::controllers::address_table::Backends;
 use crate::k8s::cache::{Cache, CachedService};
+use crate::k8s::cluster;
 use crate::k8s::names::Names;
 
 /// The state, and the notification of its changes.
@@ -75,7 +76,7 @@ pub(super) struct Datacenter {
 
 impl Shared {
     pub(super) fn new(services: Cache<CachedService>) -> Self {
-        let state = State { services, ..State::default() };
+        let state = State { model: Model::with_budgets(cluster::current().budgets), services, ..State::default() };
         Self { queues: state.queues.clone(), state: Mutex::new(state), changed: watch::Sender::new(()) }
     }
 

@@ -1,7 +1,7 @@
 //! Routes on a Kubernetes Service, as one caller sees them.
 //!
 //! Invariants
-//! - Routes in the caller's namespace replace all others of their port.
+//! - Routes in the caller's namespace replace all others of their port. Those for other callers are not compiled.
 //! - A connection never outlives the routes of its port and gets 404 for that: it keeps the last table that had them,
 //!   and closes between two requests.
 
@@ -105,8 +105,9 @@ impl ServiceRoutes {
     }
 
     /// Applies `changes` to `rows`, which are all rows so far, and to the table.
-    pub(super) fn apply(&self, rows: &mut BTreeMap<String, Row>, changes: Vec<(String, Option<Row>)>) {
-        for (name, row) in &changes {
+    pub(super) fn apply(&self, rows: &mut BTreeMap<String, Row>, mut changes: Vec<(String, Option<Row>)>) {
+        for (name, row) in &mut changes {
+            row.take_if(|row| matches!(row, Row::Route(route) if !self.may_apply(route)));
             match row {
                 Some(row) => rows.insert(name.clone(), row.clone()),
                 None => rows.remove(name),
@@ -127,6 +128,10 @@ impl ServiceRoutes {
             }
         };
         self.state.send_replace(Some(State { table, ports }));
+    }
+
+    fn may_apply(&self, route: &model::Route) -> bool {
+        route.attachments.iter().any(|it| it.listener.split_once('/').is_none_or(|(_, of)| of == self.namespace))
     }
 
     fn ports(&self, rows: &BTreeMap<String, Row>) -> BTreeMap<u16, Port> {

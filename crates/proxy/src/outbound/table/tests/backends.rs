@@ -316,3 +316,12 @@ async fn byte_streams_are_routed_by_server_name() {
     }
     assert_eq!([named.taken(), other.taken()], [1, 1]);
 }
+
+#[tokio::test]
+async fn sidecar_retains_no_route_for_the_callers_of_another_namespace() {
+    let routes = super::super::ServiceRoutes::new(Gateway::start().table.context.clone(), "shop".into());
+    let all = ["80", "80/blog", "80/shop"].map(|it| route_with(json!({"id": it, "attachments": [{"listener": it}]})));
+    let mut rows = Default::default();
+    routes.apply(&mut rows, all.map(|row| (row.name(), Some(row))).into());
+    assert_eq!(Vec::from_iter(rows.into_keys()), ["route/80", "route/80/shop"]);
+}
