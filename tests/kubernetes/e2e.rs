@@ -249,6 +249,21 @@ fn disasters() {
 
 #[test]
 #[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn silence() {
+    let phases = [
+        IMAGES,
+        NODE,
+        CRDS,
+        CHART,
+        OPS_START,
+        phase("blocked-pod", 900, operations::silence::only_instance_is_blocked),
+        phase("blocked-all", 900, operations::silence::all_pods_are_blocked),
+    ];
+    suite::run("silence", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
 fn federation() {
     let phases = [
         IMAGES,

@@ -11,6 +11,7 @@ mod nodes;
 mod plugin;
 mod procedures;
 mod prometheus;
+pub(crate) mod silence;
 mod traffic;
 
 use serde_json::{Value, json};

@@ -100,9 +100,9 @@ fn requests(harness: &Harness) -> Outcome<Vec<String>> {
     Ok(lines.filter_map(|line| Some(parse(line).ok()?["verb"].as_str()?.to_owned())).collect())
 }
 
-/// The Prometheus Operator's CRDs without their schemas, a backup, and a second datacenter for the operator to export.
-fn fixtures() -> Vec<Value> {
-    let definition = |kind: &str| {
+/// The Prometheus Operator's CRDs without their schemas.
+pub(super) fn definitions() -> [Value; 3] {
+    KINDS.map(|kind| {
         let plural = format!("{}s", kind.to_lowercase());
         let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
         json!({
@@ -116,7 +116,11 @@ fn fixtures() -> Vec<Value> {
                 "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}],
             },
         })
-    };
+    })
+}
+
+/// The [`definitions`], a backup, and a second datacenter for the operator to export.
+fn fixtures() -> Vec<Value> {
     let object = |version: &str, kind: &str, spec: Value| json!({"apiVersion": version, "kind": kind, "metadata": {"name": "monitoring", "namespace": NAME}, "spec": spec});
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let backup = json!({"datacenterName": NAME, "store": {"pvc": {"claimName": "monitoring"}}});
@@ -125,6 +129,6 @@ fn fixtures() -> Vec<Value> {
         object("v1", "PersistentVolumeClaim", claim),
         object("lictor.dev/v1alpha1", "ConsulDatacenter", json!({"paused": true})),
     ];
-    objects.extend(KINDS.map(definition));
+    objects.extend(definitions());
     objects
 }
