@@ -33,6 +33,9 @@ datacenterNamespaces: []
 secretNamespaces: []
 # Further namespaces that `spec.sync.toKubernetes` may name, if `datacenterNamespaces` is set.
 syncNamespaces: []
+# Namespaces, besides the release's, whose ConsulDatacenters and ConsulACLTokens may name any other namespace, whatever
+# [rights their author has](../explanation/security.md#references-to-other-namespaces).
+trustedNamespaces: []
 
 # The cluster's DNS domain. If empty, the operator reads it from its pod's DNS search list.
 clusterDomain: ""

@@ -34,6 +34,7 @@ mod plugin;
 mod routing;
 mod shop;
 mod suite;
+mod teams;
 mod transparent;
 mod tutorial;
 mod upgrade;
@@ -79,6 +80,7 @@ fn mesh() {
         phase("datacenter", 120, install::datacenter),
         phase("spread", 30, install::servers_spread_across_nodes),
         phase("rules", 30, operations::cel_rules_hold),
+        phase("authors", 90, teams::datacenter_has_only_its_authors_rights),
         phase("helm-test", 90, operations::helm_test_passes),
         phase("workloads", 90, workloads::become_ready),
         phase("catalog", 60, workloads::appear_in_the_catalog),

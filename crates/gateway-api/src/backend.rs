@@ -23,15 +23,26 @@ pub(crate) struct BackendKey {
     port: u16,
     /// Whether the Service's BackendTLSPolicies are left out, because the client's own TLS passes through.
     skips_tls_policy: bool,
-    /// The kind and namespace of what refers to it, if their grants limit its [reach](crate::reach).
-    pub(crate) referrer: Option<(Kind, String)>,
+    /// Set if grants limit its [reach](crate::reach).
+    pub(crate) referrer: Option<Referrer>,
+}
+
+/// What refers to a backend.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Referrer {
+    pub(crate) kind: Kind,
+    pub(crate) namespace: String,
+    /// That of the Gateway.
+    pub(crate) datacenter: String,
 }
 
 impl BackendKey {
     pub(crate) fn id(&self) -> String {
         let tls = if self.skips_tls_policy { "/passthrough" } else { "" };
         let referrer = match &self.referrer {
-            Some((kind, namespace)) if *kind != Kind::HttpRoute || *namespace != self.object.namespace => {
+            Some(Referrer { kind, namespace, .. })
+                if *kind != Kind::HttpRoute || *namespace != self.object.namespace =>
+            {
                 format!("/from/{}/{namespace}", kind.name())
             }
             // Session cookies hold the id, so the usual referrer leaves it as earlier releases wrote it.
@@ -61,10 +72,14 @@ pub(crate) fn resolve(
     if !context.is_consumer {
         view.check_grant(from, &object, field)?;
     }
-    let referrer = context.limits_reach.then(|| (from.kind, from.namespace.clone()));
+    let referrer = context.limits_reach.then(|| Referrer {
+        kind: from.kind,
+        namespace: from.namespace.clone(),
+        datacenter: context.datacenter.clone(),
+    });
     if object.kind == Kind::MeshService {
         let spec = view.require::<MeshServiceSpec>(&object).map_err(|cause| problem("BackendNotFound", cause))?;
-        check_mesh_service(view, &object, spec)
+        check_mesh_service(view, context, &object, spec)
             .map_err(|it| problem(it.reason, format!("{object}: {}", it.message)))?;
         return Ok(BackendKey { object, port: 0, skips_tls_policy: false, referrer });
     }
@@ -85,7 +100,7 @@ pub(crate) fn resolve(
     Ok(BackendKey { object, port, skips_tls_policy, referrer })
 }
 
-fn check_mesh_service(view: &View, key: &ObjectKey, spec: &MeshServiceSpec) -> Result<(), Problem> {
+fn check_mesh_service(view: &View, context: &Context, key: &ObjectKey, spec: &MeshServiceSpec) -> Result<(), Problem> {
     if spec.name.is_empty() {
         return Err(Problem::new("BackendNotFound", "spec.name is empty; name a service of the catalog"));
     }
@@ -93,7 +108,9 @@ fn check_mesh_service(view: &View, key: &ObjectKey, spec: &MeshServiceSpec) -> R
         return Err(Problem::new("UnsupportedValue", "spec.peer: peering is not supported"));
     }
     // Otherwise a MeshService would reach another namespace without its ReferenceGrant.
-    let is_confined = view.namespace(&key.namespace).is_some_and(|it| it.has_namespaced_names && !it.is_admin);
+    let has_namespaces =
+        context.limits_reach || view.namespace(&key.namespace).is_some_and(|it| it.has_namespaced_names);
+    let is_confined = has_namespaces && !view.is_admin(&key.namespace, &context.datacenter);
     match namespaced::split(&spec.name) {
         Some((owner, _)) if is_confined && owner != key.namespace => Err(Problem::new(
             "RefNotPermitted",

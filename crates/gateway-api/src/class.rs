@@ -113,8 +113,13 @@ pub(crate) fn referenced_parameters(
     let key = key.ok_or_else(|| format!("{} is not supported; use a GatewayParameters", reference.kind_name()))?;
     let ParametersSpec(spec) = view.require(&key)?;
     let is_set = |field: &&&str| spec.get(**field).is_some_and(|value| *value != false);
+    let is_admin = || match view.datacenter(&key.namespace) {
+        Some(datacenter) => view.is_admin(&key.namespace, datacenter),
+        // No Gateway runs there, so only a class, which an administrator writes, can use these parameters.
+        None => view.namespace(&key.namespace).is_some_and(|it| it.is_admin),
+    };
     if let Some(field) = ADMIN_FIELDS.iter().find(is_set)
-        && !view.namespace(&key.namespace).is_some_and(|it| it.is_admin)
+        && !is_admin()
     {
         return Err(format!("{key}: spec.{field} is allowed only in an admin namespace"));
     }

@@ -166,6 +166,9 @@ pub struct Namespace {
     pub datacenter: Option<String>,
     /// Whether it is an admin namespace, whose GatewayParameters may set `podTemplate` and `allowExternalName`.
     pub is_admin: bool,
+    /// The datacenters for which it is one. `None` stands for all.
+    #[doc(hidden)]
+    pub admin_of: Option<Vec<String>>,
     /// Whether its datacenter has `inject.naming: Namespaced`.
     pub has_namespaced_names: bool,
     /// Whether its datacenter has `config.mode: Manage`. Only then are its Gateways of [`CONSUL_CONTROLLER`] served.

@@ -148,7 +148,8 @@ impl<'a> Listeners<'a> {
 
     /// Why `namespace` may not have this much of another namespace's Gateway.
     fn excess(&self, namespace: &str, (bytes, certificates): (usize, usize)) -> Option<Problem> {
-        let budgets = self.view.budgets(namespace).filter(|_| namespace != self.gateway.namespace)?;
+        let budgets =
+            self.view.budgets(namespace, &self.context.datacenter).filter(|_| namespace != self.gateway.namespace)?;
         let percent = usize::from(budgets.listener_percent);
         (bytes * 100 > LISTENERS_BYTES_MAX * percent || certificates * 100 > CERTIFICATES_MAX * percent).then(|| {
             let fix = "use fewer, or raise the chart value namespaceBudgets.listenerPercent";

@@ -9,7 +9,7 @@ use lictor_route_table::Reach;
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::{join, split};
 
-use crate::backend::BackendKey;
+use crate::backend::{BackendKey, Referrer};
 use crate::object::grants_for;
 use crate::route::ParentState;
 use crate::spec::policy::{GrantEnd, GrantSpec};
@@ -19,11 +19,11 @@ use crate::{Kind, ObjectKey, Problem};
 
 /// `None` for a backend that may lead anywhere.
 pub(crate) fn of(view: &View, backend: &BackendKey) -> Option<Reach> {
-    let (kind, referrer) = backend.referrer.as_ref()?;
+    let Referrer { kind, namespace: referrer, datacenter } = backend.referrer.as_ref()?;
     let service = mesh_name(view, &backend.object)?;
     let author = split(&service).map(|(namespace, _)| namespace).filter(|it| view.namespace(it).is_some());
     // A MeshService of an admin namespace may name any service.
-    let is_confined = |namespace: &&str| !view.namespace(namespace).is_some_and(|it| it.is_admin);
+    let is_confined = |namespace: &&str| !view.is_admin(namespace, datacenter);
     let confined = author.into_iter().chain([referrer.as_str()]).filter(is_confined);
     Some(confined.map(|namespace| granted(view, *kind, namespace)).reduce(Reach::intersection)?.with(&service))
 }
@@ -31,9 +31,9 @@ pub(crate) fn of(view: &View, backend: &BackendKey) -> Option<Reach> {
 /// The first backend of a route whose config entries lead beyond its reach.
 pub(crate) fn violation(view: &View, parent: &ParentState) -> Option<Problem> {
     parent.backends.iter().find_map(|backend| {
-        let (kind, referrer) = backend.referrer.as_ref()?;
+        let Referrer { kind, namespace: referrer, datacenter } = backend.referrer.as_ref()?;
         let service = mesh_name(view, &backend.object)?;
-        let targets = view.chain_targets(&parent.context.datacenter, &service)?;
+        let targets = view.chain_targets(datacenter, &service)?;
         let reach = of(view, backend)?;
         let (namespace, name) = split(targets.iter().find(|target| !reach.permits(target))?)?;
         let author = split(&service).map(|(author, _)| author).filter(|it| it != referrer && *it != namespace);

@@ -76,10 +76,11 @@ pub(crate) fn translate(view: &View, key: &ObjectKey) -> Option<(RouteState, Con
     Some((state, contribution(drafts)))
 }
 
-/// What the route would cost in the scopes that admit it, if there are any.
+/// What the route would cost in the scopes that admit it, and in which its namespace has a budget.
 pub(crate) fn demand(view: &View, key: &ObjectKey) -> Option<Demand> {
     let (meta, spec) = view.get::<RouteSpec>(key)?;
     let bindings = spec.parent_refs.iter().filter_map(|it| parent::bind(view, key, spec, it));
+    let bindings = bindings.filter(|it| !view.is_admin(&key.namespace, &it.context.datacenter));
     let bindings: Vec<_> = bindings.filter(|it| it.has_scope && it.targets.is_ok()).collect();
     let mut demand = Demand { created: meta.created, ..Demand::default() };
     for ((scope, _), draft) in drafts(view, meta, spec, &bindings, |_| false) {

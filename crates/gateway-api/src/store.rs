@@ -186,9 +186,15 @@ impl<'a> View<'a> {
         endpoint_count(self.read(Key::EndpointCount(service.clone())).endpoints.get(service))
     }
 
+    /// Whether `namespace` is an admin namespace of this datacenter. A team is one of any that it creates.
+    pub(crate) fn is_admin(&self, namespace: &str, datacenter: &str) -> bool {
+        let has_datacenter = |all: &Vec<String>| all.iter().any(|it| it == datacenter);
+        self.namespace(namespace).is_some_and(|it| it.is_admin && it.admin_of.as_ref().is_none_or(has_datacenter))
+    }
+
     /// `None` for an admin namespace.
-    pub(crate) fn budgets(&self, namespace: &str) -> Option<Budgets> {
-        self.namespace(namespace).is_none_or(|it| !it.is_admin).then_some(self.store.budgets)
+    pub(crate) fn budgets(&self, namespace: &str, datacenter: &str) -> Option<Budgets> {
+        (!self.is_admin(namespace, datacenter)).then_some(self.store.budgets)
     }
 
     /// Why a route is over its namespace's budget. The model schedules the route itself when that changes.

@@ -45,9 +45,7 @@ impl Model {
                 }
             }
             Task::Budget(namespace) => {
-                let view = View::new(&self.store);
-                let excess = self.store.demands.get(namespace).and_then(|it| Some(view.budgets(namespace)?.excess(it)));
-                self.graph.record(task, view.into_reads());
+                let excess = self.store.demands.get(namespace).map(|demands| self.store.budgets.excess(demands));
                 self.commit_excess(namespace, excess.unwrap_or_default());
             }
             Task::Route(key) => {

@@ -65,3 +65,19 @@ fn team_cannot_use_the_grants_of_the_namespace_that_holds_its_route() {
         assert!(permits(&cluster, &backend, "shop_api") && !permits(&cluster, &backend, "shop_db"));
     }
 }
+
+#[test]
+fn datacenter_of_its_own_gives_a_team_no_rights_at_another_ones_gateway() {
+    for datacenter in [Some("dc1"), Some("blog/own"), None] {
+        let mut cluster = cluster("blog");
+        let admin_of = Some(vec!["blog/own".to_owned()]);
+        let blog = Namespace { is_admin: true, admin_of, datacenter: datacenter.map(str::to_owned), ..member("blog") };
+        cluster.model.set_namespace("blog", Some(blog));
+        cluster.put("MeshService blog/api", "{name: shop_api}");
+        let spec = "{parentRefs: [{name: edge, namespace: shop}],
+            rules: [{backendRefs: [{group: consul.hashicorp.com, kind: MeshService, name: api}]}]}";
+        cluster.put("HTTPRoute blog/direct", spec);
+        assert_eq!(cluster.problems("HTTPRoute blog/direct", PARENT), "ResolvedRefs=False/RefNotPermitted");
+        assert!(!permits(&cluster, "Service/blog/posts/80", "shop_api"));
+    }
+}

@@ -69,7 +69,9 @@ pub(crate) fn namespace_facts(
     let (mut facts, datacenter) = (Namespace::default(), holder_of(namespace, all));
     facts.labels.clone_from(&namespace.labels);
     facts.datacenter = datacenter.map(|it| Names::new(it).full_name());
-    facts.is_admin = namespace.name == own_namespace || all.iter().any(|it| is_admin(it, &namespace.name));
+    let administered = all.iter().filter(|it| is_admin(it, &namespace.name)).map(|it| Names::new(it).full_name());
+    facts.admin_of = (namespace.name != own_namespace).then(|| administered.collect());
+    facts.is_admin = facts.admin_of.as_ref().is_none_or(|datacenters| !datacenters.is_empty());
     facts.has_namespaced_names = datacenter.is_some_and(|it| it.spec.naming() == Naming::Namespaced);
     facts.serves_consul_class = datacenter.is_some_and(|it| it.spec.config.mode == Some(Mode::Manage));
     facts
