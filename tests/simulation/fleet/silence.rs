@@ -130,6 +130,8 @@ fn reset_connections_cost_ready_pods_only_their_sessions() {
     on_simulated_time(1, async {
         let fleet = Fleet::start(9, Version::Current).await;
         fleet.create_session(0).await;
+        // In a sidecar's first minute, a closed stream may be a change of servers.
+        sleep(seconds(70)).await;
         fleet.cut_off(0..9);
         fleet.cluster.network.reset_where(|from, to| from.starts_with("pod") || to.starts_with("pod"));
         fleet.run_operator(60, &[]).await;
