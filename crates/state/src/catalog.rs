@@ -225,7 +225,9 @@ impl Store {
                 self.touch_service(commit, old);
             }
             self.release_addresses_of(commit, old);
+            self.touch_assignment(commit, old);
         }
+        self.touch_assignment(commit, &service);
         self.touch_service(commit, &service);
         self.indexes.changed(commit, Table::ServiceNames, service_key(&service));
         self.touch_contents(commit, node);
@@ -322,6 +324,7 @@ impl Store {
             self.remove_check(commit, node, &check);
         }
         self.touch_service(commit, &service);
+        self.touch_assignment(commit, &service);
         self.release_addresses_of(commit, &service);
         self.indexes.changed(commit, Table::ServiceNames, service_key(&service));
         self.touch_contents(commit, node);

@@ -1,15 +1,18 @@
 //! Queries of intentions.
 //!
-//! Invariant: only [`Store::intention_patterns`] returns a `NAMESPACE_*` that the query has not named. Released sidecars,
-//! Envoy and Consul's clients would not match it, so they get an intention for each claimed or registered name.
+//! Invariants
+//! - No `NAMESPACE_*` applies to a machine's service that is merely named like one of that namespace.
+//! - Only [`Store::intention_patterns`] returns a `NAMESPACE_*` that the query has not named. Released sidecars,
+//!   Envoy and Consul's clients would not match it, so they get an intention for each claimed or registered name.
 
 use std::collections::BTreeSet;
 
+use lictor_types::address_table::POD_UID_META;
 use lictor_types::intention::WILDCARD;
-use lictor_types::namespace_wildcard::{covering, describe, namespace_of, pattern_for};
+use lictor_types::namespace_wildcard::{covering, describe, is_foreign, namespace_of, pattern_for};
 use lictor_types::namespaced::join;
 use lictor_types::query::{IntentionMatch, IntentionQuery};
-use lictor_types::{Answer, Index, Intention, Query};
+use lictor_types::{Answer, Index, Intention, NodeService, Query};
 
 use crate::access::Authorized;
 use crate::changes::{Commit, Table};
@@ -45,7 +48,10 @@ impl Store {
         let Query::IntentionMatch(IntentionMatch { by_source: false, name }) = query.get() else {
             return self.answer(query);
         };
-        Answered { index: self.index(), answer: Answer::Intentions(self.intentions_to(name, false)), filtered: false }
+        // A sidecar matches a wildcard by the caller's name alone.
+        let mut namespaces = self.source_patterns(name).filter_map(|pattern| namespace_of(pattern));
+        let expands = namespaces.any(|namespace| self.names_in(namespace).any(|name| self.is_outside(name)));
+        Answered { index: self.index(), answer: Answer::Intentions(self.intentions_to(name, expands)), filtered: false }
     }
 
     pub(crate) fn all_intentions(&self, filter: &mut Filter<'_>) -> Vec<Intention> {
@@ -76,7 +82,9 @@ impl Store {
         let of_table = self.indexes.of_table(Table::Intentions);
         if !by_source {
             // Only the table's index covers the names in a namespace.
-            let index = if self.names_keys(name).is_empty() { self.index_of_entries(patterns(name)) } else { of_table };
+            let follows_names =
+                self.source_patterns(name).next().is_some() || self.intentions.inherited(name).is_some();
+            let index = if follows_names { of_table } else { self.index_of_entries(patterns(name)) };
             return (index, self.intentions_to(name, true));
         }
         let stored = patterns(name).flat_map(|source| self.intentions.of_source(&source));
@@ -88,10 +96,29 @@ impl Store {
 
     /// The keys of the namespaces whose names are among the sources of calls of `destination`.
     pub(crate) fn names_keys(&self, destination: &str) -> Vec<WatchKey> {
+        let key = |pattern: &Key| WatchKey::new(Table::Intentions, &format!("{NAMES_PREFIX}{pattern}"), false);
+        self.source_patterns(destination).map(key).collect()
+    }
+
+    fn source_patterns(&self, destination: &str) -> impl Iterator<Item = &Key> + use<'_> {
         let entries = patterns(destination).filter_map(|name| self.intentions.get(&name));
         let sources = entries.filter(|entry| entry.may_have_patterns()).flat_map(Destination::source_keys);
-        let key = |pattern: &Key| WatchKey::new(Table::Intentions, &format!("{NAMES_PREFIX}{pattern}"), false);
-        sources.filter(|source| namespace_of(source).is_some()).map(key).collect()
+        sources.filter(|source| namespace_of(source).is_some())
+    }
+
+    /// Whether `name` looks like a service of a namespace, but is a machine's.
+    fn is_outside(&self, name: &str) -> bool {
+        let is_pod = |node: &Key| self.nodes.get(node).is_some_and(|node| node.meta.contains_key(POD_UID_META));
+        let mut instances = self.services.of_service(&name.to_ascii_lowercase());
+        self.service_owner(name).is_none() && instances.any(|(node, it)| is_unassigned(it) && !is_pod(node))
+    }
+
+    /// Records that `instance` was registered or removed, which can take its name out of a namespace, or back.
+    pub(crate) fn touch_assignment(&mut self, commit: &mut Commit, instance: &NodeService) {
+        let name = instance.name.as_str();
+        if name.contains('_') && self.service_owner(name).is_none() && is_unassigned(instance) {
+            self.touch_namespace(commit, name);
+        }
     }
 
     /// Records that the service `name` has appeared or is gone. Without a wildcard for it, no index changes, as on a
@@ -100,6 +127,7 @@ impl Store {
         let Some(pattern) = pattern_for(name) else { return };
         if self.intentions.get(&pattern).is_some() || self.intentions.of_source(&pattern).next().is_some() {
             self.indexes.changed(commit, Table::Intentions, Key::from(format!("{NAMES_PREFIX}{pattern}")));
+            self.indexes.changed(commit, Table::Intentions, lowercase(name));
         }
     }
 
@@ -131,12 +159,14 @@ impl Store {
     }
 
     fn entries_of(&self, destination: &str) -> impl Iterator<Item = &Destination> + use<'_> {
-        self.intentions.get(destination).into_iter().chain(self.intentions.inherited(destination))
+        let inherited = self.intentions.inherited(destination).filter(|_| !self.is_outside(destination));
+        self.intentions.get(destination).into_iter().chain(inherited)
     }
 
     /// The intention of exactly this pair, stored or expanded. `None` also if the source `*` decides for `source`.
     fn intention(&self, source: &str, destination: &str) -> Option<Intention> {
-        let matching = |entry: &Destination| patterns(source).find_map(|name| entry.intention(&name));
+        let applies = |it: &Intention| namespace_of(&it.source.name).is_none() || !self.is_outside(source);
+        let matching = |entry: &Destination| patterns(source).filter_map(|name| entry.intention(&name)).find(applies);
         let mut intention = self.entries_of(destination).find_map(matching)?;
         let stored = &mut intention.source;
         if stored.name == WILDCARD && source != WILDCARD {
@@ -158,13 +188,24 @@ impl Store {
                 expanded.insert(name);
                 continue;
             };
-            let prefix = Key::from(join(namespace, ""));
-            let has_prefix = |service: &&Key| service.starts_with(&*prefix);
-            let claimed = self.cluster.claims.range(prefix.clone()..).map(|(service, _)| service);
-            let registered = self.services.per_service().range(prefix.clone()..).map(|(service, _)| service);
-            let services = claimed.take_while(has_prefix).chain(registered.take_while(has_prefix));
-            expanded.extend(services.filter(|it| covering(it).is_some() && !it.contains(WILDCARD)).cloned());
+            expanded.extend(self.names_in(namespace).filter(|name| !self.is_outside(name)).cloned());
         }
         expanded
     }
+
+    /// The claimed and the registered names that look like services of `namespace`.
+    fn names_in<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Key> {
+        let prefix = Key::from(join(namespace, ""));
+        let has_prefix = move |name: &&Key| name.strip_prefix(namespace).is_some_and(|rest| rest.starts_with('_'));
+        let claimed = self.cluster.claims.range(prefix.clone()..).map(|(service, _)| service);
+        let registered = self.services.per_service().range(prefix..).map(|(service, _)| service);
+        let names = claimed.take_while(has_prefix).chain(registered.take_while(has_prefix));
+        names.filter(|name| covering(name).is_some() && !name.contains(WILDCARD))
+    }
+}
+
+/// Whether the name of `instance` has a namespace that its meta does not confirm.
+fn is_unassigned(instance: &NodeService) -> bool {
+    let meta = |key: &str| instance.meta.get(key).map(String::as_str);
+    covering(&instance.name.key()).is_some_and(|namespace| is_foreign(namespace, meta))
 }

@@ -11,6 +11,16 @@ pub const FEATURE: &str = "namespace-wildcards";
 pub const ENABLING_META: &str = "lictor.dev/namespace-wildcards";
 /// The meta key with the Kubernetes resource that an entry comes from.
 pub const OWNER_META: &str = "lictor.dev/owner";
+/// The service meta that catalog sync sets.
+pub const SYNCED_META: &str = "external-k8s-ns";
+/// The service meta by which a registration assigns its instance to a namespace.
+pub const NAMESPACE_META: &str = "k8s-namespace";
+
+/// Whether an instance that no pod has registered is foreign to `namespace`, given its service meta. An unclaimed name
+/// with such an instance has no namespace, whatever it looks like.
+pub fn is_foreign<'a>(namespace: &str, meta: impl Fn(&str) -> Option<&'a str>) -> bool {
+    meta(SYNCED_META).is_none() && meta(NAMESPACE_META) != Some(namespace)
+}
 
 /// The namespace of `NAMESPACE_*`; `None` for any other name.
 pub fn namespace_of(pattern: &str) -> Option<&str> {

@@ -11,6 +11,7 @@ use std::time::Duration;
 use kube::Client;
 use lictor_client::encode_path;
 use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_types::namespace_wildcard::is_foreign;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
@@ -150,9 +151,7 @@ async fn read_instances(
         let instances: Vec<Value> = servers.get(&path, &[]).await?;
         let is_outside = |instance: &&Value| {
             let meta = &instance["ServiceMeta"];
-            instance["NodeMeta"]["pod-uid"].is_null()
-                && meta["external-k8s-ns"].is_null()
-                && meta["k8s-namespace"] != namespace
+            instance["NodeMeta"]["pod-uid"].is_null() && is_foreign(namespace, |key| meta[key].as_str())
         };
         let mut synced = instances.iter().filter_map(|instance| instance["ServiceMeta"]["external-k8s-ns"].as_str());
         if let Some(owner) = synced.find(|owner| *owner != namespace && service.ends_with(&format!("-{owner}"))) {

@@ -120,5 +120,7 @@ async fn owners(client: &Client, snapshot: &Snapshot, resource: &Resource) -> Re
     let Some(datacenter) = datacenter else { return Ok(Owners::new()) };
     let mut pool = Pool::new(client.clone(), Arc::new(Https), RequestPolicy::DEFAULT);
     let servers = pool.servers(datacenter).await?;
-    Ok(OwnerLookup::default().owners(datacenter, servers, BTreeSet::from([resource.target.as_str()])).await?)
+    let resource = Arc::new(resource.clone());
+    let names = BTreeSet::from([resource.in_datacenter(datacenter).target.as_str()]);
+    Ok(OwnerLookup::default().owners(datacenter, servers, names).await?)
 }

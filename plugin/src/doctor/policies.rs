@@ -42,9 +42,10 @@ fn finding(kind: Kind, resource: &DynamicObject) -> Option<Check> {
         ));
     }
     if let Some(why) = false_condition(resource, "Enforced") {
-        let fix = match why.starts_with("Audit:") {
-            true => "once every call has been observed, end audit mode as the message describes",
-            false => "restart the pods, or remove the field, that the message names",
+        let fix = match why.split(':').next() {
+            Some("OutsideService") => "if that service belongs to the namespace, add the meta that the message names",
+            Some("Audit") => "once every call has been observed, end audit mode as the message describes",
+            _ => "restart the pods, or remove the field, that the message names",
         };
         return Some(Check::warning("policies", format!("{name} is not enforced: {why}"), fix));
     }

@@ -15,6 +15,7 @@ use lictor_state::access::LeaderTask;
 use lictor_types::address_table::POD_UID_META;
 use lictor_types::command::ServiceClaim;
 use lictor_types::error::ErrorKind;
+use lictor_types::namespace_wildcard::{SYNCED_META, is_foreign};
 use lictor_types::{ApiError, Command, Node, NodeService};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -26,10 +27,6 @@ const SERVERS: &str = "consul";
 const SIDECAR_SUFFIX: &str = "-sidecar-proxy";
 /// A proxy shows its calls to the holder of a certificate of `NAME.tap` (decision 0074).
 const TAP_SUFFIX: &str = ".tap";
-/// The service meta that catalog sync sets. It gives up a name that pods claim, except `NAME-NAMESPACE` (decision 0051).
-const SYNCED_META: &str = "external-k8s-ns";
-/// The service meta by which a registration assigns its instance to a namespace.
-const NAMESPACE_META: &str = "k8s-namespace";
 
 /// Locks for first claims, several times as many as there are logins in progress. Each is held for a commit, so with a
 /// single one a new cluster would claim its thousands of names one commit at a time.
@@ -147,9 +144,7 @@ fn check_synced(store: &Store, pod: &Pod, service: &PodService, name: &str) -> R
 }
 
 fn is_outside(node: &Node, instance: &NodeService, namespace: &str) -> bool {
-    !node.meta.contains_key(POD_UID_META)
-        && !instance.meta.contains_key(SYNCED_META)
-        && instance.meta.get(NAMESPACE_META).is_none_or(|assigned| assigned != namespace)
+    !node.meta.contains_key(POD_UID_META) && is_foreign(namespace, |key| instance.meta.get(key).map(String::as_str))
 }
 
 #[cfg(test)]

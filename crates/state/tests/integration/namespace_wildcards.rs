@@ -6,8 +6,9 @@ use lictor_state::Store;
 use lictor_state::access::{Authorized, LeaderTask};
 use lictor_state::published::Published;
 use lictor_types::command::{Effect, IntentionUpsert, IntentionsSet, ServiceClaim};
+use lictor_types::intention::decide;
 use lictor_types::namespace_wildcard::ENABLING_META;
-use lictor_types::query::IntentionMatch;
+use lictor_types::query::{IntentionMatch, IntentionQuery};
 use lictor_types::{Action, Answer, Command, Deregistration, Envelope, Query, SourceIntention, Timestamp};
 use serde_json::{Value, json};
 
@@ -24,6 +25,42 @@ fn deny_within_shop(meta: &Value) -> Command {
     Command::IntentionsSet(IntentionsSet { entry: serde_json::from_value(entry).expect("an entry"), cas: None })
 }
 
+fn register(node: &str, service: &str, namespace: &str) -> Command {
+    let service = json!({"Service": service, "Meta": {"k8s-namespace": namespace}});
+    let registration = json!({"Node": node, "Address": "10.0.0.1", "Service": service});
+    Command::Register(serde_json::from_value(registration).expect("a registration"))
+}
+
+#[test]
+fn wildcard_neither_matches_nor_protects_a_machine_that_is_named_like_its_namespace() {
+    for (source, destination) in [("shop_alert", "shop_api"), ("shop_api", "shop_alert")] {
+        let published = Published::default();
+        write(&published, deny_within_shop(&json!({ENABLING_META: "true"})));
+        write(&published, register("api", "shop_api", "shop"));
+        let system = |query| Authorized::system(LeaderTask::Reconcile, query);
+        let query = system(Query::IntentionMatch(IntentionMatch { by_source: false, name: destination.into() }));
+        let pair = IntentionQuery { source: source.into(), destination: destination.into() };
+        let claim = Command::ServiceClaim(ServiceClaim { service: "shop_alert".into(), namespace: "shop".into() });
+        for (command, is_matched) in [
+            (register("a", "shop_alert", ""), false),
+            (register("a", "shop_alert", "shop"), true),
+            (register("b", "Shop_Alert", "blog"), false),
+            (claim, true),
+        ] {
+            let mut watch = published.watch(query.get());
+            write(&published, command);
+            assert!(std::pin::pin!(watch.changed()).poll(&mut Context::from_waker(Waker::noop())).is_ready());
+            let store = published.load();
+            for result in [store.intention_patterns(&query), store.answer(&query)] {
+                let Answer::Intentions(intentions) = result.answer else { panic!("no intentions") };
+                assert_eq!(decide(&intentions, source, destination).is_some(), is_matched, "{intentions:?}");
+            }
+            let checked = store.answer(&system(Query::IntentionCheck(pair.clone()))).answer;
+            assert_eq!(checked, Answer::IntentionCheck(is_matched.then_some(false)));
+        }
+    }
+}
+
 #[test]
 fn entry_without_the_meta_key_is_rejected_as_in_earlier_releases() {
     assert!(matches!(write(&Published::default(), deny_within_shop(&json!({}))), Effect::Refused(_)));
@@ -36,10 +73,7 @@ fn expansion_follows_the_names_of_its_namespace_and_no_other_change_wakes_it() {
     let query = Query::IntentionMatch(IntentionMatch { by_source: false, name: "shop_api".into() });
     let query = Authorized::system(LeaderTask::Reconcile, query);
     let claim = |service: &str| ServiceClaim { service: service.into(), namespace: service[..4].into() };
-    let register = |node: &str, service: &str| {
-        let registration = json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": service}});
-        Command::Register(serde_json::from_value(registration).unwrap())
-    };
+    let register = |node: &str, service: &str| register(node, service, "shop");
     let deregister = |node: &str| {
         Command::Deregister(Deregistration {
             node: node.parse().unwrap(),

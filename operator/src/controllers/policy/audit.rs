@@ -31,9 +31,9 @@ pub(super) fn namespaces<'a>(snapshot: &'a Snapshot, datacenter: &ConsulDatacent
 /// The mesh services of `namespaces`. A pod that merely asks for another's global name does not put it in audit mode.
 pub(super) fn services(namespaces: &BTreeSet<&str>, workloads: &Workloads, owners: &Owners) -> BTreeSet<String> {
     let audited = workloads.mesh_services().filter(|(name, pods)| match (split(name), owners.get(*name)) {
+        (_, Some(Owner::Outside)) => false,
         (Some((namespace, _)), _) => namespaces.contains(namespace),
         (None, Some(Owner::Namespace(owner))) => namespaces.contains(owner.as_str()),
-        (None, Some(_)) => false,
         (None, None) => !pods.is_empty() && pods.iter().all(|pod| namespaces.contains(pod.namespace.as_str())),
     });
     audited.map(|(name, _)| name.clone()).collect()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Trust};
 use lictor_types::intention::WILDCARD;
+use lictor_types::namespace_wildcard::NAMESPACE_META;
 use lictor_types::namespaced::split;
 use serde_json::Value;
 
@@ -74,7 +75,16 @@ pub(crate) fn authorize<'a>(
 
 /// Whether the verdict on `resource` depends on who owns its target.
 pub(crate) fn depends_on_owner(datacenter: &ConsulDatacenter, resource: &Resource) -> bool {
-    datacenter.spec.naming() != Naming::Namespaced && is_restricted(datacenter, resource) && is_of_one_service(resource)
+    let is_confined = match datacenter.spec.naming() {
+        Naming::Namespaced => !is_admin(datacenter, &resource.namespace) && !resource.target.ends_with(WILDCARD),
+        _ => is_restricted(datacenter, resource),
+    };
+    is_confined && is_of_one_service(resource)
+}
+
+/// Whether a machine has the service `name`.
+pub(super) fn is_outside(owners: &Owners, name: &str) -> bool {
+    owners.get(name) == Some(&Owner::Outside)
 }
 
 fn is_restricted(datacenter: &ConsulDatacenter, resource: &Resource) -> bool {
@@ -112,7 +122,13 @@ fn check_namespace(snapshot: &Snapshot, datacenter: &ConsulDatacenter, resource:
 
 fn check_owner(datacenter: &ConsulDatacenter, resource: &Resource, owners: &Owners) -> Result<(), Problem> {
     if datacenter.spec.naming() == Naming::Namespaced {
-        return check_scope(datacenter, resource);
+        check_scope(datacenter, resource)?;
+        if !depends_on_owner(datacenter, resource) || !is_outside(owners, &resource.target) {
+            return Ok(());
+        }
+        let Resource { target, namespace, .. } = resource;
+        let what = format!("service {target:?}, which has an instance without the meta {NAMESPACE_META}={namespace},");
+        return Err(admin_only(datacenter, &what));
     }
     let service = &resource.target;
     match owners.get(service).filter(|_| depends_on_owner(datacenter, resource)) {

@@ -13,16 +13,18 @@ use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Naming, Profile};
 use lictor_runtime::transport::Boxed;
 use lictor_types::namespace_wildcard::FEATURE;
+use lictor_types::namespaced::join;
 use serde_json::value::RawValue;
 
 use super::audit;
-use super::authorize::depends_on_owner;
+use super::authorize::{Owners, depends_on_owner, is_outside};
 use super::bypass::Bypasses;
 use super::enforcement::{SharedSurvey, Survey};
 use super::owners::OwnerLookup;
 use super::pass::{Job, Pass, Progress, split_rejection};
 use super::plan::{self, Delete, ENTRY_KINDS, Entry, Inputs, Origin, Plan, Stored, Write};
 use super::protocols::{self, Protocols};
+use super::registrations;
 use super::resource::{Problem, Resource};
 use super::status::{Outcome, stored_in};
 use super::wildcards;
@@ -114,7 +116,7 @@ impl Entries {
     }
 
     async fn sync(&mut self, pass: &Pass<'_>) -> Result<Progress, ReconcileError> {
-        let Pass { snapshot, datacenter, servers, reporter } = *pass;
+        let Pass { snapshot, datacenter, reporter, .. } = *pass;
         let is_namespaced = datacenter.spec.naming() == Naming::Namespaced;
         let reads_ports = datacenter.spec.profile == Profile::Kubernetes;
         let audited = audit::namespaces(snapshot, datacenter);
@@ -128,12 +130,9 @@ impl Entries {
             return Ok(Progress::Done);
         }
         self.is_resumed = has_workloads && self.cache.entries.contains_key(&Kind::ServiceIntentions);
-        let services: BTreeSet<_> = self.workloads.mesh_services().map(|(name, _)| name.clone()).collect();
-
-        let restricted = snapshot.resources_of(datacenter, ENTRY_KINDS).filter(|it| depends_on_owner(datacenter, it));
-        let declaring = services.iter().filter(|_| (reads_ports || !audited.is_empty()) && !is_namespaced);
-        let names = restricted.map(|resource| &resource.target).chain(declaring).map(String::as_str).collect();
-        let owners = self.owners.owners(datacenter, servers, names).await?;
+        let mut services: BTreeSet<_> = self.workloads.mesh_services().map(|(name, _)| name.clone()).collect();
+        let owners = self.read_owners(pass, &services).await?;
+        services.retain(|name| !is_outside(&owners, name));
         let protocols = if reads_ports {
             protocols::declared(&self.workloads, &owners, |namespace| snapshot.has_member(datacenter, namespace))
         } else {
@@ -161,13 +160,31 @@ impl Entries {
         let slices = self.caches.slices.listed().filter(|_| needs_slices && has_workloads);
         let bypasses = slices.map(|slices| Bypasses::find(&self.workloads, &self.caches.pods.all(), &slices, entries));
         for outcome in outcomes.iter_mut().filter(|outcome| outcome.synced.is_ok()) {
-            outcome.enforced = match audit::check(outcome.resource, entries) {
+            let check_coverage = |()| wildcards::check_coverage(outcome.resource, owners);
+            outcome.enforced = match audit::check(outcome.resource, entries).and_then(check_coverage) {
                 Ok(()) => enforcement(outcome.resource, &survey, bypasses.as_ref()),
-                audited => Some(audited),
+                problem => Some(problem),
             };
         }
         let reported = reporter.report(outcomes).await;
         Ok(if is_deleted || has_more { Progress::More } else { reported })
+    }
+
+    /// The owners of the names that a resource, a Service's port, audit mode or a wildcard would write an entry for.
+    async fn read_owners(&mut self, pass: &Pass<'_>, services: &BTreeSet<String>) -> Result<Owners, ServerError> {
+        let Pass { snapshot, datacenter, servers, .. } = *pass;
+        let restricted = snapshot.resources_of(datacenter, ENTRY_KINDS).filter(|it| depends_on_owner(datacenter, it));
+        let declaring = self.workloads.services().filter(|_| self.workloads.is_namespaced());
+        let declaring: Vec<_> = declaring.map(|service| join(&service.namespace, &service.name)).collect();
+        let followed = services.iter().chain(&declaring).filter(|_| self.follows_workloads);
+        let mut names: BTreeSet<_> = restricted.map(|it| &it.target).chain(followed).map(String::as_str).collect();
+        if self.workloads.is_namespaced() {
+            // What an earlier release has registered gets its meta only in the next pass of that job.
+            for resource in snapshot.resources_of(datacenter, &[Kind::Registration]) {
+                names.remove(registrations::assigned_name(resource).unwrap_or_default().as_str());
+            }
+        }
+        self.owners.owners(datacenter, servers, names).await
     }
 
     /// Whether the servers get `NAMESPACE_*` as it is. A federation does not: its datacenters are upgraded separately, and

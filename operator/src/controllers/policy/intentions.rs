@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use lictor_types::intention::WILDCARD;
 use lictor_types::namespaced::{join, split};
 
+use super::authorize::{Owners, is_outside};
 use super::entry::intentions_json;
 use super::plan::Entry;
 use super::resource::Resource;
@@ -18,6 +19,7 @@ pub(super) struct Intentions<'a, 's> {
     /// By namespace.
     wildcards: BTreeMap<&'a str, Wildcard<'a>>,
     services: &'s BTreeSet<String>,
+    owners: &'s Owners,
     /// Whether the servers get `NAMESPACE_*` as it is.
     stores_wildcards: bool,
 }
@@ -34,8 +36,8 @@ struct Wildcard<'a> {
 }
 
 impl<'a, 's> Intentions<'a, 's> {
-    pub(super) fn new(services: &'s BTreeSet<String>, stores_wildcards: bool) -> Self {
-        Self { wildcards: BTreeMap::new(), services, stores_wildcards }
+    pub(super) fn new(services: &'s BTreeSet<String>, owners: &'s Owners, stores_wildcards: bool) -> Self {
+        Self { wildcards: BTreeMap::new(), services, owners, stores_wildcards }
     }
 
     /// Adds the resource for all services of `namespace`. An accepted one replaces a rejected one.
@@ -85,8 +87,9 @@ impl<'a, 's> Intentions<'a, 's> {
         let wildcard = self.wildcard(destination).filter(|_| needs_entry)?;
         let body = match &wildcard.sources {
             Some(sources) => {
-                let expanded =
-                    wildcard.expanded.get_or_init(|| wildcards::merge(destination, &[sources], self.services));
+                let expanded = wildcard
+                    .expanded
+                    .get_or_init(|| wildcards::merge(destination, &[sources], self.services, self.owners));
                 intentions_json(destination, expanded.as_deref()?)
             }
             None => self.merge(destination, None, stored)?,
@@ -95,7 +98,7 @@ impl<'a, 's> Intentions<'a, 's> {
     }
 
     fn wildcard(&self, destination: &str) -> Option<&Wildcard<'a>> {
-        self.wildcards.get(split(destination)?.0)
+        self.wildcards.get(split(destination)?.0).filter(|_| !is_outside(self.owners, destination))
     }
 
     /// Whether the entry of `destination` gets the expansion, or retains it until its wildcard has an entry.
@@ -114,6 +117,6 @@ impl<'a, 's> Intentions<'a, 's> {
             .and_then(|_| Sources::recover(stored?, &join(split(destination)?.0, WILDCARD)));
         let inherited = wildcard.and_then(|it| it.sources.as_ref()).or(last_good.as_ref());
         let resources: Vec<_> = own.into_iter().chain(inherited).collect();
-        Some(intentions_json(destination, &wildcards::merge(destination, &resources, self.services)?))
+        Some(intentions_json(destination, &wildcards::merge(destination, &resources, self.services, self.owners)?))
     }
 }

@@ -5,6 +5,7 @@
 
 use lictor_crds::policy::{Fields, Handling, Kind, NO_NAMESPACE, Shape};
 use lictor_types::intention::WILDCARD;
+use lictor_types::namespace_wildcard::NAMESPACE_META;
 use lictor_types::namespaced::join;
 use serde_json::{Map, Value};
 
@@ -106,6 +107,11 @@ impl Scope<'_> {
             return;
         }
         self.reference(service, "name", "spec.service", problems);
+        if namespace != NO_NAMESPACE
+            && let Value::Object(meta) = service.entry("meta").or_insert_with(|| Map::new().into())
+        {
+            meta.insert(NAMESPACE_META.to_owned(), namespace.as_str().into());
+        }
         let name = service.get("name").cloned().unwrap_or_default();
         let is_id_defaulted = string(service, "id").is_some_and(|id| id.is_empty());
         let Some(check) = spec.get_mut("check").and_then(Value::as_object_mut) else { return };

@@ -158,8 +158,8 @@ impl Stored {
 /// Plans a pass.
 pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
     let Inputs { snapshot, datacenter, owners, services, .. } = inputs;
-    let intentions =
-        (datacenter.spec.naming() == Naming::Namespaced).then(|| Intentions::new(services, inputs.stores_wildcards));
+    let intentions = (datacenter.spec.naming() == Naming::Namespaced)
+        .then(|| Intentions::new(services, owners, inputs.stores_wildcards));
     let (accepted, trespassers, emptied) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let mut planner = Planner { inputs, intentions, accepted, trespassers, emptied, plan: Plan::default() };
     let holds = |it: &Resource| match inputs.wildcard_namespace(it) {

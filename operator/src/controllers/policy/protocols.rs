@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use lictor_types::namespaced::join;
 
-use super::authorize::{Owner, Owners};
+use super::authorize::{Owner, Owners, is_outside};
 use super::workloads::{Workloads, short_name, target_port};
 use crate::k8s::cache::{CachedPod, CachedService, CachedServicePort};
 
@@ -60,6 +60,7 @@ pub(super) fn declared(workloads: &Workloads, owners: &Owners, is_member: impl F
             protocols.insert(join(&service.namespace, &service.name), Declared { protocol, service: service.clone() });
         }
     }
+    protocols.retain(|name, _| !is_outside(owners, name));
     for (name, pods) in workloads.mesh_services() {
         let is_own = |pod: &&Arc<CachedPod>| match owners.get(name) {
             Some(Owner::Namespace(owner)) => *owner == pod.namespace,

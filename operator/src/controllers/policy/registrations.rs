@@ -10,6 +10,8 @@ use lictor_client::encode_path;
 use lictor_crds::policy::Kind;
 use lictor_runtime::transport::Boxed;
 use lictor_types::Registration;
+use lictor_types::namespace_wildcard::NAMESPACE_META;
+use lictor_types::namespaced::split;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -46,6 +48,13 @@ pub(super) fn check(mut body: Value, desired: Desired) -> Result<Desired, Proble
     body["Datacenter"] = "".into();
     Registration::deserialize(&body).map_err(|error| Problem::invalid(format!("spec: {error}")))?;
     Ok(Desired { body: Some(body.to_string()), ..desired })
+}
+
+/// The lower-case name of the service, if the Registration assigns it to the namespace in that name.
+pub(super) fn assigned_name(resource: &Resource) -> Option<String> {
+    let body: Value = resource.body()?.parse().ok()?;
+    let name = body["Service"]["Service"].as_str()?.to_ascii_lowercase();
+    (body["Service"]["Meta"][NAMESPACE_META] == split(&name)?.0).then_some(name)
 }
 
 impl Job for Registrations {

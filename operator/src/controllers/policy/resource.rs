@@ -113,6 +113,7 @@ pub(crate) enum Reason {
     NotImplemented,
     Bypassed,
     Audit,
+    OutsideService,
 }
 
 impl Problem {

@@ -12,12 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_types::SourceIntention;
 use lictor_types::intention::WILDCARD;
-use lictor_types::namespace_wildcard::describe;
 pub(super) use lictor_types::namespace_wildcard::namespace_of;
+use lictor_types::namespace_wildcard::{NAMESPACE_META, describe};
 use lictor_types::namespaced::{join, split};
 use serde::Deserialize;
 
+use super::authorize::{Owners, is_outside};
 use super::entry::{intentions_json, sources_json};
+use super::resource::{Problem, Reason, Resource};
 
 /// The sources that one resource gives to its destination.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +58,12 @@ pub(super) fn in_namespace<'a>(services: &'a BTreeSet<String>, namespace: &str) 
 }
 
 /// The normalized JSON of the merged sources, or `None` if there are none. `resources` has the most specific first.
-pub(super) fn merge(destination: &str, resources: &[&Sources], services: &BTreeSet<String>) -> Option<String> {
+pub(super) fn merge(
+    destination: &str,
+    resources: &[&Sources],
+    services: &BTreeSet<String>,
+    owners: &Owners,
+) -> Option<String> {
     let mut callers: BTreeSet<&String> = BTreeSet::new();
     for pattern in resources.iter().flat_map(|resource| resource.sources.keys()) {
         match namespace_of(pattern) {
@@ -65,7 +72,8 @@ pub(super) fn merge(destination: &str, resources: &[&Sources], services: &BTreeS
         }
     }
     let decide = |caller: &String| {
-        let patterns = patterns(caller);
+        let mut patterns = patterns(caller);
+        patterns.retain(|pattern| namespace_of(pattern).is_none() || !is_outside(owners, caller));
         let (resource, (pattern, source)) = resources.iter().find_map(|resource| {
             Some((resource, patterns.iter().find_map(|pattern| resource.sources.get_key_value(pattern))?))
         })?;
@@ -82,6 +90,23 @@ pub(super) fn merge(destination: &str, resources: &[&Sources], services: &BTreeS
     };
     let merged: Vec<_> = callers.into_iter().filter_map(decide).collect();
     (!merged.is_empty()).then(|| sources_json(destination, merged))
+}
+
+/// The `Enforced` condition of a resource whose wildcard leaves out a machine's service that it seems to match.
+pub(super) fn check_coverage(resource: &Resource, owners: &Owners) -> Result<(), Problem> {
+    let Some(written) = resource.body().filter(|body| may_occur_in(body)).map(Sources::of) else { return Ok(()) };
+    for namespace in written.sources.keys().chain([&written.destination]).filter_map(|name| namespace_of(name)) {
+        let prefix = join(namespace, "");
+        let mut names = owners.range(prefix.clone()..).map(|(name, _)| name).take_while(|it| it.starts_with(&prefix));
+        if let Some(name) = names.find(|name| is_outside(owners, name)) {
+            let message = format!(
+                "the wildcard of {namespace} does not apply to {name:?}, which is registered outside Kubernetes: give its \
+                 instances the meta {NAMESPACE_META}={namespace} to include it, or else rename it"
+            );
+            return Err(Problem::new(Reason::OutsideService, message));
+        }
+    }
+    Ok(())
 }
 
 /// The services that a stored entry has only because a wildcard matched them.

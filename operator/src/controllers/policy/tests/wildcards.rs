@@ -155,8 +155,11 @@ async fn wildcard_includes_the_catalog_and_a_secondary_in_another_cluster() {
     cluster.cluster.cached.datacenters.truncate(1);
     let primary = Arc::make_mut(&mut cluster.cluster.cached.datacenters[0]);
     primary.spec.inject.naming = Some(lictor_crds::v1alpha1::Naming::Namespaced);
-    cluster.servers.seed("/v1/catalog/service/shop_vm", json!([{ "Node": "vm" }]));
-    cluster.servers.seed("/dc2/v1/catalog/services", json!({ "shop_far": [], "blog_far": [] }));
+    cluster
+        .servers
+        .seed("/v1/catalog/service/shop_vm", json!([{ "Node": "vm", "ServiceMeta": { "k8s-namespace": "shop" } }]));
+    cluster.servers.seed("/dc2/v1/catalog/service/shop_alert", json!([{ "Node": "vm" }]));
+    cluster.servers.seed("/dc2/v1/catalog/services", json!({ "shop_far": [], "shop_alert": [], "blog_far": [] }));
     cluster.servers.seed("/dc2/v1/operator/service-claims", json!([{ "Service": "shop_job", "Namespace": "shop" }]));
     cluster.apply(ServiceIntentions, "shop/api", &intentions("name: api", ALLOW_ALL));
     tokio::time::advance(std::time::Duration::from_secs(11)).await;
@@ -174,4 +177,32 @@ async fn new_name_starts_a_pass_and_another_replica_does_not() {
     assert!(changes.next().now_or_never().is_none());
     cluster.expose("shop/api", "api", "[{port: 80}]");
     assert!(changes.next().now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn machine_that_is_named_like_a_namespace_is_not_of_it_until_its_meta_says_so() {
+    let mut cluster = MeshCluster::new(KUBERNETES);
+    // The servers reject this pod's login, so it claims nothing.
+    ["shop_api", "shop_alert"].into_iter().for_each(|service| cluster.start(service));
+    cluster.expose("shop/alert", "alert", "[{name: http, port: 80, targetPort: 8080}]");
+    cluster.servers.seed("/v1/catalog/service/shop_alert", json!([{ "Node": "vm" }]));
+    cluster.apply(ServiceIntentions, "shop/all", &intentions("name: '*'", ALLOW_ALL));
+    cluster.apply(ServiceIntentions, "shop/alert", &intentions("name: alert", "{name: api, action: allow}"));
+    assert_eq!(cluster.sync().await, ["PUT service-intentions/shop_api"]);
+    assert_eq!(cluster.sources("shop_api"), "+shop_api");
+    cluster.assert_synced(ServiceIntentions, "shop/alert", "NotPermitted");
+    assert!(cluster.condition(ServiceIntentions, "shop/all", "Enforced").starts_with("OutsideService"));
+
+    let shop = Arc::make_mut(cluster.cluster.cached.namespaces.get_mut("shop").unwrap());
+    shop.annotations.insert(lictor_crds::policy::INTENTIONS_MODE.to_owned(), "audit".to_owned());
+    let of_admin = intentions("name: shop_alert, namespace: service.consul", "{name: ui, action: allow}");
+    cluster.apply(ServiceIntentions, "consul/alert", &of_admin);
+    cluster.sync().await;
+    assert_eq!(cluster.sources("shop_alert"), "+consul_ui");
+
+    let registration = "{node: vm, address: 10.0.0.9, service: {name: alert, namespace: shop, port: 1}}";
+    cluster.apply(lictor_crds::policy::Kind::Registration, "alert", registration);
+    cluster.sync().await;
+    assert_eq!(cluster.sources("shop_api"), "+shop_alert +shop_api -lictor.audit");
+    assert_eq!(cluster.protocol("shop_alert"), "http");
 }
