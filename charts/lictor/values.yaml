@@ -116,6 +116,12 @@ namespaceBudgets:
   sidecarMiB: 64
   # Its share of the listeners and certificates of another namespace's Gateway.
   listenerPercent: 25
+  # The estimated memory of its config entries, in a proxy that calls all its services.
+  configEntriesMiB: 32
+  # The stored size of its large rows in the address table.
+  addressTableMiB: 2
+  # The instances that catalog sync registers for it.
+  syncedInstances: 20000
 
 # PriorityClass of the operator pods.
 priorityClassName: ""

@@ -38,11 +38,27 @@ pub struct Budgets {
     /// Its share of the listeners and certificates of another namespace's Gateway.
     #[serde(rename = "listenerPercent")]
     pub(crate) listener_percent: u8,
+    /// Its config entries. The operator applies this and the following.
+    #[serde(rename = "configEntriesMiB")]
+    pub config_entries_mib: u16,
+    /// Its rows in the address table.
+    #[serde(rename = "addressTableMiB")]
+    pub address_table_mib: u16,
+    /// The instances that catalog sync registers for it.
+    #[serde(rename = "syncedInstances")]
+    pub synced_instances: usize,
 }
 
 impl Default for Budgets {
     fn default() -> Self {
-        Self { gateway_mib: 128, sidecar_mib: 64, listener_percent: 25 }
+        Self {
+            gateway_mib: 128,
+            sidecar_mib: 64,
+            listener_percent: 25,
+            config_entries_mib: 32,
+            address_table_mib: 2,
+            synced_instances: 20_000,
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 //! - A table that exists is kept current, because the next transparent pod would trust it.
 
 mod backends;
+mod budget;
 mod build;
 pub mod in_memory;
 mod index;
@@ -45,7 +46,7 @@ use crate::supervisor::{Reconciles, Watched, per_state};
 pub(crate) use backends::Backends;
 use publisher::Publisher;
 use store::Stored;
-use warnings::MixedService;
+use warnings::Warning;
 
 /// Interval at which a datacenter without a table is checked for a need of one.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -86,11 +87,11 @@ impl Publishers {
     }
 
     async fn publish(&self, watched: Watched) {
-        let mixed = watch::Sender::default();
-        tokio::join!(warnings::run(&self.events, mixed.subscribe()), self.write(watched, &mixed));
+        let warnings = watch::Sender::default();
+        tokio::join!(warnings::run(&self.events, warnings.subscribe()), self.write(watched, &warnings));
     }
 
-    async fn write(&self, watched: Watched, mixed: &watch::Sender<BTreeSet<MixedService>>) {
+    async fn write(&self, watched: Watched, warnings: &watch::Sender<BTreeSet<Warning>>) {
         let reconciles = Reconciles::of_datacenter("address table", BACKOFF, watched.names());
         let (mut pool, mut may_exist) = (Pool::new(self.client.clone(), self.connector.clone(), REQUESTS), true);
         loop {
@@ -99,7 +100,7 @@ impl Publishers {
                 sleep(IDLE_INTERVAL).await;
                 continue;
             }
-            let syncing = self.sync(&watched, &datacenter, &mut pool, &reconciles, &mut may_exist, mixed);
+            let syncing = self.sync(&watched, &datacenter, &mut pool, &reconciles, &mut may_exist, warnings);
             if let Err(error) = syncing.instrument(reconciles.span()).await {
                 reconciles.failed(&chain(&error));
                 sleep(reconciles.backoff()).await;
@@ -121,7 +122,7 @@ impl Publishers {
         pool: &mut Pool,
         reconciles: &Reconciles,
         may_exist: &mut bool,
-        mixed: &watch::Sender<BTreeSet<MixedService>>,
+        warnings: &watch::Sender<BTreeSet<Warning>>,
     ) -> Result<(), ReconcileError> {
         reconciles.begin();
         let stored = Stored::read(pool.servers(datacenter).await?).await?;
@@ -145,7 +146,7 @@ impl Publishers {
         };
         let (caches, ranges) = (&self.caches, &ranges.clone().unwrap_or_default());
         let complete_rows_max = cluster::current().complete_rows_max;
-        let publisher = Publisher { caches, datacenter, ranges, complete_rows_max, reconciles, mixed };
+        let publisher = Publisher { caches, datacenter, ranges, complete_rows_max, reconciles, warnings };
         Ok(publisher.sync(stored, is_current).await?)
     }
 }

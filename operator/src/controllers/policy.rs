@@ -18,6 +18,7 @@
 mod acl;
 mod audit;
 pub(crate) mod authorize;
+mod budget;
 mod bypass;
 mod catalog;
 mod claims;

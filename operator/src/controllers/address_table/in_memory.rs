@@ -82,7 +82,7 @@ impl Cluster {
             unreachable!("every field of the spec has a default")
         };
         let (names, replicas) = (Names::new(&datacenter), i32::try_from(servers.len()).unwrap_or(i32::MAX));
-        let (reconciles, mixed) =
+        let (reconciles, warnings) =
             (Reconciles::of_datacenter("address table", BACKOFF, &names), watch::Sender::default());
         let credentials = Credentials { ca_pem: String::new(), token: String::new() };
         let servers = Servers::new(Arc::new(Listed(servers)), names, credentials, replicas, REQUESTS);
@@ -93,7 +93,7 @@ impl Cluster {
             ranges,
             complete_rows_max,
             reconciles: &reconciles,
-            mixed: &mixed,
+            warnings: &warnings,
         };
         loop {
             if let Err(error) = async { publisher.sync(Stored::read(&servers).await?, || true).await }.await {

@@ -14,7 +14,7 @@ use lictor_types::address_table::{Header, Row, RowOptions};
 
 use super::multimap::MultiMap;
 use super::names::MeshNames;
-use super::warnings::MixedService;
+use super::warnings::{Cause, Warning};
 use crate::k8s::cache::slices::{CachedEndpoint, CachedSlice};
 use crate::k8s::cache::{CachedPod, CachedService, Key};
 
@@ -191,9 +191,9 @@ impl Index {
         std::mem::take(&mut self.stale_services)
     }
 
-    pub(super) fn mixed_services(&self) -> BTreeSet<MixedService> {
+    pub(super) fn mixed_services(&self) -> BTreeSet<Warning> {
         let mixed = self.services.values().filter(|(_, summary)| summary.is_mixed);
-        mixed.map(|(service, _)| MixedService::of(service)).collect()
+        mixed.map(|(service, _)| Warning::of_service(service, Cause::PlainTextEndpoints)).collect()
     }
 
     /// The pod that has `address`. Kubernetes can reuse an address before the previous pod's object is gone.

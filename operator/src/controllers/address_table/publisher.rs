@@ -10,10 +10,11 @@ use lictor_types::address_table::Header;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::budget::Budget;
 use super::index::Index;
 use super::on_demand::{Coverage, prefetched};
 use super::store::{self, Stored};
-use super::warnings::MixedService;
+use super::warnings::Warning;
 use crate::controllers::kv::CHECK_INTERVAL;
 use crate::k8s::cache::slices::CachedSlice;
 use crate::k8s::cache::{CachedNamespace, CachedPod, CachedService, Caches, Key, Updates};
@@ -34,7 +35,7 @@ pub(super) struct Publisher<'a> {
     pub ranges: &'a Header,
     pub complete_rows_max: usize,
     pub reconciles: &'a Reconciles,
-    pub mixed: &'a watch::Sender<BTreeSet<MixedService>>,
+    pub warnings: &'a watch::Sender<BTreeSet<Warning>>,
 }
 
 /// What has changed in the caches.
@@ -62,10 +63,13 @@ impl Publisher<'_> {
         // The first write has every row, and deletes whatever else is stored.
         let mut changes = stored.deletions();
         let mut has_prefetch_lists = false;
+        let mut budget = Budget::new(cluster::current().budgets.address_table_mib);
         while is_current() {
             self.reconciles.begin();
             self.apply(&sources, &mut index);
-            for (address, row) in index.changed_rows() {
+            let mut rows = index.changed_rows();
+            budget.apply(&index, &mut rows);
+            for (address, row) in rows {
                 row.iter().for_each(|(row, _)| coverage.cover(address, row));
                 changes.extend([store::row_change(address, row)]);
             }
@@ -74,7 +78,8 @@ impl Publisher<'_> {
                 changes.extend(prefetched(&index, &stored.intentions().await?).into_iter().map(store::prefetch_change));
                 has_prefetch_lists = true;
             }
-            self.mixed.send_replace(index.mixed_services());
+            self.warnings
+                .send_replace(index.mixed_services().into_iter().chain(budget.rejected.values().cloned()).collect());
             // A header declares the table complete.
             if stored.replaces_header(&changes) && stored.was_replaced().await? {
                 sleep(DEBOUNCE).await;

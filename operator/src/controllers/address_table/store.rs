@@ -16,7 +16,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::names::MeshNames;
-use crate::controllers::kv::{self, TRANSACTION_BYTES_MAX};
+use crate::controllers::kv;
 use crate::controllers::policy::owners::claims;
 use crate::k8s::cache::Key;
 use crate::servers::{Request, ServerError, Servers};
@@ -162,15 +162,7 @@ impl<'a> Stored<'a> {
 }
 
 pub(super) fn row_change(address: IpAddr, row: Option<(Row, RowOptions)>) -> (String, Option<String>) {
-    let value = row.map(|(row, options)| {
-        let value = STANDARD.encode(row.encode_with(&options));
-        if value.len() <= TRANSACTION_BYTES_MAX {
-            return value;
-        }
-        tracing::warn!(%address, "Service has too many endpoints and ports for the address table; calls to it fail");
-        STANDARD.encode(encode(&Row::Service(Vec::new())))
-    });
-    (row_key(address), value)
+    (row_key(address), row.map(|(row, options)| STANDARD.encode(row.encode_with(&options))))
 }
 
 pub(super) fn header_change(header: &ExtendedHeader) -> (String, Option<String>) {

@@ -68,7 +68,7 @@ fn web_service(spec: &Value) -> CachedService {
 
 struct Table {
     rows: std::collections::BTreeMap<IpAddr, (Row, RowOptions)>,
-    mixed: BTreeSet<MixedService>,
+    mixed: BTreeSet<Warning>,
 }
 
 /// What the table is built from besides the Service `apps/web`, its slices and the pods.
@@ -373,4 +373,25 @@ async fn failed_write_is_not_repeated_before_the_table_is_read_from_the_next_ser
     assert_eq!(*calls.lock().unwrap(), ["GET 0", "PUT 0", "GET 1", "PUT 1"]);
     let [successes, errors] = METRICS.reconcile_counts("address table");
     assert!(successes > 0 && errors == 1, "{successes} {errors}");
+}
+
+#[test]
+fn only_the_large_rows_beyond_a_namespaces_budget_fail() {
+    let mut index = Index::new(Naming::Service, &ranges());
+    let mut budget = budget::Budget::new(1);
+    let mut is_admitted = |namespace: &str, number: u8, ports: u16| {
+        let address = IpAddr::from([10, 96, 0, number]);
+        let ports = Value::from_iter((1..=ports).map(|port| json!({ "port": port })));
+        let service = web_service(&json!({ "clusterIPs": [address], "ports": ports }));
+        let service = CachedService { namespace: namespace.into(), name: number.to_string(), ..service };
+        index.set_service((namespace.into(), number.to_string()), Some(Arc::new(service)));
+        let mut rows = index.changed_rows();
+        budget.apply(&index, &mut rows);
+        let is_emptied = rows[&address].as_ref().unwrap().0 == Row::Service(Vec::new());
+        assert_eq!(is_emptied, budget.rejected.contains_key(&address));
+        !is_emptied
+    };
+    let excess = (1..20).find(|number| !is_admitted("blog", *number, 30_000)).expect("a limit");
+    assert!(excess > 2 && is_admitted("blog", 100, 3) && is_admitted("shop", 101, 30_000));
+    assert!(is_admitted("blog", 1, 1) && is_admitted("blog", excess, 30_000));
 }

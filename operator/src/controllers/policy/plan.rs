@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::audit::{self, AUDIT_OWNER};
 use super::authorize::{Decision, Owners, authorize, check_scope};
+use super::budget::{self, Cost};
 use super::entry;
 use super::intentions::Intentions;
 use super::protocols::{Declared, Protocols};
@@ -19,6 +20,7 @@ use super::snapshot::{OwnerState, Snapshot};
 use super::status::stored_in;
 use super::wildcards::{in_namespace, namespace_of};
 use crate::k8s::cache::CachedService;
+use crate::k8s::cluster;
 
 /// The kinds that become config entries.
 pub(crate) const ENTRY_KINDS: &[Kind] = Kind::ALL.split_at(11).0;
@@ -45,6 +47,7 @@ pub(super) struct Stored {
     pub is_audited: bool,
     /// Whether it may have `NAMESPACE_*`, which shows that all servers can store that.
     pub may_have_patterns: bool,
+    pub cost: Cost,
 }
 
 /// The stored entries, by kind and lower-case name.
@@ -136,13 +139,15 @@ impl Stored {
     pub(super) fn parse(kind: Kind, entry: &Value) -> Self {
         let meta = |key: &str| entry["Meta"][key].as_str().map(str::to_owned);
         let stripped = audit::without_source(entry);
+        let body = entry::normalize_stored(kind, stripped.as_ref().unwrap_or(entry));
         Self {
             // A `mesh` entry has no name.
             name: entry["Name"].as_str().or(kind.fixed_name()).unwrap_or_default().to_owned(),
             modify_index: entry["ModifyIndex"].as_u64().unwrap_or_default(),
             source: meta(SOURCE_DATACENTER),
             owner: meta(OWNER),
-            body: entry::normalize_stored(kind, stripped.as_ref().unwrap_or(entry)),
+            cost: Cost::of(kind, body.as_deref().unwrap_or_default()),
+            body,
             is_audited: stripped.is_some(),
             may_have_patterns: meta(ENABLING_META).is_some(),
             is_permissive: entry["MutualTLSMode"].as_str().filter(|it| !it.is_empty()).map(|it| it == "permissive"),
@@ -166,7 +171,8 @@ pub(super) fn plan(inputs: Inputs<'_>) -> Plan<'_> {
         Some(_) => it.status.has_synced(),
         None => inputs.owner(it.kind, &it.target) == Some(&it.id()),
     };
-    let decisions = authorize(snapshot, datacenter, ENTRY_KINDS, owners, &holds);
+    let mut decisions = authorize(snapshot, datacenter, ENTRY_KINDS, owners, &holds);
+    budget::apply(&mut decisions, datacenter, inputs.entries, cluster::current().budgets.config_entries_mib);
     let trespassers = decisions.iter().filter(|it| it.is_foreign_target);
     planner.trespassers = trespassers.map(|it| (it.resource.kind, it.resource.id())).collect();
     planner.add_wildcards(&decisions);

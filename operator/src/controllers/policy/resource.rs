@@ -10,6 +10,7 @@ use lictor_crds::v1alpha1::{ConsulDatacenter, Naming};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::budget::Cost;
 use super::gateways::Pods;
 use super::names::Scope;
 use super::snapshot::is_admin;
@@ -87,6 +88,7 @@ pub(crate) struct Desired {
     pub recent_field: Option<String>,
     /// What a TerminatingGateway says about its pods.
     pub pods: Option<Box<Pods>>,
+    pub cost: Cost,
 }
 
 /// Why a condition is false.
@@ -114,6 +116,7 @@ pub(crate) enum Reason {
     Bypassed,
     Audit,
     OutsideService,
+    BudgetExceeded,
 }
 
 impl Problem {
@@ -237,6 +240,7 @@ fn read_spec(
         Kind::ServiceIntentions => entry::intentions(body, desired, is_namespaced),
         _ => entry::normalize(kind, name, body, desired),
     });
+    let desired = desired.map(|it| Desired { cost: Cost::of(kind, it.body.as_deref().unwrap_or_default()), ..it });
     (target.to_ascii_lowercase(), desired)
 }
 

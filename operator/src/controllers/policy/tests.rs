@@ -1,6 +1,7 @@
 //! Tests of the jobs and of admission, against fakes.
 
 mod audit;
+mod budget;
 mod bypass;
 mod catalog;
 mod cluster;

@@ -70,12 +70,12 @@ async fn large_table_is_marked_for_reading_on_demand_and_only_changes_are_writte
     (1..=7).for_each(|number| set_pod(number, true));
     caches.services.seed("apps", "web", Some(web_service(&json!({}))));
     let names = crate::k8s::names::Names::new(&datacenter);
-    let (reconciles, mixed) = (Reconciles::of_datacenter("publisher", BACKOFF, &names), watch::Sender::default());
+    let (reconciles, warnings) = (Reconciles::of_datacenter("publisher", BACKOFF, &names), watch::Sender::default());
     let credentials = Credentials { ca_pem: String::new(), token: String::new() };
     let servers = Servers::new(FakeServers::connector(kv.clone()), names, credentials, 1, REQUESTS);
     let (caches, datacenter, ranges) = (&caches, &datacenter, &ranges());
     let publisher =
-        Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles: &reconciles, mixed: &mixed };
+        Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles: &reconciles, warnings: &warnings };
     let mut running = Box::pin(async {
         loop {
             publisher.sync(Stored::read(&servers).await.unwrap(), || true).await.unwrap();
@@ -128,7 +128,7 @@ async fn routed_service_is_marked_and_a_new_leader_retains_the_mark_until_it_kno
     cluster::OF_TEST.set(Some(Box::leak(Box::new(cluster::Cluster { gateways, ..cluster::Cluster::default() }))));
     let (kv, datacenter, ranges) = (Arc::new(Kv::default()), &datacenter(&FakeApi::default(), "dc1"), &ranges());
     let names = crate::k8s::names::Names::new(datacenter);
-    let (reconciles, mixed) = (&Reconciles::of_datacenter("publisher", BACKOFF, &names), &watch::Sender::default());
+    let (reconciles, warnings) = (&Reconciles::of_datacenter("publisher", BACKOFF, &names), &watch::Sender::default());
     let credentials = Credentials { ca_pem: String::new(), token: String::new() };
     let servers = Servers::new(FakeServers::connector(kv.clone()), names, credentials, 1, REQUESTS);
     let web = BTreeSet::from([("apps".to_owned(), "web".to_owned())]);
@@ -136,7 +136,7 @@ async fn routed_service_is_marked_and_a_new_leader_retains_the_mark_until_it_kno
         let caches = &Caches::default();
         caches.services.seed("apps", "web", Some(web_service(&json!({}))));
         caches.routed_services.seed("consul", "dc1", routed);
-        let publisher = Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles, mixed };
+        let publisher = Publisher { caches, datacenter, ranges, complete_rows_max: 8, reconciles, warnings };
         run_for(Duration::from_secs(1), publisher.sync(Stored::read(&servers).await.unwrap(), || true)).await;
         let scope = RowOptions::of(&kv.value(&row_key(CLUSTER_IP.parse().unwrap())).unwrap()).route_scope;
         assert_eq!(scope.map(|it| it.to_string()), is_marked.then(|| "service/apps/web".to_owned()));

@@ -12,6 +12,7 @@ use crate::controllers::catalog_sync::report::{Outcome, Problem, Severity, Subje
 use crate::k8s::cache::slices::CachedSlice;
 use crate::k8s::cache::sync_fields::CachedNode;
 use crate::k8s::cache::{CachedNamespace, CachedService};
+use crate::k8s::cluster;
 
 /// The namespaces that are not synced without a selector.
 const SYSTEM_NAMESPACES: [&str; 2] = ["kube-system", "kube-public"];
@@ -51,6 +52,8 @@ pub(super) struct Plan {
     /// Also has the names without instances, so that a Service keeps its name while it is scaled to zero.
     pub owners: Owners,
     pub outcome: Outcome,
+    /// The number of instances of each namespace.
+    instances: BTreeMap<String, usize>,
 }
 
 /// A Service with at least one instance.
@@ -98,6 +101,7 @@ pub(super) fn plan(sources: &Sources<'_>) -> Plan {
             }
         }
     }
+    let mut accepted = Vec::new();
     for (key, candidates) in candidates {
         if let Some(holder) = sources.taken.get(&key) {
             let cause = match holder {
@@ -112,14 +116,20 @@ pub(super) fn plan(sources: &Sources<'_>) -> Plan {
         };
         for (service, name) in candidates {
             if service.namespace == owner {
-                let slices = slices.get(&(service.namespace.as_str(), service.name.as_str()));
-                plan.add(service, name, slices.map_or(&[], Vec::as_slice), sources);
+                accepted.push((service, name));
             } else {
                 plan.skip(service, &conflict(&name, &format!("belongs to the namespace {owner:?}")));
             }
         }
         plan.owners.insert(key, owner);
     }
+    // Older Services get the namespace's budget first.
+    accepted.sort_by_key(|(service, _)| service.sync.created_at);
+    for (service, name) in accepted {
+        let slices = slices.get(&(service.namespace.as_str(), service.name.as_str()));
+        plan.add(service, name, slices.map_or(&[], Vec::as_slice), sources);
+    }
+    plan.services.sort_by_cached_key(|it| it.definition.name.to_ascii_lowercase());
     plan
 }
 
@@ -142,6 +152,13 @@ impl Plan {
         let definition = definition::define(service, name, sources.settings, &mut warnings);
         let port = definition::port(service, &mut warnings);
         let targets = targets(service, slices, port, sources, &mut warnings);
+        let limit = cluster::current().budgets.synced_instances;
+        let instances = self.instances.entry(service.namespace.clone()).or_default();
+        if *instances + targets.len() > limit {
+            let fix = "sync fewer Services, or raise the chart value namespaceBudgets.syncedInstances";
+            return self.skip(service, &format!("the namespace would have more than {limit} instances; {fix}"));
+        }
+        *instances += targets.len();
         self.note(service, Severity::Incomplete, warnings);
         self.outcome.services += 1;
         if !targets.is_empty() {

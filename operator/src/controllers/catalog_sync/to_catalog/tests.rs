@@ -326,3 +326,18 @@ fn namespaced_mesh_names_cannot_be_taken_by_annotation() {
     assert_eq!(Vec::from_iter(plan.owners.keys()), ["api-shop"]);
     assert_problems(&plan.outcome, &["\"shop_api\" is reserved for a mesh service of the namespace \"shop\""]);
 }
+
+#[test]
+fn newer_service_beyond_the_namespaces_budget_is_skipped() {
+    let large = |path: &str, year: u16| {
+        let mut service = external(path, year, None);
+        let addresses = (0..12_000).map(|number| std::net::Ipv4Addr::from(0x0a00_0001 + number).to_string().into());
+        Arc::make_mut(&mut service).sync.external_ips = addresses.collect();
+        service
+    };
+    let services =
+        vec![large("blog/a", 2002), large("blog/b", 2001), external("blog/c", 2003, None), large("shop/d", 2004)];
+    let plan = Case { services, ..Case::default() }.plan();
+    assert_eq!(Vec::from_iter(plan.services.iter().map(|it| it.service.name.as_str())), ["b", "c", "d"]);
+    assert!(plan.outcome.problems.iter().any(|it| it.message.contains("namespaceBudgets.syncedInstances")));
+}
