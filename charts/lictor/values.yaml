@@ -36,6 +36,8 @@ syncNamespaces: []
 # Namespaces, besides the release's, whose ConsulDatacenters and ConsulACLTokens may name any other namespace, whatever
 # [rights their author has](../explanation/security.md#references-to-other-namespaces).
 trustedNamespaces: []
+# Add the [kinds that a member namespace may use](../explanation/security.md#kubernetes) to the roles `admin`, `edit` and `view`.
+aggregateRoles: true
 
 # The cluster's DNS domain. If empty, the operator reads it from its pod's DNS search list.
 clusterDomain: ""

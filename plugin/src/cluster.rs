@@ -87,7 +87,7 @@ impl Cluster {
             return near;
         }
         self.datacenters_in(None).await.map_err(|error| match error.is_forbidden() {
-            true => Error::new(format!("{error}; name the datacenter's namespace with -n")),
+            true => error.with_fix("name the datacenter's namespace with -n"),
             false => error,
         })
     }

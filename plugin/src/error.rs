@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use kube::client::UpgradeConnectionError;
 use lictor_runtime::error_chain;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -33,6 +34,10 @@ impl Error {
     fn caused(operation: &dyn Display, cause: &(dyn std::error::Error + 'static)) -> Self {
         let (cause, status) = match cause.downcast_ref::<kube::Error>() {
             Some(kube::Error::Api(status)) => (status.message.trim().to_owned(), Some(status.code)),
+            // A rejected port-forward has only its status.
+            Some(kube::Error::UpgradeConnection(UpgradeConnectionError::ProtocolSwitch(status))) => {
+                (error_chain::format(cause), Some(status.as_u16()))
+            }
             // The outer errors only name layers of the client.
             Some(kube::Error::Service(_)) => {
                 (error_chain::causes(cause).last().map(ToString::to_string).unwrap_or_default(), None)
@@ -40,6 +45,10 @@ impl Error {
             _ => (error_chain::format(cause), None),
         };
         Self { message: format!("failed to {operation}: {cause}"), status }
+    }
+
+    pub(crate) fn with_fix(self, fix: &str) -> Self {
+        Self { message: format!("{self}; {fix}"), ..self }
     }
 
     /// Whether the user lacks a Kubernetes permission.

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::output::{some_of, yaml};
 use crate::servers::Servers;
 use crate::traffic::{age, fetch};
-use crate::{Report, Result};
+use crate::{Report, Result, viewer};
 use suggestion::Inputs;
 
 /// Selects the proxies of pods that report no traffic.
@@ -77,9 +77,8 @@ pub(crate) async fn list(servers: &Servers) -> Result<Vec<Intention>> {
 }
 
 pub(crate) async fn run(cluster: &Cluster, Verb::Suggest(flags): Verb) -> Result<Report> {
-    let datacenter = cluster.datacenter_of_workloads().await?;
-    let servers = Servers::connect(cluster, &datacenter).await?;
-    let namespace = cluster.chosen_namespace.as_deref();
+    let (datacenter, servers) = viewer::connect(cluster, None).await?;
+    let namespace = servers.selected_namespace(cluster);
     let window = format!("{}s", flags.window.as_secs());
     let query: Vec<_> =
         [("window", window.as_str())].into_iter().chain(namespace.map(|it| ("namespace", it))).collect();

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! status, doctor, why, inject, migrate      ─read─> API server ─port-forward─> a server's HTTP API
-//! stat, edges, intentions suggest           ─read─> the same
+//! stat, edges, intentions suggest           ─read─> the same, or a sidecar's for a user with rights in one namespace
 //! backup, restore, recover, rotate, approve ─write one resource or field─> operator ─status─> progress
 //! ```
 //!
@@ -44,6 +44,7 @@ mod testing;
 pub mod traffic;
 mod tunnel;
 mod ui;
+mod viewer;
 mod why;
 
 use std::ffi::OsString;

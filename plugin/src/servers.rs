@@ -17,6 +17,8 @@ pub(crate) const TOKEN_FILE_VARIABLE: &str = "CONSUL_HTTP_TOKEN_FILE";
 /// A client of the servers.
 pub(crate) struct Servers {
     pub client: Client,
+    /// Whether its token views only the user's namespace.
+    pub is_viewer: bool,
     /// `None` for a fake.
     _tunnel: Option<Tunnel>,
 }
@@ -38,7 +40,12 @@ impl Servers {
         }
         let tunnel = Tunnel::open(cluster, remote, tunnel::listen(0).await?).await?;
         let settings = ClientSettings { address: tunnel.address.to_string(), token, ..ClientSettings::default() };
-        Ok(Self { client: Client::new(settings).map_err(failed("connect"))?, _tunnel: Some(tunnel) })
+        Ok(Self { client: Client::new(settings).map_err(failed("connect"))?, is_viewer: false, _tunnel: Some(tunnel) })
+    }
+
+    /// The namespace that a verb is limited to.
+    pub(crate) fn selected_namespace<'a>(&self, cluster: &'a Cluster) -> Option<&'a str> {
+        cluster.chosen_namespace.as_deref().or(self.is_viewer.then(|| cluster.namespace()))
     }
 
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str, query: &[(&str, &str)]) -> Result<T> {
@@ -68,7 +75,11 @@ impl Servers {
             });
             Box::new(near)
         };
-        Self { client: Client::within(lictor_runtime::Within::new(connect), ClientSettings::default()), _tunnel: None }
+        Self {
+            client: Client::within(lictor_runtime::Within::new(connect), ClientSettings::default()),
+            is_viewer: false,
+            _tunnel: None,
+        }
     }
 }
 

@@ -7,14 +7,14 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use lictor_operator::shared::{INJECTED_LABEL, Names, SIDECAR, datacenter_of};
+use lictor_operator::shared::{HTTP_PORT, INJECTED_LABEL, Names, SIDECAR, datacenter_of};
 use lictor_pod::PodConfig;
 use lictor_pod::gateway::OWNER_LABEL;
 use lictor_redirect::RedirectConfig;
 
-use crate::Result;
 use crate::cluster::{Cluster, list};
 use crate::datacenter::Datacenter;
+use crate::{Error, Result};
 
 /// Field selector of the pods that have not terminated.
 pub(crate) const UNFINISHED: &str = "status.phase!=Succeeded,status.phase!=Failed";
@@ -50,6 +50,21 @@ impl Sidecar {
         let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
         let pods = list(&Api::<Pod>::all(cluster.client.clone()), params, "the injected pods").await?;
         Ok(pods.into_iter().filter_map(Self::of).filter(|it| it.datacenter == datacenter.names).collect())
+    }
+
+    /// A started sidecar of the namespace, preferably one that is ready and stays.
+    pub(crate) async fn any(cluster: &Cluster, is_chosen: impl Fn(&Self) -> bool) -> Result<Self> {
+        let api = Api::<Pod>::namespaced(cluster.client.clone(), cluster.namespace());
+        let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
+        let sidecars = list(&api, params, "the injected pods").await?.into_iter().filter_map(Self::of);
+        let started = sidecars.filter(|sidecar| sidecar.has_started() && is_chosen(sidecar));
+        let best = started.min_by_key(|sidecar| (sidecar.is_terminating(), !sidecar.is_ready()));
+        best.ok_or_else(|| Error::new(format!("no sidecar runs in {}: start a pod with one", cluster.namespace())))
+    }
+
+    /// The port of its HTTP API.
+    pub(crate) fn http_port(&self) -> u16 {
+        self.config().http_port.unwrap_or(HTTP_PORT as u16)
     }
 
     /// The namespace's unfinished pods of the gateway whose owner has this UID, or of all gateways.

@@ -13,8 +13,7 @@ use lictor_types::traffic::{Row, Table, Workload};
 use crate::cluster::Cluster;
 use crate::naming::Scope;
 use crate::output::OutputFlags;
-use crate::servers::{self, Servers};
-use crate::{Error, Note, Report, Result};
+use crate::{Error, Note, Report, Result, servers, viewer};
 pub(crate) use format::{age, name};
 
 const PATH: &str = "/v1/internal/traffic";
@@ -104,9 +103,9 @@ impl Command {
     }
 
     pub(crate) async fn run(&self, cluster: &Cluster) -> Result<Report> {
-        let datacenter = cluster.datacenter_of_workloads().await?;
-        let servers = Servers::connect(cluster, &datacenter).await?;
-        let (namespace, scope) = (cluster.chosen_namespace.as_deref(), Scope::new(&datacenter, cluster.namespace()));
+        let (datacenter, servers) = viewer::connect(cluster, None).await?;
+        let namespace = servers.selected_namespace(cluster);
+        let scope = Scope::new(&datacenter, cluster.namespace());
         View { command: self, namespace, scope: Some(scope) }.run(&servers.client, cluster.note).await
     }
 

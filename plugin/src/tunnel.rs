@@ -5,11 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, Portforwarder};
 use kube::{Api, ResourceExt};
+use lictor_operator::shared::Names;
 use lictor_runtime::{AcceptFailures, Tasks};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 use crate::cluster::{Cluster, list};
+use crate::sidecar::Sidecar;
 use crate::{Error, Result};
 
 /// Maximum concurrent connections. Each holds one connection to the API server.
@@ -28,6 +30,8 @@ pub(crate) enum Pods {
     Named(String),
     /// Any pod with these labels, chosen for each connection, so that the tunnel survives a rolling update.
     Selected(String),
+    /// Likewise, any pod of the user's namespace with a sidecar of this datacenter.
+    Sidecars(Names),
 }
 
 /// A listening tunnel. Dropping it closes its connections.
@@ -101,6 +105,10 @@ impl Remote {
     async fn connect(&self, cluster: &Cluster) -> Result<Portforwarder> {
         let name = match &self.pods {
             Pods::Named(name) => name.clone(),
+            Pods::Sidecars(datacenter) => {
+                let is_chosen = |it: &Sidecar| it.datacenter == *datacenter && it.http_port() == self.port;
+                Sidecar::any(cluster, is_chosen).await?.pod.name_any()
+            }
             Pods::Selected(labels) => {
                 let api = Api::<Pod>::namespaced(cluster.client.clone(), &self.namespace);
                 let pods = list(&api, ListParams::default().labels(labels), "the servers' pods").await?;

@@ -40,7 +40,7 @@ use crate::naming::Scope;
 use crate::output::OutputFlags;
 use crate::servers::Servers;
 use crate::sidecar::Sidecar;
-use crate::{Error, Report, Result};
+use crate::{Error, Report, Result, viewer};
 use failures::Outbound;
 use observed::Observed;
 use port::Delivery;
@@ -143,7 +143,7 @@ async fn trace(cluster: &Cluster, flags: &Flags, checks: &mut Vec<Check>) -> Ste
         caller::require_started(cluster, &caller).await?;
         (caller, payload)
     };
-    let datacenter = cluster.datacenter_of(&caller).await?;
+    let (datacenter, servers) = viewer::connect(cluster, Some(&caller)).await?;
     let scope = Scope::new(&datacenter, caller.namespace());
     checks.extend(gateway.is_none().then(|| caller::describe(&caller, scope)));
     if datacenter.status.leader.is_none() {
@@ -152,7 +152,6 @@ async fn trace(cluster: &Cluster, flags: &Flags, checks: &mut Vec<Check>) -> Ste
             datacenter.command("doctor")
         ))));
     }
-    let servers = Servers::connect(cluster, &datacenter).await?;
     let observed = &Observed::read(cluster, caller.clone()).await;
     let (servers, datacenter, caller) = (&servers, &datacenter, &caller);
     let mut trace = Trace { cluster, servers, datacenter, scope, caller, observed, payload, checks };

@@ -8,6 +8,7 @@ mod jwt;
 mod kubernetes;
 mod login;
 mod rules;
+mod viewer;
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 //! - Nothing here enters raft or needs a leader. Tokens are resolved as for a stale read.
 //! - A proxy reports only edges of services that its token writes, and its node comes from its certificate.
 //! - A reader gets only the edges of services that its token reads. Other peers lose their name before any filter of the
-//!   query sees it.
+//!   query sees it, except for a namespace's viewer, who needs them to write intentions.
 
 mod series;
 mod store;
@@ -204,7 +204,7 @@ impl ServerDatacenter {
                 let mut observed = ObservedEdge::default();
                 (observed.edge, observed.namespace) = (edge.clone(), own_namespace.clone());
                 observed.is_gateway = is_own_gateway;
-                if edge.peer.is_empty() || edge.peer == OTHER_PEERS || is_readable(&edge.peer) {
+                if edge.peer.is_empty() || edge.peer == OTHER_PEERS || rules.is_viewer() || is_readable(&edge.peer) {
                     observed.peer_namespace = namespace(&edge.peer);
                     observed.is_peer_gateway = is_gateway(&edge.peer);
                 } else {

@@ -11,6 +11,7 @@ mod audience;
 mod grant;
 mod login_token;
 pub(crate) mod reserved_keys;
+mod viewer;
 
 use std::sync::Arc;
 

@@ -169,7 +169,8 @@ impl Store {
         query: &ServiceQuery,
         rows: Vec<(&'a Key, &'a Arc<Node>, &'a Arc<NodeService>)>,
     ) -> Vec<CheckServiceNode> {
-        let shown = if filter.rules.hides_check_details() { without_details } else { HealthCheck::clone };
+        let hides_details = filter.rules.hides_check_details() && !filter.rules.views(query.service.as_str());
+        let shown = if hides_details { without_details } else { HealthCheck::clone };
         rows.into_iter()
             .map(|(key, node, service)| {
                 let of_node = self.checks.of_instance(key, "");

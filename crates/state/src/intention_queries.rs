@@ -181,7 +181,7 @@ impl Store {
     }
 
     /// Replaces each `NAMESPACE_*` among these lower-case names by the services of its namespace.
-    fn expand(&self, names: impl Iterator<Item = Key>) -> BTreeSet<Key> {
+    pub(crate) fn expand(&self, names: impl Iterator<Item = Key>) -> BTreeSet<Key> {
         let mut expanded = BTreeSet::new();
         for name in names {
             let Some(namespace) = namespace_of(&name) else {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lictor_types::intention::{Action, decide};
+use lictor_types::intention::{Action, WILDCARD, decide};
 use lictor_types::query::ServiceQuery;
 use lictor_types::reserved_keys::hidden_under;
 use lictor_types::{Access, Answer, Index, Node, NodeName, Query, Resource, Session};
@@ -40,8 +40,11 @@ impl Filter<'_> {
 
     /// Reading an intention requires intention read on its source or its destination.
     pub(crate) fn may_read_intention(&mut self, source: &str, destination: &str) -> bool {
-        let may =
-            [destination, source].into_iter().any(|name| self.rules.permits(Resource::Intention, name, Access::Read));
+        // With intention read on `*`, a viewer would see which services of other namespaces are open to all.
+        let may = self.rules.is_viewer() && [destination, source] == [WILDCARD; 2]
+            || [destination, source]
+                .into_iter()
+                .any(|name| self.rules.permits(Resource::Intention, name, Access::Read));
         self.filtered |= !may;
         may
     }

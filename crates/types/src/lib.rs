@@ -49,6 +49,8 @@ pub mod shared;
 pub mod token;
 pub mod traffic;
 pub mod transaction;
+#[doc(hidden)]
+pub mod viewer;
 
 pub use access::{Access, Requirement, Resource};
 pub use ca::{CaRecord, CaRoot, CaRoots, LeafCertificate};

@@ -200,7 +200,8 @@ impl Names {
     }
 
     /// The audience that restricts a ServiceAccount token to this datacenter.
-    pub(crate) fn audience(&self) -> String {
+    #[doc(hidden)]
+    pub fn audience(&self) -> String {
         format!("lictor://{}/{}", self.namespace, self.name)
     }
 

@@ -1,7 +1,8 @@
 //! Serves this binary's copy of the web UI, and passes every other request to the servers.
 //!
 //! Invariants
-//! - No token is added to a request, so the port grants nothing that `kubectl port-forward` would not.
+//! - The only token that is added is a viewer's, and only to a read whose `Host` is loopback: a web page can make its
+//!   own name resolve to this port. It replaces any other, so that no request gets the token of the sidecar behind it.
 
 use std::convert::Infallible;
 use std::io;
@@ -12,7 +13,8 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
-use http::{Method, Request, StatusCode, Uri};
+use http::header::{AUTHORIZATION, HOST};
+use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -33,6 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 struct Api {
     address: SocketAddr,
     client: Client<Connector, Incoming>,
+    viewer_token: Option<HeaderValue>,
 }
 
 /// Connects to one address, whatever the URI names.
@@ -55,10 +58,10 @@ impl tower::Service<Uri> for Connector {
 }
 
 /// Serves `listener` until `tasks` are stopped. `api` is the address of the servers' HTTP API.
-pub(super) fn serve(listener: TcpListener, api: SocketAddr, tasks: &Tasks) {
+pub(super) fn serve(listener: TcpListener, api: SocketAddr, viewer_token: Option<HeaderValue>, tasks: &Tasks) {
     let mut client = Client::builder(tasks.executor());
     let client = client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).build(Connector(api));
-    let api = Api { address: api, client };
+    let api = Api { address: api, client, viewer_token };
     tasks.spawn(accept(listener, tasks.clone(), move |stream| serve_connection(stream, api.clone())));
 }
 
@@ -78,6 +81,15 @@ async fn handle(mut request: Request<Incoming>, api: &Api) -> Response {
         && let Some(response) = lictor_http_api::web_ui(request.uri().path(), request.headers())
     {
         return response;
+    }
+    if let Some(token) = &api.viewer_token {
+        let host = request.headers().get(HOST).and_then(|host| host.to_str().ok()?.split(':').next());
+        if request.method() != Method::GET || !matches!(host, Some("127.0.0.1" | "localhost")) {
+            let message = "The view of a namespace serves only reads at 127.0.0.1. Apply changes with kubectl.";
+            return (StatusCode::FORBIDDEN, message).into_response();
+        }
+        request.headers_mut().remove(AUTHORIZATION);
+        request.headers_mut().insert("x-consul-token", token.clone());
     }
     // The pool is keyed by the URI's authority.
     let path = request.uri().path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
@@ -103,7 +115,7 @@ mod tests {
 
     /// Starts the UI in front of servers that return each request's method, path, token and body, or close every
     /// connection.
-    async fn start(are_servers_up: bool, tasks: &Tasks) -> SocketAddr {
+    async fn start(are_servers_up: bool, viewer_token: Option<HeaderValue>, tasks: &Tasks) -> SocketAddr {
         let (servers, ui) = (listen(0).await.unwrap(), listen(0).await.unwrap());
         let (api, address) = (servers.local_addr().unwrap(), ui.local_addr().unwrap());
         tasks.spawn(accept(servers, tasks.clone(), move |stream| async move {
@@ -111,7 +123,7 @@ mod tests {
                 let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service_fn(echo)).await;
             }
         }));
-        serve(ui, api, tasks);
+        serve(ui, api, viewer_token, tasks);
         address
     }
 
@@ -134,7 +146,7 @@ mod tests {
     #[tokio::test]
     async fn ui_is_served_without_the_servers() {
         let tasks = Tasks::new();
-        let address = start(false, &tasks).await;
+        let address = start(false, None, &tasks).await;
         let page = send(address, "GET /ui/dc1/map", "\r\n").await;
         assert!(page.starts_with("HTTP/1.1 200") && page.contains("<base href=\"/ui/\" />"), "{page}");
         assert!(page.contains("content-security-policy: default-src 'self';"), "{page}");
@@ -144,9 +156,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn viewers_token_serves_only_reads_at_loopback() {
+        let tasks = Tasks::new();
+        let address = start(true, Some(HeaderValue::from_static("secret")), &tasks).await;
+        assert!(send(address, "GET /v1/kv/a", "x-consul-token:\r\n\r\n").await.contains("secret"));
+        assert!(send(address, "POST /v1/acl/logout", "\r\n").await.contains("only reads"));
+        let rebound = send(address, "GET /v1/kv/a HTTP/1.1\r\nhost: page.example\r\nx-rest:", "\r\n").await;
+        assert!(rebound.contains("only reads"), "{rebound}");
+        tasks.cancel();
+    }
+
+    #[tokio::test]
     async fn api_requests_carry_only_the_browsers_token() {
         let tasks = Tasks::new();
-        let address = start(true, &tasks).await;
+        let address = start(true, None, &tasks).await;
         let anonymous = send(address, "GET /v1/kv/a%2Fb?raw", "\r\n").await;
         assert!(anonymous.starts_with("HTTP/1.1 403") && anonymous.contains("x-consul-index: 7"), "{anonymous}");
         assert!(anonymous.ends_with("GET /v1/kv/a%2Fb?raw None b\"\""), "{anonymous}");

@@ -9,7 +9,7 @@ use lictor_types::intention::IntentionPermission;
 use lictor_types::{Action, intention_jwt};
 use serde_json::{Value, json};
 
-use super::instances::Backend;
+use super::instances::{Backend, Instance};
 use super::request::Payload;
 use super::route::Call;
 use super::{Step, Trace};
@@ -24,10 +24,8 @@ const SUGGEST: &str = "before audit mode ends, apply the output of 'kubectl lict
 impl Trace<'_> {
     pub(super) async fn check_intention(&mut self, call: &Call, backend: &Backend) -> Step<()> {
         let (source, destination) = (self.caller.service(), backend.service.as_str());
-        let query = [("by", "destination"), ("name", destination), ("dc", backend.datacenter.as_str())];
-        let matched: BTreeMap<String, Vec<Intention>> =
-            self.servers.get("/v1/connect/intentions/match", &query).await?;
-        let (audit, intentions): (Vec<_>, Vec<_>) = matched.into_values().flatten().partition(Intention::is_audit_mode);
+        let (audit, intentions): (Vec<_>, Vec<_>) =
+            self.intentions_to(backend).await?.into_iter().partition(Intention::is_audit_mode);
         let is_audited = !audit.is_empty() && !self.is_default_allow();
         let matches =
             intentions.iter().filter(|it| it.source_name == "*" || it.source_name.eq_ignore_ascii_case(source));
@@ -62,6 +60,30 @@ impl Trace<'_> {
             return Err(Check::failed(STEP, message, "dial http:// instead; the sidecars encrypt the call").into());
         }
         self.record(Check::ok(STEP, message))
+    }
+
+    /// Of another namespace's service, a viewer gets only those that match the caller.
+    async fn intentions_to(&self, backend: &Backend) -> Result<Vec<Intention>> {
+        let (by, name) = if self.is_hidden(backend) {
+            ("source", self.caller.service())
+        } else {
+            ("destination", backend.service.as_str())
+        };
+        let query = [("by", by), ("name", name), ("dc", backend.datacenter.as_str())];
+        let matched: BTreeMap<String, Vec<Intention>> =
+            self.servers.get("/v1/connect/intentions/match", &query).await?;
+        let applies = |it: &Intention| {
+            by == "destination"
+                || it.destination_name == "*"
+                || it.destination_name.eq_ignore_ascii_case(&backend.service)
+        };
+        Ok(matched.into_values().flatten().filter(applies).collect())
+    }
+
+    /// Whether the user views only the caller's namespace, which does not have `backend`.
+    pub(super) fn is_hidden(&self, backend: &Backend) -> bool {
+        let mut pods = backend.instances.iter().filter_map(Instance::pod);
+        self.servers.is_viewer && pods.all(|(_, namespace)| namespace != self.caller.namespace())
     }
 
     async fn check_permissions(

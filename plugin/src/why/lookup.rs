@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::Step;
 use super::route::STEP;
 use super::target::Target;
-use crate::checks::Check;
+use crate::checks::{Check, Outcome};
 use crate::cluster::{Cluster, list};
 use crate::output::some_of;
 use crate::sidecar::UNFINISHED;
@@ -64,7 +64,7 @@ pub(super) async fn resolve(cluster: &Cluster, target: &Target) -> Step<Resolved
     }
     let mut missing_member = None;
     if let Some((host, name, namespace)) = target.kubernetes_member(cluster.namespace())
-        && let Some(service) = service(cluster, target, name, namespace).await?
+        && let Some(service) = service(cluster, name, namespace).await?
     {
         let selected = selected_pods(cluster, &service).await?;
         match selected.iter().find(|pod| has_host_name(pod, host, name)) {
@@ -178,18 +178,43 @@ fn has_host_name(pod: &Pod, host: &str, service: &str) -> bool {
 
 async fn service_named(cluster: &Cluster, target: &Target) -> Result<Option<CachedService>> {
     let Some((name, namespace)) = target.kubernetes_service(cluster.namespace()) else { return Ok(None) };
-    service(cluster, target, name, namespace).await
+    service(cluster, name, namespace).await
 }
 
-async fn service(cluster: &Cluster, target: &Target, name: &str, namespace: &str) -> Result<Option<CachedService>> {
-    let service = Api::<Service>::namespaced(cluster.client.clone(), namespace).get_opt(name).await;
-    match service.map_err(Error::during(format!("read Service {namespace}/{name}"))) {
-        // `www.example.com` is hardly a pod of the namespace `com`.
-        Err(error) if error.is_forbidden() && target.host.split('.').count() == 3 && !target.is_in_cluster() => {
-            Ok(None)
-        }
+/// Name and namespace of the Service that `target` may name, if the user may not read it.
+pub(super) async fn hidden_service<'a>(cluster: &'a Cluster, target: &'a Target) -> Option<(&'a str, &'a str)> {
+    let member = target.kubernetes_member(cluster.namespace()).map(|(_, name, namespace)| (name, namespace));
+    if let Some((name, namespace)) = member
+        && matches!(read_service(cluster, name, namespace).await, Ok(Some(_)))
+    {
+        return None;
+    }
+    // `www.example.com` is hardly a pod of the namespace `com`.
+    let (name, namespace) =
+        target.kubernetes_service(cluster.namespace()).or(member.filter(|_| target.is_in_cluster()))?;
+    read_service(cluster, name, namespace).await.is_err_and(|error| error.is_forbidden()).then_some((name, namespace))
+}
+
+/// Ends the trace at a hidden Service, unless `target` can be a public name.
+pub(super) fn not_followed(target: &Target, name: &str, namespace: &str) -> Step<Check> {
+    let message = format!("you may not read Service {namespace}/{name}");
+    if target.is_in_cluster() {
+        return Err(Check::warning(STEP, message, "give its ClusterIP instead of its name").into());
+    }
+    Ok(Check::new(STEP, Outcome::Skipped, format!("{message}, so {} is taken for a public name", target.host)))
+}
+
+async fn service(cluster: &Cluster, name: &str, namespace: &str) -> Result<Option<CachedService>> {
+    match read_service(cluster, name, namespace).await {
+        // `hidden_service` reports that.
+        Err(error) if error.is_forbidden() => Ok(None),
         read => Ok(read?.as_ref().map(CachedService::from)),
     }
+}
+
+async fn read_service(cluster: &Cluster, name: &str, namespace: &str) -> Result<Option<Service>> {
+    let service = Api::<Service>::namespaced(cluster.client.clone(), namespace).get_opt(name).await;
+    service.map_err(Error::during(format!("read Service {namespace}/{name}")))
 }
 
 async fn selected_pods(cluster: &Cluster, service: &CachedService) -> Result<Vec<Pod>> {

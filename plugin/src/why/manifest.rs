@@ -9,6 +9,7 @@ use crate::Result;
 use crate::checks::Check;
 use crate::cluster::false_condition;
 use crate::intentions::manifest;
+use crate::naming::Scope;
 
 impl Trace<'_> {
     /// The finding for a denial, with the fix that fits whatever manages the destination's intentions.
@@ -20,6 +21,13 @@ impl Trace<'_> {
             false => owner,
         };
         let namespace = namespace.unwrap_or(&self.datacenter.names.namespace);
+        if self.is_hidden(backend) {
+            let source = Scope::new(self.datacenter, namespace).reference(source);
+            let fix = format!(
+                "unless the service is in audit mode, the owners of {namespace} must allow the source {source}"
+            );
+            return Ok(Check::failed(STEP, message, fix));
+        }
         let resources = manifest::resources(self.cluster, self.datacenter, Some(namespace)).await?;
         if let Some(resource) = manifest::find(&resources, self.datacenter, destination) {
             let name =

@@ -29,6 +29,21 @@ impl Trace<'_> {
         }
         caller::check_user(self.observed)?;
         let target = &lookup::follow_aliases(self.cluster, target, self.checks).await?;
+        if let Some((name, namespace)) = lookup::hidden_service(self.cluster, target).await {
+            let service = self.scope.mesh_name(name, namespace);
+            let instances = self.instances(&service, &self.datacenter.spec.datacenter, "").await?;
+            if instances.iter().any(|instance| instance.pod().is_some_and(|(_, owner)| owner == namespace)) {
+                let message = format!(
+                    "you may not read Service {namespace}/{name}, so it is taken for the mesh service of that name"
+                );
+                self.record(Check::new(STEP, Outcome::Skipped, message))?;
+                return match self.caller.redirect() {
+                    Some(_) => Ok(vec![Call::to(&service)]),
+                    None => Err(route::bypass(self.caller, self.scope, target, &service).into()),
+                };
+            }
+            self.record(lookup::not_followed(target, name, namespace)?)?;
+        }
         if self.caller.redirect().is_none() {
             return self.without_redirection(target).await.map(|()| Vec::new());
         }

@@ -13,9 +13,8 @@ use super::{Step, caller, port, route};
 use crate::checks::Check;
 use crate::cluster::{Cluster, list};
 use crate::mtls::{ADMIT_PLAIN_TEXT, MtlsModes};
-use crate::servers::Servers;
 use crate::sidecar::{Sidecar, UNFINISHED};
-use crate::{Error, Result, pods};
+use crate::{Error, Result, pods, viewer};
 
 pub(super) const STEP: &str = "mtls";
 
@@ -40,6 +39,9 @@ pub(super) async fn follow(cluster: &Cluster, pod: &Pod, target: &Target, checks
         return Err(Error::new(message).into());
     }
     let target = lookup::follow_aliases(cluster, target, checks).await?;
+    if let Some((name, namespace)) = lookup::hidden_service(cluster, &target).await {
+        checks.push(lookup::not_followed(&target, name, namespace)?);
+    }
     let resolved = lookup::resolve(cluster, &target).await?;
     if matches!(resolved, Resolved::Nothing) && target.is_in_cluster() {
         let message = format!("{} is no Service of the cluster, so it does not resolve", target.host);
@@ -80,8 +82,8 @@ impl Receivers {
         let Some((first, first_port)) = sidecars.first() else { return Ok(()) };
         let mut reason = if first.redirect().is_some() { "the port is excluded" } else { "it is not transparent" };
         if let Some((intercepting, _)) = sidecars.iter().find(|(sidecar, port)| sidecar.intercepts(*port)) {
-            let datacenter = cluster.datacenter_of(intercepting).await?;
-            let modes = MtlsModes::read(&Servers::connect(cluster, &datacenter).await?).await?;
+            let (_, servers) = viewer::connect(cluster, Some(intercepting)).await?;
+            let modes = MtlsModes::read(&servers).await?;
             if let Some((strict, port)) = sidecars.iter().find(|(sidecar, port)| modes.resets(sidecar, *port)) {
                 let message = format!("pod {strict} is strict, so it resets calls without mTLS to its port {port}");
                 let fix = format!("call its Service through the mesh; or {ADMIT_PLAIN_TEXT}");

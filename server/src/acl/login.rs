@@ -6,7 +6,7 @@ use std::time::Duration;
 use lictor_filter::{Fields, Filter};
 use lictor_state::access::LeaderTask;
 use lictor_types::acl::{AclLogin, AclRow, AclSet, AuthMethod, BindingRule, Link, TemplateVariables, TemplatedPolicy};
-use lictor_types::{ApiError, Command, Report, Token, duration};
+use lictor_types::{ApiError, Command, Report, Token, duration, viewer};
 
 use super::{TOKEN_LIFETIME_MAX, jwt, kubernetes};
 use crate::datacenter::ServerDatacenter;
@@ -134,6 +134,9 @@ impl ServerDatacenter {
     /// Verifies a login with its auth method and creates a token. Leader only.
     pub(crate) async fn log_in(&self, login: &AclLogin) -> Result<Report, ApiError> {
         self.require_leader()?;
+        if let Some(kubernetes) = self.logins.kubernetes.as_ref().filter(|_| login.auth_method == viewer::AUTH_METHOD) {
+            return self.viewer_token(&kubernetes.review_viewer(&login.bearer_token).await?).await;
+        }
         let method = self.published.load().auth_method(&login.auth_method).cloned();
         let Some(mut method) = method else {
             let text = format!("ACL not found: auth method {:?} not found", login.auth_method);

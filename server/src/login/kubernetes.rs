@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use lictor_runtime::Resolver;
 use lictor_types::rpc::Login;
-use lictor_types::{ApiError, ServiceName, namespaced};
+use lictor_types::{ApiError, ServiceName, namespaced, viewer};
 use serde::{Deserialize, Serialize};
 
 use super::api_client::ApiClient;
@@ -112,12 +112,39 @@ impl KubernetesLogin {
     /// The configuration is unreadable, the API server does not respond, the token is invalid, or the ServiceAccount is
     /// not authorized.
     pub(crate) async fn review(&self, login: &Login) -> Result<PodLogin, ApiError> {
+        let (config, extensions) = self.read_config()?;
+        within_limit(self.authorize(config, extensions, login)).await
+    }
+
+    /// Verifies the token of a viewer, and returns its namespace if pods of that may join.
+    pub(crate) async fn review_viewer(&self, token: &str) -> Result<String, ApiError> {
+        let (mut config, extensions) = self.read_config()?;
+        let audience = viewer::audience(&config.audience);
+        let namespace = within_limit(review::namespace_of_token(&self.client, &config, token, &audience)).await?;
+        within_limit(self.add_if_selected(&mut config, &extensions, &namespace)).await?;
+        let is_bound = config.bindings.iter().any(|binding| binding.namespace == namespace);
+        if is_bound || config.namespaces.contains(&namespace) { Ok(namespace) } else { Err(no_member(&namespace)) }
+    }
+
+    fn read_config(&self) -> Result<(KubernetesLoginConfig, Extensions), ApiError> {
         let text = read_small(&self.config_file)?;
-        let (config, extensions) =
-            parse(&text).map_err(|error| ApiError::failed(format!("{}: {error}", self.config_file.display())))?;
-        tokio::time::timeout(REVIEW_LIMIT, self.authorize(config, extensions, login))
-            .await
-            .map_err(|_| ApiError::failed(format!("the Kubernetes API server took longer than {REVIEW_LIMIT:?}")))?
+        parse(&text).map_err(|error| ApiError::failed(format!("{}: {error}", self.config_file.display())))
+    }
+
+    /// The labels are read at each login, so a new namespace does not wait for the kubelet to refresh the file.
+    async fn add_if_selected(
+        &self,
+        config: &mut KubernetesLoginConfig,
+        extensions: &Extensions,
+        namespace: &str,
+    ) -> Result<(), ApiError> {
+        if let Some(selector) = &extensions.namespace_selector
+            && config.namespaces.iter().all(|listed| listed != namespace)
+            && selector.matches(&review::namespace_labels(&self.client, config, namespace).await?)
+        {
+            config.namespaces.push(namespace.to_owned());
+        }
+        Ok(())
     }
 
     async fn authorize(
@@ -130,18 +157,24 @@ impl KubernetesLogin {
             .then(|| named_audience(&config.audience, &login.services));
         let audiences: Vec<&str> = std::iter::once(config.audience.as_str()).chain(named.as_deref()).collect();
         let (pod, confirmed) = review::review_token(&self.client, &config, &login.proof, &audiences).await?;
-        // The labels are read at each login, so a new namespace does not wait for the kubelet to refresh the file.
-        if let Some(selector) = &extensions.namespace_selector
-            && !config.namespaces.contains(&pod.namespace)
-            && selector.matches(&review::namespace_labels(&self.client, &config, &pod.namespace).await?)
-        {
-            config.namespaces.push(pod.namespace.clone());
-        }
+        self.add_if_selected(&mut config, &extensions, &pod.namespace).await?;
         let is_named = named.is_some_and(|named| confirmed.contains(&named));
         let audience = if is_named { Audience::Services } else { Audience::Datacenter };
         let services = decide(&config, &extensions, audience, &pod, login)?;
         Ok(PodLogin { pod, services, is_restricted: extensions.restricted_tokens })
     }
+}
+
+async fn within_limit<T>(requests: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    tokio::time::timeout(REVIEW_LIMIT, requests)
+        .await
+        .map_err(|_| ApiError::failed(format!("the Kubernetes API server took longer than {REVIEW_LIMIT:?}")))?
+}
+
+fn no_member(namespace: &str) -> ApiError {
+    ApiError::permission_denied(format!(
+        "the namespace {namespace:?} may not join: add it to spec.inject.namespaces of the ConsulDatacenter"
+    ))
 }
 
 fn parse(text: &str) -> Result<(KubernetesLoginConfig, Extensions), serde_json::Error> {
@@ -217,11 +250,7 @@ fn decide(
     check_node(pod, login)?;
     let is_selected = config.namespaces.contains(namespace);
     match audience {
-        Audience::Services if !is_selected => {
-            return Err(ApiError::permission_denied(format!(
-                "the namespace {namespace:?} may not join: add it to spec.inject.namespaces of the ConsulDatacenter"
-            )));
-        }
+        Audience::Services if !is_selected => return Err(no_member(namespace)),
         // The one service "a,b" would have the same audience as the two services "a" and "b".
         Audience::Services if login.services.iter().any(|service| service.as_str().contains(',')) => {
             return Err(ApiError::permission_denied("a service name in a token's audience cannot contain a comma"));

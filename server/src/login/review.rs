@@ -70,6 +70,28 @@ pub(super) async fn review_token(
     token: &str,
     audiences: &[&str],
 ) -> Result<(Pod, Vec<String>), ApiError> {
+    let status = review(client, config, token, audiences).await?;
+    let confirmed = status.audiences.clone();
+    Ok((interpret(audiences, status)?, confirmed))
+}
+
+/// Resolves `token`, which need not be a pod's, to the namespace of its ServiceAccount.
+pub(super) async fn namespace_of_token(
+    client: &ApiClient,
+    config: &KubernetesLoginConfig,
+    token: &str,
+    audience: &str,
+) -> Result<String, ApiError> {
+    let status = review(client, config, token, &[audience]).await?;
+    Ok(account(&[audience], &status)?.0.to_owned())
+}
+
+async fn review(
+    client: &ApiClient,
+    config: &KubernetesLoginConfig,
+    token: &str,
+    audiences: &[&str],
+) -> Result<Status, ApiError> {
     let body = serde_json::json!({
         "apiVersion": "authentication.k8s.io/v1",
         "kind": "TokenReview",
@@ -79,8 +101,7 @@ pub(super) async fn review_token(
     let reply = request(client, config, "a TokenReview", Method::POST, path, body.to_string()).await?;
     let review: TokenReview = serde_json::from_slice(&reply)
         .map_err(|error| ApiError::failed(format!("failed to decode the API server's TokenReview: {error}")))?;
-    let confirmed = review.status.audiences.clone();
-    Ok((interpret(audiences, review.status)?, confirmed))
+    Ok(review.status)
 }
 
 /// Reads the labels of a namespace whose name came from the API server.
@@ -119,7 +140,8 @@ async fn request(
     Ok(reply.into())
 }
 
-fn interpret(audiences: &[&str], status: Status) -> Result<Pod, ApiError> {
+/// Namespace and name of the ServiceAccount, if the token is valid for one of `audiences`.
+fn account<'a>(audiences: &[&str], status: &'a Status) -> Result<(&'a str, &'a str), ApiError> {
     status.check()?;
     // An API server without audience support omits them, and the token could then be for any audience.
     if !status.audiences.iter().any(|it| audiences.contains(&it.as_str())) {
@@ -129,7 +151,11 @@ fn interpret(audiences: &[&str], status: Status) -> Result<Pod, ApiError> {
             quoted.join(" or ")
         )));
     }
-    let (namespace, service_account) = status.user.account()?;
+    status.user.account()
+}
+
+fn interpret(audiences: &[&str], status: Status) -> Result<Pod, ApiError> {
+    let (namespace, service_account) = account(audiences, &status)?;
     let extra = |key: &str| {
         status.user.extra.get(key).and_then(|values| values.first()).cloned().ok_or_else(|| {
             ApiError::permission_denied("this ServiceAccount token is not bound to a pod: use a projected volume")

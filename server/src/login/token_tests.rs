@@ -236,3 +236,41 @@ async fn policy_lifts_the_limits_of_a_login_token() {
         assert_eq!(fixture.write(command.clone()).await, "", "{command:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn viewer_lists_only_its_namespace_and_writes_nothing() {
+    use lictor_types::command::{IntentionUpsert, ServiceClaim};
+    use lictor_types::{Action, SourceIntention};
+
+    let mut fixture = Fixture::new(true).await;
+    let datacenter = &fixture.server.datacenter;
+    let allow = |(source, destination): (&str, &str)| {
+        let source = SourceIntention::new(source, Action::Allow);
+        Command::IntentionUpsert(IntentionUpsert { destination: destination.into(), source })
+    };
+    let claim = Command::ServiceClaim(ServiceClaim { service: "api".into(), namespace: "shop".into() });
+    let machine = registration("vm.shop", json!({"Service": "shop_alert"}));
+    for command in [("db", "api"), ("*", "db"), ("*", "*")].map(allow).into_iter().chain([claim, machine]) {
+        datacenter.carry_out(LeaderTask::Login, command).await.unwrap();
+    }
+    let logins = tokio::join!(datacenter.viewer_token("shop"), datacenter.viewer_token("shop"));
+    let (Ok(Report::Token(first)), Ok(Report::Token(second))) = logins else { panic!("{logins:?}") };
+    assert_eq!(first.secret, second.secret);
+    fixture.token = Credential::new(first.secret);
+
+    assert_eq!(
+        fixture.outputs(Query::HealthState(StateQuery { state: "any".into(), node_meta: BTreeMap::new() })),
+        [OWN, OTHER]
+    );
+    assert_eq!(fixture.outputs(instances("api")), [OWN, OTHER]);
+    assert_eq!(fixture.outputs(instances("db")), [""]);
+    let Answer::Intentions(intentions) = fixture.read(Query::Intentions) else { panic!() };
+    assert_eq!(Vec::from_iter(intentions.iter().map(|it| it.destination.as_str())), ["api", "*"]);
+    let routes = |gateway| lictor_types::route_table::Scope::gateway(gateway).key("header");
+    for (key, is_readable) in [(routes("api"), true), (routes("db"), false), ("password".into(), false)] {
+        assert_eq!(datacenter.answer(&fixture.token, Query::KvGet(key)).is_ok(), is_readable);
+    }
+    for command in writes(OWN).into_iter().chain([allow(("x", "api"))]) {
+        assert!(fixture.write(command).await.contains("Permission denied"));
+    }
+}

@@ -23,6 +23,7 @@ pub(crate) fn of(agent: &Agent) -> Value {
         ("CheckOutputMaxSize", json!(config.check_settings.output_max_size)),
         ("CheckUpdateInterval", json!(duration::format(config.check_settings.update_interval))),
         ("ConnectEnabled", json!(config.mesh_enabled)),
+        ("DefaultIntentionPolicy", json!(if config.default_intention_allow { "allow" } else { "deny" })),
         ("DNSAddrs", json!(endpoints(&config.addresses.dns, &["tcp", "udp"]))),
         ("DNSDomain", json!(identity.domain)),
         ("DNSPort", json!(port(identity.dns_port))),

@@ -13,10 +13,11 @@ use lictor_types::intention::WILDCARD;
 use lictor_types::namespace_wildcard::namespace_of;
 use lictor_types::{Access, Resource, Token};
 
+use super::viewer::Viewer;
 use crate::store::Store;
 
 /// What follows a service's name in the name of its sidecar proxy.
-const SIDECAR_SUFFIX: &str = "-sidecar-proxy";
+pub(super) const SIDECAR_SUFFIX: &str = "-sidecar-proxy";
 
 /// A token's permissions at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +37,7 @@ pub(crate) struct RuleBook {
     /// Allows whatever no rule matches, except access to the ACL tables.
     default_allow: bool,
     limits: Limits,
+    viewer: Option<Arc<Viewer>>,
 }
 
 /// The rules of the token's own identities that do not count for a request.
@@ -172,7 +174,10 @@ impl Grant {
     pub(crate) fn of(store: &Store, token: Option<&Arc<Token>>, here: &Arc<str>, default_allow: bool) -> Self {
         let mut sources = Vec::new();
         let limits = Limits::default();
-        let book = |sources| Self::Rules(Arc::new(RuleBook { sources, here: Arc::clone(here), default_allow, limits }));
+        let viewer = token.and_then(|token| Viewer::of(store, token)).map(Arc::new);
+        let book = |sources| {
+            Self::Rules(Arc::new(RuleBook { sources, here: Arc::clone(here), default_allow, limits, viewer }))
+        };
         let Some(token) = token else { return book(sources) };
         let roles: Vec<&Arc<Role>> = token.roles.iter().filter_map(|link| store.roles.get(&link.id)).collect();
         let links = token.policies.iter().chain(roles.iter().flat_map(|role| &role.policies));
@@ -195,6 +200,11 @@ impl Grant {
             Some(Source::Token(token)) if token.login_node.is_some() => Some(token),
             _ => None,
         }
+    }
+
+    pub(super) fn viewer(&self) -> Option<&Viewer> {
+        let Self::Rules(book) = self else { return None };
+        book.viewer.as_deref()
     }
 
     /// These permissions under other limits. `None` if that changes nothing.
@@ -223,6 +233,7 @@ impl Grant {
 impl RuleBook {
     fn permits(&self, resource: Resource, name: &str, access: Access) -> bool {
         match (resource, access) {
+            _ if self.viewer.as_ref().is_some_and(|it| it.permits(resource, name, access, self.limits)) => true,
             (Resource::Acl, _) => self.level(resource, name).is_some_and(|level| level.grants(access)),
             (Resource::KeyPrefix, _) => self.permits_under(Resource::Key, name, access),
             // Wildcard intentions affect every service: writing needs access to all, reading to any.

@@ -27,7 +27,9 @@ fn is_restricted(token: &Token) -> bool {
 impl Rules {
     /// The rules that authorize `command`.
     pub(super) fn for_command(&self, command: &Command) -> Cow<'_, Self> {
-        let Some(token) = self.grant.login_token() else { return Cow::Borrowed(self) };
+        let Some(token) = self.grant.login_token() else {
+            return self.limited(Limits { no_catalog_reads: self.is_viewer(), ..Limits::default() });
+        };
         let no_service_writes = !is_own_registration(token, command);
         // A transaction can also read checks.
         let no_catalog_reads = is_restricted(token) && matches!(command, Command::Transaction(_));
@@ -43,7 +45,18 @@ impl Rules {
     /// The rules that filter recent traffic. A workload's login token sees only its own, even if it is not restricted.
     pub fn for_listing(&self) -> Cow<'_, Self> {
         let is_workload = self.grant.login_token().is_some_and(|token| !token.service_identities.is_empty());
-        self.limited(Limits { no_catalog_reads: is_workload, ..Limits::default() })
+        self.limited(Limits { no_catalog_reads: is_workload || self.is_viewer(), ..Limits::default() })
+    }
+
+    /// Whether the token views a namespace.
+    #[doc(hidden)]
+    pub fn is_viewer(&self) -> bool {
+        self.grant.viewer().is_some()
+    }
+
+    /// Whether `service` is of the namespace that the token views.
+    pub(crate) fn views(&self, service: &str) -> bool {
+        self.grant.viewer().is_some_and(|viewer| viewer.has_service(service))
     }
 
     /// Whether a service's instances are returned without the output, notes and definitions of their checks.
@@ -54,7 +67,9 @@ impl Rules {
 
     /// The end of a denial's message, if only the limits deny `requirement`.
     pub(super) fn denial_hint(&self, requirement: &Requirement) -> &'static str {
-        if !self.limited(Limits::default()).allows(requirement) {
+        if self.is_viewer() {
+            ": this token only views one namespace. Apply policy as Kubernetes resources"
+        } else if !self.limited(Limits::default()).allows(requirement) {
             ""
         } else if self.is_restricted() {
             ": a pod's token covers only the pod's own registration. Apply policy as Kubernetes resources, or grant \
@@ -65,7 +80,7 @@ impl Rules {
     }
 
     fn is_restricted(&self) -> bool {
-        self.grant.login_token().is_some_and(is_restricted)
+        self.grant.login_token().is_some_and(is_restricted) || self.is_viewer()
     }
 
     fn limited(&self, limits: Limits) -> Cow<'_, Self> {
