@@ -17,6 +17,11 @@ pub(crate) fn addresses(pod: &Pod) -> impl Iterator<Item = IpAddr> {
     all.filter_map(|address| address.parse().ok())
 }
 
+/// Whether `address` is the pod's, and not that of its node.
+pub(crate) fn has_own_address(pod: &Pod, address: IpAddr) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true)) && addresses(pod).any(|it| it == address)
+}
+
 /// The `Ready` condition.
 pub(crate) fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());

@@ -51,7 +51,10 @@ pub async fn top(sources: Vec<Source<'_>>, flags: &TopFlags, note: Note) -> Resu
             () = &mut expired => break 0,
             _ = &mut interrupted => break 0,
             next = sessions.next() => match next {
-                Ok((_, call)) => top.add(&call),
+                Ok((_, mut call)) => {
+                    flags.common.shorten_names(&mut call);
+                    top.add(&call);
+                }
                 Err(error) => {
                     note(&error.to_string());
                     break 1;
@@ -74,11 +77,12 @@ async fn print_calls(sources: Vec<Source<'_>>, flags: &TapFlags, note: Note, out
     let mut expired = pin!(expiry(flags.common.duration));
     let format = if flags.common.is_json() { line::json } else { line::text };
     for _ in 0..flags.count.unwrap_or(u64::MAX) {
-        let (proxy, call) = tokio::select! {
+        let (proxy, mut call) = tokio::select! {
             biased;
             () = &mut expired => break,
             next = sessions.next() => next?,
         };
+        flags.common.shorten_names(&mut call);
         if !write(out, &format!("{}\n", format(SystemClock.now(), &proxy, &call)))? {
             break;
         }

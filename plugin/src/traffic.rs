@@ -1,7 +1,9 @@
 //! `stat` and `edges`: the recent traffic that the servers keep. `kubectl lictor` and `lictor` share them.
 
 mod format;
+pub(crate) mod names;
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
@@ -89,8 +91,10 @@ struct View<'a> {
     command: &'a Command,
     /// The flag `-n`.
     namespace: Option<&'a str>,
-    /// `None` outside Kubernetes, where users write mesh names.
-    scope: Option<Scope<'a>>,
+    /// The mesh name of each service that the flags name.
+    mesh_names: BTreeMap<&'a str, String>,
+    /// `None` outside Kubernetes.
+    cluster: Option<&'a Cluster>,
 }
 
 impl Command {
@@ -99,14 +103,37 @@ impl Command {
     /// # Errors
     /// The agent is unreachable, or the servers keep no traffic.
     pub async fn run_at(&self, agent: &Client, note: Note) -> Result<Report, Error> {
-        View { command: self, namespace: None, scope: None }.run(agent, note).await
+        let mesh_names = self.resolve(agent, None).await?;
+        View { command: self, namespace: None, mesh_names, cluster: None }.run(agent, note).await
     }
 
     pub(crate) async fn run(&self, cluster: &Cluster) -> Result<Report> {
         let (datacenter, servers) = viewer::connect(cluster, None).await?;
         let namespace = servers.selected_namespace(cluster);
-        let scope = Scope::new(&datacenter, cluster.namespace());
-        View { command: self, namespace, scope: Some(scope) }.run(&servers.client, cluster.note).await
+        let mesh_names = self.resolve(&servers.client, Some(Scope::new(&datacenter, cluster.namespace()))).await?;
+        View { command: self, namespace, mesh_names, cluster: Some(cluster) }.run(&servers.client, cluster.note).await
+    }
+
+    async fn resolve(&self, client: &Client, scope: Option<Scope<'_>>) -> Result<BTreeMap<&str, String>> {
+        let CommonFlags { from, to, .. } = self.common();
+        let positional = match self {
+            // It can be a pod or a namespace instead.
+            Self::Stat(flags) => (&flags.name, flags.kind == Kind::Services),
+            Self::Edges(flags) => (&flags.service, true),
+        };
+        let mut mesh_names = BTreeMap::new();
+        for (written, is_service) in [(from, true), (to, true), positional] {
+            let Some(written) = written.as_deref() else { continue };
+            let mesh_name = names::resolve(client, scope, written).await?;
+            if mesh_name.is_none() && is_service {
+                return Err(Error::new(format!(
+                    "no service {written:?} is registered or had calls in the last day, or the token cannot read it: write \
+                     NAME or NAME.NAMESPACE, as edges prints it"
+                )));
+            }
+            mesh_names.extend(mesh_name.map(|name| (written, name)));
+        }
+        Ok(mesh_names)
     }
 
     fn common(&self) -> &CommonFlags {
@@ -164,10 +191,14 @@ impl View<'_> {
                 age(self.window())
             ));
         }
+        let mut named = table.clone();
+        if let Some(cluster) = self.cluster {
+            Box::pin(names::name_addresses(cluster, &mut named)).await;
+        }
         let report = self.command.common().output.render(&table, || match self.command {
             _ if table.rows.is_empty() => String::new(),
-            Command::Stat(flags) => format::stat(&table, flags.kind),
-            Command::Edges(_) => format::edges(&table, self.namespace),
+            Command::Stat(flags) => format::stat(&named, flags.kind),
+            Command::Edges(_) => format::edges(&named, self.namespace),
         })?;
         Ok((report, notes))
     }
@@ -215,7 +246,7 @@ impl View<'_> {
     }
 
     fn mesh_name(&self, written: &str) -> String {
-        self.scope.map_or_else(|| written.to_owned(), |scope| scope.parse(written))
+        self.mesh_names.get(written).map_or(written, String::as_str).to_owned()
     }
 
     fn window(&self) -> Duration {
@@ -252,6 +283,9 @@ mod tests {
     async fn run(line: &str, rows: Option<Value>) -> String {
         let api = FakeApi::default();
         testing::hold_datacenter(&api, json!({"profile": "Kubernetes"}));
+        let mut pod = json!(testing::pod("cron", &[], None));
+        pod["status"]["podIP"] = "10.0.0.7".into();
+        api.hold("/api/v1/namespaces/demo/pods/cron", pod);
         let (command, namespace) = command(line);
         let mut cluster = testing::cluster(&api);
         let body = rows.map(|rows| (PATH.to_owned(), json!({"End": 9000, "Rows": rows}).to_string().into_bytes()));
@@ -275,8 +309,8 @@ mod tests {
             ("edges db.service.consul -n shop", "by=edge window=900s service=db"),
         ] {
             let (command, namespace) = command(line);
-            let scope = Some(Scope::new(&datacenter, "shop"));
-            let query = View { command: &command, namespace: namespace.as_deref(), scope }.query();
+            let mesh_names = line.split(' ').map(|it| (it, Scope::new(&datacenter, "shop").parse(it))).collect();
+            let query = View { command: &command, namespace: namespace.as_deref(), mesh_names, cluster: None }.query();
             assert_eq!(
                 query.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" "),
                 expected
@@ -324,6 +358,17 @@ mod tests {
         let edge = json!([{"Source": source, "Destination": end("shop", "api")}]);
         assert_has(&run("edges -n shop", Some(edge)).await, "\nedge (gateway)   api   ");
         assert_has(&run("stat --to api -n shop", Some(json!([{"Source": source}]))).await, " edge (gateway) ");
+    }
+
+    #[tokio::test]
+    async fn caller_without_a_sidecar_is_shown_by_its_workload_or_address() {
+        let edge = json!([{"Source": {}, "Destination": end("shop", "api"), "Addresses": ["10.0.0.7", "192.0.2.1"]}]);
+        assert_has(&run("edges -n shop", Some(edge)).await, "\n(192.0.2.1, deployment/cron.demo)   api   ");
+    }
+
+    #[tokio::test]
+    async fn unknown_service_is_an_error() {
+        assert_has(&run("stat --to ordres.shop", Some(json!([]))).await, "no service \"ordres.shop\"");
     }
 
     #[tokio::test]

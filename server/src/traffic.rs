@@ -10,6 +10,7 @@ mod series;
 mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -39,6 +40,8 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum edges that one server returns for a query, without and with their series.
 const EDGES_MAX: usize = 50_000;
 const SERIES_MAX: usize = 5_000;
+/// A port can be written with any number of leading zeros.
+const ADDRESS_BYTES_MAX: usize = 64;
 /// The service meta with the namespace of a service that none has claimed.
 const NAMESPACE_META: &str = "lictor-namespace";
 
@@ -253,6 +256,11 @@ fn validate(summary: &Summary) -> Result<(), ApiError> {
     if summary.edges.len() > SUMMARY_EDGES_MAX {
         let text = format!("{} edges in one summary: the limit is {SUMMARY_EDGES_MAX}", summary.edges.len());
         return Err(ApiError::bad_request(text));
+    }
+    let mut addresses = summary.edges.iter().flat_map(|(_, counts)| counts.addresses.iter().flatten());
+    let is_address = |it: &String| it.parse::<IpAddr>().is_ok() || it.parse::<SocketAddr>().is_ok();
+    if !addresses.all(|it| it.len() <= ADDRESS_BYTES_MAX && is_address(it)) {
+        return Err(ApiError::bad_request("a peer's address must be an IP address, with or without a port"));
     }
     let is_name = |name: &str| name.len() <= NAME_BYTES_MAX && !name.chars().any(char::is_control);
     if summary.edges.iter().all(|(edge, _)| !edge.service.is_empty() && is_name(&edge.service) && is_name(&edge.peer)) {

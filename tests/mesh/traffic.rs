@@ -49,12 +49,16 @@ async fn token(agent: &Agent, body: Value) -> String {
     put(agent, "/v1/acl/token", body).await["SecretID"].as_str().expect("a secret").to_owned()
 }
 
+fn run(agent: &Agent, token: &str, arguments: &str) -> Result<String, String> {
+    let mut command = Command::new(lictor());
+    command.args(arguments.split(' ')).args(["-window=15m", "-o", "json"]).env("CONSUL_HTTP_TOKEN", token);
+    tools::captured(command.arg(format!("-http-addr={}:8500", agent.address)), LIMIT)
+}
+
 /// Runs `lictor ARGUMENTS` until its JSON `is_expected`.
 async fn shows(agent: &Agent, token: &str, arguments: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
     eventually(&format!("lictor {arguments} shows the expected calls"), LIMIT, async || {
-        let mut command = Command::new(lictor());
-        command.args(arguments.split(' ')).args(["-window=15m", "-o", "json"]).env("CONSUL_HTTP_TOKEN", token);
-        let output = tools::captured(command.arg(format!("-http-addr={}:8500", agent.address)), LIMIT)?;
+        let output = run(agent, token, arguments)?;
         // Warnings precede the JSON.
         let table = output.find("{\n").and_then(|start| serde_json::from_str(&output[start..]).ok());
         table.filter(&is_expected).ok_or(output)
@@ -143,7 +147,7 @@ async fn calls_are_counted_once_hidden_from_other_tenants_and_partial_without_a_
     let api = &shows(s2, MANAGEMENT, "stat services shop_api", is_complete).await["Rows"][0];
     assert!(api["SuccessRate"].as_f64() < Some(0.91) && api["P99Millis"].as_f64() > Some(0.0), "{api}");
     let is_complete = |table: &Value| is_within_2_percent(&table["Rows"][1]["Calls"], of_shop);
-    let callers = shows(client, MANAGEMENT, "stat nodes -to shop_api", is_complete).await;
+    let callers = shows(client, MANAGEMENT, "stat nodes -to api.shop", is_complete).await;
     assert_eq!(callers["Rows"][1]["Source"]["Node"], "c1");
 
     put(client, "/v1/acl/policy", json!({"Name": "blog", "Rules": r#"service_prefix "blog_" { policy = "write" }"#}))
@@ -151,7 +155,7 @@ async fn calls_are_counted_once_hidden_from_other_tenants_and_partial_without_a_
     let tenant = token(client, json!({"Policies": [{"Name": "blog"}]})).await;
     let own = shows(client, &tenant, "edges", |table| is_within_2_percent(&table["Rows"][0]["Calls"], of_blog)).await;
     assert!(own["Rows"][0]["Destination"]["Service"] == "(hidden)" && !own.to_string().contains("shop"), "{own}");
-    assert_eq!(shows(client, &tenant, "edges -to shop_api", |_| true).await["Rows"], json!([]));
+    assert!(run(client, &tenant, "edges -to shop_api").is_err_and(|error| error.contains("no service")));
     let edge = json!({"Service": "shop_api", "Direction": "Inbound", "Peer": "blog_admin", "MTLS": true});
     let summary = json!({"Edges": [[edge, {"Requests": 1}]]}).to_string();
     let reported = send(&format!("{}:8500", client.address), &tenant, "PUT /v1/internal/traffic", &summary).await;

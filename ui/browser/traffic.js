@@ -37,13 +37,13 @@ export function trafficTests({ open, get, put }) {
     let rows = [...shop(), edge("<img src=x onerror=alert(4)>", "shop_frontend")];
     await withTraffic("map", () => ({ json: table(rows) }), async (page) => {
       for (const name of [
-        "shop/shopper to shop/frontend: 10 req/s, p95 12 ms",
-        "shop/orders to shop/db: 10 conn/s",
-        "shop/orders to shop/payments: 6.7% failed",
-        "warehouse/reports to shop/orders: denied",
-        "warehouse/reports to warehouse/stock: audited",
-        "Outside the mesh to shop/payments: plain text",
-        "<img src=x onerror=alert(4)> to shop/frontend",
+        "shopper.shop to frontend.shop: 10 req/s, p95 12 ms",
+        "orders.shop to db.shop: 10 conn/s",
+        "orders.shop to payments.shop: 6.7% failed",
+        "reports.warehouse to orders.shop: denied",
+        "reports.warehouse to stock.warehouse: audited",
+        "Outside the mesh to payments.shop: plain text",
+        "<img src=x onerror=alert(4)> to frontend.shop",
       ]) {
         await onMap(page, name).waitFor();
       }
@@ -52,10 +52,10 @@ export function trafficTests({ open, get, put }) {
 
       const before = await positions(page);
       rows = rows.map((it) => ({ ...it, RequestsPerSecond: 2500 })).reverse();
-      await onMap(page, "shop/shopper to shop/frontend: 2.5k req/s").waitFor();
+      await onMap(page, "shopper.shop to frontend.shop: 2.5k req/s").waitFor();
       assert.deepEqual(await positions(page), before);
 
-      await onMap(page, "warehouse/reports to shop/orders").press("Enter");
+      await onMap(page, "reports.warehouse to orders.shop").press("Enter");
       assert.match(await page.getByLabel("Manifest").textContent(), /kind: ServiceIntentions\n[^]*- name: reports\n +namespace: warehouse\n +action: allow$/);
       await click(page, "Close");
     });
@@ -68,18 +68,18 @@ export function trafficTests({ open, get, put }) {
       assert.equal(await page.locator(".map .node").count(), 25);
       assert.ok((await page.locator("main *").count()) < 1000);
       await onMap(page, "Namespace team-3: 20 services").click();
-      await onMap(page, /^team-3\/service-0$/).click();
-      await onMap(page, /^team-3\/service-0 to .*denied/).waitFor();
+      await onMap(page, /^service-0\.team-3$/).click();
+      await onMap(page, /^service-0\.team-3 to .*denied/).waitFor();
       await page.getByRole("heading", { name: "23 edges" }).waitFor();
       await page.goBack();
       await page.goBack();
       await page.getByRole("heading", { name: "1,450 edges" }).waitFor();
-      await page.getByRole("searchbox").fill("team-24/service-18");
-      await onMap(page, "team-24/service-5 to team-24/service-18").waitFor();
+      await page.getByRole("searchbox").fill("service-18.team-24");
+      await onMap(page, "service-5.team-24 to service-18.team-24").waitFor();
       await page.getByRole("searchbox").fill("");
       await page.getByLabel("Problems only").check();
       await page.getByRole("heading", { name: "1 edge", exact: true }).waitFor();
-      await row(page, "team-3/service-0 → team-14/service-5").waitFor();
+      await row(page, "service-0.team-3 → service-5.team-14").waitFor();
     });
   });
 
@@ -91,6 +91,16 @@ export function trafficTests({ open, get, put }) {
       response = { status: 404, body: "recent traffic is off" };
       await page.getByRole("status").getByText("recent traffic is off").waitFor();
       assert.equal(await page.getByText("No sidecar has reported").count(), 0);
+    });
+  });
+
+  test("a service's page lists its callers and its destinations", async () => {
+    const json = table([...shop(), edge("", "shop_orders", { MTLSShare: 0, Addresses: ["10.0.0.7"] })]);
+    await withTraffic("services/shop_orders", () => ({ json }), async (page) => {
+      const calls = (name) => page.getByRole("table", { name });
+      await calls("Inbound calls").getByRole("row", { name: /reports.warehouse.*100% denied/ }).waitFor();
+      await calls("Inbound calls").getByRole("row", { name: /10.0.0.7.*plain text/ }).waitFor();
+      assert.deepEqual(await calls("Outbound calls").getByRole("link").allTextContents(), ["payments.shop", "db.shop", "stock.warehouse"]);
     });
   });
 

@@ -48,13 +48,17 @@ struct Proxies {
     resolver: Resolver,
 }
 
-pub(super) async fn tap(flags: ServiceFlags<TapFlags>) -> Result<Output, Failure> {
-    let proxies = Proxies::find(Api::connect(&flags.api)?.client(), &flags.service, flags.node.as_deref()).await?;
+pub(super) async fn tap(mut flags: ServiceFlags<TapFlags>) -> Result<Output, Failure> {
+    let api = Api::connect(&flags.api)?;
+    flags.flags.common.resolve_names(api.client()).await;
+    let proxies = Proxies::find(api.client(), &flags.service, flags.node.as_deref()).await?;
     output(tap::tap(proxies.sources(), &flags.flags, note).await)
 }
 
-pub(super) async fn top(flags: ServiceFlags<TopFlags>) -> Result<Output, Failure> {
-    let proxies = Proxies::find(Api::connect(&flags.api)?.client(), &flags.service, flags.node.as_deref()).await?;
+pub(super) async fn top(mut flags: ServiceFlags<TopFlags>) -> Result<Output, Failure> {
+    let api = Api::connect(&flags.api)?;
+    flags.flags.common.resolve_names(api.client()).await;
+    let proxies = Proxies::find(api.client(), &flags.service, flags.node.as_deref()).await?;
     output(tap::top(proxies.sources(), &flags.flags, note).await)
 }
 

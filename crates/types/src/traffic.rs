@@ -11,6 +11,7 @@ mod histogram;
 mod observation;
 mod table;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use minicbor::{Decode, Encode};
@@ -34,6 +35,8 @@ pub const WINDOW_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub const OTHER_PEERS: &str = "(other)";
 /// Replaces the name of a peer that the reader's token cannot read.
 pub const HIDDEN_PEER: &str = "(hidden)";
+/// Maximum addresses that are retained of the peers without a name.
+const ADDRESSES_MAX: usize = 16;
 
 /// The side of a call that a proxy is on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize)]
@@ -110,6 +113,11 @@ pub struct Counts {
     /// The latencies of finished requests.
     #[n(9)]
     pub latency: Histogram,
+    /// Of a peer without a name, the first few addresses: a caller's IP, or a destination's with its port.
+    #[doc(hidden)]
+    #[n(10)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<BTreeSet<String>>,
 }
 
 impl Counts {
@@ -126,6 +134,7 @@ impl Counts {
             request_bytes,
             response_bytes,
             latency,
+            addresses,
         } = other;
         for (sum, count) in [
             (&mut self.requests, requests),
@@ -141,6 +150,16 @@ impl Counts {
             *sum = sum.saturating_add(*count);
         }
         self.latency.add(latency);
+        addresses.iter().flatten().for_each(|address| self.add_address(address));
+    }
+
+    /// Retains `address` unless there are too many.
+    #[doc(hidden)]
+    pub fn add_address(&mut self, address: &dyn std::fmt::Display) {
+        let addresses = self.addresses.get_or_insert_default();
+        if addresses.len() < ADDRESSES_MAX {
+            addresses.insert(address.to_string());
+        }
     }
 
     /// Whether nothing happened.

@@ -3,8 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use lictor_client::Client;
+use lictor_proxy::telemetry::Call;
 use lictor_proxy::telemetry::tap::Filter;
+use lictor_types::namespaced::split;
 use lictor_types::traffic::Direction;
+
+use crate::traffic::names;
 
 /// The flags of `tap`.
 #[derive(Args)]
@@ -67,6 +72,9 @@ pub struct CommonFlags {
     /// Output format.
     #[arg(short, long, value_enum, value_name = "FORMAT", default_value = "text")]
     output: Format,
+    /// The namespace of the tapped pods, if their mesh names have one.
+    #[arg(skip)]
+    pub(super) namespace: Option<String>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -90,6 +98,26 @@ enum Format {
 }
 
 impl CommonFlags {
+    /// Replaces each `NAME.NAMESPACE` that `agent` knows by its mesh name. A tap also works without recent traffic.
+    #[doc(hidden)]
+    pub async fn resolve_names(&mut self, agent: &Client) {
+        for name in [&mut self.from, &mut self.to].into_iter().flatten().filter(|name| name.contains('.')) {
+            if let Ok(Some(mesh_name)) = names::resolve(agent, None, name).await {
+                *name = mesh_name;
+            }
+        }
+    }
+
+    /// Writes the services of `call` as `edges` does. JSON has mesh names.
+    pub(super) fn shorten_names(&self, call: &mut Call) {
+        let Some(own) = self.namespace.as_ref().filter(|_| !self.is_json()) else { return };
+        for service in [&mut call.source, &mut call.destination] {
+            if let Some((namespace, name)) = split(service) {
+                *service = if namespace == own { name.to_owned() } else { format!("{name}.{namespace}") };
+            }
+        }
+    }
+
     pub(super) fn is_json(&self) -> bool {
         self.output == Format::Json
     }

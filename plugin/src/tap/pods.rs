@@ -45,12 +45,28 @@ pub(crate) async fn top(cluster: &Cluster, Targeted { target, mut flags }: Targe
 
 /// The sidecars of `target`. Replaces the short names in `flags` by mesh names.
 async fn sources(cluster: &Cluster, target: Option<&str>, flags: &mut CommonFlags) -> Result<Vec<Source<'static>>> {
+    match (sources_in_namespace(cluster, target, flags).await, target.and_then(|it| it.rsplit_once('.'))) {
+        // `NAME.NAMESPACE` comes second, because a pod's name can have dots too.
+        (Err(_), Some((name, namespace))) if !namespace.contains('/') => {
+            let cluster = Cluster { chosen_namespace: Some(namespace.to_owned()), ..cluster.clone() };
+            sources_in_namespace(&cluster, Some(name), flags).await
+        }
+        (sources, _) => sources,
+    }
+}
+
+async fn sources_in_namespace(
+    cluster: &Cluster,
+    target: Option<&str>,
+    flags: &mut CommonFlags,
+) -> Result<Vec<Source<'static>>> {
     let namespace = cluster.namespace();
     let params = ListParams::default().labels(&format!("{INJECTED_LABEL}=true")).fields(UNFINISHED);
     let pods = list(&Api::<Pod>::namespaced(cluster.client.clone(), namespace), params, "the injected pods").await?;
     let mut all: Vec<_> = pods.into_iter().filter_map(Sidecar::of).collect();
     all.extend(Sidecar::gateways(cluster, None).await?);
     let sidecars = select(&all, target, namespace)?;
+    flags.namespace = Scope::of_sidecar(sidecars[0]).is_namespaced.then(|| namespace.to_owned());
     for name in [&mut flags.from, &mut flags.to].into_iter().flatten() {
         *name = Scope::of_sidecar(sidecars[0]).parse(name);
     }

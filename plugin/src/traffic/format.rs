@@ -6,7 +6,7 @@ use lictor_types::namespaced::split;
 use lictor_types::traffic::{Reporter, Row, Table, Workload};
 
 use super::{Kind, subject};
-use crate::output::table;
+use crate::output::{some_of, table};
 
 const NONE: &str = "-";
 
@@ -27,7 +27,7 @@ pub(super) fn stat(traffic: &Table, kind: Kind) -> String {
     let mut lines = vec![line(["NAMESPACE", instance, "SERVICE"], metrics.map(str::to_owned).into())];
     for (row, end) in traffic.rows.iter().filter_map(|row| Some((row, subject(row)?))) {
         let namespace = if end.namespace.is_empty() { NONE } else { &end.namespace };
-        lines.push(line([namespace, pod(end), &marked(short_name(end), end)], metric_cells(row)));
+        lines.push(line([namespace, pod(end), &marked(short_name(end), end, row)], metric_cells(row)));
     }
     table(&lines)
 }
@@ -37,7 +37,7 @@ pub(super) fn edges(traffic: &Table, namespace: Option<&str>) -> String {
     let head = ["SOURCE", "DESTINATION", "SECURITY", "ALLOWED", "AUDITED", "DENIED", "FAILED", "LAST SEEN"];
     let lines = traffic.rows.iter().map(|row| {
         let [source, destination] = [&row.source, &row.destination]
-            .map(|end| end.as_ref().map(|it| marked(&name(it, namespace), it)).unwrap_or_default());
+            .map(|end| end.as_ref().map(|it| marked(&name(it, namespace), it, row)).unwrap_or_default());
         let metrics = &row.metrics;
         // Only the destination's proxy knows its decisions.
         let decided = |count: u64| if row.reporter == Reporter::Destination { count.to_string() } else { NONE.into() };
@@ -79,8 +79,14 @@ pub(super) fn pod(end: &Workload) -> &str {
     end.node.rsplit_once('.').filter(|(_, namespace)| *namespace == end.namespace).map_or(&end.node, |(pod, _)| pod)
 }
 
-fn marked(name: &str, end: &Workload) -> String {
-    if end.is_gateway { format!("{name} (gateway)") } else { name.to_owned() }
+fn marked(name: &str, end: &Workload, row: &Row) -> String {
+    if end.service.is_empty() && !row.addresses.is_empty() {
+        format!("({})", escaped(&some_of(&row.addresses)))
+    } else if end.is_gateway {
+        format!("{name} (gateway)")
+    } else {
+        name.to_owned()
+    }
 }
 
 fn short_name(end: &Workload) -> &str {

@@ -162,9 +162,8 @@ async fn node_at(cluster: &Cluster, host: &str) -> Result<NodeMatch> {
 
 async fn pod_at(cluster: &Cluster, address: IpAddr) -> Result<Option<Pod>> {
     let params = ListParams::default().fields(&format!("status.podIP={address},{UNFINISHED}"));
-    let has_own_network = |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true));
     let listed: Vec<Pod> = lookup::list_visible(cluster, params).await?;
-    Ok(listed.into_iter().find(|pod| has_own_network(pod) && pods::addresses(pod).any(|it| it == address)))
+    Ok(listed.into_iter().find(|pod| pods::has_own_address(pod, address)))
 }
 
 /// Whether the Service has `port` at `host`: a ClusterIP, an external IP or its load balancer.

@@ -111,7 +111,10 @@ impl Series {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let open = self.open.as_ref().map_or(0, |(_, counts)| counts.latency.heap_bytes());
+        let open = self.open.as_ref().map_or(0, |(_, counts)| {
+            let addresses = counts.addresses.iter().flatten().map(|it| 2 * size_of::<String>() + it.len());
+            counts.latency.heap_bytes() + addresses.sum::<usize>()
+        });
         self.closed.capacity() * size_of::<(u32, u32)>() + self.encoded.capacity() + open
     }
 }

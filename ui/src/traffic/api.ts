@@ -37,6 +37,8 @@ export interface Row extends Metrics {
   ConnectionsPerSecond: number;
   LastSeen: number;
   Series?: Point[];
+  /** The first few of the end that has no name. */
+  Addresses?: string[];
 }
 
 /** The calls from one workload to another, either by mTLS or in plain text. */

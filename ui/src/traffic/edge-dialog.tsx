@@ -64,6 +64,7 @@ function Details({ dc, edge, now }: { dc: string; edge: Edge; now: number }) {
       <Facts of={{ "Rate": summary.rate, "Requests": count(edge.Requests), "Connections": count(edge.Connections), "Failed": count(edge.Failed), "Denied": count(edge.Denied), "Audited": count(edge.Audited) }} />
       <Facts of={{ p50: millis(edge.P50Millis), p95: millis(edge.P95Millis), p99: millis(edge.P99Millis) }} />
       <Facts of={{ "Transport": isPlain ? "plain text" : "mTLS", "Sent": bytes(edge.RequestBytes), "Received": bytes(edge.ResponseBytes), "Last seen": age(now - edge.LastSeen) }} />
+      {edge.Addresses && <Facts of={{ Addresses: edge.Addresses.join(", ") }} />}
       <p class="inline">
         {[...new Map([Source, Destination].filter(isService).map((it) => [it.Service, it])).values()].map((workload) => (
           <Link key={workload.Service} dc={dc} to={{ name: "service", service: workload.Service }} class="button">

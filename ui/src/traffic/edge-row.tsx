@@ -1,7 +1,6 @@
 /** One edge as a row of a list. */
 
 import type { Edge } from "./api";
-import { percent } from "./format";
 import { flagText, fullName, type Summary } from "./summary";
 
 export const Flags = ({ summary }: { summary: Summary }) => (
@@ -21,7 +20,7 @@ export const EdgeRow = ({ edge, summary, open }: { edge: Edge; summary: Summary;
     <span class="name">{edgeTitle(edge)}</span>
     <Flags summary={summary} />
     <span class="number">{summary.rate}</span>
-    <span class="number aside">{percent(summary.failedShare)} failed</span>
+    <span class="number aside">{summary.errors}</span>
     <span class="number aside">{summary.p95 && `p95 ${summary.p95}`}</span>
   </button>
 );

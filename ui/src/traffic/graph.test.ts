@@ -15,10 +15,10 @@ const SHOP = [edge("shop_web", "shop_api"), edge("blog_web", "shop_api", { Denie
 const titles = (fields: Partial<Scope>) => build(SHOP, fields).links.map(({ title }) => title);
 
 test("focus and search keep only the edges that touch them", () => {
-  expect(titles({ service: "blog_web" })).toEqual(["blog/web to blog/db", "blog/web to shop/api"]);
-  expect(titles({ service: "shop_api", namespace: "shop", search: "CRON" })).toEqual(["blog/cron to shop/api"]);
-  expect(titles({ search: "shop/web" })).toEqual(["shop/web to shop/api"]);
-  expect(titles({ isFlaggedOnly: true })).toEqual(["blog/web to shop/api"]);
+  expect(titles({ service: "blog_web" })).toEqual(["web.blog to db.blog", "web.blog to api.shop"]);
+  expect(titles({ service: "shop_api", namespace: "shop", search: "CRON" })).toEqual(["cron.blog to api.shop"]);
+  expect(titles({ search: "web.shop" })).toEqual(["web.shop to api.shop"]);
+  expect(titles({ isFlaggedOnly: true })).toEqual(["web.blog to api.shop"]);
 });
 
 test("a collapsed namespace sums its edges and keeps their flags", () => {

@@ -24,7 +24,8 @@ export interface Summary {
   callsPerSecond: number;
   /** The rate with its unit. */
   rate: string;
-  failedShare: number;
+  /** The larger of the shares that failed and that were denied. */
+  errors: string;
   /** Percentiles cannot be merged, so that of several edges is the highest. */
   p95: string | undefined;
 }
@@ -50,7 +51,7 @@ export function summarize(edges: Edge[]): Summary {
     severity: flags[0] ? FLAGS.length - FLAGS.indexOf(flags[0].flag) : 0,
     callsPerSecond,
     rate: rate(callsPerSecond, httpEdges === edges.length ? "req" : httpEdges === 0 ? "conn" : "calls"),
-    failedShare: shares.failed,
+    errors: shares.denied > shares.failed ? `${percent(Math.min(shares.denied, 1))} denied` : `${percent(shares.failed)} failed`,
     p95: slowest < 0 ? undefined : `${edges.length > 1 ? "≤" : ""}${latency(slowest)}`,
   };
 }
@@ -73,4 +74,5 @@ export const isNamespaced = ({ Namespace, Service }: Workload) => Namespace !== 
 export const shortName = (workload: Workload) =>
   PLACEHOLDERS.get(workload.Service) ?? (isNamespaced(workload) ? workload.Service.slice(workload.Namespace.length + 1) : workload.Service);
 
-export const fullName = (workload: Workload) => (workload.Namespace ? `${workload.Namespace}/${shortName(workload)}` : shortName(workload));
+/** As the commands print and accept it. */
+export const fullName = (workload: Workload) => (isNamespaced(workload) ? `${shortName(workload)}.${workload.Namespace}` : shortName(workload));

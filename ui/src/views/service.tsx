@@ -6,6 +6,7 @@ import { Chips, Facts, Filtered, Link, Mark, Nothing, Problem } from "../parts";
 import { placement, placementBadges } from "../placement";
 import { AUDIT_SOURCE } from "../traffic/api";
 import { ServiceCharts } from "../traffic/service-charts";
+import { ServiceTables } from "../traffic/service-tables";
 import type { CatalogInstance, Check, Instance, Intention, Upstream } from "../types";
 import { verdict } from "./intentions";
 import { ServiceTabs } from "./service-tabs";
@@ -33,6 +34,7 @@ export function ServicePage({ dc, name }: { dc: string; name: string }) {
       {kind !== "connect-proxy" && <ServiceTabs dc={dc} service={name} current="service" />}
       <Problem of={problem} />
       {answer && !kind && <ServiceCharts dc={dc} service={name} />}
+      {answer && kind !== "connect-proxy" && <ServiceTables dc={dc} service={name} />}
       <h2>{instances.length > 0 ? summary(statuses) : "Instances"}</h2>
       {instances.length === 0 && (
         <Nothing answer={answer} problem={problem}>

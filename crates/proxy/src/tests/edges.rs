@@ -170,3 +170,21 @@ async fn only_the_tap_identity_of_the_service_sees_its_calls_and_no_secret() {
     assert_eq!((call.source.as_str(), call.destination.as_str(), call.http), ("api", "web", Some(expected)));
     assert!(!line.contains("secret"), "{line}");
 }
+
+#[tokio::test]
+async fn peers_without_a_name_are_reported_by_their_first_addresses() {
+    for (direction, peer, count, first) in [
+        (Direction::Inbound, "", 16, Some("10.0.0.1")),
+        (Direction::Outbound, "", 16, Some("10.0.0.1:80")),
+        (Direction::Inbound, "api", 0, None),
+    ] {
+        let counters = Counters::default();
+        let edge = counters.edge(Edge::new("web", direction, peer, false));
+        edge.reject(crate::telemetry::Rejection::Denied, &"10.0.0.1:80");
+        (0..50).for_each(|host| drop(Arc::clone(&edge).open_tcp(Some(([10, 0, 1, host], 80).into()))));
+        let mut summary = BTreeMap::new();
+        counters.edges.take_counts(&mut summary);
+        let addresses = summary.pop_first().unwrap().1.addresses.unwrap_or_default();
+        assert_eq!((addresses.len(), addresses.first().map(String::as_str)), (count, first));
+    }
+}

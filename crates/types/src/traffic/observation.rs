@@ -87,7 +87,7 @@ pub struct ObservedEdge {
     /// All counts of the window.
     #[n(4)]
     pub counts: Counts,
-    /// The part of the requests that belongs to the current step, which is incomplete.
+    /// The part of the requests that belongs to the current step. Agents of 0.3.0 leave it out of the rate.
     #[n(5)]
     pub current_requests: u64,
     /// The same part of the connections.

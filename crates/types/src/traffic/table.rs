@@ -4,7 +4,6 @@
 //! - Both proxies of a call report it, and it counts once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +80,7 @@ pub struct Row {
     /// The share of the calls that used mTLS.
     #[serde(rename = "MTLSShare")]
     pub mtls_share: f64,
-    /// The average over the window, or since the edge was first seen.
+    /// The average over the window, or since the servers began to keep traffic.
     pub requests_per_second: f64,
     /// Likewise.
     pub connections_per_second: f64,
@@ -90,6 +89,10 @@ pub struct Row {
     /// One point for each complete step of the window, if the query requests them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub series: Vec<Point>,
+    /// The first few addresses of the end that has no name.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub addresses: BTreeSet<String>,
 }
 
 /// The calls of one step.
@@ -194,13 +197,22 @@ impl Table {
                 }
                 _ => observed,
             };
-            groups.entry(group_by.key(observed)).or_default().add(observed, &observation);
+            groups.entry(group_by.key(observed)).or_default().add(observed);
         }
         let steps = (start.0..current_step.0).step_by(STEP.as_millis() as usize).map(Timestamp);
-        let rows = groups.into_iter().map(|((destination, source, _), group)| Row {
-            source,
-            destination,
-            ..group.into_row(steps.clone())
+        // One span for all rows, so that equal counts give equal rates.
+        let seconds = now.since(start.max(observed_since)).max(REPORT_INTERVAL).as_secs_f64();
+        let rows = groups.into_iter().map(|((destination, source, _), mut group)| {
+            let counts = &mut group.total.counts;
+            let has_unnamed_end = source.iter().chain(&destination).any(|end| *end == Workload::default());
+            Row {
+                source,
+                destination,
+                requests_per_second: counts.requests as f64 / seconds,
+                connections_per_second: counts.connections as f64 / seconds,
+                addresses: counts.addresses.take().filter(|_| has_unnamed_end).unwrap_or_default(),
+                ..group.into_row(steps.clone())
+            }
         });
         let rows = rows.collect();
         Self { start, end: now, observed_since, step_seconds: STEP.as_secs(), rows, gaps: observation.gaps }
@@ -240,7 +252,7 @@ struct Sum {
 }
 
 impl Group {
-    fn add(&mut self, observed: &ObservedEdge, observation: &Observation) {
+    fn add(&mut self, observed: &ObservedEdge) {
         let calls = self.total.add(&observed.counts);
         if observed.edge.is_mtls {
             self.mtls_calls = self.mtls_calls.saturating_add(calls);
@@ -249,9 +261,6 @@ impl Group {
         if observed.edge.direction == Direction::Inbound {
             self.row.reporter = Reporter::Destination;
         }
-        let rate = |total, current| rate(total, current, observed, observation);
-        self.row.requests_per_second += rate(observed.counts.requests, observed.current_requests);
-        self.row.connections_per_second += rate(observed.counts.connections, observed.current_connections);
         self.row.last_seen = self.row.last_seen.max(observed.last_seen);
         for (start, counts) in &observed.series {
             self.series.entry(*start).or_default().add(counts);
@@ -268,18 +277,6 @@ impl Group {
         let series = if self.series.is_empty() { Vec::new() } else { steps.map(point).collect() };
         Row { metrics: self.total.metrics(), mtls_share, series, ..self.row }
     }
-}
-
-/// Complete steps hold a whole number of summaries, so only they give a steady rate. A new edge has too few of them.
-fn rate(total: u64, current: u64, observed: &ObservedEdge, observation: &Observation) -> f64 {
-    let Observation { start, current_step, now, .. } = *observation;
-    let (count, span) = if observed.first_seen < start {
-        (total.saturating_sub(current), current_step.since(start))
-    } else {
-        let is_active = now.since(observed.last_seen) < 2 * REPORT_INTERVAL;
-        (total, if is_active { observed.last_seen } else { now }.since(observed.first_seen) + REPORT_INTERVAL)
-    };
-    count as f64 / span.max(Duration::from_secs(1)).as_secs_f64()
 }
 
 impl Sum {
@@ -370,9 +367,9 @@ mod tests {
     }
 
     #[test]
-    fn rate_covers_complete_steps_or_the_life_of_a_new_edge() {
-        let steady = ObservedEdge { current_requests: 50, ..observed("a", Inbound, "web", requests(650)) };
-        let new = ObservedEdge { first_seen: Timestamp(155_000), ..observed("b", Inbound, "web", requests(100)) };
+    fn equal_counts_give_equal_rates_whenever_the_calls_began() {
+        let steady = ObservedEdge { current_requests: 50, ..observed("a", Inbound, "web", requests(630)) };
+        let new = ObservedEdge { first_seen: Timestamp(155_000), ..observed("b", Inbound, "web", requests(630)) };
         let rates: Vec<_> = table(vec![steady, new], GroupBy::Edge).iter().map(|it| it.requests_per_second).collect();
         assert_eq!(rates, [10.0, 10.0]);
     }

@@ -10,6 +10,7 @@ mod series;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -214,6 +215,7 @@ impl EdgeMetrics {
             unreported.counts.request_bytes += bytes.0;
             unreported.counts.response_bytes += bytes.1;
         }
+        self.record_address(peer_address);
         if is_audited {
             self.count_audited();
         }
@@ -234,6 +236,19 @@ impl EdgeMetrics {
     /// The peer's service.
     pub(crate) fn peer(&self) -> &str {
         &self.edge.peer
+    }
+
+    /// A peer without a name is known only by its address.
+    fn record_address(&self, address: &dyn Display) {
+        if self.edge.peer.is_empty()
+            && let Ok(address) = address.to_string().parse::<SocketAddr>()
+        {
+            let counts = &mut self.unreported.lock().counts;
+            match self.edge.direction {
+                Direction::Inbound => counts.add_address(&address.ip().to_canonical()),
+                Direction::Outbound => counts.add_address(&address),
+            }
+        }
     }
 
     fn count_audited(&self) {

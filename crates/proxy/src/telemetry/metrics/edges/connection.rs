@@ -66,6 +66,7 @@ impl EdgeMetrics {
             (Direction::Inbound, _) => CallResult::Failed,
         };
         self.count_rejection(rejection, result);
+        self.record_address(peer_address);
         if self.tap.has_sessions() {
             self.tap.publish(&self.call(peer_address, (result, rejection.label()), Duration::ZERO, (0, 0)));
         }
@@ -74,6 +75,7 @@ impl EdgeMetrics {
     /// Counts a connection that is carried as TCP.
     pub fn open_tcp(self: Arc<Self>, peer_address: Option<SocketAddr>) -> OpenConnection {
         let (began, end) = (Instant::now(), (CallResult::Succeeded, ""));
+        peer_address.iter().for_each(|address| self.record_address(address));
         let mut connection = self.open_http();
         connection.tcp = Some(Box::new(TcpCall { peer_address, began, is_audited: false, bytes: (0, 0), end }));
         connection
