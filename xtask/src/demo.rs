@@ -1,5 +1,6 @@
 //! `cargo xtask demo`: the README's Kubernetes quickstart, on the test cluster instead of kind.
 
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -39,7 +40,7 @@ pub(crate) fn start(workspace: &Workspace) -> Result<()> {
         INSTALL.iter().try_for_each(|line| run(kube(workspace, "exec").args(line.split(' '))))?;
         wait_for_shop(workspace)
     };
-    let alias = kubectl_alias(workspace);
+    let alias = kubectl_alias(workspace, &quickstart::build_directory(workspace)?)?;
     let response = install().with_context(|| {
         format!(
             "the shop did not start. Inspect the cluster with `{alias}`, and stop it with `cargo xtask demo --stop`"
@@ -47,7 +48,7 @@ pub(crate) fn start(workspace: &Workspace) -> Result<()> {
     })?;
     println!(
         "\nThe shop responds, with mTLS between its services:\n\n$ {CALL}\n{response}\n\n\
-         Try this, as root and in {root}:\n\n  {alias}\n  kubectl get consuldatacenters,pods -A\n  \
+         Try this, as root and in {root}:\n\n  {alias}\n  kubectl get consuldatacenters,pods -A\n  kubectl lictor stat -n shop\n  \
          {DENY}   # orders may no longer call payments\n  {CALL}\n  {APPLY}   # allows it again\n\n\
          docs/tutorials/kubernetes.md explains each step. The cluster runs until:\n\n  cargo xtask demo --stop",
         response = response.trim_end(),
@@ -88,11 +89,16 @@ fn kube(workspace: &Workspace, subcommand: &str) -> Command {
     command
 }
 
-/// The cluster has its own network namespace, so only a `kubectl` that the script starts can reach it.
-fn kubectl_alias(workspace: &Workspace) -> String {
+/// The cluster has its own network namespace, so only a `kubectl` that the script starts can reach it. Links the
+/// binary in `binaries` as its plugin.
+fn kubectl_alias(workspace: &Workspace, binaries: &Path) -> Result<String> {
+    run(Command::new("ln").args(["-sf", "lictor"]).arg(binaries.join("kubectl-lictor")))?;
+    let binaries = binaries.display();
     let script = workspace.kube_script("exec");
     let (cache, script) = (workspace.cache.display(), script.get_program().display());
-    format!(r#"alias kubectl='KUBE_RUN={RUN} LICTOR_CACHE="{cache}" "{script}" exec kubectl'"#)
+    Ok(format!(
+        r#"alias kubectl='PATH="{binaries}:$PATH" KUBE_RUN={RUN} LICTOR_CACHE="{cache}" "{script}" exec kubectl'"#
+    ))
 }
 
 #[cfg(test)]
@@ -100,6 +106,15 @@ mod tests {
     use super::*;
 
     const TUTORIAL: &str = include_str!("../../docs/tutorials/kubernetes.md");
+
+    #[test]
+    fn alias_finds_the_plugin() {
+        let binaries = tempfile::tempdir().unwrap();
+        std::fs::copy("/bin/sh", binaries.path().join("lictor")).unwrap();
+        let alias = kubectl_alias(&Workspace::locate().unwrap(), binaries.path()).unwrap();
+        let (path, _) = alias.split_once('\'').unwrap().1.split_once(" KUBE_RUN").unwrap();
+        run(Command::new("sh").args(["-c", &format!("{path}; command -v kubectl-lictor")])).unwrap();
+    }
 
     #[test]
     fn commands_are_those_of_the_tested_tutorial() {

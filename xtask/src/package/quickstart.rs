@@ -39,15 +39,20 @@ pub(crate) fn write(workspace: &Workspace) -> Result<[PathBuf; 2]> {
 fn build(workspace: &Workspace, package: &str, name: &str) -> Result<Vec<u8>> {
     let mut cargo = workspace.cargo_as_user();
     run(cargo.args(["rustc", "-p", package, "--bin", name, "--locked"]).args(binary::LINK_STATICALLY))?;
-    let metadata = process::stdout(workspace.cargo_as_user().args(["metadata", "--no-deps", "--format-version", "1"]))?;
-    let metadata: Value = serde_json::from_str(&metadata).context("failed to parse cargo metadata")?;
-    let target = metadata["target_directory"].as_str().context("cargo metadata names no target directory")?;
-    let built = Path::new(target).join("debug").join(name);
+    let built = build_directory(workspace)?.join(name);
     let stripped = built.with_extension("stripped");
     run(Command::new("strip").args(["--strip-debug", "-o"]).arg(&stripped).arg(&built))?;
     let bytes = read(&stripped)?;
     fs::remove_file(&stripped).with_context(|| format!("failed to remove {}", stripped.display()))?;
     Ok(bytes)
+}
+
+/// Where [`write()`] leaves the binaries.
+pub(crate) fn build_directory(workspace: &Workspace) -> Result<PathBuf> {
+    let metadata = process::stdout(workspace.cargo_as_user().args(["metadata", "--no-deps", "--format-version", "1"]))?;
+    let metadata: Value = serde_json::from_str(&metadata).context("failed to parse cargo metadata")?;
+    let target = metadata["target_directory"].as_str().context("cargo metadata names no target directory")?;
+    Ok(Path::new(target).join("debug"))
 }
 
 fn write_image(directory: &Path, reference: &Reference, contents: Contents<'_>) -> Result<PathBuf> {
