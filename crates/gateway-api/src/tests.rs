@@ -8,6 +8,7 @@ mod policies;
 mod reach;
 mod routes;
 mod status;
+mod teams;
 
 use std::collections::{BTreeMap, BTreeSet};
 

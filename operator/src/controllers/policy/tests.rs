@@ -11,6 +11,7 @@ mod gateways;
 mod names;
 mod protocols;
 mod stored_wildcards;
+mod teams;
 mod translation;
 mod trust;
 mod wildcards;

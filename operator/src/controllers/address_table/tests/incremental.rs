@@ -228,3 +228,55 @@ fn change_rebuilds_only_its_rows_in_a_cluster_of_any_size() {
         assert_eq!(rebuilt(&|it| it.set_names(claimed.clone())), [""; 0]);
     }
 }
+
+#[test]
+fn random_objects_of_one_team_change_no_row_of_another() {
+    let mut compared = 0;
+    for seed in 0..40 {
+        let random = Random(SeededRng::new(seed));
+        let mut index = Index::new(Naming::Namespaced, &ranges());
+        let mut pods = BTreeMap::new();
+        for step in 0..100 {
+            // Kubernetes assigns addresses and UIDs: here the even ones to `apps`. A slice of `other` can name any.
+            let number = random.below(8);
+            let namespace = NAMESPACES[usize::from(number % 2)];
+            let key = (namespace.to_owned(), random.of(&NAMES).to_owned());
+            let addresses =
+                (0..8).step_by(2).flat_map(|host| [1, 96].map(|network| IpAddr::from([10, network, 0, host])));
+            let is_assigned = |it: &IpAddr| index.pod_at(*it).is_some() || index.service_at(*it).is_some();
+            let before: Vec<_> = addresses.filter(is_assigned).map(|address| (address, index.row(address))).collect();
+            match random.below(3) {
+                0 => {
+                    let mut pod =
+                        CachedPod { namespace: key.0, ips: vec![[10, 1, 0, number].into()], ..random.pod(number) };
+                    // A pod can ask for any name, but logs in only under those of its namespace.
+                    let prefix = random.of(&[namespace, "apps"]);
+                    pod.services.iter_mut().for_each(|(name, _)| *name = format!("{prefix}_{name}"));
+                    pod.has_registered &= prefix == namespace;
+                    pods.remove(&number).iter().for_each(|old| index.remove_pod(old));
+                    index.insert_pod(pods.entry(number).or_insert(Arc::new(pod)));
+                }
+                1 => {
+                    let service =
+                        CachedService { cluster_ips: vec![[10, 96, 0, number].into()], ..random.service(key.clone()) };
+                    index.set_service(key, Some(Arc::new(service)));
+                }
+                _ => {
+                    let mut slice = random.slice(key.0.clone(), None);
+                    for endpoint in slice.endpoints.iter_mut().filter(|_| namespace == "apps") {
+                        let host = 2 * random.below(4);
+                        endpoint.address = [10, 1, 0, host].into();
+                        endpoint.pod_uid = Some(host.to_string());
+                    }
+                    index.set_slice(key, Some(Arc::new(slice)));
+                }
+            }
+            index.changed_rows();
+            for (address, row) in before.into_iter().filter(|_| namespace == "other") {
+                assert_eq!(index.row(address), row, "seed {seed}, step {step}");
+                compared += 1;
+            }
+        }
+    }
+    assert!(compared > 1000);
+}
