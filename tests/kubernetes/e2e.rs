@@ -80,7 +80,7 @@ fn mesh() {
         phase("datacenter", 120, install::datacenter),
         phase("spread", 30, install::servers_spread_across_nodes),
         phase("rules", 30, operations::cel_rules_hold),
-        phase("authors", 90, teams::datacenter_has_only_its_authors_rights),
+        phase("authors", 90, teams::authors::datacenter_has_only_its_authors_rights),
         phase("helm-test", 90, operations::helm_test_passes),
         phase("workloads", 90, workloads::become_ready),
         phase("catalog", 60, workloads::appear_in_the_catalog),
@@ -247,6 +247,23 @@ fn disasters() {
         phase("default-deny", 500, disasters::default_deny_closes_the_mesh),
     ];
     suite::run("disasters", CLUSTER, &phases);
+}
+
+#[test]
+#[ignore = "needs root and a cluster: see tests/kubernetes/README.md"]
+fn teams() {
+    let phases = [
+        IMAGES,
+        NODE,
+        phase("start", 400, teams::start),
+        phase("roles", 60, teams::roles_cover_only_the_kinds_of_a_member),
+        phase("grant", 180, teams::router_leads_to_another_team_only_with_its_grant),
+        phase("kv", 180, teams::deleting_the_root_of_kv_fails_no_request),
+        phase("machine", 120, teams::machine_is_not_of_the_namespace_that_it_is_named_like),
+        phase("views", 240, teams::views::team_sees_only_its_namespace),
+        phase("budgets", 590, teams::budgets::proxies_stay_within_their_memory_limits),
+    ];
+    suite::run("teams", Cluster { nodes: 1, ..CLUSTER }, &phases);
 }
 
 #[test]

@@ -20,6 +20,7 @@ pub(crate) const SUITES: &[Suite] = &[
     Suite::new("operations", "scaling, rotation, node faults, recovery, monitoring, the plugin").full_only(),
     Suite::new("backup", "backups, schedules and restores, with a volume and with S3").full_only(),
     Suite::new("disasters", "the loss of all volumes, a restore drill, settings off the manual's path").full_only(),
+    Suite::new("teams", "two teams share a Gateway, with rights only in their namespaces").full_only(),
     Suite::new("silence", "one pod, then all, reach no server for ten minutes").full_only(),
     Suite::new("federation", "two datacenters: failover, rotation, restore, a machine that joins").full_only(),
     Suite::new("ipv6", "a cluster with IPv6 only; cert-manager").full_only(),
