@@ -331,7 +331,7 @@ fn namespaced_mesh_names_cannot_be_taken_by_annotation() {
 fn newer_service_beyond_the_namespaces_budget_is_skipped() {
     let large = |path: &str, year: u16| {
         let mut service = external(path, year, None);
-        let addresses = (0..12_000).map(|number| std::net::Ipv4Addr::from(0x0a00_0001 + number).to_string().into());
+        let addresses = (0..12_000).map(|number| std::net::Ipv4Addr::from(0x0a00_0001 + number).to_string());
         Arc::make_mut(&mut service).sync.external_ips = addresses.collect();
         service
     };
