@@ -6,24 +6,30 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use hyper::header::CONTENT_LENGTH;
 use hyper::http::request::Parts;
 use hyper::http::response;
-use hyper::{HeaderMap, Version};
+use hyper::{HeaderMap, Response, StatusCode, Version};
 use lictor_identity::SpiffeId;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::task;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::failure::Failure;
+use super::http1::expects_continue;
 use super::message;
 use super::pool::PrivatePools;
-use super::server::{Awaited, ClientLimits, Tunnel};
+use super::server::{ClientLimits, Tunnel};
 use crate::io::stream::Stream;
 use crate::telemetry::access_log::{AccessLog, Record};
 use crate::telemetry::metrics::edges::{CallResult, EdgeMetrics, FinishedRequest};
 use crate::telemetry::otlp::OpenSpan;
+
+/// How long an upload may stand still once its response is complete.
+const LATE_UPLOAD_STALL: Duration = Duration::from_secs(60);
 
 /// An accepted connection, as its requests see it.
 pub(crate) struct Client {
@@ -40,13 +46,22 @@ pub(crate) struct Client {
     pub(super) activity: Activity,
 }
 
-/// What an exchange hands to the server of its HTTP/1 connection, besides the response.
+/// What an exchange hands to the server of its connection, besides the response.
 #[derive(Default)]
 pub(super) struct Activity {
-    /// Interim responses that are still to be sent.
-    pub(super) interim: Mutex<Vec<response::Parts>>,
+    /// Interim responses that are still to be sent. Each HTTP/2 stream has its own task, which identifies it here.
+    interim: Mutex<Vec<(Option<task::Id>, response::Parts)>>,
     /// Set when an upgrade has succeeded.
     pub(super) tunnel: Mutex<Option<Box<Tunnel>>>,
+}
+
+impl Activity {
+    /// Takes the next interim response of the request that the current task has just polled.
+    pub(super) fn next_interim(&self) -> Option<response::Parts> {
+        let mut queued = self.interim.lock();
+        let at = queued.iter().position(|(owner, _)| *owner == task::try_id())?;
+        Some(queued.remove(at).1)
+    }
 }
 
 impl Client {
@@ -70,13 +85,6 @@ impl Client {
             private_pools: PrivatePools::default(),
             limits: &ClientLimits::MESH,
             activity: Activity::default(),
-        }
-    }
-
-    /// Notes whether a response body that was just polled waits for the next hop, or has a frame for the client.
-    pub(super) fn observe_response_body(&self, is_pending: bool) {
-        if self.limits.timeouts.is_some() {
-            if is_pending { Awaited::NextHop } else { Awaited::Client }.mark();
         }
     }
 }
@@ -135,6 +143,9 @@ pub(crate) struct Outcome {
     /// When bytes last moved. Tracked only for an idle or stall timeout.
     last_active: Option<Instant>,
     edge: Option<Arc<EdgeMetrics>>,
+    has_sent_continue: bool,
+    /// The number of other interim responses.
+    hints: u8,
     /// Whether only audit mode has allowed the request.
     pub(crate) is_audited: bool,
     /// Set if the request is sampled.
@@ -263,14 +274,44 @@ impl Exchange {
         }
     }
 
-    /// Passes an interim response on to an HTTP/1.1 client. Its server polls this exchange, so it needs no wake-up.
+    /// Passes an interim response other than 100 on to the client.
     pub(super) fn inform(&self, mut head: response::Parts) {
-        const QUEUED_MAX: usize = 8;
-        let mut queued = self.client.activity.interim.lock();
-        if self.head.version == Version::HTTP_11 && queued.len() < QUEUED_MAX {
+        /// They are hints, and flow control does not hold them back.
+        const HINTS_MAX: u8 = 64;
+        let mut outcome = self.outcome();
+        if outcome.hints < HINTS_MAX {
+            outcome.hints += 1;
             message::remove_hop_by_hop(&mut head.headers);
-            queued.push(head);
+            head.headers.remove(CONTENT_LENGTH);
+            self.queue_interim(head);
         }
+    }
+
+    /// Sends `100 Continue`, once, if the client expects it.
+    pub(crate) fn send_continue(&self) {
+        if expects_continue(&self.head.headers) && !std::mem::replace(&mut self.outcome().has_sent_continue, true) {
+            let mut head = Response::new(()).into_parts().0;
+            head.status = StatusCode::CONTINUE;
+            self.queue_interim(head);
+        }
+    }
+
+    /// The client's server is polling this exchange, so it needs no wake-up.
+    fn queue_interim(&self, head: response::Parts) {
+        if self.head.version != Version::HTTP_10 {
+            self.client.activity.interim.lock().push((task::try_id(), head));
+        }
+    }
+
+    /// Completes when an upload that outlives its response has not moved for [`LATE_UPLOAD_STALL`].
+    pub(super) async fn upload_stalled(self: Arc<Self>) {
+        let mut silence = Duration::ZERO;
+        while silence < LATE_UPLOAD_STALL {
+            let before = self.outcome().received;
+            sleep(LATE_UPLOAD_STALL / 4).await;
+            silence = if self.outcome().received == before { silence + LATE_UPLOAD_STALL / 4 } else { Duration::ZERO };
+        }
+        self.fail(Failure::SlowRequest);
     }
 
     /// Records why the exchange ends. The first reason counts, and is returned.

@@ -1,6 +1,7 @@
 //! Pooled HTTP connections to one address.
 //!
-//! An HTTP/1.1 connection has no task: the request that borrows it polls it. HTTP/2 connections are shared.
+//! An HTTP/1.1 connection has no task: the request that borrows it polls it, until the response is complete. HTTP/2
+//! connections are shared.
 //!
 //! Invariants
 //! - Only a connection whose exchange has finished returns to the pool.
@@ -51,9 +52,11 @@ pub(crate) use private::PrivatePools;
 
 /// How often idle connections are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-/// Idle timeout towards an application: below the keep-alive timeout of most servers, 5 s in Node.js and Apache. A
-/// request that crosses the server's close would fail.
+/// Idle timeout towards an application: below the keep-alive timeout of most servers, 5 s in Node.js and Apache.
 pub(crate) const APPLICATION_IDLE: Duration = Duration::from_secs(3);
+/// The same for a request that cannot be sent again if it crosses the server's close. Servers count their timeout in
+/// seconds, and need not announce it: gunicorn closes after 2 s.
+const UNREPEATABLE_IDLE: Duration = Duration::from_millis(750);
 /// Idle timeout towards another proxy, where a new connection costs a handshake.
 pub(crate) const MESH_IDLE: Duration = Duration::from_secs(60);
 /// How often a request is sent again without any policy, where that is safe.
@@ -111,8 +114,8 @@ impl Pool {
         [connections.idle.len() + connections.shared.len() - busy, busy + lent]
     }
 
-    /// A pooled connection, if there is one.
-    pub(crate) fn take(&self, hop: Hop) -> Option<Connection> {
+    /// A pooled connection, if there is one. `is_repeatable` says that the request survives a stale connection.
+    pub(crate) fn take(&self, hop: Hop, is_repeatable: bool) -> Option<Connection> {
         let kind = match hop {
             Hop::Http2 => {
                 let mut connections = self.connections.lock();
@@ -123,7 +126,14 @@ impl Pool {
                 Kind::Http2(http2.clone())
             }
             Hop::Http1 => loop {
-                let (_, http1) = self.connections.lock().idle.pop()?;
+                let (since, http1) = self.connections.lock().idle.pop()?;
+                let is_at_risk = !is_repeatable && self.idle_timeout <= APPLICATION_IDLE;
+                let limit = http1.announced_idle.or(is_at_risk.then_some(UNREPEATABLE_IDLE));
+                if limit.is_some_and(|limit| since.elapsed() >= limit) {
+                    // A server with one thread accepts no other connection until this one closes.
+                    http1.link.close();
+                    return None;
+                }
                 if http1.link.is_quiet() {
                     break Kind::Http1(http1);
                 }
@@ -144,7 +154,7 @@ impl Pool {
             return Ok(Connection { kind: Kind::Http1(http1), is_reused: false });
         }
         let _dialing = self.dialing.lock().await;
-        if let Some(connection) = self.take(hop) {
+        if let Some(connection) = self.take(hop, false) {
             return Ok(connection);
         }
         let http2 = Http2::handshake(dial.await?, tasks).await?;
@@ -224,7 +234,7 @@ impl Connection {
             Kind::Http1(http1) => http1.send((&head, body), exchange, self.is_reused).await?.map(UpstreamBody::Http1),
             Kind::Http2(http2) => {
                 let request = Request::from_parts(head.into_owned(), body);
-                Box::pin(http2.send(request, self.is_reused)).await?.map(UpstreamBody::Http2)
+                Box::pin(http2.send(request, exchange, self.is_reused)).await?.map(UpstreamBody::Http2)
             }
         })
     }
@@ -235,12 +245,20 @@ impl Connection {
         if let Poll::Ready(sent) = http1.poll_send(cx) { sent } else { Ok(()) }
     }
 
-    /// Returns the connection to its pool after a complete response, unless the request is still being sent.
-    pub(super) fn release(self) {
-        let Kind::Http1(http1) = self.kind else { return };
-        if let Some(pool) = http1.pool.upgrade().filter(|_| http1.is_reusable()) {
-            let tasks = http1.tasks.clone();
-            pool.put(&tasks, |connections| connections.idle.push((Instant::now(), http1)));
+    /// Returns the connection to its pool after a complete response, once the request is sent too.
+    pub(super) fn release(self, exchange: &Arc<Exchange>) {
+        match self.kind {
+            Kind::Http1(http1) if http1.owes_upload() => {
+                http1.tasks.clone().spawn(http1.finish_upload(Arc::clone(exchange)));
+            }
+            _ => self.recycle(),
+        }
+    }
+
+    /// Like [`Connection::release`], but closes a connection whose request is still being sent.
+    pub(super) fn recycle(self) {
+        if let Kind::Http1(http1) = self.kind {
+            http1.recycle();
         }
     }
 

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
+use hyper::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
-use hyper::{HeaderMap, Version};
+use lictor_runtime::transport::Boxed;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -101,6 +102,11 @@ impl<B: Body> Replay<B> {
         })
     }
 
+    /// Whether the request has no body.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// The body for the first attempt, or for the one after a successful [`Replay::rewind`].
     pub(crate) fn attempt(&self, hop: Hop) -> RequestBody<B> {
         let attempt = self.0.as_ref().map_or(0, |source| source.lock().attempt);
@@ -110,6 +116,14 @@ impl<B: Body> Replay<B> {
 }
 
 impl<B> RequestBody<B> {
+    /// See [`Exchange::upload_stalled`].
+    pub(super) fn stalled(&self) -> Boxed<'static, ()> {
+        match &self.source {
+            Some(source) => Box::pin(Arc::clone(&source.lock().exchange).upload_stalled()),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+
     /// Ready when this attempt must end. For a sender that cannot take another frame yet.
     pub(super) fn poll_interrupted(&self, cx: &mut Context<'_>) -> Poll<Failure> {
         let Some(source) = &self.source else { return Poll::Pending };
@@ -178,13 +192,10 @@ impl<B> Drop for Source<B> {
 }
 
 impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Source<B> {
-    /// The client's next frame. hyper reports an HTTP/2 reset with `NO_ERROR` as the end, even in mid-body.
+    /// The client's next frame.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(Some(Err(Failure::Overloaded.into()))) };
         match Pin::new(&mut *incoming).poll_frame(cx) {
-            Poll::Ready(None) if self.exchange.head.version == Version::HTTP_2 && !incoming.is_end_stream() => {
-                Poll::Ready(Some(Err(Failure::Reset.into())))
-            }
             Poll::Ready(frame) => Poll::Ready(frame),
             Poll::Pending => {
                 self.holder.iter().for_each(Holder::caught_up);

@@ -17,11 +17,11 @@ use super::pool::{Connection, UpstreamBody};
 use super::server::Tunnel;
 use crate::io::holders::Holder;
 
-/// Why a body broke off. hyper resets an HTTP/2 stream with the error code that it finds among the sources.
+/// Why a body broke off.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("the peer's body broke off")]
-    Peer(#[source] hyper::Error),
+    Peer(#[source] h2::Error),
     #[error("the HTTP/1 body broke off or is malformed")]
     Http1(#[source] std::io::Error),
     #[error("the peer reset the stream")]
@@ -97,7 +97,7 @@ pub(crate) fn or_refuse(response: Response<ResponseBody>) -> Result<Response<Res
 pub(crate) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) -> Response<ResponseBody> {
     observe(&exchange, response.status(), response.headers());
     exchange.outcome().is_complete = true;
-    // hyper's HTTP/2 server would send the body of a response to HEAD.
+    // The HTTP/2 server would send the body of a response to HEAD.
     let has_body = exchange.head.method != hyper::Method::HEAD;
     response.map(|content| ResponseBody {
         content: Content::Local(content.filter(|_| has_body)),
@@ -153,7 +153,7 @@ pub(crate) fn discard(response: Response<UpstreamBody>, connection: Connection) 
     let (mut body, cx) = (response.into_body(), &mut Context::from_waker(Waker::noop()));
     for _ in 0..FRAMES_MAX {
         if matches!(Pin::new(&mut body).poll_frame(cx), Poll::Ready(None)) {
-            return connection.release();
+            return connection.recycle();
         }
     }
 }
@@ -181,7 +181,7 @@ impl BodyError {
         if matches!(self, Self::Proxy(Failure::BodyTooLarge)) { Failure::BodyTooLarge } else { Failure::Cancelled }
     }
 
-    /// The code with which the next hop's HTTP/2 stream is reset.
+    /// The code with which an HTTP/2 stream of this body is reset.
     pub(super) fn reason(&self) -> h2::Reason {
         let mut sources = std::iter::successors(std::error::Error::source(self), |it| it.source());
         sources.find_map(|it| it.downcast_ref::<h2::Error>()?.reason()).unwrap_or(h2::Reason::INTERNAL_ERROR)
@@ -215,7 +215,7 @@ impl ResponseBody {
     /// Ends a complete response and returns its connection to the pool.
     fn finish(&mut self) {
         if let Some(proxied) = self.take() {
-            proxied.connection.release();
+            proxied.connection.release(&self.exchange);
         }
         self.exchange.outcome().is_complete = true;
     }
@@ -274,7 +274,6 @@ impl Body for ResponseBody {
                 polled.unwrap_or(Poll::Ready(Err(Failure::Overloaded.into())))
             }
         };
-        this.exchange.client.observe_response_body(polled.is_pending());
         let (frame, is_last) = match ready!(polled) {
             Ok(next) => next,
             Err(error) => return Poll::Ready(Some(this.fail(error))),

@@ -2,6 +2,7 @@
 
 mod downstream;
 mod http1;
+mod http2;
 mod incoming;
 mod limits;
 mod protocol_errors;
@@ -9,41 +10,29 @@ mod pseudo_headers;
 mod reply;
 mod watchdog;
 
-use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Fuse, OptionFuture};
+use hyper::Response;
 use hyper::http::request::Parts;
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::batch::Batch;
 use super::exchange::{Client, Exchange};
 use super::failure::Failure;
-use super::http1::TOO_LARGE;
-use super::message::Refused;
 use super::response::{Held, ResponseBody};
 use crate::io::copy::{self, End, Traffic};
 use crate::io::socket;
 use crate::io::stream::Stream;
-use crate::telemetry::metrics::{Counters, count};
-use crate::telemetry::span::StreamExecutor;
+use crate::telemetry::metrics::Counters;
 use downstream::{Downstream, Lent};
 pub(crate) use incoming::Incoming;
 pub(crate) use limits::ClientLimits;
-use protocol_errors::ProtocolErrors;
-use pseudo_headers::PseudoHeaders;
-pub(super) use watchdog::Awaited;
-use watchdog::{Alarm, Streams, Watchdog};
 
 /// The largest request head unless `max_request_headers_kb` is set; Envoy's default.
 pub(crate) const HEAD_MAX: usize = 60 * 1024;
@@ -108,60 +97,6 @@ impl Server {
             Some(false) => self.http1(io, idle, &mut closing).await,
             None => Box::pin(Lent(&io.into()).close()).await,
         }
-    }
-
-    async fn http2(&self, mut io: Downstream, closing: &mut Closing<'_>) {
-        // HTTP/2 marks the end of each message itself, so a truncated one cannot look complete.
-        socket::end_on_drop(io.stream.socket());
-        io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
-        let limits = self.client.limits;
-        let watchdog = limits.timeouts.map(Watchdog::new);
-        let mut builder = http2::Builder::new(Streams(StreamExecutor(self.tasks.clone()), watchdog.clone()));
-        builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(limits.connection_window);
-        builder.max_concurrent_streams(limits.streams).max_send_buf_size(SEND_BUFFER).auto_date_header(false);
-        builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
-        builder.max_pending_accept_reset_streams(limits.pending_resets);
-        builder.max_local_error_reset_streams(limits.provoked_resets);
-        let service = service_fn(|mut request: Request<hyper::body::Incoming>| {
-            let headers: usize = request.headers().iter().map(|(name, it)| name.as_str().len() + it.len()).sum();
-            if headers + request.uri().path_and_query().map_or(0, |it| it.as_str().len()) > self.head_max {
-                request.extensions_mut().insert(Refused(TOO_LARGE));
-            }
-            let (head, body) = request.into_parts();
-            let responding = Arc::clone(&self.handler).handle(head, Incoming::Http2(body), Arc::clone(&self.client));
-            if watchdog.is_some() { watchdog::observe_head(responding) } else { responding }
-        });
-        let (io, batch) = Batch::pair(io);
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
-        let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
-        let serving = pin!(async {
-            let mut alarms = next_alarm(false);
-            loop {
-                tokio::select! {
-                    biased;
-                    ended = &mut connection => break ended.map_err(io::Error::other),
-                    () = &mut *closing => {}
-                    alarm = &mut alarms => match alarm {
-                        Alarm::Idle => alarms = next_alarm(true),
-                        Alarm::Unresponsive => break Err(io::ErrorKind::TimedOut.into()),
-                        Alarm::Flooded => break Err(self.report_flood()),
-                    },
-                }
-                connection.as_mut().graceful_shutdown();
-            }
-        });
-        if let Err(error) = batch.drive(serving).await.and_then(|ended| ended) {
-            tracing::debug!(client = %self.client.remote, %error, "HTTP/2 connection failed");
-        }
-    }
-
-    fn report_flood(&self) -> io::Error {
-        const CAUSE: Failure = Failure::BadRequest("too many requests were cancelled as soon as they were sent");
-        count(&self.counters.http2_protocol_errors);
-        if let Some(suppressed) = CAUSE.take_turn() {
-            tracing::warn!(cause = %CAUSE, client = %self.client.remote, suppressed, "proxy ended an HTTP/2 connection");
-        }
-        io::Error::other(CAUSE)
     }
 }
 

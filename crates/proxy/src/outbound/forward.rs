@@ -219,7 +219,7 @@ impl Forward<'_> {
         let backend = &*destination.backend;
         let pick = Pick { avoided: tried, hash: self.hash, ..connector.pick(destination) };
         let (mut target, endpoint) = self.choose(backend, pick).ok_or(Failure::NoInstance)?;
-        let pooled = may_reuse.then(|| self.pool(&endpoint).take(hop)).flatten();
+        let pooled = may_reuse.then(|| self.pool(&endpoint).take(hop, self.is_repeatable())).flatten();
         let (mut connection, load) = match pooled {
             Some(connection) => (connection, endpoint.take()),
             None => match Box::pin(self.connect(destination, pick, &endpoint, may_reuse)).await {
@@ -267,6 +267,10 @@ impl Forward<'_> {
                 Ok((target, Err(AttemptError::Send(sent.kind))))
             }
         }
+    }
+
+    fn is_repeatable(&self) -> bool {
+        self.request.head.method.is_idempotent() && self.body.is_empty()
     }
 
     /// Counts an attempt that got no response. An error ends the request.
@@ -377,7 +381,7 @@ impl Forward<'_> {
             .connect(&destination.backend, pick, Some(Arc::clone(first)), Some(hop.alpn()), &|endpoint, dial| {
                 let pool = self.pool(&endpoint);
                 Box::pin(async move {
-                    match may_reuse.then(|| pool.take(hop)).flatten() {
+                    match may_reuse.then(|| pool.take(hop, self.is_repeatable())).flatten() {
                         Some(connection) => Ok(connection),
                         None => pool.connect(hop, dial, tasks).await,
                     }

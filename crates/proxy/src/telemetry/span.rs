@@ -5,7 +5,6 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hyper::rt::Executor;
 use lictor_runtime::Tasks;
 use lictor_runtime::transport::Boxed;
 use tracing::level_filters::LevelFilter;
@@ -31,17 +30,12 @@ pub(crate) fn connection_span(listener: &'static str, peer: SocketAddr) -> Span 
     tracing::debug_span!("connection", id = NEXT_ID.fetch_add(1, Ordering::Relaxed), listener, %peer)
 }
 
-/// Spawns the streams of an HTTP/2 connection in that connection's span.
-#[derive(Clone)]
-pub(crate) struct StreamExecutor(pub(crate) Tasks);
-
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
-    fn execute(&self, stream: F) {
-        if LevelFilter::current() < LevelFilter::DEBUG {
-            self.0.spawn(stream);
-        } else {
-            self.0.spawn(boxed(stream).in_current_span());
-        }
+/// Spawns a stream of an HTTP/2 connection in that connection's span.
+pub(crate) fn spawn_stream(tasks: &Tasks, stream: impl Future<Output = ()> + Send + 'static) {
+    if LevelFilter::current() < LevelFilter::DEBUG {
+        tasks.spawn(stream);
+    } else {
+        tasks.spawn(boxed(stream).in_current_span());
     }
 }
 

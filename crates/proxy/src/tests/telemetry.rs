@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use hyper::rt::Executor;
 use lictor_runtime::Tasks;
 use lictor_types::traffic::{Direction, Edge};
 use parking_lot::Mutex;
 use tracing::{Dispatch, Level};
 
 use crate::outbound::Upstream;
-use crate::telemetry::span::StreamExecutor;
+use crate::telemetry::span::spawn_stream;
 use crate::telemetry::{Metrics, count, spawn_connection};
 use crate::testing::loopback::{Application, Caller, Web, from_api, with_tasks};
 use crate::testing::{certificate, instance, mesh_ca, spiffe_id};
@@ -87,9 +86,9 @@ async fn fail_connections(tasks: Tasks) {
         Caller::start(&tasks, certificate(&ca, "other"), instances).call(b"hello").await.unwrap_err();
     }
     let (logged, has_logged) = tokio::sync::oneshot::channel();
-    let executor = StreamExecutor(tasks.clone());
+    let streams = tasks.clone();
     spawn_connection(&tasks, "inbound", web.address, async move {
-        executor.execute(async move {
+        spawn_stream(&streams, async move {
             tracing::info!("served stream");
             logged.send(()).unwrap();
         });

@@ -56,11 +56,6 @@ impl Encoder {
         self.headers(&head.headers, &head.extensions, framing);
     }
 
-    /// Adds `100 Continue`.
-    pub(crate) fn proceed(&mut self) {
-        self.put(&[b"HTTP/1.1 100 Continue\r\n\r\n"]);
-    }
-
     /// Whether another frame or interim response may be added.
     pub(crate) fn has_room(&self) -> bool {
         self.data.is_empty() && self.suffix.is_empty() && self.joined.len() < JOINED_MAX

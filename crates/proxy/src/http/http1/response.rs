@@ -1,6 +1,7 @@
 //! Parses response heads, also those in old but unambiguous syntax.
 
 use std::mem::MaybeUninit;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::ext::ReasonPhrase;
@@ -23,6 +24,8 @@ pub(crate) struct ResponseHead {
     pub(crate) framing: Framing,
     /// Whether the connection can carry another request.
     pub(crate) is_persistent: bool,
+    /// The server's idle timeout, from `Keep-Alive`.
+    pub(crate) keep_alive: Option<Duration>,
 }
 
 /// Takes the next head from `input`, if it is complete. `searched` is the length that `input` had when it last was not.
@@ -84,8 +87,19 @@ pub(crate) fn parse_response(
         // HTTP/2 allows no repetition.
         parts.headers.insert(CONTENT_LENGTH, length.into());
     }
+    let keep_alive = named("keep-alive").flat_map(|it| fields::elements(it.value)).find_map(idle_timeout);
     take(input, length);
-    Ok(Some(ResponseHead { parts, framing, is_persistent: is_persistent && framing != Framing::UntilClose }))
+    Ok(Some(ResponseHead {
+        parts,
+        framing,
+        is_persistent: is_persistent && framing != Framing::UntilClose,
+        keep_alive,
+    }))
+}
+
+fn idle_timeout(parameter: &[u8]) -> Option<Duration> {
+    let (name, seconds) = parameter.split_at_checked("timeout=".len())?;
+    fields::length(seconds).filter(|_| name.eq_ignore_ascii_case(b"timeout=")).map(Duration::from_secs)
 }
 
 /// The framing of a body that stays the same when it loses these `Transfer-Encoding` lines.

@@ -48,11 +48,12 @@ impl Pool {
         connect: &Connect<'_>,
     ) -> Result<(Response<UpstreamBody>, Connection), Failure> {
         let (mut resends, mut was_delivered) = (0, false);
+        let is_repeatable = exchange.head.method.is_idempotent() && body.is_empty();
         loop {
             let mut head = Cow::Borrowed(&exchange.head);
             message::for_hop(&mut head, hop)?;
             // The server may be closing the other idle connections too.
-            let pooled = if was_delivered { None } else { self.take(hop) };
+            let pooled = if was_delivered { None } else { self.take(hop, is_repeatable) };
             let mut connection = match pooled {
                 Some(connection) => connection,
                 None => connect(Arc::clone(self)).await?,

@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use hyper::body::{Body, Frame};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use lictor_runtime::Tasks;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, sleep};
 
 use super::Pool;
 use super::error::{SendError, SendErrorKind};
@@ -21,7 +21,7 @@ use crate::http::http1::{self, Decoder, Encoder, Framing, ResponseHead};
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
 
-/// How long a body waits for `100 Continue`, which not every server sends. curl waits as long.
+/// How long a client waits for the server's `100 Continue`, which not every server sends. curl waits as long.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Http1 {
@@ -31,9 +31,11 @@ pub(super) struct Http1 {
     encoder: Encoder,
     /// The request's body, until all of it is encoded.
     body: Option<RequestBody>,
-    /// Set while the body waits for `100 Continue`.
-    go_ahead: Option<Pin<Box<Sleep>>>,
     is_persistent: bool,
+    /// Whether the latest response is an error, so that the server needs no more of its request.
+    is_rejected: bool,
+    /// How long the connection is safe to reuse, if the server has announced its timeout.
+    pub(super) announced_idle: Option<Duration>,
 }
 
 /// The body of a response.
@@ -45,7 +47,16 @@ pub(crate) struct Reader {
 impl Http1 {
     pub(super) fn new(link: Link, pool: Weak<Pool>, tasks: Tasks) -> Box<Self> {
         let encoder = Encoder::default();
-        Box::new(Self { link, pool, tasks, encoder, body: None, go_ahead: None, is_persistent: false })
+        Box::new(Self {
+            link,
+            pool,
+            tasks,
+            encoder,
+            body: None,
+            is_persistent: false,
+            is_rejected: false,
+            announced_idle: None,
+        })
     }
 
     /// Sends a request and waits for its final response head. Interim ones go to the client of `exchange`.
@@ -57,11 +68,17 @@ impl Http1 {
     ) -> Result<Response<Reader>, SendError> {
         self.encoder.request(head, body.size_hint().exact().map_or(Framing::Chunked, Framing::Length));
         self.body = Some(body).filter(|body| !body.is_end_stream());
-        // The client gets its 100 when the body is first read, so that waits for the server's.
-        let is_waiting = self.body.is_some() && http1::expects_continue(&head.headers);
-        self.go_ahead = is_waiting.then(|| Box::pin(sleep(CONTINUE_TIMEOUT)));
+        let mut go_ahead = None;
+        if self.body.is_some() {
+            // A filter may have removed the header, and then the server decides nothing.
+            if http1::expects_continue(&head.headers) {
+                go_ahead = Some(Box::pin(sleep(CONTINUE_TIMEOUT)));
+            } else {
+                exchange.send_continue();
+            }
+        }
         let (mut has_read, mut searched) = (false, 0);
-        let ResponseHead { parts, framing, is_persistent } = poll_fn(|cx| {
+        let ResponseHead { parts, framing, is_persistent, keep_alive } = poll_fn(|cx| {
             loop {
                 let sent = self.poll_send(cx);
                 let received = self.poll_head(head.method == Method::HEAD, &mut searched, cx);
@@ -77,11 +94,16 @@ impl Http1 {
                         }
                         return Poll::Ready(Err(error));
                     }
-                    (Poll::Pending, _) => return Poll::Pending,
+                    (Poll::Pending, _) => {
+                        if self.body.is_some() && go_ahead.take_if(|it| it.as_mut().poll(cx).is_ready()).is_some() {
+                            exchange.send_continue();
+                        }
+                        return Poll::Pending;
+                    }
                 };
                 has_read = true;
                 match response.parts.status {
-                    StatusCode::CONTINUE => self.go_ahead = None,
+                    StatusCode::CONTINUE => exchange.send_continue(),
                     StatusCode::SWITCHING_PROTOCOLS => return Poll::Ready(Ok(response)),
                     status if status.is_informational() => exchange.inform(response.parts),
                     _ => return Poll::Ready(Ok(response)),
@@ -90,6 +112,9 @@ impl Http1 {
         })
         .await?;
         self.is_persistent = is_persistent && parts.status != StatusCode::SWITCHING_PROTOCOLS;
+        self.is_rejected = parts.status.as_u16() >= 400;
+        // The server's timer starts before ours, and the next request must reach it in time.
+        self.announced_idle = keep_alive.map(|timeout| timeout - (timeout / 2).min(Duration::from_secs(1)));
         Ok(Response::from_parts(parts, Reader { link: self.link.clone(), decoder: framing.into() }))
     }
 
@@ -106,9 +131,35 @@ impl Http1 {
         Poll::Ready(Ok(()))
     }
 
-    /// Whether the connection can carry another request, once the response is complete.
-    pub(super) fn is_reusable(&self) -> bool {
-        self.is_persistent && self.is_sent() && self.link.is_clean()
+    /// Whether the server has accepted a request that it has not received completely.
+    pub(super) fn owes_upload(&self) -> bool {
+        !self.is_sent() && !self.is_rejected
+    }
+
+    /// Sends the rest of a request whose response is complete, until the server closes or the upload stalls.
+    pub(super) async fn finish_upload(mut self: Box<Self>, exchange: Arc<Exchange>) {
+        let sending = poll_fn(|cx| match self.poll_send(cx) {
+            // Writes to a closed connection are discarded, so they do not fail.
+            Poll::Pending if self.link.is_retired() => Poll::Ready(false),
+            polled => polled.map(|sent| sent.is_ok()),
+        });
+        let is_sent = tokio::select! {
+            biased;
+            is_sent = sending => is_sent,
+            () = exchange.upload_stalled() => false,
+        };
+        if is_sent {
+            self.recycle();
+        }
+    }
+
+    /// Returns the connection to its pool after a complete response, if it can take another request.
+    pub(super) fn recycle(self: Box<Self>) {
+        let is_reusable = self.is_persistent && self.is_sent() && self.link.is_clean();
+        if let Some(pool) = self.pool.upgrade().filter(|_| is_reusable) {
+            let tasks = self.tasks.clone();
+            pool.put(&tasks, |connections| connections.idle.push((Instant::now(), self)));
+        }
     }
 
     fn is_sent(&self) -> bool {
@@ -117,11 +168,6 @@ impl Http1 {
 
     /// Encodes the frames that are ready, until the encoder is full or the body ends.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        if let Some(go_ahead) = &mut self.go_ahead {
-            // Without an answer the body is sent anyway (RFC 9110, section 10.1.1).
-            ready!(go_ahead.as_mut().poll(cx));
-            self.go_ahead = None;
-        }
         while let Some(body) = self.body.as_mut().filter(|_| self.encoder.has_room()) {
             let frame = ready!(Pin::new(body).poll_frame(cx)).transpose()?;
             if let Some(Ok(data)) = frame.map(Frame::into_data) {

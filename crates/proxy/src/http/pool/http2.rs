@@ -13,8 +13,9 @@ use bytes::{Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{Reason, SendStream};
 use hyper::body::{Body, Frame};
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use lictor_runtime::Tasks;
+use lictor_runtime::transport::Boxed;
 use tokio::sync::oneshot;
 
 use super::RESPONSE_HEAD_MAX;
@@ -22,6 +23,7 @@ use super::download::{Download, JOINED_MAX, SMALL_FRAME};
 use super::error::{HEAD_TOO_LARGE, SendError, SendErrorKind};
 use super::link::Link;
 use crate::http::batch::Batch;
+use crate::http::exchange::Exchange;
 use crate::http::message::Hop;
 use crate::http::request_body::RequestBody;
 use crate::http::response::BodyError;
@@ -61,6 +63,8 @@ struct Upload {
     next: Option<Polled>,
     /// Gets a value when the response is complete, and closes without one when it is abandoned.
     response: Option<oneshot::Receiver<()>>,
+    /// Set once the response is complete.
+    stalled: Option<Boxed<'static, ()>>,
 }
 
 impl Http2 {
@@ -108,19 +112,28 @@ impl Http2 {
     pub(super) async fn send(
         &self,
         request: Request<RequestBody>,
+        exchange: &Exchange,
         is_reused: bool,
     ) -> Result<Response<Download>, SendError> {
         let (head, body) = request.into_parts();
         let opened = self.0.sender.clone().send_request(Request::from_parts(head, ()), body.is_end_stream());
-        let (response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
+        let (mut response, stream) = opened.map_err(|error| SendError::new(SendErrorKind::Unprocessed, error))?;
         let mut completion = None;
         if !body.is_end_stream() {
-            let mut upload = Upload { stream, body, data: None, next: None, response: None };
+            let mut upload = Upload { stream, body, data: None, next: None, response: None, stalled: None };
             // A body that has already arrived needs no task.
             if poll_fn(|cx| Poll::Ready(upload.poll(cx).is_pending())).await {
+                // Many HTTP/2 servers send no 100, and each can reset an upload that it rejects.
+                exchange.send_continue();
                 let (sender, receiver) = oneshot::channel();
                 (completion, upload.response) = (Some(sender), Some(receiver));
                 self.0.tasks.spawn(poll_fn(move |cx| upload.poll(cx)));
+            }
+        }
+        // An error shows again in the final response.
+        while let Some(Ok(interim)) = poll_fn(|cx| response.poll_informational(cx)).await {
+            if !matches!(interim.status(), StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS) {
+                exchange.inform(interim.into_parts().0);
             }
         }
         let (head, stream) = response.await.map_err(|error| SendError::of_http2(error, is_reused))?.into_parts();
@@ -145,6 +158,10 @@ impl Upload {
         if let Some(Poll::Ready(completed)) = self.response.as_mut().map(|it| Pin::new(it).poll(cx)) {
             self.response = None;
             completed.map_err(|_| Reason::CANCEL)?;
+            self.stalled = Some(self.body.stalled());
+        }
+        if self.stalled.as_mut().is_some_and(|stalled| stalled.as_mut().poll(cx).is_ready()) {
+            return Poll::Ready(Err(Reason::CANCEL));
         }
         while self.stream.poll_reset(cx).is_pending() {
             if self.data.is_some() && self.stream.capacity() == 0 {

@@ -1,4 +1,4 @@
-//! The client's stream: counted, and in HTTP/2 filtered before hyper reads it.
+//! The client's stream: counted, and in HTTP/2 filtered before h2 reads it.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::timeout;
 
-use super::incoming::{GoAhead, Upload};
+use super::incoming::Upload;
 use super::protocol_errors::ProtocolErrors;
 use super::pseudo_headers::PseudoHeaders;
 use crate::http::failure::Failure;
@@ -25,7 +25,11 @@ use crate::telemetry::metrics::{Counters, count};
 
 /// How long a closing connection discards what the client still sends. Unread bytes would reset it, and the client
 /// could lose the response.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_MAX: Duration = Duration::from_secs(30);
+/// The silence that ends it sooner.
+const LINGER_SILENCE: Duration = Duration::from_secs(1);
+/// The same while the client owes the rest of a body.
+const LINGER_UPLOAD_SILENCE: Duration = Duration::from_secs(5);
 
 /// An accepted connection.
 pub(super) struct Downstream {
@@ -56,7 +60,7 @@ pub(super) enum Step {
 
 impl Downstream {
     pub(super) fn new(stream: Stream, counters: Arc<Counters>) -> Self {
-        let upload = Upload::new(Decoder::COMPLETE, GoAhead::Unneeded);
+        let upload = Upload::new(Decoder::COMPLETE);
         Self { stream, filter: None, upload, counters, passed: 0, replacement: Bytes::new() }
     }
 
@@ -93,7 +97,7 @@ impl Downstream {
                 return Pin::new(&mut self.stream).poll_read(cx, space);
             };
             let step = if self.stream.peeked().is_empty() {
-                // The common case: the bytes are inspected in hyper's buffer, and all of them stay there.
+                // The common case: the bytes are inspected in h2's buffer, and all of them stay there.
                 let before = space.filled().len();
                 ready!(Pin::new(&mut self.stream).poll_read(cx, space))?;
                 let bytes = &space.filled()[before..];
@@ -149,13 +153,15 @@ impl Lent<'_> {
     /// Ends the connection so that the client receives all that was written.
     pub(super) async fn close(mut self) {
         socket::end_on_drop(self.0.lock().stream.socket());
+        let silence = if self.0.lock().upload.decoder.is_complete() { LINGER_SILENCE } else { LINGER_UPLOAD_SILENCE };
         let lingering = async {
-            self.shutdown().await?;
-            while !poll_fn(|cx| Buffer::poll_read(cx, &mut self.0.lock().stream)).await?.bytes().is_empty() {}
+            timeout(silence, self.shutdown()).await??;
+            let read = || timeout(silence, poll_fn(|cx| Buffer::poll_read(cx, &mut self.0.lock().stream)));
+            while !read().await??.bytes().is_empty() {}
             io::Result::Ok(())
         };
         // The client may be gone or may never close.
-        let _ = timeout(LINGER, lingering).await;
+        let _ = timeout(LINGER_MAX, lingering).await;
     }
 }
 

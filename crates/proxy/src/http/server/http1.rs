@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::downstream::{Downstream, Lent};
-use super::incoming::{GoAhead, Incoming, Reader, Upload};
+use super::incoming::{Incoming, Reader, Upload};
 use super::reply::Reply;
 use super::{Closing, HEAD_TIMEOUT, Server, Timer};
 use crate::http::failure::Failure;
@@ -119,12 +119,10 @@ fn body(shared: &Arc<Mutex<Downstream>>, request: &RequestHead) -> Incoming {
     if let Framing::Length(length) = request.framing
         && length <= io.stream.peeked().len() as u64
     {
-        io.upload = Upload::new(Decoder::COMPLETE, GoAhead::Unneeded);
+        io.upload = Upload::new(Decoder::COMPLETE);
         io.count_received(length as usize);
         return Incoming::Complete(http1::take(io.stream.peeked_mut(), length as usize));
     }
-    let is_waiting =
-        request.parts.version == hyper::Version::HTTP_11 && http1::expects_continue(&request.parts.headers);
-    io.upload = Upload::new(request.framing.into(), if is_waiting { GoAhead::Expected } else { GoAhead::Unneeded });
+    io.upload = Upload::new(request.framing.into());
     Incoming::Http1(Reader::new(shared, io.upload.decoder))
 }

@@ -10,6 +10,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 
 use super::downstream::Downstream;
+use super::http2;
 use crate::http::failure::Failure;
 use crate::http::http1::{self, Decoder};
 use crate::http::response::BodyError;
@@ -19,7 +20,7 @@ pub(crate) enum Incoming {
     /// An HTTP/1 body that arrived with its head. Usually empty.
     Complete(Bytes),
     Http1(Reader),
-    Http2(hyper::body::Incoming),
+    Http2(http2::Reader),
     /// A body that a filter has wrapped.
     Filtered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError> + Send + Sync>>),
 }
@@ -36,24 +37,13 @@ pub(super) struct Upload {
     pub(super) decoder: Decoder,
     /// Whether the body has lost its reader.
     pub(super) is_abandoned: bool,
-    pub(super) go_ahead: GoAhead,
     /// Woken when any of the above needs the server.
     pub(super) server: Option<Waker>,
 }
 
-/// The state of `100 Continue`.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum GoAhead {
-    Unneeded,
-    /// The client waits for it.
-    Expected,
-    /// The body is being read, so the server must send it.
-    Due,
-}
-
 impl Upload {
-    pub(super) fn new(decoder: Decoder, go_ahead: GoAhead) -> Self {
-        Self { decoder, is_abandoned: false, go_ahead, server: None }
+    pub(super) fn new(decoder: Decoder) -> Self {
+        Self { decoder, is_abandoned: false, server: None }
     }
 
     fn wake_server(&mut self) {
@@ -97,10 +87,6 @@ impl Reader {
         }
         let io = self.io.upgrade().ok_or(Failure::Cancelled)?;
         let mut io = io.lock();
-        if io.upload.go_ahead == GoAhead::Expected {
-            io.upload.go_ahead = GoAhead::Due;
-            io.upload.wake_server();
-        }
         let frame = ready!(io.poll_body(cx));
         self.decoder = io.upload.decoder;
         if self.decoder.is_complete() {
@@ -128,7 +114,7 @@ impl Body for Incoming {
         match self.get_mut() {
             Self::Complete(data) => Poll::Ready((!data.is_empty()).then(|| Ok(Frame::data(std::mem::take(data))))),
             Self::Http1(reader) => reader.poll_frame(cx).map(Result::transpose),
-            Self::Http2(body) => Pin::new(body).poll_frame(cx).map_err(BodyError::Peer),
+            Self::Http2(body) => body.poll_frame(cx),
             Self::Filtered(body) => body.as_mut().poll_frame(cx),
         }
     }

@@ -18,7 +18,6 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::downstream::Downstream;
-use super::incoming::GoAhead;
 use super::{Responding, Timer};
 use crate::http::exchange::Client;
 use crate::http::http1::{self, Encoder, Framing, RequestHead};
@@ -34,6 +33,8 @@ pub(super) struct Reply<'a> {
     encoder: Encoder,
     version: Version,
     is_for_head: bool,
+    /// Whether the client may still withhold its body, for want of `100 Continue`.
+    awaits_continue: bool,
     /// Whether another request may follow.
     pub(super) is_persistent: bool,
     progress: Progress,
@@ -67,6 +68,7 @@ impl<'a> Reply<'a> {
             encoder: Encoder::default(),
             version: request.parts.version,
             is_for_head: request.parts.method == Method::HEAD,
+            awaits_continue: request.framing != Framing::Length(0) && http1::expects_continue(&request.parts.headers),
             is_persistent: request.is_persistent,
             progress: Progress::Nothing,
             half_closed: None,
@@ -81,24 +83,18 @@ impl<'a> Reply<'a> {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<Response<ResponseBody>>> {
         let polled = responding.as_mut().poll(cx);
-        let interim = std::mem::take(&mut *self.client.activity.interim.lock());
-        for mut head in interim {
-            // They are hints, so a client that does not read loses them.
-            if self.encoder.has_room() {
-                head.headers.remove(CONTENT_LENGTH);
+        while let Some(head) = self.client.activity.next_interim() {
+            // The others are hints, so a client that does not read loses them.
+            if head.status == StatusCode::CONTINUE || self.encoder.has_room() {
+                self.awaits_continue &= head.status != StatusCode::CONTINUE;
                 self.begin_head();
                 self.encoder.response(&head, self.version, None);
             }
         }
-        let mut io = self.io.lock();
-        if io.upload.go_ahead == GoAhead::Due {
-            io.upload.go_ahead = GoAhead::Unneeded;
-            self.begin_head();
-            self.encoder.proceed();
-        }
         if polled.is_ready() {
             return polled.map_err(io::Error::other);
         }
+        let mut io = self.io.lock();
         if !self.encoder.is_idle() {
             ready!(self.poll_flush(&mut io, cx))?;
         }
@@ -151,9 +147,9 @@ impl<'a> Reply<'a> {
         }
         let mut io = self.io.lock();
         io.drain(cx);
-        io.upload.go_ahead = GoAhead::Unneeded;
         // The rest of the request will probably not be read, and the client must know before it sends another.
-        let is_early = !io.upload.decoder.is_complete() && (io.upload.is_abandoned || length.is_some());
+        let ends_upload = length.is_some() && (self.awaits_continue || head.status.as_u16() >= 400);
+        let is_early = !io.upload.decoder.is_complete() && (io.upload.is_abandoned || ends_upload);
         let is_last = head.headers.get(CONNECTION).is_some_and(|it| http1::has_token(it.as_bytes(), "close"));
         self.is_persistent &= !is_early && !is_last && framing != Some(Framing::UntilClose);
         if head.status != StatusCode::SWITCHING_PROTOCOLS && self.is_persistent == (self.version == Version::HTTP_10) {
@@ -207,7 +203,8 @@ impl<'a> Reply<'a> {
 
     fn poll_end_of_request(&mut self, io: &mut Downstream, cx: &mut Context<'_>) -> Poll<()> {
         io.drain(cx);
-        if !io.upload.decoder.is_complete() && !io.upload.is_abandoned && !self.has_stalled(cx) {
+        if !io.upload.decoder.is_complete() && !io.upload.is_abandoned {
+            // The body's reader abandons an upload that stalls.
             io.upload.server = Some(cx.waker().clone());
             return Poll::Pending;
         }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HOST, HeaderMap, HeaderName, HeaderValue, SERVER};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
@@ -69,6 +70,9 @@ impl ExternalAuth {
     ) -> Result<(), Stop> {
         let mut content = Bytes::new();
         if self.body_limit > 0 {
+            if body.size_hint().lower() <= self.body_limit as u64 {
+                exchange.send_continue();
+            }
             // A larger body is refused, not truncated: the rest would reach the backend unseen.
             let read = side_call::read(super::take_body(body), self.body_limit).await;
             content = read.map_err(|error| error.request_failure())?.0;

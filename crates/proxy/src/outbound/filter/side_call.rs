@@ -41,6 +41,5 @@ where
             Err(trailers) => return Ok((content.into(), trailers.into_trailers().unwrap_or_default())),
         }
     }
-    // hyper reports an HTTP/2 reset with `NO_ERROR` as the end, even in mid-body.
-    if body.is_end_stream() { Ok((content.into(), HeaderMap::new())) } else { Err(Failure::Reset.into()) }
+    Ok((content.into(), HeaderMap::new()))
 }

@@ -1,0 +1,223 @@
+//! Serves the streams of an HTTP/2 connection, each in its own task.
+//!
+//! It uses h2 itself: hyper's server cannot send an interim response.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::Fuse;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::CONTENT_LENGTH;
+use hyper::{Request, Response};
+use tokio::time::timeout;
+
+use super::downstream::Downstream;
+use super::protocol_errors::ProtocolErrors;
+use super::pseudo_headers::PseudoHeaders;
+use super::watchdog::{Alarm, OpenStream, Watchdog};
+use super::{Closing, HEAD_TIMEOUT, Incoming, Responding, SEND_BUFFER, STREAM_WINDOW, Server};
+use crate::http::batch::Batch;
+use crate::http::exchange::Client;
+use crate::http::failure::Failure;
+use crate::http::http1::TOO_LARGE;
+use crate::http::message::Refused;
+use crate::http::response::{BodyError, ResponseBody};
+use crate::io::socket;
+use crate::telemetry::metrics::count;
+use crate::telemetry::span::spawn_stream;
+
+/// The body of a request.
+pub(crate) struct Reader {
+    stream: RecvStream,
+    /// What is left of `Content-Length`, which h2 enforces.
+    remaining: Option<u64>,
+    /// An upload may outlive its response, and its connection is not idle meanwhile.
+    _open: Option<Arc<OpenStream>>,
+}
+
+/// A response in progress.
+struct Reply {
+    sender: SendResponse<Bytes>,
+    client: Arc<Client>,
+    open: Option<Arc<OpenStream>>,
+}
+
+impl Server {
+    pub(super) async fn http2(&self, mut io: Downstream, closing: &mut Closing<'_>) {
+        // HTTP/2 marks the end of each message itself, so a truncated one cannot look complete.
+        socket::end_on_drop(io.stream.socket());
+        io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
+        let limits = &self.client.limits;
+        let watchdog = limits.timeouts.map(|timeouts| Watchdog::new(timeouts.idle));
+        let mut builder = h2::server::Builder::new();
+        builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(limits.connection_window);
+        builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);
+        builder.max_header_list_size(self.head_max.max(limits.header_list) as u32);
+        builder.max_pending_accept_reset_streams(limits.pending_resets);
+        builder.max_local_error_reset_streams(limits.provoked_resets);
+        let (io, batch) = Batch::pair(io);
+        let next_alarm = |is_closing| watchdog.as_ref().map_or_else(Fuse::terminated, |it| it.alarm(is_closing).fuse());
+        let serving = pin!(async {
+            let handshake = Box::pin(timeout(HEAD_TIMEOUT, builder.handshake(io)));
+            let mut connection = handshake.await?.map_err(io::Error::other)?;
+            let mut alarms = next_alarm(false);
+            loop {
+                let accepting = poll_fn(|cx| {
+                    while let Some((request, sender)) = ready!(connection.poll_accept(cx)).transpose()? {
+                        self.begin_stream(request, sender, watchdog.as_ref().map(Watchdog::open_stream));
+                    }
+                    Poll::Ready(Ok::<_, h2::Error>(()))
+                });
+                tokio::select! {
+                    biased;
+                    ended = accepting => break ended.map_err(io::Error::other),
+                    () = &mut *closing => {}
+                    alarm = &mut alarms => match alarm {
+                        Alarm::Idle => alarms = next_alarm(true),
+                        Alarm::Unresponsive => break Err(io::ErrorKind::TimedOut.into()),
+                        Alarm::Flooded => break Err(self.report_flood()),
+                    },
+                }
+                connection.graceful_shutdown();
+            }
+        });
+        if let Err(error) = batch.drive(serving).await.and_then(|ended| ended) {
+            tracing::debug!(client = %self.client.remote, %error, "HTTP/2 connection failed");
+        }
+    }
+
+    fn begin_stream(&self, request: Request<RecvStream>, sender: SendResponse<Bytes>, open: Option<Arc<OpenStream>>) {
+        let (mut head, stream) = request.into_parts();
+        let headers: usize = head.headers.iter().map(|(name, it)| name.as_str().len() + it.len()).sum();
+        if headers + head.uri.path_and_query().map_or(0, |it| it.as_str().len()) > self.head_max {
+            head.extensions.insert(Refused(TOO_LARGE));
+        }
+        let body = if stream.is_end_stream() {
+            Incoming::Complete(Bytes::new())
+        } else {
+            let remaining = head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+            Incoming::Http2(Reader { stream, remaining, _open: open.clone() })
+        };
+        let responding = Arc::clone(&self.handler).handle(head, body, Arc::clone(&self.client));
+        let mut reply = Reply { sender, client: Arc::clone(&self.client), open };
+        spawn_stream(&self.tasks, async move {
+            if let Err(error) = reply.send(responding).await {
+                // Without effect on a stream that the client has reset.
+                reply.sender.send_reset(error.reason().unwrap_or(Reason::INTERNAL_ERROR));
+            }
+        });
+    }
+
+    fn report_flood(&self) -> io::Error {
+        const CAUSE: Failure = Failure::BadRequest("too many requests were cancelled as soon as they were sent");
+        count(&self.counters.http2_protocol_errors);
+        if let Some(suppressed) = CAUSE.take_turn() {
+            tracing::warn!(cause = %CAUSE, client = %self.client.remote, suppressed, "proxy ended an HTTP/2 connection");
+        }
+        io::Error::other(CAUSE)
+    }
+}
+
+impl Reply {
+    async fn send(&mut self, mut responding: Responding) -> Result<(), h2::Error> {
+        let (mut stream, mut body) = poll_fn(|cx| self.poll_head(&mut responding, cx)).await?;
+        drop(responding);
+        let mut is_complete = body.is_end_stream();
+        while !is_complete {
+            let frame = poll_fn(|cx| match stream.poll_reset(cx)? {
+                Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason))),
+                Poll::Pending => {
+                    Pin::new(&mut body).poll_frame(cx).map_err(|error| error.reason().into()).map(Option::transpose)
+                }
+            });
+            let data = match frame.await?.map(Frame::into_data) {
+                Some(Ok(data)) => data,
+                Some(Err(last)) => {
+                    stream.reserve_capacity(0);
+                    return stream.send_trailers(last.into_trailers().unwrap_or_default());
+                }
+                None => return stream.send_data(Bytes::new(), true),
+            };
+            // h2 reserves the rest when it gets the data. Reserving more would starve other streams.
+            stream.reserve_capacity(data.len().min(1));
+            if !data.is_empty() && stream.capacity() == 0 {
+                self.wait_for_window(&mut stream).await?;
+            }
+            is_complete = body.is_end_stream();
+            stream.send_data(data, is_complete)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the handler's interim responses, and then its final head.
+    fn poll_head(
+        &mut self,
+        responding: &mut Responding,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(SendStream<Bytes>, ResponseBody), h2::Error>> {
+        let polled = responding.as_mut().poll(cx);
+        while let Some(head) = self.client.activity.next_interim() {
+            // A closed stream shows below, once its part of the queue is empty.
+            let _ = self.sender.send_informational(Response::from_parts(head, ()));
+        }
+        let Poll::Ready(response) = polled else {
+            return self.sender.poll_reset(cx)?.map(|reason| Err(reason.into()));
+        };
+        self.open.iter().for_each(|open| open.mark_responded());
+        let (mut head, body) = response?.into_parts();
+        if let Some(length) = body.size_hint().exact().filter(|_| !body.is_end_stream()) {
+            head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
+        }
+        let stream = self.sender.send_response(Response::from_parts(head, ()), body.is_end_stream())?;
+        Poll::Ready(Ok((stream, body)))
+    }
+
+    /// Fails if the stream closes, or if a client that must make progress does not read.
+    async fn wait_for_window(&self, stream: &mut SendStream<Bytes>) -> Result<(), h2::Error> {
+        let opening = poll_fn(|cx| {
+            while stream.capacity() == 0 {
+                ready!(stream.poll_capacity(cx)).ok_or(Reason::CANCEL)??;
+            }
+            Poll::Ready(Ok(()))
+        });
+        match &self.client.limits.timeouts {
+            Some(timeouts) => Box::pin(timeout(timeouts.stall, opening)).await.map_err(|_| Reason::CANCEL)?,
+            None => opening.await,
+        }
+    }
+}
+
+impl Reader {
+    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let frame = match ready!(self.stream.poll_data(cx)) {
+            Some(Ok(data)) => {
+                // Fails only if the stream has ended, and needs no window.
+                let _ = self.stream.flow_control().release_capacity(data.len());
+                self.remaining = self.remaining.map(|it| it.saturating_sub(data.len() as u64));
+                Ok(Some(Frame::data(data)))
+            }
+            Some(Err(error)) => Err(error),
+            None => ready!(self.stream.poll_trailers(cx)).map(|trailers| trailers.map(Frame::trailers)),
+        };
+        Poll::Ready(frame.transpose()).map_err(|error| match error.reason() {
+            // Passed on, this code would let the server take the body for complete.
+            Some(Reason::NO_ERROR) => Failure::Reset.into(),
+            _ => BodyError::Peer(error),
+        })
+    }
+
+    pub(super) fn is_end_stream(&self) -> bool {
+        self.stream.is_end_stream()
+    }
+
+    pub(super) fn size_hint(&self) -> SizeHint {
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
