@@ -62,6 +62,10 @@ impl Hop {
 #[derive(Clone, Copy)]
 pub(crate) struct Refused(pub(crate) Failure);
 
+/// Marks `OPTIONS *`. Its path is `/` inside the proxy, so that rules for all paths apply to it.
+#[derive(Clone, Copy)]
+struct AsteriskForm;
+
 /// The client on whose behalf a trusted proxy has sent a request.
 #[derive(Clone, Copy)]
 pub(crate) struct ForwardedFor(pub(crate) IpAddr);
@@ -102,7 +106,12 @@ pub(crate) fn accept(head: &mut Parts, client: &Client) -> Result<(), Failure> {
             mark_upgrade(headers, protocols);
         }
     }
+    let is_for_server = head.method == Method::OPTIONS && head.uri.path_and_query().is_some_and(|it| it == "*");
     move_authority(head, client)?;
+    if is_for_server {
+        head.uri = Uri::from_static("/");
+        head.extensions.insert(AsteriskForm);
+    }
     if !head.uri.path().starts_with('/') {
         return Err(Failure::NoRoute);
     }
@@ -176,13 +185,18 @@ fn move_authority(head: &mut Parts, client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prepares a request in the shared form for the next hop. HTTP/1.1 usually needs no copy of it.
-pub(crate) fn for_hop(head: &mut Cow<'_, Parts>, hop: Hop) -> Result<(), Failure> {
+/// Prepares a request in the shared form for the next hop. HTTP/1.1 usually needs no copy of it. `is_https` says that
+/// the application itself terminates TLS.
+pub(crate) fn for_hop(head: &mut Cow<'_, Parts>, hop: Hop, is_https: bool) -> Result<(), Failure> {
+    // A route that rewrites the path confines its requests to that one.
+    if head.method == Method::OPTIONS && head.extensions.get::<AsteriskForm>().is_some() && head.uri == "/" {
+        head.to_mut().uri = Uri::from_static("*");
+    }
     if hop == Hop::Http2 {
         let head = head.to_mut();
         let host = head.headers.remove(HOST).ok_or(INVALID_HOST)?;
         let mut uri = std::mem::take(&mut head.uri).into_parts();
-        uri.scheme = Some(Scheme::HTTP);
+        uri.scheme = Some(if is_https { Scheme::HTTPS } else { Scheme::HTTP });
         uri.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| INVALID_HOST)?);
         head.uri = Uri::from_parts(uri).map_err(|_| INVALID_HOST)?;
         head.version = Version::HTTP_2;
@@ -312,7 +326,7 @@ mod tests {
                 "/ connection=Upgrade host=x upgrade=SPDY/3.1",
             ),
             ("CONNECT x:443\nhost: x", "403"),
-            ("OPTIONS *\nhost: x", "404"),
+            ("OPTIONS *\nhost: x", "/ host=x"),
         ] {
             assert_eq!(accepted(request), expected, "{request:?}");
         }
@@ -323,9 +337,9 @@ mod tests {
         let mut request = head("GET /a\nhost: x:1\ncookie: a=1\ncookie: b=2");
         request.version = Version::HTTP_2;
         let (mut lowered, mut request) = (Cow::Borrowed(&request), Cow::Borrowed(&request));
-        for_hop(&mut lowered, Hop::Http1).unwrap();
+        for_hop(&mut lowered, Hop::Http1, false).unwrap();
         assert_eq!(lowered.headers[COOKIE], "a=1; b=2");
-        for_hop(&mut request, Hop::Http2).unwrap();
+        for_hop(&mut request, Hop::Http2, false).unwrap();
         assert_eq!((request.uri.to_string().as_str(), request.headers.get(HOST)), ("http://x:1/a", None));
     }
 }

@@ -226,7 +226,7 @@ impl Application {
         let hop = Hop::of(protocol, &exchange.head);
         let client = Arc::clone(&exchange.client);
         let connect = |pool| Box::pin(self.connect(pool, &client, hop, connect_timeout)) as _;
-        pool.respond(exchange, body, hop, &connect).await
+        pool.respond(exchange, body, hop, self.external.as_ref().is_some_and(|it| it.has_tls()), &connect).await
     }
 
     async fn connect(

@@ -242,7 +242,7 @@ impl Forward<'_> {
         for filters in self.request.filters.into_iter().flatten() {
             filters.on_attempt(&mut head, exchange);
         }
-        message::for_hop(&mut head, hop)?;
+        message::for_hop(&mut head, hop, endpoint.access().is_some_and(|it| it.tls.is_some()))?;
         let link = connection.link().clone();
         let sent = tokio::select! {
             biased;

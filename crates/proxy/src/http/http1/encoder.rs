@@ -5,10 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
-use hyper::Version;
 use hyper::ext::ReasonPhrase;
 use hyper::header::{CONTENT_LENGTH, HeaderMap, HeaderName, TRANSFER_ENCODING};
 use hyper::http::{Extensions, request, response};
+use hyper::{Method, Version};
 use tokio::io::AsyncWrite;
 
 use super::Framing;
@@ -43,7 +43,9 @@ impl Encoder {
             self.put(&[b"?", query]);
         }
         self.put(&[b" HTTP/1.1\r\n"]);
-        let is_declared = framing != Framing::Length(0) || head.headers.contains_key(CONTENT_LENGTH);
+        // Some servers respond to these with 411 unless they have a length (RFC 9110, section 8.6).
+        let expects_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
+        let is_declared = framing != Framing::Length(0) || expects_body || head.headers.contains_key(CONTENT_LENGTH);
         self.headers(&head.headers, &head.extensions, Some(framing).filter(|_| is_declared));
     }
 

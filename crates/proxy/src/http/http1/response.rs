@@ -14,7 +14,7 @@ use super::{Framing, take};
 use crate::http::pool::{HEAD_TOO_LARGE, RESPONSE_HEAD_MAX};
 
 const INVALID_LINE: &str = "it does not start with an HTTP/1 status line";
-const INVALID_HEADER: &str = "a header line is malformed, such as by a space before the colon";
+const INVALID_HEADER: &str = "a header line is malformed";
 const INVALID_LENGTH: &str = "its Content-Length is invalid or has two values";
 const OTHER_CODING: &str = "it has a Transfer-Encoding other than chunked; use Content-Encoding";
 
@@ -46,6 +46,7 @@ pub(crate) fn parse_response(
     let (mut response, mut config) = (httparse::Response::new(&mut []), httparse::ParserConfig::default());
     config
         .allow_multiple_spaces_in_response_status_delimiters(true)
+        .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true);
     let length = match config.parse_response_with_uninit_headers(&mut response, start, &mut lines) {
         Ok(httparse::Status::Complete(length)) => length,
@@ -106,6 +107,8 @@ fn idle_timeout(parameter: &[u8]) -> Option<Duration> {
 fn of_codings<'a>(lines: impl DoubleEndedIterator<Item = &'a httparse::Header<'a>>) -> Result<Framing, &'static str> {
     let mut codings = lines.flat_map(|line| fields::elements(line.value)).filter(|it| !it.is_empty()).rev().peekable();
     let is_chunked = codings.next_if(|it| it.eq_ignore_ascii_case(b"chunked")).is_some();
+    // A body may be chunked only once (RFC 9112, section 6.1). Spring repeats the header when it relays a response.
+    while codings.next_if(|it| it.eq_ignore_ascii_case(b"chunked")).is_some() {}
     if !codings.all(|it| it.eq_ignore_ascii_case(b"identity")) {
         return Err(OTHER_CODING);
     }

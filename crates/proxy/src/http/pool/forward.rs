@@ -24,6 +24,7 @@ impl Pool {
         exchange: Arc<Exchange>,
         body: Incoming,
         hop: Hop,
+        is_https: bool,
         connect: &Connect<'_>,
     ) -> Response<ResponseBody> {
         let private = exchange.client.private_pools.get(self, &exchange.head.headers);
@@ -32,7 +33,7 @@ impl Pool {
         let sent = tokio::select! {
             biased;
             failure = interrupt.wait() => Err(failure),
-            sent = pool.send(&exchange, Replay::new(body, &exchange, hop, 0), hop, connect) => sent,
+            sent = pool.send(&exchange, Replay::new(body, &exchange, hop, 0), hop, is_https, connect) => sent,
         };
         match sent {
             Ok(response) => response::proxied(exchange, response, interrupt, None).await,
@@ -45,13 +46,14 @@ impl Pool {
         exchange: &Exchange,
         body: Replay,
         hop: Hop,
+        is_https: bool,
         connect: &Connect<'_>,
     ) -> Result<(Response<UpstreamBody>, Connection), Failure> {
         let (mut resends, mut was_delivered) = (0, false);
         let is_repeatable = exchange.head.method.is_idempotent() && body.is_empty();
         loop {
             let mut head = Cow::Borrowed(&exchange.head);
-            message::for_hop(&mut head, hop)?;
+            message::for_hop(&mut head, hop, is_https)?;
             // The server may be closing the other idle connections too.
             let pooled = if was_delivered { None } else { self.take(hop, is_repeatable) };
             let mut connection = match pooled {

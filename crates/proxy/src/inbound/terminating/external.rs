@@ -120,6 +120,10 @@ impl External {
         Arc::clone(&self.current.load().1)
     }
 
+    pub(crate) fn has_tls(&self) -> bool {
+        self.current.load().0.tls.is_some()
+    }
+
     /// The first address, for logs.
     pub(crate) fn name(&self) -> String {
         self.current.load().0.addresses.first().map(|(host, port)| joined(host, *port)).unwrap_or_default()

@@ -198,7 +198,8 @@ impl App {
         let (name, requests) = (self.name, Arc::clone(&self.requests));
         let service = service_fn(move |request: Request<hyper::body::Incoming>| {
             let (earlier, path) = (requests.fetch_add(1, Ordering::SeqCst), request.uri().path().to_owned());
-            let body = format!("{name} {:?} {path}", request.version());
+            let shown = if path.ends_with("/scheme") { request.uri().scheme_str().unwrap() } else { &path };
+            let body = format!("{name} {:?} {shown}", request.version());
             async move {
                 if path == "/slow" && earlier == 0 {
                     std::future::pending::<()>().await;

@@ -111,9 +111,9 @@ async fn old_but_unambiguous_responses_keep_their_body() {
 async fn malformed_response_is_a_502_that_names_its_cause() {
     let mesh = Mesh::start(Protocol::Http, 1).await;
     for (head, cause) in [
-        ("HTTP/1.1 200 OK\r\nX-A : b", "a space before the colon"),
+        ("HTTP/1.1 200 OK\r\nX A: b", "a header line is malformed"),
         ("HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked", "Transfer-Encoding other than chunked"),
-        ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked, chunked", "Transfer-Encoding other than chunked"),
+        ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked, gzip, chunked", "Transfer-Encoding other than chunked"),
         ("HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2", "Content-Length is invalid"),
         ("HTTP/1.1 101 Switching Protocols", "offered no upgrade"),
         ("SSH-2.0", "status line"),
@@ -229,4 +229,52 @@ async fn body_of_a_denied_request_is_never_read_as_a_request() {
     assert!(response.contains("connection: close\r\n"), "{response}");
     write(&mut client, GET).await;
     assert_eq!(rest(&mut client).await.0, "");
+}
+
+#[tokio::test]
+async fn repeated_chunked_coding_counts_once() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    for codings in ["chunked\r\nTransfer-Encoding: chunked", "chunked, Chunked"] {
+        let sent = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n2\r\nok\r\n0\r\n\r\n");
+        assert_eq!(relayed(&mesh, &sent).await, "HTTP/1.0 200 OK\r\n\r\nok");
+    }
+}
+
+#[tokio::test]
+async fn space_before_a_colon_is_removed_from_a_response() {
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let response = relayed(&mesh, "HTTP/1.1 200 OK\r\nX-Frame-Options : DENY\r\nContent-Length\t: 2\r\n\r\nok!").await;
+    assert_eq!(response, "HTTP/1.0 200 OK\r\nX-Frame-Options: DENY\r\nContent-Length: 2\r\n\r\nok");
+}
+
+#[tokio::test]
+async fn empty_http2_request_gets_a_length_if_its_method_expects_a_body() {
+    for (method, has_length) in [("POST", true), ("PUT", true), ("PATCH", true), ("GET", false), ("DELETE", false)] {
+        let mesh = Mesh::start(Protocol::Http, 1).await;
+        let request = hyper::Request::builder().method(method).uri("http://web/").body(()).unwrap();
+        let _sent = super::http2::connect(&mesh).await.send_request(request, true).unwrap();
+        assert_eq!(
+            read(&mut mesh.accept().await, HEAD_END).await.contains("content-length: 0"),
+            has_length,
+            "{method}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn options_for_the_server_reach_it_under_the_rules_of_the_root_path() {
+    const OPTIONS: &str = "OPTIONS * HTTP/1.1\r\nHost: web\r\n\r\n";
+    let mesh = Mesh::start(Protocol::Http, 1).await;
+    let mut client = mesh.send(OPTIONS).await;
+    assert!(respond(&mut mesh.accept().await, &mut client).await.0.starts_with("OPTIONS * HTTP/1.1\r\n"));
+    mesh.permit(serde_json::json!([
+        {"Action": "deny", "HTTP": {"PathPrefix": "/"}},
+        {"Action": "allow", "HTTP": {"Methods": ["OPTIONS"]}},
+    ]));
+    assert!(read(&mut mesh.send(OPTIONS).await, HEAD_END).await.starts_with("HTTP/1.1 403 "));
+
+    let mesh = Mesh::start(Protocol::Http2, 1).await;
+    let _client = mesh.send(OPTIONS).await;
+    let mut application = h2::server::handshake(mesh.accept().await).await.unwrap();
+    assert_eq!(application.accept().await.unwrap().unwrap().0.uri().path(), "*");
 }

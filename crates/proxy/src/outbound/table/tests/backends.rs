@@ -226,6 +226,23 @@ async fn tls_to_the_application_checks_its_names_and_presents_the_gateways_certi
 }
 
 #[tokio::test]
+async fn http2_scheme_is_that_of_the_applications_connection() {
+    let gateway = Gateway::start();
+    let ca = new_ca("trusted");
+    let (certificate, key) = leaf(&ca);
+    gateway.table.set_client_certificate(KeyedChain::from_pem(&certificate.pem(), &key.serialize_pem()).ok());
+    let tls = json!({"hostname": "web.internal", "roots": ca.pem()});
+    for (app, tls, expected) in [
+        (tls_app(&ca, &gateway.tasks).await, tls, "200 secure HTTP/2.0 https"),
+        (gateway.app("plain").await, Value::Null, "200 plain HTTP/2.0 http"),
+    ] {
+        let target = endpoints(json!([plain_group(app.address)]));
+        gateway.expose([json!({"id": "web", "target": target, "tls": tls, "protocol": "Http2"})]);
+        assert_eq!(gateway.get("/web/scheme").await, expected);
+    }
+}
+
+#[tokio::test]
 async fn service_without_config_entries_gets_no_plan_but_its_protocol() {
     let gateway = Gateway::start();
     let app = gateway.app("web").await.address;
