@@ -13,6 +13,7 @@
 //! - A connection whose exchange is unfinished is never reused, and upgraded bytes flow only after the 101.
 //! - A request is sent twice only if a retry policy says so, or if it provably was not processed.
 
+pub(crate) mod alias;
 mod batch;
 pub(crate) mod detect;
 pub(crate) mod exchange;

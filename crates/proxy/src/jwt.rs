@@ -27,7 +27,7 @@ pub(crate) use keys::KeyFetcher;
 pub(crate) use provider::{Provider, ProviderCache};
 pub(crate) use watched::WatchedProviders;
 
-const MISSING: Failure = Failure::Unauthenticated("the request has no JWT");
+const MISSING: Failure = Failure::NO_TOKEN;
 const OTHER_ISSUER: Failure = Failure::Unauthenticated("the JWT's issuer is not accepted");
 const NO_PROVIDER: Failure = Failure::Unauthenticated("the JWT provider is missing or invalid");
 const OTHER_CLAIMS: Failure = Failure::JwtDenied("the JWT lacks a required claim");
@@ -126,6 +126,10 @@ fn has_claim(claims: &Claims, path: &[String], value: &str) -> bool {
     let is_it = |claim: &Value| scalar(claim).is_some_and(|it| it == value);
     match rest.iter().fold(claims.get(first), |claim, key| claim?.get(key)) {
         Some(Value::Array(elements)) => elements.iter().any(is_it),
+        // OAuth separates scopes by spaces (RFC 8693, section 4.2).
+        Some(Value::String(scopes)) if rest.is_empty() && matches!(first.as_str(), "scope" | "scp") => {
+            scopes == value || scopes.split_ascii_whitespace().any(|scope| scope == value)
+        }
         claim => claim.is_some_and(is_it),
     }
 }

@@ -163,8 +163,7 @@ async fn signed_by_issuer(
     source: &Source,
     token: &Unverified<'_>,
 ) -> Result<Option<(Map<String, Value>, Option<String>)>, ApiError> {
-    let signed_by =
-        |it: &Published| Some((token.claims_signed_by(it.keys.with_id(token.key_id()))?, it.issuer.clone()));
+    let signed_by = |it: &Published| Some((it.keys.verify(token)?, it.issuer.clone()));
     if let Some(signed) = keys.cached(source).and_then(|keys| signed_by(&keys)) {
         return Ok(Some(signed));
     }

@@ -39,7 +39,7 @@ impl Algorithm {
 /// A token whose signature has not been verified.
 pub struct Unverified<'a> {
     key_id: Option<String>,
-    algorithm: Algorithm,
+    pub(super) algorithm: Algorithm,
     /// The header and the claims, as signed.
     message: &'a str,
     signature: &'a str,

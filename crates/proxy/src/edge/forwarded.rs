@@ -6,6 +6,7 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_runtime::Cidr;
 
+use crate::http::alias;
 use crate::http::exchange::Client;
 use crate::http::failure::Failure;
 use crate::http::message::{self, FORWARDED_PROTO, ForwardedFor};
@@ -57,14 +58,12 @@ impl Peer {
     }
 }
 
-/// CGI, WSGI and PHP give the application one variable for all names that differ only in punctuation.
 fn is_reserved(name: &HeaderName) -> bool {
-    let name = name.as_str().as_bytes();
-    let is_same = |(sent, reserved): (&u8, u8)| *sent == reserved || reserved == b'-' && !sent.is_ascii_alphanumeric();
-    matches!(name.first(), Some(b'x' | b'f'))
+    let name = name.as_str();
+    name.starts_with(['x', 'f'])
         && RESERVED.iter().any(|reserved| {
-            let fits = name.len() == reserved.len() || name.len() > reserved.len() && reserved.ends_with('-');
-            fits && name.iter().zip(reserved.bytes()).all(is_same)
+            let prefix = name.get(..reserved.len()).filter(|_| reserved.ends_with('-'));
+            alias::is_same(prefix.unwrap_or(name), reserved)
         })
 }
 

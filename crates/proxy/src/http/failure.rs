@@ -109,6 +109,8 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    pub(crate) const NO_TOKEN: Self = Self::Unauthenticated("the request has no JWT");
+
     /// The HTTP status, the `failure` label of metrics, and Envoy's response flag.
     pub(crate) fn describe(self) -> (StatusCode, &'static str, &'static str) {
         match self {

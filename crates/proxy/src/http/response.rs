@@ -79,7 +79,9 @@ pub(crate) fn local_reply(exchange: Arc<Exchange>, failure: Failure) -> Response
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         *response.body_mut() = Some(Bytes::from(failure.to_string()));
         if matches!(failure, Failure::Unauthenticated(_)) {
-            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+            // RFC 6750, section 3.1.
+            let challenge = if failure == Failure::NO_TOKEN { "Bearer" } else { r#"Bearer error="invalid_token""# };
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         }
     }
     local(exchange, response)

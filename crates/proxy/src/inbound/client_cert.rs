@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::{BASE64, HEXLOWER};
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{HeaderMap, HeaderValue};
 use lictor_identity::SpiffeId;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
+use crate::http::alias;
 use crate::http::message::CLIENT_CERT;
 
 /// The header's element for a caller with the verified `chain`, received by `own`.
@@ -51,10 +52,7 @@ fn describe(chain: &[CertificateDer<'_>], mesh: Option<(&SpiffeId, &SpiffeId)>) 
 
 /// Appends `element` to the header, or removes the header if there is none. The last element is always ours.
 pub(crate) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
-    // CGI, WSGI and PHP give the application one variable for all names that differ only in punctuation.
-    while let Some(alias) = headers.keys().find(|name| is_alias(name)).cloned() {
-        headers.remove(alias);
-    }
+    alias::remove(headers, &CLIENT_CERT);
     let Some(element) = element else { return drop(headers.remove(CLIENT_CERT)) };
     // An open quote or an escape would swallow our element.
     let is_closed = |line: &&[u8]| line.iter().filter(|it| **it == b'"').count() % 2 == 0 && !line.contains(&b'\\');
@@ -65,12 +63,6 @@ pub(crate) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
         HeaderValue::try_from(lines.join(&b','))
     });
     headers.insert(CLIENT_CERT, joined.and_then(Result::ok).unwrap_or_else(|| element.clone()));
-}
-
-fn is_alias(name: &HeaderName) -> bool {
-    let dashed = name.as_str().bytes().map(|byte| if byte.is_ascii_alphanumeric() { byte } else { b'-' });
-    let header = CLIENT_CERT;
-    name.as_str().len() == header.as_str().len() && name != header && dashed.eq(header.as_str().bytes())
 }
 
 /// A certificate as percent-encoded PEM.

@@ -3,7 +3,8 @@
 //! Invariants
 //! - Requests are unauthenticated until their keys are known, so they start at most one download at a time, with a pause
 //!   between two. A download runs in a task of its own, where no client can cancel it.
-//! - While the source fails, the last keys stay active for [`STALE_MAX`].
+//! - While the source fails, the last keys stay active for [`STALE_MAX`]. A valid set without keys is no failure: it
+//!   withdraws them.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The largest key set or CA file.
 const BYTES_MAX: usize = 1024 * 1024;
+const NO_USABLE_KEY: &str = "the key set has no RSA, ECDSA or Ed25519 key for signatures";
 
 /// What a download needs.
 #[derive(Clone)]
@@ -83,7 +85,7 @@ impl Keys {
         let source = match (string(&local["JWKS"]), string(&local["Filename"]), string(&remote["URI"])) {
             (Some(encoded), None, None) => {
                 let keys = parse(&BASE64.decode(encoded.as_bytes()).map_err(|_| "JWKS is not in base64")?)?;
-                return Ok(Self::Fixed(keys));
+                return if is_empty(&keys) { Err(NO_USABLE_KEY.into()) } else { Ok(Self::Fixed(keys)) };
             }
             (None, Some(path), None) => Source::File(path.into()),
             (None, None, Some(url)) => Source::Url(url.into(), Trust::of(&remote["JWKSCluster"]["TLSCertificates"])?),
@@ -159,7 +161,12 @@ impl Download {
         let Cache { provider, source, timeout: limit, state, .. } = &*self.0;
         let result = timeout(*limit, source.load(resolver)).await.unwrap_or_else(|_| Err("timed out".into()));
         match result {
-            Ok(keys) => state.send_modify(|it| (it.keys, it.has_failed) = (Some((Instant::now(), keys)), false)),
+            Ok(keys) => {
+                if is_empty(&keys) && state.borrow().keys.as_ref().is_none_or(|(_, before)| !is_empty(before)) {
+                    tracing::warn!(provider, cause = NO_USABLE_KEY, "the JWT provider accepts no token");
+                }
+                state.send_modify(|it| (it.keys, it.has_failed) = (Some((Instant::now(), keys)), false));
+            }
             Err(error) => {
                 if !state.borrow().has_failed {
                     tracing::warn!(provider, error, "failed to load the JWT provider's keys; retrying on demand");
@@ -215,16 +222,16 @@ fn string(value: &Value) -> Option<&str> {
     value.as_str().filter(|it| !it.is_empty())
 }
 
+fn is_empty(keys: &KeySet) -> bool {
+    keys.with_id(None).next().is_none()
+}
+
 fn parse(json: &[u8]) -> Result<Arc<KeySet>, String> {
     if json.len() > BYTES_MAX {
         return Err(format!("the key set exceeds {BYTES_MAX} bytes"));
     }
     // Without serde's message, which would quote a file that holds something else.
-    let keys = KeySet::parse(json).map_err(|_| "the key set is not a JWKS")?;
-    if keys.with_id(None).next().is_none() {
-        return Err("the key set has no RSA, ECDSA or Ed25519 key for signatures".into());
-    }
-    Ok(Arc::new(keys))
+    KeySet::parse(json).map(Arc::new).map_err(|_| "the key set is not a JWKS".into())
 }
 
 async fn read(path: PathBuf) -> Result<Vec<u8>, String> {

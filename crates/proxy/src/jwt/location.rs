@@ -5,7 +5,7 @@ use hyper::http::request::Parts;
 use serde::Deserialize;
 
 use crate::http::failure::Failure;
-use crate::http::message;
+use crate::http::{alias, message};
 
 pub(super) enum Location {
     Header { name: HeaderName, prefix: String, is_forwarded: bool },
@@ -73,6 +73,9 @@ impl Location {
 
     /// Keeps the token from the application, unless it is in a cookie or in a header that is forwarded.
     pub(super) fn remove(&self, head: &mut Parts) -> Result<(), Failure> {
+        if let Self::Header { name, .. } = self {
+            alias::remove(&mut head.headers, name);
+        }
         if self.tokens(head).is_empty() {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use super::keys::{KeyFetcher, Keys};
 use super::location::{self, Location};
 use super::{MISSING, OTHER_ISSUER, Verified};
 use crate::http::failure::Failure;
-use crate::http::message;
+use crate::http::{alias, message};
 
 /// The most tokens that one provider verifies for a request.
 const TOKENS_MAX: usize = 4;
@@ -101,7 +101,7 @@ impl Provider {
 
     /// Removes the header in which the application expects verified claims, so that no client can forge it.
     pub(crate) fn remove_payload(&self, headers: &mut HeaderMap) {
-        self.payload_header.iter().for_each(|(name, _)| drop(headers.remove(name)));
+        self.payload_header.iter().for_each(|(name, _)| alias::remove_with(headers, name));
     }
 
     /// Verifies every token in this provider's locations.
@@ -123,7 +123,7 @@ impl Provider {
                 return Err(OTHER_ISSUER);
             }
             let keys = self.keys.for_token(token.key_id(), fetcher).await.ok_or(NO_KEYS)?;
-            let claims = token.claims_signed_by(keys.with_id(token.key_id())).ok_or(BAD_SIGNATURE)?;
+            let claims = keys.verify(&token).ok_or(BAD_SIGNATURE)?;
             self.check(&claims, now)?;
             verified.push(claims);
             payload.get_or_insert(token.payload());

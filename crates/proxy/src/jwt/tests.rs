@@ -2,6 +2,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rsa::KeySize;
+use aws_lc_rs::signature::{self, EcdsaKeyPair, KeyPair, RsaKeyPair};
+use data_encoding::BASE64URL_NOPAD;
 use lictor_runtime::Tasks;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -194,4 +198,95 @@ async fn last_keys_outlive_a_failing_server_for_a_limited_time() {
     pass(STALE_MAX).await;
     assert_eq!(check(&providers, &[], &request).await, "401 the JWT provider's keys are unavailable");
     tasks.cancel();
+}
+
+#[tokio::test]
+async fn key_set_without_a_usable_key_withdraws_the_last_one() {
+    for published in [r#"{"keys":[]}"#, r#"{"keys":[{"kty":"oct","k":"AA"}]}"#, r#"{"keys":null}"#] {
+        let issuer = Issuer::new("sso");
+        let tasks = Tasks::new();
+        let (providers, served) = remote(issuer.jwks(), &tasks).await;
+        let request = bearing(&issuer.token(json!({})));
+        assert_eq!(check(&providers, &[], &request).await, "GET /");
+        served.lock().0 = published.into();
+        pass(Duration::from_secs(60)).await;
+        assert_eq!(check(&providers, &[], &request).await, "401 the JWT's signature is invalid", "{published}");
+        tasks.cancel();
+    }
+}
+
+/// Whether a token passes that `sign` makes for `algorithm`, if its issuer publishes `jwk`.
+async fn accepts(jwk: &Value, algorithm: &str, sign: impl Fn(&[u8]) -> Vec<u8>) -> bool {
+    let tasks = Tasks::new();
+    let (providers, _) = remote(json!({"keys": [jwk]}).to_string(), &tasks).await;
+    let message = format!("{}.{}", encode(&json!({"alg": algorithm})), encode(&json!({})));
+    let token = format!("{message}.{}", BASE64URL_NOPAD.encode(&sign(message.as_bytes())));
+    let checked = check(&providers, &[], &bearing(&token)).await;
+    tasks.cancel();
+    checked == "GET /"
+}
+
+/// A number as Java's `BigInteger` encodes it: with a sign byte if it needs one, and without other leading zeros.
+fn as_java(number: &[u8]) -> String {
+    let number = &number[number.iter().position(|byte| *byte > 0).unwrap()..];
+    BASE64URL_NOPAD.encode(&[&[0][..usize::from(number[0] >> 7)], number].concat())
+}
+
+async fn accepts_rsa(key: &RsaKeyPair, mut jwk: Value, algorithm: &str) -> bool {
+    let modulus = key.public_key().modulus();
+    let fields = jwk.as_object_mut().unwrap();
+    fields.entry("n").or_insert(BASE64URL_NOPAD.encode(modulus.big_endian_without_leading_zero()).into());
+    fields.extend([("kty".into(), "RSA".into()), ("e".into(), "AQAB".into())]);
+    let padding = if algorithm == "PS256" { &signature::RSA_PSS_SHA256 } else { &signature::RSA_PKCS1_SHA256 };
+    let sign = |message: &[u8]| {
+        let mut signature = vec![0; 256];
+        key.sign(padding, &SystemRandom::new(), message, &mut signature).unwrap();
+        signature
+    };
+    accepts(&jwk, algorithm, sign).await
+}
+
+#[tokio::test]
+async fn numbers_of_a_key_may_have_more_or_fewer_leading_zeros() {
+    let key = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
+    let modulus = as_java(key.public_key().modulus().big_endian_without_leading_zero());
+    assert!(accepts_rsa(&key, json!({"n": modulus}), "RS256").await);
+
+    let generate = || EcdsaKeyPair::generate(&signature::ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
+    let has_both = |point: &[u8]| point[1] == 0 && point[2] < 0x80 && point[33] >= 0x80;
+    let key = std::iter::repeat_with(generate).find(|it| has_both(it.public_key().as_ref())).unwrap();
+    let (x, y) = key.public_key().as_ref()[1..].split_at(32);
+    let jwk = json!({"kty": "EC", "crv": "P-256", "x": as_java(x), "y": as_java(y)});
+    assert!(accepts(&jwk, "ES256", |it| key.sign(&SystemRandom::new(), it).unwrap().as_ref().into()).await);
+}
+
+#[tokio::test]
+async fn key_is_bound_to_its_algorithm_and_operations() {
+    let key = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
+    for (jwk, algorithm, expected) in [
+        (json!({}), "PS256", true),
+        (json!({"alg": "RS256", "key_ops": ["verify"]}), "RS256", true),
+        (json!({"alg": "RS256"}), "PS256", false),
+        (json!({"alg": "RSA-OAEP"}), "RS256", false),
+        (json!({"key_ops": ["encrypt"]}), "RS256", false),
+        (json!({"use": "enc"}), "RS256", false),
+    ] {
+        assert_eq!(accepts_rsa(&key, jwk.clone(), algorithm).await, expected, "{jwk} for {algorithm}");
+    }
+}
+
+#[tokio::test]
+async fn only_scopes_are_lists_with_spaces() {
+    let issuer = Issuer::new("sso");
+    let providers = [provider(&issuer.entry(json!({})))];
+    for (claim, required, expected) in [
+        ("scope", "read", true),
+        ("scp", "write", true),
+        ("scope", "read write", true),
+        ("scope", "rea", false),
+        ("name", "read", false),
+    ] {
+        let request = bearing(&issuer.token(json!({claim: "read write"})));
+        assert_eq!(check(&providers, &[(claim, required)], &request).await == "GET /", expected, "{claim} {required}");
+    }
 }

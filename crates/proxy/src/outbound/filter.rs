@@ -220,7 +220,7 @@ impl<'a> Chain<'a> {
     pub(crate) fn on_attempt(self, head: &mut Cow<'_, Parts>, exchange: &Exchange) {
         for step in self.steps() {
             if let Step::AttemptHeaders(edits) = step {
-                edits.apply(&mut head.to_mut().headers, exchange);
+                edits.apply_to_request(&mut head.to_mut().headers, exchange);
             }
         }
     }
@@ -259,7 +259,7 @@ impl<'a> Chain<'a> {
                     Step::Cors(_) if is_preflight => return Err(respond(empty_response(StatusCode::NO_CONTENT))),
                     Step::Jwt(_) | Step::ExternalAuth(_) | Step::Mirror(_) if is_preflight => {}
                     Step::Cors(_) | Step::AttemptHeaders(_) | Step::ResponseHeaders(_) => {}
-                    Step::RequestHeaders(edits) => edits.apply(&mut head.to_mut().headers, exchange),
+                    Step::RequestHeaders(edits) => edits.apply_to_request(&mut head.to_mut().headers, exchange),
                     Step::Redirect(it) => {
                         return Err(respond(it.response(&exchange.head, head, matched, self.port)?));
                     }

@@ -18,8 +18,8 @@ use super::{Backends, Stop, side_call};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
 use crate::http::message::{self, CLIENT_CERT, is_editable};
-use crate::http::response;
 use crate::http::server::Incoming;
+use crate::http::{alias, response};
 
 /// The largest response body of the service. A denial may be a login page.
 const RESPONSE_MAX: usize = 256 * 1024;
@@ -89,7 +89,7 @@ impl ExternalAuth {
             Ok(Decision::Allow { removed, added }) => {
                 let is_allowed = |name: &HeaderName| is_editable(name) && name != CLIENT_CERT;
                 let headers = &mut head.to_mut().headers;
-                removed.into_iter().filter(is_allowed).for_each(|name| drop(headers.remove(name)));
+                removed.into_iter().filter(is_allowed).for_each(|name| alias::remove_with(headers, &name));
                 for (name, value) in added.into_iter().filter(|(name, _)| is_allowed(name)) {
                     // Fails only beyond 24,576 names.
                     headers.try_append(name, value).map_err(|_| Failure::ExternalFailed)?;

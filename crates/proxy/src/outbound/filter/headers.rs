@@ -3,6 +3,7 @@
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use lictor_proxy_config::HeaderChanges;
 
+use crate::http::alias;
 use crate::http::exchange::Exchange;
 use crate::http::message::is_editable;
 use crate::telemetry::access_log::template::Template;
@@ -40,6 +41,17 @@ impl HeaderEdits {
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Like [`HeaderEdits::apply`], and no alias survives the removal or replacement of its header.
+    pub(super) fn apply_to_request(&self, headers: &mut HeaderMap, exchange: &Exchange) {
+        for (name, edit) in &self.0 {
+            // A route that removes `x_user` means to leave `x-user`.
+            if !matches!(edit, Edit::Add(_)) && !name.as_str().contains(['_', '.']) {
+                alias::remove(headers, name);
+            }
+        }
+        self.apply(headers, exchange);
     }
 
     pub(super) fn apply(&self, headers: &mut HeaderMap, exchange: &Exchange) {

@@ -124,3 +124,33 @@ async fn preflight_needs_no_token_only_where_cors_responds_to_it() {
     }
     assert!(gateway.main.0.is_empty());
 }
+
+#[tokio::test]
+async fn challenge_says_that_a_token_is_invalid() {
+    let gateway =
+        Gateway::with(json!([filter("Jwt", json!({"providers": [Issuer::new("sso").entry(json!({}))]}))])).await;
+    let reply = gateway.send("GET /\nauthorization: Bearer x").await;
+    assert_eq!(reply.header("www-authenticate"), r#"Bearer error="invalid_token""#);
+}
+
+#[tokio::test]
+async fn header_that_the_backend_trusts_cannot_be_forged_with_other_punctuation() {
+    let issuer = Issuer::new("sso");
+    let jwt = |fields: Value| filter("Jwt", json!({"providers": [issuer.entry(fields)]}));
+    let token = issuer.token(json!({}));
+    for guard in [
+        jwt(json!({"Forwarding": {"HeaderName": "x-user"}})),
+        jwt(json!({"Locations": [{"Header": {"Name": "x-user", "Forward": true}}]})),
+        filter("ExternalAuth", json!({"backend": "auth", "response_headers": ["x-user"]})),
+        filter("RequestHeaders", json!({"Remove": ["x-user", "x_user_id"]})),
+        filter("RequestHeaders", json!({"Set": {"x-user": "ann"}})),
+    ] {
+        let mut gateway = Gateway::with(json!([guard])).await;
+        let _auth = Backend::start(&gateway.table, "auth", &gateway.tasks, |_| Response::default()).await;
+        gateway
+            .send(&format!("GET /?access_token={token}\nx-user: {token}\nX_User: root\nx.user: root\nx-user-id: 1"))
+            .await;
+        let request = gateway.main.next().await;
+        assert_eq!(["x_user", "x.user", "x-user-id"].map(|it| header(&request, it)), ["", "", "1"], "{guard}");
+    }
+}
