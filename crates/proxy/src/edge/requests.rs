@@ -15,7 +15,7 @@ use super::port::Port;
 use super::tls::ClientCheck;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
-use crate::http::message::{self, CLIENT_CERT, INVALID_HOST};
+use crate::http::message::{self, CLIENT_CERT, INVALID_HOST, Principal};
 use crate::http::response;
 use crate::http::server::{Handler, Incoming, Responding};
 use crate::inbound::{Phase, client_cert, normalize};
@@ -34,8 +34,8 @@ pub(super) struct Session {
     listener: Arc<Listener>,
     /// The client's certificates.
     chain: Vec<CertificateDer<'static>>,
-    /// `x-forwarded-client-cert`, if the chain is valid.
-    certificate: Option<HeaderValue>,
+    /// `x-forwarded-client-cert` and the client's name, if the chain is valid.
+    certificate: Option<(HeaderValue, Principal)>,
 }
 
 impl Session {
@@ -43,15 +43,15 @@ impl Session {
     pub(super) fn new(listener: Arc<Listener>, chain: &[CertificateDer<'static>]) -> Self {
         // The handshake has enforced a check that is not optional.
         let is_valid = listener.client_check().is_some_and(|check| !check.is_optional() || check.is_valid(chain));
-        let certificate = is_valid.then(|| client_cert::external_element(chain)).flatten();
+        let certificate = is_valid.then(|| client_cert::of_external(chain)).flatten();
         Self { listener, chain: chain.to_vec(), certificate }
     }
 
     /// The client's certificate header under `check`. While a connection drains, that may differ from its handshake's.
-    fn certificate(&self, check: Option<&Arc<ClientCheck>>) -> Result<Option<HeaderValue>, Failure> {
+    fn certificate(&self, check: Option<&Arc<ClientCheck>>) -> Result<Option<(HeaderValue, Principal)>, Failure> {
         match check {
             _ if check == self.listener.client_check() => Ok(self.certificate.clone()),
-            Some(check) if check.is_valid(&self.chain) => Ok(client_cert::external_element(&self.chain)),
+            Some(check) if check.is_valid(&self.chain) => Ok(client_cert::of_external(&self.chain)),
             Some(check) if !check.is_optional() => Err(Failure::Misdirected),
             _ => Ok(None),
         }
@@ -94,8 +94,9 @@ impl Requests {
         match (&self.session, &listener.mode) {
             (None, Mode::Http) => {}
             (Some(session), Mode::Https(_)) if by_sni().is_some_and(|it| Arc::ptr_eq(it, listener)) => {
-                if let Some(certificate) = session.certificate(listener.client_check())? {
+                if let Some((certificate, principal)) = session.certificate(listener.client_check())? {
                     head.headers.insert(CLIENT_CERT, certificate);
+                    head.extensions.insert(principal);
                 }
             }
             _ => return Err(Failure::Misdirected),

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::header::CONTENT_LENGTH;
+use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::response;
 use hyper::{HeaderMap, Response, StatusCode, Version};
@@ -22,6 +22,7 @@ use super::failure::Failure;
 use super::http1::expects_continue;
 use super::message;
 use super::pool::PrivatePools;
+use super::response::HeaderAction;
 use super::server::{ClientLimits, Tunnel};
 use crate::io::stream::Stream;
 use crate::telemetry::access_log::{AccessLog, Record};
@@ -136,6 +137,8 @@ pub(crate) struct Outcome {
     pub(crate) route: Option<Arc<str>>,
     /// Retained only for an access log.
     pub(crate) response_headers: Option<HeaderMap>,
+    /// What an authorization service adds to the response.
+    pub(crate) response_edits: Vec<(HeaderAction, HeaderName, HeaderValue)>,
     /// The time until the upstream's response head.
     pub(crate) upstream_time: Option<Duration>,
     pub(super) is_complete: bool,

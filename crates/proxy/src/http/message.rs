@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING,
@@ -69,6 +70,10 @@ struct AsteriskForm;
 /// The client on whose behalf a trusted proxy has sent a request.
 #[derive(Clone, Copy)]
 pub(crate) struct ForwardedFor(pub(crate) IpAddr);
+
+/// The name in a client's valid certificate.
+#[derive(Clone)]
+pub(crate) struct Principal(pub(crate) Arc<str>);
 
 /// The address of the request's client. Only a gateway's trusted proxies can state another than their own.
 pub(crate) fn client_address(head: &Parts, client: &Client) -> IpAddr {
@@ -275,6 +280,12 @@ pub(crate) fn with_path(uri: &Uri, mut path: String) -> Result<Uri, Failure> {
         path.insert(0, '/');
     }
     hyper::http::uri::PathAndQuery::try_from(path).map(Uri::from).map_err(|_| INVALID)
+}
+
+/// `uri` with the same path and another query, or with none if that is empty.
+pub(crate) fn with_query(uri: &Uri, query: &str) -> Result<Uri, Failure> {
+    let separator = if query.is_empty() { "" } else { "?" };
+    with_path(&Uri::default(), format!("{}{separator}{query}", uri.path()))
 }
 
 /// The elements of a comma-separated header.

@@ -56,6 +56,15 @@ struct Proxied {
     _held: Held,
 }
 
+/// How a header is added to a response.
+#[derive(Clone, Copy)]
+pub(crate) enum HeaderAction {
+    Append,
+    AddIfAbsent,
+    Set,
+    SetIfPresent,
+}
+
 /// The next frame of a body, and whether it is the last.
 type Next = (Option<Frame<Bytes>>, bool);
 
@@ -100,7 +109,7 @@ pub(crate) fn local(exchange: Arc<Exchange>, response: Response<Option<Bytes>>) 
     observe(&exchange, response.status(), response.headers());
     exchange.outcome().is_complete = true;
     // The HTTP/2 server would send the body of a response to HEAD.
-    let has_body = exchange.head.method != hyper::Method::HEAD;
+    let has_body = exchange.head.method != hyper::Method::HEAD && super::http1::allows_body(response.status());
     response.map(|content| ResponseBody {
         content: Content::Local(content.filter(|_| has_body)),
         exchange,
@@ -156,6 +165,17 @@ pub(crate) fn discard(response: Response<UpstreamBody>, connection: Connection) 
     for _ in 0..FRAMES_MAX {
         if matches!(Pin::new(&mut body).poll_frame(cx), Poll::Ready(None)) {
             return connection.recycle();
+        }
+    }
+}
+
+/// Applies the edits that filters have left in `exchange` for its response.
+pub(crate) fn apply_edits(headers: &mut HeaderMap, exchange: &Exchange) {
+    for (action, name, value) in std::mem::take(&mut exchange.outcome().response_edits) {
+        match (action, headers.contains_key(&name)) {
+            (HeaderAction::AddIfAbsent, true) | (HeaderAction::SetIfPresent, false) => {}
+            (HeaderAction::Append, _) => _ = headers.append(name, value),
+            _ => _ = headers.insert(name, value),
         }
     }
 }

@@ -7,27 +7,38 @@ use data_encoding::{BASE64, HEXLOWER};
 use hyper::header::{HeaderMap, HeaderValue};
 use lictor_identity::SpiffeId;
 use rustls::pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use crate::http::alias;
-use crate::http::message::CLIENT_CERT;
+use crate::http::message::{CLIENT_CERT, Principal};
 
 /// The header's element for a caller with the verified `chain`, received by `own`.
 pub(super) fn element(own: &SpiffeId, caller: &SpiffeId, chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
     describe(chain, Some((own, caller)))
 }
 
-/// The element for a gateway's client with the verified `chain`. It omits the chain, which may hold any other
-/// certificate too.
-pub(crate) fn external_element(chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
-    describe(chain, None)
+/// The element for a gateway's client with the verified `chain`, and its name: as in Envoy, the first URI, else the
+/// first DNS name, else the subject. The element omits the chain, which may hold any other certificate too.
+pub(crate) fn of_external(chain: &[CertificateDer<'_>]) -> Option<(HeaderValue, Principal)> {
+    let (_, leaf) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+    let names = leaf.subject_alternative_name().ok().flatten().map_or(&[][..], |it| &it.value.general_names);
+    let uris = names.iter().filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None });
+    let hosts = names.iter().filter_map(|name| if let GeneralName::DNSName(host) = name { Some(*host) } else { None });
+    let name = uris.chain(hosts).next().map_or_else(|| subject(&leaf), str::to_owned);
+    Some((describe(chain, None)?, Principal(name.into())))
+}
+
+/// RFC 2253 lists the parts of a name in reverse.
+fn subject(certificate: &X509Certificate<'_>) -> String {
+    certificate.subject().to_string().rsplit(", ").collect::<Vec<_>>().join(",")
 }
 
 fn describe(chain: &[CertificateDer<'_>], mesh: Option<(&SpiffeId, &SpiffeId)>) -> Option<HeaderValue> {
     let leaf = chain.first()?;
     let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
-    // RFC 2253 lists the parts of a name in reverse. Quotes would end the field.
-    let subject = parsed.subject().to_string().rsplit(", ").collect::<Vec<_>>().join(",").replace(['"', '\\'], "");
+    // Quotes would end the field.
+    let subject = subject(&parsed).replace(['"', '\\'], "");
     let own_fields = format!("Hash={};Cert=\"{}\"", HEXLOWER.encode(digest(&SHA256, leaf).as_ref()), encoded_pem(leaf));
     let mut element = match mesh {
         Some((own, caller)) => {

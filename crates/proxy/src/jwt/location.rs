@@ -84,9 +84,7 @@ impl Location {
             Self::Query(name) => {
                 let pairs = head.uri.query().unwrap_or_default().split('&');
                 let others: Vec<_> = pairs.filter(|pair| value_of(name, pair.as_bytes()).is_none()).collect();
-                let separator = if others.is_empty() { "" } else { "?" };
-                let target = format!("{}{separator}{}", head.uri.path(), others.join("&"));
-                head.uri = message::with_path(&hyper::Uri::default(), target)?;
+                head.uri = message::with_query(&head.uri, &others.join("&"))?;
             }
             Self::Header { .. } | Self::Cookie(_) => {}
         }

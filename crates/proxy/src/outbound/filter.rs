@@ -231,6 +231,7 @@ impl<'a> Chain<'a> {
             match step {
                 Step::ResponseHeaders(edits) => edits.apply(headers, exchange),
                 Step::Cors(cors) => cors.decorate(&exchange.head, headers),
+                Step::ExternalAuth(_) => response::apply_edits(headers, exchange),
                 _ => {}
             }
         }

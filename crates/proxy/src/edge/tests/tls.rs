@@ -145,3 +145,27 @@ async fn backend_learns_only_of_a_valid_client_certificate() {
         }
     }
 }
+
+#[tokio::test]
+async fn authorization_service_gets_the_principal_of_a_valid_client_certificate() {
+    let clients = Ca::new("clients");
+    let validation = json!({"roots": clients.0.pem(), "is_optional": true});
+    let filters = json!([{"type": "ExternalAuth", "backend": "auth", "is_grpc": true, "request_headers": ["a"]}]);
+    let listener =
+        json!({"name": "web", "port": 443, "protocol": "Https", "client_validation": validation, "filters": filters});
+    for (issuer, is_named) in [(&clients, true), (&Ca::new("strangers"), false)] {
+        let gateway = Gateway::with(json!([listener])).await;
+        let service = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let row = testing::plain_backend("auth", &[service.local_addr().unwrap()]);
+        gateway.table.apply(vec![(row.name(), Some(row))]);
+        let config = gateway.ca.client(&[&TLS13], Some(&issuer.issue(&["client.test"]))).into();
+        let mut stream = gateway.handshake(443, "example.test", &config).await.unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        let mut connection = h2::server::handshake(soon(service.accept()).await.unwrap().0).await.unwrap();
+        let (mut call, _reply) = soon(connection.accept()).await.unwrap().unwrap();
+        gateway.tasks.spawn(async move { drop(connection.accept().await) });
+        let message = soon(call.body_mut().data()).await.unwrap().unwrap();
+        // Field 4 of a peer, with 11 bytes.
+        assert_eq!(String::from_utf8_lossy(&message).contains("\x22\x0bclient.test"), is_named);
+    }
+}

@@ -1,5 +1,6 @@
 //! Lets an authorization service decide, over HTTP or gRPC. Whatever is no clear decision denies the request.
 
+mod decision;
 mod grpc;
 
 use std::borrow::Cow;
@@ -7,9 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::body::Body;
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HOST, HeaderMap, HeaderName, HeaderValue, SERVER};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, DATE, HOST, HeaderMap, HeaderName, SERVER, SET_COOKIE};
 use hyper::http::request::Parts;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, StatusCode};
 use lictor_route_table as table;
 use tokio::time::timeout;
 
@@ -17,9 +18,10 @@ use super::headers::parse_name;
 use super::{Backends, Stop, side_call};
 use crate::http::exchange::Exchange;
 use crate::http::failure::Failure;
-use crate::http::message::{self, CLIENT_CERT, is_editable};
+use crate::http::message::{self, is_editable};
+use crate::http::response::HeaderAction;
 use crate::http::server::Incoming;
-use crate::http::{alias, response};
+use decision::{Allowance, Decision, Denial};
 
 /// The largest response body of the service. A denial may be a login page.
 const RESPONSE_MAX: usize = 256 * 1024;
@@ -33,13 +35,6 @@ pub(super) struct ExternalAuth {
     request_headers: Vec<HeaderName>,
     response_headers: Vec<HeaderName>,
     body_limit: usize,
-}
-
-enum Decision {
-    /// The request loses `removed`, and then gains `added`.
-    Allow { removed: Vec<HeaderName>, added: Vec<(HeaderName, HeaderValue)> },
-    /// The client gets this response.
-    Deny { status: StatusCode, headers: HeaderMap, body: Bytes },
 }
 
 impl ExternalAuth {
@@ -86,17 +81,12 @@ impl ExternalAuth {
         let call = self.call(side_call::exchange(request, &exchange.client), content, backends);
         let decision = timeout(side_call::TIMEOUT, call).await.unwrap_or_else(|_| Err("it timed out".into()));
         match decision {
-            Ok(Decision::Allow { removed, added }) => {
-                let is_allowed = |name: &HeaderName| is_editable(name) && name != CLIENT_CERT;
-                let headers = &mut head.to_mut().headers;
-                removed.into_iter().filter(is_allowed).for_each(|name| alias::remove_with(headers, &name));
-                for (name, value) in added.into_iter().filter(|(name, _)| is_allowed(name)) {
-                    // Fails only beyond 24,576 names.
-                    headers.try_append(name, value).map_err(|_| Failure::ExternalFailed)?;
-                }
-                Ok(())
+            Ok(Decision::Allow(allowance)) => Ok(allowance.apply(head.to_mut(), exchange)?),
+            // The client would take it for the backend's success. Only a gRPC service can mean that.
+            Ok(Decision::Deny(denial)) if denial.status.is_success() && !self.is_grpc => {
+                Err(Failure::ExternalDenied.into())
             }
-            Ok(Decision::Deny { status, headers, body }) => Err(denial(exchange, status, &headers, body)),
+            Ok(Decision::Deny(denial)) => Err(denial.respond(exchange)),
             Err(error) => {
                 tracing::debug!(backend = self.backend, error, "authorization service failed");
                 Err(Failure::ExternalFailed.into())
@@ -132,7 +122,7 @@ impl ExternalAuth {
             StatusCode::OK if self.is_grpc => grpc::decision(&body, &trailers),
             StatusCode::OK => Ok(self.allowance(&head.headers)),
             status if !self.is_grpc && !status.is_server_error() => {
-                Ok(Decision::Deny { status, headers: head.headers, body })
+                Ok(Decision::Deny(Denial { status, headers: head.headers, body }))
             }
             status => Err(format!("it responded with status {status}")),
         }
@@ -140,27 +130,17 @@ impl ExternalAuth {
 
     fn allowance(&self, headers: &HeaderMap) -> Decision {
         // These describe the service's own response.
-        let is_own = |name: &HeaderName| name.as_str().starts_with("content-") || name == DATE || name == SERVER;
+        let is_own =
+            |name: &HeaderName| name.as_str().starts_with("content-") || [DATE, SERVER, SET_COOKIE].contains(name);
         // A listed header is removed even if the service has not sent it, or the client could forge it.
         let mut removed = self.response_headers.clone();
         if removed.is_empty() {
             removed.extend(headers.keys().filter(|name| !is_own(name)).cloned());
         }
         let added = headers.iter().filter(|(name, _)| removed.contains(name));
-        Decision::Allow { added: added.map(|(name, value)| (name.clone(), value.clone())).collect(), removed }
+        let added = added.map(|(name, value)| (name.clone(), value.clone())).collect();
+        // A service that has refreshed a session may accept only its new cookie.
+        let cookies = headers.get_all(SET_COOKIE).into_iter().map(|it| (HeaderAction::Append, SET_COOKIE, it.clone()));
+        Decision::Allow(Allowance { removed, added, for_client: cookies.collect(), ..Allowance::default() })
     }
-}
-
-/// The service's response for the client, unless it would look like a success, or the client speaks gRPC.
-fn denial(exchange: &Arc<Exchange>, status: StatusCode, headers: &HeaderMap, body: Bytes) -> Stop {
-    if status.as_u16() < 300 || message::is_grpc(&exchange.head.headers) {
-        return Failure::ExternalDenied.into();
-    }
-    exchange.fail(Failure::ExternalDenied);
-    let mut response = Response::new(Some(body).filter(|it| !it.is_empty()));
-    *response.status_mut() = status;
-    for (name, value) in headers.iter().filter(|(name, _)| is_editable(name)) {
-        response.headers_mut().append(name, value.clone());
-    }
-    Stop::Response(Box::new(response::local(Arc::clone(exchange), response)))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::UNIX_EPOCH;
 
 use bytes::{BufMut, Bytes};
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE};
@@ -9,9 +10,10 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode, Uri, Version};
 use prost::Message;
 
-use super::Decision;
+use super::decision::{Allowance, Decision, Denial};
 use crate::http::exchange::Exchange;
-use crate::http::message::{self, REQUEST_ID};
+use crate::http::message::{self, Principal, REQUEST_ID};
+use crate::http::response::HeaderAction;
 
 const PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
 /// The most headers in a decision.
@@ -37,6 +39,8 @@ struct AttributeContext {
 struct Peer {
     #[prost(message, optional, tag = "1")]
     address: Option<Address>,
+    #[prost(string, tag = "4")]
+    principal: String,
 }
 
 #[derive(Message)]
@@ -54,7 +58,17 @@ struct SocketAddress {
 }
 
 #[derive(Message)]
+struct Timestamp {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+    #[prost(uint32, tag = "2")]
+    nanos: u32,
+}
+
+#[derive(Message)]
 struct RequestAttributes {
+    #[prost(message, optional, tag = "1")]
+    time: Option<Timestamp>,
     #[prost(message, optional, tag = "2")]
     http: Option<HttpRequest>,
 }
@@ -119,6 +133,20 @@ struct OkResponse {
     headers: Vec<HeaderOption>,
     #[prost(string, repeated, tag = "5")]
     headers_to_remove: Vec<String>,
+    #[prost(message, repeated, tag = "6")]
+    response_headers_to_add: Vec<HeaderOption>,
+    #[prost(message, repeated, tag = "7")]
+    query_parameters_to_set: Vec<Parameter>,
+    #[prost(string, repeated, tag = "8")]
+    query_parameters_to_remove: Vec<String>,
+}
+
+#[derive(Message)]
+struct Parameter {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    value: String,
 }
 
 #[derive(Message)]
@@ -128,6 +156,9 @@ struct HeaderOption {
     /// A `google.protobuf.BoolValue`.
     #[prost(message, optional, tag = "2")]
     append: Option<bool>,
+    /// Counts only in a response, and without `append`.
+    #[prost(int32, tag = "3")]
+    append_action: i32,
 }
 
 #[derive(Message)]
@@ -145,10 +176,16 @@ pub(super) fn request(exchange: &Exchange, head: &Parts, listed: &[HeaderName], 
     let (client, address) = (&exchange.client, message::client_address(&exchange.head, &exchange.client));
     // Behind a trusted proxy, the client's port is unknown.
     let port = if address == client.remote.ip().to_canonical() { client.remote.port() } else { 0 };
+    let principal = exchange.head.extensions.get().map(|Principal(name)| name.to_string()).unwrap_or_default();
+    let now = client.clock.now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let time = Some(Timestamp { seconds: now.as_secs(), nanos: now.subsec_nanos() });
     let attributes = AttributeContext {
-        source: Some(peer(address, port)),
+        source: Some(Peer { principal, ..peer(address, port) }),
         destination: Some(peer(client.local.ip().to_canonical(), client.local.port())),
-        request: Some(RequestAttributes { http: Some(describe(head, message::scheme(&exchange.head), listed, body)) }),
+        request: Some(RequestAttributes {
+            time,
+            http: Some(describe(head, message::scheme(&exchange.head), listed, body)),
+        }),
     };
     let check = CheckRequest { attributes: Some(attributes) }.encode_to_vec();
     // Not compressed.
@@ -179,19 +216,41 @@ pub(super) fn decision(body: &[u8], trailers: &HeaderMap) -> Result<Decision, St
         let DeniedResponse { status, headers, body } = denied_response.unwrap_or_default();
         let status = status.and_then(|it| StatusCode::from_u16(it.code.try_into().ok()?).ok());
         let headers = parse_headers(&headers)?.into_iter().collect();
-        return Ok(Decision::Deny { status: status.unwrap_or(StatusCode::FORBIDDEN), headers, body: body.into() });
+        let status = status.filter(|it| !it.is_informational()).unwrap_or(StatusCode::FORBIDDEN);
+        return Ok(Decision::Deny(Denial { status, headers, body: body.into() }));
     }
-    let OkResponse { headers, headers_to_remove } = ok_response.unwrap_or_default();
-    let added = parse_headers(&headers)?;
-    let replaced = added.iter().zip(&headers).filter(|(_, it)| it.append != Some(true)).map(|(it, _)| it.0.clone());
+    allowance(ok_response.unwrap_or_default()).map(Decision::Allow)
+}
+
+fn allowance(ok: OkResponse) -> Result<Allowance, String> {
+    if ok.headers_to_remove.len().max(ok.query_parameters_to_set.len() + ok.query_parameters_to_remove.len())
+        > HEADERS_MAX
+    {
+        return Err(format!("its response changes more than {HEADERS_MAX} headers or query parameters"));
+    }
+    let added = parse_headers(&ok.headers)?;
+    let replaced = added.iter().zip(&ok.headers).filter(|(_, it)| it.append != Some(true)).map(|(it, _)| it.0.clone());
     // No request has a header with an invalid name.
-    let removed = headers_to_remove.iter().filter_map(|name| name.parse().ok()).chain(replaced).collect();
-    Ok(Decision::Allow { removed, added })
+    let removed = ok.headers_to_remove.iter().filter_map(|name| name.parse().ok()).chain(replaced).collect();
+    let actions = ok.response_headers_to_add.iter().map(|option| match (option.append, option.append_action) {
+        (Some(false), _) | (None, 2) => HeaderAction::Set,
+        (None, 1) => HeaderAction::AddIfAbsent,
+        (None, 3) => HeaderAction::SetIfPresent,
+        _ => HeaderAction::Append,
+    });
+    let for_client = actions.zip(parse_headers(&ok.response_headers_to_add)?);
+    Ok(Allowance {
+        removed,
+        added,
+        for_client: for_client.map(|(action, (name, value))| (action, name, value)).collect(),
+        removed_parameters: ok.query_parameters_to_remove,
+        set_parameters: ok.query_parameters_to_set.into_iter().map(|it| (it.key, it.value)).collect(),
+    })
 }
 
 fn peer(address: IpAddr, port: u16) -> Peer {
     let socket_address = Some(SocketAddress { address: address.to_string(), port_value: port.into() });
-    Peer { address: Some(Address { socket_address }) }
+    Peer { address: Some(Address { socket_address }), principal: String::new() }
 }
 
 fn describe(head: &Parts, scheme: &str, listed: &[HeaderName], body: Bytes) -> HttpRequest {

@@ -24,6 +24,7 @@ fn find<'a>(mut message: &'a [u8], path: &[u64]) -> &'a [u8] {
 fn over_http(request: &Request<Bytes>) -> Response<Bytes> {
     let status = header(request, "authorization").parse().unwrap_or(200);
     let response = Response::builder().status(status).header("x-user", "ann").header("x-other", "1");
+    let response = response.header("set-cookie", "a=1").header("set-cookie", "b=2");
     response.header("content-type", "text/html").header("location", "/login").body("page".into()).unwrap()
 }
 
@@ -36,6 +37,16 @@ fn over_grpc(request: &Request<Bytes>) -> Response<Bytes> {
     let message = match find(&request.body()[5..], &[1, 4, 2, 4]) {
         b"/allow?q" => [field(1, b""), field(3, allowed.concat())].concat(),
         b"/redirect" => [field(1, [8, 7]), field(2, denied.concat())].concat(),
+        b"/429" => [field(1, [8, 7]), field(2, [field(1, [8, 0xad, 3]), field(3, "100%\n")].concat())].concat(),
+        b"/401" => [field(1, [8, 7]), field(2, field(1, [8, 0x91, 3]))].concat(),
+        b"/200" => [field(1, [8, 7]), field(2, [field(1, [8, 0xc8, 1]), field(3, "page")].concat())].concat(),
+        path if path.starts_with(b"/query") => {
+            field(3, [field(7, [field(1, "user"), field(2, "a&b%20c")].concat()), field(8, "api_key")].concat())
+        }
+        [b'/', action] => {
+            let edit = |name: &str| field(6, [option(name, "2"), vec![24, action - b'0']].concat());
+            field(3, [edit("x-old"), edit("x-new"), edit("content-length")].concat())
+        }
         b"/deny" => field(1, [8, 16]),
         b"/garbage" => vec![0xff],
         _ => Vec::new(),
@@ -123,5 +134,53 @@ async fn grpc_denial_reaches_the_client_and_an_unclear_response_denies() {
         let reply = gateway.send(&format!("GET {path}")).await;
         assert_eq!(format!("{} {} {}", reply.status, reply.header("location"), reply.body), expected);
     }
+    assert!(gateway.main.0.is_empty());
+}
+
+#[tokio::test]
+async fn cookies_of_an_allowance_reach_the_client_even_if_the_backend_fails() {
+    for settings in [json!({}), json!({"response_headers": ["x-user"]})] {
+        let (mut gateway, _auth) = start(settings, over_http).await;
+        assert_eq!(gateway.send("GET /").await.header("set-cookie"), "a=1|b=2");
+        assert_eq!(header(&gateway.main.next().await, "set-cookie"), "");
+        gateway.apply(testing::plain_backend("main", &[]));
+        let reply = gateway.send("GET /").await;
+        assert_eq!((reply.status, &*reply.header("set-cookie")), (503, "a=1|b=2"));
+    }
+}
+
+#[tokio::test]
+async fn grpc_service_edits_the_query_and_the_response() {
+    let (mut gateway, _auth) = start(json!({"is_grpc": true}), over_grpc).await;
+    gateway.send("GET /query?api_key=1&a=%2F&api%5Fkey=2&user=root&us%65r&b").await;
+    assert_eq!(gateway.main.next().await.uri(), "/query?a=%2F&b&user=a%26b%20c");
+    for (action, expected) in [["1|2", "2"], ["1", "2"], ["2", "2"], ["2", ""]].into_iter().enumerate() {
+        let reply = gateway.send(&format!("GET /{action}")).await;
+        assert_eq!(["x-old", "x-new"].map(|it| reply.header(it)), expected, "append_action {action}");
+        assert_eq!(reply.body, "ok");
+    }
+}
+
+#[tokio::test]
+async fn grpc_service_gets_the_time() {
+    let (gateway, mut auth) = start(json!({"is_grpc": true}), over_grpc).await;
+    let clock = client().clock;
+    let before = clock.unix_millis() / 1000;
+    gateway.send("GET /deny").await;
+    let call = auth.next().await;
+    let seconds = prost::encoding::decode_varint(&mut &find(&call.body()[5..], &[1, 4, 1])[1..]).unwrap();
+    assert!((before..=clock.unix_millis() / 1000).contains(&seconds));
+}
+
+#[tokio::test]
+async fn denied_client_gets_the_services_status_or_its_grpc_code() {
+    let (gateway, _auth) = start(json!({"is_grpc": true}), over_grpc).await;
+    for (path, expected) in [("/429", "14 100%25%0A"), ("/401", "16 the "), ("/deny", "7 the "), ("/200", "2 page")] {
+        let reply = gateway.send(&format!("POST {path}\ncontent-type: application/grpc")).await;
+        let status = format!("{} {}", reply.header("grpc-status"), reply.header("grpc-message"));
+        assert!(reply.status == 200 && status.starts_with(expected), "{path}: {status}");
+    }
+    let reply = gateway.send("GET /200").await;
+    assert_eq!((reply.status, &*reply.body), (200, "page"));
     assert!(gateway.main.0.is_empty());
 }
