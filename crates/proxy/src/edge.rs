@@ -13,6 +13,7 @@
 //! - Routes see the path that the backend receives.
 //! - A change affects only the connections of the listeners that it changes.
 
+mod client_check;
 mod client_hello;
 mod connection;
 pub mod dry_run;

@@ -1,18 +1,23 @@
-//! Reads a ClientHello with rustls, and retains its bytes for a backend that terminates TLS itself.
+//! Reads a ClientHello, and of it only the name: a backend that terminates TLS itself decides on the rest.
 
 use std::io;
+use std::net::IpAddr;
 
 use rustls::server::{Accepted, Acceptor};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The most bytes that are read, with their record headers. rustls buffers no more.
 pub(super) const BYTES_MAX: usize = 64 * 1024 - 1;
+/// The TLS record of the fatal alert `decode_error`.
+const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
+const HANDSHAKE: u8 = 22;
+const CLIENT_HELLO: u8 = 1;
+const SERVER_NAME: [u8; 2] = [0, 0];
 
 /// A complete ClientHello.
 pub(super) struct ClientHello {
-    accepted: Box<Accepted>,
     server_name: Option<String>,
-    /// Everything that was consumed, which may go beyond the message.
+    /// Its records, as they were consumed.
     pub(super) bytes: Vec<u8>,
 }
 
@@ -23,35 +28,76 @@ pub(super) enum HelloError {
     Io(#[from] io::Error),
     #[error("the ClientHello is larger than 64 KiB")]
     TooLarge,
-    #[error("the ClientHello is invalid: {error}")]
-    Invalid { error: rustls::Error, alert: Vec<u8> },
+    #[error("the connection does not begin with a ClientHello that has at most one valid name")]
+    Malformed,
+    #[error("the ClientHello is not supported: {error}")]
+    Unsupported { error: rustls::Error, alert: Vec<u8> },
 }
 
 /// Reads the ClientHello at the start of `io`.
-pub(super) async fn read(io: &mut (impl AsyncBufRead + Unpin)) -> Result<ClientHello, HelloError> {
-    let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::new());
-    while bytes.len() < BYTES_MAX {
-        let arrived = io.fill_buf().await?;
-        let count = acceptor.read_tls(&mut &arrived[..arrived.len().min(BYTES_MAX - bytes.len())])?;
-        if count == 0 {
+pub(super) async fn read(io: &mut (impl AsyncRead + Unpin)) -> Result<ClientHello, HelloError> {
+    let mut bytes = Vec::new();
+    let mut message = Vec::new();
+    loop {
+        let mut header = [0; 5];
+        io.read_exact(&mut header).await?;
+        let [HANDSHAKE, 3, _, high, low] = header else { return Err(HelloError::Malformed) };
+        let length = u16::from_be_bytes([high, low]);
+        bytes.extend(header);
+        let start = bytes.len();
+        if start + usize::from(length) > BYTES_MAX {
+            return Err(HelloError::TooLarge);
+        }
+        // The buffer grows with the bytes that arrive, and not with the length that a client claims.
+        if io.take(length.into()).read_to_end(&mut bytes).await? < length.into() {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
-        bytes.extend_from_slice(&arrived[..count]);
-        io.consume(count);
-        match acceptor.accept() {
-            Ok(None) => {}
-            Ok(Some(accepted)) => {
-                let server_name = accepted.client_hello().server_name().map(str::to_ascii_lowercase);
-                return Ok(ClientHello { accepted: Box::new(accepted), server_name, bytes });
-            }
-            Err((error, mut pending)) => {
-                let mut alert = Vec::new();
-                pending.write_all(&mut alert)?;
-                return Err(HelloError::Invalid { error, alert });
+        message.extend(&bytes[start..]);
+        let Some((&CLIENT_HELLO, mut rest)) = message.split_first() else { return Err(HelloError::Malformed) };
+        if let Some(body) = vector(&mut rest, 3) {
+            let name = server_name(body).and_then(hostname).ok_or(HelloError::Malformed)?;
+            return Ok(ClientHello { server_name: Some(name).filter(|it| !it.is_empty()), bytes });
+        }
+    }
+}
+
+/// Consumes a vector whose length takes `width` bytes.
+fn vector<'a>(input: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
+    let length = input.split_off(..width)?.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+    input.split_off(..length)
+}
+
+/// The name in the body of a ClientHello, which is empty without one. `None` if it is malformed or has several.
+fn server_name(body: &[u8]) -> Option<&[u8]> {
+    // The version and the random bytes; then the session, the cipher suites and the compression methods.
+    let mut rest = body.get(2 + 32..)?;
+    [1, 2, 1].into_iter().try_for_each(|width| vector(&mut rest, width).map(drop))?;
+    let mut extensions = if rest.is_empty() { rest } else { vector(&mut rest, 2)? };
+    let mut name = None;
+    while let Some(kind) = extensions.split_off(..2) {
+        let mut extension = vector(&mut extensions, 2)?;
+        if kind == SERVER_NAME {
+            let mut names = vector(&mut extension, 2)?.strip_prefix(&[0])?;
+            if name.replace(vector(&mut names, 2)?).is_some() || !names.is_empty() {
+                return None;
             }
         }
     }
-    Err(HelloError::TooLarge)
+    Some(name.unwrap_or_default())
+}
+
+/// The name in lower case, without the port that some clients add. An IP address counts as no name (RFC 6066).
+fn hostname(name: &[u8]) -> Option<String> {
+    let is_address = |name: &str| name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let name = str::from_utf8(name).ok()?;
+    let host = name.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(name, |(host, _)| host);
+    if is_address(name) || is_address(host) {
+        return Some(String::new());
+    }
+    let is_valid = host.len() <= 254
+        && !host.contains("..")
+        && host.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it));
+    is_valid.then(|| host.to_ascii_lowercase())
 }
 
 impl ClientHello {
@@ -60,9 +106,22 @@ impl ClientHello {
         self.server_name.as_deref()
     }
 
-    /// The state from which the handshake continues.
-    pub(super) fn into_accepted(self) -> Accepted {
-        *self.accepted
+    /// The state from which rustls continues the handshake.
+    pub(super) fn accept(self) -> Result<Accepted, HelloError> {
+        let mut acceptor = Acceptor::default();
+        let mut rest = &self.bytes[..];
+        while acceptor.read_tls(&mut rest)? > 0 {
+            match acceptor.accept() {
+                Ok(None) => {}
+                Ok(Some(accepted)) => return Ok(accepted),
+                Err((error, mut pending)) => {
+                    let mut alert = Vec::new();
+                    pending.write_all(&mut alert)?;
+                    return Err(HelloError::Unsupported { error, alert });
+                }
+            }
+        }
+        Err(HelloError::Malformed)
     }
 }
 
@@ -70,7 +129,8 @@ impl HelloError {
     /// The TLS records that explain the error to the client; often none.
     pub(super) fn alert(&self) -> &[u8] {
         match self {
-            Self::Invalid { alert, .. } => alert,
+            Self::Unsupported { alert, .. } => alert,
+            Self::Malformed => &DECODE_ERROR,
             Self::Io(_) | Self::TooLarge => &[],
         }
     }
@@ -113,6 +173,7 @@ mod tests {
             let read = read_in_pieces(&bytes, piece).unwrap();
             assert_eq!(read.server_name(), Some("shop.example"));
             assert!(read.bytes == bytes, "{padding} bytes of padding in pieces of {piece}");
+            assert!(read.accept().is_ok());
         }
         assert_eq!(read_in_pieces(&hello("127.0.0.1", 0, None), 512).unwrap().server_name(), None);
     }
@@ -122,7 +183,7 @@ mod tests {
         let error = |bytes: &[u8]| read_in_pieces(bytes, 4096).err().unwrap();
         assert!(matches!(error(&hello("a.example", 60_000, Some(32))), HelloError::TooLarge));
         assert!(matches!(error(&hello("a.example", 0, None)[..100]), HelloError::Io(_)));
-        assert!(matches!(error(b"GET / HTTP/1.1\r\n\r\n"), HelloError::Invalid { .. }));
+        assert!(matches!(error(b"GET / HTTP/1.1\r\n\r\n"), HelloError::Malformed));
     }
 
     /// A backend must receive exactly what the client has sent.
@@ -134,7 +195,11 @@ mod tests {
             Ok(read) => {
                 assert!(bytes.starts_with(&read.bytes) && read.bytes.len() <= BYTES_MAX);
                 assert_eq!(read_in_pieces(&read.bytes, 4096).unwrap().server_name(), read.server_name());
-                outcome(read.server_name().map(str::len))
+                let name = read.server_name.clone();
+                let of_rustls =
+                    read.accept().ok().and_then(|it| it.client_hello().server_name().map(str::to_ascii_lowercase));
+                assert!(of_rustls.is_none() || of_rustls == name, "{of_rustls:?} is read as {name:?}");
+                outcome(name.map(|it| it.len()))
             }
             Err(error) => outcome((std::mem::discriminant(&error), error.alert())),
         });

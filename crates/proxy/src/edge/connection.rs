@@ -152,10 +152,7 @@ async fn open(port: &Port, socket: TcpStream, mut remote: SocketAddr) -> Result<
         Transport::Tls => {
             let hello = match client_hello::read(&mut io).await {
                 Ok(hello) => hello,
-                Err(error) => {
-                    refuse(io, error.alert()).await?;
-                    return Err(error.into());
-                }
+                Err(error) => return refuse_hello(io, error).await,
             };
             let server_name = hello.server_name().map(str::to_owned);
             let (stream, listener) = open_tls(port, io, hello).await?;
@@ -174,7 +171,10 @@ async fn open_tls(port: &Port, io: ReadAhead, hello: ClientHello) -> Result<(Str
         match &listener.mode {
             Mode::Passthrough => return Ok((io.into_plain(&hello.bytes), Arc::clone(listener))),
             Mode::Https(termination) | Mode::Terminate(termination) => {
-                let stream = termination.handshake(hello.into_accepted(), io).await;
+                let stream = match hello.accept() {
+                    Ok(accepted) => termination.handshake(accepted, io).await,
+                    Err(error) => return refuse_hello(io, error).await,
+                };
                 port.shared.metrics.counters.count_handshake(stream.is_ok());
                 return Ok((stream?, Arc::clone(listener)));
             }
@@ -186,6 +186,11 @@ async fn open_tls(port: &Port, io: ReadAhead, hello: ClientHello) -> Result<(Str
         refuse(io, &UNRECOGNIZED_NAME).await?;
     }
     Err(OpenError::NoListener(name.to_owned()))
+}
+
+async fn refuse_hello<T>(io: ReadAhead, error: HelloError) -> Result<T, OpenError> {
+    refuse(io, error.alert()).await?;
+    Err(error.into())
 }
 
 /// Closes the connection after `alert`, or resets it if that is empty.

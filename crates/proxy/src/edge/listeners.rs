@@ -7,7 +7,8 @@ use lictor_route_table::{self as row, Header, ListenerProtocol};
 use lictor_runtime::Cidr;
 
 use super::ListenerFailure;
-use super::tls::{ClientCheck, Termination, Terminator, Verifiers};
+use super::client_check::ClientCheck;
+use super::tls::{Termination, Terminator, Verifiers};
 use crate::telemetry::access_log::AccessLog;
 
 /// Why a listener does not serve.

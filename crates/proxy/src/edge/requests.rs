@@ -9,10 +9,10 @@ use hyper::header::{CONNECTION, HOST, HeaderValue};
 use hyper::http::request::Parts;
 use rustls::pki_types::CertificateDer;
 
+use super::client_check::ClientCheck;
 use super::forwarded::Peer;
 use super::listeners::{Listener, Listeners, Mode};
 use super::port::Port;
-use super::tls::ClientCheck;
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
 use crate::http::failure::Failure;
 use crate::http::message::{self, CLIENT_CERT, INVALID_HOST, Principal};

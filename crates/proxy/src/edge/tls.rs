@@ -1,4 +1,4 @@
-//! TLS termination: the choice of a certificate, session tickets, and the check of client certificates.
+//! TLS termination: the choice of a certificate, and session tickets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,25 +7,19 @@ use std::sync::Arc;
 use lictor_identity::KeyedChain;
 use lictor_identity::material::provider;
 use lictor_route_table::{ClientValidation, Listener, ListenerProtocol};
-use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::aws_lc_rs::Ticketer;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::pki_types::ServerName;
 use rustls::server::{
     Accepted, ClientHello, NoServerSessionStorage, ParsedCertificate, ProducesTickets, ResolvesServerCert,
-    WebPkiClientVerifier,
 };
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
 use rustls::version::{TLS12, TLS13};
-use rustls::{
-    DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureAlgorithm, SignatureScheme,
-    SupportedProtocolVersion,
-};
+use rustls::{ServerConfig, SignatureAlgorithm, SupportedProtocolVersion};
 use tokio_rustls::TlsStream;
 use tokio_rustls::server::StartHandshake;
 
+use super::client_check::ClientCheck;
 use super::listeners::ListenerError;
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
 
@@ -44,14 +38,6 @@ pub(super) type Verifiers = Vec<Arc<ClientCheck>>;
 pub(super) struct Termination {
     config: Arc<ServerConfig>,
     pub(super) client_check: Option<Arc<ClientCheck>>,
-}
-
-/// Verifies client certificates. An optional check lets every handshake pass, but vouches only for valid chains.
-#[derive(Debug)]
-pub(super) struct ClientCheck {
-    settings: ClientValidation,
-    verifier: Arc<dyn ClientCertVerifier>,
-    time: Arc<dyn TimeProvider>,
 }
 
 /// The certificates of one listener, ECDSA and Ed25519 before the slower RSA.
@@ -107,20 +93,11 @@ impl Terminator {
         if let Some(check) = verifiers.iter().find(|it| it.settings == *settings) {
             return Ok(Arc::clone(check));
         }
-        let verifier = verifier(&settings.roots).map_err(|error| ListenerError::ClientRoots(error.to_string()))?;
-        let check = Arc::new(ClientCheck { settings: settings.clone(), verifier, time: Arc::clone(&self.time) });
+        let check = ClientCheck::new(settings.clone(), Arc::clone(&self.time));
+        let check = Arc::new(check.map_err(|error| ListenerError::ClientRoots(error.to_string()))?);
         verifiers.push(Arc::clone(&check));
         Ok(check)
     }
-}
-
-/// Requires a chain under the CAs in `pem`. It names them to the client, so that a browser offers the right one.
-fn verifier(pem: &str) -> Result<Arc<dyn ClientCertVerifier>, Box<dyn std::error::Error>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-        roots.add(certificate?)?;
-    }
-    Ok(WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()?)
 }
 
 impl Termination {
@@ -152,70 +129,4 @@ impl ResolvesServerCert for Certificates {
 fn has_name(certified: &CertifiedKey, name: &ServerName<'_>) -> bool {
     let leaf = certified.end_entity_cert().and_then(ParsedCertificate::try_from);
     leaf.is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, name).is_ok())
-}
-
-impl ClientCheck {
-    /// Whether a client without a valid certificate is accepted too.
-    pub(super) fn is_optional(&self) -> bool {
-        self.settings.is_optional
-    }
-
-    /// Whether `chain` is valid now.
-    pub(super) fn is_valid(&self, chain: &[CertificateDer<'_>]) -> bool {
-        let input = chain.split_first().zip(self.time.current_time());
-        input.is_some_and(|((leaf, rest), now)| self.verifier.verify_client_cert(leaf, rest, now).is_ok())
-    }
-}
-
-impl PartialEq for ClientCheck {
-    fn eq(&self, other: &Self) -> bool {
-        self.settings == other.settings
-    }
-}
-
-/// Makes the comparison of two `Arc`s start with their addresses.
-impl Eq for ClientCheck {}
-
-impl ClientCertVerifier for ClientCheck {
-    fn client_auth_mandatory(&self) -> bool {
-        !self.is_optional()
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.verifier.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        if self.is_optional() {
-            return Ok(ClientCertVerified::assertion());
-        }
-        self.verifier.verify_client_cert(leaf, intermediates, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.supported_verify_schemes()
-    }
 }

@@ -11,7 +11,7 @@ use lictor_identity::{KeyedChain, trust};
 use lictor_route_table::{BackendTls, SubjectAltName};
 use lictor_runtime::Clock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{Resumption, verify_server_name};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -24,7 +24,7 @@ use x509_parser::extensions::GeneralName;
 use crate::io::stream::{ReadAhead, Stream, TLS_BUFFER};
 
 /// The system's CAs, which are read once and shared, as they take much memory.
-static SYSTEM: LazyLock<Result<Anchors, String>> = LazyLock::new(|| Anchors::of(trust::system_roots()?));
+static SYSTEM: LazyLock<Result<Anchors, String>> = LazyLock::new(|| trust::verifier(trust::system_roots()?));
 
 /// The certificate that a gateway presents to its backends.
 pub(super) type ClientCertificate = Arc<ArcSwapOption<KeyedChain>>;
@@ -37,12 +37,8 @@ pub(super) struct ApplicationTls {
     certificate: ClientCertificate,
 }
 
-#[derive(Clone)]
-struct Anchors {
-    roots: Arc<RootCertStore>,
-    /// Verifies a chain and its SNI.
-    by_name: Arc<dyn ServerCertVerifier>,
-}
+/// Verifies a chain, and then its SNI.
+type Anchors = Arc<dyn ServerCertVerifier>;
 
 struct Verifier {
     anchors: Anchors,
@@ -64,7 +60,7 @@ impl ApplicationTls {
             Some(pem) => {
                 let mut roots = RootCertStore::empty();
                 roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-                Anchors::of(roots)?
+                trust::verifier(roots)?
             }
             None => SYSTEM.clone()?,
         };
@@ -106,12 +102,6 @@ impl ApplicationTls {
     }
 }
 
-impl Anchors {
-    fn of(roots: RootCertStore) -> Result<Self, String> {
-        Ok(Self { by_name: trust::verifier(roots.clone())?, roots: Arc::new(roots) })
-    }
-}
-
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
@@ -122,12 +112,16 @@ impl ServerCertVerifier for Verifier {
         _: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let now = UnixTime::since_unix_epoch(Duration::from_millis(self.clock.unix_millis()));
-        if self.names.is_empty() {
-            return self.anchors.by_name.verify_server_cert(certificate, intermediates, sni, ocsp, now);
+        match self.anchors.verify_server_cert(certificate, intermediates, sni, ocsp, now) {
+            verified if self.names.is_empty() => return verified,
+            // The name is checked last, so the chain is valid.
+            Ok(_)
+            | Err(rustls::Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => {}
+            Err(error) => return Err(error),
         }
-        let (parsed, algorithms) =
-            (ParsedCertificate::try_from(certificate)?, provider().signature_verification_algorithms);
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.anchors.roots, intermediates, now, algorithms.all)?;
+        let parsed = ParsedCertificate::try_from(certificate)?;
         let (_, x509) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
         let extension = x509.subject_alternative_name().map_err(|_| CertificateError::BadEncoding)?;
         let listed = extension.as_ref().map_or(&[][..], |it| &it.value.general_names);
@@ -154,7 +148,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.anchors.by_name.verify_tls12_signature(message, certificate, signature)
+        self.anchors.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -163,11 +157,11 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.anchors.by_name.verify_tls13_signature(message, certificate, signature)
+        self.anchors.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.anchors.by_name.supported_verify_schemes()
+        self.anchors.supported_verify_schemes()
     }
 }
 

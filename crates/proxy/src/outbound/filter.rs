@@ -150,13 +150,15 @@ impl Filters {
         Self(steps)
     }
 
-    /// Whether a TCP or TLS connection from `client` may pass. A guard that needs HTTP denies it.
-    pub(crate) fn allows_connection(&self, client: IpAddr) -> bool {
-        self.0.iter().all(|step| match step {
-            Step::AddressList(list) => list.allows(client),
-            Step::RateLimit(limit) => limit.admit("", client, &HeaderMap::new(), Instant::now()).is_ok(),
-            Step::Jwt(_) | Step::ExternalAuth(_) | Step::Invalid => false,
-            _ => true,
+    /// Checks a TCP or TLS connection from `client`. A guard that needs HTTP denies it.
+    pub(crate) fn admit_connection(&self, client: IpAddr) -> Result<(), Failure> {
+        self.0.iter().try_for_each(|step| match step {
+            Step::AddressList(list) if !list.allows(client) => Err(Failure::AddressDenied),
+            Step::RateLimit(limit) => {
+                limit.admit("", client, &HeaderMap::new(), Instant::now()).map_err(|_| Failure::RateLimited)
+            }
+            Step::Jwt(_) | Step::ExternalAuth(_) | Step::Invalid => Err(Failure::InvalidFilter),
+            _ => Ok(()),
         })
     }
 }

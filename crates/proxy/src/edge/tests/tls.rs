@@ -1,8 +1,10 @@
 //! TLS: listeners and certificates by SNI, versions, tickets, client certificates and passthrough.
 
 use rustls::crypto::CryptoProvider;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{AlertDescription, CipherSuite, HandshakeKind};
+use x509_parser::asn1_rs::{Any, FromDer};
 
 use super::*;
 
@@ -167,5 +169,79 @@ async fn authorization_service_gets_the_principal_of_a_valid_client_certificate(
         let message = soon(call.body_mut().data()).await.unwrap().unwrap();
         // Field 4 of a peer, with 11 bytes.
         assert_eq!(String::from_utf8_lossy(&message).contains("\x22\x0bclient.test"), is_named);
+    }
+}
+
+#[tokio::test]
+async fn passthrough_reads_only_the_name() {
+    let listener = json!({"name": "db", "port": 443, "protocol": "TlsPassthrough", "hostname": "shop.test"});
+    let gateway = Gateway::with(json!([listener])).await;
+    let sized = |before: &[u8], content: &[u8]| [before, &(content.len() as u16).to_be_bytes(), content].concat();
+    let extension = |name: &str| sized(&[0, 0], &sized(&[], &sized(&[0], name.as_bytes())));
+    for (extensions, passes) in [
+        (extension("shop.test"), true),
+        (extension("Shop.test:443"), true),
+        (extension("shop.test:443.other.test"), false),
+        // The backend might read the other one.
+        ([extension("shop.test"), extension("admin.test")].concat(), false),
+    ] {
+        // TLS 1.1 with one CBC suite.
+        let body = [&[3, 2][..], &[7; 32], &[0, 0, 2, 0, 0x2f, 1, 0], &sized(&[], &extensions)].concat();
+        let hello = sized(&[22, 3, 1], &sized(&[1, 0], &body));
+        assert_eq!(echoes(&mut gateway.connect(443).await, &hello).await, passes, "{}", extensions.escape_ascii());
+    }
+}
+
+/// The certificate that `openssl x509 -req` makes of `leaf`: without a version and extensions.
+fn as_version_1(leaf: &rcgen::Certificate, signer: &Ca) -> Vec<u8> {
+    let element = |tag: u8, content: &[u8]| match (content.len() as u16).to_be_bytes() {
+        [0, short @ ..0x80] => [&[tag, short], content].concat(),
+        [0, low] => [&[tag, 0x81, low], content].concat(),
+        [high, low] => [&[tag, 0x82, high, low], content].concat(),
+    };
+    let certificate = Any::from_der(leaf.der()).unwrap().1.data;
+    let mut rest = Any::from_der(certificate).unwrap().1.data;
+    let fields = [(); 7].map(|()| rest.split_off(..rest.len() - Any::from_der(rest).unwrap().0.len()).unwrap());
+    let signed = element(0x30, &fields[1..].concat());
+    let signature = [vec![0], rcgen::SigningKey::sign(signer.0.key(), &signed).unwrap()].concat();
+    element(0x30, &[&signed, fields[2], &element(3, &signature)].concat())
+}
+
+#[tokio::test]
+async fn client_may_have_a_certificate_of_version_1_or_a_trusted_self_signed_one() {
+    let clients = Ca::new("clients");
+    let impostor = Ca::new("clients");
+    let listener = |port: u16, is_optional: bool| {
+        let validation = json!({"roots": clients.0.pem(), "is_optional": is_optional});
+        json!({"name": port.to_string(), "port": port, "protocol": "Https", "client_validation": validation})
+    };
+    let gateway = Gateway::with(json!([listener(443, false), listener(444, true)])).await;
+    let leaf = clients.issue(&["a"]);
+    let rsa = clients.certify(&["a"], KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap());
+    let mut expired = CertificateParams::default();
+    expired.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    let expired = expired.signed_by(&leaf.key, &clients.0).unwrap();
+    for (case, certificate, key, expected) in [
+        ("ECDSA", as_version_1(&leaf.certificate, &clients), &leaf.key, ["named", "named"]),
+        ("RSA", as_version_1(&rsa.certificate, &clients), &rsa.key, ["named", "named"]),
+        ("forged", as_version_1(&leaf.certificate, &impostor), &leaf.key, ["refused", "anonymous"]),
+        ("expired", as_version_1(&expired, &clients), &leaf.key, ["refused", "anonymous"]),
+        ("stolen", as_version_1(&leaf.certificate, &clients), impostor.0.key(), ["refused", "refused"]),
+        ("trusted", clients.0.der().to_vec(), clients.0.key(), ["named", "named"]),
+        ("untrusted", impostor.0.der().to_vec(), impostor.0.key(), ["refused", "anonymous"]),
+    ] {
+        let key = PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes()).unwrap();
+        let key = lictor_identity::material::provider().key_provider.load_private_key(key).unwrap();
+        let own = Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![certificate.into()], key)));
+        for (version, port) in [(&TLS12, 443), (&TLS12, 444), (&TLS13, 443), (&TLS13, 444)] {
+            let mut config = gateway.ca.client(&[version], None);
+            config.client_auth_cert_resolver = Arc::clone(&own) as _;
+            let calling = async {
+                let mut stream = gateway.handshake(port, "example.test", &config.into()).await?;
+                send(&mut stream, "GET / HTTP/1.1\r\nhost: x\r\n\r\n").await
+            };
+            let identity = |it: Response| it.received("x-forwarded-client-cert").map_or("anonymous", |_| "named");
+            assert_eq!(calling.await.map_or("refused", identity), expected[port as usize - 443], "{case} {version:?}");
+        }
     }
 }

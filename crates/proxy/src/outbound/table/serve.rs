@@ -200,9 +200,7 @@ impl RouteTable {
         let carrier = async {
             let matched = routing.matched.as_ref().ok_or(Failure::NoRoute)?;
             let chain = matched.filters(routing.filters.as_deref().unwrap_or(&NO_FILTERS), routing.split(), None, 0);
-            if !chain.iter().flat_map(|it| it.filters).all(|it| it.allows_connection(client.remote.ip())) {
-                return Err(Failure::AddressDenied);
-            }
+            chain.iter().flat_map(|it| it.filters).try_for_each(|it| it.admit_connection(client.remote.ip()))?;
             let backend = routing.backend.as_ref().filter(|_| is_stream(matched.route.kind));
             backend.ok_or(Failure::InvalidBackend)?.carrier(&self.context).await
         };

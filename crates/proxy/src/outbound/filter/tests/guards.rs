@@ -34,15 +34,16 @@ async fn address_list_denies_before_a_client_learns_the_routes() {
 #[test]
 fn connection_passes_address_lists_and_rate_limits_but_no_guard_that_needs_http() {
     for (guard, expected) in [
-        (filter("AddressList", json!({"denied": ["10.0.0.0/8"]})), [false, false, true]),
-        (hourly(1, json!("ClientAddress")), [true, false, true]),
-        (filter("MaxRequestBody", json!({"bytes": 1})), [true; 3]),
-        (filter("ExternalAuth", json!({"backend": "auth"})), [false; 3]),
-        (filter("OfALaterRelease", json!({})), [false; 3]),
+        (filter("AddressList", json!({"denied": ["10.0.0.0/8"]})), ["address_denied", "address_denied", ""]),
+        (hourly(1, json!("ClientAddress")), ["", "rate_limited", ""]),
+        (filter("MaxRequestBody", json!({"bytes": 1})), [""; 3]),
+        (filter("ExternalAuth", json!({"backend": "auth"})), ["invalid_filter"; 3]),
+        (filter("OfALaterRelease", json!({})), ["invalid_filter"; 3]),
     ] {
         let filters = Filters::compile(&[from_value(guard).unwrap()], RouteKind::Tcp, "test", Some(&state()));
         assert_eq!(
-            ["10.0.0.1", "10.0.0.1", "11.0.0.1"].map(|it| filters.allows_connection(it.parse().unwrap())),
+            ["10.0.0.1", "10.0.0.1", "11.0.0.1"]
+                .map(|it| filters.admit_connection(it.parse().unwrap()).err().map_or("", |it| it.describe().1)),
             expected
         );
     }

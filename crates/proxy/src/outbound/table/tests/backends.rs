@@ -172,7 +172,15 @@ fn leaf(ca: &CertifiedIssuer<'static, KeyPair>) -> (rcgen::Certificate, KeyPair)
 
 /// Starts an application that requires a client certificate of `ca`.
 async fn tls_app(ca: &CertifiedIssuer<'static, KeyPair>, tasks: &Tasks) -> App {
-    let ((app, listener), (certificate, key)) = (App::bind("secure", "127.0.0.1").await, leaf(ca));
+    tls_app_with(leaf(ca), ca, tasks).await
+}
+
+async fn tls_app_with(
+    (certificate, key): (rcgen::Certificate, KeyPair),
+    ca: &CertifiedIssuer<'static, KeyPair>,
+    tasks: &Tasks,
+) -> App {
+    let (app, listener) = App::bind("secure", "127.0.0.1").await;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build().unwrap();
@@ -222,6 +230,26 @@ async fn tls_to_the_application_checks_its_names_and_presents_the_gateways_certi
         ] {
             assert_eq!(status(&group, tls.clone()).await, expected, "{group} {}", tls["subject_alt_names"]);
         }
+    }
+}
+
+#[tokio::test]
+async fn self_signed_certificate_is_trusted_under_its_listed_names() {
+    let gateway = Gateway::start();
+    let ca = new_ca("clients");
+    let (certificate, key) = leaf(&ca);
+    gateway.table.set_client_certificate(KeyedChain::from_pem(&certificate.pem(), &key.serialize_pem()).ok());
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.subject_alt_names.push(SanType::URI("spiffe://shop/web".try_into().unwrap()));
+    let certificate = params.self_signed(&key).unwrap();
+    let own = certificate.pem();
+    let app = tls_app_with((certificate, key), &ca, &gateway.tasks).await.address;
+    for (roots, name, expected) in [(&own, "web", "200"), (&own, "db", "503"), (&ca.pem(), "web", "503")] {
+        let tls =
+            json!({"hostname": "a", "roots": roots, "subject_alt_names": [{"Uri": format!("spiffe://shop/{name}")}]});
+        gateway.expose([json!({"id": "web", "target": endpoints(json!([plain_group(app)])), "tls": tls})]);
+        assert_eq!(gateway.status("/web").await, expected, "{name}");
     }
 }
 
