@@ -121,5 +121,6 @@ pub(crate) fn record(head: Option<&hyper::http::request::Parts>) -> crate::telem
         failure: None,
         upstream: None,
         upstream_time: None,
+        route: None,
     }
 }

@@ -1,5 +1,8 @@
 //! Listeners, their certificates, and the settings of a gateway.
 
+use std::ops::Not;
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::Filter;
@@ -13,7 +16,7 @@ pub struct Header {
     pub revision: String,
     /// The Gateway's UID, to which its encrypted keys are bound.
     pub uid: String,
-    /// The valid listeners. Several may share a port.
+    /// The listeners. Several may share a port.
     pub listeners: Vec<Listener>,
     /// Whether every connection must begin with a PROXY protocol header.
     pub proxy_protocol: bool,
@@ -25,6 +28,18 @@ pub struct Header {
     pub access_log: bool,
     /// The [`Certificate`] that is presented to backends with TLS.
     pub backend_certificate: Option<String>,
+    /// Whether [`Self::proxy_protocol`] also accepts a connection without the header.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Not::not")]
+    pub is_proxy_header_optional: bool,
+    /// The protocols besides WebSocket to which a request may upgrade.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub upgrades: Vec<String>,
+    /// How long an HTTP connection may have no request.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_timeout: Option<Duration>,
 }
 
 /// One listener of a Gateway or ListenerSet.
@@ -48,6 +63,10 @@ pub struct Listener {
     pub requires_tls13: bool,
     /// The policies of the Gateway and the listener. They apply before those of a route.
     pub filters: Vec<Filter>,
+    /// Whether it serves nothing, and only withholds its hostname from less specific listeners.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Not::not")]
+    pub is_closed: bool,
 }
 
 /// What a listener accepts.

@@ -28,6 +28,8 @@ use crate::telemetry::count;
 
 /// The timeout for the PROXY protocol header, the ClientHello and the handshake together.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a TCP listener waits for an optional PROXY protocol header.
+const OPTIONAL_HEADER_WAIT: Duration = Duration::from_secs(1);
 /// How long a connection may outlive its listener.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The TLS record of the fatal alert `unrecognized_name`.
@@ -139,8 +141,17 @@ async fn open_within_limits(port: &Port, socket: TcpStream, peer: SocketAddr) ->
 }
 
 async fn open(port: &Port, socket: TcpStream, mut remote: SocketAddr) -> Result<Opened, OpenError> {
-    let (listeners, mut io) = (port.listeners.load_full(), ReadAhead::from(socket));
-    if listeners.settings.proxy_protocol {
+    let listeners = port.listeners.load_full();
+    let has_header = match (listeners.settings.proxy_protocol, listeners.settings.is_proxy_header_optional) {
+        // The client of a TCP listener may wait for its server to speak.
+        (true, true) if listeners.transport == Transport::Tcp => {
+            timeout(OPTIONAL_HEADER_WAIT, proxy_protocol::is_next(&socket)).await.unwrap_or(Ok(false))?
+        }
+        (true, true) => proxy_protocol::is_next(&socket).await?,
+        (is_required, _) => is_required,
+    };
+    let mut io = ReadAhead::from(socket);
+    if has_header {
         remote = proxy_protocol::read(&mut io).await?.unwrap_or(remote);
     }
     let (stream, server_name, listener) = match listeners.transport {
@@ -161,7 +172,9 @@ async fn open(port: &Port, socket: TcpStream, mut remote: SocketAddr) -> Result<
     };
     let dialer = &port.shared.dialer;
     let mut client = Client::of(&stream, remote, dialer.tls.clock(), &dialer.rng);
-    (client.server_name, client.limits) = (server_name, &ClientLimits::EDGE);
+    client.server_name = server_name;
+    client.limits = &ClientLimits::EDGE;
+    client.idle_timeout = Some(listeners.settings.idle_timeout);
     Ok(Opened { stream, client, listener })
 }
 

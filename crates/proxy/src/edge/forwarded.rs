@@ -2,17 +2,19 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use lictor_runtime::Cidr;
 
 use crate::http::alias;
 use crate::http::exchange::Client;
 use crate::http::failure::Failure;
-use crate::http::message::{self, FORWARDED_PROTO, ForwardedFor};
+use crate::http::message::{self, FORWARDED_PORT, FORWARDED_PROTO, ForwardedFor, ForwardedScheme};
 use crate::inbound::client_cert;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// Removed from the requests of untrusted peers. A name that ends in a hyphen is a prefix. Envoy sidecars obey
 /// `x-envoy-` headers.
 const RESERVED: [&str; 5] = ["forwarded", "x-forwarded-", "x-real-ip", "x-request-id", "x-envoy-"];
@@ -23,13 +25,15 @@ pub(super) struct Peer {
     /// `address`, formatted once for all requests.
     element: HeaderValue,
     scheme: &'static str,
+    /// The listener's port.
+    port: HeaderValue,
 }
 
 impl Peer {
-    pub(super) fn new(address: IpAddr, is_https: bool) -> Self {
-        let address = address.to_canonical();
-        let element = HeaderValue::try_from(address.to_string()).expect("an IP address is a valid header value");
-        Self { address, element, scheme: if is_https { "https" } else { "http" } }
+    pub(super) fn new(client: &Client, is_https: bool) -> Self {
+        let address = client.remote.ip().to_canonical();
+        let scheme = if is_https { "https" } else { "http" };
+        Self { address, element: value_of(address), scheme, port: client.local.port().into() }
     }
 
     /// Runs [`message::accept`], and replaces the forwarding headers, or extends them if the peer is `trusted`.
@@ -45,6 +49,9 @@ impl Peer {
         let scheme = is_proxy.then(|| head.headers.get(FORWARDED_PROTO).cloned()).flatten();
         // It removes the headers that `Connection` names, so ours are added afterwards.
         message::accept(head, client)?;
+        if scheme.is_some() {
+            head.extensions.insert(ForwardedScheme);
+        }
         head.headers.insert(FORWARDED_PROTO, scheme.unwrap_or(HeaderValue::from_static(self.scheme)));
         let mut hops = self.element.clone();
         if is_proxy && head.headers.contains_key(FORWARDED_FOR) {
@@ -54,8 +61,27 @@ impl Peer {
             hops = HeaderValue::try_from(joined).unwrap_or(hops);
         }
         head.headers.insert(FORWARDED_FOR, hops);
+        self.describe(head, client, is_proxy);
         Ok(())
     }
+
+    /// Adds the headers that ingress-nginx sends, unless a trusted proxy has.
+    fn describe(&self, head: &mut Parts, client: &Client, is_proxy: bool) {
+        // A node port or a load balancer may have changed the port, and applications build links from this header.
+        let port =
+            is_proxy.then(|| message::forwarded_port(head, client)).flatten().or_else(|| message::host_port(head));
+        let port = port.filter(|port| *port != client.local.port());
+        head.headers.entry(FORWARDED_PORT).or_insert_with(|| port.map_or_else(|| self.port.clone(), HeaderValue::from));
+        let origin = head.extensions.get().map(|ForwardedFor(origin)| *origin);
+        head.headers.entry(REAL_IP).or_insert_with(|| origin.map_or_else(|| self.element.clone(), value_of));
+        if let Some(host) = head.headers.get(HOST).cloned() {
+            head.headers.entry(FORWARDED_HOST).or_insert(host);
+        }
+    }
+}
+
+fn value_of(address: IpAddr) -> HeaderValue {
+    HeaderValue::try_from(address.to_string()).expect("an IP address is a valid header value")
 }
 
 fn is_reserved(name: &HeaderName) -> bool {
@@ -95,8 +121,10 @@ mod tests {
     fn accepted(lines: &str, trusted: &[&str]) -> String {
         let (mut head, client) = (head(&format!("GET /\nhost: x\n{lines}")), client());
         let trusted: Vec<Cidr> = trusted.iter().map(|it| it.parse().unwrap()).collect();
-        Peer::new(client.remote.ip(), true).accept(&mut head, &client, &trusted).unwrap();
-        head.headers.remove("host");
+        Peer::new(&client, true).accept(&mut head, &client, &trusted).unwrap();
+        assert_eq!(head.headers.remove(FORWARDED_HOST), head.headers.remove(HOST));
+        assert_eq!(head.headers.remove(REAL_IP), Some(value_of(message::client_address(&head, &client))));
+        head.headers.remove(FORWARDED_PORT);
         if head.headers[REQUEST_ID].len() == 36 {
             head.headers.remove(REQUEST_ID);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lictor_route_table::{self as row, Header, ListenerProtocol};
 use lictor_runtime::Cidr;
@@ -10,6 +11,9 @@ use super::ListenerFailure;
 use super::client_check::ClientCheck;
 use super::tls::{Termination, Terminator, Verifiers};
 use crate::telemetry::access_log::AccessLog;
+
+/// The default for a connection without a request: longer than the 60 s after which common load balancers close it.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Why a listener does not serve.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +37,9 @@ pub(super) enum ListenerError {
 /// What applies to every listener.
 pub(super) struct Settings {
     pub(super) proxy_protocol: bool,
+    pub(super) is_proxy_header_optional: bool,
+    pub(super) upgrades: Vec<String>,
+    pub(super) idle_timeout: Duration,
     pub(super) trusted_proxies: Vec<Cidr>,
     pub(super) log: Option<Arc<AccessLog>>,
 }
@@ -72,7 +79,7 @@ pub(super) enum Mode {
     Passthrough,
     Terminate(Termination),
     Tcp,
-    /// Refuses it, because the listener's TLS settings are invalid.
+    /// Refuses it, because the listener is closed, or its TLS settings are invalid.
     Broken,
 }
 
@@ -82,7 +89,14 @@ impl Settings {
             range.parse::<Cidr>().inspect_err(|error| tracing::warn!(%error, "ignoring an invalid trusted proxy")).ok()
         };
         let trusted_proxies = header.trusted_proxies.iter().filter_map(parse).collect();
-        Self { proxy_protocol: header.proxy_protocol, trusted_proxies, log }
+        Self {
+            proxy_protocol: header.proxy_protocol,
+            is_proxy_header_optional: header.is_proxy_header_optional,
+            upgrades: header.upgrades.clone(),
+            idle_timeout: header.idle_timeout.unwrap_or(IDLE_TIMEOUT),
+            trusted_proxies,
+            log,
+        }
     }
 }
 
@@ -98,7 +112,7 @@ impl Listeners {
             let terminate = || terminator.termination(listener, header.requires_tls13, &mut verifiers);
             let added = Mode::of(listener.protocol, terminate).and_then(|(transport, mode)| {
                 let port = ports.entry(listener.port).or_insert_with(|| Self::new(transport, Arc::clone(settings)));
-                port.add(listener, transport, mode)
+                port.add(listener, transport, if listener.is_closed { Ok(Mode::Broken) } else { mode })
             });
             failures.extend(added.err().map(|cause| ListenerFailure { listener: listener.name.clone(), cause }));
         }

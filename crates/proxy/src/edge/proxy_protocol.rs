@@ -2,8 +2,11 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
 
 const V1_PREFIX: &[u8] = b"PROXY ";
 /// The longest line of version 1, with its CRLF.
@@ -19,6 +22,21 @@ pub(super) enum ProxyHeaderError {
     Missing,
     #[error("the PROXY protocol header is malformed")]
     Malformed,
+}
+
+/// Whether a connection begins with a header. Consumes nothing.
+pub(super) async fn is_next(socket: &TcpStream) -> Result<bool, ProxyHeaderError> {
+    let mut start = [0; V2_SIGNATURE.len()];
+    loop {
+        let length = socket.peek(&mut start).await?;
+        let agrees =
+            |prefix: &&[u8]| length > 0 && prefix.iter().zip(&start[..length]).all(|(one, other)| one == other);
+        match [V1_PREFIX, &V2_SIGNATURE].into_iter().find(agrees) {
+            // Peeked bytes keep the socket readable, so no event announces the rest.
+            Some(prefix) if length < prefix.len() => sleep(Duration::from_millis(100)).await,
+            prefix => return Ok(prefix.is_some()),
+        }
+    }
 }
 
 /// Consumes the header and nothing else. Returns the client's address, or `None` if the header names none, as in the

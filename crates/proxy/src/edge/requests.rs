@@ -83,16 +83,17 @@ impl Handler for Requests {
 
 impl Requests {
     pub(super) fn new(port: Arc<Port>, session: Option<Session>, client: &Client) -> Self {
-        Self { port, peer: Peer::new(client.remote.ip(), session.is_some()), session }
+        Self { port, peer: Peer::new(client, session.is_some()), session }
     }
 
     /// Brings a request into the form that routes and backends see, and returns its listener.
     fn admit<'a>(&self, head: &mut Parts, client: &Client, listeners: &'a Listeners) -> Result<&'a Listener, Failure> {
         self.peer.accept(head, client, &listeners.settings.trusted_proxies)?;
-        let listener = listeners.select(&normalize(head)?).ok_or(Failure::NoRoute)?;
+        let listener = listeners.select(&normalize(head, &listeners.settings.upgrades)?).ok_or(Failure::NoRoute)?;
         let by_sni = || listeners.select(client.server_name.as_deref().unwrap_or_default());
         match (&self.session, &listener.mode) {
             (None, Mode::Http) => {}
+            (None, Mode::Broken) => return Err(Failure::NoRoute),
             (Some(session), Mode::Https(_)) if by_sni().is_some_and(|it| Arc::ptr_eq(it, listener)) => {
                 if let Some((certificate, principal)) = session.certificate(listener.client_check())? {
                     head.headers.insert(CLIENT_CERT, certificate);
@@ -106,8 +107,8 @@ impl Requests {
 }
 
 /// Restricts an accepted request to what routes can check, and normalizes its path. Returns its hostname.
-pub(super) fn normalize(head: &mut Parts) -> Result<Cow<'_, str>, Failure> {
-    message::restrict(head)?;
+pub(super) fn normalize<'a>(head: &'a mut Parts, upgrades: &[String]) -> Result<Cow<'a, str>, Failure> {
+    message::restrict(head, upgrades)?;
     normalize::at_gateway(head)?;
     head.headers.get(HOST).and_then(|it| hostname(it.as_bytes())).ok_or(INVALID_HOST)
 }

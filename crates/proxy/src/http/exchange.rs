@@ -44,6 +44,8 @@ pub(crate) struct Client {
     pub(crate) rng: Arc<dyn Rng>,
     pub(crate) private_pools: PrivatePools,
     pub(crate) limits: &'static ClientLimits,
+    /// How long the connection may have no request. Only a gateway's clients have one.
+    pub(crate) idle_timeout: Option<Duration>,
     pub(super) activity: Activity,
 }
 
@@ -66,6 +68,11 @@ impl Activity {
 }
 
 impl Client {
+    /// Whether it has come through a listener of a gateway.
+    pub(crate) fn is_at_edge(&self) -> bool {
+        self.limits.timeouts.is_some()
+    }
+
     /// Describes `stream`, which was accepted from `remote`.
     pub(crate) fn of(stream: &Stream, remote: SocketAddr, clock: &Arc<dyn Clock>, rng: &Arc<dyn Rng>) -> Self {
         // Fails only if the socket is closed, and then nothing is served.
@@ -85,6 +92,7 @@ impl Client {
             rng,
             private_pools: PrivatePools::default(),
             limits: &ClientLimits::MESH,
+            idle_timeout: None,
             activity: Activity::default(),
         }
     }
@@ -194,6 +202,7 @@ impl Outcome {
             failure: self.failure.map(Failure::for_access_log),
             upstream: self.upstream.as_ref().map(|(name, address)| (&**name, &**address)),
             upstream_time: self.upstream_time,
+            route: self.route.as_deref(),
         }
     }
 }

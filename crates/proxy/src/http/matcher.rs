@@ -42,7 +42,8 @@ enum Pattern {
         literal: String,
         ignores_case: bool,
     },
-    Regex(FixedRegex),
+    /// With the length of its pattern.
+    Regex(FixedRegex, usize),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -104,12 +105,13 @@ impl Matcher {
     }
 
     /// Greater for the conditions that take precedence in Gateway API. The standard leaves the rank of a regular
-    /// expression open: it follows all prefixes but `/`, behind which it would never match.
+    /// expression open: it follows all prefixes but `/`, behind which it would never match. As in ingress-nginx, a
+    /// longer one comes first.
     pub(crate) fn specificity(&self) -> impl Ord + use<> {
         let path = match &self.path {
             Pattern::Literal { position: Position::Exact, .. } => (3, 0),
             Pattern::Literal { literal, .. } if !literal.is_empty() => (2, literal.len()),
-            Pattern::Regex(_) => (1, 0),
+            Pattern::Regex(_, length) => (1, *length),
             Pattern::Literal { .. } | Pattern::Any => (0, 0),
         };
         (path, !self.methods.is_empty(), self.headers.len(), self.parameters.len())
@@ -192,7 +194,7 @@ impl Pattern {
             }
             None if regex.is_empty() => Ok(Self::Any),
             None => compile_fixed_regex(regex)
-                .map(Self::Regex)
+                .map(|compiled| Self::Regex(compiled, regex.len()))
                 .map_err(|source| InvalidRegex { pattern: regex.into(), source }),
         }
     }
@@ -200,7 +202,7 @@ impl Pattern {
     fn matches(&self, value: &[u8]) -> bool {
         let (position, literal, ignores_case) = match self {
             Self::Any => return true,
-            Self::Regex(regex) => return regex.is_match(value),
+            Self::Regex(regex, _) => return regex.is_match(value),
             Self::Literal { position, literal, ignores_case } => (position, literal.as_bytes(), *ignores_case),
         };
         let is_literal = |part: &[u8]| if ignores_case { part.eq_ignore_ascii_case(literal) } else { part == literal };

@@ -20,8 +20,8 @@ use super::failure::Failure;
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 /// The methods of RFC 9110 and RFC 5789.
 pub(super) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
@@ -71,6 +71,10 @@ struct AsteriskForm;
 #[derive(Clone, Copy)]
 pub(crate) struct ForwardedFor(pub(crate) IpAddr);
 
+/// Marks a request whose scheme a trusted proxy has stated.
+#[derive(Clone, Copy)]
+pub(crate) struct ForwardedScheme;
+
 /// The name in a client's valid certificate.
 #[derive(Clone)]
 pub(crate) struct Principal(pub(crate) Arc<str>);
@@ -82,8 +86,22 @@ pub(crate) fn client_address(head: &Parts, client: &Client) -> IpAddr {
 
 /// The scheme by which the client has sent an accepted request: `http` or `https`.
 pub(crate) fn scheme(head: &Parts) -> &'static str {
-    let is_https = head.headers.get(FORWARDED_PROTO).is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"https"));
+    let is_https = tokens(&head.headers, &FORWARDED_PROTO).next().is_some_and(|it| it.eq_ignore_ascii_case("https"));
     if is_https { "https" } else { "http" }
+}
+
+/// The port in `Host`, if it has one.
+pub(crate) fn host_port(head: &Parts) -> Option<u16> {
+    head.headers.get(HOST)?.to_str().ok()?.rsplit_once(':')?.1.parse().ok()
+}
+
+/// The port at which an earlier proxy has received the request, if [`scheme`] is that of an earlier proxy too.
+pub(crate) fn forwarded_port(head: &Parts, client: &Client) -> Option<u16> {
+    let is_https = scheme(head) == "https";
+    // A sidecar's own listeners never serve HTTPS.
+    let is_forwarded = if client.is_at_edge() { head.extensions.get::<ForwardedScheme>().is_some() } else { is_https };
+    let stated = || tokens(&head.headers, &FORWARDED_PORT).next()?.parse().ok();
+    is_forwarded.then(|| stated().or_else(|| host_port(head)).unwrap_or(if is_https { 443 } else { 80 }))
 }
 
 /// Validates a received request and brings it into the shared form. It keeps the upgrades that the proxy can carry.
@@ -147,11 +165,18 @@ fn check_request_line(head: &Parts) -> Result<(), Failure> {
 }
 
 /// Restricts an accepted request to what rules can check: its method is in uppercase, which many applications convert
-/// it to, and it offers no upgrade but WebSocket.
-pub(crate) fn restrict(head: &mut Parts) -> Result<(), Failure> {
+/// it to, and it offers no upgrade but WebSocket and `upgrades`. An entry without a version stands for all.
+pub(crate) fn restrict(head: &mut Parts, upgrades: &[String]) -> Result<(), Failure> {
     if is_other_upgrade(head) {
-        if tokens(&head.headers, &UPGRADE).any(|it| it.eq_ignore_ascii_case("websocket")) {
-            head.headers.insert(UPGRADE, WEBSOCKET);
+        let is_listed = |name: &str| upgrades.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let is_allowed = |offer: &&str| {
+            offer.eq_ignore_ascii_case("websocket")
+                || is_listed(offer)
+                || offer.split('/').next().is_some_and(is_listed)
+        };
+        let offers: Vec<_> = tokens(&head.headers, &UPGRADE).filter(is_allowed).collect();
+        if let Some(offers) = HeaderValue::try_from(offers.join(", ")).ok().filter(|it| !it.is_empty()) {
+            head.headers.insert(UPGRADE, offers);
         } else {
             head.headers.remove(UPGRADE);
             head.headers.remove(CONNECTION);

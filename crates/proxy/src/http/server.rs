@@ -85,7 +85,7 @@ impl Server {
         socket::reset_on_drop(stream.socket());
         let mut closing = closing.fuse();
         let mut io = Downstream::new(stream, Arc::clone(&self.counters));
-        let mut idle: Timer = self.client.limits.timeouts.map(|it| Box::pin(sleep(it.idle)));
+        let mut idle: Timer = self.client.idle_timeout.map(|it| Box::pin(sleep(it)));
         let is_http2 = tokio::select! {
             biased;
             is_http2 = has_preface(&mut io.stream) => Some(is_http2),

@@ -24,7 +24,7 @@ pub fn match_permission<'a>(
     head: &mut Parts,
 ) -> Result<Option<&'a IntentionPermission>, String> {
     if !permissions.is_empty() {
-        message::restrict(head).map_err(|failure| failure.to_string())?;
+        message::restrict(head, &[]).map_err(|failure| failure.to_string())?;
     }
     if normalize::request(head, normalization).map_err(|failure| failure.to_string())? == Verdict::Redirect {
         return Err(format!("the path has escaped slashes, so it is redirected to {}", head.uri));

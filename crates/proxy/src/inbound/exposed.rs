@@ -182,7 +182,7 @@ async fn listen(address: SocketAddr) -> TcpListener {
 impl Handler for PathHandler {
     fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
         let rules = self.intentions.clone().current().unwrap_or_default();
-        let accepted = message::accept(&mut head, &client).and_then(|()| message::restrict(&mut head));
+        let accepted = message::accept(&mut head, &client).and_then(|()| message::restrict(&mut head, &[]));
         let accepted = accepted.and(if head.uri.path() == self.path { Ok(()) } else { Err(Failure::NoRoute) });
         client_cert::forward(&mut head.headers, None);
         let exchange =

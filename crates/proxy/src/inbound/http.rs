@@ -81,7 +81,7 @@ impl Authorizer {
     fn normalize(&self, head: &mut Parts, rules: &Rules) -> Result<Verdict, Failure> {
         let settings = &rules.settings;
         if rules.needs_http {
-            message::restrict(head)?;
+            message::restrict(head, &[])?;
         }
         if Hop::of(settings.protocol, head) == Hop::Http2 {
             // Intentions must see the encoded target, as the application will.

@@ -264,7 +264,8 @@ impl<'a> Chain<'a> {
                     Step::Cors(_) | Step::AttemptHeaders(_) | Step::ResponseHeaders(_) => {}
                     Step::RequestHeaders(edits) => edits.apply_to_request(&mut head.to_mut().headers, exchange),
                     Step::Redirect(it) => {
-                        return Err(respond(it.response(&exchange.head, head, matched, self.port)?));
+                        let port = message::forwarded_port(&exchange.head, &exchange.client).unwrap_or(self.port);
+                        return Err(respond(it.response(&exchange.head, head, matched, port)?));
                     }
                     Step::Rewrite(rewrite) => rewrite.apply(head.to_mut(), matched)?,
                     Step::Mirror(mirror) => mirror.copy(head, body, &exchange.client, backends),

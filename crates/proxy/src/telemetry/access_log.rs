@@ -65,6 +65,7 @@ pub(crate) struct Record<'a> {
     pub(crate) upstream: Option<(&'a str, &'a str)>,
     /// The time until the upstream's response head.
     pub(crate) upstream_time: Option<Duration>,
+    pub(crate) route: Option<&'a str>,
 }
 
 /// A compiled access log.

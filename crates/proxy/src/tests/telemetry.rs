@@ -121,3 +121,15 @@ async fn connections_have_a_span_with_id_and_peer_only_at_debug_level() {
     }
     assert_eq!(ids.len(), 4, "{ids:?}");
 }
+
+#[test]
+fn access_log_names_the_route() {
+    let mut outcome = crate::http::exchange::Outcome::default();
+    outcome.route = Some("shop/cart".into());
+    let client = crate::testing::client();
+    let record = outcome.record(&client, None, std::time::Duration::ZERO);
+    assert_eq!(
+        crate::telemetry::access_log::template::Template::parse("%ROUTE_NAME%").render(&record, "-"),
+        "shop/cart"
+    );
+}

@@ -90,3 +90,109 @@ async fn http2_is_served_with_prior_knowledge_and_by_alpn() {
         assert_eq!(client.current_max_send_streams(), 128);
     }
 }
+
+fn plain(mut settings: Value) -> Value {
+    settings["listeners"] = json!([{"name": "web", "port": 80, "protocol": "Http"}]);
+    settings
+}
+
+#[tokio::test]
+async fn backend_learns_the_host_and_port_that_the_client_has_dialled() {
+    let mut gateway = Gateway::new();
+    let own = gateway.address(80).port();
+    let stated = "host: a.test\r\nx-forwarded-host: b.test\r\nx-forwarded-port: 1\r\nx-real-ip: 10.0.0.1";
+    for (trusted, headers, expected) in [
+        ("10.0.0.0/8", stated, &*format!("a.test {own} 127.0.0.1")),
+        ("10.0.0.0/8", "host: a.test:30080\r\nconnection: x-real-ip", "a.test:30080 30080 127.0.0.1"),
+        ("127.0.0.0/8", stated, "b.test 1 10.0.0.1"),
+        ("127.0.0.0/8", "host: [::1]\r\nx-forwarded-proto: https\r\nx-forwarded-for: 10.0.0.2", "[::1] 443 10.0.0.2"),
+    ] {
+        gateway.apply(plain(json!({"trusted_proxies": [trusted]}))).await;
+        let response =
+            send(&mut gateway.connect(80).await, &format!("GET / HTTP/1.1\r\n{headers}\r\n\r\n")).await.unwrap();
+        let received = ["x-forwarded-host", "x-forwarded-port", "x-real-ip"].map(|it| response.received(it).unwrap());
+        assert_eq!(received.join(" "), expected);
+    }
+}
+
+#[tokio::test]
+async fn redirect_takes_scheme_and_port_from_the_same_hop() {
+    let mut gateway = Gateway::new();
+    let own = format!("http://shop.test:{}/", gateway.address(80).port());
+    for (trusted, headers, expected) in [
+        ("127.0.0.0/8", "\r\nx-forwarded-proto: https", "https://shop.test/"),
+        ("127.0.0.0/8", "\r\nx-forwarded-proto: http", "http://shop.test/"),
+        ("127.0.0.0/8", ":8443\r\nx-forwarded-proto: https", "https://shop.test:8443/"),
+        ("127.0.0.0/8", "\r\nx-forwarded-proto: https, http\r\nx-forwarded-port: 444, 80", "https://shop.test:444/"),
+        ("127.0.0.0/8", "", &own),
+        ("10.0.0.0/8", ":1\r\nx-forwarded-proto: https", &own),
+    ] {
+        let mut header = plain(json!({"trusted_proxies": [trusted]}));
+        header["listeners"][0]["filters"] = json!([{"type": "Redirect", "hostname": "shop.test"}]);
+        gateway.apply(header).await;
+        let response = get(&mut gateway.connect(80).await, &format!("www.shop.test{headers}")).await;
+        assert!(response.head.contains(&format!("location: {expected}\r\n")), "{headers}: {}", response.head);
+    }
+}
+
+#[tokio::test]
+async fn only_websocket_and_listed_upgrades_pass() {
+    let mut gateway = Gateway::new();
+    gateway.apply(plain(json!({"upgrades": ["derp", "SPDY", "h2c"]}))).await;
+    for (offered, expected) in [
+        ("DERP", Some("DERP")),
+        ("SPDY/3.1", Some("SPDY/3.1")),
+        ("other, DERP, websocket", Some("DERP, websocket")),
+        ("DERP2", None),
+        ("h2c", None),
+    ] {
+        let response =
+            get(&mut gateway.connect(80).await, &format!("x\r\nconnection: upgrade\r\nupgrade: {offered}")).await;
+        assert_eq!(response.received("upgrade"), expected);
+    }
+}
+
+#[tokio::test]
+async fn idle_timeout_is_a_setting() {
+    let mut gateway = Gateway::new();
+    let limit = Duration::from_secs(300);
+    gateway.apply(plain(json!({"idle_timeout": limit}))).await;
+    let mut stream = gateway.connect(80).await;
+    get(&mut stream, "x").await;
+    expires(limit, closed(&mut stream)).await;
+}
+
+#[tokio::test]
+async fn optional_proxy_header_serves_clients_with_and_without_it() {
+    let mut gateway = Gateway::new();
+    let listeners = json!([
+        {"name": "web", "port": 80, "protocol": "Http"},
+        {"name": "secure", "port": 443, "protocol": "Https"},
+        {"name": "db", "port": 5432, "protocol": "Tcp"},
+    ]);
+    gateway.apply(json!({"listeners": listeners, "proxy_protocol": true, "is_proxy_header_optional": true})).await;
+    for (rest, expected) in [("XY TCP4 192.0.2.7 192.0.2.1 4711 80\r\nGET", "192.0.2.7"), ("PFIND", "127.0.0.1")] {
+        let mut stream = gateway.connect(80).await;
+        stream.write_all(b"PRO").await.unwrap();
+        // The gateway has seen these bytes alone by the time that it has served another client.
+        assert_eq!(get(&mut gateway.connect_tls(443, "example.test").await, "x").await.status, 200);
+        let response = send(&mut stream, &format!("{rest} / HTTP/1.1\r\nhost: x\r\n\r\n")).await.unwrap();
+        assert_eq!(response.received("x-forwarded-for"), Some(expected));
+    }
+    assert!(echoes(&mut gateway.connect(5432).await, b"P").await);
+}
+
+#[tokio::test]
+async fn closed_listener_keeps_its_hostname_and_is_no_failure() {
+    let gateway = Gateway::with(json!([
+        {"name": "any", "port": 80, "protocol": "Http"},
+        {"name": "pay", "port": 80, "protocol": "Http", "hostname": "pay.example.test", "is_closed": true},
+        {"name": "any-tls", "port": 443, "protocol": "Https"},
+        {"name": "pay-tls", "port": 443, "protocol": "Https", "hostname": "pay.example.test", "is_closed": true},
+    ]))
+    .await;
+    assert_eq!(get(&mut gateway.connect(80).await, "pay.example.test").await.status, 404);
+    assert_eq!(get(&mut gateway.connect_tls(443, "example.test").await, "pay.example.test").await.status, 421);
+    let config = gateway.ca.client(rustls::ALL_VERSIONS, None).into();
+    assert!(gateway.handshake(443, "pay.example.test", &config).await.is_err());
+}

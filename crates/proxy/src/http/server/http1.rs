@@ -50,8 +50,8 @@ impl Server {
             if !is_persistent || closing.is_terminated() {
                 break;
             }
-            if let (Some(idle), Some(timeouts)) = (&mut idle, &self.client.limits.timeouts) {
-                idle.as_mut().reset(Instant::now() + timeouts.idle);
+            if let (Some(idle), Some(limit)) = (&mut idle, self.client.idle_timeout) {
+                idle.as_mut().reset(Instant::now() + limit);
             }
         }
         Box::pin(Lent(&io).close()).await;

@@ -55,7 +55,7 @@ impl Server {
         socket::end_on_drop(io.stream.socket());
         io.filter = Some(Box::new((PseudoHeaders::new(), ProtocolErrors::default())));
         let limits = &self.client.limits;
-        let watchdog = limits.timeouts.map(|timeouts| Watchdog::new(timeouts.idle));
+        let watchdog = self.client.idle_timeout.map(Watchdog::new);
         let mut builder = h2::server::Builder::new();
         builder.initial_window_size(STREAM_WINDOW).initial_connection_window_size(limits.connection_window);
         builder.max_concurrent_streams(limits.streams).max_send_buffer_size(SEND_BUFFER);

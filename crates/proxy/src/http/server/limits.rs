@@ -24,8 +24,6 @@ pub(crate) struct ClientLimits {
 /// How long a client may hold resources without using them.
 #[derive(Clone, Copy)]
 pub(crate) struct ClientTimeouts {
-    /// For a connection without a request.
-    pub(crate) idle: Duration,
     /// For a request body that does not arrive, and a response that is not read.
     pub(crate) stall: Duration,
     /// For an open gRPC stream without a message in either direction, which is normal for much longer.
@@ -53,11 +51,6 @@ impl ClientLimits {
         // A browser that leaves a page cancels all its streams at once.
         pending_resets: 256,
         provoked_resets: Some(1024),
-        timeouts: Some(ClientTimeouts {
-            // Longer than the 60 s after which common load balancers close an idle connection themselves.
-            idle: Duration::from_secs(75),
-            stall: Duration::from_secs(60),
-            grpc_silence: Duration::from_secs(3600),
-        }),
+        timeouts: Some(ClientTimeouts { stall: Duration::from_secs(60), grpc_silence: Duration::from_secs(3600) }),
     };
 }

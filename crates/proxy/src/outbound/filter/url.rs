@@ -70,19 +70,19 @@ impl Redirect {
         Ok(Self { scheme, host, port: redirect.port, path: redirect.path.clone(), status })
     }
 
-    /// The response to a request that arrived as `received` on `listener_port`, and that earlier filters made `head`.
+    /// The response to a request that arrived as `received` on `dialled_port`, and that earlier filters made `head`.
     pub(super) fn response(
         &self,
         received: &Parts,
         head: &Parts,
         matched: MatchedPath<'_>,
-        listener_port: u16,
+        dialled_port: u16,
     ) -> Result<Response<Option<Bytes>>, Failure> {
         let requested = || Authority::try_from(head.headers.get(HOST)?.as_bytes()).ok();
         let authority = self.host.clone().or_else(requested).ok_or(INVALID_HOST)?;
         let scheme = self.scheme.unwrap_or_else(|| message::scheme(received));
         let well_known = if scheme == "https" { 443 } else { 80 };
-        let port = match self.port.unwrap_or(if self.scheme.is_some() { well_known } else { listener_port }) {
+        let port = match self.port.unwrap_or(if self.scheme.is_some() { well_known } else { dialled_port }) {
             port if port == well_known => String::new(),
             port => format!(":{port}"),
         };

@@ -129,12 +129,12 @@ fn without_argument(name: &str) -> Option<fn(&Record<'_>) -> Value> {
         "REQUESTED_SERVER_NAME" => |it| it.server_name.into(),
         "UPSTREAM_CLUSTER" => |it| it.upstream.map(|(name, _)| name).into(),
         "UPSTREAM_HOST" | "UPSTREAM_REMOTE_ADDRESS" => |it| it.upstream.map(|(_, address)| address).into(),
+        "ROUTE_NAME" => |it| it.route.into(),
         "TRACE_ID" => |it| it.head.and_then(trace_id).into(),
         // The default format has these, but this proxy has no value for them.
-        "CONNECTION_TERMINATION_DETAILS"
-        | "ROUTE_NAME"
-        | "UPSTREAM_LOCAL_ADDRESS"
-        | "UPSTREAM_TRANSPORT_FAILURE_REASON" => |_| Value::Null,
+        "CONNECTION_TERMINATION_DETAILS" | "UPSTREAM_LOCAL_ADDRESS" | "UPSTREAM_TRANSPORT_FAILURE_REASON" => {
+            |_| Value::Null
+        }
         _ => return None,
     })
 }

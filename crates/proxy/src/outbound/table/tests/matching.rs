@@ -68,7 +68,7 @@ fn fit(conditions: &Match, head: &Parts, by_segment: bool) -> Option<(u8, usize)
         && conditions.query_param.iter().all(|it| query.contains(&it.name));
     let prefix = conditions.path_prefix.trim_end_matches('/');
     let (holds, rank) = match conditions.path_regex.strip_prefix("/.*") {
-        Some(suffix) => (path.ends_with(suffix), (1, 0)),
+        Some(suffix) => (path.ends_with(suffix), (1, suffix.len())),
         None if !conditions.path_exact.is_empty() => (path == conditions.path_exact, (3, 0)),
         None if !by_segment => (path.starts_with(&conditions.path_prefix), (0, 0)),
         None if prefix.is_empty() => (true, (0, 0)),
@@ -192,4 +192,16 @@ async fn listener_filters_precede_a_404_and_outlast_the_listener() {
     assert_eq!([gateway.status("/shop").await, gateway.status("/other").await], ["403", "403"]);
     gateway.set([header(json!([]))]);
     assert_eq!(gateway.status("/shop").await, "403", "a connection may still be draining");
+}
+
+#[tokio::test]
+async fn longer_expression_is_tried_first() {
+    let gateway = Gateway::start();
+    let wide = gateway.app("wide").await;
+    let narrow = gateway.app("narrow").await;
+    let rules = [("/v1/.*", "wide"), ("/v1/[0-9]+/export", "narrow")].map(|(pattern, backend)| {
+        json!({"matches": [{"PathRegex": pattern}], "backends": [{"backend": backend, "weight": 1}]})
+    });
+    gateway.set([wide.row(), narrow.row(), route("shop", json!(rules))]);
+    assert_eq!(gateway.get("/v1/7/export").await, "200 narrow HTTP/1.1 /v1/7/export");
 }
