@@ -15,7 +15,7 @@ mod ports;
 #[cfg(test)]
 mod requests;
 #[cfg(test)]
-mod spans;
+pub(crate) mod spans;
 #[cfg(test)]
 mod tcp;
 #[cfg(test)]

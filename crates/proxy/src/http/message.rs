@@ -23,7 +23,7 @@ pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwar
 pub(crate) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// The methods of RFC 9110 and RFC 5789.
-pub(super) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
+pub(crate) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 pub(super) const INVALID_TARGET: Failure = Failure::BadRequest("the request's target is neither a path nor a URL");
 pub(crate) const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");

@@ -29,6 +29,7 @@ use super::balance::TargetId;
 use super::dials;
 use super::hedge::{Attempt, TRY_LIMIT};
 use crate::http::exchange::{Client, Exchange, RequestPolicy};
+use crate::http::message;
 use crate::io::alpn::port_protocol;
 use crate::io::connections::{ConnectionGuard, Connections};
 use crate::io::copy::{End, Turn};
@@ -195,8 +196,12 @@ impl Dialer {
     pub(super) fn begin(&self, mut head: Parts, client: Arc<Client>, policy: RequestPolicy) -> Arc<Exchange> {
         let span = self.counters.tracer.start(&mut head.headers, &*client.clock, &*client.rng);
         let exchange = Exchange::begin(head, client, policy);
-        if span.is_some() {
-            exchange.outcome().span = span;
+        if let Some(mut span) = span {
+            let client = &exchange.client;
+            if client.is_at_edge() {
+                span.add_server_span(message::client_address(&exchange.head, client), &*client.rng);
+            }
+            exchange.outcome().span = Some(span);
         }
         exchange
     }

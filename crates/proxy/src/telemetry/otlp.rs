@@ -12,20 +12,24 @@ mod context;
 mod encode;
 mod export;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use arc_swap::ArcSwapOption;
 use hyper::HeaderMap;
+use hyper::http::request::Parts;
 use lictor_proxy_config::Tracing;
 use lictor_runtime::metrics::prometheus::{Encoder, Family};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Resolver, Rng};
+use lictor_types::traffic::Direction;
 use tokio::sync::{mpsc, watch};
 use xxhash_rust::xxh64::xxh64;
 
 use super::{Call, count};
+use crate::http::message;
 use context::SpanId;
 use export::Collector;
 
@@ -61,14 +65,20 @@ pub(crate) struct OpenSpan {
     parent: Option<u64>,
     start: SystemTime,
     sampler: Arc<Sampler>,
+    /// At a gateway: the id of the server span around this one, and its client.
+    server: Option<(u64, IpAddr)>,
 }
 
 /// A finished span.
+#[derive(Clone)]
 struct Span {
     id: SpanId,
     parent: Option<u64>,
     start: SystemTime,
     call: Box<Call>,
+    trace_state: String,
+    scheme: &'static str,
+    is_grpc: bool,
 }
 
 impl Tracer {
@@ -152,16 +162,40 @@ impl Sampler {
         let id = SpanId { trace: context.parent.map_or_else(new_trace, |it| it.trace), span: rng.next_u64().max(1) };
         context::inject(headers, id);
         let parent = context.parent.map(|it| it.span);
-        Some(Box::new(OpenSpan { id, parent, start: clock.now(), sampler: Arc::clone(self) }))
+        Some(Box::new(OpenSpan { id, parent, start: clock.now(), sampler: Arc::clone(self), server: None }))
     }
 }
 
 impl OpenSpan {
+    /// Makes this client span the child of a server span. A gateway is both ends in one exchange.
+    pub(crate) fn add_server_span(&mut self, client: IpAddr, rng: &dyn Rng) {
+        self.server = Some((rng.next_u64().max(1), client));
+    }
+
     /// Queues the span of the finished request `call`.
-    pub(super) fn finish(self, call: Call) {
-        let Self { id, parent, start, sampler } = self;
-        if sampler.queue.try_send(Span { id, parent, start, call: Box::new(call) }).is_err() {
-            count(&sampler.counts.dropped);
+    pub(super) fn finish(self, call: Call, head: &Parts) {
+        let Self { id, parent, start, sampler, server } = self;
+        let enqueue = |span| sampler.queue.try_send(span).unwrap_or_else(|_| count(&sampler.counts.dropped));
+        let mut span = Span {
+            id,
+            parent,
+            start,
+            call: Box::new(call),
+            trace_state: context::trace_state(&head.headers),
+            scheme: message::scheme(head),
+            is_grpc: message::is_grpc(&head.headers),
+        };
+        let Some((server_id, client)) = server else { return enqueue(span) };
+        let mut server = span.clone();
+        server.id.span = server_id;
+        server.call.direction = Direction::Inbound;
+        server.call.destination = std::mem::take(&mut server.call.source);
+        server.call.peer_address = client.to_string();
+        enqueue(server);
+        // Without an address, the gateway has responded by itself.
+        if !span.call.peer_address.is_empty() {
+            span.parent = Some(server_id);
+            enqueue(span);
         }
     }
 }
@@ -184,7 +218,7 @@ mod tests {
         assert!((70..130).contains(&sampled("").len()), "{}", sampled("").len());
         assert_eq!(sampled(""), sampled(""), "the next proxy decides the same");
         assert_eq!([sampled("\nb3: 0").len(), sampled("\nb3: 1").len()], [0, 1000]);
-        (0..3).for_each(|_| start("b3: 1").unwrap().finish(Call::default()));
+        (0..3).for_each(|_| start("b3: 1").unwrap().finish(Call::default(), &head("GET /")));
         assert_eq!(sampler.counts.dropped.load(Ordering::Relaxed), 2);
     }
 

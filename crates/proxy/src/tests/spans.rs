@@ -9,14 +9,16 @@ use std::time::Duration;
 use lictor_proxy_config::{Protocol, Tracing};
 use lictor_runtime::{Resolver, SystemClock, SystemRng};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use prost::Message;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::http::{GET, Mesh, OK, listen, read, respond, write};
+use super::http::{GET, Mesh, OK, listen, pass, read, respond, write};
 use crate::testing::{LIMIT, head};
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -45,6 +47,27 @@ async fn traced_mesh(collector: SocketAddr) -> (Mesh, watch::Sender<Tracing>) {
     (mesh, settings)
 }
 
+/// Takes one export request, and sends `response`.
+pub(crate) async fn collect(collector: &TcpListener, response: &str) -> Vec<Span> {
+    let mut stream = timeout(LIMIT, collector.accept()).await.unwrap().unwrap().0;
+    let head = read(&mut stream, "\r\n\r\n").await;
+    assert!(head.starts_with("POST /v1/traces ") && head.contains("application/x-protobuf"), "{head}");
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+    let mut body = vec![0; length.parse().unwrap()];
+    stream.read_exact(&mut body).await.unwrap();
+    write(&mut stream, response).await;
+    let resources = ExportTraceServiceRequest::decode(&body[..]).unwrap().resource_spans;
+    resources.into_iter().flat_map(|it| it.scope_spans).flat_map(|it| it.spans).collect()
+}
+
+pub(crate) fn attribute(span: &Span, key: &str) -> String {
+    match span.attributes.iter().find(|it| it.key == key).and_then(|it| it.value.clone()?.value) {
+        Some(Value::StringValue(value)) => value,
+        Some(Value::IntValue(value)) => value.to_string(),
+        _ => "-".into(),
+    }
+}
+
 fn request(flags: &str) -> String {
     format!("GET /cart?key=secret HTTP/1.1\r\nHost: web\r\ntraceparent: 00-{TRACE}-{PARENT}-{flags}\r\n\r\n")
 }
@@ -61,18 +84,10 @@ async fn spans_of_both_proxies_join_the_callers_trace_while_tracing_is_on() {
 
     let mut spans = Vec::new();
     while spans.len() < 2 {
-        let mut stream = timeout(LIMIT, collector.accept()).await.unwrap().unwrap().0;
-        let head = read(&mut stream, "\r\n\r\n").await;
-        assert!(head.starts_with("POST /v1/traces ") && head.contains("application/x-protobuf"), "{head}");
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
-        let mut body = vec![0; length.parse().unwrap()];
-        stream.read_exact(&mut body).await.unwrap();
-        write(&mut stream, OK).await;
-        let text = String::from_utf8_lossy(&body);
-        assert!(text.contains("/cart") && !text.contains("secret"), "{text}");
-        let resources = ExportTraceServiceRequest::decode(&body[..]).unwrap().resource_spans;
-        spans.extend(resources.into_iter().flat_map(|it| it.scope_spans).flat_map(|it| it.spans));
+        spans.extend(collect(&collector, OK).await);
     }
+    let text = format!("{spans:?}");
+    assert!(text.contains("/cart") && !text.contains("secret"), "{text}");
     spans.sort_by_key(|span| span.kind);
     let ([server, caller], hex) = (&spans[..], |id: &[u8]| data_encoding::HEXLOWER.encode(id)) else {
         panic!("{spans:?}")
@@ -104,7 +119,68 @@ async fn calls_go_on_while_the_collector_hangs_and_its_spans_count_as_dropped() 
         respond(&mut application, &mut client).await;
     }
     drop((hanging, collector));
+    pass(Duration::from_secs(150)).await;
     mesh.has_metric(r#"spans_total{outcome="dropped"} 2"#).await;
+}
+
+#[tokio::test]
+async fn batch_is_sent_again_only_after_a_temporary_error_and_within_its_limit() {
+    for (status, outcome) in
+        [("503 Busy", "exported"), ("400 Bad", "dropped"), ("429 Later\r\nRetry-After: 3600", "dropped")]
+    {
+        let (collector, address) = listen().await;
+        let (mesh, _settings) = traced_mesh(address).await;
+        let mut client = mesh.send(&request("01")).await;
+        respond(&mut mesh.accept().await, &mut client).await;
+        let error = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n");
+        let rejected = [collect(&collector, &error).await, collect(&collector, &error).await];
+        for _proxy in rejected.iter().filter(|_| outcome == "exported") {
+            assert!(rejected.contains(&collect(&collector, OK).await));
+        }
+        mesh.has_metric(&format!(r#"spans_total{{outcome="{outcome}"}} 1"#)).await;
+    }
+}
+
+#[tokio::test]
+async fn spans_follow_the_conventions_for_http_and_rpc() {
+    let (collector, address) = listen().await;
+    let (mesh, _settings) = traced_mesh(address).await;
+    let context = format!("Host: web:81\r\ntraceparent: 00-{TRACE}-{PARENT}-01\r\ntracestate: a=1\r\ntracestate: b=2");
+    for (line, response) in [
+        ("GET / HTTP/1.1", "500 Error"),
+        ("PURGE / HTTP/1.1", "404 Missing"),
+        ("POST /shop.Cart/Add HTTP/1.1\r\ncontent-type: application/grpc", "200 OK\r\ngrpc-status: 14"),
+    ] {
+        let mut client = mesh.send(&format!("{line}\r\n{context}\r\n\r\n")).await;
+        let mut application = mesh.accept().await;
+        read(&mut application, "\r\n\r\n").await;
+        write(&mut application, &format!("HTTP/1.1 {response}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"))
+            .await;
+        read(&mut client, "\r\n\r\n").await;
+    }
+    let mut described = Vec::new();
+    while described.len() < 6 {
+        for span in collect(&collector, OK).await {
+            assert_eq!(
+                ["url.scheme", "server.address", "server.port"].map(|it| attribute(&span, it)),
+                ["http", "web", "81"]
+            );
+            assert_eq!(span.trace_state, "a=1,b=2");
+            assert_eq!(span.status.is_some(), attribute(&span, "error.type") != "-");
+            let values = ["error.type", "rpc.system", "rpc.service", "rpc.method"].map(|it| attribute(&span, it));
+            described.push(format!("{} {:?} {}", span.name, span.kind(), values.join(" ")));
+        }
+    }
+    described.sort();
+    let expected = [
+        "GET Client 500 - - -",
+        "GET Server 500 - - -",
+        "HTTP Client 404 - - -",
+        "HTTP Server - - - -",
+        "shop.Cart/Add Client 14 grpc shop.Cart Add",
+        "shop.Cart/Add Server 14 grpc shop.Cart Add",
+    ];
+    assert_eq!(described, expected);
 }
 
 /// otel-tui is a distribution of the OpenTelemetry Collector that shows what it receives on a terminal.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::edge::dry_run;
+use crate::tests::spans::{attribute, collect};
 
 #[tokio::test]
 async fn host_selects_only_its_most_specific_listener() {
@@ -195,4 +196,18 @@ async fn closed_listener_keeps_its_hostname_and_is_no_failure() {
     assert_eq!(get(&mut gateway.connect_tls(443, "example.test").await, "pay.example.test").await.status, 421);
     let config = gateway.ca.client(rustls::ALL_VERSIONS, None).into();
     assert!(gateway.handshake(443, "pay.example.test", &config).await.is_err());
+}
+
+#[tokio::test]
+async fn client_spans_of_a_gateway_have_a_server_span_as_their_parent() {
+    let gateway = Gateway::with(json!([{"name": "web", "port": 443, "protocol": "Https"}])).await;
+    let collector = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let settings = tokio::sync::watch::Sender::new(lictor_proxy_config::Tracing::default());
+    settings.send_modify(|it| it.endpoint = format!("http://{}", collector.local_addr().unwrap()));
+    gateway.tasks.spawn(gateway.metrics.export_spans(settings.subscribe(), lictor_runtime::Resolver::from_system()));
+    get(&mut gateway.connect_tls(443, "example.test").await, "x\r\nb3: 0000000000000001-0000000000000002-1").await;
+    let [server, client] = &collect(&collector, "HTTP/1.1 204 OK\r\n\r\n").await[..] else { panic!("not two spans") };
+    assert_eq!(format!("{:?} {:?}", server.kind(), client.kind()), "Server Client");
+    assert_eq!([&server.parent_span_id[..], &client.parent_span_id], [&2_u64.to_be_bytes()[..], &server.span_id]);
+    assert_eq!(["url.scheme", "client.address"].map(|it| attribute(server, it)), ["https", "127.0.0.1"]);
 }

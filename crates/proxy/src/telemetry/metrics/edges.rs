@@ -229,7 +229,7 @@ impl EdgeMetrics {
         };
         self.tap.publish(&call);
         if let Some(span) = span {
-            span.finish(call);
+            span.finish(call, head);
         }
     }
 

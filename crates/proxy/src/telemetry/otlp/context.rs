@@ -62,6 +62,15 @@ pub(super) fn inject(headers: &mut HeaderMap, own: SpanId) {
     }
 }
 
+/// The entries of `tracestate`, as far as they fit into the 512 bytes that every vendor must pass on.
+pub(super) fn trace_state(headers: &HeaderMap) -> String {
+    const BYTES_MAX: usize = 512;
+    let lines: Vec<_> = headers.get_all(TRACESTATE).iter().filter_map(|line| line.to_str().ok()).collect();
+    let state = lines.join(",");
+    let end = state.get(..=BYTES_MAX).map_or(state.len(), |start| start.rfind(',').unwrap_or(0));
+    state[..end].to_owned()
+}
+
 fn w3c(headers: &HeaderMap) -> Option<Context> {
     let mut fields = text(headers, &TRACEPARENT).split('-');
     let version = hex(fields.next()?, &[2]).filter(|it| *it != 0xff)?;

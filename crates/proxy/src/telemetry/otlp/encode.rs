@@ -14,6 +14,7 @@ use opentelemetry_proto::tonic::trace::v1::{self as otlp, ResourceSpans, ScopeSp
 use prost::Message;
 
 use super::Span;
+use crate::http::message::METHODS;
 use crate::telemetry::{Call, HttpCall};
 
 /// The body of an export request, with one resource for each local service.
@@ -32,7 +33,7 @@ pub(super) fn request(spans: Vec<Span>) -> Vec<u8> {
     ExportTraceServiceRequest { resource_spans: services.into_iter().map(resource).collect() }.encode_to_vec()
 }
 
-fn convert(Span { id, parent, start, call }: Span) -> otlp::Span {
+fn convert(Span { id, parent, start, call, trace_state, scheme, is_grpc }: Span) -> otlp::Span {
     let Call { direction, source, destination, peer_address, audited, http, failure, failed, duration_micros, .. } =
         *call;
     let HttpCall { method, authority, path, status, grpc_status } = http.unwrap_or_default();
@@ -41,13 +42,37 @@ fn convert(Span { id, parent, start, call }: Span) -> otlp::Span {
         Direction::Inbound => (SpanKind::Server, source),
         Direction::Outbound => (SpanKind::Client, destination),
     };
+    let is_client = kind == SpanKind::Client;
+    let code = grpc_status.filter(|code| *code != 0).map(u16::from).or(Some(status).filter(|it| *it >= 400));
+    // A client's mistake is an error only in its own span.
+    let is_error = failed || is_client && code.is_some();
+    let error = code.filter(|_| is_error && failure.is_empty()).map_or(failure, |code| code.to_string());
+    let rpc = path.strip_prefix('/').and_then(|it| it.split_once('/')).filter(|_| is_grpc);
+    let name = match rpc {
+        Some((service, method)) => format!("{service}/{method}"),
+        None if METHODS.contains(&method.as_str()) => method.clone(),
+        None => "HTTP".to_owned(),
+    };
+    let (host, port) = split_port(&authority);
+    let port = port.unwrap_or(if scheme == "https" { 443 } else { 80 });
     let attributes = [
-        string("http.request.method", method.clone()),
+        string("http.request.method", method),
+        rpc.and_then(|_| string("rpc.system", "grpc".into())),
+        rpc.and_then(|(service, _)| string("rpc.service", service.into())),
+        rpc.and_then(|(_, method)| string("rpc.method", method.into())),
+        string("server.address", host.into()),
+        Some(attribute("server.port", Value::IntValue(port.into()))),
+        if is_client {
+            string("url.full", format!("{scheme}://{authority}{path}"))
+        } else {
+            string("client.address", split_port(&peer_address).0.into())
+        },
+        string("url.scheme", scheme.into()),
         string("url.path", path),
         (status != 0).then(|| attribute("http.response.status_code", Value::IntValue(status.into()))),
         grpc_status.map(|it| attribute("rpc.grpc.status_code", Value::IntValue(it.into()))),
         string("peer.service", peer),
-        string("error.type", failure),
+        string("error.type", error),
         string("lictor.authority", authority),
         string("lictor.peer_address", peer_address),
         audited.then(|| attribute("lictor.audited", Value::BoolValue(true))),
@@ -56,14 +81,22 @@ fn convert(Span { id, parent, start, call }: Span) -> otlp::Span {
         trace_id: id.trace.to_be_bytes().into(),
         span_id: id.span.to_be_bytes().into(),
         parent_span_id: parent.map(|it| it.to_be_bytes().into()).unwrap_or_default(),
-        name: method,
+        trace_state,
+        name,
         kind: kind.into(),
         start_time_unix_nano: start,
         end_time_unix_nano: start + duration_micros * 1000,
         attributes: attributes.into_iter().flatten().collect(),
-        status: failed.then(|| Status { code: StatusCode::Error.into(), ..Default::default() }),
+        status: is_error.then(|| Status { code: StatusCode::Error.into(), ..Default::default() }),
         ..Default::default()
     }
+}
+
+/// The host without brackets, and any port. A bare IPv6 address has none.
+fn split_port(address: &str) -> (&str, Option<u16>) {
+    let parts = address.rsplit_once(':').filter(|(host, _)| host.ends_with(']') || !host.contains(':'));
+    let (host, port) = parts.unwrap_or((address, ""));
+    (host.trim_matches(['[', ']']), port.parse().ok())
 }
 
 /// `None` for an empty value.

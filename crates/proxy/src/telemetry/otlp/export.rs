@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::header::{CONTENT_TYPE, HOST, RETRY_AFTER};
+use hyper::http::response::Parts;
 use hyper::{Request, Uri};
 use lictor_client::one_shot;
 use lictor_identity::trust;
 use lictor_runtime::{Resolver, Stream, error_chain};
 use rustls::ClientConfig;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Counts, Span, encode};
 
@@ -25,6 +26,8 @@ const BATCH_MAX: usize = 512;
 const BATCH_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of one request.
 const EXPORT_LIMIT: Duration = Duration::from_secs(10);
+/// The time after which a batch is not sent again.
+const RETRY_LIMIT: Duration = Duration::from_secs(60);
 /// Without the value, which may hold a password.
 const INVALID_ENDPOINT: &str =
     "otlp_endpoint must be the URL of an OTLP/HTTP receiver, such as http://collector:4318, without a user or a query";
@@ -61,7 +64,7 @@ impl Collector {
         })
     }
 
-    /// Exports `spans` until their queue closes. A batch that fails is dropped, so newer spans take its memory.
+    /// Exports `spans` until their queue closes. While a batch is retried, newer spans wait there.
     pub(super) async fn export(&self, mut spans: mpsc::Receiver<Span>, resolver: &Resolver, counts: &Counts) {
         let mut is_failing = false;
         while let Some(first) = spans.recv().await {
@@ -71,8 +74,9 @@ impl Collector {
             let rest = std::iter::from_fn(|| spans.try_recv().ok());
             let batch: Vec<_> = std::iter::once(first).chain(rest).take(BATCH_MAX).collect();
             let size = batch.len() as u64;
-            let posted = timeout(EXPORT_LIMIT, Box::pin(self.post(encode::request(batch), resolver))).await;
-            let posted = posted.unwrap_or_else(|_| Err(format!("no response within {EXPORT_LIMIT:?}")));
+            // Span ids are random, so proxies that fail together retry apart.
+            let backoff = BATCH_DELAY + Duration::from_millis(batch[0].id.span % 500);
+            let posted = self.deliver(encode::request(batch).into(), backoff, resolver).await;
             match &posted {
                 Err(error) if !is_failing => {
                     tracing::warn!(collector = %self, error, "failed to export tracing spans; dropping them");
@@ -85,7 +89,32 @@ impl Collector {
         }
     }
 
-    async fn post(&self, body: Vec<u8>, resolver: &Resolver) -> Result<(), String> {
+    /// Posts a batch, and again after the errors that OTLP calls retryable.
+    async fn deliver(&self, body: Bytes, mut backoff: Duration, resolver: &Resolver) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            let (error, requested) = match timeout(EXPORT_LIMIT, Box::pin(self.post(body.clone(), resolver))).await {
+                Ok(Ok(response)) if response.status.is_success() => return Ok(()),
+                Ok(Ok(response)) => {
+                    let error = format!("the response is {}", response.status);
+                    if !matches!(response.status.as_u16(), 429 | 502..=504) {
+                        return Err(error);
+                    }
+                    (error, response.headers.get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok()))
+                }
+                Ok(Err(error)) => (error, None),
+                Err(_) => (format!("no response within {EXPORT_LIMIT:?}"), None),
+            };
+            let wait = backoff.max(Duration::from_secs(requested.unwrap_or(0)));
+            if began.elapsed().saturating_add(wait) > RETRY_LIMIT {
+                return Err(error);
+            }
+            sleep(wait).await;
+            backoff *= 2;
+        }
+    }
+
+    async fn post(&self, body: Bytes, resolver: &Resolver) -> Result<Parts, String> {
         let addresses = one_shot::resolve(resolver, &self.host, self.port).await.map_err(describe)?;
         let socket = one_shot::connect(&addresses, Some(EXPORT_LIMIT / 3)).await.map_err(describe)?;
         let stream: Stream = match &self.tls {
@@ -94,13 +123,13 @@ impl Collector {
         };
         let request =
             Request::post(&self.path).header(HOST, &self.authority).header(CONTENT_TYPE, "application/x-protobuf");
-        let request = request.body(Full::new(Bytes::from(body))).map_err(describe)?;
+        let request = request.body(Full::new(body)).map_err(describe)?;
         let (mut sender, connection) = one_shot::handshake(stream).await.map_err(describe)?;
         let response = connection
             .drive(sender.send_request(request))
             .await
             .map_err(|failed| format!("{}; the port must serve OTLP over HTTP, not gRPC", describe(failed.error)))?;
-        if response.status().is_success() { Ok(()) } else { Err(format!("the response is {}", response.status())) }
+        Ok(response.into_parts().0)
     }
 }
 
