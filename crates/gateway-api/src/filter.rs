@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use lictor_proxy_config::{HeaderChanges, Retry};
-use lictor_route_table::{Cors, ExternalAuth, Filter, Mirror, PathChange, Redirect, Rewrite, Rule};
+use lictor_route_table::{Cors, ExternalAuth, FIXED_HEADERS, Filter, Mirror, PathChange, Redirect, Rewrite, Rule};
 
 use crate::parent::Context;
 use crate::rule::{Findings, duration, unsupported};
@@ -59,12 +59,19 @@ impl<'a> Translator<'a> {
         for (index, spec) in specs.iter().enumerate() {
             let field = format!("{field}.filters[{index}]");
             let missing = || format!("{field}: type {} needs the field of that name", spec.r#type);
-            filters.extend(match spec.r#type.as_str() {
+            let filter = match spec.r#type.as_str() {
                 "RequestHeaderModifier" => {
-                    Some(Filter::RequestHeaders(headers(spec.request_header_modifier.as_ref().ok_or_else(missing)?)))
+                    let mut changes = headers(spec.request_header_modifier.as_ref().ok_or_else(missing)?);
+                    if let Some(host) = changes.set.remove("host") {
+                        let mut rewrite = Rewrite::default();
+                        rewrite.hostname = Some(host);
+                        filters.push(Filter::Rewrite(rewrite));
+                    }
+                    Some(Filter::RequestHeaders(self.without_fixed_headers(changes)))
                 }
                 "ResponseHeaderModifier" => {
-                    Some(Filter::ResponseHeaders(headers(spec.response_header_modifier.as_ref().ok_or_else(missing)?)))
+                    let changes = headers(spec.response_header_modifier.as_ref().ok_or_else(missing)?);
+                    Some(Filter::ResponseHeaders(self.without_fixed_headers(changes)))
                 }
                 "RequestRedirect" => Some(redirect(spec.request_redirect.as_ref().ok_or_else(missing)?, &field)?),
                 "URLRewrite" => Some(rewrite(spec.url_rewrite.as_ref().ok_or_else(missing)?, &field)?),
@@ -81,9 +88,24 @@ impl<'a> Translator<'a> {
                     result.err().map(|problem| self.unresolved(problem))
                 }
                 other => return Err(unsupported(&field, other)),
-            });
+            };
+            filters.extend(filter);
         }
         Ok(filters)
+    }
+
+    /// Notes and drops the changes of headers that the proxy writes itself. Tools convert them from nginx's settings.
+    fn without_fixed_headers(&mut self, mut changes: HeaderChanges) -> HeaderChanges {
+        let mut is_free = |name: &str| {
+            let fixed = FIXED_HEADERS.into_iter().find(|fixed| fixed.eq_ignore_ascii_case(name));
+            self.findings.ignored_headers.extend(fixed);
+            fixed.is_none()
+        };
+        changes.add.retain(|name, _| is_free(name));
+        changes.set.retain(|name, _| is_free(name));
+        // This removal is a guard against WebSockets, so it stays, and makes its rule invalid.
+        changes.remove.retain(|name| name.eq_ignore_ascii_case("upgrade") || is_free(name));
+        changes
     }
 
     /// The standard drops a mirror whose backend does not resolve: the response never depended on it.

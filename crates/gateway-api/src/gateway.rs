@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use lictor_route_table::{Header, Row};
 use sha2::{Digest, Sha256};
 
-use crate::listener::{ListenerState, Listeners};
+use crate::listener::{ListenerState, Listeners, overlap};
 use crate::object::Meta;
 use crate::output::Contribution;
 use crate::parent::{Context, Parent};
@@ -77,7 +77,7 @@ pub(crate) fn translate(view: &View, key: &ObjectKey, previous: Option<Settings>
 
     let mut header = Header::default();
     header.uid = meta.uid.clone();
-    header.listeners = std::mem::take(&mut listeners.open);
+    header.listeners = listeners.take_for_header();
     header.proxy_protocol = proxy.proxy_protocol;
     header.trusted_proxies = proxy.trusted_proxies;
     header.requires_tls13 = requires_tls13;
@@ -142,12 +142,15 @@ fn owners(
             let message = format!("spec.allowedListeners of {key} does not admit the namespace {namespace}");
             Err(Problem::new("NotAllowed", message))
         } else if let Some(error) = &meta.error {
+            // They have no protocol, so they only withhold their hostnames.
+            listeners.add(&meta.key, &set.listeners);
             Err(Problem::new("Invalid", error))
         } else {
             Ok(listeners.add(&meta.key, &set.listeners))
         };
         owners.insert(meta.key.clone(), states);
     }
+    overlap::mark(owners.values_mut().flatten().flatten().collect());
     owners
 }
 

@@ -15,6 +15,12 @@ pub(crate) fn intersect(listener: &str, route: &[String]) -> Option<Vec<String>>
     (!names.is_empty()).then_some(names)
 }
 
+/// The other patterns that accept every name that `name` does.
+pub(crate) fn wider(name: &str) -> impl Iterator<Item = String> {
+    let wildcards = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
+    wildcards.chain([String::new()]).filter(move |pattern| pattern != name)
+}
+
 /// Whether `pattern` accepts every name that `name` does. A wildcard stands for one label or more.
 fn covers(pattern: &str, name: &str) -> bool {
     pattern.is_empty() || pattern == name || pattern.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))

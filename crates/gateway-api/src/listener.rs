@@ -1,4 +1,8 @@
 //! Translates the listeners of a Gateway and its ListenerSets, in order of precedence.
+//!
+//! Invariant: a listener that cannot open retains its hostname.
+
+pub(crate) mod overlap;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +20,8 @@ use crate::{Kind, ObjectKey, Problem, policy};
 const CERTIFICATES_MAX: usize = 5_000;
 /// What listeners may take of the header. The rest is for its other fields.
 const LISTENERS_BYTES_MAX: usize = Row::BYTES_MAX - 32 * 1024;
+/// What closed listeners may take beyond that.
+const CLOSED_BYTES_SPARE: usize = 16 * 1024;
 /// The option with which consul-k8s sets a listener's lowest TLS version.
 const CONSUL_MIN_TLS_VERSION: &str = "api-gateway.consul.hashicorp.com/tls_min_version";
 
@@ -27,8 +33,10 @@ pub(crate) struct ListenerState {
     pub(crate) unresolved: Option<Problem>,
     /// What has no effect.
     pub(crate) warning: Option<String>,
-    /// Whether the header has the listener.
     pub(crate) is_open: bool,
+    has_tls: bool,
+    /// Whether another TLS listener of its port accepts some of its names.
+    pub(crate) overlaps: bool,
 }
 
 impl ListenerState {
@@ -57,7 +65,9 @@ pub(crate) struct Listeners<'a> {
     bytes: usize,
     /// The bytes and certificates of each namespace.
     shares: BTreeMap<String, (usize, usize)>,
-    pub(crate) open: Vec<Listener>,
+    open: Vec<Listener>,
+    /// By port and hostname.
+    closed: BTreeMap<(u16, String), Listener>,
     pub(crate) certificates: BTreeMap<String, &'a KeyPair>,
     pub(crate) backends: BTreeSet<BackendKey>,
 }
@@ -89,6 +99,7 @@ impl<'a> Listeners<'a> {
             bytes: 0,
             shares: BTreeMap::new(),
             open,
+            closed: BTreeMap::new(),
             certificates,
             backends,
         }
@@ -96,6 +107,12 @@ impl<'a> Listeners<'a> {
 
     pub(crate) fn ports(&self) -> Vec<u16> {
         self.ports.keys().copied().collect()
+    }
+
+    pub(crate) fn take_for_header(&mut self) -> Vec<Listener> {
+        let mut listeners = std::mem::take(&mut self.open);
+        listeners.extend(overlap::covered(std::mem::take(&mut self.closed).into_values(), &listeners));
+        listeners
     }
 
     /// Adds the listeners of the Gateway or of a ListenerSet. Those added earlier win a conflict. Among the listeners
@@ -107,6 +124,9 @@ impl<'a> Listeners<'a> {
             let taken = self.ports.get(&listener.port);
             state.rejection =
                 taken.and_then(|(other, names)| conflict(listener, *other, names.contains(&listener.hostname)));
+            if state.rejection.is_none() && self.closed.contains_key(&(listener.port, listener.hostname.clone())) {
+                state.rejection = conflict(listener, transport(listener.protocol), true);
+            }
         }
         let contenders =
             || candidates.iter().map(|it| (&it.listener, &it.state)).filter(|(_, it)| it.rejection.is_none());
@@ -124,7 +144,7 @@ impl<'a> Listeners<'a> {
 
     fn admit(&mut self, namespace: &str, candidate: Candidate<'a>, conflict: Option<Problem>) -> ListenerState {
         let Candidate { mut state, listener, certificates, backends } = candidate;
-        let bytes = serde_json::to_vec(&listener).expect("every map in a listener has string keys").len() + 1;
+        let bytes = encoded_size(&listener);
         let added = certificates.iter().filter(|(id, _)| !self.certificates.contains_key(id)).count();
         let is_full = self.bytes + bytes > LISTENERS_BYTES_MAX || self.certificates.len() + added > CERTIFICATES_MAX;
         let full = || Problem::new("TooManyListeners", format!("{} has no room for more listeners", self.gateway));
@@ -142,8 +162,26 @@ impl<'a> Listeners<'a> {
             self.open.push(listener);
             self.certificates.extend(certificates);
             self.backends.extend(backends);
+        } else if !listener.hostname.is_empty() {
+            self.withhold(namespace, &mut state);
         }
         state
+    }
+
+    /// Reserves the hostname of a listener that cannot open. For that, a namespace may exceed its budget by a quarter.
+    fn withhold(&mut self, namespace: &str, state: &mut ListenerState) {
+        let listener = overlap::closed(state);
+        let bytes = encoded_size(&listener);
+        let share = self.shares.get(namespace).map_or(0, |used| used.0) + bytes;
+        if self.bytes + bytes > LISTENERS_BYTES_MAX + CLOSED_BYTES_SPARE
+            || self.excess(namespace, (share / 5 * 4, 0)).is_some()
+        {
+            state.rejection.iter_mut().for_each(|it| it.message.push_str("; another listener may serve its hostname"));
+            return;
+        }
+        self.bytes += bytes;
+        self.shares.entry(namespace.to_owned()).or_default().0 = share;
+        self.closed.entry((listener.port, listener.hostname.clone())).or_insert(listener);
     }
 
     /// Why `namespace` may not have this much of another namespace's Gateway.
@@ -188,7 +226,16 @@ impl<'a> Listeners<'a> {
             gateway_policy: gateway_policy(own_section).or_else(|| gateway_policy(None)).filter(|_| is_http),
         };
         let is_open = !section.kinds.is_empty();
-        let state = ListenerState { section, rejection: protocol.err(), unresolved, warning: None, is_open };
+        let has_tls = transport(listener.protocol) == Transport::Tls;
+        let state = ListenerState {
+            section,
+            rejection: protocol.err(),
+            unresolved,
+            warning: None,
+            is_open,
+            has_tls,
+            overlaps: false,
+        };
         let mut candidate = Candidate { state, listener, certificates: Vec::new(), backends: BTreeSet::new() };
         if matches!(candidate.listener.protocol, ListenerProtocol::Https | ListenerProtocol::TlsTerminate) {
             self.add_certificates(&mut candidate, owner, spec, &field);
@@ -254,6 +301,10 @@ impl<'a> Listeners<'a> {
         validation.is_optional = spec.is_optional();
         candidate.listener.client_validation = Some(validation);
     }
+}
+
+fn encoded_size(listener: &Listener) -> usize {
+    serde_json::to_vec(listener).expect("every map in a listener has string keys").len() + 1
 }
 
 fn protocol(spec: &ListenerSpec, field: &str) -> Result<ListenerProtocol, Problem> {

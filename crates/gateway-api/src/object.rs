@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::spec::gateway::{ClassConfigSpec, ClassSpec, GatewaySpec, ListenerSetSpec, ParametersSpec};
 use crate::spec::policy::{
@@ -102,7 +102,7 @@ impl Object {
         let spec = match kind {
             Kind::GatewayClass => Spec::Class(decode(json, &mut error)),
             Kind::Gateway => Spec::Gateway(decode(json, &mut error)),
-            Kind::ListenerSet => Spec::ListenerSet(decode(json, &mut error)),
+            Kind::ListenerSet => Spec::ListenerSet(listener_set(json, &mut error)),
             Kind::GrpcRoute | Kind::HttpRoute | Kind::TlsRoute | Kind::TcpRoute => {
                 Spec::Route(decode(json, &mut error))
             }
@@ -151,6 +151,17 @@ impl Object {
             _ => Vec::new(),
         }
     }
+}
+
+/// A ListenerSet that does not decode retains the names of its listeners, which no other listener may serve.
+fn listener_set(spec: &Value, error: &mut Option<String>) -> Box<ListenerSetSpec> {
+    let mut set: Box<ListenerSetSpec> = decode(spec, error);
+    if error.is_some() {
+        let named = |it: &Value| json!({ "name": it["name"], "hostname": it["hostname"], "port": it["port"] });
+        let listeners = spec["listeners"].as_array().into_iter().flatten();
+        set.listeners = listeners.filter_map(|it| serde_json::from_value(named(it)).ok()).collect();
+    }
+    set
 }
 
 fn decode<T: DeserializeOwned + Default>(spec: &Value, error: &mut Option<String>) -> Box<T> {

@@ -9,7 +9,9 @@ use crate::filter::Translator;
 use crate::object::Meta;
 use crate::rule::duration;
 use crate::spec::ObjectRef;
+use crate::spec::gateway::{GatewaySpec, ListenerSetSpec};
 use crate::spec::policy::{AuthSpec, ClaimSpec, GatewayPolicySpec, RateLimitSpec, TrafficPolicySpec};
+use crate::spec::route::RouteSpec;
 use crate::store::View;
 use crate::{Kind, ObjectKey, Problem};
 
@@ -18,19 +20,30 @@ pub(crate) const TARGETS_MAX: usize = 16;
 
 /// The filters of all policies on `target` and on its listener or rule `section`. An invalid policy responds with 500.
 pub(crate) fn traffic_filters(translator: &mut Translator, target: &ObjectKey, section: Option<&str>) -> Vec<Filter> {
-    let applies = |reference: &&ObjectRef| {
-        reference.local_key(Kind::Gateway, &target.namespace).as_ref() == Some(target)
-            && reference.section_name.as_deref().is_none_or(|name| Some(name) == section)
-    };
+    let is_target = |it: &ObjectRef| it.local_key(Kind::Gateway, &target.namespace).as_ref() == Some(target);
+    let applies =
+        |it: &&ObjectRef| is_target(it) && it.section_name.as_deref().is_none_or(|name| Some(name) == section);
     let mut filters = Vec::new();
     for (meta, spec) in translator.view.attached::<TrafficPolicySpec>(Kind::GatewayTrafficPolicy, target) {
-        let Some(reference) = spec.target_refs.iter().find(applies) else { continue };
+        let Some(reference) = spec.target_refs.iter().find(applies) else {
+            // A Gateway's `sectionName` cannot mean the listener of a ListenerSet, which has no `section` here.
+            if section.is_some() && (spec.restricts_access() || meta.error.is_some()) {
+                let mut own = spec.target_refs.iter().filter(|it| is_target(it));
+                filters.extend(own.find_map(|it| missing_section(translator, meta, target, it)));
+            }
+            continue;
+        };
         match traffic_policy(translator, meta, spec, reference) {
             Ok(own) => filters.extend(own),
             Err(problem) => {
                 let message = format!("{}: {}", meta.key, problem.message);
                 filters.push(translator.unresolved(Problem::new("InvalidPolicy", message)));
             }
+        }
+    }
+    if target.kind == Kind::Gateway && section.is_some() {
+        for (meta, spec) in translator.view.attached::<GatewayPolicySpec>(Kind::GatewayPolicy, target) {
+            filters.extend(missing_section(translator, meta, target, &spec.target_ref));
         }
     }
     // Cheap checks come first, also across policies.
@@ -43,6 +56,25 @@ pub(crate) fn traffic_filters(translator: &mut Translator, target: &ObjectKey, s
         _ => 0,
     });
     filters
+}
+
+/// A filter that denies, if `policy` names a section that `target` lacks. After a rename, any section may be that one.
+fn missing_section(
+    translator: &mut Translator,
+    policy: &Meta,
+    target: &ObjectKey,
+    reference: &ObjectRef,
+) -> Option<Filter> {
+    let name = reference.section_name.as_deref()?;
+    let view = translator.view;
+    let exists = match target.kind {
+        Kind::Gateway => view.get::<GatewaySpec>(target)?.1.listeners.iter().any(|it| it.name == name),
+        Kind::ListenerSet => view.get::<ListenerSetSpec>(target)?.1.listeners.iter().any(|it| it.name == name),
+        _ => view.get::<RouteSpec>(target)?.1.rules.iter().any(|it| it.name == name),
+    };
+    let message =
+        || format!("{} names the section {name:?}, which {target} lacks; correct its sectionName", policy.key);
+    (!exists).then(|| translator.unresolved(Problem::new("InvalidPolicy", message())))
 }
 
 /// The filters of one policy for one of its targets.

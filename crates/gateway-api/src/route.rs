@@ -38,6 +38,7 @@ pub(crate) struct ParentState {
     pub(crate) unresolved: Option<Problem>,
     /// The first of the rules that respond with 500 because they are invalid.
     pub(crate) invalid_rule: Option<Problem>,
+    pub(crate) ignored_headers: BTreeSet<&'static str>,
     pub(crate) backends: BTreeSet<BackendKey>,
 }
 
@@ -68,9 +69,19 @@ pub(crate) fn translate(view: &View, key: &ObjectKey) -> Option<(RouteState, Con
         let unresolved = findings().find_map(|it| it.unresolved.clone());
         let invalid_rule = accepted().find_map(|it| it.invalid_rule.clone());
         let backends = accepted().flat_map(|it| it.backends.iter().cloned()).collect();
+        let ignored_headers = accepted().flat_map(|it| &it.ignored_headers).copied().collect();
         let Binding { reference, controller, scope, context, .. } = binding;
-        let parent =
-            ParentState { reference, controller, scope, context, rejection, unresolved, invalid_rule, backends };
+        let parent = ParentState {
+            reference,
+            controller,
+            scope,
+            context,
+            rejection,
+            unresolved,
+            invalid_rule,
+            ignored_headers,
+            backends,
+        };
         state.parents.push(parent);
     }
     Some((state, contribution(drafts)))

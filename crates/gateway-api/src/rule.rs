@@ -26,6 +26,8 @@ pub(crate) struct Findings {
     /// The first reference that does not resolve.
     pub(crate) unresolved: Option<Problem>,
     pub(crate) invalid_rule: Option<Problem>,
+    /// The headers whose changes have no effect.
+    pub(crate) ignored_headers: BTreeSet<&'static str>,
 }
 
 /// The rules, or why the route is not accepted.

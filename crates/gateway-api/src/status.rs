@@ -95,8 +95,11 @@ pub(crate) fn desired(view: &View, key: &ObjectKey) -> Option<Status> {
 
 fn route_entry(view: &View, parent: &ParentState) -> Entry {
     let unresolved = parent.unresolved.clone().or_else(|| reach::violation(view, parent));
+    let ignored = Vec::from_iter(parent.ignored_headers.iter().copied()).join(", ");
+    let note =
+        (!ignored.is_empty()).then(|| format!("changes of {ignored} have no effect: the proxy sets these headers"));
     let mut conditions = vec![
-        Condition::unless("Accepted", parent.rejection.as_ref()),
+        Condition::unless("Accepted", parent.rejection.as_ref()).with_note(note),
         Condition::unless("ResolvedRefs", unresolved.as_ref()),
     ];
     conditions.extend(parent.invalid_rule.as_ref().map(|it| Condition::new("PartiallyInvalid", true, it)));

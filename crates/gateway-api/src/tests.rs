@@ -3,6 +3,7 @@
 mod backends;
 mod budgets;
 mod gateways;
+mod guards;
 mod incremental;
 mod policies;
 mod reach;

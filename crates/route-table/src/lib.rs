@@ -35,4 +35,6 @@ pub use pattern::compile_regex;
 pub use pattern::{compile_fixed_regex, regex_memory};
 pub use route::{Attachment, BackendRef, Route, RouteKind, Rule, SessionPersistence};
 pub use row::{Row, RowError};
+#[doc(hidden)]
+pub use validate::FIXED_HEADERS;
 pub use validate::Invalid;

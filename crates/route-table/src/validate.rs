@@ -13,7 +13,8 @@ use crate::{
 };
 
 /// The headers that frame a message or describe one connection. Changing them would desynchronize the connection.
-const FIXED_HEADERS: [&str; 9] = [
+#[doc(hidden)]
+pub const FIXED_HEADERS: [&str; 9] = [
     "host",
     "content-length",
     "connection",
@@ -99,7 +100,7 @@ impl Filter {
         match self {
             Self::RequestHeaders(changes) | Self::ResponseHeaders(changes) => header_changes(changes),
             Self::Redirect(it) => redirect(it),
-            Self::Rewrite(it) => host_and_path(it.hostname.as_deref(), it.path.as_ref()),
+            Self::Rewrite(it) => host_and_path(it.hostname.as_deref().map(without_port), it.path.as_ref()),
             Self::Mirror(it) => {
                 let is_share = it.denominator > 0 && it.numerator <= it.denominator;
                 require(is_share, "fraction", "the denominator must be positive, and at least the numerator")
@@ -184,6 +185,10 @@ fn host_and_path(host: Option<&str>, change: Option<&PathChange>) -> Checked {
         Some(PathChange::Full(it) | PathChange::Segments(it) | PathChange::Characters(it)) => path("path", it),
         None => Ok(()),
     }
+}
+
+fn without_port(host: &str) -> &str {
+    host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name)
 }
 
 fn hostname(field: &str, name: &str) -> Checked {

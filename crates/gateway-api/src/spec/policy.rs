@@ -133,6 +133,16 @@ pub(crate) struct GatewayPolicySpec {
     pub(crate) r#override: AuthSpec,
 }
 
+impl TrafficPolicySpec {
+    /// Whether it decides who may call, and not only how much.
+    pub(crate) fn restricts_access(&self) -> bool {
+        !self.allowed_cidrs.is_empty()
+            || !self.denied_cidrs.is_empty()
+            || self.jwt.is_some()
+            || self.external_auth.is_some()
+    }
+}
+
 impl GatewayPolicySpec {
     /// The target, if it is a Gateway of the policy's namespace. Manifests often append a version to the group.
     pub(crate) fn gateway(&self, namespace: &str) -> Option<crate::ObjectKey> {

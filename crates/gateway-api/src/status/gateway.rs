@@ -115,16 +115,21 @@ fn listener(view: &View, owner: &ObjectKey, state: &ListenerState, pending: Opti
         Some(problem) => Condition::new("Conflicted", true, problem),
         None => Condition::new("Conflicted", false, &Problem::new("NoConflicts", "")),
     };
+    let mut conditions = vec![
+        Condition::unless("Accepted", state.rejection.as_ref()).with_note(state.warning.clone()),
+        Condition::unless("Programmed", state.conflict().or(invalid.as_ref()).or(pending)),
+        Condition::unless("ResolvedRefs", state.unresolved.as_ref()),
+        conflicted,
+    ];
+    if state.overlaps {
+        let message = "another listener on this port accepts some of these names; a client that reuses a connection across them gets 421";
+        conditions.push(Condition::new("OverlappingTLSConfig", true, &Problem::new("OverlappingHostnames", message)));
+    }
     ListenerStatus {
         name: state.section.name.clone(),
         kinds: state.section.kinds.clone(),
         attached_routes: view.route_count(owner, &state.section.name),
-        conditions: vec![
-            Condition::unless("Accepted", state.rejection.as_ref()).with_note(state.warning.clone()),
-            Condition::unless("Programmed", state.conflict().or(invalid.as_ref()).or(pending)),
-            Condition::unless("ResolvedRefs", state.unresolved.as_ref()),
-            conflicted,
-        ],
+        conditions,
     }
 }
 

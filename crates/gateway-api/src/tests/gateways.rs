@@ -219,3 +219,21 @@ fn workload_names_are_distinct_service_names() {
     assert!(names.iter().all(|it| it.len() <= 63 && !it.contains('.') && !it.starts_with('1')), "{names:?}");
     assert!(cluster.workloads.values().flat_map(|it| it.labels.values()).all(|it| it.len() <= 63));
 }
+
+#[test]
+fn tls_listeners_with_overlapping_hostnames_say_so() {
+    let mut cluster = Cluster::new();
+    cluster.put_secret("Secret tls", &key_pair());
+    for (first, expected) in
+        [("", [true, true, true, false]), ("*.a.test", [true, true, false, false]), ("a.test", [false; 4])]
+    {
+        let listener = |(at, (hostname, port))| {
+            let tls = "protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}";
+            format!("{{name: n{at}, hostname: '{hostname}', port: {port}, {tls}}},")
+        };
+        let listeners = [(first, 443), ("x.y.a.test", 443), ("b.test", 443), ("x.a.test", 444)];
+        cluster.listen(&format!("[{}]", listeners.into_iter().enumerate().map(listener).collect::<String>()));
+        let problems = [0, 1, 2, 3].map(|at| cluster.problems("Gateway edge", &format!("/listeners/{at}")));
+        assert_eq!(problems.map(|it| it.contains("OverlappingTLSConfig=True/OverlappingHostnames")), expected);
+    }
+}

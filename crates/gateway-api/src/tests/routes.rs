@@ -174,3 +174,20 @@ fn valid_grpc_route_displaces_other_kinds_from_its_port() {
     cluster.delete("GRPCRoute calls");
     assert_eq!(cluster.problems("TCPRoute raw", FIRST), "");
 }
+
+#[test]
+fn change_of_a_connection_header_is_ignored_with_a_note_and_host_is_rewritten() {
+    let mut cluster = Cluster::new();
+    let rule =
+        |changes: &str| format!("[{{filters: [{{type: RequestHeaderModifier, requestHeaderModifier: {changes}}}]}}]");
+    let set = "[{name: Connection, value: keep-alive}, {name: Host, value: 'inner.test:8080'}, {name: a, value: b}]";
+    cluster.route(&rule(&format!("{{set: {set}, remove: [Keep-Alive]}}")));
+    assert_eq!(cluster.problems("HTTPRoute web", "/parents/0"), "");
+    cluster.assert_mentions("HTTPRoute web", "/parents/0", "changes of connection, keep-alive have no effect");
+    let filters = json!(cluster.web().rules[0].filters);
+    assert_eq!([&filters[0]["hostname"], &filters[1]["Set"]], [&json!("inner.test:8080"), &json!({"a": "b"})]);
+
+    // Ignoring this would let WebSockets pass.
+    cluster.route(&rule("{remove: [Upgrade]}"));
+    assert_eq!(cluster.problems("HTTPRoute web", "/parents/0"), "Accepted=False/UnsupportedValue");
+}
