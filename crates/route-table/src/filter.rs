@@ -5,6 +5,8 @@ use std::time::Duration;
 use lictor_proxy_config::HeaderChanges;
 use serde::{Deserialize, Serialize};
 
+use crate::{BasicAuth, ForwardAuth};
+
 /// One step of a rule, a backend reference or a listener.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type")]
@@ -40,6 +42,12 @@ pub enum Filter {
         /// The cause, for the log.
         reason: String,
     },
+    /// Responds with 401 without a valid password.
+    #[doc(hidden)]
+    BasicAuth(BasicAuth),
+    /// Lets a login service decide.
+    #[doc(hidden)]
+    ForwardAuth(ForwardAuth),
     /// A filter of a later release. Responds with 500.
     #[serde(other)]
     Unknown,

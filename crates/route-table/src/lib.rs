@@ -9,13 +9,14 @@
 //!
 //! Invariants
 //! - Pure: no I/O, clock or randomness.
-//! - No row holds a private key in plain text.
+//! - No row holds a private key or a password's hash in plain text.
 //! - What [`Route::validate`] accepts, the proxy compiles.
 //! - No rule or filter is skipped. A reader that does not know one responds with 500 to the requests of its rule.
 
 mod backend;
 mod filter;
 mod listener;
+mod login;
 mod pattern;
 mod route;
 mod router;
@@ -30,6 +31,8 @@ pub use filter::{
     Rewrite,
 };
 pub use listener::{Certificate, ClientValidation, Header, Listener, ListenerProtocol};
+#[doc(hidden)]
+pub use login::{BasicAuth, ForwardAuth, PasswordHash};
 pub use pattern::compile_regex;
 #[doc(hidden)]
 pub use pattern::{compile_fixed_regex, regex_memory};

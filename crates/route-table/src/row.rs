@@ -1,6 +1,6 @@
 //! The rows of a scope: their names and encoding.
 
-use crate::{Backend, Certificate, Header, Route};
+use crate::{Backend, BasicAuth, Certificate, Filter, Header, Route};
 
 /// One entry of a scope.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,6 +48,21 @@ impl Row {
             Self::Route(it) => format!("{}{}", Self::ROUTE_PREFIX, it.id),
             Self::Backend(it) => format!("{}{}", Self::BACKEND_PREFIX, it.id),
         }
+    }
+
+    /// The filters with a password file, to encrypt or decrypt it. Only policies of listeners and rules have one.
+    #[doc(hidden)]
+    pub fn password_files(&mut self) -> Vec<&mut BasicAuth> {
+        let lists: Vec<_> = match self {
+            Self::Header(header) => header.listeners.iter_mut().map(|it| &mut it.filters).collect(),
+            Self::Route(route) => route.rules.iter_mut().map(|it| &mut it.filters).collect(),
+            Self::Certificate(_) | Self::Backend(_) => Vec::new(),
+        };
+        lists
+            .into_iter()
+            .flatten()
+            .filter_map(|it| if let Filter::BasicAuth(auth) = it { Some(auth) } else { None })
+            .collect()
     }
 
     /// The stored value.

@@ -9,7 +9,8 @@ use ipnet::IpNet;
 use lictor_proxy_config::{HeaderChanges, Match};
 
 use crate::{
-    Cors, ExternalAuth, Filter, PathChange, RateLimit, RateLimitKey, Redirect, Route, Row, Rule, compile_regex,
+    BasicAuth, Cors, ExternalAuth, Filter, ForwardAuth, PathChange, RateLimit, RateLimitKey, Redirect, Route, Row,
+    Rule, compile_regex,
 };
 
 /// The headers that frame a message or describe one connection. Changing them would desynchronize the connection.
@@ -110,6 +111,8 @@ impl Filter {
             Self::RateLimit(it) => rate_limit(it),
             Self::Jwt(it) => require(!it.providers.is_empty(), "jwt.providers", "name at least one provider"),
             Self::ExternalAuth(it) => external_auth(it),
+            Self::BasicAuth(it) => basic_auth(it),
+            Self::ForwardAuth(it) => forward_auth(it),
             Self::MaxRequestBody { .. } | Self::Invalid { .. } => Ok(()),
             Self::Unknown => require(false, "type", "unknown type of filter"),
         }
@@ -230,6 +233,24 @@ fn rate_limit(limit: &RateLimit) -> Checked {
     require(limit.requests > 0, "rateLimit.requests", "must be at least 1")?;
     require(!limit.per.is_zero(), "rateLimit.per", "must be longer than 0s")?;
     if let RateLimitKey::Header(name) = &limit.by { header_name("rateLimit.header", name) } else { Ok(()) }
+}
+
+fn basic_auth(auth: &BasicAuth) -> Checked {
+    let is_quotable =
+        auth.realm.len() <= 256 && !auth.realm.contains(|it: char| it.is_control() || matches!(it, '"' | '\\'));
+    require(is_quotable, "basicAuth.realm", "use at most 256 bytes, without quotes and backslashes")?;
+    BasicAuth::parse(&auth.users).map(drop).or_else(|cause| require(false, "basicAuth.secretRef", cause))
+}
+
+fn forward_auth(auth: &ForwardAuth) -> Checked {
+    // nginx's variables would pass as literal text.
+    let is_literal = |url: &str| !url.contains(['$', '#']) && url.parse::<http::Uri>().is_ok();
+    let is_path = auth.path.starts_with('/') && is_literal(&auth.path);
+    require(is_path, "forwardAuth.path", "use a path without variables, such as /oauth2/auth")?;
+    let is_url = |url: &str| ["/", "http://", "https://"].iter().any(|it| url.starts_with(it)) && is_literal(url);
+    let fix = "use a URL or a path without variables, such as /oauth2/start; the gateway adds the parameter rd";
+    require(auth.sign_in_url.as_deref().is_none_or(is_url), "forwardAuth.signInURL", fix)?;
+    auth.response_headers.iter().try_for_each(|it| header_name("forwardAuth.allowedResponseHeaders", it))
 }
 
 fn external_auth(auth: &ExternalAuth) -> Checked {

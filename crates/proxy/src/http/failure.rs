@@ -52,6 +52,9 @@ pub(crate) enum Failure {
     /// The request's JWT is valid, but not for this request.
     #[error("{0}")]
     JwtDenied(&'static str),
+    /// The request has no valid name and password.
+    #[error("the request has no valid name and password")]
+    WrongPassword,
     /// The authorization service denies the request.
     #[error("the authorization service denied the request")]
     ExternalDenied,
@@ -124,6 +127,7 @@ impl Failure {
             Self::BodyTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", "-"),
             Self::Unauthenticated(_) => (StatusCode::UNAUTHORIZED, "jwt_invalid", "-"),
             Self::JwtDenied(_) => (StatusCode::FORBIDDEN, "jwt_denied", "-"),
+            Self::WrongPassword => (StatusCode::UNAUTHORIZED, "password_invalid", "-"),
             Self::ExternalDenied => (StatusCode::FORBIDDEN, "auth_denied", "UAEX"),
             Self::ExternalFailed => (StatusCode::FORBIDDEN, "auth_failed", "UAEX"),
             Self::Misdirected => (StatusCode::MISDIRECTED_REQUEST, "misdirected", "NR"),
@@ -198,7 +202,12 @@ impl Failure {
     pub(crate) fn is_denial(self) -> bool {
         matches!(
             self,
-            Self::Denied | Self::AddressDenied | Self::Unauthenticated(_) | Self::JwtDenied(_) | Self::ExternalDenied
+            Self::Denied
+                | Self::AddressDenied
+                | Self::Unauthenticated(_)
+                | Self::JwtDenied(_)
+                | Self::WrongPassword
+                | Self::ExternalDenied
         )
     }
 
@@ -206,7 +215,7 @@ impl Failure {
     pub(crate) fn grpc_status(self) -> u8 {
         match self {
             Self::NoRoute => 12,
-            Self::Unauthenticated(_) => 16,
+            Self::Unauthenticated(_) | Self::WrongPassword => 16,
             Self::BodyTooLarge => 8,
             _ if self.is_denial() => 7,
             _ => 14,

@@ -11,6 +11,7 @@
 //! - A mirror never delays or fails the request that it copies.
 
 mod address_list;
+mod basic_auth;
 mod body_limit;
 mod cors;
 mod external_auth;
@@ -42,6 +43,7 @@ use crate::http::response::{self, ResponseBody};
 use crate::http::server::Incoming;
 use crate::jwt::{KeyFetcher, ProviderCache};
 use address_list::AddressList;
+use basic_auth::{BasicAuth, PasswordFiles};
 use cors::Cors;
 use external_auth::ExternalAuth;
 use headers::HeaderEdits;
@@ -61,6 +63,7 @@ struct Shared {
     buckets: Buckets,
     mirrors: MirrorBudget,
     providers: ProviderCache,
+    passwords: PasswordFiles,
     keys: KeyFetcher,
     tasks: Tasks,
 }
@@ -108,6 +111,7 @@ enum Step {
     RateLimit(Box<RateLimit>),
     MaxRequestBody(u64),
     Jwt(Box<Jwt>),
+    BasicAuth(Box<BasicAuth>),
     ExternalAuth(Box<ExternalAuth>),
     Invalid,
 }
@@ -131,6 +135,7 @@ impl FilterState {
             buckets: Buckets::default(),
             mirrors: MirrorBudget::default(),
             providers: ProviderCache::default(),
+            passwords: PasswordFiles::default(),
             keys: KeyFetcher { resolver: Some(resolver), tasks: tasks.clone() },
             tasks,
         }))
@@ -157,7 +162,7 @@ impl Filters {
             Step::RateLimit(limit) => {
                 limit.admit("", client, &HeaderMap::new(), Instant::now()).map_err(|_| Failure::RateLimited)
             }
-            Step::Jwt(_) | Step::ExternalAuth(_) | Step::Invalid => Err(Failure::InvalidFilter),
+            Step::Jwt(_) | Step::BasicAuth(_) | Step::ExternalAuth(_) | Step::Invalid => Err(Failure::InvalidFilter),
             _ => Ok(()),
         })
     }
@@ -181,6 +186,8 @@ impl Step {
             Filter::MaxRequestBody { bytes } => Self::MaxRequestBody(*bytes),
             Filter::Jwt(it) => Self::Jwt(Box::new(Jwt::compile(it, state()?)?)),
             Filter::ExternalAuth(it) => Self::ExternalAuth(Box::new(ExternalAuth::compile(it)?)),
+            Filter::ForwardAuth(it) => Self::ExternalAuth(Box::new(ExternalAuth::of_login(it)?)),
+            Filter::BasicAuth(it) => Self::BasicAuth(Box::new(BasicAuth::compile(it, &state()?.0.passwords)?)),
             Filter::Invalid { reason } => return Err(reason.clone()),
             _ => return Err("the filter needs a later release of the proxy".into()),
         })
@@ -260,7 +267,7 @@ impl<'a> Chain<'a> {
             for step in &filters.0 {
                 match step {
                     Step::Cors(_) if is_preflight => return Err(respond(empty_response(StatusCode::NO_CONTENT))),
-                    Step::Jwt(_) | Step::ExternalAuth(_) | Step::Mirror(_) if is_preflight => {}
+                    Step::Jwt(_) | Step::BasicAuth(_) | Step::ExternalAuth(_) | Step::Mirror(_) if is_preflight => {}
                     Step::Cors(_) | Step::AttemptHeaders(_) | Step::ResponseHeaders(_) => {}
                     Step::RequestHeaders(edits) => edits.apply_to_request(&mut head.to_mut().headers, exchange),
                     Step::Redirect(it) => {
@@ -276,6 +283,7 @@ impl<'a> Chain<'a> {
                         .map_err(|seconds| too_many_requests(exchange, seconds))?,
                     Step::MaxRequestBody(limit) => body_limit::apply(body, *limit)?,
                     Step::Jwt(jwt) => until_interrupted(exchange, Box::pin(jwt.check(exchange, head))).await?,
+                    Step::BasicAuth(it) => until_interrupted(exchange, Box::pin(it.check(exchange, head))).await?,
                     Step::ExternalAuth(it) => {
                         until_interrupted(exchange, Box::pin(it.check(exchange, head, body, backends))).await?;
                     }

@@ -2,6 +2,7 @@
 
 mod decision;
 mod grpc;
+mod login;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -22,12 +23,14 @@ use crate::http::message::{self, is_editable};
 use crate::http::response::HeaderAction;
 use crate::http::server::Incoming;
 use decision::{Allowance, Decision, Denial};
+use login::Login;
 
 /// The largest response body of the service. A denial may be a login page.
 const RESPONSE_MAX: usize = 256 * 1024;
 /// The largest request body that is buffered for the service.
 const BODY_MAX: u32 = 1024 * 1024;
 
+#[derive(Default)]
 pub(super) struct ExternalAuth {
     backend: String,
     is_grpc: bool,
@@ -35,6 +38,8 @@ pub(super) struct ExternalAuth {
     request_headers: Vec<HeaderName>,
     response_headers: Vec<HeaderName>,
     body_limit: usize,
+    /// Set for `forwardAuth`.
+    login: Option<Login>,
 }
 
 impl ExternalAuth {
@@ -45,7 +50,6 @@ impl ExternalAuth {
         if auth.path_prefix.contains(['?', '#']) {
             return Err(format!("the authorization service's path {:?} has a query or fragment", auth.path_prefix));
         }
-        let names = |names: &[String]| names.iter().map(|it| parse_name(it)).collect::<Result<Vec<_>, _>>();
         Ok(Self {
             backend: auth.backend.clone(),
             is_grpc: auth.is_grpc,
@@ -53,6 +57,17 @@ impl ExternalAuth {
             request_headers: names(&auth.request_headers)?,
             response_headers: names(&auth.response_headers)?,
             body_limit: auth.body_bytes as usize,
+            login: None,
+        })
+    }
+
+    pub(super) fn of_login(auth: &table::ForwardAuth) -> Result<Self, String> {
+        let login = Some(Login::compile(auth)?);
+        Ok(Self {
+            backend: auth.backend.clone(),
+            response_headers: names(&auth.response_headers)?,
+            login,
+            ..Self::default()
         })
     }
 
@@ -75,6 +90,8 @@ impl ExternalAuth {
         }
         let (request, content) = if self.is_grpc {
             grpc::request(exchange, head, &self.request_headers, content)
+        } else if let Some(login) = &self.login {
+            (login.request(head)?, content)
         } else {
             (self.http_request(head, content.len())?, content)
         };
@@ -86,7 +103,10 @@ impl ExternalAuth {
             Ok(Decision::Deny(denial)) if denial.status.is_success() && !self.is_grpc => {
                 Err(Failure::ExternalDenied.into())
             }
-            Ok(Decision::Deny(denial)) => Err(denial.respond(exchange)),
+            Ok(Decision::Deny(denial)) => {
+                let redirect = self.login.as_ref().and_then(|login| login.sign_in(&denial, head));
+                Err(redirect.unwrap_or(denial).respond(exchange))
+            }
             Err(error) => {
                 tracing::debug!(backend = self.backend, error, "authorization service failed");
                 Err(Failure::ExternalFailed.into())
@@ -121,6 +141,7 @@ impl ExternalAuth {
         match head.status {
             StatusCode::OK if self.is_grpc => grpc::decision(&body, &trailers),
             StatusCode::OK => Ok(self.allowance(&head.headers)),
+            status if status.is_success() && self.login.is_some() => Ok(self.allowance(&head.headers)),
             status if !self.is_grpc && !status.is_server_error() => {
                 Ok(Decision::Deny(Denial { status, headers: head.headers, body }))
             }
@@ -134,7 +155,7 @@ impl ExternalAuth {
             |name: &HeaderName| name.as_str().starts_with("content-") || [DATE, SERVER, SET_COOKIE].contains(name);
         // A listed header is removed even if the service has not sent it, or the client could forge it.
         let mut removed = self.response_headers.clone();
-        if removed.is_empty() {
+        if removed.is_empty() && self.login.is_none() {
             removed.extend(headers.keys().filter(|name| !is_own(name)).cloned());
         }
         let added = headers.iter().filter(|(name, _)| removed.contains(name));
@@ -143,4 +164,8 @@ impl ExternalAuth {
         let cookies = headers.get_all(SET_COOKIE).into_iter().map(|it| (HeaderAction::Append, SET_COOKIE, it.clone()));
         Decision::Allow(Allowance { removed, added, for_client: cookies.collect(), ..Allowance::default() })
     }
+}
+
+fn names(names: &[String]) -> Result<Vec<HeaderName>, String> {
+    names.iter().map(|name| parse_name(name)).collect()
 }

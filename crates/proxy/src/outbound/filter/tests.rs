@@ -3,6 +3,7 @@
 mod edits;
 mod external_auth;
 mod guards;
+mod logins;
 mod mirrors;
 
 use std::convert::Infallible;

@@ -21,7 +21,7 @@ fn find<'a>(mut message: &'a [u8], path: &[u64]) -> &'a [u8] {
     }
 }
 
-fn over_http(request: &Request<Bytes>) -> Response<Bytes> {
+pub(super) fn over_http(request: &Request<Bytes>) -> Response<Bytes> {
     let status = header(request, "authorization").parse().unwrap_or(200);
     let response = Response::builder().status(status).header("x-user", "ann").header("x-other", "1");
     let response = response.header("set-cookie", "a=1").header("set-cookie", "b=2");
