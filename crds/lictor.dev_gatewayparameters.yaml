@@ -32,6 +32,18 @@ spec:
                   Allows ExternalName Services as backends. They can name any namespace's
                   Service. Admin namespaces only.
                 type: boolean
+              daemonSet:
+                description: Runs one pod on each node, instead of `replicas`. Admin namespaces only.
+                type: boolean
+              drainDelay:
+                description: How long a terminating pod still accepts connections. Defaults to `10s`.
+                type: string
+              drainTimeout:
+                description: How long its connections may stay open after that. Defaults to `60s`.
+                type: string
+              idleTimeout:
+                description: How long an HTTP connection may have no request. Defaults to `75s`.
+                type: string
               minTLSVersion:
                 description: Lowest TLS version of the listeners. Defaults to `1.2`. One of `1.2`, `1.3`.
                 enum:
@@ -45,8 +57,13 @@ spec:
               proxyProtocol:
                 description: Requires a PROXY protocol header, version 1 or 2, on every connection.
                 type: boolean
+              proxyProtocolOptional:
+                description: With `proxyProtocol`, also accepts connections without the header.
+                type: boolean
               replicas:
-                description: Number of pods. Defaults to 2. `null` leaves it to an autoscaler.
+                description: >-
+                  Number of pods. Defaults to 2. It is left alone under a
+                  HorizontalPodAutoscaler, or if `null`.
                 maximum: 1000
                 minimum: 0
                 nullable: true
@@ -79,9 +96,40 @@ spec:
                     - Cluster
                     - Local
                     type: string
+                  ipFamilyPolicy:
+                    description: >-
+                      Whether the Service has addresses of both IP families. One of `SingleStack`,
+                      `PreferDualStack`, `RequireDualStack`.
+                    enum:
+                    - SingleStack
+                    - PreferDualStack
+                    - RequireDualStack
+                    type: string
                   loadBalancerClass:
                     description: The implementation of the load balancer.
                     type: string
+                  loadBalancerSourceRanges:
+                    description: The CIDRs from which the load balancer accepts clients.
+                    items:
+                      type: string
+                    maxItems: 256
+                    type: array
+                  nodePorts:
+                    description: Fixed node ports. Kubernetes chooses those of other listeners.
+                    items:
+                      properties:
+                        nodePort:
+                          description: Its port on every node.
+                          type: integer
+                        port:
+                          description: A listener's port.
+                          type: integer
+                      required:
+                      - port
+                      - nodePort
+                      type: object
+                    maxItems: 256
+                    type: array
                   type:
                     description: >-
                       Type of the Service. Defaults to `LoadBalancer`. One of `ClusterIP`,
@@ -99,6 +147,14 @@ spec:
                 items:
                   type: string
                 maxItems: 256
+                type: array
+              upgrades:
+                description: >-
+                  Protocols besides WebSocket to which requests may upgrade, such as `SPDY` or
+                  `DERP`.
+                items:
+                  type: string
+                maxItems: 16
                 type: array
               workers:
                 description: Worker threads of each pod.

@@ -31,6 +31,26 @@ spec:
                 items:
                   type: string
                 type: array
+              basicAuth:
+                description: Requires a name and a password. Other requests get 401.
+                properties:
+                  realm:
+                    description: What a browser's prompt shows. Defaults to `Restricted`.
+                    type: string
+                  secretRef:
+                    description: >-
+                      A Secret in the policy's namespace, with an htpasswd file in its key `auth` or
+                      `.htpasswd`.
+                    properties:
+                      name:
+                        description: Its name.
+                        type: string
+                    required:
+                    - name
+                    type: object
+                required:
+                - secretRef
+                type: object
               deniedCIDRs:
                 description: Clients in these networks get 403.
                 items:
@@ -101,6 +121,49 @@ spec:
                 required:
                 - protocol
                 - backendRef
+                type: object
+              forwardAuth:
+                description: Lets a login service such as oauth2-proxy decide. Any 2xx allows the request.
+                properties:
+                  allowedResponseHeaders:
+                    description: Response headers that replace the client's in an allowed request.
+                    items:
+                      type: string
+                    type: array
+                  backendRef:
+                    description: The authorization service.
+                    properties:
+                      group:
+                        description: Empty for a Service, or `consul.hashicorp.com` for a MeshService.
+                        type: string
+                      kind:
+                        description: "`Service`, which is the default, or `MeshService`."
+                        type: string
+                      name:
+                        description: Its name.
+                        type: string
+                      namespace:
+                        description: >-
+                          Its namespace. Another namespace needs a ReferenceGrant from
+                          GatewayTrafficPolicy.
+                        type: string
+                      port:
+                        description: The Service's port.
+                        type: integer
+                    required:
+                    - name
+                    type: object
+                  path:
+                    description: The path and query at which the service is called, such as `/oauth2/auth`.
+                    type: string
+                  signInURL:
+                    description: >-
+                      Where a client is redirected after a 401, with the parameter `rd` for its
+                      return.
+                    type: string
+                required:
+                - backendRef
+                - path
                 type: object
               jwt:
                 description: Requires a JWT.

@@ -163,6 +163,10 @@ pub(crate) fn parameters_schema() -> Value {
         ("resources.limits", "additionalProperties", quantities),
         ("service.type", "enum", json!(lictor::SERVICE_TYPES)),
         ("service.externalTrafficPolicy", "enum", json!(lictor::TRAFFIC_POLICIES)),
+        ("service.ipFamilyPolicy", "enum", json!(lictor::FAMILY_POLICIES)),
+        ("service.loadBalancerSourceRanges", "maxItems", json!(256)),
+        ("service.nodePorts", "maxItems", json!(256)),
+        ("upgrades", "maxItems", json!(16)),
         ("trustedProxies", "maxItems", json!(256)),
         ("minTLSVersion", "enum", json!(lictor::TLS_VERSIONS)),
     ] {

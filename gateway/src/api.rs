@@ -67,7 +67,8 @@ impl Gateway {
                     self.certificates.insert(certificate);
                     affects_listeners = true;
                 }
-                Ok(row) => {
+                Ok(mut row) => {
+                    self.certificates.open_password_files(&mut row);
                     if let Row::Header(header) = &row {
                         self.header = Some(header.clone());
                         affects_listeners = true;

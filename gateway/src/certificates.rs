@@ -1,4 +1,4 @@
-//! The certificates of a Gateway, whose private keys arrive encrypted.
+//! The certificates of a Gateway, whose private keys arrive encrypted, as its password files do.
 //!
 //! A key is bound to the UID in the header, which can arrive later than its row. So a row that does not open is tried
 //! again with every header.
@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lictor_identity::{MaterialError, SealError, SealKey};
-use lictor_route_table::Certificate;
+use lictor_route_table::{BasicAuth, Certificate, Row};
 
 /// Why a certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +64,19 @@ impl Certificates {
     /// The error of the last [`Self::load`], if the key has opened none of the certificates.
     pub(crate) fn key_error(&self) -> Option<String> {
         self.key_error.clone()
+    }
+
+    /// A file that does not open stays empty, so its requests get 500.
+    pub(crate) fn open_password_files(&self, row: &mut Row) {
+        for file in row.password_files() {
+            let open = |key: &SealKey| {
+                Ok(key.unseal_private_key(&file.sealed_users, &file.namespace, BasicAuth::SEALED_AS)?)
+            };
+            match self.key.as_ref().ok_or(CertificateError::NoKey).and_then(open) {
+                Ok(users) => file.users = String::from_utf8_lossy(&users).into_owned(),
+                Err(error) => tracing::error!(namespace = file.namespace, %error, "failed to load a password file"),
+            }
+        }
     }
 
     /// Calls `parse` with the private key, which is erased afterwards.

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::Kind;
 use crate::object::Meta;
+use crate::rule::duration;
 use crate::spec::ObjectRef;
 use crate::spec::gateway::{ClassConfigSpec, ClassSpec, ParametersSpec, ProxyParameters};
 use crate::store::View;
@@ -78,7 +79,7 @@ pub const MESH_FEATURES: &[&str] = &[
 ];
 
 /// The fields of a GatewayParameters that give control over a pod or over other namespaces' Services.
-const ADMIN_FIELDS: [&str; 2] = ["podTemplate", "allowExternalName"];
+const ADMIN_FIELDS: [&str; 3] = ["podTemplate", "daemonSet", "allowExternalName"];
 
 /// The parameters of a class, as the `spec` of a GatewayParameters. `annotations` are those of the Gateway.
 pub(crate) fn parameters(
@@ -129,14 +130,40 @@ pub(crate) fn referenced_parameters(
 
 /// Reads and checks the parameters that affect rows. The CRD's schema checks the others.
 pub(crate) fn proxy_parameters(spec: &Map<String, Value>) -> Result<ProxyParameters, String> {
-    let parameters = ProxyParameters::deserialize(spec).map_err(|error| format!("spec: {error}"))?;
+    let mut parameters = ProxyParameters::deserialize(spec).map_err(|error| format!("spec: {error}"))?;
     let mut list = AddressList::default();
     list.allowed = parameters.trusted_proxies.clone();
     Filter::AddressList(list).validate().map_err(|invalid| format!("spec.trustedProxies: {}", invalid.cause))?;
     if !matches!(parameters.min_tls_version.as_deref(), None | Some("1.2" | "1.3")) {
         return Err("spec.minTLSVersion must be \"1.2\" or \"1.3\"".to_owned());
     }
+    if let Some(upgrade) = parameters.upgrades.iter().find(|it| !is_upgrade(it)) {
+        return Err(format!("spec.upgrades: {upgrade:.64?} must be the name of one protocol, other than HTTP or TLS"));
+    }
+    let timeout =
+        |name: &str, least: u64| match duration(spec.get(name).and_then(Value::as_str), &format!("spec.{name}"))? {
+            Some(it) if !(least..=24 * 3600).contains(&it.as_secs()) => {
+                Err(format!("spec.{name} must be {least}s to 24h"))
+            }
+            valid => Ok(valid),
+        };
+    parameters.idle_timeout = timeout("idleTimeout", 1)?;
+    timeout("drainDelay", 0)?;
+    timeout("drainTimeout", 0)?;
+    let service = spec.get("service").unwrap_or(&Value::Null);
+    if service["type"] == "NodePort" && service["loadBalancerSourceRanges"][0].is_string() {
+        let fix = "use allowedCIDRs of a GatewayTrafficPolicy";
+        return Err(format!("spec.service.loadBalancerSourceRanges cannot restrict a NodePort Service; {fix}"));
+    }
     Ok(parameters)
+}
+
+/// After an upgrade to TLS or another version of HTTP, the backend would read requests that no policy has seen.
+fn is_upgrade(protocol: &str) -> bool {
+    let name = protocol.split(|it: char| !it.is_ascii_alphanumeric()).next().unwrap_or_default();
+    protocol.len() <= 64
+        && protocol.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._/".contains(&it))
+        && !["", "h2c", "h2", "http", "tls"].iter().any(|it| name.eq_ignore_ascii_case(it))
 }
 
 /// Overrides `base`: objects field by field, all else completely.

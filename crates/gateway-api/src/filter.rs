@@ -33,7 +33,12 @@ impl<'a> Translator<'a> {
         self.backend_of(self.owner, reference, field).map_err(|problem| self.unresolved(problem)).ok()
     }
 
-    fn backend_of(&mut self, from: &ObjectKey, reference: &ObjectRef, field: &str) -> Result<String, Problem> {
+    pub(crate) fn backend_of(
+        &mut self,
+        from: &ObjectKey,
+        reference: &ObjectRef,
+        field: &str,
+    ) -> Result<String, Problem> {
         let key = backend::resolve(self.view, self.context, from, reference, field)?;
         let id = key.id();
         self.findings.backends.insert(key);

@@ -80,6 +80,9 @@ pub(crate) fn translate(view: &View, key: &ObjectKey, previous: Option<Settings>
     header.listeners = listeners.take_for_header();
     header.proxy_protocol = proxy.proxy_protocol;
     header.trusted_proxies = proxy.trusted_proxies;
+    header.is_proxy_header_optional = proxy.proxy_protocol_optional;
+    header.upgrades = proxy.upgrades;
+    header.idle_timeout = proxy.idle_timeout;
     header.requires_tls13 = requires_tls13;
     header.access_log = proxy.access_log;
     header.backend_certificate = client.as_ref().map(|(id, _)| id.clone());

@@ -43,6 +43,8 @@ pub(crate) struct Context {
     pub(crate) allows_external_name: bool,
     /// Whether the route only directs callers of its own namespace. It then needs no ReferenceGrant.
     pub(crate) is_consumer: bool,
+    /// Whether the parent is a Service, so that sidecars run the route.
+    pub(crate) is_in_sidecars: bool,
     /// Whether the parent is a Gateway, and mesh names have namespaces. A sidecar calls under its own intentions, and a
     /// global name needs no grant.
     pub(crate) limits_reach: bool,
@@ -80,6 +82,7 @@ pub(crate) fn bind(view: &View, route: &ObjectKey, spec: &RouteSpec, reference: 
         let datacenter = view.datacenter(&route.namespace).filter(|it| view.datacenter(&key.namespace) == Some(*it))?;
         let context = Context {
             datacenter: datacenter.to_owned(),
+            is_in_sidecars: true,
             is_consumer: key.namespace != route.namespace,
             is_passthrough: route.kind == Kind::TlsRoute,
             ..Context::default()

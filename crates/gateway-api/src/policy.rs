@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lictor_route_table::{AddressList, Filter, Jwt, JwtClaim, RateLimit, RateLimitKey};
+use lictor_route_table::{AddressList, BasicAuth, Filter, ForwardAuth, Jwt, JwtClaim, RateLimit, RateLimitKey};
 
 use crate::filter::Translator;
 use crate::object::Meta;
 use crate::rule::duration;
 use crate::spec::ObjectRef;
 use crate::spec::gateway::{GatewaySpec, ListenerSetSpec};
-use crate::spec::policy::{AuthSpec, ClaimSpec, GatewayPolicySpec, RateLimitSpec, TrafficPolicySpec};
+use crate::spec::policy::{AuthSpec, BasicAuthSpec, ClaimSpec, GatewayPolicySpec, RateLimitSpec, TrafficPolicySpec};
 use crate::spec::route::RouteSpec;
 use crate::store::View;
+use crate::tls::Material;
 use crate::{Kind, ObjectKey, Problem};
 
 /// The most targets of a policy, which is what its status can list.
@@ -51,8 +52,8 @@ pub(crate) fn traffic_filters(translator: &mut Translator, target: &ObjectKey, s
         Filter::AddressList(_) => 1,
         Filter::RateLimit(_) => 2,
         Filter::MaxRequestBody { .. } => 3,
-        Filter::Jwt(_) => 4,
-        Filter::ExternalAuth(_) => 5,
+        Filter::Jwt(_) | Filter::BasicAuth(_) => 4,
+        Filter::ExternalAuth(_) | Filter::ForwardAuth(_) => 5,
         _ => 0,
     });
     filters
@@ -115,8 +116,39 @@ pub(crate) fn traffic_policy(
         let filter = translator.external_auth(&meta.key, spec, "spec.externalAuth");
         filters.push(filter.map_err(|problem| invalid(problem.message))?);
     }
+    if let Some(spec) = &spec.basic_auth {
+        filters.push(
+            basic_auth(translator, &meta.key.namespace, spec).map_err(|it| invalid(format!("spec.basicAuth: {it}")))?,
+        );
+    }
+    if let Some(spec) = &spec.forward_auth {
+        let mut auth = ForwardAuth::default();
+        let backend = translator.backend_of(&meta.key, &spec.backend_ref, "spec.forwardAuth.backendRef");
+        auth.backend = backend.map_err(|problem| invalid(problem.message))?;
+        auth.path = spec.path.clone();
+        auth.sign_in_url = spec.sign_in_url.clone();
+        auth.response_headers = spec.allowed_response_headers.clone();
+        filters.push(Filter::ForwardAuth(auth));
+    }
     filters.iter().try_for_each(Filter::validate).map_err(|cause| invalid(format!("spec.{cause}")))?;
     Ok(filters)
+}
+
+fn basic_auth(translator: &Translator, namespace: &str, spec: &BasicAuthSpec) -> Result<Filter, String> {
+    /// More than the nonce, the tag and the key's id take.
+    const SEAL_BYTES_MAX: usize = 96;
+    if translator.context.is_in_sidecars {
+        return Err("only a Gateway can check passwords, and this route is on a Service".to_owned());
+    }
+    let key = ObjectKey::new(Kind::Secret, namespace, &spec.secret_ref.name);
+    let users = translator.view.require::<Material>(&key)?.users.clone();
+    let mut auth = BasicAuth::default();
+    auth.users = users.ok_or_else(|| format!("{key} has no key auth or .htpasswd with a password file in UTF-8"))?;
+    auth.namespace = namespace.to_owned();
+    auth.realm = spec.realm.clone().unwrap_or_else(|| "Restricted".to_owned());
+    // The operator encrypts the file when it writes the row. Until then, this counts towards limits and budgets.
+    auth.sealed_users = "=".repeat((auth.users.len() + SEAL_BYTES_MAX) / 3 * 4);
+    Ok(Filter::BasicAuth(auth))
 }
 
 fn rate_limit(spec: &RateLimitSpec, id: String) -> Result<Filter, String> {

@@ -23,6 +23,8 @@ pub(crate) struct Material {
     /// Why the current ones are invalid.
     pair_error: Option<String>,
     roots: Result<String, String>,
+    /// An htpasswd file, under the key of ingress-nginx or that of Envoy Gateway.
+    pub(crate) users: Option<String>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -57,9 +59,10 @@ impl Material {
                 Err(error) => Err(format!("tls.crt and tls.key: {error}")),
             }
         });
+        let users = entry("auth").or_else(|_| entry(".htpasswd")).ok();
         match pair {
-            Ok(pair) => Self { pair: Some(pair), pair_error: None, roots },
-            Err(error) => Self { pair: previous.and_then(|it| it.pair.clone()), pair_error: Some(error), roots },
+            Ok(pair) => Self { pair: Some(pair), pair_error: None, roots, users },
+            Err(error) => Self { pair: previous.and_then(|it| it.pair.clone()), pair_error: Some(error), roots, users },
         }
     }
 }

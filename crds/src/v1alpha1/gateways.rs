@@ -1,6 +1,7 @@
 //! `spec.gateways`, and the parameters of any gateway. Doc comments of the first two types become the CRD's descriptions.
 
 use std::collections::BTreeMap;
+use std::ops::Not;
 
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,30 @@ pub struct GatewayParametersSpec {
     pub pod_template: Option<serde_json::Value>,
     /// Whether ExternalName Services may be backends.
     pub allow_external_name: bool,
+    /// Whether each node runs one pod.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Not::not")]
+    pub daemon_set: bool,
+    /// Whether a connection may lack the PROXY protocol header.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Not::not")]
+    pub proxy_protocol_optional: bool,
+    /// Further protocols of `Upgrade`.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub upgrades: Vec<String>,
+    /// How long an HTTP connection may have no request.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idle_timeout: Option<String>,
+    /// How long a terminating pod accepts connections.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_delay: Option<String>,
+    /// How long they may stay open after that.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub drain_timeout: Option<String>,
 }
 
 impl Default for GatewayParametersSpec {
@@ -99,6 +124,12 @@ impl Default for GatewayParametersSpec {
             access_log: false,
             pod_template: None,
             allow_external_name: false,
+            daemon_set: false,
+            proxy_protocol_optional: false,
+            upgrades: Vec::new(),
+            idle_timeout: None,
+            drain_delay: None,
+            drain_timeout: None,
         }
     }
 }
@@ -125,6 +156,28 @@ pub struct GatewayService {
     /// The implementation of its load balancer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub load_balancer_class: Option<String>,
+    /// The CIDRs that its load balancer accepts.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer_source_ranges: Vec<String>,
+    /// Its fixed node ports.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub node_ports: Vec<NodePort>,
+    /// Whether it has both IP families.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ip_family_policy: Option<String>,
+}
+
+/// The node port of one listener.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct NodePort {
+    pub port: i64,
+    pub node_port: i64,
 }
 
 impl Default for GatewayService {
@@ -134,6 +187,9 @@ impl Default for GatewayService {
             annotations: BTreeMap::new(),
             external_traffic_policy: None,
             load_balancer_class: None,
+            load_balancer_source_ranges: Vec::new(),
+            node_ports: Vec::new(),
+            ip_family_policy: None,
         }
     }
 }

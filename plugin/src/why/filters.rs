@@ -44,6 +44,8 @@ pub(super) fn describe(filter: &Filter) -> String {
             format!("requires a JWT of [{}]; else 401, or 403 for its claims", some_of(providers))
         }
         Filter::ExternalAuth(it) => format!("lets {} decide", title(&it.backend)),
+        Filter::ForwardAuth(it) => format!("requires a login at {}", title(&it.backend)),
+        Filter::BasicAuth(_) => "requires a name and a password; else 401".to_owned(),
         Filter::Invalid { reason } => format!("responds with 500: {reason}"),
         _ => "a filter that is newer than this plugin".to_owned(),
     }

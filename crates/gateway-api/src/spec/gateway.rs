@@ -175,6 +175,10 @@ pub(crate) struct ProxyParameters {
     pub(crate) min_tls_version: Option<String>,
     pub(crate) access_log: bool,
     pub(crate) allow_external_name: bool,
+    pub(crate) proxy_protocol_optional: bool,
+    pub(crate) upgrades: Vec<String>,
+    #[serde(skip)]
+    pub(crate) idle_timeout: Option<std::time::Duration>,
 }
 
 #[derive(Default, PartialEq, Deserialize)]

@@ -61,6 +61,25 @@ pub(crate) struct TrafficPolicySpec {
     pub(crate) max_request_body: Option<String>,
     pub(crate) jwt: Option<JwtSpec>,
     pub(crate) external_auth: Option<ExternalAuthSpec>,
+    pub(crate) basic_auth: Option<BasicAuthSpec>,
+    pub(crate) forward_auth: Option<ForwardAuthSpec>,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub(crate) struct BasicAuthSpec {
+    pub(crate) secret_ref: ObjectRef,
+    pub(crate) realm: Option<String>,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase", default, deny_unknown_fields)]
+pub(crate) struct ForwardAuthSpec {
+    pub(crate) backend_ref: ObjectRef,
+    pub(crate) path: String,
+    #[serde(rename = "signInURL")]
+    pub(crate) sign_in_url: Option<String>,
+    pub(crate) allowed_response_headers: Vec<String>,
 }
 
 #[derive(Default, PartialEq, Deserialize)]
@@ -140,6 +159,8 @@ impl TrafficPolicySpec {
             || !self.denied_cidrs.is_empty()
             || self.jwt.is_some()
             || self.external_auth.is_some()
+            || self.basic_auth.is_some()
+            || self.forward_auth.is_some()
     }
 }
 

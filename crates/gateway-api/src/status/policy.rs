@@ -12,8 +12,7 @@ use crate::spec::service::ServiceSpec;
 use crate::store::View;
 use crate::{CONTROLLER, Kind, ObjectKey, Problem, policy, tls};
 
-const STREAMS_NOTE: &str =
-    "on TLS and TCP listeners, jwt and externalAuth close every connection, and maxRequestBody does not apply";
+const STREAMS_NOTE: &str = "on TLS and TCP listeners, basicAuth, forwardAuth, jwt and externalAuth close every connection, and maxRequestBody does not apply";
 
 /// A BackendTLSPolicy has an entry for each Gateway or Service whose routes lead to one of its targets.
 pub(super) fn backend_tls(view: &View, key: &ObjectKey) -> Option<Status> {

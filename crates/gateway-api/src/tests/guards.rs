@@ -101,12 +101,43 @@ fn access_policy_whose_section_is_missing_denies_its_entire_target() {
 }
 
 #[test]
-fn policy_without_its_provider_or_service_denies() {
-    for guard in
-        ["jwt: {providers: [missing]}", "externalAuth: {protocol: HTTP, backendRef: {name: missing, port: 80}}"]
-    {
+fn policy_without_its_provider_service_or_secret_denies() {
+    for guard in [
+        "jwt: {providers: [missing]}",
+        "basicAuth: {secretRef: {name: missing}}",
+        "forwardAuth: {path: /, backendRef: {name: missing, port: 80}}",
+        "forwardAuth: {path: /, signInURL: 'https://$host/start', backendRef: {name: api, port: 80}}",
+        "externalAuth: {protocol: HTTP, backendRef: {name: missing, port: 80}}",
+    ] {
         let mut cluster = Cluster::new();
         cluster.put("GatewayTrafficPolicy all", &format!("{{targetRefs: [{{kind: Gateway, name: edge}}], {guard}}}"));
         assert!(denies(&cluster.header().listeners[0].filters), "{guard}");
     }
+}
+
+#[test]
+fn unusable_password_file_denies_and_its_error_quotes_nothing() {
+    let mut cluster = Cluster::new();
+    cluster.route("[{}]");
+    cluster.put(
+        "GatewayTrafficPolicy staff",
+        "{targetRefs: [{kind: HTTPRoute, name: web}], basicAuth: {secretRef: {name: staff}}}",
+    );
+    let valid = "ann:$apr1$hunter2$J0ssxyiMx.JWrPNkjoapm1\n";
+    for (name, users, cause) in [
+        ("users", valid, "has no key auth"),
+        ("auth", "", "has no user"),
+        ("auth", &format!("{valid}bob:hunter2"), "line 2"),
+        ("auth", &format!("ann:$2y$31${}", "a".repeat(53)), "cost 12 or less"),
+        ("auth", &valid.repeat(500), "exceeds 16384 bytes"),
+        ("auth", valid, ""),
+    ] {
+        cluster.write(&key("Secret staff"), "data", json!({ name: BASE64_STANDARD.encode(users) }));
+        cluster.settle();
+        assert_eq!(denies(&cluster.web().rules[0].filters), !cause.is_empty());
+        cluster.assert_mentions("GatewayTrafficPolicy staff", "/ancestors/0", cause);
+        assert!(!format!("{:?}{:?}", cluster.objects, cluster.rows).contains("hunter2"));
+    }
+    cluster.put("HTTPRoute web", "{parentRefs: [{group: '', kind: Service, name: api}], rules: [{}]}");
+    assert!(denies(&cluster.route_in("Service api", "HTTPRoute/shop/web").rules[0].filters));
 }

@@ -26,15 +26,15 @@ use crate::k8s::names::owned_metadata;
 /// Where consul-k8s mounts a gateway's Secrets, each in a directory of its name.
 const SECRETS_DIRECTORY: &str = "/consul/userconfig";
 
-/// What decides on the objects of a workload: its name, its Service's name and its replicas.
-type Retained = (String, Option<String>, Option<i32>);
+/// What decides on the objects of a workload: its name, its Service's name, its replicas and `daemonSet`.
+type Retained = (String, Option<String>, Option<i32>, bool);
 
 /// The job.
 pub(crate) struct ClassicGateways {
     /// The operator's image.
     image: String,
     survey: SharedSurvey,
-    /// The objects that the last pruning retained. Pruning lists five kinds, so it runs only when these change.
+    /// The objects that the last pruning retained. Pruning lists six kinds, so it runs only when these change.
     pruned_for: Option<Vec<Retained>>,
 }
 
@@ -73,7 +73,9 @@ impl ClassicGateways {
             workloads.push(workload);
         }
         self.survey.set_failures(failures);
-        let retained = |it: &Workload| (it.name.clone(), it.service_name.clone(), it.parameters.replicas);
+        let retained = |it: &Workload| {
+            (it.name.clone(), it.service_name.clone(), it.parameters.replicas, it.parameters.daemon_set)
+        };
         let retained = Some(workloads.iter().map(retained).collect());
         if declared.is_complete && self.pruned_for != retained {
             match objects::prune(client, &namespace, &owner.uid, &Vec::from_iter(&workloads)).await {

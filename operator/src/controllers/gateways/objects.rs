@@ -34,8 +34,8 @@ pub(crate) enum ApplyError {
          with the annotation lictor.dev/name"
     )]
     Foreign { kind: &'static str, name: String },
-    #[error("invalid podTemplate: {0}")]
-    PodTemplate(String),
+    #[error("invalid {0}")]
+    Parameter(String),
     #[error("the Deployment cannot create pods: {0}")]
     Pods(String),
     #[error("failed to {verb} {kind} {name}: {message}")]
@@ -82,7 +82,7 @@ pub(super) async fn key(client: &Client, random: &dyn Rng, workload: &Workload) 
 /// Applies the objects that are not up to date. Writes none if one of them is foreign.
 pub(crate) async fn apply(client: &Client, workload: &Workload) -> Result<(), ApplyError> {
     let mut pairs = Vec::new();
-    for (part, name, desired) in workload.objects().map_err(ApplyError::PodTemplate)? {
+    for (part, name, desired) in workload.objects().map_err(ApplyError::Parameter)? {
         let objects = Objects::of(client, part, &workload.namespace);
         let stored = objects.get_owned(&name, &workload.owner).await?;
         pairs.push((part, objects, name, desired, stored));
@@ -90,6 +90,13 @@ pub(crate) async fn apply(client: &Client, workload: &Workload) -> Result<(), Ap
     let mut pod_failure = None;
     for (part, objects, name, mut desired, stored) in pairs {
         desired["metadata"]["annotations"][APPLIED] = digest(&desired).into();
+        if let Some(stored) = stored.as_ref().filter(|it| it.data["spec"]["replicas"] != desired["spec"]["replicas"])
+            && (workload.parameters.replicas.is_none() || is_autoscaled(client, workload).await?)
+        {
+            // An apply that omits a field of its own resets it. The version keeps this one from undoing a new count.
+            desired["spec"]["replicas"] = stored.data["spec"]["replicas"].clone();
+            desired["metadata"]["resourceVersion"] = stored.resource_version().into();
+        }
         match stored {
             Some(stored) if contains(&json!(stored), &desired) => {
                 pod_failure = pod_failure.or_else(|| replica_failure(&stored.data["status"]));
@@ -107,6 +114,16 @@ pub(crate) async fn apply(client: &Client, workload: &Workload) -> Result<(), Ap
         objects.api.patch(&name, &params, &Patch::Apply(&desired)).await.map_err(objects.error("apply", &name))?;
     }
     pod_failure.map_or(Ok(()), |message| Err(ApplyError::Pods(message)))
+}
+
+/// Whether a HorizontalPodAutoscaler targets the Deployment.
+async fn is_autoscaled(client: &Client, workload: &Workload) -> Result<bool, ApplyError> {
+    let names = ("autoscaling/v2", "HorizontalPodAutoscaler", "horizontalpodautoscalers");
+    let autoscalers = Objects::named(client, names, &workload.namespace);
+    let listed =
+        autoscalers.api.list(&ListParams::default()).await.map_err(autoscalers.error("list", &workload.namespace))?;
+    let mut targets = listed.iter().map(|it| &it.data["spec"]["scaleTargetRef"]);
+    Ok(targets.any(|target| target["kind"] == "Deployment" && target["name"] == workload.name))
 }
 
 /// Deletes the gateway objects of one owner, except those of the workloads in `retained`.
@@ -131,7 +148,10 @@ pub(crate) async fn prune(
 
 impl Objects {
     fn of(client: &Client, part: Part, namespace: &str) -> Self {
-        let (api_version, kind, plural) = part.names();
+        Self::named(client, part.names(), namespace)
+    }
+
+    fn named(client: &Client, (api_version, kind, plural): (&str, &'static str, &str), namespace: &str) -> Self {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         let resource = ApiResource {
             group: group.to_owned(),

@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use lictor_gateway_api::{PlainCertificate, RowChange};
 use lictor_identity::SealKey;
-use lictor_route_table::{Backend, Certificate, Row};
+use lictor_route_table::{Backend, BasicAuth, Certificate, Row};
 use lictor_types::route_table::{PREFIX, Scope, ScopeOwner};
 
 use super::publisher::{Batch, Rows};
@@ -112,7 +112,7 @@ impl<'a> Stored<'a> {
         }
         for change in changes {
             let row = match change {
-                RowChange::Put(row) => Some(row),
+                RowChange::Put(row) => Some(self.with_sealed_passwords(scope, row, key.as_deref())),
                 RowChange::PutCertificate(plain) => key.as_ref().and_then(|key| self.sealed(scope, plain, key)),
                 RowChange::Delete(name) => {
                     desired.insert(name, None);
@@ -133,6 +133,21 @@ impl<'a> Stored<'a> {
 
     fn row(&self, scope: &Scope, name: &str) -> Option<Row> {
         Row::decode(name, &STANDARD.decode(self.entries.get(&scope.key(name))?).ok()?).ok()
+    }
+
+    /// Encrypts the password files, and retains the ciphertext of unchanged ones. One that is not encrypted denies.
+    fn with_sealed_passwords(&self, scope: &Scope, mut row: Row, key: Option<&SealKey>) -> Row {
+        let Some(key) = key.filter(|_| !row.password_files().is_empty()) else { return row };
+        let mut stored = self.row(scope, &row.name());
+        let mut stored = stored.as_mut().map(Row::password_files).unwrap_or_default().into_iter();
+        for BasicAuth { namespace, users, sealed_users, .. } in row.password_files() {
+            let open = |sealed: &String| key.unseal_private_key(sealed, namespace, BasicAuth::SEALED_AS);
+            let seal = || key.seal_private_key(users.as_bytes(), namespace, BasicAuth::SEALED_AS).ok();
+            let before = stored.next().map(|it| it.sealed_users.clone());
+            let unchanged = before.filter(|sealed| open(sealed).is_ok_and(|it| *it == users.as_bytes()));
+            *sealed_users = unchanged.or_else(seal).unwrap_or_default();
+        }
+        row
     }
 
     /// Encrypts the private key. Nonces are random, so an unchanged key retains its stored ciphertext.

@@ -9,10 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use lictor_crds::v1alpha1::{ConsulDatacenter, GatewayParametersSpec, ServiceType};
 use lictor_pod::PodConfig;
 use lictor_pod::gateway::{
-    GatewayKind, HEALTH_PORT, KEY_FILE, NAME_LABEL, OWNER_LABEL, READY_PATH, STARTED_PATH, TERMINATING_PORT,
-    TERMINATION_GRACE_SECONDS,
+    ACCEPT_SECONDS, GatewayKind, HEALTH_PORT, KEY_FILE, NAME_LABEL, OWNER_LABEL, READY_PATH, STARTED_PATH,
+    TERMINATING_PORT,
 };
-use lictor_types::namespaced;
+use lictor_types::{duration, namespaced};
 use serde_json::{Value, json};
 
 use crate::k8s::container::{
@@ -31,6 +31,10 @@ const PLACEHOLDER_PORT: u16 = 9;
 const START_LIMIT_SECONDS: u32 = 120;
 /// How long a new pod is ready before an old one stops. Load balancers need this time to notice it.
 const MIN_READY_SECONDS: u32 = 5;
+/// The default of `drainTimeout`.
+const DRAIN_SECONDS: u64 = 60;
+/// What a pod needs after its drain, to leave the catalog and exit.
+const EXIT_SECONDS: u64 = 10;
 
 /// One gateway.
 #[derive(Clone, Debug)]
@@ -78,6 +82,7 @@ pub(super) enum Part {
     ServiceAccount,
     Service,
     Deployment,
+    DaemonSet,
     PodDisruptionBudget,
 }
 
@@ -102,8 +107,14 @@ impl Login {
 }
 
 impl Part {
-    pub(super) const ALL: [Self; 5] =
-        [Self::Secret, Self::ServiceAccount, Self::Service, Self::Deployment, Self::PodDisruptionBudget];
+    pub(super) const ALL: [Self; 6] = [
+        Self::Secret,
+        Self::ServiceAccount,
+        Self::Service,
+        Self::Deployment,
+        Self::DaemonSet,
+        Self::PodDisruptionBudget,
+    ];
 
     /// The API version, the kind and its plural.
     pub(super) fn names(self) -> (&'static str, &'static str, &'static str) {
@@ -112,6 +123,7 @@ impl Part {
             Self::ServiceAccount => ("v1", "ServiceAccount", "serviceaccounts"),
             Self::Service => ("v1", "Service", "services"),
             Self::Deployment => ("apps/v1", "Deployment", "deployments"),
+            Self::DaemonSet => ("apps/v1", "DaemonSet", "daemonsets"),
             Self::PodDisruptionBudget => ("policy/v1", "PodDisruptionBudget", "poddisruptionbudgets"),
         }
     }
@@ -151,13 +163,15 @@ impl Workload {
         match part {
             Part::Secret => (self.kind == GatewayKind::Api).then(|| key_secret(&self.name)),
             Part::Service => self.service_name.clone(),
+            Part::DaemonSet => self.parameters.daemon_set.then(|| self.name.clone()),
+            Part::Deployment | Part::PodDisruptionBudget if self.parameters.daemon_set => None,
             Part::ServiceAccount | Part::Deployment => Some(self.name.clone()),
             // The budget of a single pod would either allow its eviction or block every drain.
             Part::PodDisruptionBudget => self.parameters.replicas.is_none_or(|it| it > 1).then(|| self.name.clone()),
         }
     }
 
-    /// All objects but the key's Secret. The error says what is wrong with `podTemplate`.
+    /// All objects but the key's Secret. The error says which parameter is wrong.
     pub(super) fn objects(&self) -> Result<Vec<(Part, String, Value)>, String> {
         let mut objects = Vec::new();
         for part in Part::ALL {
@@ -167,7 +181,7 @@ impl Workload {
                 Part::Secret => {}
                 Part::ServiceAccount => object["automountServiceAccountToken"] = false.into(),
                 Part::Service => object["spec"] = self.service(),
-                Part::Deployment => object["spec"] = self.deployment()?,
+                Part::Deployment | Part::DaemonSet => object["spec"] = self.pod_set()?,
                 Part::PodDisruptionBudget => {
                     let selector = json!({ "matchLabels": self.selector() });
                     object["spec"] = json!({ "maxUnavailable": 1, "unhealthyPodEvictionPolicy": "AlwaysAllow", "selector": selector });
@@ -217,8 +231,14 @@ impl Workload {
         let is_balanced = settings.type_ == ServiceType::LoadBalancer;
         let is_external = settings.type_ != ServiceType::ClusterIp || !self.external_ips.is_empty();
         let ports = if self.ports.is_empty() { &[PLACEHOLDER_PORT][..] } else { &self.ports[..] };
-        let port =
-            |port: &u16| json!({ "name": format!("tcp-{port}"), "port": port, "targetPort": port, "protocol": "TCP" });
+        let port = |port: &u16| {
+            let fixed = settings.node_ports.iter().find(|it| it.port == i64::from(*port));
+            let node_port = fixed.filter(|_| settings.type_ != ServiceType::ClusterIp).map(|it| it.node_port);
+            let name = format!("tcp-{port}");
+            json!({ "name": name, "port": port, "targetPort": port, "nodePort": node_port, "protocol": "TCP" })
+        };
+        // For a NodePort Service the API server rejects them, which is better than an open port.
+        let ranges = Some(&settings.load_balancer_source_ranges).filter(|it| is_external && !it.is_empty());
         json!({
             "type": settings.type_,
             "selector": self.selector(),
@@ -226,27 +246,43 @@ impl Workload {
             "externalIPs": Some(&self.external_ips).filter(|it| !it.is_empty()),
             "externalTrafficPolicy": settings.external_traffic_policy.as_ref().filter(|_| is_external),
             "loadBalancerClass": settings.load_balancer_class.as_ref().filter(|_| is_balanced),
+            "loadBalancerSourceRanges": ranges,
+            "ipFamilyPolicy": settings.ip_family_policy,
             "loadBalancerIP": self.load_balancer_ip.as_ref().filter(|_| is_balanced),
         })
     }
 
-    fn deployment(&self) -> Result<Value, String> {
-        let mut template = without_nulls(self.pod());
+    /// The spec of the Deployment or DaemonSet.
+    fn pod_set(&self) -> Result<Value, String> {
+        let delay = seconds("drainDelay", self.parameters.drain_delay.as_deref())?.unwrap_or(ACCEPT_SECONDS);
+        let drain = seconds("drainTimeout", self.parameters.drain_timeout.as_deref())?.unwrap_or(DRAIN_SECONDS);
+        let mut template = without_nulls(self.pod(delay, drain));
         if let Some(patch) = &self.parameters.pod_template {
+            if patch["spec"]["hostNetwork"] == true {
+                fit_host_network(&mut template["spec"], &patch["spec"]);
+            }
             let base = typed(&template).map_err(|error| error.to_string())?;
-            template = json!(pod_template::merged(&base, patch)?);
+            template = json!(pod_template::merged(&base, patch).map_err(|cause| format!("podTemplate: {cause}"))?);
         }
+        let mut ports = template["spec"]["containers"][0]["ports"].as_array().into_iter().flatten();
+        // A second pod could not have the node's ports, so a rollout that waits for it may never end.
+        let update = if template["spec"]["hostNetwork"] == true || ports.any(|it| it["hostPort"].is_number()) {
+            json!({ "maxUnavailable": 1, "maxSurge": 0 })
+        } else {
+            json!({ "maxUnavailable": 0, "maxSurge": "25%" })
+        };
+        let strategy = if self.parameters.daemon_set { "updateStrategy" } else { "strategy" };
         Ok(json!({
-            "replicas": self.parameters.replicas,
+            "replicas": self.parameters.replicas.filter(|_| !self.parameters.daemon_set),
             "selector": { "matchLabels": self.selector() },
-            "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxUnavailable": 0, "maxSurge": "25%" } },
+            strategy: { "type": "RollingUpdate", "rollingUpdate": update },
             "minReadySeconds": MIN_READY_SECONDS,
             "revisionHistoryLimit": 2,
             "template": template,
         }))
     }
 
-    fn pod(&self) -> Value {
+    fn pod(&self, delay: u64, drain: u64) -> Value {
         let (mut labels, mut annotations) = (self.common_labels(), self.annotations.clone());
         // With this label the pod is in the pod cache, so its node is deregistered promptly after a crash.
         labels.insert(INJECTED_LABEL.to_owned(), "false".to_owned());
@@ -275,7 +311,7 @@ impl Workload {
                 "serviceAccountName": self.name,
                 "automountServiceAccountToken": false,
                 "enableServiceLinks": false,
-                "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
+                "terminationGracePeriodSeconds": delay + drain + EXIT_SECONDS,
                 "nodeSelector": { "kubernetes.io/os": "linux" },
                 "securityContext": {
                     "runAsNonRoot": true,
@@ -285,18 +321,19 @@ impl Workload {
                     "sysctls": [{ "name": "net.ipv4.ip_unprivileged_port_start", "value": "0" }],
                 },
                 "topologySpreadConstraints": [spread("kubernetes.io/hostname"), spread("topology.kubernetes.io/zone")],
-                "containers": [self.container(&mounts)],
+                "containers": [self.container(&mounts, delay, drain)],
                 "volumes": volumes,
             },
         })
     }
 
-    fn container(&self, mounts: &[Value]) -> Value {
+    fn container(&self, mounts: &[Value], delay: u64, drain: u64) -> Value {
         let Login { datacenter, server_address, server_ca, image, pull_policy, .. } = &*self.login;
         let mut args = self.kind.arguments(&self.mesh_name);
         args.push(format!("--datacenter={datacenter}"));
         args.push(format!("--server-address={server_address}"));
         args.push(format!("--login-token-file={IDENTITY_DIRECTORY}/token"));
+        args.extend([format!("--accept-seconds={delay}"), format!("--drain-seconds={drain}")]);
         args.extend(self.parameters.workers.map(|count| format!("--worker-threads={count}")));
         let mut config = PodConfig::default();
         // The web UI groups namespaced services by this key.
@@ -327,6 +364,24 @@ impl Workload {
             "terminationMessagePolicy": "FallbackToLogsOnError",
             "volumeMounts": mounts,
         })
+    }
+}
+
+/// A duration, rounded up.
+fn seconds(field: &str, value: Option<&str>) -> Result<Option<u64>, String> {
+    let parsed = value.map(duration::parse).transpose().map_err(|cause| format!("{field}: {cause}"))?;
+    Ok(parsed.map(|it| it.as_secs() + u64::from(it.subsec_nanos() > 0)))
+}
+
+/// In the host's network a pod may set no sysctl of the network. Ports below 1024 then need a capability, which
+/// Kubernetes grants only to root. That applies unless `patch` chooses the user.
+fn fit_host_network(pod: &mut Value, patch: &Value) {
+    pod["dnsPolicy"] = "ClusterFirstWithHostNet".into();
+    pod["securityContext"]["sysctls"] = Value::Null;
+    if ["runAsUser", "runAsNonRoot"].iter().all(|field| patch["securityContext"][field].is_null()) {
+        pod["securityContext"]["runAsNonRoot"] = false.into();
+        pod["securityContext"]["runAsUser"] = 0.into();
+        pod["containers"][0]["securityContext"]["capabilities"]["add"] = json!(["NET_BIND_SERVICE"]);
     }
 }
 

@@ -170,10 +170,15 @@ impl Surveyor {
         }
         let Some(Declared { listed, .. }) = declared else { return Ok(Ok(())) };
         if let Some(it) = listed.map(|it| &it.parameters)
-            && (it.proxy_protocol || it.access_log || !it.trusted_proxies.is_empty() || it.min_tls_version.is_some())
+            && (it.proxy_protocol
+                || it.access_log
+                || !it.trusted_proxies.is_empty()
+                || it.min_tls_version.is_some()
+                || !it.upgrades.is_empty()
+                || it.idle_timeout.is_some())
         {
-            let message =
-                "the parameters proxyProtocol, trustedProxies, minTLSVersion and accessLog apply only to a Gateway";
+            let message = "the parameters upgrades, idleTimeout, proxyProtocol, trustedProxies, minTLSVersion and \
+                           accessLog apply only to a Gateway";
             return Ok(Err(Problem::new(Reason::NotImplemented, message)));
         }
         let withheld = if is_ingress { Vec::new() } else { gateways::links(pass, name).await?.withheld };

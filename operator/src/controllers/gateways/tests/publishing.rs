@@ -218,3 +218,25 @@ async fn damage_is_repaired_within_seconds_and_before_a_header_is_written() {
     let written = cluster.take_written();
     assert_eq!(written.iter().position(|it| it == "set header"), Some(rows.len() - 1), "{written:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn password_file_is_sealed_once_and_follows_its_secret() {
+    let mut cluster = Cluster::with_gateway().await;
+    let targets = json!([{ "kind": "HTTPRoute", "name": "web" }, { "kind": "Gateway", "name": "edge" }]);
+    let spec = json!({ "targetRefs": targets, "basicAuth": { "secretRef": { "name": "staff" } } });
+    cluster.hold(Kind::GatewayTrafficPolicy, "shop", "staff", json!({ "spec": spec }));
+    for (key, name) in [("auth", "ann"), (".htpasswd", "bob")] {
+        let users = format!("{name}:$apr1$abcdefgh$J0ssxyiMx.JWrPNkjoapm1");
+        cluster.hold(Kind::Secret, "shop", "staff", json!({ "data": { key: STANDARD.encode(&users) } }));
+        cluster.run(2 * SECOND).await;
+        for mut row in [ROUTE_ROW, "header"].map(|it| cluster.row(it).unwrap()) {
+            assert!(!String::from_utf8(row.encode()).unwrap().contains("apr1"));
+            let opened = cluster.key().unseal_private_key(&row.password_files()[0].sealed_users, "shop", "htpasswd");
+            assert_eq!(*opened.unwrap(), users.as_bytes());
+        }
+    }
+    cluster.take_written();
+    cluster.restart();
+    cluster.run(5 * SECOND).await;
+    assert_eq!(cluster.take_written(), [""; 0]);
+}

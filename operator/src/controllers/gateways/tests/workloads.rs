@@ -143,3 +143,92 @@ async fn objects_that_consul_k8s_made_for_the_gateway_are_adopted() {
         json!({ "matchLabels": { "lictor.dev/gateway": "edge-lictor" } })
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn replicas_stay_when_they_are_left_to_an_autoscaler() {
+    const AUTOSCALER: &str = "/apis/autoscaling/v2/namespaces/shop/horizontalpodautoscalers/any";
+    let mut cluster = Cluster::with_gateway().await;
+    for replicas in [json!(3), Value::Null] {
+        cluster.set_parameters(json!({ "replicas": replicas }));
+        cluster.run(2 * SECOND).await;
+        assert_eq!(cluster.object(DEPLOYMENT)["spec"]["replicas"], 3);
+    }
+    for (workers, (target, expected)) in (1..).zip([("edge-lictor", 7), ("other", 2)]) {
+        let spec = json!({ "scaleTargetRef": { "kind": "Deployment", "name": target } });
+        cluster.api.hold(AUTOSCALER, json!({ "spec": spec }));
+        cluster.patch(DEPLOYMENT, json!({ "spec": { "replicas": 7 } }));
+        cluster.set_parameters(json!({ "workers": workers }));
+        cluster.run(2 * SECOND).await;
+        let spec = &cluster.object(DEPLOYMENT)["spec"];
+        assert!(
+            spec["replicas"] == expected && spec.to_string().contains(&format!("--worker-threads={workers}")),
+            "{spec}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeouts_and_upgrades_reach_the_pods_and_the_header() {
+    let mut cluster = Cluster::with_gateway().await;
+    let changed = json!({ "drainTimeout": "5m", "drainDelay": "1500ms", "idleTimeout": "620s", "upgrades": ["DERP"] });
+    for (parameters, accept, drain) in [(json!({}), 10, 60), (changed, 2, 300)] {
+        cluster.set_parameters(parameters);
+        cluster.run(2 * SECOND).await;
+        let pod = &cluster.object(DEPLOYMENT)["spec"]["template"]["spec"];
+        assert!(
+            pod.to_string().contains(&format!(r#""--accept-seconds={accept}","--drain-seconds={drain}""#)),
+            "{pod}"
+        );
+        assert_eq!(pod["terminationGracePeriodSeconds"], accept + drain + 10);
+    }
+    let Some(Row::Header(header)) = cluster.row("header") else { panic!("no header is stored") };
+    assert_eq!((header.idle_timeout, header.upgrades), (Some(620 * SECOND), vec!["DERP".to_owned()]));
+    for (parameters, cause) in [
+        (json!({ "idleTimeout": "0s" }), "spec.idleTimeout"),
+        (json!({ "drainTimeout": "1000h" }), "spec.drainTimeout"),
+        (json!({ "upgrades": ["h2c"] }), "spec.upgrades"),
+        (json!({ "service": { "type": "NodePort", "loadBalancerSourceRanges": ["10.0.0.0/8"] } }), "allowedCIDRs"),
+    ] {
+        cluster.set_parameters(parameters);
+        cluster.run(2 * SECOND).await;
+        assert_condition(&cluster.object(GATEWAY), "Accepted", "False InvalidParameters", cause);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_gets_the_settings_that_its_type_allows() {
+    let mut cluster = Cluster::with_gateway().await;
+    let mut service = json!({
+        "nodePorts": [{ "port": 443, "nodePort": 30443 }, { "port": 80, "nodePort": 30080 }],
+        "loadBalancerSourceRanges": ["10.0.0.0/8"],
+        "ipFamilyPolicy": "PreferDualStack",
+    });
+    for (kind, expected) in [("LoadBalancer", json!([30080, ["10.0.0.0/8"]])), ("ClusterIP", json!([null, null]))] {
+        service["type"] = kind.into();
+        cluster.set_parameters(json!({ "service": service }));
+        cluster.run(2 * SECOND).await;
+        let spec = &cluster.object(SERVICE)["spec"];
+        assert_eq!(json!([spec["ports"][0]["nodePort"], spec["loadBalancerSourceRanges"]]), expected);
+        assert_eq!(spec["ipFamilyPolicy"], "PreferDualStack");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_in_the_hosts_network_need_no_sysctl_and_no_spare_node() {
+    let mut cluster = Cluster::with_gateway().await;
+    let daemon_set = DEPLOYMENT.replace("deployments", "daemonsets");
+    for (path, strategy) in [(DEPLOYMENT, "strategy"), (&daemon_set, "updateStrategy")] {
+        cluster.set_parameters(
+            json!({ "daemonSet": path != DEPLOYMENT, "podTemplate": { "spec": { "hostNetwork": true } } }),
+        );
+        cluster.run(2 * SECOND).await;
+        let spec = &cluster.object(path)["spec"];
+        let pod = &spec["template"]["spec"];
+        assert_eq!(
+            json!([pod["securityContext"]["sysctls"], pod["dnsPolicy"]]),
+            json!([null, "ClusterFirstWithHostNet"])
+        );
+        assert_eq!(spec[strategy]["rollingUpdate"], json!({ "maxUnavailable": 1, "maxSurge": 0 }));
+    }
+    assert!(!cluster.api.contains(DEPLOYMENT) && !cluster.api.contains(BUDGET));
+}
