@@ -15,6 +15,11 @@ pub(crate) struct Log {
 #[derive(Default)]
 struct Output(Mutex<Vec<u8>>);
 
+/// The number in an environment variable, such as a simulation's seed.
+pub(crate) fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
+}
+
 /// Runs a future that never returns.
 pub(crate) async fn run_for<T>(duration: std::time::Duration, future: impl Future<Output = T>) {
     assert!(tokio::time::timeout(duration, future).await.is_err(), "the future returned");

@@ -41,6 +41,28 @@ pub(crate) struct Settings {
     proxy: ProxyParameters,
 }
 
+impl Settings {
+    /// Those that `header` shows. The workload has no parameters: the operator reads them from its objects.
+    pub(crate) fn recovered(view: &View, key: &ObjectKey, name: &str, header: &Header) -> Option<Self> {
+        let class = view.get::<GatewaySpec>(key)?.1.gateway_class_name.clone();
+        // It matters only while the class is missing, for the controller's name in a status.
+        let is_consul_class = class == "consul" && view.namespace(&key.namespace)?.serves_consul_class;
+        let proxy = ProxyParameters {
+            proxy_protocol: header.proxy_protocol,
+            trusted_proxies: header.trusted_proxies.clone(),
+            min_tls_version: header.requires_tls13.then(|| "1.3".to_owned()),
+            access_log: header.access_log,
+            allow_external_name: header.allows_external_name,
+            proxy_protocol_optional: header.is_proxy_header_optional,
+            upgrades: header.upgrades.clone(),
+            idle_timeout: header.idle_timeout,
+        };
+        let workload =
+            Workload { name: name.to_owned(), uid: header.uid.clone(), class, is_consul_class, ..Workload::default() };
+        Some(Self { workload, proxy })
+    }
+}
+
 impl GatewayState {
     pub(crate) fn workload(&self) -> Option<&Workload> {
         self.settings.as_ref().map(|settings| &settings.workload)
@@ -83,6 +105,7 @@ pub(crate) fn translate(view: &View, key: &ObjectKey, previous: Option<Settings>
     header.is_proxy_header_optional = proxy.proxy_protocol_optional;
     header.upgrades = proxy.upgrades;
     header.idle_timeout = proxy.idle_timeout;
+    header.allows_external_name = proxy.allow_external_name;
     header.requires_tls13 = requires_tls13;
     header.access_log = proxy.access_log;
     header.backend_certificate = client.as_ref().map(|(id, _)| id.clone());

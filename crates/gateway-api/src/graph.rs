@@ -55,6 +55,10 @@ impl Graph {
         self.pending.insert(task);
     }
 
+    pub(crate) fn has_read(&self, task: &Task, key: &Key) -> bool {
+        self.reads.get(task).is_some_and(|reads| reads.contains(key))
+    }
+
     /// Schedules the readers of something that changed.
     pub(crate) fn invalidate(&mut self, key: &Key) {
         self.pending.extend(self.readers.get(key).into_iter().flatten().cloned());

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 mod commit;
+mod recovery;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +13,7 @@ use self::commit::Published;
 use self::table::Table;
 use crate::backend::endpoint_count;
 use crate::budget::Budgets;
+use crate::gateway::Settings;
 use crate::graph::{Graph, Key, Task};
 use crate::object::{Object, key_of};
 use crate::status::{self, Observed, Status};
@@ -26,6 +28,8 @@ pub struct Model {
     table: Table,
     /// By Gateway or route.
     published: BTreeMap<ObjectKey, Published>,
+    /// For the next translation of each Gateway, unless it has had valid settings.
+    recovered: BTreeMap<ObjectKey, Settings>,
     statuses: BTreeMap<ObjectKey, Status>,
     observed: BTreeMap<ObjectKey, Observed>,
     changed_statuses: BTreeSet<ObjectKey>,

@@ -19,7 +19,7 @@ const ROOTS_BYTES_MAX: usize = 64 * 1024;
 #[derive(PartialEq)]
 pub(crate) struct Material {
     /// The latest valid `tls.crt` and `tls.key`.
-    pair: Option<KeyPair>,
+    pub(crate) pair: Option<KeyPair>,
     /// Why the current ones are invalid.
     pair_error: Option<String>,
     roots: Result<String, String>,

@@ -40,6 +40,10 @@ pub struct Header {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<Duration>,
+    /// Whether ExternalName Services may be backends. Only the operator reads it, after a restart.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Not::not")]
+    pub allows_external_name: bool,
 }
 
 /// One listener of a Gateway or ListenerSet.

@@ -13,6 +13,7 @@
 //! - Nothing is written before every list is complete and every referenced object has been read.
 //! - A scope belongs to one Gateway, whose namespace owns the mesh name.
 //! - A private key leaves the operator only encrypted with the key of its Gateway.
+//! - A restart changes nothing that is served.
 //! - No resource gets a finalizer.
 
 mod chains;
@@ -23,6 +24,7 @@ pub(crate) mod objects;
 mod placement;
 mod publisher;
 mod queue;
+mod recovery;
 mod references;
 mod state;
 mod status;

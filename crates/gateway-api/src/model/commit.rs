@@ -31,6 +31,7 @@ impl Model {
         match task {
             Task::Gateway(key) => {
                 let previous = self.store.gateways.get(key).and_then(|state| state.settings.clone());
+                let previous = previous.or(self.recovered.remove(key));
                 let gateway = self.compute(task, key, |view| gateway::translate(view, key, previous));
                 self.commit_gateway(key, gateway);
             }

@@ -11,11 +11,11 @@ use lictor_identity::SealKey;
 use lictor_pod::gateway::GatewayKind;
 use tokio::time::sleep;
 
-use super::Context;
 use super::objects::{self, ApplyError};
 use super::placement::{Applied, Gateway};
 use super::state::State;
 use super::workload::Workload;
+use super::{Context, recovery};
 use crate::k8s::json::typed;
 
 /// The most Gateways that are reconciled at once.
@@ -47,22 +47,19 @@ async fn reconcile(context: &Context, key: ObjectKey) -> Result<Duration, ApplyE
     }
     let desired = |state: &State| {
         let gateway = state.gateways.get(&key)?;
-        Some((gateway.workload.clone(), build(context, state, &key, gateway)?, gateway.needs_pruning))
+        Some((gateway.workload.clone(), identify(state, &key, gateway)?, gateway.needs_pruning))
     };
     let Some((source, workload, needs_pruning)) = context.shared.settled(desired).await else { return Ok(DEBOUNCE) };
     let mut sealing_key = None;
-    let (problem, result) = match workload {
-        Err(problem) => (Some(problem), Ok(())),
-        Ok(mut workload) => match apply(context, &mut workload, needs_pruning, &mut sealing_key).await {
-            Ok(()) => (None, Ok(())),
-            Err(error) if error.is_transient() && sealing_key.is_none() => return Err(error),
-            // The routes need only the key.
-            Err(error) if error.is_transient() => (None, Err(error)),
-            Err(error @ (ApplyError::Api { .. } | ApplyError::Pods(_))) => {
-                (Some(Problem::new("NoResources", error.to_string())), Ok(()))
-            }
-            Err(error) => (Some(Problem::new("Invalid", error.to_string())), Ok(())),
-        },
+    let (problem, result) = match apply(context, workload, source.clone(), needs_pruning, &mut sealing_key).await {
+        Ok(()) => (None, Ok(())),
+        Err(error) if error.is_transient() && sealing_key.is_none() => return Err(error),
+        // The routes need only the key.
+        Err(error) if error.is_transient() => (None, Err(error)),
+        Err(error @ (ApplyError::Api { .. } | ApplyError::Pods(_))) => {
+            (Some(Problem::new("NoResources", error.to_string())), Ok(()))
+        }
+        Err(error) => (Some(Problem::new("Invalid", error.to_string())), Ok(())),
     };
     let is_pruned = problem.is_none() && result.is_ok();
     context.shared.update(|state| state.set_applied(&key, &source, Applied { key: sealing_key, problem }, is_pruned));
@@ -72,22 +69,30 @@ async fn reconcile(context: &Context, key: ObjectKey) -> Result<Duration, ApplyE
 /// Sets `sealing_key` as soon as it is known, also if a later step fails.
 async fn apply(
     context: &Context,
-    workload: &mut Workload,
+    mut workload: Workload,
+    mut source: lictor_gateway_api::Workload,
     needs_pruning: bool,
     sealing_key: &mut Option<Arc<SealKey>>,
 ) -> Result<(), ApplyError> {
-    let key = objects::key(&context.client, &*context.random, workload).await?;
+    let key = objects::key(&context.client, &*context.random, &workload).await?;
     workload.key_id = Some(key.id().to_owned());
     *sealing_key = Some(Arc::new(key));
-    objects::apply(&context.client, workload).await?;
+    if source.parameters.is_null() {
+        let recorded = objects::recorded_settings(&context.client, &workload).await?;
+        // Without a record, as from 0.3.0, the objects stay as they are.
+        let Some(restored) = recorded.and_then(|it| recovery::restore(source, &it)) else { return Ok(()) };
+        source = restored;
+    }
+    configure(context, &mut workload, source)?;
+    objects::apply(&context.client, &workload).await?;
     if needs_pruning {
-        objects::prune(&context.client, &workload.namespace, &workload.owner.uid, &[&*workload]).await?;
+        objects::prune(&context.client, &workload.namespace, &workload.owner.uid, &[&workload]).await?;
     }
     Ok(())
 }
 
-/// `None` for a Gateway that may not run now. Its objects stay as they are.
-fn build(context: &Context, state: &State, key: &ObjectKey, gateway: &Gateway) -> Option<Result<Workload, Problem>> {
+/// The workload without its settings. `None` for a Gateway that may not run now. Its objects stay as they are.
+fn identify(state: &State, key: &ObjectKey, gateway: &Gateway) -> Option<Workload> {
     let (source, placement) = (&gateway.workload, gateway.placement.as_ref().filter(|it| !it.is_paused)?);
     let owner = OwnerReference {
         api_version: format!("{}/{}", Kind::Gateway.group(), state.versions.get(&Kind::Gateway)?),
@@ -99,12 +104,22 @@ fn build(context: &Context, state: &State, key: &ObjectKey, gateway: &Gateway) -
     };
     let (name, login) = (&source.name, placement.login.clone());
     let mut workload = Workload::new(GatewayKind::Api, &key.namespace, name, &placement.mesh_name, owner, login);
-    workload.parameters = match typed(&source.parameters) {
-        Ok(parameters) => parameters,
-        Err(error) => return Some(Err(Problem::new("Invalid", format!("invalid parameters: {error}")))),
-    };
-    (workload.labels, workload.annotations) = (source.labels.clone(), source.annotations.clone());
-    workload.ports.clone_from(&source.ports);
+    // For the Secret with the key.
+    workload.labels.clone_from(&source.labels);
+    Some(workload)
+}
+
+fn configure(
+    context: &Context,
+    workload: &mut Workload,
+    source: lictor_gateway_api::Workload,
+) -> Result<(), ApplyError> {
+    workload.parameters =
+        typed(&source.parameters).map_err(|error| ApplyError::Parameter(format!("parameters: {error}")))?;
+    workload.settings = Some(recovery::record(&source));
+    workload.labels = source.labels;
+    workload.annotations = source.annotations;
+    workload.ports = source.ports;
     let usable = source.addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok()).filter(is_usable);
     let mut usable = usable.map(|address| address.to_string());
     if workload.parameters.service.type_ == ServiceType::LoadBalancer {
@@ -112,7 +127,7 @@ fn build(context: &Context, state: &State, key: &ObjectKey, gateway: &Gateway) -
     } else if context.settings.allows_external_ips {
         workload.external_ips = usable.collect();
     }
-    Some(Ok(workload))
+    Ok(())
 }
 
 /// The API server rejects a Service with any other address.

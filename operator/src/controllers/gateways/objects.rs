@@ -14,7 +14,7 @@ use lictor_pod::gateway::OWNER_LABEL;
 use lictor_runtime::Rng;
 use serde_json::{Value, json};
 
-use super::workload::{Part, Workload, key_secret};
+use super::workload::{Part, SETTINGS, Workload, key_secret};
 use crate::k8s::digest::digest;
 use crate::k8s::error::brief;
 use crate::k8s::json::typed;
@@ -77,6 +77,24 @@ pub(super) async fn key(client: &Client, random: &dyn Rng, workload: &Workload) 
     secrets.api.create(&params, &secret).await.map_err(secrets.error("create", &name))?;
     tracing::info!(namespace = workload.namespace, secret = name, "created the key of a gateway");
     Ok(key)
+}
+
+/// The annotation [`SETTINGS`] of a running workload.
+pub(super) async fn recorded_settings(client: &Client, workload: &Workload) -> Result<Option<String>, ApplyError> {
+    for part in [Part::Deployment, Part::DaemonSet] {
+        let objects = Objects::of(client, part, &workload.namespace);
+        if let Some(stored) = objects.get_owned(&workload.name, &workload.owner).await? {
+            let daemon_set =
+                |it: &&String| serde_json::from_str::<Value>(it).is_ok_and(|it| it["parameters"]["daemonSet"] == true);
+            // A team may edit its Deployment, and must not get a DaemonSet by that.
+            return Ok(stored
+                .annotations()
+                .get(SETTINGS)
+                .filter(|it| daemon_set(it) == (part == Part::DaemonSet))
+                .cloned());
+        }
+    }
+    Ok(None)
 }
 
 /// Applies the objects that are not up to date. Writes none if one of them is foreign.

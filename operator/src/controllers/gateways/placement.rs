@@ -154,6 +154,7 @@ impl State {
     pub(super) fn is_observed(&self) -> bool {
         let is_applied = |it: &Gateway| it.applied.is_some() || it.placement.as_ref().is_none_or(|it| it.is_paused);
         self.datacenters.values().all(|it| it.survey.is_some() && it.revisions.is_some())
+            && self.datacenters.iter().all(|(id, it)| it.is_recovered || !self.may_publish(id))
             && self.gateways.values().all(is_applied)
     }
 

@@ -39,9 +39,6 @@ pub(super) struct Batch {
     pub scopes: BTreeMap<Scope, Rows>,
     /// Whether every key outside `scopes` is to be deleted.
     pub is_complete: bool,
-    /// The UIDs of Gateways whose scopes are exempt from that. Their parameters are invalid, so their mesh names are
-    /// unknown to a new leader, but their pods still run.
-    pub retained: BTreeSet<String>,
 }
 
 impl Batch {
@@ -87,6 +84,7 @@ async fn sync(
 ) -> Result<(), ReconcileError> {
     let (names, resync_at) = (watched.names(), Instant::now() + RESYNC_INTERVAL);
     let (id, mut stored) = (names.full_name(), Stored::read(pool.servers(datacenter).await?).await?);
+    context.shared.update(|state| state.recover(&id, || stored.gateways()));
     let mut check_at = Instant::now() + CHECK_INTERVAL;
     while Instant::now() < resync_at {
         let batch = timeout_at(check_at, context.shared.wait(|state| state.take_batch(&id))).await.ok();
@@ -131,7 +129,7 @@ impl State {
         }
     }
 
-    fn may_publish(&self, id: &str) -> bool {
+    pub(super) fn may_publish(&self, id: &str) -> bool {
         self.is_settled()
             && self.datacenters.get(id).is_some_and(|datacenter| {
                 is_writable(&datacenter.resource)
@@ -155,13 +153,7 @@ impl State {
             (scope, rows)
         };
         let scopes: BTreeMap<_, _> = outbox.into_iter().map(rows).collect();
-        let mut retained = BTreeSet::new();
-        if is_complete {
-            let unnamed =
-                self.origins.iter().filter(|(key, _)| self.model.is_served(key) && !self.gateways.contains_key(*key));
-            retained.extend(unnamed.map(|(_, origin)| origin.uid.clone()));
-        }
-        (is_complete || !scopes.is_empty()).then_some(Batch { scopes, is_complete, retained })
+        (is_complete || !scopes.is_empty()).then_some(Batch { scopes, is_complete })
     }
 
     fn rows(&self, id: &str, scope: &Scope, pending: Option<BTreeMap<String, RowChange>>) -> Rows {

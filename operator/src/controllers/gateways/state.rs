@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use kube::ResourceExt;
 use lictor_crds::v1alpha1::{ConsulDatacenter, Decision, Mode};
 use lictor_gateway_api::{Call, Changes, Endpoints, Kind, Model, Namespace, ObjectKey, Reference, RowChange};
-use lictor_route_table::Row;
+use lictor_route_table::{Certificate, Row};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -57,6 +57,8 @@ pub(super) struct State {
     pub retired: BTreeMap<ObjectKey, BTreeSet<String>>,
     /// The Gateway of each Service and key Secret.
     pub owners: BTreeMap<ObjectKey, ObjectKey>,
+    /// The certificates that an earlier leader has stored for a Gateway, until its key is read.
+    pub inherited: BTreeMap<ObjectKey, Vec<Certificate>>,
     /// Whether an input of [`Self::place`] has changed.
     pub needs_placement: bool,
     references: BTreeSet<Reference>,
@@ -72,6 +74,8 @@ pub(super) struct Datacenter {
     pub revisions: Option<BTreeMap<String, Vec<String>>>,
     /// `None` while the publisher must compare all rows.
     pub outbox: Option<Outbox>,
+    /// Whether [`State::recover`] has run.
+    pub is_recovered: bool,
 }
 
 impl Shared {
@@ -132,7 +136,9 @@ impl State {
             let (id, login) = (Names::new(&resource).full_name(), Login::of(&resource, image).map(Arc::new));
             let datacenter = match before.remove(&id).filter(|it| it.resource.uid() == resource.uid()) {
                 Some(datacenter) => Datacenter { resource, login, ..datacenter },
-                None => Datacenter { resource, login, survey: None, revisions: None, outbox: None },
+                None => {
+                    Datacenter { resource, login, survey: None, revisions: None, outbox: None, is_recovered: false }
+                }
             };
             self.datacenters.insert(id, datacenter);
         }
@@ -243,6 +249,7 @@ impl State {
             }
             statuses.iter().for_each(|key| self.queues.statuses.add(key));
             has_input |= self.needs_placement;
+            has_input |= self.is_settled() && self.recover_certificates();
         }
     }
 

@@ -8,10 +8,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use lictor_gateway_api::{PlainCertificate, RowChange};
 use lictor_identity::SealKey;
-use lictor_route_table::{Backend, BasicAuth, Certificate, Row};
+use lictor_route_table::{Backend, BackendTarget, BasicAuth, Certificate, Row};
 use lictor_types::route_table::{PREFIX, Scope, ScopeOwner};
 
 use super::publisher::{Batch, Rows};
+use super::recovery::Published;
 use crate::controllers::kv::{self, TRANSACTION_BYTES_MAX};
 use crate::k8s::cache::Key;
 use crate::servers::{Request, ServerError, Servers};
@@ -58,18 +59,38 @@ impl<'a> Stored<'a> {
         self.entries.keys().filter(|key| key.ends_with(Row::HEADER)).filter_map(service).collect()
     }
 
+    /// The complete scopes of Gateways.
+    pub(super) fn gateways(&self) -> Vec<Published> {
+        let published = |key: &String| {
+            let (scope, _) = Scope::of_key(key)?;
+            let Some(ScopeOwner::Gateway(mesh_name)) = scope.owner() else { return None };
+            let Row::Header(mut header) = self.row(&scope, Row::HEADER)? else { return None };
+            let prefix = scope.prefix();
+            let names = self.entries.range(prefix.clone()..).map_while(|(key, _)| key.strip_prefix(&prefix));
+            let mut certificates = Vec::new();
+            for row in
+                names.filter(|name| !name.starts_with(Row::ROUTE_PREFIX)).filter_map(|name| self.row(&scope, name))
+            {
+                match row {
+                    Row::Certificate(certificate) => certificates.push(certificate),
+                    // A header of 0.3.0 does not say so.
+                    Row::Backend(Backend { target: BackendTarget::External(_), .. }) => {
+                        header.allows_external_name = true
+                    }
+                    _ => {}
+                }
+            }
+            Some(Published { mesh_name: mesh_name.to_owned(), header, certificates })
+        };
+        self.entries.keys().filter(|key| is_header(key)).filter_map(published).collect()
+    }
+
     /// Writes what differs, and returns whether a scope has gained or lost its header. After an error, what is stored
     /// is unknown and must be read again.
-    pub(super) async fn write(&mut self, Batch { scopes, is_complete, retained }: Batch) -> Result<bool, ServerError> {
+    pub(super) async fn write(&mut self, Batch { scopes, is_complete }: Batch) -> Result<bool, ServerError> {
         let mut writes = Vec::new();
         if is_complete {
-            let is_retained = |scope: &Scope| {
-                !retained.is_empty()
-                    && matches!(self.row(scope, Row::HEADER), Some(Row::Header(it)) if retained.contains(&it.uid))
-            };
-            let is_unowned = |key: &&String| {
-                Scope::of_key(key).is_none_or(|(scope, _)| !scopes.contains_key(&scope) && !is_retained(&scope))
-            };
+            let is_unowned = |key: &&String| Scope::of_key(key).is_none_or(|(scope, _)| !scopes.contains_key(&scope));
             writes.extend(self.entries.keys().filter(is_unowned).map(|key| (key.clone(), None)));
             writes.sort_by_key(|(key, _): &Write| !is_header(key));
         }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod publishing;
+mod simulation;
 mod statuses;
 mod watching;
 mod workloads;

@@ -25,6 +25,8 @@ use crate::k8s::{cluster, pod_template};
 
 /// The pod annotation with the fingerprint of the key, so that a new key replaces the pods.
 const KEY_ID: &str = "lictor.dev/key-id";
+/// The annotation of a Deployment or DaemonSet with the last valid settings, for a new leader.
+pub(super) const SETTINGS: &str = "lictor.dev/settings";
 /// A Service needs a port, and a Gateway without valid listeners must retain its address. Nothing listens on this one.
 const PLACEHOLDER_PORT: u16 = 9;
 /// Startup timeout, after which the kubelet restarts the gateway.
@@ -61,6 +63,8 @@ pub(crate) struct Workload {
     pub secrets: Vec<(String, String)>,
     /// The fingerprint of the key in [`key_secret`]. Only a Gateway of Gateway API has one.
     pub key_id: Option<String>,
+    /// The annotation [`SETTINGS`]. Only a Gateway of Gateway API has one.
+    pub settings: Option<String>,
 }
 
 /// What a gateway's pod needs of its datacenter.
@@ -155,6 +159,7 @@ impl Workload {
             parameters: GatewayParametersSpec::default(),
             secrets: Vec::new(),
             key_id: None,
+            settings: None,
         }
     }
 
@@ -199,6 +204,9 @@ impl Workload {
             Part::Service => annotations.extend(self.parameters.service.annotations.clone()),
             // Annotations make other controllers copy or rewrite a Secret.
             Part::Secret => annotations.clear(),
+            Part::Deployment | Part::DaemonSet => {
+                annotations.extend(self.settings.clone().map(|it| (SETTINGS.to_owned(), it)))
+            }
             _ => {}
         }
         json!({

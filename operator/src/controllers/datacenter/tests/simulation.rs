@@ -16,6 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use self::world::World;
 use super::sized;
+use crate::testing::number;
 
 /// Seeds of a small and of a full run.
 const SEEDS_SMALL: u64 = 80;
@@ -26,10 +27,6 @@ const EVENTS_MAX: u64 = 6;
 const STEPS_MAX: usize = 90;
 /// The run ends after this many failed seeds.
 const FAILURES_MAX: usize = 40;
-
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
-}
 
 #[test]
 fn every_seed_upholds_the_rules_and_converges() {

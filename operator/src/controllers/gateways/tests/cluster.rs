@@ -28,6 +28,8 @@ pub(super) const ROUTE: &str = "/apis/gateway.networking.k8s.io/v1/namespaces/sh
 pub(super) const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/shop/deployments/edge-lictor";
 pub(super) const SERVICE: &str = "/api/v1/namespaces/shop/services/edge-lictor";
 pub(super) const KEY: &str = "/api/v1/namespaces/shop/secrets/edge-lictor-gateway-key";
+pub(super) const CLASS: &str = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/lictor";
+pub(super) const PARAMETERS: &str = "/apis/lictor.dev/v1alpha1/namespaces/consul/gatewayparameters/edge";
 pub(super) const SCOPE: &str = "gateway/edge-lictor";
 
 /// The interval at which the caches follow the fake API server, which has no watches.
@@ -57,17 +59,27 @@ pub(super) struct Stored {
     pub responses: BTreeMap<&'static str, Value>,
     /// The ordinal of a server without the route table.
     pub old_server: Option<i32>,
+    pub is_down: bool,
+    /// The rows after each transaction.
+    pub history: Vec<BTreeMap<String, String>>,
 }
 
 impl Backend for Servers {
     fn respond(&self, call: Call<'_>) -> Result<Value, Fault> {
         let mut stored = self.0.lock().unwrap();
+        if stored.is_down {
+            return Err(Fault::Unreachable);
+        }
         for operation in call.body.as_array().into_iter().flatten().map(|it| &it["KV"]) {
             let [verb, key, value] = ["Verb", "Key", "Value"].map(|field| operation[field].as_str().unwrap());
             let key = key.strip_prefix(PREFIX).unwrap();
             stored.rows.remove(key);
             stored.rows.extend((verb == "set").then(|| (key.to_owned(), value.to_owned())));
             stored.written.push(format!("{verb} {key}"));
+        }
+        if call.body.is_array() {
+            let rows = stored.rows.clone();
+            stored.history.push(rows);
         }
         Ok(match call.path {
             "/v1/kv/lictor/routes/" => {
@@ -199,10 +211,7 @@ impl Cluster {
         self.hold(Kind::GatewayParameters, "consul", "edge", json!({ "spec": spec }));
         let reference =
             json!({ "group": "lictor.dev", "kind": "GatewayParameters", "namespace": "consul", "name": "edge" });
-        self.patch(
-            "/apis/gateway.networking.k8s.io/v1/gatewayclasses/lictor",
-            json!({ "spec": { "parametersRef": reference } }),
-        );
+        self.patch(CLASS, json!({ "spec": { "parametersRef": reference } }));
     }
 
     /// Writes a slice by hand, with the port 8080.

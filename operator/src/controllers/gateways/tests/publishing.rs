@@ -39,7 +39,7 @@ fn unsealed(cluster: &Cluster) -> String {
 }
 
 /// Each endpoint as `IDENTITY@ADDRESS`.
-fn endpoints(cluster: &Cluster) -> Vec<String> {
+pub(super) fn endpoints(cluster: &Cluster) -> Vec<String> {
     let Some(Row::Backend(backend)) = cluster.row(BACKEND_ROW) else { panic!("no backend is stored") };
     let BackendTarget::Endpoints(groups) = backend.target else { panic!("the backend has no endpoints") };
     let mut endpoints = Vec::new();
@@ -142,13 +142,30 @@ async fn new_leader_writes_nothing_also_while_a_secret_is_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_leader_retains_the_rows_and_pods_of_a_gateway_with_invalid_parameters() {
-    let mut cluster = Cluster::with_gateway().await;
-    cluster.set_parameters(json!({ "trustedProxies": ["not a CIDR"] }));
-    cluster.take_written();
-    cluster.restart();
-    cluster.run(5 * SECOND).await;
-    assert_eq!((cluster.take_written(), cluster.api.contains(DEPLOYMENT)), (Vec::new(), true));
+async fn new_leader_continues_a_gateway_with_its_last_valid_settings_and_certificate() {
+    // An operator of 0.3.0 has recorded nothing in the Deployment.
+    for (lost, is_recorded) in [(PARAMETERS, true), (CLASS, true), (PARAMETERS, false)] {
+        let (mut cluster, key) = with_https().await;
+        cluster.set_parameters(json!({ "replicas": 3, "proxyProtocol": true, "service": { "type": "ClusterIP" } }));
+        cluster.run(2 * SECOND).await;
+        cluster.api.lose(lost);
+        cluster.patch("/api/v1/namespaces/shop/secrets/tls", json!({ "data": { "tls.key": "" } }));
+        if !is_recorded {
+            cluster.patch(DEPLOYMENT, json!({ "metadata": { "annotations": { "lictor.dev/settings": null } } }));
+        }
+        let objects = [DEPLOYMENT, SERVICE].map(|it| cluster.object(it));
+        cluster.take_written();
+        cluster.restart();
+        cluster.set_endpoints("shop", "web", &["10.1.0.9"]);
+        cluster.run(5 * SECOND).await;
+        assert_eq!(cluster.take_written(), [format!("set {BACKEND_ROW}")]);
+        assert_eq!((endpoints(&cluster), unsealed(&cluster)), (vec!["@10.1.0.9".to_owned()], key));
+        assert_eq!([DEPLOYMENT, SERVICE].map(|it| cluster.object(it)), objects);
+
+        cluster.patch(GATEWAY, json!({ "spec": { "listeners": [{ "name": "a", "port": 81, "protocol": "HTTP" }] } }));
+        cluster.run(2 * SECOND).await;
+        assert_eq!(cluster.object(SERVICE)["spec"]["ports"][0]["port"], if is_recorded { 81 } else { 443 });
+    }
 }
 
 #[tokio::test(start_paused = true)]
