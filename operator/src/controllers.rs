@@ -67,7 +67,7 @@ pub(crate) async fn run(client: Client, settings: Arc<OperatorSettings>, caches:
         () = Box::pin(caches.watch_pods(client.clone())) => {}
         () = Box::pin(caches.watch_slices(client.clone())) => {}
         () = Box::pin(datacenter::run(controller, context)) => {}
-        () = Box::pin(backup::run(backup_context, backups, &caches.datacenters)) => {}
+        () = Box::pin(backup::run(backup_context, backups, &caches)) => {}
         () = Box::pin(policy::run(client.clone(), connector.clone(), policy.for_tenure(&caches), events.clone(), settings.image.clone())) => {}
         () = Box::pin(catalog_sync::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
         () = Box::pin(address_table::run(client.clone(), connector.clone(), caches.clone(), events.clone())) => {}
@@ -102,7 +102,7 @@ mod tests {
         caches.services.seed("apps", "web", None);
         let read = |name: &str| ["POD_NAMESPACE", "POD_NAME", "LICTOR_IMAGE"].contains(&name).then(|| "a".to_owned());
         let settings = Arc::new(OperatorSettings::from_environment(read).expect("valid"));
-        let policy = policy::Watches::new(caches.datacenters.clone(), caches.namespaces.clone());
+        let policy = policy::Watches::new(&caches);
         for _ in 0..2 {
             api.hold(BINDING, json!({ "metadata": {}, "subjects": [{ "kind": "ServiceAccount", "name": "old" }] }));
             run_for(minutes, std::future::pending::<()>()).await;

@@ -121,7 +121,7 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
         tracing::info!(image = %settings.image, namespace = %settings.namespace, cluster = ?cluster::current(), "starting operator");
 
         let caches = cache::Caches::default();
-        let policy = policy::Watches::new(caches.datacenters.clone(), caches.namespaces.clone());
+        let policy = policy::Watches::new(&caches);
         let admitting =
             webhook::run(client.clone(), settings.clone(), caches.clone(), policy.clone(), shutdown.clone());
         // Boxed, because an unoptimised build puts many copies of each nested future on the stack, which overflows.
@@ -144,6 +144,7 @@ pub fn run(mut settings: OperatorSettings, shutdown: CancellationToken) -> Boxed
             // A watch with backoff never returns.
             () = caches.watch_datacenters(client.clone()) => Ok(()),
             () = caches.watch_for_admission(client.clone()) => Ok(()),
+            () = Box::pin(caches.watch_definitions(client.clone())) => Ok(()),
             () = policy.watch(client.clone()) => Ok(()),
             () = metrics::serve(caches.datacenters.clone(), tenure.clone()) => Ok(()),
             ended = both(&shutdown, admitting, Box::pin(leading)) => ended,

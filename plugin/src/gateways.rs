@@ -66,7 +66,8 @@ pub(crate) fn problems(resource: &DynamicObject) -> Vec<Problem> {
             let [type_, status, reason, message] =
                 ["type", "status", "reason", "message"].map(|it| string(&condition[it]));
             if status == if NEGATIVE.contains(&type_) { "True" } else { "False" } {
-                let is_warning = type_ == "lictor.dev/Enforced" || NEGATIVE[1..].contains(&type_);
+                let is_warning =
+                    matches!(type_, "lictor.dev/Enforced" | "SupportedVersion") || NEGATIVE[1..].contains(&type_);
                 problems
                     .push(Problem { is_warning, message: format!("{subject}{type_}={status}, {reason}: {message}") });
             }

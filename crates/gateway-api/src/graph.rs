@@ -25,6 +25,7 @@ pub(crate) enum Key {
     Attached(Kind, ObjectKey),
     Namespace(String),
     ServesConsulClass,
+    BundleVersions,
     Endpoints(ObjectKey),
     EndpointCount(ObjectKey),
     Workload(ObjectKey),

@@ -92,6 +92,15 @@ impl Model {
         }
     }
 
+    /// Sets the releases of Gateway API that its CRDs are from. A CRD that names none has the empty one.
+    #[doc(hidden)]
+    pub fn set_bundle_versions(&mut self, versions: BTreeSet<String>) {
+        if self.store.bundle_versions != versions {
+            self.store.bundle_versions = versions;
+            self.graph.invalidate(&Key::BundleVersions);
+        }
+    }
+
     /// Sets or removes the endpoints of a Service.
     pub fn set_endpoints(&mut self, service: &ObjectKey, endpoints: Option<Endpoints>) {
         if endpoint_count(self.store.endpoints.get(service)) != endpoint_count(endpoints.as_ref()) {

@@ -24,6 +24,7 @@ pub(crate) struct Store {
     pub(crate) attached: BTreeMap<(Kind, ObjectKey), BTreeSet<ObjectKey>>,
     pub(crate) namespaces: BTreeMap<String, Namespace>,
     pub(crate) serves_consul_class: bool,
+    pub(crate) bundle_versions: BTreeSet<String>,
     pub(crate) endpoints: BTreeMap<ObjectKey, Endpoints>,
     pub(crate) workloads: BTreeMap<ObjectKey, WorkloadState>,
     /// By datacenter and name.
@@ -176,6 +177,10 @@ impl<'a> View<'a> {
 
     pub(crate) fn serves_consul_class(&self) -> bool {
         self.read(Key::ServesConsulClass).serves_consul_class
+    }
+
+    pub(crate) fn bundle_versions(&self) -> &'a BTreeSet<String> {
+        &self.read(Key::BundleVersions).bundle_versions
     }
 
     pub(crate) fn endpoints(&self, service: &ObjectKey) -> Option<&'a Endpoints> {

@@ -28,7 +28,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
@@ -43,7 +42,7 @@ use tracing::Instrument;
 
 use self::job::Jobs;
 use crate::backup_job::task::{Problem, Reason};
-use crate::k8s::cache::Cache;
+use crate::k8s::cache::{Cache, Caches};
 use crate::k8s::error::{ApiError, chain};
 use crate::k8s::events::Events;
 use crate::k8s::time::whole_second;
@@ -55,8 +54,6 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff { shortest: Duration::from_secs(2), longest: Duration::from_secs(10) };
 /// The longest time between passes, which bounds how late `retain.maxAge` acts.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// How often a missing CRD is looked for.
-const DEFINITION_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Watch caches of the three kinds, filled on the leader. Clones share them.
 #[derive(Clone, Default)]
@@ -87,39 +84,30 @@ struct Pass<'a> {
 }
 
 /// Fills the caches, and runs a pass for each namespace that has changed or is due. Never returns.
-pub(super) async fn run(context: Context, watches: Watches, datacenters: &Cache<ConsulDatacenter>) {
+pub(super) async fn run(context: Context, watches: Watches, caches: &Caches) {
     let Watches { backups, schedules, restores } = &watches;
     let client = &context.client;
     // Boxed, because an unoptimised build copies these large futures on the stack.
     tokio::join!(
-        Box::pin(follow(client, backups)),
-        Box::pin(follow(client, schedules)),
-        Box::pin(follow(client, restores)),
-        Box::pin(schedule(&context, &watches, datacenters)),
+        Box::pin(follow(client, caches, backups)),
+        Box::pin(follow(client, caches, schedules)),
+        Box::pin(follow(client, caches, restores)),
+        Box::pin(schedule(&context, &watches, &caches.datacenters)),
     );
 }
 
-/// `helm upgrade` installs no CRDs, so a kind may be missing for a long time.
-async fn follow<K>(client: &Client, cache: &Cache<K>)
+async fn follow<K>(client: &Client, caches: &Caches, cache: &Cache<K>)
 where
     K: Resource<DynamicType = ()> + Clone + Debug + PartialEq + DeserializeOwned + Send + 'static,
 {
-    let definitions = Api::<CustomResourceDefinition>::all(client.clone());
     let name = format!("{}.{}", K::plural(&()), K::group(&()));
-    loop {
-        match definitions.get_metadata_opt(&name).await {
-            Ok(Some(_)) => break,
-            Ok(None) => tracing::debug!(name, "the CRD is not installed"),
-            Err(error) => tracing::warn!(name, %error, "failed to look for the CRD; retrying"),
-        }
-        tokio::time::sleep(DEFINITION_INTERVAL).await;
-    }
     let trim = |object: &K| {
         let mut object = object.clone();
         (object.meta_mut().managed_fields, object.meta_mut().annotations) = (None, None);
         Some(object)
     };
-    cache.follow(Api::<K>::all(client.clone()), watcher::Config::default(), trim).await;
+    let follow = || cache.follow(Api::<K>::all(client.clone()), watcher::Config::default(), trim);
+    cache.while_defined(&caches.definitions, &name, follow).await;
 }
 
 async fn schedule(context: &Context, watches: &Watches, datacenters: &Cache<ConsulDatacenter>) {

@@ -84,7 +84,8 @@ impl Context {
         operator: Arc<OperatorSettings>,
         settings: GatewaySettings,
     ) -> Self {
-        let (watches, shared) = (Watches::new(&settings), Shared::new(caches.services.clone()));
+        let watches = Watches::new(&settings, caches.definitions.clone());
+        let shared = Shared::new(caches.services.clone());
         let (clock, random) = (Arc::new(SystemClock), Arc::new(SystemRng));
         Self { client, connector, caches, watches, shared, operator, settings, clock, random }
     }

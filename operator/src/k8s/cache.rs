@@ -7,6 +7,7 @@
 //! - A cache holds a complete list or nothing: a relist replaces it atomically.
 //! - An update that changes no cached field wakes nobody and keeps the object's `Arc`.
 
+mod definitions;
 mod objects;
 mod on_demand;
 mod restores;
@@ -33,6 +34,7 @@ use tokio::time::Instant;
 use crate::k8s::assignment::is_in_scope;
 use crate::k8s::names::INJECTED_LABEL;
 
+pub(crate) use definitions::Definition;
 pub(crate) use objects::CachedPod;
 pub use objects::{CachedNamespace, CachedService, CachedServicePort, TargetPort, datacenter_of};
 pub(crate) use on_demand::{Demand, OnDemand};
@@ -53,6 +55,7 @@ pub(crate) struct Caches {
     pub datacenters: Cache<ConsulDatacenter>,
     pub namespaces: Cache<CachedNamespace>,
     pub services: Cache<CachedService>,
+    pub definitions: Cache<Definition>,
     /// Pods that passed the injector and have not terminated. Filled on the leader only.
     pub pods: Cache<CachedPod>,
     /// Filled on the leader only, while the address table, catalog sync or gateways need it.
@@ -81,7 +84,12 @@ impl Caches {
     /// The caches for one tenure of the leader. Those that it fills start empty, so nothing acts on an earlier list.
     /// That includes the datacenters: a missing one has its mirrors deleted, and a paused one must not be written.
     pub(crate) fn for_tenure(&self) -> Self {
-        Self { namespaces: self.namespaces.clone(), services: self.services.clone(), ..Self::default() }
+        Self {
+            namespaces: self.namespaces.clone(),
+            services: self.services.clone(),
+            definitions: self.definitions.clone(),
+            ..Self::default()
+        }
     }
 
     /// Fills the datacenter cache with those that the chart allows. Never returns.

@@ -24,6 +24,7 @@ struct Stored {
     changes: u64,
     writes: Vec<String>,
     refused: BTreeMap<String, String>,
+    refused_field: Option<String>,
     hanging: Option<String>,
     /// How many more writes the client lives for.
     writes_left: Option<usize>,
@@ -72,6 +73,12 @@ impl FakeApi {
     /// Rejects further writes to `path` with the given message.
     pub fn refuse(&self, path: &str, message: &str) {
         self.stored().refused.insert(path.to_owned(), message.to_owned());
+    }
+
+    /// Rejects every write that has the field at this JSON pointer, as a CRD's schema may.
+    #[doc(hidden)]
+    pub fn refuse_field(&self, pointer: &str) {
+        self.stored().refused_field = Some(pointer.to_owned());
     }
 
     /// Never responds to requests whose path contains `part`.
@@ -178,7 +185,9 @@ impl Stored {
             path = format!("{path}/{}", body["metadata"]["name"].as_str().expect("a name"));
         }
         self.writes.push(format!("{method} {path}"));
-        if let Some(message) = self.refused.get(&path) {
+        if let Some(message) =
+            self.refused.get(&path).or(self.refused_field.as_ref().filter(|it| body.pointer(it).is_some()))
+        {
             return error_status(422, message);
         }
         let before = self.objects.get(&path);

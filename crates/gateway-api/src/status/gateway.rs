@@ -26,10 +26,22 @@ pub(super) fn class(view: &View, key: &ObjectKey) -> Option<Status> {
     let ignored = class::ignored_fields(view, spec);
     let note = (!ignored.is_empty()).then(|| format!("the GatewayClassConfig's {} have no effect", ignored.join(", ")));
     Some(Status::Own {
-        conditions: vec![Condition::unless("Accepted", problem.as_ref()).with_note(note)],
+        conditions: vec![Condition::unless("Accepted", problem.as_ref()).with_note(note), supported_version(view)],
         listeners: None,
         fields: vec![("supportedFeatures", FEATURES.iter().map(|name| json!({ "name": name })).collect())],
     })
+}
+
+fn supported_version(view: &View) -> Condition {
+    const MINOR_MAX: u8 = 6;
+    let is_known = |version: &&String| (0..=MINOR_MAX).any(|minor| version.starts_with(&format!("v1.{minor}.")));
+    let problem = view.bundle_versions().iter().find(|it| !is_known(it)).map(|version| {
+        let effect = "newer fields may be rejected or ignored";
+        let message =
+            format!("a CRD has the bundle-version {version:?}, and Lictor knows v1.0 to v1.{MINOR_MAX}; {effect}");
+        Problem::new("UnsupportedVersion", message)
+    });
+    Condition::unless("SupportedVersion", problem.as_ref())
 }
 
 pub(super) fn gateway(view: &View, key: &ObjectKey) -> Option<Status> {

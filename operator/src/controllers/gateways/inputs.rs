@@ -34,17 +34,20 @@ pub(super) async fn run(context: &Context) {
         slices: slices.updates(),
     };
     // These also report a list that has no object.
-    let lists = watches.sources.iter().map(|source| &source.objects).chain([&watches.definitions]);
-    let (mut lists, mut datacenter_changes) = (Vec::from_iter(lists.map(|it| it.changes())), datacenters.changes());
+    let mut lists: Vec<_> = watches.sources.iter().map(|source| source.objects.changes()).collect();
+    let mut definition_changes = watches.definitions.changes();
+    let mut datacenter_changes = datacenters.changes();
     loop {
         context.shared.update(|state| {
             state.is_listed = watches.is_listed();
+            state.model.set_bundle_versions(watches.bundle_versions());
             inputs.apply_membership(context, state);
             inputs.apply_resources(state);
             inputs.apply_backends(state);
         });
         tokio::select! {
             _ = select_all(lists.iter_mut().map(|changes| Box::pin(changes.next()))) => {}
+            () = definition_changes.next() => {}
             () = datacenter_changes.next() => {}
             () = inputs.namespaces.pending() => {}
             () = inputs.services.pending() => {}

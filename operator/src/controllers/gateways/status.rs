@@ -30,10 +30,17 @@ async fn write(context: &Context, key: ObjectKey) -> Result<Duration, ApiError> 
     let now = whole_second(context.clock.now()).to_string();
     let pending =
         context.shared.settled(|state| state.model.status(&key, &now).zip(state.versions.get(&key.kind).cloned()));
-    let Some((patch, version)) = pending.await else { return Ok(Duration::ZERO) };
+    let Some((mut patch, version)) = pending.await else { return Ok(Duration::ZERO) };
     let objects = watches::api::<DynamicObject>(&context.client, &key.namespace, &watches::of(key.kind, &version));
     let params = PatchParams { field_manager: Some(FIELD_MANAGER.to_owned()), ..PatchParams::default() };
-    match objects.patch_status(&key.name, &params, &Patch::Merge(&patch)).await {
+    let mut written = objects.patch_status(&key.name, &params, &Patch::Merge(&patch)).await;
+    // Older CRDs have another type for this field, or a lower limit. The class needs its conditions nevertheless.
+    if matches!(&written, Err(kube::Error::Api(status)) if status.code == 422)
+        && patch["status"].as_object_mut().is_some_and(|status| status.remove("supportedFeatures").is_some())
+    {
+        written = objects.patch_status(&key.name, &params, &Patch::Merge(&patch)).await;
+    }
+    match written {
         // The object has changed, so its watch event queues it again.
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
         written => drop(written.map_err(ApiError::of("update the status of", &key.to_string()))?),

@@ -2,6 +2,7 @@
 //!
 //! A custom kind is watched while its CRD exists, at the newest version that the cluster serves.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -14,7 +15,7 @@ use lictor_gateway_api::Kind;
 use lictor_runtime::Backoff;
 use tokio::time::sleep;
 
-use crate::k8s::cache::Cache;
+use crate::k8s::cache::{Cache, Definition};
 use crate::k8s::cluster::GatewaySettings;
 use crate::k8s::error::brief;
 
@@ -29,8 +30,7 @@ const BACKOFF: Backoff = Backoff { shortest: Duration::from_millis(200), longest
 
 /// The caches of one tenure.
 pub(super) struct Watches {
-    /// The generation of each CRD of [`Kind::CUSTOM`].
-    pub definitions: Cache<String>,
+    pub definitions: Cache<Definition>,
     pub sources: Vec<Source>,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Source {
 }
 
 impl Watches {
-    pub(super) fn new(settings: &GatewaySettings) -> Self {
+    pub(super) fn new(settings: &GatewaySettings, definitions: Cache<Definition>) -> Self {
         let (mut sources, all) = (Vec::new(), [String::new()]);
         for kind in Kind::CUSTOM.iter().chain(&[Kind::Secret, Kind::ConfigMap]).copied() {
             let is_confined = kind.is_namespaced() && !settings.namespaces.is_empty();
@@ -55,34 +55,21 @@ impl Watches {
                 objects: Cache::default(),
             }));
         }
-        Self { definitions: Cache::default(), sources }
+        Self { definitions, sources }
     }
 
     /// Whether every kind that exists has a complete list.
     pub(super) fn is_listed(&self) -> bool {
-        let is_absent = |it: &Source| it.is_custom() && self.generation(it.kind).is_none();
+        let is_absent = |it: &Source| it.is_custom() && self.definitions.get("", &definition_name(it.kind)).is_none();
         self.definitions.is_listed() && self.sources.iter().all(|it| it.objects.is_listed() || is_absent(it))
     }
 
     /// Fills the caches. Never returns.
     pub(super) async fn watch(&self, client: &Client) {
-        let crds = resource("apiextensions.k8s.io", "v1", "CustomResourceDefinition", "customresourcedefinitions");
-        let definition = |crd: &PartialObjectMeta<DynamicObject>| {
-            let name = crd.name_any();
-            let is_ours = Kind::CUSTOM.iter().any(|kind| definition_name(*kind) == name);
-            is_ours.then(|| crd.metadata.generation.unwrap_or_default().to_string())
-        };
         // Only a watch that has an event is polled.
         let sources: FuturesUnordered<_> =
             self.sources.iter().map(|source| self.watch_source(client, source)).collect();
-        tokio::join!(
-            self.definitions.follow(
-                api::<PartialObjectMeta<DynamicObject>>(client, "", &crds),
-                watcher::Config::default(),
-                definition
-            ),
-            sources.collect::<()>(),
-        );
+        sources.collect::<()>().await;
     }
 
     async fn watch_source(&self, client: &Client, source: &Source) {
@@ -90,27 +77,15 @@ impl Watches {
             let metadata = api::<PartialObjectMeta<DynamicObject>>(client, &source.namespace, &of(source.kind, "v1"));
             return source.objects.follow(metadata, watcher::Config::default(), |it| it.resource_version()).await;
         }
-        let mut changes = self.definitions.changes();
-        loop {
-            let generation = self.generation(source.kind);
-            if generation.is_none() && source.objects.is_listed() {
-                source.objects.clear();
-            }
-            let changed = async {
-                while self.generation(source.kind) == generation {
-                    changes.next().await;
-                }
-            };
-            // A changed CRD may serve other versions. The objects stay until the next list replaces them.
-            tokio::select! {
-                () = source.follow(client), if generation.is_some() => {}
-                () = changed => {}
-            }
-        }
+        source.objects.while_defined(&self.definitions, &definition_name(source.kind), || source.follow(client)).await;
     }
 
-    fn generation(&self, kind: Kind) -> Option<String> {
-        self.definitions.get("", &definition_name(kind)).map(|it| (*it).clone())
+    /// The releases that the installed CRDs of Gateway API are from.
+    pub(super) fn bundle_versions(&self) -> BTreeSet<String> {
+        let kinds = Kind::CUSTOM.iter().filter(|kind| kind.group() == GATEWAY_API_GROUP);
+        kinds
+            .filter_map(|kind| Some(self.definitions.get("", &definition_name(*kind))?.bundle_version.clone()))
+            .collect()
     }
 }
 
@@ -162,7 +137,10 @@ pub(super) fn definition_name(kind: Kind) -> String {
 
 /// A kind at one version.
 pub(super) fn of(kind: Kind, version: &str) -> ApiResource {
-    resource(kind.group(), version, kind.name(), kind.plural())
+    ApiResource::from_gvk_with_plural(
+        &kube::core::GroupVersionKind::gvk(kind.group(), version, kind.name()),
+        kind.plural(),
+    )
 }
 
 /// The objects of one namespace, or of all if it is empty.
@@ -174,10 +152,6 @@ where
         "" => Api::all_with(client.clone(), resource),
         namespace => Api::namespaced_with(client.clone(), namespace, resource),
     }
-}
-
-fn resource(group: &str, version: &str, kind: &str, plural: &str) -> ApiResource {
-    ApiResource::from_gvk_with_plural(&kube::core::GroupVersionKind::gvk(group, version, kind), plural)
 }
 
 fn encode(object: &DynamicObject) -> Option<String> {

@@ -4,16 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::{join_all, select_all};
-use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
-use kube::core::PartialObjectMeta;
+use kube::Client;
 use kube::runtime::watcher;
-use kube::{Api, Client, ResourceExt};
-use lictor_crds::policy::{Kind, REVISION_ANNOTATION};
+use lictor_crds::policy::Kind;
 use lictor_crds::v1alpha1::ConsulDatacenter;
 
 use super::resource::{self, Resource};
 use super::snapshot::{Listed, Snapshot};
-use crate::k8s::cache::{self, Cache, CachedNamespace, Caches};
+use crate::k8s::cache::{self, Cache, CachedNamespace, Caches, Definition};
 
 /// The caches. Clones share them.
 #[derive(Clone)]
@@ -26,12 +24,6 @@ pub(crate) struct Watches {
     pub(super) tenure: Caches,
 }
 
-/// The CRD of a policy kind, unless it is terminating.
-#[derive(PartialEq)]
-struct Definition {
-    is_ours: bool,
-}
-
 /// Notifies of changes to namespaces, CRDs and some kinds of resources.
 pub(crate) struct Changes {
     namespaces: cache::Changes<CachedNamespace>,
@@ -40,9 +32,10 @@ pub(crate) struct Changes {
 }
 
 impl Watches {
-    pub(crate) fn new(datacenters: Cache<ConsulDatacenter>, namespaces: Cache<CachedNamespace>) -> Self {
+    pub(crate) fn new(replica: &Caches) -> Self {
+        let Caches { datacenters, namespaces, definitions, .. } = replica.clone();
         let resources = Kind::ALL.iter().map(|kind| (*kind, Cache::default())).collect();
-        Self { datacenters, namespaces, definitions: Cache::default(), resources, tenure: Caches::default() }
+        Self { datacenters, namespaces, definitions, resources, tenure: Caches::default() }
     }
 
     /// Adds the caches of one tenure of the leader.
@@ -52,11 +45,7 @@ impl Watches {
 
     /// Fills the caches. Runs on every replica and never returns.
     pub(crate) async fn watch(&self, client: Client) {
-        let api = Api::<PartialObjectMeta<CustomResourceDefinition>>::all(client.clone());
-        tokio::join!(
-            self.definitions.follow(api, watcher::Config::default(), definition),
-            join_all(Kind::ALL.iter().map(|kind| self.watch_kind(&client, *kind))),
-        );
+        join_all(Kind::ALL.iter().map(|kind| self.watch_kind(&client, *kind))).await;
     }
 
     /// Waits for the objects that decide where a resource belongs.
@@ -72,7 +61,7 @@ impl Watches {
 
     pub(crate) fn snapshot(&self) -> Snapshot {
         let listed = |(kind, cache): (&Kind, &Cache<Resource>)| {
-            let is_ours = self.definitions.get("", &kind.definition_name())?.is_ours;
+            let is_ours = self.definitions.get("", &kind.definition_name()).filter(|it| !it.is_terminating)?.is_ours;
             Some((*kind, Listed { is_ours, resources: cache.listed()? }))
         };
         Snapshot {
@@ -93,21 +82,8 @@ impl Watches {
 
     async fn watch_kind(&self, client: &Client, kind: Kind) {
         let cache = &self.resources[&kind];
-        loop {
-            self.until_defined(kind, true).await;
-            tokio::select! {
-                () = cache.follow(resource::api(client, kind, ""), watcher::Config::default(), Resource::parse) => {}
-                () = self.until_defined(kind, false) => {}
-            }
-            cache.clear();
-        }
-    }
-
-    async fn until_defined(&self, kind: Kind, is_defined: bool) {
-        let mut changes = self.definitions.changes();
-        while self.definitions.get("", &kind.definition_name()).is_some() != is_defined {
-            changes.next().await;
-        }
+        let follow = || cache.follow(resource::api(client, kind, ""), watcher::Config::default(), Resource::parse);
+        cache.while_defined(&self.definitions, &kind.definition_name(), follow).await;
     }
 }
 
@@ -122,10 +98,4 @@ impl Changes {
             _ = async { select_all(resources).await }, if has_resources => {}
         }
     }
-}
-
-fn definition(crd: &PartialObjectMeta<CustomResourceDefinition>) -> Option<Definition> {
-    let name = crd.name_any();
-    let is_live = crd.metadata.deletion_timestamp.is_none() && Kind::ALL.iter().any(|it| it.definition_name() == name);
-    is_live.then(|| Definition { is_ours: crd.annotations().contains_key(REVISION_ANNOTATION) })
 }

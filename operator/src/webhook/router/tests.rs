@@ -12,7 +12,7 @@ use crate::controllers::testing::Workloads;
 
 fn routes(cluster: &Workloads) -> Router {
     let (client, lookup, caches) = (cluster.api.client(), cluster.lookup(), cluster.caches.clone());
-    let policy = Watches::new(caches.datacenters.clone(), caches.namespaces.clone());
+    let policy = Watches::new(&caches);
     router(Webhook { client, lookup, caches, policy, image: "lictor".to_owned(), has_cni: false, uses_multus: false })
 }
 

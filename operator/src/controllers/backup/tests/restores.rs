@@ -82,3 +82,16 @@ async fn confirmed_restore_requests_a_leader_of_a_datacenter_that_lost_its_state
         assert_eq!(fixture.state(RESTORE).await == "Running Running", confirm.is_none());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn cache_of_a_kind_comes_and_goes_with_its_crd() {
+    let client = crate::testing::FakeApi::default().client();
+    let caches = crate::k8s::cache::Caches::default();
+    let watches = super::Watches::default();
+    let mut following = Box::pin(super::super::follow(&client, &caches, &watches.restores));
+    for is_defined in [false, true, false, true] {
+        caches.definitions.seed("", "consulrestores.lictor.dev", is_defined.then(Default::default));
+        crate::testing::run_for(std::time::Duration::from_secs(1), &mut following).await;
+        assert_eq!(watches.restores.is_listed(), is_defined);
+    }
+}

@@ -304,7 +304,9 @@ fn start(api: &FakeApi, servers: &Arc<Servers>) -> (Arc<Context>, Boxed<'static,
     }
     caches.pods.list_nothing();
     watches.sources.iter().map(|source| &source.objects).for_each(Cache::list_nothing);
-    Kind::CUSTOM.iter().for_each(|kind| watches.definitions.seed("", &definition_name(*kind), Some("1".to_owned())));
+    Kind::CUSTOM
+        .iter()
+        .for_each(|kind| watches.definitions.seed("", &definition_name(*kind), Some(Default::default())));
     let running = context.clone();
     (context, Box::pin(async move { running.reconcile().await }))
 }

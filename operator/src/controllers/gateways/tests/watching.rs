@@ -2,6 +2,7 @@
 
 use super::super::watches::definition_name;
 use super::*;
+use crate::k8s::cache::Definition;
 use crate::k8s::cluster::GatewaySettings;
 use crate::testing::{FakeApi, run_for};
 
@@ -22,18 +23,20 @@ async fn kind_is_watched_while_its_crd_exists_and_only_in_the_charts_namespaces(
         let sources = watches.sources.iter().filter(|source| source.kind == kind);
         sources.flat_map(|source| source.objects.all()).map(|it| (*it).clone()).collect()
     };
-    let mut watching = Box::pin(watches.watch(&context.client));
+    let mut watching = Box::pin(async {
+        tokio::join!(watches.watch(&context.client), context.caches.watch_definitions(api.client()))
+    });
     assert!(!watches.is_listed());
     run_for(SECOND, &mut watching).await;
     assert!(watches.is_listed() && cached(Kind::HttpRoute).is_empty());
     assert_eq!(cached(Kind::Secret), ["3"], "only the resourceVersion");
 
     api.hang("httproutes");
-    watches.definitions.seed("", &name, Some("1".to_owned()));
+    watches.definitions.seed("", &name, Some(Definition::default()));
     run_for(SECOND, &mut watching).await;
     assert!(!watches.is_listed());
     api.resume();
-    watches.definitions.seed("", &name, Some("2".to_owned()));
+    watches.definitions.seed("", &name, Some(Definition { generation: 2, ..Definition::default() }));
     run_for(SECOND, &mut watching).await;
     let [route] = &cached(Kind::HttpRoute)[..] else { panic!("not one route") };
     assert!(watches.is_listed() && route.contains("shop") && !route.contains("kubectl"), "{route}");
@@ -55,4 +58,23 @@ async fn nothing_is_written_while_a_list_is_incomplete() {
     routes.list_nothing();
     cluster.run(SECOND).await;
     assert_eq!(cluster.take_written(), ["delete route/HTTPRoute/shop/web", "delete backend/Service/shop/web/80"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn class_is_accepted_under_any_crd_and_says_whether_it_knows_their_release() {
+    let mut cluster = Cluster::new();
+    // Up to v1.1, it is a list of strings.
+    cluster.api.refuse_field("/status/supportedFeatures");
+    for (version, expected) in [("v1.1.0", "True SupportedVersion"), ("v1.60.0", "False UnsupportedVersion")] {
+        for kind in Kind::CUSTOM {
+            let definition = Definition { bundle_version: version.to_owned(), ..Definition::default() };
+            cluster.context.caches.definitions.seed("", &definition_name(*kind), Some(definition));
+        }
+        cluster.run(5 * SECOND).await;
+        assert_condition(&cluster.object(CLASS), "Accepted", "True", "");
+        assert_condition(&cluster.object(CLASS), "SupportedVersion", expected, "");
+    }
+    cluster.api.take_writes();
+    cluster.run(30 * SECOND).await;
+    assert_eq!(cluster.api.take_writes(), [""; 0]);
 }

@@ -230,11 +230,17 @@ async fn resources_wait_for_the_state_and_are_written_once_it_is_back() {
     restoring.spec.restore_from = Some(Default::default());
     caches.datacenters.seed("consul", "dc1", Some(restoring));
     caches.namespaces.seed("", "shop", None);
-    let watches = Watches::new(caches.datacenters.clone(), caches.namespaces.clone()).for_tenure(&caches);
+    let watches = Watches::new(&caches).for_tenure(&caches);
     let connector = crate::servers::testing::FakeServers::connector(cluster.servers.clone());
     let syncing =
         Box::pin(run(cluster.api.client(), connector, watches.clone(), cluster.reporter.events.clone(), String::new()));
-    let mut running = Box::pin(async { tokio::join!(syncing, Box::pin(watches.watch(cluster.api.client()))) });
+    let mut running = Box::pin(async {
+        tokio::join!(
+            syncing,
+            Box::pin(caches.watch_definitions(cluster.api.client())),
+            Box::pin(watches.watch(cluster.api.client()))
+        )
+    });
     crate::testing::run_for(std::time::Duration::from_secs(20), &mut running).await;
     assert_eq!(cluster.servers.state().writes, [""; 0]);
     cluster.assert_synced(

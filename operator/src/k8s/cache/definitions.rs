@@ -1,0 +1,72 @@
+//! The CRDs, and watches of the kinds whose CRD may be missing: `helm upgrade` installs none.
+
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::core::PartialObjectMeta;
+use kube::runtime::watcher;
+use kube::{Api, Client, ResourceExt};
+use lictor_crds::policy::REVISION_ANNOTATION;
+
+use super::{Cache, Caches};
+
+/// The groups whose CRDs are cached.
+const GROUPS: [&str; 3] = ["lictor.dev", "consul.hashicorp.com", "gateway.networking.k8s.io"];
+
+/// What the operator reads of a CRD.
+#[derive(Default, PartialEq)]
+pub(crate) struct Definition {
+    pub generation: i64,
+    /// Whether Lictor has installed it, and not consul-k8s.
+    pub is_ours: bool,
+    pub is_terminating: bool,
+    /// The release of Gateway API that it is from; empty if it names none.
+    pub bundle_version: String,
+}
+
+impl Caches {
+    /// Fills the cache of CRDs. Runs on every replica and never returns.
+    pub(crate) async fn watch_definitions(&self, client: Client) {
+        let trim = |crd: &PartialObjectMeta<CustomResourceDefinition>| {
+            GROUPS.contains(&crd.name_any().split_once('.')?.1).then(|| Definition {
+                generation: crd.metadata.generation.unwrap_or_default(),
+                is_ours: crd.annotations().contains_key(REVISION_ANNOTATION),
+                is_terminating: crd.metadata.deletion_timestamp.is_some(),
+                bundle_version: crd
+                    .annotations()
+                    .get("gateway.networking.k8s.io/bundle-version")
+                    .cloned()
+                    .unwrap_or_default(),
+            })
+        };
+        self.definitions.follow(Api::all(client), watcher::Config::default(), trim).await;
+    }
+}
+
+impl<T: PartialEq> Cache<T> {
+    /// Runs `follow`, which fills this cache, while the CRD `name` exists. Without it, the cache has no list. Never
+    /// returns.
+    pub(crate) async fn while_defined<F: Future<Output = ()>>(
+        &self,
+        definitions: &Cache<Definition>,
+        name: &str,
+        follow: impl Fn() -> F,
+    ) {
+        let current = || definitions.get("", name).map(|it| it.generation);
+        let mut changes = definitions.changes();
+        loop {
+            let generation = current();
+            if generation.is_none() && self.is_listed() {
+                self.clear();
+            }
+            let changed = async {
+                while current() == generation {
+                    changes.next().await;
+                }
+            };
+            // A changed CRD may serve other versions. The objects stay until the next list replaces them.
+            tokio::select! {
+                () = follow(), if generation.is_some() => {}
+                () = changed => {}
+            }
+        }
+    }
+}
