@@ -72,6 +72,8 @@ pub mod shared {
     pub use crate::k8s::cache::datacenter_of;
     pub use crate::k8s::cluster::assume_domain;
     pub use crate::k8s::json::typed;
+    #[doc(hidden)]
+    pub use crate::k8s::labels::ACME_SOLVER_LABEL;
     pub use crate::k8s::labels::{HEALTH_PORT, SIDECAR, parse_bool};
     pub use crate::k8s::names::{DNS_DOMAIN, HTTP_PORT, INJECTED_LABEL, Names};
 }

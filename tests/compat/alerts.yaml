@@ -223,6 +223,24 @@ tests:
         exp_samples:
           - {labels: '{alertname="LictorReconcileFailing", severity="warning"}', value: 1}
 
+  - name: a gateway loses one pod, then the other
+    interval: 1m
+    input_series:
+      - *leader
+      - *webhook
+      - series: 'up{lictor_datacenter="$datacenter", job="lictor-gateway", pod="a"}'
+        values: 0+0x20
+      - series: 'up{lictor_datacenter="$datacenter", job="lictor-gateway", pod="b"}'
+        values: 1+0x9 0+0x10
+    promql_expr_test:
+      - eval_time: 9m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="LictorGatewayDown", severity="critical"}', value: 1}
+
   - name: 10 % of the requests to api fail, 1 % to db, and clients cancel those to feed
     interval: 1m
     input_series:

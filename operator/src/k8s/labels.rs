@@ -2,6 +2,9 @@
 
 /// Name of the sidecar's container.
 pub const SIDECAR: &str = "lictor-sidecar";
+/// The label of cert-manager's HTTP-01 solver. With a sidecar, intentions would deny its challenge.
+#[doc(hidden)]
+pub const ACME_SOLVER_LABEL: &str = "acme.cert-manager.io/http01-solver";
 /// Name of the volume with the pod's token.
 pub(crate) const IDENTITY_VOLUME: &str = "lictor-identity";
 /// Annotation that marks an injected pod.

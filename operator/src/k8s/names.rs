@@ -152,6 +152,11 @@ impl Names {
         format!("{}-servers", self.name)
     }
 
+    /// PodMonitor of the gateways.
+    pub(crate) fn gateways_monitor(&self) -> String {
+        format!("{}-gateways", self.name)
+    }
+
     /// PodMonitor of the sidecars.
     pub(crate) fn sidecars_monitor(&self) -> String {
         format!("{}-sidecars", self.name)

@@ -8,7 +8,7 @@ use kube::api::ListParams;
 use kube::core::PartialObjectMeta;
 use kube::{Api, ResourceExt};
 use lictor_crds::v1alpha1::TlsPhase;
-use lictor_operator::shared::{INJECTED_LABEL, parse_bool};
+use lictor_operator::shared::{ACME_SOLVER_LABEL, INJECTED_LABEL, parse_bool};
 use lictor_runtime::{Clock, SystemClock};
 use lictor_types::address_table::{GATEWAY_META, POD_UID_META};
 use lictor_types::check::SERF_HEALTH;
@@ -147,7 +147,7 @@ pub(super) async fn uninjected(cluster: &Cluster) -> Result<Vec<Check>> {
     let namespaces = list(&Api::<Namespace>::all(cluster.client.clone()), labelled, "namespaces").await?;
     let namespaces: BTreeSet<String> = namespaces.iter().map(ResourceExt::name_any).collect();
     // Pods of consul-k8s have the second label.
-    let plain = format!("!{INJECTED_LABEL},!consul.hashicorp.com/connect-inject-status");
+    let plain = format!("!{INJECTED_LABEL},!consul.hashicorp.com/connect-inject-status,!{ACME_SOLVER_LABEL}");
     let params = ListParams::default().labels(&plain).fields(UNFINISHED);
     let api = Api::<PartialObjectMeta<Pod>>::all(cluster.client.clone());
     let mut pods = list(&api, params, "pods").await?;

@@ -14,8 +14,8 @@ use crate::{
 const GROUP: &str = "monitoring.coreos.com";
 const KINDS: [&str; 3] = ["ServiceMonitor", "PodMonitor", "PrometheusRule"];
 /// The names of everything that monitoring creates.
-const OBJECTS: [&str; 6] =
-    ["ops-metrics-token", "ops-dashboard", "ops-servers", "ops-sidecars", "ops-operator", "ops-alerts"];
+const OBJECTS: [&str; 7] =
+    ["ops-metrics-token", "ops-dashboard", "ops-servers", "ops-sidecars", "ops-gateways", "ops-operator", "ops-alerts"];
 
 pub(crate) fn monitor(fixture: &Fixture) -> Outcome {
     let (harness, datacenter) = (&fixture.harness, Datacenter(&fixture.harness));
@@ -80,6 +80,8 @@ fn every_query_finds_data(datacenter: Datacenter<'_>, prometheus: &Prometheus<'_
         expect("the list of missing metrics", &json!(names.iter().filter(is_missing).collect::<Vec<_>>()), json!([]))
     })?;
     for query in &panels {
+        // This suite has no gateway, and a sidecar has the same metrics.
+        let query = query.replace("lictor-gateway", "lictor-sidecar");
         prometheus.wait_for(&query.replace("$__rate_interval", "5m").replace("$namespace", ".*"))?;
     }
     harness.log(&format!("summary: Prometheus has all {} metrics, and data for {} panels", names.len(), panels.len()));

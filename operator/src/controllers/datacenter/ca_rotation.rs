@@ -198,18 +198,20 @@ pub(super) async fn is_served(pass: &Pass<'_>, ca_pem: &str) -> bool {
 
 /// Counts the running pods whose sidecar belongs to this datacenter and does not trust `ca`.
 async fn count_stale_pods(pass: &Pass<'_>, ca: &Ca) -> Result<i32, ApiError> {
-    let ours = format!("-server-address={}:", pass.names.server_host());
+    let ours = format!("server-address={}:", pass.names.server_host());
     let is_stale = |pod: &&Pod| {
-        let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
-        let mut sidecars = containers.filter(|it| it.args.iter().flatten().any(|arg| arg.starts_with(&ours)));
+        let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
+        let mut sidecars =
+            containers.filter(|it| it.args.iter().flatten().any(|arg| arg.trim_start_matches('-').starts_with(&ours)));
         sidecars.any(|sidecar| {
             let mut values = sidecar.env.iter().flatten().filter_map(|variable| variable.value.as_deref());
             !values.any(|value| value.contains(ca.certificate.trim()))
         })
     };
     let pods = Api::<Pod>::all(pass.context.client.clone());
+    // The pods of gateways have the label too, with the value false.
     let mut params = ListParams::default()
-        .labels(&format!("{INJECTED_LABEL}=true"))
+        .labels(INJECTED_LABEL)
         .fields("status.phase!=Succeeded,status.phase!=Failed")
         .limit(PAGE_SIZE);
     let mut count = 0;

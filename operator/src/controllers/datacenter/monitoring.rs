@@ -125,7 +125,7 @@ async fn remove(pass: &Pass<'_>) -> Result<(), Problem> {
 }
 
 /// Everything but the Secret.
-fn objects(pass: &Pass<'_>) -> [Object; 5] {
+fn objects(pass: &Pass<'_>) -> [Object; 6] {
     let (datacenter, names) = (pass.datacenter, &pass.names);
     let mut metadata = owned_metadata(datacenter, names.dashboard());
     // Grafana's sidecar loads the ConfigMaps with this label into one directory.
@@ -137,6 +137,7 @@ fn objects(pass: &Pass<'_>) -> [Object; 5] {
         Object::of(&ConfigMap { metadata, data: Some([file].into()), ..ConfigMap::default() }),
         prometheus_object(datacenter, "ServiceMonitor", names.servers_monitor(), monitors::servers(names)),
         prometheus_object(datacenter, "PodMonitor", names.sidecars_monitor(), monitors::sidecars(datacenter)),
+        prometheus_object(datacenter, "PodMonitor", names.gateways_monitor(), monitors::gateways(datacenter)),
         prometheus_object(datacenter, "PodMonitor", names.operator_monitor(), operator),
         prometheus_object(datacenter, "PrometheusRule", names.alerts(), rules::rules(datacenter)),
     ]

@@ -19,7 +19,7 @@ use crate::k8s::container::{
     BINARY, IDENTITY_DIRECTORY, USER_ID, confined, document, identity_volume, login_variables, port,
 };
 use crate::k8s::json::typed;
-use crate::k8s::labels::IDENTITY_VOLUME;
+use crate::k8s::labels::{IDENTITY_VOLUME, INJECTED_BY};
 use crate::k8s::names::{FIELD_MANAGER, INJECTED_LABEL, MANAGED_BY, Names, RPC_PORT};
 use crate::k8s::{cluster, pod_template};
 
@@ -71,6 +71,8 @@ pub(crate) struct Workload {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Login {
     datacenter: String,
+    /// `NAMESPACE/NAME` of the ConsulDatacenter.
+    resource: String,
     server_address: String,
     /// It names no service, so the ServiceAccount decides the identity under every naming.
     audience: String,
@@ -101,6 +103,7 @@ impl Login {
         let names = Names::new(datacenter);
         Some(Self {
             datacenter: datacenter.spec.datacenter.clone(),
+            resource: names.full_name(),
             server_address: format!("{}:{RPC_PORT}", names.server_host()),
             audience: names.audience(),
             server_ca: datacenter.status.as_ref()?.server_ca.clone()?,
@@ -297,6 +300,7 @@ impl Workload {
         annotations.retain(|key, _| !key.ends_with("/connect-inject"));
         annotations.insert("lictor.dev/inject".to_owned(), "false".to_owned());
         annotations.insert("consul.hashicorp.com/connect-inject".to_owned(), "false".to_owned());
+        annotations.insert(INJECTED_BY.to_owned(), self.login.resource.clone());
         annotations.extend(self.key_id.clone().map(|id| (KEY_ID.to_owned(), id)));
         let user = (!cluster::current().assigns_uids).then_some(USER_ID);
         let spread = |key: &str| {

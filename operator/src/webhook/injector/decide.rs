@@ -21,7 +21,7 @@ use crate::controllers::lookup::Observed;
 use crate::controllers::service_names::Account;
 use crate::k8s::cache::{CachedNamespace, CachedService};
 use crate::k8s::container::USER_ID;
-use crate::k8s::labels::SIDECAR;
+use crate::k8s::labels::{ACME_SOLVER_LABEL, SIDECAR};
 use crate::k8s::pod_spec::{all_containers, service_account};
 
 /// Name of consul-k8s' sidecar, and prefix of its sidecars in a pod with several services.
@@ -196,6 +196,9 @@ fn decide<'a>(
 ) -> Result<Option<Injection<'a>>, AdmissionError> {
     let Some(selection) = selection(annotations, context.namespace) else { return Ok(None) };
     let is_requested = selection == Selection::Annotation;
+    if !is_requested && pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ACME_SOLVER_LABEL)) {
+        return Ok(None);
+    }
     if let Some(obstacle) = Obstacle::of(spec) {
         return obstacle.report(is_requested, annotations).map(|()| None);
     }

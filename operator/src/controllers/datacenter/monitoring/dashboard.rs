@@ -50,7 +50,8 @@ pub(super) fn dashboard(names: &Names) -> Value {
         }
     }
     let name = names.full_name();
-    let namespaces = format!(r#"label_values(up{{job="lictor-sidecar", {DATACENTER_LABEL}="{name}"}}, namespace)"#);
+    let namespaces =
+        format!(r#"label_values(up{{job=~"lictor-sidecar|lictor-gateway", {DATACENTER_LABEL}="{name}"}}, namespace)"#);
     json!({
         // Grafana limits a UID to 40 characters.
         "uid": format!("lictor-{}", digest(&json!(name))),

@@ -106,6 +106,20 @@
         query: >-
           sum by (direction, outcome) (rate(lictor_sidecar_handshakes_total{lictor_datacenter="$datacenter",
           namespace=~"$namespace"}[$__rate_interval]))
+- title: Gateways
+  lines:
+    - - title: Pods up
+        unit: none
+        legend: "{{namespace}}/{{gateway}}"
+        query: >-
+          sum by (namespace, gateway) (up{lictor_datacenter="$datacenter", job="lictor-gateway",
+          namespace=~"$namespace"})
+      - title: Requests by route
+        unit: reqps
+        legend: "{{gateway}} {{route}} {{code}} {{failure}}"
+        query: >-
+          sum by (gateway, route, code, failure) (rate(lictor_sidecar_requests_total{lictor_datacenter="$datacenter",
+          job="lictor-gateway", namespace=~"$namespace"}[$__rate_interval]))
 - title: Operator
   lines:
     - - title: Reconciles

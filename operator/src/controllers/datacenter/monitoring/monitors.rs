@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 
 use lictor_crds::v1alpha1::ConsulDatacenter;
+use lictor_pod::gateway::NAME_LABEL;
 use serde_json::{Value, json};
 
 use crate::k8s::labels::INJECTED_BY;
-use crate::k8s::names::{INJECTED_LABEL, Names};
+use crate::k8s::names::{FIELD_MANAGER, INJECTED_LABEL, MANAGED_BY, Names};
 use crate::metrics::DATACENTER_LABEL;
 
 /// Scrapes the servers through the headless Service, which also lists those that are not ready.
@@ -33,23 +34,38 @@ pub(super) fn servers(names: &Names) -> Value {
 
 /// Scrapes the health listener of this datacenter's sidecars.
 pub(super) fn sidecars(datacenter: &ConsulDatacenter) -> Value {
-    let (name, inject) = (Names::new(datacenter).full_name(), &datacenter.spec.inject);
+    proxies(datacenter, None, &json!({ INJECTED_LABEL: "true" }), &[set("job", "lictor-sidecar")])
+}
+
+/// Scrapes its gateways of all kinds. Ingress and terminating gateways run in its own namespace.
+pub(super) fn gateways(datacenter: &ConsulDatacenter) -> Value {
+    let name =
+        json!({ "action": "replace", "sourceLabels": [pod_meta("label", NAME_LABEL)], "targetLabel": "gateway" });
+    let labels = json!({ INJECTED_LABEL: "false", MANAGED_BY: FIELD_MANAGER });
+    proxies(datacenter, datacenter.metadata.namespace.as_deref(), &labels, &[set("job", "lictor-gateway"), name])
+}
+
+/// The pods with `labels` in the member namespaces and in `also_in`.
+fn proxies(datacenter: &ConsulDatacenter, also_in: Option<&str>, labels: &Value, relabelings: &[Value]) -> Value {
+    let name = Names::new(datacenter).full_name();
+    let inject = &datacenter.spec.inject;
     let bound = inject.bindings.iter().map(|binding| binding.namespace.as_str());
-    let namespaces: BTreeSet<&str> = inject.namespaces.iter().map(String::as_str).chain(bound).collect();
+    let namespaces: BTreeSet<&str> = inject.namespaces.iter().map(String::as_str).chain(bound).chain(also_in).collect();
     // A PodMonitor cannot select namespaces by label.
     let namespace_selector =
         if inject.namespace_selector.is_some() { json!({ "any": true }) } else { json!({ "matchNames": namespaces }) };
     // Datacenters may share a namespace. Pods that release 0.1.0 injected lack the annotation.
-    let annotation = format!("__meta_kubernetes_pod_annotation_{}", INJECTED_BY.replace(['.', '/', '-'], "_"));
+    let annotation = pod_meta("annotation", INJECTED_BY);
     let regex = format!("{name};.*|;({})", Vec::from_iter(namespaces).join("|"));
     let only_ours = keep(&[&annotation, "__meta_kubernetes_namespace"], &regex);
+    let relabelings = [&[only_ours], relabelings, &[set(DATACENTER_LABEL, &name)]].concat();
     json!({
         "namespaceSelector": namespace_selector,
-        "selector": { "matchLabels": { INJECTED_LABEL: "true" } },
+        "selector": { "matchLabels": labels },
         "podMetricsEndpoints": [{
             "port": "lictor-health",
             "path": "/metrics",
-            "relabelings": [only_ours, set("job", "lictor-sidecar"), set(DATACENTER_LABEL, &name)],
+            "relabelings": relabelings,
         }],
     })
 }
@@ -69,6 +85,11 @@ pub(super) fn operator(names: &Names, operator_namespace: &str) -> Value {
             "metricRelabelings": [keep(&[DATACENTER_LABEL], &name)],
         }],
     })
+}
+
+/// Prometheus' name for a label or an annotation of a pod.
+fn pod_meta(kind: &str, key: &str) -> String {
+    format!("__meta_kubernetes_pod_{kind}_{}", key.replace(['.', '/', '-'], "_"))
 }
 
 fn keep(labels: &[&str], regex: &str) -> Value {

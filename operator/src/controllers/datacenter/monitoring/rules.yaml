@@ -237,6 +237,15 @@ groups:
           runbook: docs/how-to/kubernetes/runbook.md#lictorghostinstances
   - name: lictor-mesh
     rules:
+      - alert: LictorGatewayDown
+        expr: >-
+          max by (lictor_datacenter, namespace, gateway) (up{lictor_datacenter="$datacenter", job="lictor-gateway"})
+          == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No pod of the gateway {{ $labels.namespace }}/{{ $labels.gateway }} responds."
+          runbook: docs/how-to/kubernetes/runbook.md#lictorgatewaydown
       - alert: LictorMeshErrors
         expr: >-
           sum by (lictor_datacenter, peer) (rate(lictor_sidecar_requests_total{lictor_datacenter="$datacenter",

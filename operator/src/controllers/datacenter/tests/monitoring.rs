@@ -193,3 +193,14 @@ async fn dashboard_panels_select_this_datacenter_and_do_not_overlap() {
     }
     assert!(!cells.is_empty());
 }
+
+#[tokio::test]
+async fn gateways_have_a_monitor_an_alert_and_panels() {
+    let cluster = monitored(json!({ "inject": { "namespaces": ["a"] } })).await;
+    let spec = prometheus(&cluster, "podmonitors/dc1-gateways")["spec"].take();
+    assert_eq!(spec["namespaceSelector"], json!({ "matchNames": ["a", "consul"] }));
+    assert_eq!(spec["selector"]["matchLabels"]["lictor.dev/injected"], "false");
+    for object in [spec, json!(alerts(&cluster)), cluster.core("configmaps/dc1-dashboard")] {
+        assert!(object.to_string().contains("lictor-gateway"), "{object}");
+    }
+}

@@ -287,3 +287,24 @@ async fn datacenter_does_not_settle_between_two_requested_rotations() {
         );
     }
 }
+
+#[tokio::test]
+async fn old_ca_stays_while_a_gateways_pod_knows_no_other() {
+    let cluster = TestCluster::ready(json!({})).await;
+    let container = json!({
+        "name": "gateway",
+        "args": ["gateway", "--server-address=dc1-server.consul.svc.cluster.local:8300"],
+        "env": [{ "name": "LICTOR_CA_PEM", "value": cluster.status()["serverCa"] }],
+    });
+    let metadata = json!({ "name": "edge", "labels": { "lictor.dev/injected": "false" } });
+    cluster.api.hold(
+        "/api/v1/namespaces/shop/pods/edge",
+        json!({ "metadata": metadata, "spec": { "containers": [container] } }),
+    );
+    cluster.edit(json!({ "tls": { "rotation": 1 } }));
+    for _ in 0..10 {
+        cluster.step().await;
+    }
+    let tls = &cluster.status()["tls"];
+    assert_eq!(json!([tls["phase"], tls["stalePods"]]), json!(["DropOld", 1]));
+}

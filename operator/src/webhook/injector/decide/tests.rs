@@ -285,3 +285,15 @@ fn datacenter_whose_servers_are_too_old_causes_a_warning() {
     }]);
     case.admit().assert_warns("cannot log in yet: remove spec.image");
 }
+
+#[test]
+fn acme_solver_gets_a_sidecar_only_by_its_own_request() {
+    let solver = || {
+        let labels = json!({ "acme.cert-manager.io/http01-solver": "true" });
+        Case::new()
+            .pod(json!({ "metadata": { "labels": labels } }))
+            .namespace(json!({ "labels": { INJECT: "enabled" } }))
+    };
+    assert_eq!(solver().annotations(json!({ INJECT: null })).review().verdict, Verdict::Leave);
+    assert!(!solver().admit().sidecar().is_null());
+}
