@@ -45,6 +45,12 @@ impl Output {
         self.bytes.push(b'\n');
     }
 
+    /// Adds warnings on stderr.
+    pub(crate) fn with_warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
+        self.remark.extend(warnings.into_iter().map(|warning| format!("Warning: {warning}\n")));
+        self
+    }
+
     /// Only a note on stderr, for example that nothing matched.
     pub(crate) fn remark(text: &str) -> Self {
         Self { remark: format!("{text}\n"), ..Self::default() }

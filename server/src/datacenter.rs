@@ -248,6 +248,11 @@ impl ServerDatacenter {
         if let Command::IntentionsSet(set) = authorized.get() {
             Box::pin(self.admit_intentions(&set.entry)).await?;
         }
+        if let Command::ConfigEntrySet(set) = authorized.get()
+            && let Some(warning) = crate::unread_kind_warning(set.entry.kind.as_str())
+        {
+            tracing::warn!(name = set.entry.name, "{warning}");
+        }
         let mut outcome = self.propose(request_id, authorized).await?;
         rewrite.restore(&mut outcome.effect);
         rules.filter_effect(&mut outcome.effect);

@@ -48,11 +48,14 @@ pub mod state_hash;
 #[cfg(test)]
 mod testing;
 mod traffic;
+mod unread_kinds;
 pub mod wan;
 mod watchdog;
 
 pub use acl::acl_rule_warnings;
 pub use boot::{RunningAgent, Server, StartError, run_agent};
+#[doc(hidden)]
+pub use unread_kinds::unread_kind_warning;
 
 #[doc(hidden)]
 pub use compat::*;

@@ -44,7 +44,7 @@ impl ServerDatacenter {
             }
             Operation::Members => self.list_members(credential),
             Operation::Status => Ok(Report::Status(self.status())),
-            Operation::Datacenters => Ok(Report::Datacenters(self.pools.datacenters(&self.settings.datacenter).await)),
+            Operation::Datacenters => Ok(self.list_datacenters().await),
             Operation::SignLeaf(request) => self.sign_leaf(credential, &request).await.map(Report::Leaf),
             Operation::SignAgent(_) => Err(ApiError::bad_request(
                 "an agent's certificate is renewed only over the connection of its present certificate",

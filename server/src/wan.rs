@@ -18,6 +18,7 @@ use lictor_rpc::forward::{Forwarder, FoundServer, RpcPool};
 use lictor_runtime::transport::SharedTransport;
 use lictor_runtime::{Rng, Tasks};
 use lictor_types::ApiError;
+use lictor_types::rpc::Report;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -126,6 +127,21 @@ impl ServerDatacenter {
     /// Sets the servers of all datacenters, as the WAN pool reports them. With `rebalance`, picks new preferred ones.
     pub fn set_wan_servers(&self, found: &ServersByDatacenter, rebalance: bool) {
         self.remote_datacenters.found(&self.settings.datacenter, found, rebalance);
+    }
+
+    /// The datacenters of the WAN pool, once each has its route. The routes follow the pool with a short lag.
+    pub(crate) async fn list_datacenters(&self) -> Report {
+        const LAG_MAX: Duration = Duration::from_millis(500);
+        let maps = self.pools.datacenters(&self.settings.datacenter).await;
+        let routes = &self.remote_datacenters;
+        let mut updates = routes.exist.subscribe();
+        let others = || maps.iter().map(|it| &it.datacenter).filter(|name| **name != self.settings.datacenter);
+        let waiting = async {
+            while !others().all(|name| routes.ways.lock().contains_key(name)) && updates.changed().await.is_ok() {}
+        };
+        // One that cannot be dialled never gets a route, and is listed all the same.
+        let _ = tokio::time::timeout(LAG_MAX, waiting).await;
+        Report::Datacenters(maps)
     }
 }
 

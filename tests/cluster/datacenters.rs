@@ -157,3 +157,28 @@ async fn services_of_the_other(clients: &[Client], resolver: &str) {
     assert_eq!(ports("web.query.consul"), [18080]);
     assert!(ports("web.service.consul").is_empty() && ports("web.service.dc3.consul").is_empty());
 }
+
+#[tokio::test]
+async fn datacenter_is_served_as_soon_as_it_is_listed() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut agents = Vec::new();
+    for datacenter in ["dc1", "dc2"] {
+        let mut agent = Agent::new(
+            directory.path(),
+            datacenter,
+            next_address(),
+            &["-dev".to_owned(), format!("-datacenter={datacenter}")],
+        );
+        agent.start();
+        eventually("the agent leads", START_LIMIT, || agent.leader()).await;
+        agents.push(agent);
+    }
+    let client = agents[0].client();
+    client
+        .put_bytes(&format!("/v1/agent/join/{}", agents[1].address), &[("wan", "1")], Bytes::new())
+        .await
+        .expect("it joins");
+    let (listed, _) = client.get_json::<Value>("/v1/catalog/datacenters", &[]).await.expect("the list");
+    assert_eq!(listed, json!(["dc1", "dc2"]));
+    client.put_bytes("/v1/kv/a", &[("dc", "dc2")], Bytes::new()).await.expect("dc2 has a path");
+}

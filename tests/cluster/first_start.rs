@@ -140,3 +140,47 @@ async fn disabled_mesh_and_wrong_gossip_key_are_reported() {
     }
     logs(&client, "check that the gossip key (encrypt) matches").await;
 }
+
+#[tokio::test]
+async fn development_agent_logs_the_lines_that_test_harnesses_wait_for() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let agent = start(directory.path(), "n1", &next_address(), &["-dev"]);
+    logs(&agent, "Synced node info").await;
+}
+
+#[tokio::test]
+async fn write_without_its_expected_effect_gets_a_warning() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let agent = start(directory.path(), "n1", &next_address(), &["-dev"]);
+    eventually("the agent leads", START_LIMIT, || agent.leader()).await;
+    let warnings = |arguments: &str| {
+        let mut command = Command::new(lictor());
+        command
+            .args(arguments.split(' '))
+            .current_dir(&directory)
+            .env("CONSUL_HTTP_ADDR", format!("{}:8500", agent.address));
+        let output = command.output().expect("the CLI runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    let write = |kind: &str, fields: &str| {
+        let entry = format!(r#"{{"Kind": "{kind}", "Name": "api", {fields}}}"#);
+        std::fs::write(directory.path().join("entry.json"), entry).expect("the directory is writable");
+        warnings("config write entry.json")
+    };
+    assert_eq!(write("service-defaults", r#""Protocol": "http""#), "");
+    assert!(
+        write("api-gateway", r#""Listeners": [{"Name": "a", "Port": 80, "Protocol": "http"}]"#)
+            .contains("use Gateway API")
+    );
+    logs(&agent, "api-gateway entries are stored but have no effect").await;
+
+    assert_eq!(warnings("intention create web api"), "");
+    write("jwt-provider", r#""JSONWebKeySet": {"Local": {"Filename": "keys.json"}}"#);
+    write(
+        "service-intentions",
+        r#""JWT": {"Providers": [{"Name": "api"}]}, "Sources": [{"Name": "web", "Action": "allow"}]"#,
+    );
+    assert!(warnings("intention create batch api").starts_with("Warning: batch needs no JWT"));
+    assert_eq!(warnings("intention create -deny other api"), "");
+}

@@ -138,7 +138,8 @@ async fn write(api: &Api, flags: &WriteFlags) -> Result<Output, Failure> {
     if !written {
         return Err(Failure::new(format!("Config entry not updated: {kind}/{name}")));
     }
-    Ok(Output::line(format!("Config entry written: {kind}/{name}")))
+    Ok(Output::line(format!("Config entry written: {kind}/{name}"))
+        .with_warnings(lictor_server::unread_kind_warning(kind)))
 }
 
 async fn delete(api: &Api, flags: &DeleteFlags) -> Result<Output, Failure> {

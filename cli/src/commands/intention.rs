@@ -213,6 +213,7 @@ async fn check(api: &Api, flags: &PairFlags) -> Result<Output, Failure> {
 async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
     let rows = intentions_of(flags).map_err(Failure::because("Error"))?;
     let mut lines = Vec::new();
+    let mut warnings = Vec::new();
     for row in &rows {
         let (source, destination) = (row.source(), row.destination());
         let query = [("source", source.as_str()), ("destination", destination.as_str())];
@@ -226,6 +227,10 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
                 row.shown()
             )));
         }
+        if row.action == "allow" && requires_jwt(api, &row.destination_name).await {
+            let fix = "to require one, write its service-intentions entry with JWT again, and with this source";
+            warnings.push(format!("{source} needs no JWT, although intentions of {destination} require one; {fix}"));
+        }
         set(api, row, before.as_ref(), &query)
             .await
             .map_err(Failure::because(format!("Error creating intention {:?}", row.shown())))?;
@@ -233,7 +238,18 @@ async fn create(api: &Api, flags: &CreateFlags) -> Result<Output, Failure> {
             lines.push(format!("Created: {}", row.shown()));
         }
     }
-    Ok(Output::lines(lines))
+    Ok(Output::lines(lines).with_warnings(warnings))
+}
+
+/// Whether a source of `destination` needs a JWT. The requirement is stored with each source, so a new one has none.
+async fn requires_jwt(api: &Api, destination: &str) -> bool {
+    let path = format!("/v1/config/service-intentions/{}", encode_path(destination));
+    // If the entry cannot be read, the write reports the cause.
+    let entry: Value = api.find(&path, &[]).await.ok().flatten().unwrap_or_default();
+    let sources = entry["Sources"].as_array().into_iter().flatten();
+    let permissions = sources.filter_map(|source| source["Permissions"].as_array()).flatten();
+    let mut conditions = permissions.filter_map(|it| serde_json::from_value(it["HTTP"].clone()).ok());
+    conditions.any(|it| !lictor_types::intention_jwt::split(&it).1.is_empty())
 }
 
 /// Writes an intention. One with metadata goes through the ID-based API, because the name-based API accepts none.

@@ -100,6 +100,7 @@ impl Local {
             members,
             compared: Mutex::default(),
             has_compared: AtomicBool::new(false),
+            has_logged_node: AtomicBool::new(false),
         };
         self.tasks.spawn(lictor_rpc::forward::in_background(driver.run(reconnections)));
     }
@@ -136,6 +137,7 @@ struct Driver {
     /// The node's version before the last comparison, unless another would now have a different result.
     compared: Mutex<Option<NodeVersion>>,
     has_compared: AtomicBool,
+    has_logged_node: AtomicBool,
 }
 
 /// The outcome of a sync round.
@@ -171,6 +173,10 @@ impl Driver {
                     // Denied writes are retried only after a full sync.
                     if compares {
                         denied = DENIED.shortest;
+                    }
+                    // Test harnesses wait for this line, also if the catalog had the node already.
+                    if denied == DENIED.shortest && !self.has_logged_node.swap(true, Ordering::Relaxed) {
+                        tracing::info!("Synced node info");
                     }
                     None
                 }
@@ -224,6 +230,11 @@ impl Driver {
         }
     }
 
+    fn log_synced(&self, job: &Job) {
+        self.has_logged_node.fetch_or(matches!(job, Job::Node(_)), Ordering::Relaxed);
+        tracing::info!("Synced {job}");
+    }
+
     fn jitter(&self, around: Duration) -> Duration {
         Duration::from_millis(self.local.rng.below(around.as_millis() as u64))
     }
@@ -268,7 +279,7 @@ impl Driver {
             Ok(()) => {
                 let mut state = self.local.state.lock();
                 for job in jobs {
-                    tracing::info!("Synced {job}");
+                    self.log_synced(job);
                     state.mark_synced(job);
                 }
                 Ok(true)
@@ -371,7 +382,7 @@ impl Driver {
             written = self.write(&agent, command).await;
         }
         let Err(error) = written else {
-            tracing::info!("Synced {job}");
+            self.log_synced(job);
             self.local.state.lock().mark_synced(job);
             return Ok(Round::Done);
         };

@@ -100,6 +100,12 @@ pub async fn follow_servers(pool: &Gossip, rng: &dyn Rng, notify: impl Fn(&Serve
             return;
         }
         rebalance = false;
+        // The pool lists a further datacenter already, so requests for it must find a path.
+        if let Ok(now) = pool.with_core(|core, _| servers(core)).await
+            && now.len() > discovered.len().max(1)
+        {
+            notify(&now, false);
+        }
         tokio::time::sleep(GATHER).await;
         // Drop the queued events; the next refresh covers them.
         events = events.resubscribe();
