@@ -15,7 +15,6 @@
 
 mod destinations;
 mod dns;
-mod fallback_log;
 mod on_demand;
 mod outbound;
 mod plain;

@@ -17,6 +17,7 @@ mod connection;
 mod connector;
 mod dialer;
 mod dials;
+mod fallback_log;
 mod filter;
 mod forward;
 mod hash;
@@ -33,6 +34,7 @@ mod retry;
 mod route;
 mod table;
 mod tap;
+mod transport;
 mod upstream;
 
 pub use affinity::Affinity;
@@ -40,12 +42,16 @@ pub use balance::Endpoint;
 pub use catalog::{Catalog, Evidence, Registered};
 pub use connection::{Dialled, Reselect, Selected};
 pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
+#[doc(hidden)]
+pub use fallback_log::FallbackLog;
 pub use hedge::{Attempt, Pacing, TRY_LIMIT, race};
 pub use listener::Outbound;
 pub use on_demand::{OnDemand, ServiceCall};
 pub use recent::Recent;
 pub use table::{RouteContext, RouteTable, RoutedPort, ServiceRoutes, dry_run};
 pub use tap::dial_tap;
+#[doc(hidden)]
+pub use transport::{AddressFacts, Transport};
 pub use upstream::Upstream;
 #[cfg(test)]
 pub(crate) use {

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use lictor_client::encode_path;
 use lictor_operator::admission::CachedService;
+use lictor_proxy::outbound::{AddressFacts, Transport};
 use lictor_runtime::Cidr;
 use lictor_types::address_table::{HEADER_KEY, Header, MeshPod, Row, RowOptions, ServicePort, row_key};
 use lictor_types::encoding::decode;
@@ -128,19 +129,34 @@ impl Trace<'_> {
 
     /// The call to a mesh pod's own address, if it uses mTLS. Without a port, the main one is meant.
     async fn call_of_pod(&self, pod: &MeshPod, options: &RowOptions, port: Option<u16>) -> Result<Option<Call>> {
-        if let Some(service) = port.map_or(pod.services.first(), |port| pod.service_at(port)) {
-            return Ok(Some(Call::to_pod(pod.address, service, port)));
-        }
-        let is_redirected = port.is_some_and(|port| !options.unredirected_ports.contains(&port));
-        let own_address = pods::addresses(&self.caller.pod).next().filter(|_| is_redirected);
-        let (Some(service), Some(own_address)) = (&options.default_service, own_address) else { return Ok(None) };
-        // A sidecar that does not accept every port does not dial them by mTLS either.
-        for (name, address) in [(service.name.as_str(), pod.address), (self.caller.service(), own_address)] {
-            if !self.instance_at(name, address).await?.is_some_and(|it| it.accepts_any_port()) {
-                return Ok(None);
+        let Some(number) = port.or(pod.services.first().map(|main| main.port)) else { return Ok(None) };
+        let mut facts = AddressFacts::default();
+        facts.listed = Some((pod, options));
+        loop {
+            match facts.transport(number) {
+                Transport::Mesh(address, service) => {
+                    let mut call = Call::to_pod(address, &service, port);
+                    call.is_port_named &= pod.service_at(number).is_some();
+                    return Ok(Some(call));
+                }
+                Transport::NeedsAnyPort(address, service) => {
+                    facts.accepts_any_port = Some(self.both_accept_any_port(service.name.as_str(), address).await?);
+                }
+                // The row was just read, so the catalog would confirm it.
+                _ => return Ok(None),
             }
         }
-        Ok(Some(Call { is_port_named: false, ..Call::to_pod(pod.address, service, port) }))
+    }
+
+    /// The caller counts too: a sidecar that does not accept every port does not dial them by mTLS either.
+    async fn both_accept_any_port(&self, service: &str, pod: IpAddr) -> Result<bool> {
+        let Some(own_address) = pods::addresses(&self.caller.pod).next() else { return Ok(false) };
+        for (name, address) in [(service, pod), (self.caller.service(), own_address)] {
+            if !self.instance_at(name, address).await?.is_some_and(|it| it.accepts_any_port()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Stops at an address without a row that should have one.

@@ -16,8 +16,8 @@ use futures_util::FutureExt;
 use lictor_identity::SpiffeId;
 use lictor_proxy::io::{Connections, socket};
 use lictor_proxy::outbound::{
-    Affinity, Attempt, Catalog, ConnectError, Dialer, Dialled, Endpoint, Evidence, OnDemand, Pacing, Registered,
-    Remote, Reselect, RouteContext, RoutedPort, ServiceCall, TRY_LIMIT, Upstream, race,
+    AddressFacts, Affinity, Attempt, Catalog, ConnectError, Dialer, Dialled, Endpoint, Evidence, FallbackLog, OnDemand,
+    Pacing, Remote, Reselect, RouteContext, RoutedPort, ServiceCall, TRY_LIMIT, Transport, Upstream, race,
 };
 use lictor_proxy::telemetry::count;
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -30,7 +30,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::destinations::Destinations;
-use super::fallback_log::FallbackLog;
 use super::policy::Policy;
 use super::route::{NO_RESPONSE, NO_VIRTUAL_OWNER, Peer, Route, fallback_reason, route};
 use super::scopes::{Followed, Scopes};
@@ -359,34 +358,21 @@ impl Redirected {
             if is_vacant && self.catalog.was_outside_lately(dialled.ip()) {
                 return Ok(Way::Plain(Some(Evidence::Subscription)));
             }
-            let listed = if let Some(Row::Pod(pod)) = &row { Some(pod) } else { None };
-            if let Some(way) = listed.and_then(|pod| Way::to(pod, dialled.port())) {
-                return Ok(way);
-            }
-            let default_service =
-                options.default_service.filter(|_| !options.unredirected_ports.contains(&dialled.port()));
-            if let (Some(pod), Some(service)) = (listed, &default_service)
-                && self.catalog.accepts_any_port(pod.address).await
-            {
-                return Ok(Way::Mesh(pod.address, service.clone()));
-            }
-            let may_be_new_pod = row.is_none() && is_in_pod_range && !is_pending;
-            let reason = match self.catalog.at(dialled.ip(), may_be_new_pod).await {
-                // The sidecar may have registered since the lookup above.
-                Registered::Pod(pod) => {
-                    match pod.service_at(dialled.port()).or(default_service.as_ref().filter(|_| pod.accepts_any_port()))
-                    {
-                        Some(service) => return Ok(Way::Mesh(pod.address, service.clone())),
-                        None if listed.is_some() => return Ok(Way::Plain(None)),
-                        // Only the table knows a pod's further mesh ports.
-                        None => "the pod is in the mesh but not in the address table yet; check that the operator runs",
+            let mut facts = AddressFacts::default();
+            facts.listed = if let Some(Row::Pod(pod)) = &row { Some((pod, &options)) } else { None };
+            facts.may_be_new_pod = row.is_none() && is_in_pod_range && !is_pending;
+            let reason = loop {
+                match facts.transport(dialled.port()) {
+                    Transport::Mesh(pod, service) => return Ok(Way::Mesh(pod, service)),
+                    Transport::Plain(evidence) => return Ok(Way::Plain(evidence)),
+                    Transport::Wait(reason) => break reason,
+                    Transport::NeedsAnyPort(pod, _) => {
+                        facts.accepts_any_port = Some(self.catalog.accepts_any_port(pod).await);
+                    }
+                    Transport::NeedsCatalog => {
+                        facts.registered = Some(self.catalog.at(dialled.ip(), facts.may_be_new_pod).await);
                     }
                 }
-                Registered::Nothing => return Ok(Way::Plain(Some(Evidence::Lookup))),
-                Registered::Unknown if may_be_new_pod => {
-                    "the pod is not in the address table, and no server responded whether it is in the mesh"
-                }
-                _ => return Ok(Way::Plain(None)),
             };
             wait(&mut table, deadline, reason).await?;
         }

@@ -87,8 +87,7 @@ pub(super) fn fallback_reason(table: &Table, dialled: SocketAddr, address: Socke
         Some(Ok(Row::Service(ports))) => ports.iter().flat_map(|port| &port.groups).any(|it| it.service.is_some()),
         _ => false,
     };
-    (options.is_behind_mesh_service || is_mixed())
-        .then_some("the endpoint has no sidecar, unlike others of its Service")
+    (options.is_behind_mesh_service || is_mixed()).then_some(lictor_proxy::outbound::FallbackLog::MIXED_SERVICE)
 }
 
 fn is_mesh_pod(table: &Table, address: IpAddr) -> bool {

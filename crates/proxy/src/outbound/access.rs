@@ -9,18 +9,21 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use lictor_types::address_table::{MeshPod, PodService};
 use tokio::net::TcpStream;
 
 use super::application_tls::ApplicationTls;
 use super::balance::TargetId;
-use super::catalog::{Catalog, Evidence, Registered};
+use super::catalog::Catalog;
 use super::dialer::Dialer;
+use super::fallback_log::FallbackLog;
+use super::transport::{AddressFacts, Transport};
 use crate::io::socket;
 use crate::io::stream::Stream;
 use crate::telemetry::EdgeMetrics;
 
 const MESH_ONLY: &str = "the endpoint is outside the mesh, and the mesh config entry sets meshDestinationsOnly";
+const STALE_ROW: &str =
+    "the endpoint has a sidecar that the route table does not list yet; check that the operator runs";
 const LOCAL_ADDRESS: &str = "the ExternalName resolves to a loopback, link-local or unspecified address";
 
 /// What all endpoints of one group have in common.
@@ -37,7 +40,10 @@ pub(super) enum Way {
     /// A sidecar of this service, with the application's port unless it is the main one.
     Mesh(TargetId, Option<u16>),
     /// An application, unless the catalog lists a sidecar in front of it.
-    Plain,
+    Plain {
+        /// Whether other endpoints of its backend are in the mesh.
+        is_mixed: bool,
+    },
     /// The host of an ExternalName.
     External,
 }
@@ -45,6 +51,7 @@ pub(super) enum Way {
 /// What decides whether a connection may leave the mesh.
 pub(super) struct Egress {
     pub(super) catalog: Catalog,
+    pub(super) fallbacks: FallbackLog,
     pub(super) datacenter: String,
     pub(super) allows_plain: Box<dyn Fn() -> bool + Send + Sync>,
 }
@@ -75,20 +82,27 @@ impl Access {
     ) -> io::Result<Stream> {
         let socket = match &self.way {
             Way::Mesh(id, port) => return self.dial_mesh(dialer, address, (id, *port), alpn, limit).await,
-            Way::Plain => {
+            Way::Plain { is_mixed } => {
                 let address: SocketAddr = address.parse().map_err(io::Error::other)?;
-                let registered = self.egress.catalog.at(address.ip(), false).await;
-                if let Registered::Pod(pod) = &registered
-                    && let Some(service) = service_at(pod, address.port())
-                {
-                    let inbound = SocketAddr::new(pod.address, service.inbound_port).to_string();
-                    let port = Some(address.port()).filter(|port| *port != service.port);
-                    let id = self.egress.identity_of(service.name.as_str());
-                    return self.dial_mesh(dialer, &inbound, (&id, port), alpn, limit).await;
-                }
+                let registered = Some(self.egress.catalog.at(address.ip(), false).await);
+                let facts = AddressFacts { registered, ..AddressFacts::default() };
+                let evidence = match facts.transport(address.port()) {
+                    Transport::Mesh(pod, service) => {
+                        let inbound = SocketAddr::new(pod, service.inbound_port).to_string();
+                        let port = Some(address.port()).filter(|port| *port != service.port);
+                        let id = self.egress.identity_of(service.name.as_str());
+                        return self.dial_mesh(dialer, &inbound, (&id, port), alpn, limit).await;
+                    }
+                    Transport::Plain(evidence) => evidence,
+                    // A current row lists no port of a mesh pod as plain.
+                    _ => return Err(io::Error::other(STALE_ROW)),
+                };
                 let socket = self.dial_plain(address, limit).await?;
-                if matches!(registered, Registered::Nothing) {
-                    self.egress.catalog.confirm_outside(address.ip(), Evidence::Lookup);
+                if let Some(evidence) = evidence {
+                    self.egress.catalog.confirm_outside(address.ip(), evidence);
+                }
+                if *is_mixed {
+                    self.egress.fallbacks.warn(address, address, FallbackLog::MIXED_SERVICE);
                 }
                 socket
             }
@@ -142,11 +156,6 @@ impl Egress {
     pub(super) fn identity_of(&self, service: &str) -> TargetId {
         TargetId { service: service.into(), datacenter: self.datacenter.clone(), ..TargetId::default() }
     }
-}
-
-/// The service whose sidecar takes mTLS for `port`.
-fn service_at(pod: &MeshPod, port: u16) -> Option<&PodService> {
-    pod.service_at(port).or(pod.services.first().filter(|_| pod.accepts_any_port()))
 }
 
 /// Whether a name that a tenant controls may lead to `address`. The proxy's own ports and its node's are excluded.

@@ -56,7 +56,8 @@ impl TableBackend {
             BackendTarget::Endpoints(groups) => {
                 // A plan knows only the main port of instances that have a sidecar.
                 let is_main = |group: &EndpointGroup| group.mesh.as_ref().is_some_and(|it| it.main_port == group.port);
-                (Some(groups.iter().map(|it| addresses(it, context)).collect()), groups.iter().all(is_main))
+                let is_mixed = groups.iter().any(|group| group.mesh.is_some());
+                (Some(groups.iter().map(|it| addresses(it, is_mixed, context)).collect()), groups.iter().all(is_main))
             }
             BackendTarget::External(host) => (Some(vec![(Way::External, vec![host.clone()])]), false),
             BackendTarget::Catalog => (None, true),
@@ -113,13 +114,13 @@ fn application_tls(
 }
 
 /// How the endpoints of `group` are reached, and where they are dialled.
-fn addresses(group: &EndpointGroup, context: &RouteContext) -> (Way, Vec<String>) {
+fn addresses(group: &EndpointGroup, is_mixed: bool, context: &RouteContext) -> (Way, Vec<String>) {
     let (way, port) = match &group.mesh {
         Some(mesh) => {
             let port = Some(group.port).filter(|port| *port != mesh.main_port);
             (Way::Mesh(context.egress.identity_of(&mesh.service), port), mesh.inbound_port)
         }
-        None => (Way::Plain, group.port),
+        None => (Way::Plain { is_mixed }, group.port),
     };
     (way, group.addresses.iter().map(|ip| SocketAddr::new(*ip, port).to_string()).collect())
 }

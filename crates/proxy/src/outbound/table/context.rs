@@ -14,6 +14,7 @@ use super::chain::SUBSCRIPTIONS_MAX;
 use crate::outbound::access::Egress;
 use crate::outbound::catalog::Catalog;
 use crate::outbound::dialer::Dialer;
+use crate::outbound::fallback_log::FallbackLog;
 use crate::outbound::filter::FilterState;
 use crate::outbound::limits::Limiter;
 use crate::outbound::on_demand::OnDemand;
@@ -56,7 +57,12 @@ impl RouteContext {
     ) -> Arc<Self> {
         let (dialer, datacenter) = (&on_demand.dialer, on_demand.own_names().1.to_owned());
         Arc::new(Self {
-            egress: Arc::new(Egress { catalog: Catalog::new(watcher.clone()), datacenter, allows_plain }),
+            egress: Arc::new(Egress {
+                catalog: Catalog::new(watcher.clone()),
+                fallbacks: FallbackLog::default(),
+                datacenter,
+                allows_plain,
+            }),
             filters: FilterState::new(dialer.resolver.clone(), dialer.tasks.clone()),
             on_demand,
             watcher,

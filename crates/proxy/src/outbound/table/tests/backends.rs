@@ -145,6 +145,18 @@ async fn endpoint_that_is_listed_as_plain_gets_mtls_if_the_catalog_has_its_sidec
 }
 
 #[tokio::test]
+async fn stale_row_sends_no_plain_text_to_another_port_of_a_mesh_pod() {
+    let gateway = Gateway::start();
+    let listed = gateway.app("listed").await;
+    let service = PodService { name: "web".parse().unwrap(), port: 1, inbound_port: 2 };
+    let pod = MeshPod { address: listed.address.ip(), services: vec![service], extra_ports: Vec::new() };
+    *gateway.servers.reads.lock() = vec![at(2, Answer::Pod(Some(pod))); 8];
+    gateway.set([listed.row(), route("shop", json!([rule("/", "listed")]))]);
+    assert_eq!(gateway.status("/").await, "503");
+    assert_eq!(listed.connections(), 0);
+}
+
+#[tokio::test]
 async fn external_name_is_dialled_unless_it_leads_to_the_proxys_own_host() {
     let gateway = Gateway::start();
     let ((outside, listener), local) = (App::bind("outside", "127.0.2.2").await, gateway.app("local").await);

@@ -14,18 +14,21 @@ const LINES_MAX: usize = 256;
 
 /// The destinations that were logged within the interval.
 #[derive(Default)]
-pub(super) struct FallbackLog(Mutex<BTreeMap<SocketAddr, Instant>>);
+pub struct FallbackLog(Mutex<BTreeMap<SocketAddr, Instant>>);
 
 impl FallbackLog {
+    /// The reason for a plain endpoint beside ones in the mesh.
+    pub const MIXED_SERVICE: &str = "the endpoint has no sidecar, unlike others of its Service";
+
     /// Logs a plain connection to `destination` for a call to `dialled`, within the limits.
-    pub(super) fn warn(&self, dialled: SocketAddr, destination: SocketAddr, reason: &'static str) {
+    pub fn warn(&self, dialled: SocketAddr, destination: SocketAddr, reason: &'static str) {
         if self.admit(destination) {
             tracing::warn!(%dialled, %destination, reason, "connected in plain text, so no intention applies");
         }
     }
 
     /// Whether a line for `destination` is due. It then counts as written.
-    pub(super) fn admit(&self, destination: SocketAddr) -> bool {
+    pub fn admit(&self, destination: SocketAddr) -> bool {
         let mut logged = self.0.lock();
         if logged.get(&destination).is_some_and(|at| at.elapsed() < INTERVAL) {
             return false;
