@@ -133,11 +133,14 @@ impl PlanSource for TcpPlans {
                 Err(error) => return tracing::error!(service, %error, "failed to query remote datacenter"),
             };
             let query = Query::HealthService(ServiceQuery { passing: true, connect: true, ..ServiceQuery::all(name) });
+            let mut has_warned = false;
             let observe = |Read { answer, filtered_by_acls, .. }| match answer {
                 Answer::CheckServiceNodes(instances) => {
-                    if filtered_by_acls {
-                        tracing::warn!(service, "upstream instances are filtered by ACLs");
+                    let may_be_hidden = filtered_by_acls && instances.is_empty();
+                    if may_be_hidden && !has_warned {
+                        tracing::warn!(service, "the upstream has no healthy instance that the ACL token can read");
                     }
+                    has_warned = may_be_hidden;
                     publish(UpstreamPlan::direct(service, datacenter, &instances));
                 }
                 _ => tracing::error!(service, "unexpected response to service health query"),

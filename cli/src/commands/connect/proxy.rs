@@ -3,6 +3,7 @@
 //! This is the sidecar's proxy. Like Consul's built-in proxy, it gets its certificate and configuration from the
 //! agent's HTTP API, so it works with both Lictor and Consul agents. Beside Consul's it carries only TCP.
 
+mod agent;
 pub(super) mod gateway;
 mod listeners;
 mod plans;
@@ -12,29 +13,18 @@ mod traffic;
 mod unsupported;
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use lictor_client::{Client, ClientError, encode_path};
-use lictor_identity::{Credentials, CredentialsPublisher};
+use lictor_client::Client;
+use lictor_identity::Credentials;
 use lictor_proxy::{ProxyDeps, ProxySettings, UpstreamSpec, Workers};
-use lictor_rpc::{Datacenter, SharedDatacenter};
-use lictor_runtime::transport::Boxed;
-use lictor_runtime::{Backoff, Clock, Resolver, SystemClock, SystemRng, Tasks};
-use lictor_types::intention::{Action, WILDCARD};
-use lictor_types::query::IntentionMatch;
-use lictor_types::rpc::{Operation, Report};
+use lictor_runtime::{Backoff, Resolver, SystemClock, SystemRng, Tasks};
+use lictor_types::NodeService;
 use lictor_types::service::KIND_CONNECT_PROXY;
-use lictor_types::{
-    Answer, ApiError, CaRoots, CheckServiceNode, Command, Credential, Index, Intention, NodeService, Outcome, Query,
-    QueryOptions, Read, ServiceName, SourceIntention,
-};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
 use super::registration::Registration;
 use crate::api::{Api, ApiFlags};
@@ -43,6 +33,7 @@ use crate::input::variable;
 use crate::logging::{self, Level};
 use crate::output::{Failure, Output};
 use crate::runtime::{SIDECAR_WORKERS, Signals, run_proxy};
+use agent::AgentApi;
 use listeners::ProxyListeners;
 
 /// Wait time of blocking queries. Must stay below the client's one-minute timeout.
@@ -51,8 +42,6 @@ const WAIT: (&str, &str) = ("wait", "30s");
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff for certificate requests and registration.
 pub(super) const RETRY: Backoff = Backoff { shortest: Duration::from_millis(200), longest: Duration::from_secs(10) };
-/// A service name that no intention matches, used to probe the default policy.
-const UNKNOWN_SOURCE: &str = "0-nobody-has-this-name";
 /// Drain timeout for open connections at shutdown.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 /// Timeout for an in-flight registration plus the deregistration. The agent waits up to eight seconds for servers on
@@ -286,174 +275,9 @@ fn of_registration(service: &NodeService) -> Result<ProxySettings, Failure> {
     })
 }
 
-/// Implements the part of `Datacenter` that a proxy needs on top of the agent's HTTP API.
-#[derive(Clone)]
-struct AgentApi(Client);
-
-/// The intention fields that authorization needs.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct ShownIntention {
-    source_name: String,
-    destination_name: String,
-    /// Absent for L7 intentions, which this proxy cannot evaluate.
-    #[serde(default)]
-    action: Option<Action>,
-    #[serde(default)]
-    precedence: u32,
-}
-
-/// Response of `intentions/check`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Checked {
-    allowed: bool,
-}
-
-/// A leaf certificate and its private key.
-#[derive(Clone, Deserialize)]
-struct Leaf {
-    #[serde(rename = "CertPEM")]
-    cert: String,
-    #[serde(rename = "PrivateKeyPEM")]
-    key: String,
-}
-
-fn intention(source: &str, destination: &str, action: Action, precedence: u32) -> Intention {
-    Intention {
-        destination: destination.to_owned(),
-        source: SourceIntention { precedence, ..SourceIntention::new(source, action) },
-        create_index: Index(0),
-        modify_index: Index(0),
-        meta: BTreeMap::new(),
-    }
-}
-
-impl AgentApi {
-    /// Runs a query, blocking until its index exceeds `after`.
-    async fn run_query(&self, query: Query, after: Option<Index>) -> Result<(Answer, Index), ClientError> {
-        let after = after.map(|after| after.0.to_string());
-        let mut params: Vec<(&str, &str)> = Vec::new();
-        if let Some(after) = &after {
-            params.extend([("index", after.as_str()), WAIT]);
-        }
-        match query {
-            Query::HealthService(service) => {
-                params.push(("passing", ""));
-                let path = format!("/v1/health/connect/{}", encode_path(service.service.as_str()));
-                let (instances, meta) = self.0.get_json::<Vec<CheckServiceNode>>(&path, &params).await?;
-                Ok((Answer::CheckServiceNodes(instances.into()), Index(meta.index)))
-            }
-            Query::IntentionMatch(IntentionMatch { name, .. }) => {
-                params.extend([("by", "destination"), ("name", name.as_str())]);
-                // Consul returns null when nothing matches.
-                type Matched = BTreeMap<String, Option<Vec<ShownIntention>>>;
-                let matched = self.0.get_json::<Matched>("/v1/connect/intentions/match", &params);
-                let (matched, meta) = matched.await?;
-                let of_each = |it: ShownIntention| {
-                    let action = it.action.unwrap_or(Action::Deny);
-                    intention(&it.source_name, &it.destination_name, action, it.precedence)
-                };
-                let mut intentions: Vec<Intention> = matched.into_values().flatten().flatten().map(of_each).collect();
-                // The decision for an unknown source is the default for every source without an intention.
-                let pair = [("source", UNKNOWN_SOURCE), ("destination", name.as_str())];
-                let (stranger, _) = self.0.get_json::<Checked>("/v1/connect/intentions/check", &pair).await?;
-                let default = if stranger.allowed { Action::Allow } else { Action::Deny };
-                intentions.push(intention(WILDCARD, WILDCARD, default, 0));
-                if meta.index > 0 {
-                    return Ok((Answer::Intentions(intentions), Index(meta.index)));
-                }
-                // Agents before Consul 1.9 neither block nor return an index here. Poll, and use a hash of the list as
-                // the index.
-                if after.is_some() {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                let mut hasher = DefaultHasher::new();
-                format!("{intentions:?}").hash(&mut hasher);
-                Ok((Answer::Intentions(intentions), Index(hasher.finish() | 1)))
-            }
-            _ => Err(ClientError::Settings("the built-in proxy supports only health and intention queries".into())),
-        }
-    }
-
-    /// Keeps the leaf certificate and CA roots current, forever. The agent renews the leaf and unblocks the query.
-    async fn renew_credential(self, service: ServiceName, publisher: CredentialsPublisher) {
-        let path = format!("/v1/agent/connect/ca/leaf/{}", encode_path(service.as_str()));
-        let (mut leaf, mut roots) = (None::<(Leaf, u64)>, None::<(CaRoots, u64)>);
-        let mut failures = 0;
-        loop {
-            // Take whichever changes first. The other query is cancelled and reissued.
-            let changed = tokio::select! {
-                result = self.newer::<Leaf>(&path, leaf.as_ref().map(|it| it.1)) => result.map(|it| leaf = Some(it)),
-                result = self.newer::<CaRoots>("/v1/agent/connect/ca/roots", roots.as_ref().map(|it| it.1)) =>
-                    result.map(|it| roots = Some(it)),
-            };
-            let published = changed.map_err(|error| error.to_string()).and_then(|()| {
-                let (Some((leaf, _)), Some((roots, _))) = (&leaf, &roots) else { return Ok(()) };
-                let credential =
-                    lictor_identity::Credential::from_pem(&leaf.cert, &leaf.key, &roots.pem(), SystemClock.now());
-                publisher.publish(credential.map_err(|error| error.to_string())?);
-                Ok(())
-            });
-            match published {
-                Ok(()) => failures = 0,
-                Err(problem) => {
-                    tracing::warn!(%service, error = problem, "failed to fetch leaf certificate; retrying");
-                    tokio::time::sleep(RETRY.after(failures, &SystemRng)).await;
-                    failures = failures.saturating_add(1);
-                }
-            }
-        }
-    }
-
-    /// Blocks until the index of `path` differs from `after`. Returns the value and its index.
-    async fn newer<T: DeserializeOwned>(&self, path: &str, after: Option<u64>) -> Result<(T, u64), ClientError> {
-        let Some(after) = after else {
-            let (found, meta) = self.0.get_json(path, &[]).await?;
-            return Ok((found, meta.index));
-        };
-        let index = after.to_string();
-        loop {
-            let (found, meta) = self.0.get_json(path, &[("index", &index), WAIT]).await?;
-            if meta.index != after {
-                return Ok((found, meta.index));
-            }
-        }
-    }
-}
-
-impl Datacenter for AgentApi {
-    fn write<'a>(&'a self, _: &'a Credential, _: Command) -> Boxed<'a, Result<Outcome, ApiError>> {
-        Box::pin(async { Err(ApiError::failed("the built-in proxy does not support writes")) })
-    }
-
-    fn read<'a>(
-        &'a self,
-        _: &'a Credential,
-        query: Query,
-        freshness: QueryOptions,
-    ) -> Boxed<'a, Result<Read, ApiError>> {
-        Box::pin(async move {
-            let result = self.run_query(query, freshness.block.map(|block| block.after)).await;
-            let (answer, index) = result.map_err(|error| ApiError::failed(error.to_string()))?;
-            Ok(Read { index, answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true })
-        })
-    }
-
-    fn operate<'a>(&'a self, _: &'a Credential, _: Operation) -> Boxed<'a, Result<Report, ApiError>> {
-        Box::pin(async { Err(ApiError::failed("the built-in proxy does not support operator requests")) })
-    }
-
-    fn elsewhere(self: Arc<Self>, datacenter: &str) -> Result<SharedDatacenter, ApiError> {
-        Ok(Arc::new(Self(self.0.in_datacenter(datacenter))))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use lictor_types::intention::decide;
-    use lictor_types::query::ServiceQuery;
     use tokio::time::Instant;
 
     use super::*;
@@ -505,38 +329,5 @@ mod tests {
             (deregister(&presence).await, begun.elapsed().as_secs())
         };
         assert_eq!((stopped(2 * 8).await, stopped(3600).await), ((true, 16), (false, 20)));
-    }
-
-    #[tokio::test]
-    async fn remote_upstream_is_queried_in_its_datacenter() {
-        let fake = Fake::responding(&[("GET /v1/health/connect/db?passing&dc=dc2", 200, "[]")]).await;
-        let agent = Arc::new(AgentApi(fake.api().client().clone()));
-        let query = Query::HealthService(ServiceQuery::all("db".parse().unwrap()));
-        let there = agent.elsewhere("dc2").unwrap();
-        let read = there.read(&Credential::anonymous(), query, QueryOptions::default()).await.unwrap();
-        assert!(matches!(read.answer, Answer::CheckServiceNodes(instances) if instances.is_empty()));
-    }
-
-    #[tokio::test]
-    async fn unmatched_source_gets_default_policy() {
-        let matched = r#"{"db":[{"SourceName":"web","DestinationName":"db","Action":"allow","Precedence":9}]}"#;
-        for (stranger, allowed) in [(r#"{"Allowed":true}"#, true), (r#"{"Allowed":false}"#, false)] {
-            let fake = Fake::responding(&[
-                ("GET /v1/connect/intentions/match?by=destination&name=db", 200, matched),
-                (
-                    "GET /v1/connect/intentions/check?source=0%2Dnobody%2Dhas%2Dthis%2Dname&destination=db",
-                    200,
-                    stranger,
-                ),
-            ])
-            .await;
-            let agent = AgentApi(fake.api().client().clone());
-            let query = Query::IntentionMatch(IntentionMatch { by_source: false, name: "db".into() });
-            let (Answer::Intentions(intentions), _) = agent.run_query(query, None).await.unwrap() else {
-                panic!("others")
-            };
-            let may = |source: &str| decide(&intentions, source, "db").map(|it| it.source.action == Action::Allow);
-            assert_eq!((may("web"), may("other")), (Some(true), Some(allowed)));
-        }
     }
 }

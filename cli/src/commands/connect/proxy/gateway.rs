@@ -1,7 +1,5 @@
 //! `lictor connect gateway`: the built-in ingress or terminating gateway, run next to an agent.
 
-mod agent;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +25,6 @@ use crate::commands::connect::registration::Registration;
 use crate::logging::{self, Level};
 use crate::output::{Failure, Output};
 use crate::runtime::{SIDECAR_WORKERS, Signals, run_proxy};
-use agent::GatewayAgent;
 
 /// How long open connections may take to finish at shutdown.
 const DRAIN_LIMIT: Duration = Duration::from_secs(10);
@@ -132,6 +129,6 @@ fn beside_agent(agent: &Client, service: &ServiceName, metrics: &Metrics, upkeep
     let plans = AgentPlans { agent: agent.clone(), registration, fallback, credentials: credentials.clone() };
     // The client has the token.
     let token = Arc::new(Arc::new(Credential::anonymous()).into());
-    let watcher = QueryWatcher { datacenter: Arc::new(GatewayAgent(agent.clone())), token, rng: Arc::clone(&deps.rng) };
+    let watcher = QueryWatcher { datacenter: Arc::new(AgentApi(agent.clone())), token, rng: Arc::clone(&deps.rng) };
     ClassicGateway::new(service.clone(), watcher, Arc::new(plans), credentials, deps, metrics.clone())
 }
