@@ -7,6 +7,7 @@ mod client;
 mod curl;
 mod grammar;
 mod outcome;
+mod timing;
 
 use std::ops::Range;
 

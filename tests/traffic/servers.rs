@@ -80,8 +80,6 @@ fn node(address: SocketAddr) -> Command {
 fn gunicorn(address: SocketAddr, directory: &Path) -> Command {
     let mut command = Command::new(cache().join("traffic/python/bin/gunicorn"));
     command.args(["--worker-class=gthread", "--threads=4", "--no-control-socket", &format!("--bind={address}")]);
-    // With the default of 2 s, a pause of the test could race a POST with the close of a pooled connection.
-    command.arg("--keep-alive=75");
     command.arg("--pythonpath").arg(source("servers")).arg("echo:application");
     command.env("PYTHONDONTWRITEBYTECODE", "1").env("HOME", directory);
     command

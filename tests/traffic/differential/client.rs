@@ -29,10 +29,10 @@ struct Report {
     body: String,
 }
 
-struct Response {
-    status: u16,
+pub(super) struct Response {
+    pub(super) status: u16,
     head: Observations,
-    body: Vec<u8>,
+    pub(super) body: Vec<u8>,
 }
 
 /// Sends `message` on a new connection.
@@ -107,7 +107,7 @@ impl Report {
 }
 
 /// Reads a final response, after any interim ones.
-async fn read_response(reader: &mut Reader<'_>, is_head: bool) -> io::Result<Response> {
+pub(super) async fn read_response(reader: &mut Reader<'_>, is_head: bool) -> io::Result<Response> {
     loop {
         let line = read_line(reader).await?;
         let status = line.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse::<u16>().ok());

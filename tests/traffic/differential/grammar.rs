@@ -4,7 +4,7 @@
 //! fragment of a slot is its default. In a fragment, `|` is CRLF, `\xNN` is a byte, and `«N TEXT»` repeats the text, with its
 //! index for each `§`.
 //!
-//! The first seeds use each fragment alone. Later ones combine fragments, mutate bytes and vary the delivery.
+//! The first seeds use each fragment alone. Later ones combine fragments, repeat a header line, mutate bytes and vary the delivery.
 
 use lictor_runtime::{Rng, SeededRng};
 
@@ -28,6 +28,8 @@ pub(super) struct Message {
     pub(super) split: usize,
     /// Whether a client shuts down its sending side after the message.
     pub(super) half_closes: bool,
+    /// Whether a byte of its fragments was changed.
+    pub(super) is_mutated: bool,
 }
 
 #[derive(Clone)]
@@ -57,7 +59,7 @@ impl Grammar {
             return self.combine(&SeededRng::new(seed));
         };
         let parts = self.0.iter().map(|slot| if slot.name == *name { fragment } else { &slot.fragments[0] });
-        Message { bytes: parts.flatten().copied().collect(), split: 0, half_closes: false }
+        Message { bytes: parts.flatten().copied().collect(), split: 0, half_closes: false, is_mutated: false }
     }
 
     fn combine(&self, rng: &SeededRng) -> Message {
@@ -73,14 +75,29 @@ impl Grammar {
             }
         }
         let (at, special) = (below(mutable), SPECIAL_BYTES[below(SPECIAL_BYTES.len())]);
-        match below(10) {
+        let mutation = below(10);
+        match mutation {
             0 | 1 => bytes.insert(at, special),
             2 => bytes[at] = special,
             3 => drop(bytes.remove(at)),
             4 => bytes[at] ^= 0x20,
+            5 | 6 => repeat_header(&mut bytes, below),
             _ => {}
         }
-        Message { split: below(2) * below(bytes.len()), half_closes: below(8) == 0, bytes }
+        Message { split: below(2) * below(bytes.len()), half_closes: below(8) == 0, is_mutated: mutation < 5, bytes }
+    }
+}
+
+/// Doubles a line of the first head, as two layers of a framework do that both set a header.
+fn repeat_header(message: &mut Vec<u8>, below: impl Fn(usize) -> usize) {
+    let mut lines: Vec<&[u8]> = message.split_inclusive(|byte| *byte == b'\n').collect();
+    let headers = lines.iter().skip(1).take_while(|line| !line.trim_ascii().is_empty()).count();
+    // The last one usually decides the framing.
+    let index = if below(2) == 0 { headers } else { below(headers + 1) };
+    // `X-Reply` is the test's own instruction to the server.
+    if index > 0 && !lines[index].starts_with(b"X-Reply") {
+        lines.insert(index, lines[index]);
+        *message = lines.concat();
     }
 }
 

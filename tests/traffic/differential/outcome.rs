@@ -75,13 +75,19 @@ impl Allowed {
         Self(patterns.map(|it| compile(it).unwrap_or_else(|error| panic!("{it}: {error}"))).collect())
     }
 
+    pub(super) fn contains(&self, line: &str) -> bool {
+        self.0.iter().any(|pattern| pattern.is_match(line))
+    }
+
     /// Returns the differences that are not allowed, each with its seed and message.
     pub(super) fn reject(&self, peer: &str, seed: u64, message: &Message, differences: Vec<String>) -> Vec<String> {
         let ending = if message.half_closes { " (half-close)" } else { "" };
+        let mutation = if message.is_mutated { " (mutated)" } else { "" };
         let lines: Vec<_> = message.bytes.split_inclusive(|byte| *byte == b'\n').map(abbreviate).collect();
         let shown = lines.concat();
-        let described = differences.into_iter().map(|difference| format!("{peer} {difference} <= {shown}{ending}"));
-        let rejected = described.filter(|line| !self.0.iter().any(|pattern| pattern.is_match(line)));
+        let described =
+            differences.into_iter().map(|difference| format!("{peer} {difference} <= {shown}{ending}{mutation}"));
+        let rejected = described.filter(|line| !self.contains(line));
         rejected.map(|line| format!("seed {seed}: {line:.900}")).collect()
     }
 }
