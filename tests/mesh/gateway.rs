@@ -1,7 +1,10 @@
 //! `lictor gateway` beside a server. The test writes the rows, as the operator would.
 
+mod logins;
+
 use std::convert::Infallible;
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
@@ -89,7 +92,7 @@ impl Fixture {
     /// Routes `/NAME` to a new application that responds with `name`.
     async fn add_route(&self, name: &'static str) {
         let listener = TcpListener::bind((next_address(), 0)).await.expect("a free port");
-        let (id, address) = (format!("Service/shop/{name}/80"), listener.local_addr().expect("its address"));
+        let address = listener.local_addr().expect("its address");
         let service =
             hyper::service::service_fn(move |_| async move { Ok::<_, Infallible>(Response::new(name.to_owned())) });
         let tasks = Tasks::new();
@@ -100,9 +103,16 @@ impl Fixture {
                 tasks.spawn(async move { drop(serving.await) });
             }
         });
+        self.route_to(name, address, json!([])).await;
+    }
+
+    /// Routes `/NAME` through `filters` to `address`.
+    async fn route_to(&self, name: &str, address: SocketAddr, filters: Value) {
+        let id = format!("Service/shop/{name}/80");
         let groups = json!([{"port": address.port(), "addresses": [address.ip()]}]);
         self.put(&format!("backend/{id}"), json!({"id": id, "target": {"type": "Endpoints", "value": groups}})).await;
-        let rule = json!({"matches": [{"PathPrefix": format!("/{name}")}], "backends": [{"backend": id, "weight": 1}]});
+        let rule = json!({"matches": [{"PathPrefix": format!("/{name}")}], "filters": filters,
+            "backends": [{"backend": id, "weight": 1}]});
         let id = format!("HTTPRoute/shop/{name}");
         self.put(&format!("route/{id}"), json!({"id": id, "attachments": [{"listener": "https"}], "rules": [rule]}))
             .await;
@@ -115,26 +125,19 @@ impl Fixture {
 
     /// Waits until a GET of `path` by HTTPS has a body and status that end with `expected`.
     async fn responds(&self, path: &str, expected: &str) {
-        eventually(&format!("{path} returns {expected}"), START_LIMIT, async || {
-            let mut curl = Command::new("curl");
-            curl.args([
-                "--silent",
-                "--show-error",
-                "--noproxy",
-                "*",
-                "--max-time",
-                "5",
-                "--write-out",
-                " %{http_code}",
-            ]);
-            curl.args(["--resolve", &format!("{HOST}:{PORT}:{}", self.address), "--cacert"])
-                .arg(self.file("roots.pem"));
-            match tools::captured(curl.arg(format!("https://{HOST}:{PORT}{path}")), START_LIMIT) {
-                Ok(output) if output.ends_with(expected) => Ok(()),
-                other => Err(format!("{other:?}\n{}", self.log())),
-            }
+        eventually(&format!("{path} returns {expected}"), START_LIMIT, async || match self.curl(path, &[]) {
+            Ok(output) if output.ends_with(expected) => Ok(()),
+            other => Err(format!("{other:?}\n{}", self.log())),
         })
         .await;
+    }
+
+    /// Returns the body and the status of a GET of `path` by HTTPS.
+    fn curl(&self, path: &str, options: &[&str]) -> Result<String, String> {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "5", "--write-out", " %{http_code}"]);
+        curl.args(["--resolve", &format!("{HOST}:{PORT}:{}", self.address), "--cacert"]).arg(self.file("roots.pem"));
+        tools::captured(curl.args(options).arg(format!("https://{HOST}:{PORT}{path}")), START_LIMIT)
     }
 
     async fn probe(&self, path: &str, status: u16, part: &str) {

@@ -1,6 +1,7 @@
 //! Harness for the system tests, which run real processes on their own loopback addresses.
 
 pub mod cgroup;
+pub mod child;
 pub mod conda;
 pub mod consul;
 pub mod debian;

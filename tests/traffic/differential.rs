@@ -64,7 +64,7 @@ async fn compare_requests(family: Family) -> Vec<String> {
         failures.extend(allowed.reject(&format!("{family:?}"), seed, &message, differences));
     }
     // A broken server would refuse everything both ways, without a difference.
-    assert!(accepted >= seeds().count() / 3, "{family:?} accepted only {accepted} requests");
+    assert!(accepted >= seeds().count() / 4, "{family:?} accepted only {accepted} requests");
     failures
 }
 

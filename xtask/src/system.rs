@@ -82,6 +82,7 @@ pub(crate) fn mesh(context: &Context) -> Result<Outcome> {
     if process::is_root() {
         install::debian(&["curl", "ip", "iptables"], &["curl", "iproute2", "iptables"])?;
     }
+    install::node()?;
     let mut command = system_test_with_releases(context, "mesh")?;
     if context.options.full {
         command.env("LICTOR_BINARY", &release(context)?.binary);
