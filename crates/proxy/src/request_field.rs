@@ -1,7 +1,23 @@
 //! Headers and pseudo-headers by name, as routes, intentions, hashes and access logs refer to them.
 
-use hyper::header::{HOST, HeaderName};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName};
 use hyper::http::request::Parts;
+
+/// The methods of RFC 9110 and RFC 5789.
+pub(crate) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
+
+/// The scheme by which the client has sent an accepted request: `http` or `https`.
+pub(crate) fn scheme(head: &Parts) -> &'static str {
+    let first = head.headers.get("x-forwarded-proto").and_then(|it| it.to_str().ok()?.split(',').next());
+    let is_https = first.is_some_and(|it| it.trim().eq_ignore_ascii_case("https"));
+    if is_https { "https" } else { "http" }
+}
+
+/// Whether a message is gRPC. gRPC-Web is not.
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let rest = headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
+    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
 
 /// A header or pseudo-header of a request.
 #[derive(Clone, Debug)]

@@ -372,6 +372,7 @@ impl Redirected {
                     Transport::NeedsCatalog => {
                         facts.registered = Some(self.catalog.at(dialled.ip(), facts.may_be_new_pod).await);
                     }
+                    _ => break NO_RESPONSE,
                 }
             };
             wait(&mut table, deadline, reason).await?;

@@ -6,8 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING,
-    UPGRADE,
+    CONNECTION, CONTENT_LENGTH, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, Scheme};
@@ -16,14 +15,13 @@ use lictor_proxy_config::Protocol;
 
 use super::exchange::Client;
 use super::failure::Failure;
+pub(crate) use crate::request_field::{METHODS, is_grpc, scheme};
 
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-/// The methods of RFC 9110 and RFC 5789.
-pub(crate) const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 pub(super) const INVALID_TARGET: Failure = Failure::BadRequest("the request's target is neither a path nor a URL");
 pub(crate) const INVALID_HOST: Failure = Failure::BadRequest("the request's host is invalid");
@@ -82,12 +80,6 @@ pub(crate) struct Principal(pub(crate) Arc<str>);
 /// The address of the request's client. Only a gateway's trusted proxies can state another than their own.
 pub(crate) fn client_address(head: &Parts, client: &Client) -> IpAddr {
     head.extensions.get().map_or(client.remote.ip().to_canonical(), |ForwardedFor(address)| *address)
-}
-
-/// The scheme by which the client has sent an accepted request: `http` or `https`.
-pub(crate) fn scheme(head: &Parts) -> &'static str {
-    let is_https = tokens(&head.headers, &FORWARDED_PROTO).next().is_some_and(|it| it.eq_ignore_ascii_case("https"));
-    if is_https { "https" } else { "http" }
 }
 
 /// The port in `Host`, if it has one.
@@ -280,12 +272,6 @@ pub(crate) fn is_upgrade(head: &Parts) -> bool {
 /// Whether a request in the shared form offers an upgrade to anything but WebSocket.
 pub(crate) fn is_other_upgrade(head: &Parts) -> bool {
     head.headers.get(UPGRADE).is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"websocket"))
-}
-
-/// Whether a message is gRPC. gRPC-Web is not.
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    let rest = headers.get(CONTENT_TYPE).and_then(|it| it.as_bytes().strip_prefix(b"application/grpc"));
-    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
 /// The `grpc-status` in headers or trailers. Codes that gRPC does not define count as `UNKNOWN`.

@@ -26,6 +26,8 @@ pub struct AddressFacts<'a> {
 }
 
 /// How to reach a port, or what is missing to decide that.
+#[doc(hidden)]
+#[non_exhaustive]
 pub enum Transport {
     /// By mTLS to this service at its pod's primary address: the inbound port may not listen on the other family.
     Mesh(IpAddr, PodService),

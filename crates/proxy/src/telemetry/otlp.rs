@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, watch};
 use xxhash_rust::xxh64::xxh64;
 
 use super::{Call, count};
-use crate::http::message;
+use crate::request_field;
 use context::SpanId;
 use export::Collector;
 
@@ -182,8 +182,8 @@ impl OpenSpan {
             start,
             call: Box::new(call),
             trace_state: context::trace_state(&head.headers),
-            scheme: message::scheme(head),
-            is_grpc: message::is_grpc(&head.headers),
+            scheme: request_field::scheme(head),
+            is_grpc: request_field::is_grpc(&head.headers),
         };
         let Some((server_id, client)) = server else { return enqueue(span) };
         let mut server = span.clone();

@@ -14,7 +14,7 @@ use opentelemetry_proto::tonic::trace::v1::{self as otlp, ResourceSpans, ScopeSp
 use prost::Message;
 
 use super::Span;
-use crate::http::message::METHODS;
+use crate::request_field::METHODS;
 use crate::telemetry::{Call, HttpCall};
 
 /// The body of an export request, with one resource for each local service.
