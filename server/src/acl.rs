@@ -7,7 +7,7 @@
 mod jwt;
 mod kubernetes;
 mod login;
-mod rules;
+pub(crate) mod rules;
 mod viewer;
 
 use std::time::Duration;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_agent::client::{self, ClientAgent, ClientDeps, ClientError, ClientIdentity};
-use lictor_agent::listeners::{self, Listeners};
+use lictor_agent::listeners::Listeners;
 use lictor_agent_core::control::ControlChannel;
 use lictor_agent_core::events::Ring;
 use lictor_agent_core::listener_tls::OwnCertificate;
@@ -357,7 +357,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
         tasks.spawn(quarantine::note_others(Arc::clone(&core.datacenter), identity.node_name.clone(), data));
     }
     let settings =
-        LocalSettings::new(identity.clone(), &config, fs, resolver, clock.clone(), rng.clone(), tasks.clone());
+        LocalSettings::new(identity.clone(), &config, fs, resolver.clone(), clock.clone(), rng.clone(), tasks.clone());
     let local = Local::start(settings)?;
     core.datacenter.ask_primary_with(local.tokens());
     let agent = Arc::new(Agent {
@@ -381,7 +381,7 @@ async fn start(config: Config, deps: ServerDeps, wrap: &WrapTransport, tasks: &T
         material: Arc::clone(&rpc_material),
         told: Box::new(move |listener, chain| expiries.track(listener, chain)),
     };
-    let listeners = listeners::open(&agent, Some(own), tasks).await?;
+    let listeners = crate::peering::open_listeners(&core.datacenter, &agent, own, resolver, tasks).await?;
     Ok(Server {
         agent,
         doors: listeners,

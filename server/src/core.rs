@@ -164,6 +164,7 @@ impl Core {
                 peers: RpcPool::new(Arc::clone(&deps.transport), &tasks),
                 write_batcher,
                 replication: Replication::default(),
+                peerings: Default::default(),
                 members: MemberTable::default(),
                 sidecars: Default::default(),
                 load: Load::new(Arc::clone(&deps.transport)),

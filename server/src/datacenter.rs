@@ -7,6 +7,7 @@
 mod extension;
 mod features;
 pub(crate) mod heard;
+mod inquiries;
 mod keepalives;
 mod reads;
 mod reports;
@@ -25,7 +26,7 @@ use lictor_agent_core::local::Expiries;
 use lictor_agent_core::serf::Pools;
 use lictor_config::RequestLimits;
 use lictor_identity::seal::SealKey;
-use lictor_rpc::extension::{ExtendedCommand, ExtendedResponse};
+use lictor_rpc::extension::{ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
 use lictor_rpc::forward::RpcPool;
 use lictor_rpc::limits::offload;
 use lictor_rpc::request_ids::RequestIds;
@@ -34,9 +35,9 @@ use lictor_rpc::write_batcher::{self, WriteBatcher};
 use lictor_rpc::{Datacenter, SharedDatacenter, StateVersion};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, Rng, Tasks};
-use lictor_state::Store;
 use lictor_state::access::{Authorized, Authorizer, LeaderTask, Rules};
 use lictor_state::published::Published;
+use lictor_state::{ExtendedChange, ExtendedEnvelope, Store};
 use lictor_types::address_table::POD_UID_META;
 use lictor_types::autopilot::AutopilotConfig;
 use lictor_types::command::{BoundedSession, Effect};
@@ -90,6 +91,7 @@ pub struct ServerDatacenter {
     pub(crate) wan_relay: wan_relay::WanRelay,
     pub(crate) write_batcher: WriteBatcher,
     pub(crate) replication: Replication,
+    pub(crate) peerings: crate::peering::Peerings,
     pub(crate) members: MemberTable,
     pub(crate) sidecars: sidecars::Sidecars,
     pub(crate) heard: heard::HeardSidecars,
@@ -248,7 +250,11 @@ impl ServerDatacenter {
         if let Command::IntentionsSet(set) = authorized.get() {
             Box::pin(self.admit_intentions(&set.entry)).await?;
         }
+        if let Command::PreparedQuerySet(set) = authorized.get() {
+            Box::pin(self.admit_prepared_query(&set.query.service)).await?;
+        }
         if let Command::ConfigEntrySet(set) = authorized.get()
+            && !(set.entry.kind == lictor_types::ConfigKind::ExportedServices && self.is_peering_enabled())
             && let Some(warning) = crate::unread_kind_warning(set.entry.kind.as_str())
         {
             tracing::warn!(name = set.entry.name, "{warning}");
@@ -321,6 +327,19 @@ impl ServerDatacenter {
         self.server_metrics.committed(of_command, begin.elapsed());
         let outcome: Outcome = encoding::decode(&bytes).map_err(|error| ApiError::failed(error.to_string()))?;
         Ok(outcome)
+    }
+
+    /// Applies a change that every server supports, and returns whether it took effect.
+    pub(crate) async fn propose_extended(&self, change: Authorized<ExtendedChange>) -> Result<bool, ApiError> {
+        let begin = Instant::now();
+        let leader_time = self.time.now(self.now(), self.consensus.term());
+        let encoded = encoding::encode(&ExtendedEnvelope::new(change.into_inner(), leader_time, self.now()));
+        let bytes = self.consensus.propose(encoded).await.map_err(refuse_proposal)?;
+        self.server_metrics.committed(None, begin.elapsed());
+        match encoding::decode::<Outcome>(&bytes).map_err(|error| ApiError::failed(error.to_string()))?.effect {
+            Effect::Refused(error) => Err(error),
+            effect => Ok(effect == Effect::Applied),
+        }
     }
 
     /// Applies a leader task's command. Fails if this server is not the leader.
@@ -598,6 +617,15 @@ impl Datacenter for ServerDatacenter {
 
     fn execute<'a>(&'a self, credential: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
         Box::pin(self.execute_with_retries(credential, command))
+    }
+
+    fn inquire<'a>(
+        &'a self,
+        credential: &'a Credential,
+        query: ExtendedQuery,
+        options: QueryOptions,
+    ) -> Boxed<'a, InquiryResponse> {
+        Box::pin(self.inquire_here(credential, query, options))
     }
 
     fn traffic<'a>(&'a self, credential: &'a Credential, call: TrafficCall) -> Boxed<'a, TrafficResponse> {

@@ -34,6 +34,7 @@ mod monotonic_time;
 mod namespaces;
 mod operations;
 mod options;
+mod peering;
 mod prepared_query;
 mod quarantine;
 pub mod raft;

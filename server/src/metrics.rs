@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lictor_identity::certificate_facts;
 use lictor_runtime::metrics::{Counter, Gauge, Metrics, Sample};
-use lictor_types::{Command, Envelope, encoding};
+use lictor_types::Command;
 use parking_lot::Mutex;
 
 use crate::datacenter::ServerDatacenter;
@@ -191,7 +191,7 @@ fn oldest_log_age(datacenter: &ServerDatacenter) -> Option<f64> {
     let mut cached = datacenter.server_metrics.oldest.lock();
     if cached.is_none_or(|(at, _)| at != first) {
         let envelope = datacenter.consensus.oldest_envelope()?;
-        let envelope: Envelope = encoding::decode(&envelope).ok()?;
+        let envelope = crate::fsm::Entry::decode(&envelope).ok()?;
         *cached = Some((first, envelope.wall_time().0));
     }
     let (_, proposed) = (*cached)?;

@@ -4,7 +4,8 @@
 use lictor_identity::SealKey;
 use lictor_rpc::Datacenter;
 use lictor_types::prepared_query::{
-    FailedOver, HIDDEN_TOKEN, PreparedQuery, PreparedQueryExecute, PreparedQueryFound, PreparedQuerySet, QueryFailover,
+    FailedOver, HIDDEN_TOKEN, PreparedQuery, PreparedQueryExecute, PreparedQueryFound, PreparedQuerySet,
+    PreparedService, QueryFailover,
 };
 use lictor_types::{Answer, ApiError, Credential, Query, QueryOptions, Read};
 
@@ -71,16 +72,22 @@ impl ServerDatacenter {
 
     async fn fail_over(&self, credential: &Credential, found: &mut PreparedQueryFound) {
         let mut attempts = 0;
-        for datacenter in self.candidates(&found.service.failover).await {
-            let Ok(way) = self.remote_datacenters.way_to(&datacenter) else {
+        for (datacenter, peer) in self.candidates(&found.service.failover).await {
+            let service = PreparedService { peer: peer.clone(), ..found.service.clone() };
+            let query = Query::PreparedQueryExecute(PreparedQueryExecute::failing_over(service));
+            let read = if !peer.is_empty() {
+                self.answer(credential, query)
+            } else if let Ok(way) = self.remote_datacenters.way_to(&datacenter) {
+                way.read(credential, query, QueryOptions::default()).await
+            } else {
                 tracing::debug!(datacenter, "Skipping unknown datacenter in prepared query");
                 continue;
             };
             attempts += 1;
-            let query = Query::PreparedQueryExecute(PreparedQueryExecute::failing_over(found.service.clone()));
-            match way.read(credential, query, QueryOptions::default()).await.map(|read| read.answer) {
+            match read.map(|read| read.answer) {
                 Ok(Answer::PreparedQueryFound(there)) => {
                     found.rows = there.rows;
+                    found.service.peer = peer;
                     found.failover = Some(FailedOver { datacenter, asked: attempts });
                     // Distances apply only to the local datacenter.
                     (found.origin, found.distances) = (None, None);
@@ -94,18 +101,22 @@ impl ServerDatacenter {
         }
     }
 
-    /// The failover datacenters in order: the `NearestN`, then those listed by name.
-    async fn candidates(&self, failover: &QueryFailover) -> Vec<String> {
+    /// The failover datacenters in order: the `NearestN`, then those listed by name. A peer comes with this datacenter,
+    /// which has its imports.
+    async fn candidates(&self, failover: &QueryFailover) -> Vec<(String, String)> {
         let mut candidates = Vec::new();
         if failover.nearest_n > 0 {
             let datacenters = self.pools.datacenters(&self.settings.datacenter).await;
             let nearest = usize::try_from(failover.nearest_n).unwrap_or(usize::MAX);
-            candidates.extend(datacenters.into_iter().skip(1).take(nearest).map(|map| map.datacenter));
+            candidates.extend(datacenters.into_iter().skip(1).take(nearest).map(|map| (map.datacenter, String::new())));
         }
-        let named = failover.datacenters.iter().chain(failover.targets.iter().map(|target| &target.datacenter));
-        for datacenter in named {
-            if !candidates.contains(datacenter) {
-                candidates.push(datacenter.clone());
+        let targets = failover.targets.iter().map(|target| {
+            let datacenter = if target.peer.is_empty() { &target.datacenter } else { &self.settings.datacenter };
+            (datacenter.clone(), target.peer.clone())
+        });
+        for candidate in failover.datacenters.iter().map(|name| (name.clone(), String::new())).chain(targets) {
+            if !candidates.contains(&candidate) {
+                candidates.push(candidate);
             }
         }
         candidates

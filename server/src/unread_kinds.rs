@@ -10,7 +10,9 @@ pub fn unread_kind_warning(kind: &str) -> Option<String> {
         | "tcp-route"
         | "inline-certificate"
         | "file-system-certificate" => "use Gateway API on Kubernetes, and an ingress-gateway entry on machines",
-        "exported-services" => "cluster peering is not supported, so federate the datacenters",
+        "exported-services" => {
+            return Some(format!("{kind} entries have no effect unless the servers set peering.enabled"));
+        }
         _ => return None,
     };
     Some(format!("{kind} entries are stored but have no effect; {alternative}"))

@@ -27,6 +27,7 @@ mod membership;
 mod metrics;
 mod out_of_memory;
 mod overload;
+mod peering;
 mod peers_file;
 mod power_cut;
 mod pressure;

@@ -53,14 +53,51 @@ impl GoSuite {
 
     /// Runs the test in which `sdk/testutil` starts `consul` from PATH, here a symlink to `lictor`.
     pub(crate) fn run_with_own_server(&self, lictor: &Path, directory: &Path) -> Result<usize, String> {
+        let mut suite = self.command();
+        suite.args(["-test.run", "^TestSDK"]).env("COMPAT_OWN_SERVER", "1");
+        Self::run_as_consul(suite, lictor, directory)
+    }
+
+    /// Runs the client library's own tests of peering, which start their servers in the same manner.
+    pub(crate) fn run_peering_tests(lictor: &Path, directory: &Path) -> Result<usize, String> {
+        let binary = directory.join("api-suite");
+        let mut build = Command::new("go");
+        build.current_dir(sources("go")).args(["test", "-mod=readonly", "-vet=off", "-c", "-o"]).arg(&binary);
+        tools::run(build.arg("github.com/hashicorp/consul/api"), BUILD_LIMIT)?;
+        let mut suite = Self { binary }.command();
+        // The library gives a server two seconds to start, so the tests do not compete for the cores.
+        suite.args(["-test.run", "^TestAPI_Peering_", "-test.parallel", "1"]);
+        // The tests read certificates from `../test`, which is not part of the library's module.
+        Self::write_certificates(lictor, &directory.join("test/client_certs"))?;
+        suite.current_dir(directory.join("test"));
+        Self::run_as_consul(suite, lictor, directory)
+    }
+
+    fn write_certificates(lictor: &Path, directory: &Path) -> Result<(), String> {
+        std::fs::create_dir_all(directory).map_err(|error| error.to_string())?;
+        for command in ["ca create", "cert create -server -additional-dnsname=consul.test", "cert create -client"] {
+            tools::run(Command::new(lictor).current_dir(directory).arg("tls").args(command.split(' ')), SUITE_LIMIT)?;
+        }
+        for (written, expected) in [
+            ("consul-agent-ca.pem", "rootca.crt"),
+            ("dc1-server-consul-0.pem", "server.crt"),
+            ("dc1-server-consul-0-key.pem", "server.key"),
+            ("dc1-client-consul-0.pem", "client.crt"),
+            ("dc1-client-consul-0-key.pem", "client.key"),
+        ] {
+            std::fs::rename(directory.join(written), directory.join(expected)).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn run_as_consul(mut suite: Command, lictor: &Path, directory: &Path) -> Result<usize, String> {
         let binaries = directory.join("programs");
         std::fs::create_dir_all(&binaries).map_err(|error| error.to_string())?;
         std::os::unix::fs::symlink(lictor, binaries.join("consul")).map_err(|error| error.to_string())?;
         let path = std::env::var_os("PATH").unwrap_or_default();
         let paths = std::iter::once(binaries).chain(std::env::split_paths(&path));
         let path = std::env::join_paths(paths).map_err(|error| error.to_string())?;
-        let mut suite = self.command();
-        suite.args(["-test.run", "^TestSDK"]).env("PATH", path).env("COMPAT_OWN_SERVER", "1");
+        suite.env("PATH", path);
         passed(&tools::captured(suite.env("XDG_STATE_HOME", directory.join("sdk-state")), SUITE_LIMIT)?)
     }
 

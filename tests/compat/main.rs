@@ -107,6 +107,14 @@ async fn go_client_works_with_cluster_and_dev_agent() {
     );
 }
 
+#[test]
+#[ignore = "left to --full: builds the client library's tests and starts seven servers"]
+fn peering_tests_of_the_go_client_pass_unmodified() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let passed = must_succeed("the Go client's tests", GoSuite::run_peering_tests(&lictor(), directory.path()));
+    println!("\nsummary: Go hashicorp/consul/api: {passed} of its own tests of peering pass");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn python_client_works_with_cluster_and_dev_agent() {
     let directory = tempfile::tempdir().expect("a temporary directory");

@@ -9,6 +9,7 @@ pub mod dns;
 pub mod http;
 pub mod linearizability;
 pub mod namespaces;
+pub mod peering;
 pub mod process;
 pub mod relay;
 pub mod released;

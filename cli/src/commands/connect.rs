@@ -133,7 +133,6 @@ mod tests {
             ("lictor connect envoy -gateway=mesh -expose-servers -- -l debug", "reach each other directly"),
             ("consul connect envoy pipe-bootstrap /dev/null", "mkfifo"),
             ("consul exec -node=web -shell=false uptime -p", "lictor event"),
-            ("consul peering generate-token -name far", "join -wan"),
         ] {
             let arguments = line.split(' ').map(OsString::from).collect();
             let Parsed::Command { command, .. } = parse(arguments) else { panic!("{line} was rejected") };

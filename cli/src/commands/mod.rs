@@ -24,6 +24,7 @@ mod membership;
 mod migrate;
 mod monitor;
 mod operator;
+mod peering;
 pub(crate) mod plugin;
 mod raft;
 mod recover;
@@ -123,8 +124,9 @@ pub(crate) enum Command {
     Monitor(monitor::MonitorFlags),
     /// Run the Kubernetes operator, or manage Raft and Autopilot
     Operator(operator::OperatorFlags),
-    #[command(hide = true, about = unsupported::PEERING)]
-    Peering(unsupported::Anything),
+    /// Create and manage peerings with other clusters
+    #[command(subcommand, hide = true)]
+    Peering(peering::PeeringCommand),
     /// Redirect a pod's traffic to its sidecar, or install the CNI plugin that does
     #[command(subcommand)]
     Redirect(redirect::RedirectCommand),
@@ -208,7 +210,7 @@ pub(crate) fn run(command: Command, called_consul: bool) -> Result<Output, Failu
         Command::Migrate(command) => migrate::run(command),
         Command::Monitor(flags) => run_here(monitor::run(flags)),
         Command::Operator(flags) => operator::run(flags),
-        Command::Peering(_) => Err(Failure::new(unsupported::PEERING)),
+        Command::Peering(command) => run_here(peering::run(command)),
         Command::Redirect(command) => redirect::run(command),
         Command::Rtt(flags) => run_here(rtt::run(flags)),
         Command::Reload(flags) => run_here(membership::reload(flags)),

@@ -25,6 +25,9 @@ pub(crate) enum ServicesCommand {
     Export(exports::ExportFlags),
     /// List exported services
     ExportedServices(exports::ListFlags),
+    /// List the services that peers export to this cluster
+    #[command(hide = true)]
+    ImportedServices(super::ViewFlags),
 }
 
 /// Flags of `lictor services register`.
@@ -83,6 +86,7 @@ pub(super) async fn run(command: ServicesCommand) -> Result<Output, Failure> {
         ServicesCommand::Deregister(flags) => deregister(&Api::connect(&flags.api)?, &flags).await,
         ServicesCommand::Export(flags) => exports::export(&flags).await,
         ServicesCommand::ExportedServices(flags) => exports::list(&flags).await,
+        ServicesCommand::ImportedServices(flags) => super::peering::imported(&flags).await,
     }
 }
 

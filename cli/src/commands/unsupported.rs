@@ -8,9 +8,6 @@ use clap::Args;
 pub(super) const EXEC: &str = "Remote execution is not supported: it would let anyone who can write keys and fire \
     events run any command on every node. Use SSH or configuration management, or configure a watch of type \"event\" \
     with a handler on each node and trigger it with `lictor event -name=NAME`.";
-/// Message of `peering`.
-pub(super) const PEERING: &str = "Cluster peering is not supported. Federate datacenters that trust each other with \
-    `lictor join -wan` or retry_join_wan, and query them with -datacenter.";
 
 /// Ignored arguments of an unsupported command.
 #[derive(Args)]

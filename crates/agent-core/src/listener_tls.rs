@@ -6,6 +6,7 @@
 //!   paired.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -14,7 +15,8 @@ use arc_swap::ArcSwap;
 use lictor_config::{Config, TlsFiles};
 use lictor_identity::files::{FileError, authority_files, read_keyed_chain, read_roots};
 use lictor_identity::{KeyedChain, Roots, RpcMaterial, Tls};
-use lictor_runtime::{Clock, Tasks};
+use lictor_runtime::transport::Boxed;
+use lictor_runtime::{Clock, Stream, Tasks};
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 
@@ -23,6 +25,16 @@ use crate::tls_reload::{Followed, LOOK_INTERVAL, Stamp, stamps};
 
 /// The TLS configuration for new connections.
 pub type ActiveTls = Arc<ArcSwap<ServerConfig>>;
+
+/// Takes over the connections of a TLS listener that have its server name.
+#[doc(hidden)]
+pub trait VirtualHost: Send + Sync {
+    /// The TLS configuration for `server_name`, if that is this host's.
+    fn tls(&self, server_name: &str) -> Option<Arc<ServerConfig>>;
+
+    /// Serves a connection of `client` after its handshake.
+    fn serve(&self, stream: Stream, client: IpAddr) -> Boxed<'_, ()>;
+}
 
 /// Called with a listener's name whenever it loads a certificate.
 pub type OnCertificateChange = Box<dyn Fn(&'static str, &KeyedChain) + Send + Sync>;

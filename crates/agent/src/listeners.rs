@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use lictor_agent_core::listener_tls::{self, ActiveTls, OwnCertificate};
+use lictor_agent_core::listener_tls::{self, ActiveTls, OwnCertificate, VirtualHost};
 use lictor_agent_core::{Agent, events, metrics};
 use lictor_config::{Config, UnixSockets};
 use lictor_dns::DnsListener;
@@ -39,6 +39,17 @@ pub struct Listeners {
 /// # Errors
 /// An address cannot be bound, or a certificate is missing or unusable.
 pub async fn open(agent: &Arc<Agent>, own: Option<OwnCertificate>, tasks: &Tasks) -> io::Result<Listeners> {
+    open_with(agent, own, None, tasks).await
+}
+
+/// Like [`open`], with another host on the listeners for gRPC over TLS.
+#[doc(hidden)]
+pub async fn open_with(
+    agent: &Arc<Agent>,
+    own: Option<OwnCertificate>,
+    grpc_host: Option<Arc<dyn VirtualHost>>,
+    tasks: &Tasks,
+) -> io::Result<Listeners> {
     let config = agent.config.load_full();
     let (addresses, own) = (&config.addresses, own.map(Arc::new));
     let https = listener_tls::HTTPS.in_force(agent, own.as_ref(), tasks)?;
@@ -73,7 +84,7 @@ pub async fn open(agent: &Arc<Agent>, own: Option<OwnCertificate>, tasks: &Tasks
     let dns_handler =
         lictor_dns::DnsHandler::of(agent, &std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     lictor_dns::serve(resolvers, &dns_handler, tasks);
-    grpc.serve(&grpc_router(agent, &dns_handler).into(), &limits, tasks);
+    grpc.serve(&Answers::from(grpc_router(agent, &dns_handler)).with_host(grpc_host), &limits, tasks);
     tasks.spawn(events::follow(Arc::clone(agent)));
     tasks.spawn(metrics::tell(Arc::clone(agent)));
     Ok(bound)

@@ -19,11 +19,19 @@ pub struct Extensions {
     pub max_watches: Option<u32>,
     /// Whether a server keeps the mesh's recent traffic in memory (`enable_recent_traffic`).
     pub recent_traffic_enabled: bool,
+    /// `peering.enabled`.
+    #[doc(hidden)]
+    pub peering_enabled: bool,
 }
 
 impl Default for Extensions {
     fn default() -> Self {
-        Self { namespace_limits: NamespaceLimits::default(), max_watches: None, recent_traffic_enabled: true }
+        Self {
+            namespace_limits: NamespaceLimits::default(),
+            max_watches: None,
+            recent_traffic_enabled: true,
+            peering_enabled: false,
+        }
     }
 }
 
@@ -57,6 +65,7 @@ pub(crate) fn extensions(keys: &Keys<'_>) -> Extensions {
         namespace_limits: namespace_limits(keys),
         max_watches: keys.count("limits.max_watches").filter(|watches| *watches > 0),
         recent_traffic_enabled: keys.flag("enable_recent_traffic").unwrap_or(true),
+        peering_enabled: keys.flag("peering.enabled").unwrap_or(false),
     }
 }
 

@@ -90,7 +90,7 @@ pub const WITHOUT_EFFECT: &[IgnoredKeyRule] = &[
     warn("http_config.write_timeout", FIXED_TIMEOUTS),
     quiet("license_path", "Lictor needs no license file"),
     quiet("partition", "this is a Consul Enterprise setting"),
-    quiet("peering", "cluster peering is not supported yet"),
+    quiet("peering.test_allow_peer_registrations", "only a peer's stream writes its services"),
     quiet("performance.enable_xds_load_balancing", "xDS streams are never rebalanced").unless("false"),
     quiet("performance.grpc_keepalive_interval", "idle gRPC connections are closed after a fixed timeout"),
     quiet("performance.grpc_keepalive_timeout", "idle gRPC connections are closed after a fixed timeout"),

@@ -303,7 +303,10 @@ impl Subject<'_> {
             }
             Ok(address) => {
                 let mut labels: Vec<&str> = instance.node.name.as_str().split('.').collect();
-                labels.extend(["node", self.datacenter]);
+                match instance.service.peer_name.as_str() {
+                    "" => labels.extend(["node", self.datacenter]),
+                    peer => labels.extend(["node", peer, "peer"]),
+                }
                 Some((self.within(&labels)?, Some(address)))
             }
             Err(_) => absolute(text).ok().map(|target| (target, None)),

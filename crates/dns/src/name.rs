@@ -21,9 +21,9 @@ pub(crate) enum QueryTarget {
     Ingress(String),
     /// `<query>.query`, `_<query>._tcp.query`: a prepared query by its name or id.
     Query(String),
-    /// `<node>.node.<peer>.peer`, `<service>.service.<peer>.peer`. Peering is not supported, so the name never exists.
-    OfPeer,
-    /// `<service>.virtual.<peer>[.peer]`, which has no address for the same reason.
+    /// `<node>.node.<peer>.peer`, `<service>.service.<peer>.peer`: the peer, and the lookup in its imports.
+    OfPeer(String, Box<Self>),
+    /// `<service>.virtual.<peer>[.peer]`, which has no address.
     VirtualOfPeer,
 }
 
@@ -139,19 +139,19 @@ impl Question {
     fn at(target: QueryTarget, locality: Locality) -> Self {
         let here = |target| Self { target: Some(target), datacenter: None };
         match (target, locality) {
-            (QueryTarget::Virtual(_), Locality::Bare(_) | Locality::Peer) => here(QueryTarget::VirtualOfPeer),
+            (QueryTarget::Virtual(_), Locality::Bare(_) | Locality::Peer(_)) => here(QueryTarget::VirtualOfPeer),
             // Each datacenter has virtual addresses of its own, which mean nothing in another.
             (target @ QueryTarget::Virtual(_), _) | (target, Locality::Here) => here(target),
             (target, Locality::Bare(name) | Locality::Datacenter(name)) => {
                 Self { target: Some(target), datacenter: Some(name) }
             }
-            (QueryTarget::Query(_), Locality::Peer) => Self::NOTHING,
+            (QueryTarget::Query(_), Locality::Peer(_)) => Self::NOTHING,
             // Proxies and gateways are always local, so the peer labels are ignored.
             (
                 target @ (QueryTarget::Ingress(_) | QueryTarget::Service(ServiceLookup { connect: true, .. })),
-                Locality::Peer,
+                Locality::Peer(_),
             ) => here(target),
-            (_, Locality::Peer) => here(QueryTarget::OfPeer),
+            (target, Locality::Peer(peer)) => here(QueryTarget::OfPeer(peer, Box::new(target))),
         }
     }
 }
@@ -217,7 +217,7 @@ enum Locality {
     /// `<dc>.dc`.
     Datacenter(String),
     /// `<peer>.peer`.
-    Peer,
+    Peer(String),
 }
 
 impl Locality {
@@ -228,7 +228,7 @@ impl Locality {
             [] => Some(Self::Here),
             [name] => Some(Self::Bare(name.to_owned())),
             [name, "dc"] | [_, "dc", name, "dc"] => Some(Self::Datacenter(name.to_owned())),
-            [_, "peer"] | [_, "peer", _, "peer"] => Some(Self::Peer),
+            [name, "peer"] | [_, "peer", name, "peer"] => Some(Self::Peer(name.to_owned())),
             _ => None,
         }
     }

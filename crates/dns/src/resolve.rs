@@ -186,8 +186,11 @@ impl<'a> QueryContext<'a> {
 
     /// This context, targeting a remote datacenter.
     fn in_datacenter(&self, datacenter: &str) -> Result<Self, ApiError> {
-        let remote = self.agent.datacenter_named(datacenter)?;
-        Ok(Self { config: Arc::clone(&self.config), token: self.token.clone(), remote: Some(remote), ..*self })
+        Ok(self.reading(self.agent.datacenter_named(datacenter)?))
+    }
+
+    fn reading(&self, remote: SharedDatacenter) -> Self {
+        Self { config: Arc::clone(&self.config), token: self.token.clone(), remote: Some(remote), ..*self }
     }
 
     pub(crate) async fn query(&self, query: Query) -> Result<Answer, ApiError> {
@@ -521,7 +524,10 @@ async fn catalog_records(
         },
         QueryTarget::Node(name) => node(ctx, subject, name).await,
         QueryTarget::Virtual(name) => virtual_address(ctx, subject, name).await,
-        QueryTarget::OfPeer => Ok(subject.absent()),
+        QueryTarget::OfPeer(peer, target) => {
+            let ctx = ctx.reading(lictor_rpc::peer_catalog::of(&ctx.agent.datacenter, &peer));
+            Box::pin(catalog_records(&ctx, subject, *target)).await
+        }
         QueryTarget::VirtualOfPeer => Ok(Sections::default()),
     }
 }

@@ -4,7 +4,8 @@
 //! writes. They parse the query string, token, consistency mode and datacenter once, so handlers do not.
 //!
 //! Invariants
-//! - `ns`, `partition`, `peer` and `sg` are rejected, so a client never gets unscoped rows for a scoped request.
+//! - `ns`, `partition` and `sg` are rejected, and `peer` except in the catalog, so a client never gets unscoped rows for a
+//!   scoped request.
 //! - A blocking query holds no request body: reads never take one.
 //! - Agent-local endpoints are never forwarded to another datacenter.
 
@@ -22,6 +23,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use lictor_agent_core::acl::cache::Verdict;
 use lictor_agent_core::acl::resolver::SERVER_TIMEOUT;
 use lictor_rpc::datacenter::{SharedDatacenter, no_path};
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead};
+use lictor_rpc::peer_catalog;
 use lictor_types::command::Effect;
 use lictor_types::error::ErrorKind;
 use lictor_types::rpc::{Operation, Report};
@@ -65,6 +68,10 @@ pub(crate) struct Caller {
     remote: Option<(String, SharedDatacenter)>,
 }
 
+/// Marks a request whose endpoint accepts `?peer`.
+#[derive(Clone, Copy)]
+pub(crate) struct AcceptsPeer;
+
 /// A datacenter's name and its response.
 type FromOther = (String, Result<Report, ApiError>);
 
@@ -89,7 +96,7 @@ pub(crate) struct PathSuffix(pub(crate) String);
 impl Caller {
     fn new(parts: &Parts, state: &Arc<HttpState>) -> Result<Self, ApiError> {
         let params = Params::parse(parts.uri.query())?;
-        refuse_unsupported(&params, &parts.headers)?;
+        refuse_unsupported(&params, parts)?;
         let credential = credential(&params, &parts.headers).unwrap_or_else(|| state.agent.tokens.default());
         Ok(Self { state: state.clone(), credential, params, remote: None })
     }
@@ -102,7 +109,10 @@ impl Caller {
         if caller.remote.is_some() && parts.uri.path().starts_with(AGENT_PREFIX) {
             return Err(no_path());
         }
-        Ok(caller)
+        let Some(peer) = caller.params.text("peer") else { return Ok(caller) };
+        // The name is part of the cache's key, and no datacenter has one like it.
+        let name = format!("{}/{peer}", caller.datacenter_name());
+        Ok(Self { remote: Some((name, peer_catalog::of(caller.datacenter(), peer))), ..caller })
     }
 
     /// Retargets the caller to `datacenter`. An empty name changes nothing.
@@ -274,6 +284,21 @@ impl ReadContext {
     /// Runs a query with the request's consistency mode and blocking options.
     pub(crate) fn read(&self, query: Query) -> impl Future<Output = Result<(Meta, Answer), HttpError>> {
         self.read_as(query, self.freshness)
+    }
+
+    /// Like [`Self::read`], for an extended query. `None` from servers that do not know it, after blocking on the CA
+    /// roots, which every token may read.
+    pub(crate) async fn inquire(&self, query: ExtendedQuery) -> Result<(Meta, Option<ExtendedAnswer>), HttpError> {
+        let ExtendedRead { index, answer, filtered_by_acls, last_contact_millis, known_leader, .. } =
+            match self.datacenter().inquire(&self.credential, query, self.freshness).await {
+                Err(error) if error == extension::unsupported() => {
+                    return Ok((self.read(Query::CaRoots).await?.0, None));
+                }
+                read => read?,
+            };
+        let filtered = filtered_by_acls && !self.credential.is_anonymous();
+        let consistency = self.freshness.consistency;
+        Ok((Meta { index, known_leader, last_contact_millis, consistency, cached: None, filtered }, Some(answer)))
     }
 
     /// Like [`Self::read`], and applies `filter`, `near` and `merge-central-config`.
@@ -463,7 +488,7 @@ fn credential(params: &Params, headers: &HeaderMap) -> Option<Credential> {
         .map(Credential::new)
 }
 
-fn refuse_unsupported(params: &Params, headers: &HeaderMap) -> Result<(), ApiError> {
+fn refuse_unsupported(params: &Params, Parts { headers, extensions, .. }: &Parts) -> Result<(), ApiError> {
     const ENTERPRISE: [(&str, &str, &str); 2] =
         [("ns", "X-Consul-Namespace", "Namespaces"), ("partition", "X-Consul-Partition", "Partitions")];
     for (parameter, header, noun) in ENTERPRISE {
@@ -478,7 +503,7 @@ fn refuse_unsupported(params: &Params, headers: &HeaderMap) -> Result<(), ApiErr
         }
     }
     for parameter in ["peer", "sg"] {
-        if params.text(parameter).is_some() {
+        if params.text(parameter).is_some() && (parameter != "peer" || extensions.get::<AcceptsPeer>().is_none()) {
             return Err(ApiError::bad_request(format!(
                 "?{parameter} is not supported here; omit it and filter the results in the client"
             )));

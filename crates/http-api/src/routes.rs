@@ -20,6 +20,7 @@ use crate::endpoints::{
     prepared_query, proxy_plan, service_claims, session, snapshot, status, traffic, txn, ui, usage,
 };
 use crate::error::text;
+use crate::extract::AcceptsPeer;
 
 /// The suffix of routes that end in a path parameter.
 const NAME: &str = "{*name}";
@@ -61,15 +62,10 @@ impl Endpoint {
         self.on(Method::GET, handler)
     }
 
-    /// A GET of service instances, which also accepts `?peer`.
-    fn instances<T: 'static>(
-        self,
-        handler: impl Handler<T, Arc<HttpState>, Future = Boxed<'static, Response>>,
-    ) -> Self {
+    /// A GET of the catalog, which also accepts `?peer`.
+    fn catalog<T: 'static>(self, handler: impl Handler<T, Arc<HttpState>, Future = Boxed<'static, Response>>) -> Self {
         let call = move |mut request: Request, state: Arc<HttpState>| {
-            if peering::take_peer(&mut request) {
-                return Handler::call(peering::none, request, state);
-            }
+            request.extensions_mut().insert(AcceptsPeer);
             Handler::<T, Arc<HttpState>>::call(handler.clone(), request, state)
         };
         self.with(Method::GET, Box::new(call))
@@ -199,18 +195,18 @@ fn kv_and_catalog() -> Table {
         ("/v1/catalog/register", endpoint().put(catalog::register)),
         ("/v1/catalog/deregister", endpoint().put(catalog::deregister)),
         ("/v1/catalog/datacenters", endpoint().get(catalog::datacenters)),
-        ("/v1/catalog/nodes", endpoint().get(catalog::nodes)),
-        ("/v1/catalog/services", endpoint().get(catalog::services)),
-        ("/v1/catalog/service/{*name}", endpoint().instances(catalog::service)),
-        ("/v1/catalog/connect/{*name}", endpoint().instances(catalog::connect)),
-        ("/v1/catalog/node/{*name}", endpoint().get(catalog::node)),
-        ("/v1/catalog/node-services/{*name}", endpoint().get(catalog::node_services)),
+        ("/v1/catalog/nodes", endpoint().catalog(catalog::nodes)),
+        ("/v1/catalog/services", endpoint().catalog(catalog::services)),
+        ("/v1/catalog/service/{*name}", endpoint().catalog(catalog::service)),
+        ("/v1/catalog/connect/{*name}", endpoint().catalog(catalog::connect)),
+        ("/v1/catalog/node/{*name}", endpoint().catalog(catalog::node)),
+        ("/v1/catalog/node-services/{*name}", endpoint().catalog(catalog::node_services)),
         ("/v1/health/node/{*name}", endpoint().get(health::node)),
-        ("/v1/health/checks/{*name}", endpoint().get(health::checks)),
+        ("/v1/health/checks/{*name}", endpoint().catalog(health::checks)),
         ("/v1/health/state/{*name}", endpoint().get(health::state)),
-        ("/v1/health/service/{*name}", endpoint().instances(health::service)),
-        ("/v1/health/connect/{*name}", endpoint().instances(health::connect)),
-        ("/v1/health/ingress/{*name}", endpoint().instances(health::ingress)),
+        ("/v1/health/service/{*name}", endpoint().catalog(health::service)),
+        ("/v1/health/connect/{*name}", endpoint().catalog(health::connect)),
+        ("/v1/health/ingress/{*name}", endpoint().catalog(health::ingress)),
         ("/v1/catalog/gateway-services/{*name}", endpoint().get(gateways::services)),
         ("/v1/internal/features", endpoint().get(features::list)),
         ("/v1/internal/kv-digest", endpoint().get(kv::digest)),
@@ -283,9 +279,10 @@ fn mesh_and_cluster() -> Table {
         ("/v1/config/{*name}", endpoint().get(config_entries::get).delete(config_entries::delete)),
         ("/v1/discovery-chain/{*name}", endpoint().get(discovery_chain::read).post(discovery_chain::compile)),
         ("/v1/exported-services", endpoint().get(discovery_chain::exported)),
-        ("/v1/peerings", endpoint().get(peering::none)),
-        ("/v1/peering/token", endpoint().post(peering::make)),
-        ("/v1/peering/establish", endpoint().post(peering::make)),
+        ("/v1/peerings", endpoint().get(peering::list)),
+        ("/v1/imported-services", endpoint().get(peering::imported)),
+        ("/v1/peering/token", endpoint().post(peering::generate_token)),
+        ("/v1/peering/establish", endpoint().post(peering::establish)),
         ("/v1/peering/{*name}", endpoint().get(peering::get).delete(peering::delete)),
         ("/v1/status/leader", endpoint().get(status::leader)),
         ("/v1/status/peers", endpoint().get(status::peers)),

@@ -30,7 +30,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulConnection;
 use lictor_agent_core::client_address::ClientAddress;
-use lictor_agent_core::listener_tls::ActiveTls;
+use lictor_agent_core::listener_tls::{ActiveTls, VirtualHost};
 use lictor_rpc::limits::fair_queue::Source;
 use lictor_runtime::transport::{Boxed, Duplex};
 use lictor_runtime::{AcceptFailures, Stream, Tasks, Within};
@@ -39,7 +39,7 @@ use socket2::SockRef;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tower::ServiceExt;
 
 use read_ahead::ReadAhead;
@@ -86,7 +86,7 @@ pub struct ConnectionLimits {
 
 /// A type-erased request handler. Clones share it.
 #[derive(Clone)]
-pub struct Answers(Arc<dyn Fn(Request) -> Boxed<'static, Response> + Send + Sync>);
+pub struct Answers(Arc<dyn Fn(Request) -> Boxed<'static, Response> + Send + Sync>, Option<Arc<dyn VirtualHost>>);
 
 impl Answers {
     /// Wraps a handler function.
@@ -94,7 +94,14 @@ impl Answers {
     where
         F: Future<Output = Response> + Send + 'static,
     {
-        Self(Arc::new(move |request| Box::pin(handler(request))))
+        Self(Arc::new(move |request| Box::pin(handler(request))), None)
+    }
+
+    /// Leaves the TLS connections with the server name of `host` to it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_host(self, host: Option<Arc<dyn VirtualHost>>) -> Self {
+        Self(self.0, host)
     }
 
     /// Handles one request.
@@ -220,13 +227,31 @@ pub(crate) async fn through(
     let stream: Stream = match tls {
         None => Box::new(stream),
         // Box the handshake too, to keep the future of a long-lived connection small.
-        Some(tls) => match timeout(handshake, Box::pin(TlsAcceptor::from(tls.load_full()).accept(stream))).await {
-            Ok(Ok(stream)) => Box::new(stream),
+        Some(tls) => match timeout(handshake, Box::pin(accept_tls(&tls, handler.1.as_deref(), stream))).await {
+            Ok(Ok((stream, None))) => stream,
+            Ok(Ok((stream, Some(host)))) => {
+                return tokio::select! {
+                    () = host.serve(stream, peer) => {}
+                    () = tasks.stopping() => {}
+                };
+            }
             Ok(Err(error)) => return tracing::debug!(%error, %peer, "TLS handshake failed"),
             Err(_) => return tracing::debug!(%peer, "TLS handshake timed out"),
         },
     };
     connection(stream, client, handler, tasks).await;
+}
+
+/// Performs the handshake. Also returns `host` if the client has named it.
+async fn accept_tls<'a>(
+    tls: &ActiveTls,
+    host: Option<&'a dyn VirtualHost>,
+    stream: impl Duplex + 'static,
+) -> io::Result<(Stream, Option<&'a dyn VirtualHost>)> {
+    let start = LazyConfigAcceptor::new(Default::default(), stream).await?;
+    let of_host = host.and_then(|host| host.tls(start.client_hello().server_name()?));
+    let host = host.filter(|_| of_host.is_some());
+    Ok((Box::new(start.into_stream(of_host.unwrap_or_else(|| tls.load_full())).await?), host))
 }
 
 /// Serves one connection until it closes.

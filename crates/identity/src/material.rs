@@ -188,6 +188,10 @@ impl Roots {
         self.trust_domains.contains(trust_domain)
     }
 
+    pub(crate) fn store(&self) -> Arc<RootCertStore> {
+        Arc::clone(&self.store)
+    }
+
     /// A verifier that requires a client certificate under these roots. It does not check names.
     pub(crate) fn clients(&self) -> Arc<dyn ClientCertVerifier> {
         Arc::clone(&self.clients)

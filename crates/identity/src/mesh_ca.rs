@@ -8,13 +8,14 @@
 //! never leave their datacenter.
 //!
 //! Invariants
-//! - Leaves are only [`SpiffeId::Service`] and [`SpiffeId::Client`], never a server or a CA.
+//! - Leaves are only [`SpiffeId::Service`] and [`SpiffeId::Client`], never a server or a CA. `peering` has the exceptions.
 //! - An intermediate has path length 0 and only its trust domain's URI SAN, whatever its CSR requested.
 //! - A leaf carries exactly the one URI that was authorised and no address, and may not sign.
 //! - A leaf's DNS names are the caller's, never the CSR's, and none matches the trust domain or a name under it.
 //! - A leaf never outlives the intermediate, nor the intermediate the root.
 
 mod custom_root;
+mod peering;
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -119,6 +120,13 @@ pub struct LeafChain {
     pub valid_before: SystemTime,
     /// The identity in the leaf.
     pub uri: String,
+}
+
+/// The names in a leaf.
+struct LeafNames {
+    common_name: String,
+    uri: String,
+    hosts: Vec<String>,
 }
 
 /// The mesh's trust anchor.
@@ -329,18 +337,30 @@ impl MeshCa {
             }));
         }
         let key = csr::verified_key(csr_pem, authorised)?;
+        let hosts = hosts.iter().filter(|host| self.may_name(host)).cloned().collect();
+        let names = LeafNames { common_name: authorised.common_name(), uri: authorised.to_string(), hosts };
+        self.issue(&key, names, lifetime, now, rng)
+    }
+
+    fn issue(
+        &self,
+        key: &impl PublicKeyData,
+        LeafNames { common_name, uri, hosts }: LeafNames,
+        lifetime: Duration,
+        now: SystemTime,
+        rng: &dyn Rng,
+    ) -> Result<LeafChain, SignError> {
         let issuer = self.intermediate.issuer_at(now)?;
-        let uri = authorised.to_string();
-        let mut params: CertificateParams = pki::end_entity_params(&authorised.common_name());
+        let mut params: CertificateParams = pki::end_entity_params(&common_name);
         params.subject_alt_names = vec![SanType::URI(uri.clone().try_into().map_err(CaError::from)?)];
-        for host in hosts.iter().filter(|host| self.may_name(host)) {
+        for host in hosts {
             params.subject_alt_names.push(SanType::DnsName(host.as_str().try_into().map_err(CaError::from)?));
         }
         let serial = new_serial(rng);
         params.serial_number = Some(serial.clone());
         let (valid_after, valid_before) =
             pki::set_validity(&mut params, now, lifetime, Some(self.intermediate.not_after));
-        let leaf_pem = params.signed_by(&key, issuer).map_err(CaError::from)?.pem();
+        let leaf_pem = params.signed_by(key, issuer).map_err(CaError::from)?.pem();
         let chain_pem = format!("{}\n{}", leaf_pem.trim_end(), self.intermediate.certificate_pem);
         Ok(LeafChain { leaf_pem, chain_pem, serial: pki::colon_hex(serial.as_ref()), valid_after, valid_before, uri })
     }

@@ -124,7 +124,7 @@ pub enum SpiffeId {
         /// The node's name.
         node: Segment,
     },
-    /// A server. The mesh CA never signs one; it is parsed only so that it can be rejected explicitly.
+    /// A server. The mesh CA signs one only for peered clusters; its own agents and proxies reject it.
     Server {
         /// The installation.
         trust_domain: TrustDomain,

@@ -33,7 +33,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 use tracing::{Instrument, Span};
 
-use crate::extension::{self, ExtendedRequest, ExtendedResponse};
+use crate::extension::{self, ExtendedRequest, ExtendedResponse, Inquiry, InquiryResponse};
 use crate::forward::keepalive_batch::{self, BatchResponse, KeepaliveBatch, MOVE_HEADER};
 use crate::heartbeats::{self, Heartbeats, Notices};
 use crate::limits::fair_queue::Source;
@@ -241,6 +241,11 @@ impl RpcConnection {
         self.exchange(extension::METHOD, encoding::encode(&request), limit).await
     }
 
+    /// Like [`Self::call`], for an extended query.
+    pub(crate) async fn inquire(&self, request: Inquiry, limit: Duration) -> Result<InquiryResponse, RpcError> {
+        self.exchange(extension::QUERY_METHOD, encoding::encode(&request), limit).await
+    }
+
     /// Like [`Self::call`], for recent traffic.
     pub(crate) async fn traffic(&self, request: TrafficRequest, limit: Duration) -> Result<TrafficResponse, RpcError> {
         self.exchange(traffic::METHOD, encoding::encode(&request), limit).await
@@ -343,9 +348,15 @@ pub trait Handler: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(ApiError::no_leader())))
     }
 
-    /// Handles an extended command that another server forwards.
+    /// Handles an extended command.
     #[doc(hidden)]
     fn execute(&self, _peer: PeerIdentity, _request: ExtendedRequest) -> Boxed<'_, ExtendedResponse> {
+        Box::pin(std::future::ready(Err(extension::unsupported())))
+    }
+
+    /// Handles an extended query.
+    #[doc(hidden)]
+    fn inquire(&self, _peer: PeerIdentity, _request: Inquiry) -> Boxed<'_, InquiryResponse> {
         Box::pin(std::future::ready(Err(extension::unsupported())))
     }
 
@@ -440,6 +451,9 @@ async fn respond<H: Handler>(
     }
     if request.uri().path() == extension::METHOD {
         return Box::pin(unary(request, |message| handler.execute(peer, message))).await;
+    }
+    if request.uri().path() == extension::QUERY_METHOD {
+        return Box::pin(unary(request, |message| handler.inquire(peer, message))).await;
     }
     if request.uri().path() == traffic::METHOD {
         let span = call_span(&peer);

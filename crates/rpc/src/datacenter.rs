@@ -15,7 +15,7 @@ use lictor_runtime::transport::Boxed;
 use lictor_types::rpc::{Operation, Report};
 use lictor_types::{ApiError, Command, Credential, Outcome, Query, QueryOptions, Read};
 
-use crate::extension::{self, ExtendedCommand, ExtendedResponse};
+use crate::extension::{self, ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
 
 /// A datacenter's replicated state, local or remote.
 pub trait Datacenter: Send + Sync + 'static {
@@ -45,6 +45,12 @@ pub trait Datacenter: Send + Sync + 'static {
     /// Runs a command that is newer than [`Command`] and [`Operation`].
     #[doc(hidden)]
     fn execute<'a>(&'a self, _credential: &'a Credential, _command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(std::future::ready(Err(extension::unsupported())))
+    }
+
+    /// Like [`Self::read`], for a query that is newer than [`Query`].
+    #[doc(hidden)]
+    fn inquire<'a>(&'a self, _: &'a Credential, _: ExtendedQuery, _: QueryOptions) -> Boxed<'a, InquiryResponse> {
         Box::pin(std::future::ready(Err(extension::unsupported())))
     }
 

@@ -1,15 +1,21 @@
-//! The commands that are newer than the released, exhaustive `Command` and `Operation`. Internal.
+//! The commands and queries that are newer than the released, exhaustive `Command`, `Operation` and `Query`. Internal.
 //!
-//! They share one gRPC method and [`crate::Datacenter::execute`]. A server that lacks the method or a variant rejects
-//! the call, which the caller sees as [`unsupported`]. Field numbers are permanent.
+//! Commands share one gRPC method and [`crate::Datacenter::execute`]; queries another, and
+//! [`crate::Datacenter::inquire`]. A server that lacks a method or a variant rejects the call, which the caller sees as
+//! [`unsupported`]. Field numbers are permanent.
+
+mod query;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lictor_peering::{PeeringCommand, StreamStatus};
 use lictor_types::{ApiError, Credential, NodeName};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 
-/// Path of the gRPC method.
+pub use query::*;
+
+/// Path of the gRPC method of commands.
 pub(crate) const METHOD: &str = "/lictor.Rpc/Execute";
 
 /// The request message.
@@ -34,6 +40,28 @@ pub enum ExtendedCommand {
     /// Lists the features of the server that receives it.
     #[n(3)]
     OwnFeatures,
+    /// Creates or deletes a peering.
+    #[n(4)]
+    Peering(#[n(0)] PeeringCommand),
+    /// Exchanges the secret of a token of the peering with this ID.
+    #[n(5)]
+    ExchangePeeringSecret(#[n(0)] String, #[n(1)] Credential),
+    /// Reads the status of the streams to peers.
+    #[n(6)]
+    PeeringStreams,
+    /// Reads the port on which the server that receives it serves peers.
+    #[n(7)]
+    OwnPeeringPort,
+    /// A user's command for the named datacenter. It stays encoded, so that decoding cannot recurse.
+    #[n(8)]
+    Remote(#[n(0)] String, #[cbor(n(1), with = "minicbor::bytes")] Vec<u8>),
+}
+
+impl ExtendedCommand {
+    /// Whether any agent may send it, because its token authorizes it. Other commands pass only between servers.
+    pub fn is_of_user(&self) -> bool {
+        matches!(self, Self::Peering(_))
+    }
 }
 
 /// The result of an [`ExtendedCommand`].
@@ -50,6 +78,15 @@ pub enum ExtendedOutcome {
     /// The names of features.
     #[n(2)]
     Features(#[n(0)] BTreeSet<String>),
+    /// A token or a secret.
+    #[n(3)]
+    Secret(#[n(0)] Credential),
+    /// By peer.
+    #[n(4)]
+    PeeringStreams(#[n(0)] BTreeMap<String, StreamStatus>),
+    /// `None` if the listener is disabled.
+    #[n(5)]
+    Port(#[n(0)] Option<u16>),
 }
 
 /// See [`ExtendedCommand::ReportServer`].

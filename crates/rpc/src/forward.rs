@@ -13,6 +13,7 @@
 //! - A request that no server can serve fails after the hold timeout with the last server's error.
 
 mod contact;
+mod extension;
 mod keepalive;
 pub mod keepalive_batch;
 mod link;
@@ -45,6 +46,7 @@ use tokio::time::Instant;
 use crate::connection::{CONCURRENT_CALLS_MAX, RpcError};
 use crate::datacenter::{Datacenter, SharedDatacenter};
 use crate::enrollment::is_not_found;
+use crate::extension::{ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
 use crate::limits::blocking_limit::BlockingLimit;
 use crate::limits::token_bucket::TokenBucket;
 use crate::login::LoginConnection;
@@ -411,6 +413,19 @@ impl Datacenter for Forwarder {
 
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(self.operate_in(&self.own, credential, operation))
+    }
+
+    fn execute<'a>(&'a self, credential: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(self.execute_in(&self.own, credential, command))
+    }
+
+    fn inquire<'a>(
+        &'a self,
+        credential: &'a Credential,
+        query: ExtendedQuery,
+        options: QueryOptions,
+    ) -> Boxed<'a, InquiryResponse> {
+        Box::pin(self.inquire_in(&self.own, credential, query, options))
     }
 
     fn elsewhere(self: Arc<Self>, datacenter: &str) -> Result<SharedDatacenter, ApiError> {

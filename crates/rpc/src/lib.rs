@@ -15,6 +15,8 @@ pub mod forward;
 pub mod heartbeats;
 pub mod limits;
 pub mod login;
+#[doc(hidden)]
+pub mod peer_catalog;
 pub mod relay;
 pub mod request_ids;
 pub mod stream;

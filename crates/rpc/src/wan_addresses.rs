@@ -10,6 +10,7 @@ use lictor_types::{
 };
 
 use crate::datacenter::{Datacenter, SharedDatacenter};
+use crate::extension::{ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
 
 /// Tag of the address that is reachable from other datacenters.
 const WAN: &str = "wan";
@@ -38,6 +39,19 @@ impl Datacenter for AtWanAddresses {
 
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         self.0.operate(credential, operation)
+    }
+
+    fn execute<'a>(&'a self, credential: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        self.0.execute(credential, command)
+    }
+
+    fn inquire<'a>(
+        &'a self,
+        credential: &'a Credential,
+        query: ExtendedQuery,
+        options: QueryOptions,
+    ) -> Boxed<'a, InquiryResponse> {
+        self.0.inquire(credential, query, options)
     }
 
     fn next_reconnection(&self) -> Boxed<'static, ()> {

@@ -149,6 +149,12 @@ impl Rules {
         }
     }
 
+    /// The rules of the caller's policies as they were written, for resources that [`Resource`] lacks.
+    #[doc(hidden)]
+    pub fn policy_sources(&self) -> impl Iterator<Item = &str> {
+        self.grant.policies().map(|policy| policy.rules.as_str())
+    }
+
     /// Whether the caller may read every service and every node.
     pub(crate) fn reads_every_instance(&self) -> bool {
         [Resource::Service, Resource::Node].into_iter().all(|it| self.grant.permits_all(it, Access::Read))

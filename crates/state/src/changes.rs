@@ -68,11 +68,17 @@ pub(crate) enum Table {
     /// The ACL bootstrap marker.
     #[n(151)]
     Bootstrap,
+    /// Peerings and the names of their imports, by peer.
+    #[n(200)]
+    Peerings,
+    /// Imported instances, by `PEER/SERVICE`, and all of a peer by `PEER/`.
+    #[n(201)]
+    Imports,
 }
 
 impl Table {
     /// The number of tables.
-    pub(crate) const COUNT: usize = 20;
+    pub(crate) const COUNT: usize = 22;
 }
 
 /// The keys that one or more commands touched.

@@ -272,6 +272,6 @@ fn may_read_check(filter: &mut Filter<'_>, check: &HealthCheck) -> bool {
         && (check.service_id.is_empty() || filter.may_read(Resource::Service, &check.service_name))
 }
 
-fn has_tags(tags: &[String], required: &[String]) -> bool {
+pub(crate) fn has_tags(tags: &[String], required: &[String]) -> bool {
     required.iter().all(|required| tags.iter().any(|tag| tag.eq_ignore_ascii_case(required)))
 }

@@ -62,8 +62,8 @@ fn check(query: &PreparedQuery) -> Result<(), ApiError> {
     if (failover.nearest_n != 0 || !failover.datacenters.is_empty()) && !failover.targets.is_empty() {
         return invalid("Targets cannot be populated with NearestN or Datacenters".into());
     }
-    if !service.peer.is_empty() || failover.targets.iter().any(|target| !target.peer.is_empty()) {
-        return invalid("cluster peering is not supported: set a datacenter, or omit Peer".into());
+    if failover.targets.iter().any(|target| !target.peer.is_empty() && !target.datacenter.is_empty()) {
+        return invalid("a failover target has either a Peer or a Datacenter".into());
     }
     if let Some(reason) = bad_ttl(&query.dns.ttl) {
         return invalid(reason);
@@ -165,12 +165,17 @@ impl Store {
             Ok(name) => {
                 let (connect, node_meta) = (service.connect, service.node_meta.clone());
                 let instances = ServiceQuery { connect, node_meta, ..ServiceQuery::all(name) };
-                self.health_service(filter, &instances).into_iter().filter(|row| is_match(&service, row)).collect()
+                let rows = match service.peer.as_str() {
+                    "" => self.health_service(filter, &instances),
+                    peer => self.imported_health(filter, peer, &instances),
+                };
+                rows.into_iter().filter(|row| is_match(&service, row)).collect()
             }
             // An invalid rendered service name matches nothing.
             Err(_) => Vec::new(),
         };
-        let origin = self.origin_of(request, &service);
+        // A peer's node is not the local node of the same name.
+        let origin = self.origin_of(request, &service).filter(|_| service.peer.is_empty());
         let distances = origin.as_deref().and_then(|origin| self.distances(origin, &rows));
         PreparedQueryFound { service, dns, rows, origin, distances, failover: None }
     }

@@ -53,6 +53,23 @@ fn retain<T: 'static>(found: &mut Vec<T>, text: &str, fields: fn(&mut Fields<'_,
     }
 }
 
+/// Applies `?filter` to the rows of a result.
+pub(crate) fn filter_answer(answer: &mut Answer, text: &str) {
+    match answer {
+        Answer::Nodes(found) => retain(found, text, rows::node),
+        Answer::ServiceNodes(found) => retain(found, text, rows::service_node),
+        Answer::CheckServiceNodes(found) => retain(found.to_mut(), text, rows::check_service_node),
+        Answer::Checks(found) => retain(found, text, rows::check),
+        Answer::Intentions(found) => retain(found, text, rows::intention),
+        Answer::ConfigEntries(found) => retain(found, text, config_rows::service_defaults),
+        Answer::NodeServices(Some(found)) if !text.is_empty() => match Expression::compile(text, rows::service) {
+            Ok(expression) => found.services.retain(|_, service| expression.matches(service)),
+            Err(_) => found.services.clear(),
+        },
+        _ => {}
+    }
+}
+
 impl Store {
     pub(crate) fn selected(&self, filter: &mut Filter<'_>, selection: &Selection) -> (Index, Answer) {
         let text = selection.filter.as_str();
@@ -73,19 +90,7 @@ impl Store {
         if let Some(Merge::CentralConfig) = selection.merge {
             index = index.max(self.complete_answer(&mut answer));
         }
-        match &mut answer {
-            Answer::Nodes(found) => retain(found, text, rows::node),
-            Answer::ServiceNodes(found) => retain(found, text, rows::service_node),
-            Answer::CheckServiceNodes(found) => retain(found.to_mut(), text, rows::check_service_node),
-            Answer::Checks(found) => retain(found, text, rows::check),
-            Answer::Intentions(found) => retain(found, text, rows::intention),
-            Answer::ConfigEntries(found) => retain(found, text, config_rows::service_defaults),
-            Answer::NodeServices(Some(found)) if !text.is_empty() => match Expression::compile(text, rows::service) {
-                Ok(expression) => found.services.retain(|_, service| expression.matches(service)),
-                Err(_) => found.services.clear(),
-            },
-            _ => {}
-        }
+        filter_answer(&mut answer, text);
         if let Some(near) = &selection.near {
             self.sort_answer(near, &mut answer);
         }

@@ -6,6 +6,7 @@
 
 use std::io;
 
+use lictor_peering::{Instance, Peering};
 use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use lictor_types::autopilot::AutopilotConfig;
 use lictor_types::ca::CaRecord;
@@ -72,6 +73,8 @@ mod section {
     pub(super) const ROLES: u32 = 151;
     pub(super) const AUTH_METHODS: u32 = 152;
     pub(super) const BINDING_RULES: u32 = 153;
+    pub(super) const PEERINGS: u32 = 200;
+    pub(super) const IMPORTS: u32 = 201;
     /// How many sections are always written. Sections from 150 on are omitted when empty, which keeps older states
     /// byte-identical.
     pub(super) const COUNT: u64 = 31;
@@ -157,13 +160,16 @@ impl Store {
     }
 
     fn write(&self, to: &mut To<'_>, wording: Wording) -> Written {
-        let access = [
+        let imported: Vec<_> = self.peerings.all_instances().collect();
+        let optional = [
             self.policies.rows().len(),
             self.roles.rows().len(),
             self.auth_methods.rows().len(),
             self.binding_rules.rows().len(),
+            self.peerings.rows().len(),
+            imported.len(),
         ];
-        to.map(section::COUNT + access.iter().filter(|rows| **rows > 0).count() as u64)?;
+        to.map(section::COUNT + optional.iter().filter(|rows| **rows > 0).count() as u64)?;
         to.u32(section::VERSION)?.u32(VERSION)?;
         to.u32(section::INDEX)?.encode(self.index)?;
         to.u32(section::LEADER_TIME)?.encode(self.leader_time)?;
@@ -206,6 +212,8 @@ impl Store {
         some_rows(to, section::ROLES, self.roles.rows())?;
         some_rows(to, section::AUTH_METHODS, self.auth_methods.rows())?;
         some_rows(to, section::BINDING_RULES, self.binding_rules.rows())?;
+        some_rows(to, section::PEERINGS, self.peerings.rows().map(|row| &**row))?;
+        some_rows(to, section::IMPORTS, imported.into_iter())?;
         Ok(())
     }
 
@@ -276,6 +284,8 @@ impl Store {
             section::ROLES => each(from, |row: Role| self.roles.restore(row))?,
             section::AUTH_METHODS => each(from, |row: AuthMethod| self.auth_methods.restore(row))?,
             section::BINDING_RULES => each(from, |row: BindingRule| self.binding_rules.restore(row))?,
+            section::PEERINGS => each(from, |row: Peering| self.peerings.insert(row))?,
+            section::IMPORTS => each(from, |(peer, row): (&str, Instance)| self.peerings.restore_instance(peer, row))?,
             _ => from.skip()?,
         }
         Ok(())
@@ -320,6 +330,8 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::ROLES => "ACLRole",
         section::AUTH_METHODS => "ACLAuthMethod",
         section::BINDING_RULES => "ACLBindingRule",
+        section::PEERINGS => "Peering",
+        section::IMPORTS => "ImportedService",
         _ => return None,
     })
 }

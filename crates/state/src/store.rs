@@ -24,6 +24,7 @@ use crate::tables::intentions::Intentions;
 use crate::tables::kv::{Holders, Kv};
 use crate::tables::lock_delays::LockDelays;
 use crate::tables::nodes::Nodes;
+use crate::tables::peerings::Peerings;
 use crate::tables::prepared_queries::PreparedQueries;
 use crate::tables::services::Services;
 use crate::tables::sessions::Sessions;
@@ -53,6 +54,7 @@ pub struct Store {
     pub(crate) prepared_queries: PreparedQueries,
     pub(crate) config_entries: ConfigEntries,
     pub(crate) virtual_addresses: VirtualAddresses,
+    pub(crate) peerings: Peerings,
     pub(crate) replies: Replies,
     /// The index of the last restore. No query returns a lower one.
     pub(crate) floor: Index,
@@ -103,6 +105,7 @@ impl Store {
             prepared_queries: PreparedQueries::default(),
             config_entries: ConfigEntries::default(),
             virtual_addresses: VirtualAddresses::default(),
+            peerings: Peerings::default(),
             replies: Replies::default(),
             floor: Index::default(),
             staged: None,

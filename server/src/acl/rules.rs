@@ -26,8 +26,8 @@ const SINGLE: [(&str, Resource); 4] = [
     ("operator", Resource::Operator),
 ];
 /// Consul resources that Lictor does not have. Their rules are ignored.
-const UNSUPPORTED: [&str; 7] =
-    ["peering", "identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"];
+const UNSUPPORTED: [&str; 6] =
+    ["identity", "identity_prefix", "namespace", "namespace_prefix", "partition", "partition_prefix"];
 
 /// The fields of a rule's block.
 const FIELDS: [&str; 2] = ["policy", "intentions"];
@@ -43,6 +43,7 @@ struct UnknownKeyword {
 struct Parsed {
     rules: Vec<Rule>,
     strays: Vec<UnknownKeyword>,
+    peering: Option<Level>,
 }
 
 /// Parses the rules in `text`. As in Consul, keywords ignore case and unknown words are skipped.
@@ -51,6 +52,11 @@ struct Parsed {
 /// Describes the invalid rule and the expected form.
 pub(crate) fn parse(text: &str) -> Result<Vec<Rule>, String> {
     Ok(read(text)?.rules)
+}
+
+/// The `peering` rule in `text`. It is not stored with the others, because an earlier release could not decode it.
+pub(crate) fn peering(text: &str) -> Option<Level> {
+    text.to_ascii_lowercase().contains("peering").then(|| read(text).ok()?.peering).flatten()
 }
 
 /// Returns one warning for each word in the rules `text` that has no effect.
@@ -81,6 +87,9 @@ fn read(text: &str) -> Result<Parsed, String> {
             if value != "" {
                 parsed.rules.push(Rule::exact(*resource, "", level(&keyword, "", value, false)?));
             }
+        } else if keyword == "peering" {
+            // Earlier releases stored any value here, so an invalid one cannot fail the policy.
+            parsed.peering = (value != "").then(|| level(&keyword, "", value, false).unwrap_or(Level::Deny));
         } else if let Some((_, resource)) = NAMED.iter().find(|(known, _)| *known == stem) {
             for (name, body) in bodies(&keyword, value)? {
                 add(&mut parsed, *resource, (&keyword, name, is_prefix), body)?;
@@ -136,7 +145,7 @@ fn objects(value: &Value) -> Option<Vec<&Body>> {
 }
 
 fn add(
-    Parsed { rules, strays }: &mut Parsed,
+    Parsed { rules, strays, .. }: &mut Parsed,
     resource: Resource,
     (keyword, name, is_prefix): (&str, &str, bool),
     body: &Body,

@@ -8,7 +8,7 @@ use super::ServerDatacenter;
 
 impl ServerDatacenter {
     /// Retries within the hold time, so `command` must be idempotent.
-    pub(super) async fn execute_with_retries(
+    pub(crate) async fn execute_with_retries(
         &self,
         credential: &Credential,
         command: ExtendedCommand,
@@ -22,7 +22,7 @@ impl ServerDatacenter {
         }
     }
 
-    pub(super) async fn execute_at_leader(
+    pub(crate) async fn execute_at_leader(
         &self,
         credential: &Credential,
         command: ExtendedCommand,
@@ -42,8 +42,10 @@ impl ServerDatacenter {
 
     /// Runs a command of this server, or one that another server has forwarded.
     pub(crate) async fn execute_here(&self, credential: &Credential, command: ExtendedCommand) -> ExtendedResponse {
-        if command == ExtendedCommand::OwnFeatures {
-            return Ok(ExtendedOutcome::Features(super::features::own()));
+        match command {
+            ExtendedCommand::OwnFeatures => return Ok(ExtendedOutcome::Features(self.own_features())),
+            ExtendedCommand::OwnPeeringPort => return Ok(ExtendedOutcome::Port(self.peerings.port())),
+            _ => {}
         }
         self.require_quorum()?;
         match command {
@@ -57,6 +59,11 @@ impl ServerDatacenter {
                 self.require(credential, &[Requirement::read(Resource::Operator, "")])?;
                 Ok(ExtendedOutcome::Features(self.common_features().await))
             }
+            ExtendedCommand::Peering(command) => Box::pin(self.execute_peering(credential, command)).await,
+            ExtendedCommand::ExchangePeeringSecret(id, secret) => {
+                Box::pin(self.exchange_peering_secret(&id, &secret)).await.map(ExtendedOutcome::Secret)
+            }
+            ExtendedCommand::PeeringStreams => Ok(ExtendedOutcome::PeeringStreams(self.peerings.streams())),
             _ => Err(lictor_rpc::extension::unsupported()),
         }
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
+use lictor_types::prepared_query::PreparedService;
 use lictor_types::{ApiError, Credential, ServiceIntentions, namespace_wildcard};
 
 use super::ServerDatacenter;
@@ -12,18 +13,45 @@ use super::ServerDatacenter;
 /// Timeout of the request for another server's features.
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 
-pub(super) fn own() -> BTreeSet<String> {
-    [namespace_wildcard::FEATURE.to_owned()].into()
-}
-
 impl ServerDatacenter {
+    pub(super) fn own_features(&self) -> BTreeSet<String> {
+        let peering = self.is_peering_enabled().then_some(lictor_peering::FEATURE);
+        peering.into_iter().chain([namespace_wildcard::FEATURE]).map(str::to_owned).collect()
+    }
+
+    /// Rejects the first use of peering unless every server can take part.
+    pub(crate) async fn admit_peering(&self) -> Result<(), ApiError> {
+        if !self.is_peering_enabled() {
+            return Err(ApiError::bad_request(
+                "peering must be enabled to use this endpoint: set peering.enabled on the servers",
+            ));
+        }
+        if self.published.look(|store| store.has_peered())
+            || self.common_features().await.contains(lictor_peering::FEATURE)
+        {
+            return Ok(());
+        }
+        Err(ApiError::failed(
+            "peering cannot be used while a server is unreachable, runs a release before 0.4.0 or lacks peering.enabled: \
+             bring it back, finish the upgrade or set the key, then try again",
+        ))
+    }
+
+    /// An earlier release would return local instances for a query of a peer's.
+    pub(super) async fn admit_prepared_query(&self, service: &PreparedService) -> Result<(), ApiError> {
+        if service.peer.is_empty() && service.failover.targets.iter().all(|target| target.peer.is_empty()) {
+            return Ok(());
+        }
+        self.admit_peering().await
+    }
+
     /// A server that does not respond counts as having none.
     pub(super) async fn common_features(&self) -> BTreeSet<String> {
         let members = self.consensus.membership();
         let others = members.voters.iter().chain(&members.learners).filter(|member| member.id != self.consensus.id());
         let request = (Credential::anonymous(), ExtendedCommand::OwnFeatures);
         let calls = others.map(|member| self.peers.execute(&member.server.address, request.clone(), REQUEST_LIMIT));
-        let mut common = own();
+        let mut common = self.own_features();
         for response in join_all(calls).await {
             common.retain(|it| matches!(&response, Ok(ExtendedOutcome::Features(features)) if features.contains(it)));
         }

@@ -14,7 +14,7 @@ use super::unchanged::Baseline;
 use crate::raft::ReadError;
 
 /// The minimum duration of a blocking query. It coalesces updates for clients that watch rapidly changing data.
-const WATCH_DELAY: Duration = Duration::from_millis(10);
+pub(super) const WATCH_DELAY: Duration = Duration::from_millis(10);
 /// How long a stale read waits for writes that were already acknowledged to its caller.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(1);
 /// The watchers of a service with at most this many instances wake without fair queuing, which would cost more than

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use lictor_runtime::{Bug, Rng};
 use lictor_state::published::Published;
-use lictor_state::{Changes, Store};
-use lictor_types::{Command, Envelope, KvVerb, Outcome, encoding};
+use lictor_state::{Changes, ExtendedEnvelope, Store};
+use lictor_types::{Command, Envelope, KvVerb, Outcome, Timestamp, encoding};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::monotonic_time::MonotonicTime;
@@ -32,6 +32,27 @@ impl Fsm {
     }
 }
 
+/// A command of the log.
+pub(crate) enum Entry {
+    Released(Envelope),
+    Extended(ExtendedEnvelope),
+}
+
+impl Entry {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let extended = |error: String| encoding::decode(bytes).map(Self::Extended).map_err(|_| error);
+        encoding::decode(bytes).map(Self::Released).or_else(|error| extended(error.to_string()))
+    }
+
+    /// The leader's wall clock.
+    pub(crate) fn wall_time(&self) -> Timestamp {
+        match self {
+            Self::Released(envelope) => envelope.wall_time(),
+            Self::Extended(envelope) => envelope.wall_time,
+        }
+    }
+}
+
 /// Returns whether a command changes few enough rows that readers and heartbeats may wait for it.
 fn takes_a_moment(command: &Command) -> bool {
     match command {
@@ -43,12 +64,21 @@ fn takes_a_moment(command: &Command) -> bool {
 }
 
 impl Fsm {
-    fn apply_once(&self, envelopes: &mut [Envelope], round: usize) -> Vec<Vec<u8>> {
+    fn apply_once(&self, envelopes: &mut [Entry], round: usize) -> Vec<Vec<u8>> {
         self.published.change(|store| {
             let mut changes = Changes::default();
             let mut outcomes = Vec::with_capacity(envelopes.len());
             let last = envelopes.len().saturating_sub(1);
-            for (at, envelope) in envelopes.iter_mut().enumerate() {
+            for (at, entry) in envelopes.iter_mut().enumerate() {
+                let envelope = match entry {
+                    Entry::Released(envelope) => envelope,
+                    Entry::Extended(envelope) => {
+                        let applied = store.apply_extended(envelope);
+                        changes.merge(applied.changes);
+                        outcomes.push(encoding::encode(&applied.outcome));
+                        continue;
+                    }
+                };
                 self.faults.spoil(envelope, round);
                 let before = (at > 0 && at == last && Bug::BatchPartlyApplied.is_injected()).then(|| store.clone());
                 let index = store.index();
@@ -76,11 +106,12 @@ impl StateMachine for Fsm {
         // The leader decoded this command before appending it, so it must come from a newer release. Skipping it would
         // diverge silently, whereas a stopped server can be rebuilt from its peers.
         let read = |bytes: &&[u8]| {
-            encoding::decode::<Envelope>(bytes)
+            Entry::decode(bytes)
                 .unwrap_or_else(|error| panic!("a committed command cannot be read by this release: {error}"))
         };
-        let mut envelopes: Vec<Envelope> = envelopes.iter().map(read).collect();
-        let is_quick = envelopes.iter().all(|envelope| takes_a_moment(&envelope.command));
+        let mut envelopes: Vec<Entry> = envelopes.iter().map(read).collect();
+        let is_quick =
+            envelopes.iter().all(|entry| matches!(entry, Entry::Released(it) if takes_a_moment(&it.command)));
         let rounds = self.faults.rounds();
         let mut apply = || (0..rounds).map(|round| self.apply_once(&mut envelopes, round)).last().unwrap_or_default();
         if is_quick {

@@ -7,6 +7,7 @@
 //! The TLS handshake identifies the peer before any protocol data is read. Connection limits for agents and logins
 //! never lock out another server.
 
+mod extension;
 mod heartbeats;
 mod stream;
 
@@ -14,7 +15,7 @@ use std::io;
 use std::sync::Arc;
 
 use lictor_rpc::connection::{Handler, serve_connection};
-use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse};
+use lictor_rpc::extension::{ExtendedRequest, ExtendedResponse, Inquiry, InquiryResponse};
 use lictor_rpc::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use lictor_rpc::heartbeats::{Heartbeats, Notices};
 use lictor_rpc::login::{LOGIN_LIMIT, write_frame};
@@ -156,14 +157,12 @@ impl Handler for RpcHandler {
         Box::pin(self.datacenter.serve_keepalives(peer, batch))
     }
 
-    fn execute(&self, peer: PeerIdentity, (credential, command): ExtendedRequest) -> Boxed<'_, ExtendedResponse> {
-        Box::pin(async move {
-            if peer != PeerIdentity::Server {
-                return Err(ApiError::permission_denied("only servers may forward this request"));
-            }
-            self.datacenter.server_metrics.requests.increment();
-            self.datacenter.execute_here(&credential, command).await
-        })
+    fn execute(&self, peer: PeerIdentity, request: ExtendedRequest) -> Boxed<'_, ExtendedResponse> {
+        Box::pin(extension::execute(&self.datacenter, peer, request))
+    }
+
+    fn inquire(&self, peer: PeerIdentity, request: Inquiry) -> Boxed<'_, InquiryResponse> {
+        Box::pin(extension::inquire(&self.datacenter, peer, request))
     }
 
     fn default_intention_allow(&self) -> Option<bool> {

@@ -10,6 +10,9 @@ const SHAPES: &str = "tests/tidy/public_api/shapes.txt";
 /// Marks the line of a type that callers can construct or match completely.
 const EXHAUSTIVE: &str = " exhaustive ";
 
+/// The crates that were never released, and whose `lib.rs` says that they are internal.
+const INTERNAL: [&str; 1] = ["crates/peering"];
+
 /// The lines of all public types in `tokens`, also inside modules and macros.
 fn shapes(owner: &str, tokens: TokenStream) -> Vec<String> {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
@@ -101,7 +104,9 @@ fn compare(released: &str, mut current: Vec<String>) -> (Vec<&str>, Vec<String>)
 fn released_types_keep_their_shapes_and_new_ones_promise_none() {
     let mut current = Vec::new();
     for (path, text) in PRODUCT.iter().chain(&["gateway"]).flat_map(|directory| files(directory, &["rs"])) {
-        if let Some((owner, _)) = path.split_once("/src/").filter(|_| !is_test_code(&path)) {
+        if let Some((owner, _)) =
+            path.split_once("/src/").filter(|(owner, _)| !is_test_code(&path) && !INTERNAL.contains(owner))
+        {
             current.extend(shapes(owner, text.parse().unwrap_or_else(|error| panic!("{path}: {error}"))));
         }
     }

@@ -92,6 +92,8 @@ async fn execute(ctx: ReadContext, name: &str) -> HandlerResult {
         #[serde(rename = "DNS")]
         dns: &'a QueryDns,
         datacenter: &'a str,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        peer_name: &'a str,
         failovers: u32,
         #[serde(flatten)]
         record: QueryMeta,
@@ -116,7 +118,8 @@ async fn execute(ctx: ReadContext, name: &str) -> HandlerResult {
         service: &service.service,
         nodes: rows,
         dns,
-        datacenter: &datacenter,
+        datacenter: if service.peer.is_empty() { &datacenter } else { "" },
+        peer_name: &service.peer,
         failovers: failover.as_ref().map_or(0, |it| it.asked),
         record: QueryMeta::of(&meta),
     };

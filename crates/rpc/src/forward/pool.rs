@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::connection::{ClientStream, RpcConnection, RpcError, Timeouts};
-use crate::extension::{self, ExtendedRequest, ExtendedResponse};
+use crate::extension::{self, ExtendedRequest, ExtendedResponse, Inquiry, InquiryResponse};
 use crate::forward::keepalive_batch::{BatchResponse, KeepaliveBatch};
 use crate::login::LoginConnection;
 use crate::relay::{RelayRequest, RelayResponse};
@@ -71,6 +71,11 @@ struct Connection {
     presence: Option<(Instant, bool)>,
     /// The liveness probe in flight, shared by all concurrent callers.
     probe: Option<watch::Receiver<Option<bool>>>,
+}
+
+/// A server that cannot read the message does not know the method or the variant.
+fn extension_error(error: RpcError) -> lictor_types::ApiError {
+    if matches!(error, RpcError::Message { .. }) { extension::unsupported() } else { error.into_refusal() }
 }
 
 impl RpcPool {
@@ -129,15 +134,16 @@ impl RpcPool {
         limit: Duration,
     ) -> Boxed<'a, ExtendedResponse> {
         Box::pin(async move {
-            match self
-                .on_connection(address, limit, |open, left| async move { open.execute(request, left).await })
-                .await
-            {
-                Ok(response) => response,
-                Err(RpcError::Message { .. }) => Err(extension::unsupported()),
-                Err(error) => Err(error.into_refusal()),
-            }
+            let call =
+                self.on_connection(address, limit, |open, left| async move { open.execute(request, left).await });
+            call.await.map_err(extension_error)?
         })
+    }
+
+    /// Like [`Self::call`], for an extended query.
+    pub(super) async fn inquire(&self, address: &str, request: Inquiry, limit: Duration) -> InquiryResponse {
+        let call = self.on_connection(address, limit, |open, left| async move { open.inquire(request, left).await });
+        call.await.map_err(extension_error)?
     }
 
     /// Like [`Self::call`], for recent traffic.

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::Forwarder;
 use crate::datacenter::Datacenter;
+use crate::extension::{ExtendedCommand, ExtendedQuery, ExtendedResponse, InquiryResponse};
 
 /// Maximum datacenters whose acknowledged indexes are tracked. Bounded because callers supply the names.
 const DATACENTERS_MAX: usize = 64;
@@ -67,6 +68,19 @@ impl Datacenter for RemoteDatacenter {
 
     fn operate<'a>(&'a self, credential: &'a Credential, operation: Operation) -> Boxed<'a, Result<Report, ApiError>> {
         Box::pin(self.forwarder.operate_in(&self.route, credential, operation))
+    }
+
+    fn execute<'a>(&'a self, credential: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(self.forwarder.execute_in(&self.route, credential, command))
+    }
+
+    fn inquire<'a>(
+        &'a self,
+        credential: &'a Credential,
+        query: ExtendedQuery,
+        options: QueryOptions,
+    ) -> Boxed<'a, InquiryResponse> {
+        Box::pin(self.forwarder.inquire_in(&self.route, credential, query, options))
     }
 
     fn next_reconnection(&self) -> Boxed<'static, ()> {

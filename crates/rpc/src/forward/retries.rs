@@ -159,7 +159,7 @@ impl Forwarder {
 
     /// Backs off between rounds. While keepalives fail, all other agents are retrying too, so the backoff is longer,
     /// but it stops as soon as a keepalive succeeds.
-    async fn back_off(&self) {
+    pub(super) async fn back_off(&self) {
         tokio::time::sleep(self.jitter(self.hold / 16)).await;
         let spread = self.jitter(retry_spread(*self.members.borrow()).min(self.hold / 2));
         self.is_reachable_within(spread).await;
@@ -167,11 +167,11 @@ impl Forwarder {
 
     /// Awaits `call`, probing the server's liveness after each [`SILENCE`]. A partitioned or stopped server never
     /// responds, whereas one that is legitimately slow responds to the probe immediately.
-    async fn watched(
+    pub(super) async fn watched<T>(
         &self,
         address: &str,
-        call: impl Future<Output = Result<Response, RpcError>>,
-    ) -> Result<Response, RpcError> {
+        call: impl Future<Output = Result<T, RpcError>>,
+    ) -> Result<T, RpcError> {
         let mut call = std::pin::pin!(call);
         loop {
             if let Ok(result) = timeout(SILENCE, &mut call).await {
@@ -201,7 +201,7 @@ impl Forwarder {
     }
 }
 
-fn too_often(limit: Exceeded) -> ApiError {
+pub(super) fn too_often(limit: Exceeded) -> ApiError {
     let Exceeded { per_second, burst } = limit;
     ApiError::new(
         ErrorKind::TooMany,

@@ -221,6 +221,17 @@ impl Grant {
         }
     }
 
+    pub(super) fn writes_any_service(&self) -> bool {
+        let Self::Rules(book) = self else { return true };
+        book.permits_any(Resource::Service, Access::Write)
+    }
+
+    /// The policies that apply. Unrestricted access has none.
+    pub(super) fn policies(&self) -> impl Iterator<Item = &Policy> {
+        let sources = if let Self::Rules(book) = self { &book.sources[..] } else { &[] };
+        sources.iter().filter_map(|source| if let Source::Policy(policy) = source { Some(&**policy) } else { None })
+    }
+
     /// Whether `access` to everything of this kind is granted.
     pub(crate) fn permits_all(&self, resource: Resource, access: Access) -> bool {
         match self {

@@ -65,6 +65,12 @@ impl Rules {
             && !self.limited(Limits { no_catalog_reads: true, ..Limits::default() }).reads_every_instance()
     }
 
+    /// Whether the caller may read what peers export. Our rules do not name a peer's services, so as in Consul it takes
+    /// read on everything, or the token of any service.
+    pub(crate) fn reads_imports(&self, is_listing: bool) -> bool {
+        self.reads_every_instance() || !(is_listing && self.is_restricted()) && self.grant.writes_any_service()
+    }
+
     /// The end of a denial's message, if only the limits deny `requirement`.
     pub(super) fn denial_hint(&self, requirement: &Requirement) -> &'static str {
         if self.is_viewer() {

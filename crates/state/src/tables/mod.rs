@@ -17,6 +17,7 @@ pub(crate) mod kv;
 mod kv_blocks;
 pub(crate) mod lock_delays;
 pub(crate) mod nodes;
+pub(crate) mod peerings;
 pub(crate) mod prepared_queries;
 pub(crate) mod services;
 pub(crate) mod sessions;

@@ -1,0 +1,69 @@
+//! The names of peers, and the TLS server names and identities that cross a peering.
+
+/// Follows a mesh service's name in the export that lists its mesh gateways.
+pub const PROXY_SUFFIX: &str = "-sidecar-proxy";
+/// The only partition and the only namespace.
+pub const DEFAULT: &str = "default";
+
+/// Whether `name` is a DNS label in lower case.
+pub fn is_label(name: &str) -> bool {
+    (1..=63).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+        && !name.starts_with('-')
+        && !name.ends_with('-')
+}
+
+/// Whether `name` can be a hostname, a trust domain or a datacenter.
+pub fn is_hostname(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    name.len() <= 253 && name.split('.').all(|label| !label.is_empty() && label.bytes().all(is_allowed))
+}
+
+/// Whether `address` is `HOST:PORT`.
+pub fn is_address(address: &str) -> bool {
+    address.rsplit_once(':').is_some_and(|(host, port)| {
+        port.parse::<u16>().is_ok_and(|port| port != 0)
+            && (is_hostname(host) || address.parse::<core::net::SocketAddr>().is_ok())
+    })
+}
+
+/// `HOST:PORT`, with an IPv6 address in brackets.
+pub fn address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// The service that an import belongs to.
+pub fn service_of_import(import: &str) -> &str {
+    import.strip_suffix(PROXY_SUFFIX).unwrap_or(import)
+}
+
+/// The name by which peers dial the servers of a datacenter.
+pub fn server_name(datacenter: &str, trust_domain: &str) -> String {
+    format!("server.{datacenter}.peering.{trust_domain}").to_ascii_lowercase()
+}
+
+/// The trust domain in a [`server_name`].
+pub fn trust_domain_of(server_name: &str) -> Option<&str> {
+    let (_datacenter, rest) = server_name.strip_prefix("server.")?.split_once('.')?;
+    rest.strip_prefix("peering.").filter(|_| is_hostname(server_name))
+}
+
+/// The name by which the peer that we call `peer` dials our `service`.
+pub fn exported_name(service: &str, peer: &str, trust_domain: &str) -> String {
+    format!("{service}.{DEFAULT}.{DEFAULT}.{peer}.external.{trust_domain}").to_ascii_lowercase()
+}
+
+/// The SPIFFE ID of a service.
+pub fn service_identity(trust_domain: &str, datacenter: &str, service: &str) -> String {
+    format!("spiffe://{trust_domain}/ns/{DEFAULT}/dc/{datacenter}/svc/{service}")
+}
+
+/// The SPIFFE ID of a datacenter's mesh gateways.
+pub fn gateway_identity(trust_domain: &str, datacenter: &str) -> String {
+    format!("spiffe://{trust_domain}/gateway/mesh/dc/{datacenter}")
+}
+
+/// The start of a peer's string, safe for a log line or an error.
+pub fn excerpt(untrusted: &str) -> String {
+    untrusted.chars().filter(|letter| !letter.is_control()).take(256).collect()
+}

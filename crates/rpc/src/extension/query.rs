@@ -1,0 +1,64 @@
+//! Extended queries and their results.
+
+use lictor_peering::PeeringStatus;
+use lictor_types::{Answer, ApiError, Credential, Index, Query, QueryOptions};
+use minicbor::{Decode, Encode};
+
+/// Path of the gRPC method of queries.
+pub(crate) const QUERY_METHOD: &str = "/lictor.Rpc/Inquire";
+
+/// The request message. It names the datacenter, unless that is the server's own.
+pub type Inquiry = (Credential, ExtendedQuery, QueryOptions, Option<String>);
+/// The response message.
+pub type InquiryResponse = Result<ExtendedRead, ApiError>;
+
+/// A read of the replicated state.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ExtendedQuery {
+    /// The named peering, or all.
+    #[n(0)]
+    Peerings(#[n(0)] Option<String>),
+    /// A catalog query against the imports of the named peer.
+    #[n(1)]
+    Imported(#[n(0)] String, #[n(1)] Box<Query>),
+}
+
+/// The result of an [`ExtendedQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub enum ExtendedAnswer {
+    /// Of [`ExtendedQuery::Peerings`].
+    #[n(0)]
+    Peerings(#[n(0)] Vec<PeeringStatus>),
+    /// Of [`ExtendedQuery::Imported`].
+    #[n(1)]
+    Imported(#[n(0)] Box<Answer>),
+}
+
+/// Like [`lictor_types::Read`], with the same fields.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+#[doc(hidden)]
+#[non_exhaustive]
+pub struct ExtendedRead {
+    #[n(0)]
+    pub index: Index,
+    #[n(1)]
+    pub answer: ExtendedAnswer,
+    #[n(2)]
+    pub filtered_by_acls: bool,
+    #[n(3)]
+    pub last_contact_millis: u64,
+    #[n(4)]
+    pub known_leader: bool,
+}
+
+impl ExtendedRead {
+    /// A complete result of the leader.
+    pub fn new(index: Index, answer: ExtendedAnswer) -> Self {
+        Self { index, answer, filtered_by_acls: false, last_contact_millis: 0, known_leader: true }
+    }
+}

@@ -1,0 +1,95 @@
+//! Serves extended queries, under the consistency modes and limits of other reads.
+
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead, InquiryResponse};
+use lictor_rpc::limits::{fair_queue, offload};
+use lictor_state::watches::Watch;
+use lictor_types::{Access, ApiError, Consistency, Credential, Query, QueryOptions};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::ServerDatacenter;
+use super::reads::WATCH_DELAY;
+
+impl ServerDatacenter {
+    pub(crate) async fn inquire_here(
+        &self,
+        credential: &Credential,
+        query: ExtendedQuery,
+        options: QueryOptions,
+    ) -> InquiryResponse {
+        self.admission.read()?;
+        // The relay does not know these queries, and this server's state may lack a token's revocation.
+        if self.wan_relay.is_active() {
+            return Err(ApiError::no_leader());
+        }
+        Box::pin(self.barrier(options.consistency)).await?;
+        self.wait_for_setup().await;
+        fair_queue::take().await?;
+        let mut read = self.await_result(credential, &query, options).await?;
+        if let ExtendedAnswer::Peerings(statuses) = &mut read.answer {
+            fair_queue::give_back();
+            Box::pin(self.add_stream_statuses(statuses)).await;
+        }
+        read.last_contact_millis = self.consensus.last_contact().as_millis() as u64;
+        read.known_leader = self.is_led();
+        Ok(read)
+    }
+
+    async fn await_result(
+        &self,
+        credential: &Credential,
+        query: &ExtendedQuery,
+        options: QueryOptions,
+    ) -> InquiryResponse {
+        let is_slow = matches!(query, ExtendedQuery::Imported(_, query)
+            if matches!(&**query, Query::Selected(it) if lictor_filter::may_be_slow(&it.filter)));
+        let evaluate = || Box::pin(offload::run(is_slow, || self.evaluate(credential, query)));
+        let Some(block) = options.block.filter(|block| block.after.0 > 0) else { return evaluate().await? };
+        let permit = self.admit_blocking_query(credential);
+        let begun = Instant::now();
+        let deadline = begun + block.wait();
+        let mut watch = self.watch_of(query)?;
+        loop {
+            let read = evaluate().await??;
+            // As for other reads, an index beyond the state is from a previous incarnation of the cluster.
+            let is_ahead = options.consistency != Consistency::Stale && block.after > self.published.load().index();
+            if read.index > block.after || is_ahead || Instant::now() >= deadline {
+                return Ok(read);
+            }
+            drop(read);
+            fair_queue::give_back();
+            permit.as_ref().map_err(|excess| self.reject_watch(excess))?;
+            let _either = timeout_at(deadline, watch.changed()).await;
+            sleep_until(deadline.min(begun + WATCH_DELAY)).await;
+            fair_queue::resume().await?;
+        }
+    }
+
+    fn watch_of(&self, query: &ExtendedQuery) -> Result<Watch, ApiError> {
+        Ok(match query {
+            ExtendedQuery::Peerings(name) => self.published.watch_peerings(name.as_deref()),
+            ExtendedQuery::Imported(peer, query) => self.published.watch_imported(peer, query),
+            _ => return Err(extension::unsupported()),
+        })
+    }
+
+    fn evaluate(&self, credential: &Credential, query: &ExtendedQuery) -> InquiryResponse {
+        self.server_metrics.queries.increment();
+        let store = self.published.load();
+        let rules = self.rules(credential)?;
+        match query {
+            ExtendedQuery::Peerings(name) => {
+                self.require_peering(&rules, Access::Read)?;
+                let (index, statuses) = store.peering_statuses(name.as_deref());
+                Ok(ExtendedRead::new(index, ExtendedAnswer::Peerings(statuses)))
+            }
+            ExtendedQuery::Imported(peer, query) => {
+                let result =
+                    store.answer_imported(peer, &self.authorizer.authorize_query(&rules, Query::clone(query))?)?;
+                let mut read = ExtendedRead::new(result.index, ExtendedAnswer::Imported(Box::new(result.answer)));
+                read.filtered_by_acls = result.filtered;
+                Ok(read)
+            }
+            _ => Err(extension::unsupported()),
+        }
+    }
+}

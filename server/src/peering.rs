@@ -1,0 +1,175 @@
+//! Cluster peering: the leader keeps one stream to each peer, on which both sides send their exports.
+//!
+//! - `commands`: tokens, secrets and deletion.
+//! - `listener`, `dial`: the two ends of a connection, over `grpc`.
+//! - `links`: the leader task, which keeps each `stream` open and records its state.
+//! - `exporter`, `importer`: the two directions of a stream.
+//!
+//! Invariants
+//! - A peer changes only its own imports, with at most one write in flight, at a limited rate.
+//! - An idle peering writes nothing to the log.
+//! - No secret enters the log in the clear: the acceptor stores HMACs, and the dialer seals its own.
+
+mod addresses;
+mod commands;
+mod dial;
+mod exporter;
+mod grpc;
+mod importer;
+pub(crate) mod links;
+mod listener;
+mod stream;
+#[cfg(test)]
+mod tests;
+mod throttle;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use lictor_agent::listeners::{self, Listeners};
+use lictor_agent_core::Agent;
+use lictor_agent_core::listener_tls::OwnCertificate;
+use lictor_peering::{Edit, Peering, PeeringChange, PeeringStatus, StreamStatus, TrustBundle};
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
+use lictor_runtime::{Resolver, Tasks};
+use lictor_state::ExtendedChange;
+use lictor_state::access::{Authorized, LeaderTask, Rules};
+use lictor_types::error::ErrorKind;
+use lictor_types::{Access, ApiError, Credential, Requirement, Resource};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::datacenter::ServerDatacenter;
+
+/// How long a read of peerings waits for the leader's view of their streams.
+const STATUS_LIMIT: Duration = Duration::from_millis(500);
+/// Attempts of an update that other updates of the same peering overtake.
+const UPDATE_ATTEMPTS: usize = 8;
+
+/// What a server holds about peers outside the replicated state.
+#[derive(Default)]
+pub(crate) struct Peerings {
+    network: OnceLock<Network>,
+    /// The leader's links, by peer.
+    links: watch::Sender<BTreeMap<String, Arc<links::Link>>>,
+    /// Where dialers find this datacenter's servers. The leader refreshes it.
+    addresses: watch::Sender<Vec<String>>,
+    /// Shared by all peers, because every local change makes each look for changed exports.
+    scans: throttle::Throttle,
+    /// The newest certificate for peers.
+    certificate: Mutex<Option<listener::Certificate>>,
+}
+
+/// Known once the listeners are open.
+struct Network {
+    /// `ports.grpc_tls`.
+    port: Option<u16>,
+    resolver: Resolver,
+    tasks: Tasks,
+}
+
+impl Peerings {
+    pub(crate) fn port(&self) -> Option<u16> {
+        self.network.get()?.port
+    }
+
+    pub(crate) fn streams(&self) -> BTreeMap<String, StreamStatus> {
+        self.links.borrow().iter().map(|(name, link)| (name.clone(), link.status.lock().clone())).collect()
+    }
+}
+
+/// Opens a server's listeners. Those for gRPC over TLS also serve peers.
+pub(crate) async fn open_listeners(
+    datacenter: &Arc<ServerDatacenter>,
+    agent: &Arc<Agent>,
+    own: OwnCertificate,
+    resolver: Resolver,
+    tasks: &Tasks,
+) -> io::Result<Listeners> {
+    let host = Arc::new(listener::Listener::new(Arc::clone(datacenter)));
+    let listeners = listeners::open_with(agent, Some(own), Some(host), tasks).await?;
+    let port = listeners.grpc_tls.first().map(|address| address.port());
+    datacenter.peerings.network.get_or_init(|| Network { port, resolver, tasks: tasks.clone() });
+    Ok(listeners)
+}
+
+impl ServerDatacenter {
+    pub(crate) fn is_peering_enabled(&self) -> bool {
+        self.options.extensions.read().peering_enabled
+    }
+
+    /// Checks the `peering` rule or, as in Consul, the `operator` rule where there is none.
+    pub(crate) fn require_peering(&self, rules: &Rules, access: Access) -> Result<(), ApiError> {
+        // Earlier releases let any token list the peerings, of which there were none.
+        if access == Access::Read && self.published.look(|store| store.peerings().len() == 0) {
+            return Ok(());
+        }
+        let of_operator = || rules.allows(&Requirement { resource: Resource::Operator, name: String::new(), access });
+        let level = rules.policy_sources().filter_map(crate::acl::rules::peering).max();
+        if level.map_or_else(of_operator, |level| level.grants(access)) {
+            return Ok(());
+        }
+        let token = rules.accessor_id().map_or("anonymous token".into(), |id| format!("token with AccessorID '{id}'"));
+        let access = if access == Access::Write { "write" } else { "read" };
+        Err(ApiError::permission_denied(format_args!("{token} lacks permission 'peering:{access}'")))
+    }
+
+    /// Leaves the statuses as they are if the leader does not respond.
+    pub(crate) async fn add_stream_statuses(&self, statuses: &mut [PeeringStatus]) {
+        if statuses.is_empty() {
+            return;
+        }
+        let deadline = Instant::now() + STATUS_LIMIT;
+        let response =
+            self.execute_at_leader(&Credential::anonymous(), ExtendedCommand::PeeringStreams, deadline).await;
+        if let Ok(ExtendedOutcome::PeeringStreams(mut streams)) = response {
+            statuses.iter_mut().for_each(|it| it.stream = streams.remove(&it.peering.name).unwrap_or_default());
+        }
+    }
+
+    fn peering(&self, name: &str) -> Option<Arc<Peering>> {
+        self.published.look(|store| store.peering(name).cloned())
+    }
+
+    fn peering_by_id(&self, id: &str) -> Option<Arc<Peering>> {
+        self.published.look(|store| store.peerings().find(|peering| peering.id == id).cloned())
+    }
+
+    fn own_bundle(&self) -> Result<TrustBundle, ApiError> {
+        let roots = self.published.look(|store| store.authority().map(|authority| authority.roots()));
+        let roots = roots.ok_or_else(|| ApiError::new(ErrorKind::Unavailable, "the mesh CA is not initialized yet"))?;
+        Ok(TrustBundle {
+            trust_domain: roots.trust_domain,
+            roots: roots.roots.into_iter().map(|it| it.root_cert).collect(),
+        })
+    }
+
+    async fn edit_peering(&self, Peering { name, id, .. }: &Peering, edit: Edit) -> Result<bool, ApiError> {
+        let change = ExtendedChange::Peering(PeeringChange { name: name.clone(), id: id.clone(), edit });
+        self.propose_extended(Authorized::system(LeaderTask::Replicate, change)).await
+    }
+
+    /// Stores what `update` makes of the newest version of `of`, or of `of` itself if that is new. Writes nothing if
+    /// nothing changes.
+    async fn update_peering(
+        &self,
+        of: &Peering,
+        update: &(dyn Fn(&mut Peering) -> Result<(), ApiError> + Sync),
+    ) -> Result<(), ApiError> {
+        for _ in 0..UPDATE_ATTEMPTS {
+            let stored = self.peering(&of.name).filter(|stored| stored.id == of.id);
+            let mut updated = stored.as_deref().unwrap_or(of).clone();
+            update(&mut updated)?;
+            if stored.as_deref() == Some(&updated) || self.edit_peering(of, Edit::Set(Box::new(updated))).await? {
+                return Ok(());
+            }
+            if stored.is_none() {
+                break;
+            }
+        }
+        Err(ApiError::new(ErrorKind::Conflict, format!("the peering {:?} was changed meanwhile; try again", of.name)))
+    }
+}

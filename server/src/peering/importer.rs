@@ -1,0 +1,109 @@
+//! Stores the resources that a peer sends.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use lictor_peering::import::{self, Rejection};
+use lictor_peering::limits::{IMPORTED_BYTES_MAX, ITEM_BYTES_MAX};
+use lictor_peering::wire::{ResourceType, Response};
+use lictor_peering::{Edit, Peering, names};
+use lictor_rpc::limits::offload;
+use lictor_state::Store;
+use lictor_types::ApiError;
+
+use super::dial;
+use super::links::Link;
+use crate::datacenter::ServerDatacenter;
+
+/// A peer may write 1,000 entries per second.
+const WRITE_COST: Duration = Duration::from_millis(1);
+/// A change of its roots reaches every proxy that it calls, so it costs more.
+const BUNDLE_COST: Duration = Duration::from_millis(200);
+/// The imports of one peer may take an eighth of the memory limit, and those of all peers a quarter.
+const SHARE_OF_ONE: u64 = 8;
+const SHARE_OF_ALL: u64 = 4;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ImportError {
+    /// The last good value stays.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    #[error(transparent)]
+    Write(#[from] ApiError),
+}
+
+pub(super) async fn apply(datacenter: &ServerDatacenter, link: &Link, response: &Response) -> Result<(), ImportError> {
+    let peer = &link.peering.name;
+    // The difference must be to everything that an earlier leader has committed.
+    datacenter.consensus.lease_read().await.map_err(crate::datacenter::refuse_read)?;
+    if link.is_writing.load(Ordering::Relaxed) {
+        // The previous stream closed during a write, which may still be applied. An empty edit follows it in the log.
+        datacenter.edit_peering(&link.peering, Edit::Prune(Vec::new())).await?;
+        link.is_writing.store(false, Ordering::Relaxed);
+    }
+    let (kind, value) = import::value(response)?;
+    let edits = match kind {
+        ResourceType::TrustBundle => return store_bundle(datacenter, link, value).await,
+        ResourceType::ServerAddresses => return store_addresses(datacenter, link, value).await,
+        ResourceType::ServiceList => {
+            link.imports.compute(|| import::service_list(value, datacenter.published.load().import_names(peer)))?
+        }
+        ResourceType::Service => {
+            let name = import::service_name(&response.id)?;
+            let difference = || {
+                let store = datacenter.published.load();
+                let stored = store.imported_instances(peer, &name.key());
+                import::service(&name, value, stored, store.import_usage(peer), bytes_max(datacenter, &store, peer))
+            };
+            offload::run(value.len() > ITEM_BYTES_MAX, || link.imports.compute(difference)).await??
+        }
+    };
+    for edit in edits {
+        link.imports.charge(WRITE_COST);
+        link.is_writing.store(true, Ordering::Relaxed);
+        datacenter.edit_peering(&link.peering, edit).await?;
+        link.is_writing.store(false, Ordering::Relaxed);
+    }
+    Ok(())
+}
+
+fn bytes_max(datacenter: &ServerDatacenter, store: &Store, peer: &str) -> usize {
+    let Some(memory) = datacenter.options.memory_bytes else { return IMPORTED_BYTES_MAX };
+    let others = store.peerings().filter(|other| other.name != peer);
+    let of_others: usize = others.map(|other| store.import_usage(&other.name).bytes).sum();
+    let left = ((memory / SHARE_OF_ALL) as usize).saturating_sub(of_others);
+    IMPORTED_BYTES_MAX.min((memory / SHARE_OF_ONE) as usize).min(left)
+}
+
+async fn store_bundle(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) -> Result<(), ImportError> {
+    link.imports.charge(BUNDLE_COST);
+    let Some(peering) = datacenter.peering(&link.peering.name) else { return Ok(()) };
+    let expected = match (&peering.dialing, &peering.bundle) {
+        (Some(dialing), _) => names::trust_domain_of(&dialing.server_name),
+        (None, Some(bundle)) if !peering.may_change_trust_domain => Some(bundle.trust_domain.as_str()),
+        (None, _) => None,
+    };
+    let bundle = import::trust_bundle(value, &datacenter.own_bundle()?.trust_domain, expected)?;
+    dial::roots(&bundle.roots).map_err(Rejection::from)?;
+    let replace = |stored: &mut Peering| {
+        if !stored.state.is_closed() {
+            stored.dialing.iter_mut().for_each(|dialing| dialing.roots.clone_from(&bundle.roots));
+            stored.bundle = Some(bundle.clone());
+            stored.may_change_trust_domain = false;
+        }
+        Ok(())
+    };
+    Ok(datacenter.update_peering(&link.peering, &replace).await?)
+}
+
+async fn store_addresses(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) -> Result<(), ImportError> {
+    link.imports.charge(BUNDLE_COST);
+    let addresses = import::server_addresses(value)?;
+    let replace = |stored: &mut Peering| {
+        if let Some(dialing) = stored.dialing.as_mut().filter(|dialing| !dialing.has_manual_addresses) {
+            dialing.addresses.clone_from(&addresses);
+        }
+        Ok(())
+    };
+    Ok(datacenter.update_peering(&link.peering, &replace).await?)
+}

@@ -1,0 +1,244 @@
+//! The leader task of peering: keeps one stream to each peer open, and records its state.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use lictor_peering::wire::code;
+use lictor_peering::{Edit, Peering, PeeringState, StreamStatus};
+use lictor_runtime::{Backoff, Tasks};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::commands::close;
+use super::grpc::{Call, Status};
+use super::throttle::Throttle;
+use super::{dial, stream};
+use crate::datacenter::ServerDatacenter;
+
+const REDIAL: Backoff = Backoff { shortest: Duration::from_millis(100), longest: Duration::from_secs(10) };
+/// Attempts without backoff while only followers respond, as they do behind one load balancer.
+const FOLLOWER_ATTEMPTS: u32 = 20;
+/// How long a new leader waits for a dialer before the peering counts as failing. It exceeds the longest backoff.
+const DIALER_LIMIT: Duration = Duration::from_secs(15);
+/// The least time between two writes of a peering's state, which bounds what a flapping peer writes.
+const STATE_INTERVAL: Duration = Duration::from_millis(500);
+/// How often `peering.enabled`, which a reload may change, and the servers' addresses are read.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The leader's side of one peering, across its streams.
+pub(super) struct Link {
+    /// As it was when the link began.
+    pub(super) peering: Arc<Peering>,
+    pub(super) status: Mutex<StreamStatus>,
+    /// The state to record; `None` until there is evidence for one.
+    observed: watch::Sender<Option<PeeringState>>,
+    /// Whether an import was proposed whose outcome is not known.
+    pub(super) is_writing: AtomicBool,
+    pub(super) imports: Throttle,
+    pub(super) exports: Throttle,
+    /// The dialer's newest stream, until it is served.
+    accepted: Mutex<Option<Call>>,
+    has_accepted: Notify,
+    tasks: Tasks,
+}
+
+/// Forgets the links when the leadership is lost.
+struct Leading<'a>(&'a ServerDatacenter);
+
+impl Drop for Leading<'_> {
+    fn drop(&mut self) {
+        self.0.peerings.links.send_replace(Default::default());
+    }
+}
+
+/// Runs a link for each peering until it is cancelled.
+pub(crate) async fn run(datacenter: Arc<ServerDatacenter>, tasks: Tasks) {
+    let _leading = Leading(&datacenter);
+    let mut watch = datacenter.published.watch_peerings(None);
+    let mut refreshed: Option<Instant> = None;
+    loop {
+        let peerings: Vec<_> = datacenter.published.look(|store| store.peerings().cloned().collect());
+        reconcile(&datacenter, &peerings, &tasks);
+        if peerings.is_empty() {
+            watch.changed().await;
+            continue;
+        }
+        if refreshed.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL) {
+            refreshed = Some(Instant::now());
+            let datacenter = Arc::clone(&datacenter);
+            tasks.spawn(async move { drop(datacenter.refresh_peering_addresses().await) });
+        }
+        let _either = timeout(REFRESH_INTERVAL, watch.changed()).await;
+    }
+}
+
+fn reconcile(datacenter: &Arc<ServerDatacenter>, peerings: &[Arc<Peering>], tasks: &Tasks) {
+    let needs_link = |peering: &&Arc<Peering>| match peering.state {
+        PeeringState::Terminated => false,
+        PeeringState::Deleting => true,
+        _ => datacenter.is_peering_enabled(),
+    };
+    let token = |peering: &Peering| peering.dialing.as_ref().map(|dialing| dialing.spent);
+    datacenter.peerings.links.send_modify(|links| {
+        let mut outdated = std::mem::take(links);
+        for peering in peerings.iter().filter(needs_link) {
+            let is_current = |link: &Arc<Link>| link.peering.id == peering.id && token(&link.peering) == token(peering);
+            let running =
+                if outdated.get(&peering.name).is_some_and(is_current) { outdated.remove(&peering.name) } else { None };
+            links.insert(peering.name.clone(), running.unwrap_or_else(|| Link::start(datacenter, peering, tasks)));
+        }
+        outdated.values().for_each(|link| link.tasks.cancel());
+    });
+}
+
+impl Link {
+    fn start(datacenter: &Arc<ServerDatacenter>, peering: &Arc<Peering>, tasks: &Tasks) -> Arc<Self> {
+        let link = Arc::new(Self {
+            peering: Arc::clone(peering),
+            status: Mutex::default(),
+            observed: watch::Sender::default(),
+            is_writing: AtomicBool::new(false),
+            imports: Throttle::default(),
+            exports: Throttle::default(),
+            accepted: Mutex::default(),
+            has_accepted: Notify::new(),
+            tasks: tasks.child(),
+        });
+        let running = Arc::clone(&link);
+        let datacenter = Arc::clone(datacenter);
+        link.tasks.spawn(async move {
+            tokio::select! {
+                () = running.serve_until_deleted(&datacenter) => {}
+                never = running.record_state(&datacenter) => match never {},
+            }
+            while datacenter.edit_peering(&running.peering, Edit::Remove).await.is_err() {
+                sleep(STATE_INTERVAL).await;
+            }
+        });
+        link
+    }
+
+    /// Takes an authenticated stream, which replaces any other.
+    pub(super) fn accept(&self, call: Call) {
+        *self.accepted.lock() = Some(call);
+        self.has_accepted.notify_one();
+    }
+
+    pub(super) fn observe(&self, state: PeeringState) {
+        self.observed.send_if_modified(|observed| observed.replace(state) != Some(state));
+    }
+
+    /// Shows an error to users, and logs it unless it is the last one again.
+    pub(super) fn report(&self, error: String) {
+        let mut status = self.status.lock();
+        if status.last_error != error {
+            tracing::warn!(peer = self.peering.name, error, "peering stream error");
+            status.last_error = error;
+        }
+    }
+
+    /// Completes once a user has deleted the peering.
+    pub(super) async fn deleted(&self, datacenter: &ServerDatacenter) {
+        let name = &self.peering.name;
+        let mut watch = datacenter.published.watch_peerings(Some(name));
+        while datacenter.peering(name).is_none_or(|stored| stored.state != PeeringState::Deleting) {
+            watch.changed().await;
+        }
+    }
+
+    async fn serve_until_deleted(&self, datacenter: &ServerDatacenter) {
+        let mut failures = 0;
+        loop {
+            let call = tokio::select! {
+                biased;
+                () = self.deleted(datacenter) => return,
+                call = self.next_call(datacenter, &mut failures) => call,
+            };
+            let opened = Instant::now();
+            tokio::select! {
+                result = stream::run(datacenter, self, call) => match result {
+                    Ok(()) => self.observe(PeeringState::Terminated),
+                    Err(status) => self.fail(&status),
+                },
+                () = self.until_accepted() => {}
+            }
+            // A stream that fails at once must not reset the backoff.
+            failures = if opened.elapsed() > REDIAL.longest { 0 } else { failures + 1 };
+        }
+    }
+
+    async fn until_accepted(&self) {
+        while self.accepted.lock().is_none() {
+            self.has_accepted.notified().await;
+        }
+    }
+
+    async fn next_call(&self, datacenter: &ServerDatacenter, failures: &mut u32) -> Call {
+        // Otherwise a failed attempt would replace that state before it is recorded. `self` holds the sender.
+        let _ = self.observed.subscribe().wait_for(|state| *state != Some(PeeringState::Terminated)).await.is_ok();
+        let mut followers = 0;
+        loop {
+            let Some(dialing) = datacenter.peering(&self.peering.name).and_then(|stored| stored.dialing.clone()) else {
+                let is_late = timeout(DIALER_LIMIT, self.until_accepted()).await.is_err();
+                if let Some(call) = self.accepted.lock().take() {
+                    return call;
+                }
+                let was_connected =
+                    datacenter.peering(&self.peering.name).is_some_and(|it| it.state != PeeringState::Pending);
+                if is_late && was_connected {
+                    self.fail(&Status::unavailable("the peer has not dialled; see the peering's error there"));
+                }
+                continue;
+            };
+            sleep(REDIAL.after(*failures, &*datacenter.rng)).await;
+            match dial::open_stream(datacenter, &dialing).await {
+                Ok(call) => return call,
+                Err(status) if status.code == code::FAILED_PRECONDITION && followers < FOLLOWER_ATTEMPTS => {
+                    followers += 1;
+                    *failures = 0;
+                }
+                Err(status) => {
+                    self.fail(&status);
+                    *failures = failures.saturating_add(1);
+                }
+            }
+        }
+    }
+
+    fn fail(&self, status: &Status) {
+        self.report(status.to_string());
+        self.observe(PeeringState::Failing);
+    }
+
+    async fn record_state(&self, datacenter: &ServerDatacenter) -> Infallible {
+        let mut observed = self.observed.subscribe();
+        // A restore can change the stored state too.
+        let mut stored = datacenter.published.watch_peerings(Some(&self.peering.name));
+        loop {
+            sleep(STATE_INTERVAL).await;
+            let state = *observed.borrow_and_update();
+            let record = |stored: &mut Peering| {
+                match state.filter(|_| !stored.state.is_closed()) {
+                    Some(state) if state.is_closed() => close(stored, state),
+                    Some(state) => stored.state = state,
+                    None => {}
+                }
+                Ok(())
+            };
+            if datacenter.update_peering(&self.peering, &record).await.is_err() {
+                continue;
+            }
+            if state == Some(PeeringState::Terminated) {
+                // A new token may reopen the peering before this link is cancelled.
+                self.observed.send_replace(None);
+            }
+            tokio::select! {
+                _ = observed.changed() => {}
+                () = stored.changed() => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! One open stream to a peer.
+//!
+//! Invariants
+//! - Reading never waits for writing, so two sides with full windows cannot stall each other.
+//! - Heartbeats and acknowledgements go out before the next resource.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use lictor_peering::PeeringState;
+use lictor_peering::framing::Frame;
+use lictor_peering::limits::{MESSAGE_BYTES_MAX, SERVICES_MAX};
+use lictor_peering::names::excerpt;
+use lictor_peering::wire::{self, Payload, Request, ResourceType, Response, StreamMessage, code};
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use super::exporter::Exporter;
+use super::grpc::{Call, LINGER, Receiver, SILENCE_LIMIT, Sender, Status};
+use super::importer::{self, ImportError};
+use super::links::Link;
+use crate::datacenter::ServerDatacenter;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
+/// Unsent acknowledgements. It covers every resource of a peer, which may send them all before it reads.
+const ACKNOWLEDGEMENTS_MAX: usize = 3 * SERVICES_MAX;
+/// The longest nonce or type that is echoed.
+const ECHOED_BYTES_MAX: usize = 128;
+/// A peer may send 10,000 messages or 8 MiB per second.
+const MESSAGE_COST: Duration = Duration::from_micros(100);
+const BYTE_COST: Duration = Duration::from_nanos(120);
+
+struct OpenStream<'a> {
+    datacenter: &'a ServerDatacenter,
+    link: &'a Link,
+    /// What the peer has subscribed to.
+    subscriptions: watch::Sender<BTreeSet<ResourceType>>,
+    acknowledgements: mpsc::Sender<Request>,
+}
+
+/// Serves a stream. `Ok` if either side has deleted the peering.
+pub(super) async fn run(datacenter: &ServerDatacenter, link: &Link, mut call: Call) -> Result<(), Status> {
+    link.status.lock().last_error.clear();
+    let (acknowledgements, unsent) = mpsc::channel(ACKNOWLEDGEMENTS_MAX);
+    let stream = OpenStream { datacenter, link, subscriptions: watch::Sender::default(), acknowledgements };
+    let writing = async {
+        let error = stream.write(&mut call.sender, unsent).await;
+        // The peer's last messages may say why.
+        sleep(LINGER).await;
+        error
+    };
+    let result = tokio::select! {
+        result = stream.read(&mut call.receiver) => result,
+        Err(status) = writing => Err(status),
+        () = async { link.deleted(datacenter).await; sleep(LINGER).await } => Ok(()),
+        () = restored(datacenter, link) => Err(Status::unavailable("a snapshot was restored, so the stream begins again")),
+    };
+    call.sender.finish(result.as_ref().err());
+    let is_deleted = datacenter.peering(&link.peering.name).is_none_or(|stored| stored.state.is_closed());
+    if is_deleted { Ok(()) } else { result }
+}
+
+/// Completes after a restore. The peer sends only changes, which would never repair the older imports.
+async fn restored(datacenter: &ServerDatacenter, link: &Link) {
+    let restored_at = || datacenter.published.look(|store| store.restored_at());
+    let mut watch = datacenter.published.watch_peerings(Some(&link.peering.name));
+    let before = restored_at();
+    while restored_at() == before {
+        watch.changed().await;
+    }
+}
+
+impl OpenStream<'_> {
+    async fn read(&self, receiver: &mut Receiver) -> Result<(), Status> {
+        let Self { datacenter, link, .. } = *self;
+        loop {
+            link.imports.ready().await;
+            let silent = |_| Status::unavailable(format!("no message from the peer for {SILENCE_LIMIT:?}"));
+            let frame = timeout(SILENCE_LIMIT, receiver.next(MESSAGE_BYTES_MAX)).await.map_err(silent)??;
+            link.observe(PeeringState::Active);
+            link.status.lock().last_receive = Some(datacenter.now());
+            let message = match frame {
+                Frame::Complete(message) => message,
+                Frame::Oversized(start) => {
+                    link.imports.charge(BYTE_COST * MESSAGE_BYTES_MAX as u32);
+                    let cause = format!("the message has more than {MESSAGE_BYTES_MAX} bytes");
+                    let response =
+                        Response::of_truncated(&start).ok_or_else(|| Status::new(code::INVALID_ARGUMENT, &cause))?;
+                    self.acknowledge(response, Some(cause))?;
+                    continue;
+                }
+            };
+            link.imports.charge(MESSAGE_COST + BYTE_COST * message.len() as u32);
+            match StreamMessage::decode(message)?.payload {
+                Some(Payload::Response(response)) => match importer::apply(datacenter, link, &response).await {
+                    Ok(()) => self.acknowledge(response, None)?,
+                    Err(ImportError::Rejected(cause)) => self.acknowledge(response, Some(cause.to_string()))?,
+                    // The peer sends nothing twice, except on a new stream.
+                    Err(ImportError::Write(error)) => return Err(error.into()),
+                },
+                Some(Payload::Request(Request { error: Some(error), .. })) => {
+                    link.report(format!("the peer rejected an export: {}", excerpt(&error.message)));
+                }
+                Some(Payload::Request(request)) if request.nonce.is_empty() => {
+                    let kind = ResourceType::of_url(&request.type_url);
+                    self.subscriptions.send_if_modified(|kinds| kind.is_some_and(|kind| kinds.insert(kind)));
+                }
+                Some(Payload::Heartbeat(())) => link.status.lock().last_heartbeat = Some(datacenter.now()),
+                Some(Payload::Terminated(())) => return Ok(()),
+                // An acknowledgement, or a message of a later version.
+                Some(Payload::Request(_) | Payload::Open(_)) | None => {}
+            }
+        }
+    }
+
+    fn acknowledge(
+        &self,
+        Response { nonce, type_url, id, .. }: Response,
+        rejection: Option<String>,
+    ) -> Result<(), Status> {
+        if nonce.len().max(type_url.len()) > ECHOED_BYTES_MAX {
+            return Err(Status::new(
+                code::INVALID_ARGUMENT,
+                format!("a nonce or type has more than {ECHOED_BYTES_MAX} bytes"),
+            ));
+        }
+        let error = rejection.map(|cause| {
+            let message = excerpt(&format!("{id:.64}: {cause}"));
+            self.link.report(format!("rejected the peer's {message}"));
+            wire::Status { code: code::INVALID_ARGUMENT, message }
+        });
+        let queued = self.acknowledgements.try_send(Request { nonce, type_url, error, ..Request::default() });
+        match queued {
+            Err(mpsc::error::TrySendError::Full(_)) => Err(Status::unavailable("the peer does not read the stream")),
+            // If the writer has failed, its error is the one to report.
+            _ => Ok(()),
+        }
+    }
+
+    async fn write(
+        &self,
+        sender: &mut Sender,
+        mut acknowledgements: mpsc::Receiver<Request>,
+    ) -> Result<Infallible, Status> {
+        let Self { datacenter, link, .. } = *self;
+        let dialing = link.peering.dialing.as_ref();
+        for kind in ResourceType::ALL {
+            if kind != ResourceType::ServerAddresses || dialing.is_some() {
+                let peer_id = dialing.map(|dialing| dialing.peer_id.clone()).unwrap_or_default();
+                let subscription = Request { peer_id, type_url: kind.url(), ..Request::default() };
+                sender.send(&StreamMessage::from(Payload::Request(subscription))).await?;
+            }
+        }
+        let mut heartbeats = interval(HEARTBEAT_INTERVAL);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut exporter = Exporter::new(datacenter, link, self.subscriptions.subscribe());
+        let mut deleted = std::pin::pin!(link.deleted(datacenter));
+        let mut nonce = 0;
+        loop {
+            let payload = tokio::select! {
+                biased;
+                () = &mut deleted => break,
+                _ = heartbeats.tick() => Payload::Heartbeat(()),
+                Some(acknowledgement) = acknowledgements.recv() => Payload::Request(acknowledgement),
+                resource = exporter.next() => {
+                    nonce += 1;
+                    Payload::Response(resource.into_response(nonce))
+                }
+            };
+            sender.send(&StreamMessage::from(payload)).await?;
+            link.status.lock().last_send = Some(datacenter.now());
+        }
+        sender.send(&StreamMessage::from(Payload::Terminated(()))).await?;
+        std::future::pending().await
+    }
+}
