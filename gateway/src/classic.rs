@@ -1,11 +1,11 @@
 //! Consul's ingress and terminating gateways, which a config entry of their name configures.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use lictor_identity::{Credentials, SpiffeId};
 use lictor_proxy::inbound::Drain;
-use lictor_proxy::io::socket::BindError;
+use lictor_proxy::io::socket::{BindError, BoundPort, bind, bind_each_family};
 use lictor_proxy::telemetry::Metrics;
 use lictor_proxy::{PlanSource, ProxyDeps, Workers};
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -16,7 +16,7 @@ use lictor_types::gateway::GatewayService;
 use lictor_types::{Answer, ConfigEntry, ConfigKind, Consistency, Query, Read, ServiceName};
 use tokio::sync::watch;
 
-use crate::{ingress, terminating};
+use crate::{ingress, mesh, terminating};
 
 /// An ingress or terminating gateway that has an ACL token. Its caller registers and drains it.
 pub struct ClassicGateway {
@@ -73,6 +73,26 @@ impl ClassicGateway {
     /// The port cannot be bound.
     pub fn run_terminating(self, port: u16, ready: watch::Sender<bool>) -> Boxed<'static, Result<(), BindError>> {
         Box::pin(async move { terminating::run(Arc::new(self), port, &ready).await })
+    }
+
+    /// Serves peers on `port`, and local calls to peers on `egress_port`, until dropped.
+    #[doc(hidden)]
+    pub fn run_mesh(
+        self,
+        port: u16,
+        egress_port: u16,
+        ready: watch::Sender<bool>,
+    ) -> Boxed<'static, Result<(), BindError>> {
+        Box::pin(async move { mesh::run(&self, port, egress_port, &ready).await })
+    }
+
+    /// Binds `port` on the gateway's addresses.
+    pub(crate) fn bind(&self, what: &str, port: u16) -> Result<Vec<BoundPort>, BindError> {
+        const WILDCARD: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+        match self.address {
+            Some(address) => Ok(vec![bind(what, SocketAddr::new(address, port))?]),
+            None => bind_each_family(what, WILDCARD, port, BoundPort::bind_one_family),
+        }
     }
 
     /// Waits for the gateway's own certificate. Returns its identity and datacenter.

@@ -1,8 +1,8 @@
-//! The gateway process: Gateway API, ingress and terminating gateways on the built-in proxy.
+//! The gateway process: Gateway API, ingress, terminating and mesh gateways on the built-in proxy.
 //!
 //! ```text
 //! lictor_sidecar: log in, leaf, probes, drain ─> start ─┬─> api: a scope's rows ─> RouteTable, Edge
-//!                                                       └─> classic: a config entry ─> ingress, terminating
+//!                                                       └─> classic: a config entry ─> ingress, terminating, mesh
 //! ```
 //!
 //! Invariants
@@ -14,6 +14,7 @@ mod api;
 mod certificates;
 mod classic;
 mod ingress;
+mod mesh;
 mod start;
 mod terminating;
 

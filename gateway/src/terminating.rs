@@ -9,13 +9,12 @@ mod link;
 mod tls_files;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lictor_identity::Tls;
 use lictor_proxy::inbound::{Acceptor, Terminating};
-use lictor_proxy::io::socket::{BindError, BoundPort, bind, bind_each_family};
+use lictor_proxy::io::socket::{BindError, BoundPort};
 use lictor_runtime::Tasks;
 use lictor_types::{ConfigKind, ServiceName};
 use tokio::sync::watch;
@@ -25,7 +24,6 @@ use crate::classic::{ClassicGateway, Configuration};
 use link::{Link, LinkSettings};
 
 const WHAT: &str = "the terminating gateway";
-const WILDCARD: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
 /// How long the start waits for the linked services. The token may lack the permission for one.
 const FIRST_LINKS: Duration = Duration::from_secs(10);
 
@@ -46,10 +44,7 @@ struct RunningLink {
 
 /// Serves the gateway's entry on `port`. Returns only if that cannot be bound.
 pub(crate) async fn run(gateway: Arc<ClassicGateway>, port: u16, ready: &watch::Sender<bool>) -> Result<(), BindError> {
-    let ports = match gateway.address {
-        Some(address) => vec![bind(WHAT, SocketAddr::new(address, port))?],
-        None => bind_each_family(WHAT, WILDCARD, port, BoundPort::bind_one_family)?,
-    };
+    let ports = gateway.bind(WHAT, port)?;
     let (_, datacenter) = gateway.identity().await;
     let ClassicGateway { deps, metrics, drain, tasks, .. } = &*gateway;
     let acceptor = Acceptor::new(Tls::new(Arc::clone(&deps.clock)), deps, metrics, drain.clone(), tasks.clone());

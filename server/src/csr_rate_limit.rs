@@ -30,6 +30,14 @@ pub(crate) struct SignatureLimit {
     queue: SigningQueue,
 }
 
+/// Whom a certificate names.
+enum Subject {
+    /// With these DNS names.
+    Identity(SpiffeId, Vec<String>),
+    /// The mesh gateways, at the request of this service.
+    MeshGateway(SpiffeId),
+}
+
 impl ServerDatacenter {
     /// Signs the leaf certificate of `service`, for an authorized caller in `namespace`.
     pub(crate) async fn sign_service_certificate(
@@ -38,20 +46,37 @@ impl ServerDatacenter {
         service: &ServiceName,
         csr: &[u8],
     ) -> Result<LeafCertificate, ApiError> {
-        let id = SpiffeId::service(&self.trust_domain()?, &self.settings.datacenter, service.as_str())
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
-        let (lifetime, per_second) =
-            self.published.look(|store| match store.authority().and_then(|ca| ca.settings.as_ref()) {
-                Some(settings) => (Duration::from_secs(settings.leaf_seconds), settings.signatures_per_second),
-                None => (self.settings.leaf_lifetime, 0),
-            });
+        let id = self.service_identity(service)?;
+        let (lifetime, per_second) = self.leaf_settings();
         // The namespace's rate first, so that a namespace over its own uses none of the shared one.
         self.admit_signature(namespace.as_ref())?;
         self.signatures.fixed.take(per_second)?;
         let hosts = self.published.look(|store| {
             store.ingress_gateway(service.as_str()).map(|entry| ingress_hosts::of(entry, &self.settings.datacenter))
         });
-        self.sign(namespace, (id, hosts.unwrap_or_default()), csr, lifetime).await
+        self.sign(namespace, Subject::Identity(id, hosts.unwrap_or_default()), csr, lifetime).await
+    }
+
+    /// Signs the certificate of a mesh gateway, for an authorized caller.
+    pub(crate) async fn sign_gateway_certificate(
+        &self,
+        service: &ServiceName,
+        csr: &[u8],
+    ) -> Result<LeafCertificate, ApiError> {
+        self.sign(None, Subject::MeshGateway(self.service_identity(service)?), csr, self.leaf_settings().0).await
+    }
+
+    fn service_identity(&self, service: &ServiceName) -> Result<SpiffeId, ApiError> {
+        SpiffeId::service(&self.trust_domain()?, &self.settings.datacenter, service.as_str())
+            .map_err(|error| ApiError::bad_request(error.to_string()))
+    }
+
+    /// The lifetime of a leaf, and `CSRMaxPerSecond`.
+    fn leaf_settings(&self) -> (Duration, u32) {
+        self.published.look(|store| match store.authority().and_then(|ca| ca.settings.as_ref()) {
+            Some(settings) => (Duration::from_secs(settings.leaf_seconds), settings.signatures_per_second),
+            None => (self.settings.leaf_lifetime, 0),
+        })
     }
 
     /// Signs the client certificate of `node`, which must already be authenticated.
@@ -64,7 +89,7 @@ impl ServerDatacenter {
         let id = SpiffeId::client(&self.trust_domain()?, &self.settings.datacenter, node)
             .map_err(|error| ApiError::bad_request(error.to_string()))?;
         self.admit_signature(namespace.as_ref())?;
-        self.sign(namespace, (id, Vec::new()), csr, self.settings.agent_lifetime).await
+        self.sign(namespace, Subject::Identity(id, Vec::new()), csr, self.settings.agent_lifetime).await
     }
 
     fn admit_signature(&self, namespace: Option<&Arc<str>>) -> Result<(), ApiError> {
@@ -83,7 +108,7 @@ impl ServerDatacenter {
     async fn sign(
         &self,
         namespace: Option<Arc<str>>,
-        (id, hosts): (SpiffeId, Vec<String>),
+        subject: Subject,
         csr: &[u8],
         lifetime: Duration,
     ) -> Result<LeafCertificate, ApiError> {
@@ -94,9 +119,12 @@ impl ServerDatacenter {
         let sign = move || {
             // Read only now, because the CA may have been rotated while the request was queued.
             let record = published.look(|store| stored_ca(store).cloned())?;
-            let chain = ca::opened(&record, &seal)?
-                .sign_leaf_for_hosts(&csr, &id, &hosts, lifetime, clock.now(), &*rng)
-                .map_err(|error| ApiError::bad_request(error.to_string()))?;
+            let ca = ca::opened(&record, &seal)?;
+            let signed = match subject {
+                Subject::Identity(id, hosts) => ca.sign_leaf_for_hosts(&csr, &id, &hosts, lifetime, clock.now(), &*rng),
+                Subject::MeshGateway(id) => ca.sign_mesh_gateway(&csr, &id, lifetime, clock.now(), &*rng),
+            };
+            let chain = signed.map_err(|error| ApiError::bad_request(error.to_string()))?;
             Ok(LeafCertificate {
                 serial_number: chain.serial,
                 chain_pem: chain.chain_pem,

@@ -16,6 +16,7 @@ mod dial;
 mod exporter;
 mod grpc;
 mod importer;
+mod intentions;
 pub(crate) mod links;
 mod listener;
 mod stream;
@@ -94,6 +95,11 @@ pub(crate) async fn open_listeners(
     let port = listeners.grpc_tls.first().map(|address| address.port());
     datacenter.peerings.network.get_or_init(|| Network { port, resolver, tasks: tasks.clone() });
     Ok(listeners)
+}
+
+/// Checks that a token is a mesh gateway's, which can speak for any service of any peer.
+pub(crate) fn require_gateway(rules: &Rules) -> Result<(), ApiError> {
+    rules.require(&Requirement::write(Resource::Mesh, ""))
 }
 
 impl ServerDatacenter {

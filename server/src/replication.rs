@@ -22,7 +22,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use lictor_agent_core::tokens::AgentTokens;
+use lictor_peering::PeeredIntentions;
 use lictor_rpc::Datacenter;
+use lictor_rpc::extension::{ExtendedCommand, ExtendedResponse};
 use lictor_rpc::forward::Forwarder;
 use lictor_runtime::Backoff;
 use lictor_state::access::{Authorized, LeaderTask};
@@ -34,7 +36,7 @@ use lictor_types::rpc::{Replication as ReplicationStatus, RequestBody, WriteRequ
 use lictor_types::token::{ANONYMOUS_ACCESSOR, HIDDEN_SECRET};
 use lictor_types::{
     Answer, ApiError, Block, Command, ConfigEntry, ConfigKind, Consistency, Credential, Index, Outcome, Query,
-    QueryOptions, ServiceIntentions, Timestamp, Token,
+    QueryOptions, Timestamp, Token,
 };
 use parking_lot::Mutex;
 
@@ -107,7 +109,7 @@ impl Part {
 enum Row {
     Access(AclRow),
     Config(ConfigEntry),
-    Intentions(ServiceIntentions),
+    Intentions(PeeredIntentions),
 }
 
 /// Indexes rows by key. Names are lowercased, so an entry whose case changed is replaced instead of deleted first.
@@ -120,17 +122,21 @@ fn rows(answer: Answer) -> Result<BTreeMap<String, Row>, ApiError> {
             common.map(|entry| (entry.name.to_ascii_lowercase(), Row::Config(entry))).collect()
         }
         Answer::ServiceIntentionsList(entries) => {
-            let common = entries.into_iter().map(|mut entry| {
-                (entry.create_index, entry.modify_index) = (none, none);
-                for source in &mut entry.sources {
-                    (source.created_at, source.updated_at) = (Timestamp(0), Timestamp(0));
-                }
-                (entry.name.to_ascii_lowercase(), Row::Intentions(entry))
-            });
-            common.collect()
+            entries.into_iter().map(|entry| intentions_row(entry.into())).collect()
         }
         _ => return Err(ApiError::failed("unexpected response from the primary datacenter")),
     })
+}
+
+fn intentions_row(mut intentions: PeeredIntentions) -> (String, Row) {
+    let entry = &mut intentions.entry;
+    entry.create_index = Index(0);
+    entry.modify_index = Index(0);
+    for source in &mut entry.sources {
+        source.created_at = Timestamp(0);
+        source.updated_at = Timestamp(0);
+    }
+    (entry.name.to_ascii_lowercase(), Row::Intentions(intentions))
 }
 
 /// Normalizes an ACL row; `None` if it is not replicated.
@@ -209,7 +215,7 @@ fn removal(row: Row) -> Command {
         Row::Config(ConfigEntry { kind, name, .. }) => {
             Command::ConfigEntryDelete(ConfigEntryDelete { key: ConfigEntryKey { kind, name }, cas: None })
         }
-        Row::Intentions(it) => Command::IntentionsDelete(IntentionsDelete { name: it.name, cas: None }),
+        Row::Intentions(it) => Command::IntentionsDelete(IntentionsDelete { name: it.entry.name, cas: None }),
     }
 }
 
@@ -342,6 +348,29 @@ impl ServerDatacenter {
         Ok(Outcome { index: self.published.load().index(), ..outcome })
     }
 
+    /// Like [`Self::write_to_primary`], for an extended command that changes intentions.
+    pub(crate) async fn execute_at_primary(
+        &self,
+        credential: &Credential,
+        command: ExtendedCommand,
+    ) -> ExtendedResponse {
+        let primary = self.primary()?;
+        self.verify_primary(&*primary).await?;
+        let outcome = primary.execute(credential, command).await?;
+        self.copy_intentions().await.map(|()| outcome)
+    }
+
+    /// In a secondary datacenter, replicates the intentions now.
+    pub(crate) async fn copy_intentions(&self) -> Result<(), ApiError> {
+        if self.settings.primary.is_none() {
+            return Ok(());
+        }
+        let late = |error| {
+            ApiError::failed(format!("the primary datacenter's intentions are not replicated here yet: {error}"))
+        };
+        Box::pin(self.copy(Part::Intentions)).await.map_err(late)
+    }
+
     /// Blocks until a part's index in the primary exceeds `seen`, or for `wait`, and returns the index.
     async fn changed_at_primary(&self, part: Part, seen: Index, wait: Duration) -> Result<Index, ApiError> {
         let block = (seen.0 > 0).then_some(Block { after: seen, wait_millis: wait.as_millis() as u64 });
@@ -380,8 +409,12 @@ impl ServerDatacenter {
         self.verify_primary(primary).await?;
         for query in part.queries() {
             let read = primary.read(&credential, query.clone(), QueryOptions::default()).await?;
+            let mut desired = rows(read.answer)?;
+            // Read second, so that an entry that has just got a peer's denial is not copied without it.
+            if part == Part::Intentions {
+                desired.extend(self.peered_intentions_of(primary, &credential).await?.into_iter().map(intentions_row));
+            }
             self.verify_primary(primary).await?;
-            let desired = rows(read.answer)?;
             let hidden = |row: &Row| matches!(row, Row::Access(AclRow::Token(it)) if it.secret == HIDDEN_SECRET);
             if read.filtered_by_acls || desired.values().any(hidden) {
                 return Err(blind());
@@ -397,17 +430,25 @@ impl ServerDatacenter {
 
     async fn copy_rows(&self, desired: BTreeMap<String, Row>, query: Query) -> Result<(), ApiError> {
         let store = self.published.load();
+        let peered = if query == Query::ServiceIntentionsList { store.peered_intentions(None).1 } else { Vec::new() };
         let mut answer = self.published.answer(&store, &Authorized::system(LeaderTask::Replicate, query)).answer;
         drop(store);
         self.unseal(&mut answer)?;
-        let held = rows(answer)?;
-        let changed = desired.iter().filter(|(id, row)| held.get(*id) != Some(row));
-        let sets = changed.map(|(id, row)| self.setting(row, !held.contains_key(id)));
-        let sets = sets.collect::<Result<Vec<Command>, ApiError>>()?;
+        let mut held = rows(answer)?;
+        held.extend(peered.into_iter().map(intentions_row));
+        let mut refused = None;
+        let mut sets = Vec::new();
+        for (id, row) in desired.iter().filter(|(id, row)| held.get(*id) != Some(row)) {
+            match row {
+                Row::Intentions(it) if !it.peers.is_empty() => {
+                    refused = self.replicate_peered_intentions(it.clone()).await.err().or(refused);
+                }
+                _ => sets.push(self.setting(row, !held.contains_key(id))?),
+            }
+        }
         let renamed = without_names_of_others(&held, &desired);
         let renamed = renamed.iter().map(|row| self.setting(row, false)).collect::<Result<Vec<Command>, ApiError>>()?;
         let removals = held.into_iter().filter(|(id, _)| !desired.contains_key(id)).map(|(_, row)| removal(row));
-        let mut refused = None;
         // Delete first, to free names for the new rows.
         for commands in [removals.collect(), renamed, sets] {
             let mut written = stream::iter(commands)
@@ -433,7 +474,7 @@ impl ServerDatacenter {
             })),
             Row::Access(row) => Command::AclSet(Box::new(AclSet { row: row.clone(), create, lifetime_nanos: None })),
             Row::Config(entry) => Command::ConfigEntrySet(Box::new(ConfigEntrySet { entry: entry.clone(), cas: None })),
-            Row::Intentions(entry) => Command::IntentionsSet(IntentionsSet { entry: entry.clone(), cas: None }),
+            Row::Intentions(it) => Command::IntentionsSet(IntentionsSet { entry: it.entry.clone(), cas: None }),
         })
     }
 }

@@ -6,6 +6,7 @@ mod dev;
 mod gateway;
 mod gateways;
 mod machines;
+mod peering;
 mod sockets;
 mod traffic;
 

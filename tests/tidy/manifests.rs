@@ -22,10 +22,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("crates/gateway-api", &["types", "identity", "proxy-config", "route-table", "pod"]),
     ("crates/redirect", &["runtime"]),
     ("crates/rpc", &["types", "peering", "runtime", "identity"]),
-    ("crates/config", &["types", "runtime", "identity", "gossip"]),
+    ("crates/config", &["types", "peering", "runtime", "identity", "gossip"]),
     (
         "crates/agent-core",
-        &["types", "runtime", "regex", "identity", "client", "gossip", "proxy-config", "rpc", "config"],
+        &["types", "peering", "runtime", "regex", "identity", "client", "gossip", "proxy-config", "rpc", "config"],
     ),
     (
         "crates/http-api",
@@ -36,7 +36,18 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("crates/agent", &["runtime", "identity", "gossip", "rpc", "config", "agent-core", "http-api", "dns", "grpc"]),
     (
         "crates/proxy",
-        &["types", "runtime", "regex", "identity", "client", "proxy-config", "route-table", "rpc", "agent-core"],
+        &[
+            "types",
+            "peering",
+            "runtime",
+            "regex",
+            "identity",
+            "client",
+            "proxy-config",
+            "route-table",
+            "rpc",
+            "agent-core",
+        ],
     ),
     (
         "server",
@@ -58,6 +69,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "sidecar",
         &[
             "types",
+            "peering",
             "runtime",
             "identity",
             "client",
@@ -94,6 +106,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "gateway",
         &[
             "types",
+            "peering",
             "runtime",
             "identity",
             "rpc",

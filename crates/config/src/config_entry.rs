@@ -1,5 +1,6 @@
 //! Parses config entries, from a request body or from `config_entries.bootstrap`, into commands.
 
+use lictor_peering::{PeerSources, PeeredIntentions};
 use lictor_types::command::IntentionsSet;
 use lictor_types::config_entry::{ConfigEntrySet, is_intentions};
 use lictor_types::intention_jwt::{self, JwtRequirement};
@@ -29,6 +30,25 @@ pub fn set(written: Value, cas: Option<Index>) -> Result<Command, ApiError> {
     let kind: ConfigKind = kind.parse().map_err(undecodable)?;
     let entry = ConfigEntry::parse(kind, &written).map_err(undecodable)?;
     Ok(Command::ConfigEntrySet(Box::new(ConfigEntrySet { entry, cas })))
+}
+
+/// Reads a `service-intentions` entry if a source has a `Peer`, which [`set`] rejects.
+#[doc(hidden)]
+pub fn peered_intentions(written: &mut Value) -> Result<Option<PeeredIntentions>, ApiError> {
+    if !is_intentions(decode::text_field(written, "Kind")) {
+        return Ok(None);
+    }
+    let peer_of = |source| take(source, "Peer").map_or(Ok(String::new()), decoded::<String>);
+    let names = elements(written, "Sources").map(peer_of).collect::<Result<Vec<_>, _>>()?;
+    if names.iter().all(String::is_empty) {
+        return Ok(None);
+    }
+    let mut entry = intentions(written.take())?;
+    let mut peers = PeerSources::new();
+    for (peer, source) in names.into_iter().zip(std::mem::take(&mut entry.sources)) {
+        if peer.is_empty() { &mut entry.sources } else { peers.entry(peer).or_default() }.push(source);
+    }
+    Ok(Some(PeeredIntentions { entry, peers }))
 }
 
 fn intentions(mut value: Value) -> Result<ServiceIntentions, ApiError> {

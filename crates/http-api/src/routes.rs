@@ -212,6 +212,11 @@ fn kv_and_catalog() -> Table {
         ("/v1/internal/kv-digest", endpoint().get(kv::digest)),
         ("/v1/internal/pod-report", endpoint().put(pod_report::put)),
         ("/v1/internal/proxy-plan/inbound", endpoint().post(proxy_plan::inbound)),
+        ("/v1/internal/proxy-plan/callers/{*name}", endpoint().get(proxy_plan::callers)),
+        (
+            "/v1/internal/proxy-plan/mesh-gateway",
+            endpoint().get(proxy_plan::gateway_routes).post(proxy_plan::gateway_leaf),
+        ),
         ("/v1/internal/proxy-plan/checks", endpoint().post(proxy_plan::checks)),
         ("/v1/internal/proxy-plan/leaf", endpoint().post(proxy_plan::leaf)),
         ("/v1/internal/proxy-plan/transparent", endpoint().post(proxy_plan::transparent)),

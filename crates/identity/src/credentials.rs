@@ -59,6 +59,12 @@ impl Credential {
         Ok(Self { roots: Roots::from_pem(roots_pem)?, ..self.clone() })
     }
 
+    /// The same service and roots with the chain of a mesh gateway, which has no [`SpiffeId`].
+    #[doc(hidden)]
+    pub fn with_gateway_chain(&self, chain: KeyedChain) -> Self {
+        Self { chain, ..self.clone() }
+    }
+
     /// The certificate's SPIFFE ID.
     pub fn id(&self) -> &SpiffeId {
         &self.id

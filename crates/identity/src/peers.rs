@@ -80,11 +80,14 @@ impl From<PeerError> for TlsError {
 /// # Errors
 /// The certificate is unreadable, or names not exactly one URI, or that is no SPIFFE id.
 pub fn peer_spiffe_id(chain: &[CertificateDer<'_>]) -> Result<SpiffeId, PeerError> {
-    let first = chain.first().ok_or(PeerError::UriCount(0))?;
+    Ok(only_uri(chain.first().ok_or(PeerError::UriCount(0))?)?.parse()?)
+}
+
+pub(crate) fn only_uri(first: &CertificateDer<'_>) -> Result<String, PeerError> {
     let certificate = pki::parse_certificate("peer", first).map_err(|_| PeerError::Unreadable)?;
     let uris = pki::uri_names(&certificate).ok_or(PeerError::Unreadable)?;
     let [uri] = uris.as_slice() else { return Err(PeerError::UriCount(uris.len())) };
-    Ok(uri.parse()?)
+    Ok((*uri).to_owned())
 }
 
 /// The expiry of the peer's leaf certificate.

@@ -180,6 +180,13 @@ impl SpiffeId {
         self
     }
 
+    /// For a service, the URI of its datacenter's mesh gateways. It does not parse as an identity, so only code that
+    /// expects a gateway accepts one.
+    pub(crate) fn mesh_gateway(&self) -> Option<String> {
+        let Self::Service { trust_domain, datacenter, .. } = self else { return None };
+        Some(format!("spiffe://{trust_domain}/gateway/mesh/dc/{datacenter}"))
+    }
+
     /// The common name that Consul gives such a certificate. At most 64 characters, and informational only.
     pub(crate) fn common_name(&self) -> String {
         let domain = self.trust_domain().short();

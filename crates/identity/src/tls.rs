@@ -3,7 +3,8 @@
 //! Keys are parsed in advance, so a configuration is cheap enough to build for each handshake from the current
 //! material. Certificates and roots therefore rotate without a restart.
 
-mod peering;
+#[doc(hidden)]
+pub mod peering;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};

@@ -13,12 +13,15 @@
 pub mod export;
 pub mod framing;
 pub mod import;
+mod intentions;
 pub mod limits;
+pub mod mesh;
 pub mod names;
 mod record;
 mod request;
 pub mod token;
 pub mod wire;
 
+pub use intentions::*;
 pub use record::*;
 pub use request::*;

@@ -48,9 +48,38 @@ pub fn trust_domain_of(server_name: &str) -> Option<&str> {
     rest.strip_prefix("peering.").filter(|_| is_hostname(server_name))
 }
 
-/// The name by which the peer that we call `peer` dials our `service`.
+/// The name by which the peer that we call `peer` dials our `service`. As in the local mesh, a `NAMESPACE_NAME` that is
+/// too long for one label takes two.
 pub fn exported_name(service: &str, peer: &str, trust_domain: &str) -> String {
-    format!("{service}.{DEFAULT}.{DEFAULT}.{peer}.external.{trust_domain}").to_ascii_lowercase()
+    let (namespace, name) = service.split_once('_').filter(|_| service.len() > 63).unwrap_or((DEFAULT, service));
+    format!("{name}.{namespace}.{DEFAULT}.{peer}.external.{trust_domain}").to_ascii_lowercase()
+}
+
+/// The parts of an [`exported_name`].
+#[derive(Debug, PartialEq, Eq)]
+pub struct ExportedName<'a> {
+    /// The exported service.
+    pub service: String,
+    /// The exporter's name for the importer.
+    pub peer: &'a str,
+    /// The exporter's.
+    pub trust_domain: &'a str,
+}
+
+impl<'a> ExportedName<'a> {
+    /// `None` for any other name, such as that of a local service called `external`.
+    pub fn parse(server_name: &'a str) -> Option<Self> {
+        let (exported, trust_domain) = server_name.rsplit_once(".external.")?;
+        let [peer, DEFAULT, namespace, name] = exported.rsplitn(4, '.').collect::<Vec<_>>()[..] else { return None };
+        let service =
+            if namespace == DEFAULT { name.to_owned() } else { lictor_types::namespaced::join(namespace, name) };
+        Some(Self { service, peer, trust_domain })
+    }
+
+    /// What all names of one peering share.
+    pub fn suffix(&self) -> String {
+        format!("{}.external.{}", self.peer, self.trust_domain)
+    }
 }
 
 /// The SPIFFE ID of a service.
@@ -66,4 +95,26 @@ pub fn gateway_identity(trust_domain: &str, datacenter: &str) -> String {
 /// The start of a peer's string, safe for a log line or an error.
 pub fn excerpt(untrusted: &str) -> String {
     untrusted.chars().filter(|letter| !letter.is_control()).take(256).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exported_name_reads_back_and_no_local_name_passes_for_one() {
+        let long = format!("{}_{}", "n".repeat(40), "s".repeat(40));
+        for (service, peer) in [("web", "east"), ("a.b", "external"), ("external", "default"), (&long, "east")] {
+            let name = exported_name(service, peer, "td.consul");
+            assert_eq!(
+                ExportedName::parse(&name),
+                Some(ExportedName { service: service.into(), peer, trust_domain: "td.consul" })
+            );
+        }
+        for local in
+            ["v1.external.default.dc1.internal.td.consul", "destination.a.web.default.external.internal.td.consul"]
+        {
+            assert_eq!(ExportedName::parse(local), None);
+        }
+    }
 }

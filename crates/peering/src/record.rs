@@ -127,7 +127,7 @@ pub struct AcceptedSecrets {
 }
 
 /// The roots of a peer's mesh.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize, Deserialize)]
 #[cbor(map)]
 pub struct TrustBundle {
     /// The peer's trust domain.
@@ -173,7 +173,7 @@ impl Instance {
 }
 
 /// How to call an exported mesh service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct MeshAccess {
     /// The TLS server name.

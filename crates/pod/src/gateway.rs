@@ -8,6 +8,9 @@
 pub const HEALTH_PORT: u16 = 20_001;
 /// The mTLS port of a terminating gateway.
 pub const TERMINATING_PORT: u16 = 20_000;
+/// The port on which a mesh gateway passes local calls on to peers.
+#[doc(hidden)]
+pub const EGRESS_PORT: u16 = 8444;
 /// The path of the startup probe. It passes once the gateway has logged in and registered.
 pub const STARTED_PATH: &str = "/started";
 /// The path of the readiness probe. It passes once the gateway has its listeners, and fails from SIGTERM on.

@@ -121,7 +121,7 @@ pub struct Resolver<'a> {
     pub prefers_near: bool,
 }
 
-/// The resolvers of a chain. Peered targets are skipped, since peering is not supported.
+/// The resolvers of a chain. Targets that name a peer are skipped: Envoy does not call peers.
 pub fn resolvers(chain: &CompiledChain) -> impl Iterator<Item = Resolver<'_>> {
     chain.nodes.values().filter_map(|node| {
         let ChainStep::Resolver(resolver) = &node.step else { return None };

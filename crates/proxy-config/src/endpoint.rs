@@ -30,6 +30,12 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// A healthy endpoint at a host and a port.
+    #[doc(hidden)]
+    pub fn at((host, port): (String, u16)) -> Self {
+        Self { host, port, is_healthy: true, weight: 1, priority: 0 }
+    }
+
     /// The priority of an unhealthy endpoint whose only failing check is `serfHealth`. The servers have not heard from
     /// its agent, which may still serve calls.
     #[doc(hidden)]

@@ -19,6 +19,8 @@ mod connection;
 pub mod dry_run;
 mod forwarded;
 mod listeners;
+#[doc(hidden)]
+pub mod mesh;
 mod port;
 mod proxy_protocol;
 mod requests;

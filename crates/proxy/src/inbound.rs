@@ -25,5 +25,6 @@ pub use addresses::{ApplicationAddresses, MESH_SOURCE, Reach, SourceError};
 pub use drain::{Drain, Phase};
 pub use intention::Intentions;
 pub use listener::{Acceptor, Inbound, MAX_CONNECTIONS};
+pub(crate) use listener::{HANDSHAKE_LIMIT, MAX_UNAUTHENTICATED, http_protocol};
 pub use mesh_ports::{MeshPorts, PortHealth, PublishedPorts};
 pub use terminating::{ExternalPlan, LinkedService, Origination, Terminating, destination_prefix};

@@ -41,6 +41,7 @@ pub use affinity::Affinity;
 pub use balance::Endpoint;
 pub use catalog::{Catalog, Evidence, Registered};
 pub use connection::{Dialled, Reselect, Selected};
+pub(crate) use connection::{OutboundConnection, Transit};
 pub use dialer::{ConnectError, Dialer, MAX_CONNECTIONS, Remote};
 #[doc(hidden)]
 pub use fallback_log::FallbackLog;
@@ -54,8 +55,4 @@ pub use tap::dial_tap;
 pub use transport::{AddressFacts, Transport};
 pub use upstream::Upstream;
 #[cfg(test)]
-pub(crate) use {
-    connection::{OutboundConnection, Selection},
-    provisional::Provisional,
-    table::testing,
-};
+pub(crate) use {connection::Selection, provisional::Provisional, table::testing};

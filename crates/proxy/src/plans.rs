@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_peering::mesh::PeerTargets;
 use lictor_proxy_config::{ChecksPlan, InboundPlan, TransparentPlan, UpstreamPlan};
 use lictor_rpc::SharedDatacenter;
 use lictor_rpc::blocking_query::QueryWatcher;
@@ -33,6 +34,23 @@ pub trait PlanSource: Send + Sync {
         publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
     ) -> Boxed<'a, ()>;
 
+    /// Like [`Self::upstream`], with what the targets at peers need. Without that, calls to them fail.
+    #[doc(hidden)]
+    fn peered_upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(async move { self.upstream(proxy, upstream, &mut |plan| publish(plan, PeerTargets::new())).await })
+    }
+
+    /// Where the proxy learns which peers may call it. By default none may.
+    #[doc(hidden)]
+    fn queries(&self) -> Option<&QueryWatcher> {
+        None
+    }
+
     /// Watches the checks that the agent runs through the proxy. By default there are none.
     fn checks<'a>(&'a self, _publish: &'a mut (dyn FnMut(ChecksPlan) + Send)) -> Boxed<'a, ()> {
         Box::pin(std::future::ready(()))
@@ -50,6 +68,19 @@ pub trait PlanSource: Send + Sync {
 }
 
 impl PlanSource for PlanWatcher {
+    fn queries(&self) -> Option<&QueryWatcher> {
+        Some(&self.queries)
+    }
+
+    fn peered_upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(PlanWatcher::peered_upstream(self, proxy, upstream, publish))
+    }
+
     fn jwt_provider<'a>(&'a self, name: &'a str, publish: &'a mut (dyn FnMut(Option<Value>) + Send)) -> Boxed<'a, ()> {
         let query = Query::ConfigEntry(ConfigEntryKey { kind: ConfigKind::JwtProvider, name: name.to_owned() });
         let observe = move |Read { answer, .. }| match answer {
@@ -94,6 +125,10 @@ impl TcpPlans {
 }
 
 impl PlanSource for TcpPlans {
+    fn queries(&self) -> Option<&QueryWatcher> {
+        Some(&self.0)
+    }
+
     fn inbound<'a>(
         &'a self,
         service: &'a ServiceName,
@@ -125,8 +160,13 @@ impl PlanSource for TcpPlans {
     ) -> Boxed<'a, ()> {
         Box::pin(async move {
             let Upstream { destination_name: service, datacenter, .. } = &upstream;
-            let Some(name) = service.parse().ok().filter(|_| !upstream.is_query()) else {
-                return tracing::error!(service, "prepared query upstreams need a Lictor agent; every call will fail");
+            let Some(name) =
+                service.parse().ok().filter(|_| !upstream.is_query() && upstream.destination_peer.is_none())
+            else {
+                return tracing::error!(
+                    service,
+                    "prepared query and peer upstreams need a Lictor agent; every call will fail"
+                );
             };
             let watcher = match self.0.of(Some(datacenter.as_str()).filter(|it| !it.is_empty())) {
                 Ok(watcher) => watcher,

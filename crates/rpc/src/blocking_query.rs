@@ -13,6 +13,7 @@ use lictor_runtime::{Backoff, Rng};
 use lictor_types::{ApiError, Block, Consistency, Credential, Index, Query, QueryOptions, Read};
 
 use crate::datacenter::SharedDatacenter;
+use crate::extension::{ExtendedAnswer, ExtendedQuery};
 
 /// Wait time of each blocking query; Consul's default.
 const WAIT: Duration = Duration::from_secs(300);
@@ -119,6 +120,39 @@ impl QueryWatcher {
         }
     }
 
+    /// Like [`Self::follow`], for an extended query. It passes only changed results, at most ten a second, because a
+    /// peer decides how often they change.
+    #[doc(hidden)]
+    pub async fn follow_extended(
+        &self,
+        what: &str,
+        query: ExtendedQuery,
+        observe: &mut (dyn FnMut(ExtendedAnswer) + Send),
+    ) {
+        let mut block = None;
+        let mut last = None;
+        let mut failures = 0;
+        loop {
+            let next = tokio::time::Instant::now() + SPURIOUS_WAKE_DELAY;
+            let options = QueryOptions { consistency: Consistency::Default, block };
+            let token = self.token();
+            match with_timeout(options, self.datacenter.inquire(&token, query.clone(), options)).await {
+                Ok(read) => {
+                    failures = 0;
+                    block = Some(Block { after: read.index, wait_millis: WAIT.as_millis() as u64 });
+                    if last.as_ref() != Some(&read.answer) {
+                        observe(last.insert(read.answer).clone());
+                    }
+                    tokio::time::sleep_until(next).await;
+                }
+                Err(error) => {
+                    block = None;
+                    self.back_off(what, &error, &mut failures).await;
+                }
+            }
+        }
+    }
+
     /// Polls `query` every `interval` and passes every result to `observe`, for queries that cannot block. Runs until
     /// dropped.
     pub async fn repeat(&self, what: &str, query: Query, interval: Duration, mut observe: impl FnMut(Read)) {
@@ -150,15 +184,18 @@ impl QueryWatcher {
     }
 
     async fn read_with_timeout(&self, query: Query, freshness: QueryOptions) -> Result<Read, ApiError> {
-        let limit = freshness.block.map_or(FIRST_LIMIT, |block| block.wait() + OVERDUE);
         let token = self.token();
-        match tokio::time::timeout(limit, crate::forward::in_background(self.datacenter.read(&token, query, freshness)))
-            .await
-        {
-            Ok(response) => response,
-            Err(_) => Err(ApiError::failed(format!("query timed out after {} s", limit.as_secs()))),
-        }
+        with_timeout(freshness, self.datacenter.read(&token, query, freshness)).await
     }
+}
+
+async fn with_timeout<T>(
+    options: QueryOptions,
+    read: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    let limit = options.block.map_or(FIRST_LIMIT, |block| block.wait() + OVERDUE);
+    let response = tokio::time::timeout(limit, crate::forward::in_background(read)).await;
+    response.unwrap_or_else(|_| Err(ApiError::failed(format!("query timed out after {} s", limit.as_secs()))))
 }
 
 #[cfg(test)]

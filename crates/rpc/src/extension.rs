@@ -8,7 +8,8 @@ mod query;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use lictor_peering::{PeeringCommand, StreamStatus};
+use lictor_peering::{PeeringCommand, SetIntentions, StreamStatus};
+use lictor_types::rpc::SignLeaf;
 use lictor_types::{ApiError, Credential, NodeName};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
@@ -55,12 +56,18 @@ pub enum ExtendedCommand {
     /// A user's command for the named datacenter. It stays encoded, so that decoding cannot recurse.
     #[n(8)]
     Remote(#[n(0)] String, #[cbor(n(1), with = "minicbor::bytes")] Vec<u8>),
+    /// Sets the intentions of a destination, with sources of peers.
+    #[n(9)]
+    SetIntentions(#[n(0)] Box<SetIntentions>),
+    /// Signs the request of a gateway's service for the identity of mesh gateways.
+    #[n(10)]
+    SignMeshGateway(#[n(0)] SignLeaf),
 }
 
 impl ExtendedCommand {
     /// Whether any agent may send it, because its token authorizes it. Other commands pass only between servers.
     pub fn is_of_user(&self) -> bool {
-        matches!(self, Self::Peering(_))
+        matches!(self, Self::Peering(_) | Self::SetIntentions(_) | Self::SignMeshGateway(_))
     }
 }
 
@@ -87,6 +94,12 @@ pub enum ExtendedOutcome {
     /// `None` if the listener is disabled.
     #[n(5)]
     Port(#[n(0)] Option<u16>),
+    /// Whether a conditional write took effect.
+    #[n(6)]
+    Applied(#[n(0)] bool),
+    /// A certificate chain, as PEM.
+    #[n(7)]
+    Chain(#[n(0)] String),
 }
 
 /// See [`ExtendedCommand::ReportServer`].

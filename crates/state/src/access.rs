@@ -15,7 +15,8 @@ mod viewer;
 
 use std::sync::Arc;
 
-use lictor_types::command::{BoundedRegistration, Effect};
+use lictor_peering::SetIntentions;
+use lictor_types::command::{BoundedRegistration, Effect, IntentionsSet};
 use lictor_types::query::KeysQuery;
 use lictor_types::route_table::{Scope, ScopeOwner};
 use lictor_types::session::SessionDestroy;
@@ -23,6 +24,7 @@ use lictor_types::token::ANONYMOUS_ACCESSOR;
 use lictor_types::{Access, ApiError, Command, Query, Requirement, Resource, Timestamp, Token, Transaction};
 
 use crate::authorize::{needs_of_command, needs_of_query};
+use crate::extension::ExtendedChange;
 use crate::prepared_query;
 use crate::store::Store;
 use crate::transaction::{TransactionGrants, filter_results};
@@ -213,6 +215,21 @@ impl Authorizer {
         needs.iter().try_for_each(|requirement| rules.require(requirement))?;
         reserved_keys::authorize(rules, &command)?;
         Ok(Authorized { value: Self::bound(rules, store, needs, command), rules: rules.clone() })
+    }
+
+    /// Like [`Self::authorize_command`], for intentions with sources of peers.
+    #[doc(hidden)]
+    pub fn authorize_intentions(
+        &self,
+        rules: &Rules,
+        store: &Store,
+        set: Box<SetIntentions>,
+    ) -> Result<Authorized<ExtendedChange>, ApiError> {
+        let mut entry = set.intentions.entry.clone();
+        entry.sources.extend(set.intentions.peers.values().flatten().cloned());
+        let Authorized { rules, .. } =
+            self.authorize_command(rules, store, Command::IntentionsSet(IntentionsSet { entry, cas: None }))?;
+        Ok(Authorized { value: ExtendedChange::Intentions(set), rules })
     }
 
     /// Records in the command what its authorization assumed, because rows may change before `apply`.

@@ -376,6 +376,9 @@ impl Store {
     fn touch_service(&mut self, commit: &mut Commit, service: &NodeService) {
         let key = service_key(service);
         let exists = self.services.of_service(&key).next().is_some();
+        if service.kind == lictor_types::gateway::KIND_MESH_GATEWAY {
+            commit.touch(Table::MeshGateways, Key::default());
+        }
         if is_linking_gateway(&service.kind) {
             self.indexes.settled(commit, Table::Gateways, key.clone(), exists);
         }

@@ -120,7 +120,7 @@ fn all(entries: &ConfigEntries) -> BTreeSet<String> {
 }
 
 /// The services whose chain may lead to `service`, itself included.
-fn reaching(entries: &ConfigEntries, service: &str) -> BTreeSet<String> {
+pub(crate) fn reaching(entries: &ConfigEntries, service: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut waiting = vec![service.to_ascii_lowercase()];
     while let Some(name) = waiting.pop() {

@@ -74,11 +74,17 @@ pub(crate) enum Table {
     /// Imported instances, by `PEER/SERVICE`, and all of a peer by `PEER/`.
     #[n(201)]
     Imports,
+    /// Trust bundles, by peer.
+    #[n(202)]
+    Bundles,
+    /// Mesh gateways, by peer. Our own have the empty key and no index, which an earlier release would lack.
+    #[n(203)]
+    MeshGateways,
 }
 
 impl Table {
     /// The number of tables.
-    pub(crate) const COUNT: usize = 22;
+    pub(crate) const COUNT: usize = 24;
 }
 
 /// The keys that one or more commands touched.

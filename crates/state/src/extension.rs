@@ -2,12 +2,12 @@
 //!
 //! An earlier release cannot decode one, so the leader proposes a kind only after every server has reported it.
 
-use lictor_peering::PeeringChange;
+use lictor_peering::{PeeringChange, SetIntentions};
 use lictor_types::command::Effect;
 use lictor_types::{Outcome, Timestamp};
 use minicbor::{Decode, Encode};
 
-use crate::changes::Commit;
+use crate::changes::{Commit, Table};
 use crate::store::{Applied, Store};
 
 /// A change of the replicated state. It has no request ID, so applying it twice must be harmless.
@@ -18,6 +18,9 @@ pub enum ExtendedChange {
     /// Of a peering or its imports.
     #[n(0)]
     Peering(#[n(0)] PeeringChange),
+    /// Of the intentions of a destination, with sources of peers.
+    #[n(1)]
+    Intentions(#[n(0)] Box<SetIntentions>),
 }
 
 /// A change as stored in a log entry. Its numbers differ from those of `Envelope`, so neither decodes as the other.
@@ -51,6 +54,11 @@ impl Store {
         let mut commit = Commit::new(self.index, self.leader_time, envelope.wall_time);
         let effect = match &envelope.change {
             ExtendedChange::Peering(change) => self.peerings.apply(&mut commit, &mut self.indexes, change),
+            ExtendedChange::Intentions(set) => {
+                // For `has_peered`.
+                self.indexes.tables.entry(Table::Peerings).or_insert(commit.at);
+                self.intentions.set_peered(&mut commit, &mut self.indexes, &self.config_entries, set)
+            }
         };
         let outcome = Outcome { index: commit.at, effect: effect.unwrap_or_else(Effect::Refused) };
         Applied { outcome, changes: commit.changes }

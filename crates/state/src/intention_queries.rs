@@ -26,7 +26,7 @@ use crate::watches::WatchKey;
 pub(crate) const NAMES_PREFIX: &str = "**";
 
 /// The names in an intention that match `name`, the most specific first.
-fn patterns(name: &str) -> impl Iterator<Item = String> + use<> {
+pub(crate) fn patterns(name: &str) -> impl Iterator<Item = String> + use<> {
     [Some(name.to_owned()), pattern_for(name), Some(WILDCARD.to_owned())].into_iter().flatten()
 }
 
@@ -158,7 +158,7 @@ impl Store {
         sources.iter().filter_map(|source| self.intention(source, destination)).collect()
     }
 
-    fn entries_of(&self, destination: &str) -> impl Iterator<Item = &Destination> + use<'_> {
+    pub(crate) fn entries_of(&self, destination: &str) -> impl Iterator<Item = &Destination> + use<'_> {
         let inherited = self.intentions.inherited(destination).filter(|_| !self.is_outside(destination));
         self.intentions.get(destination).into_iter().chain(inherited)
     }

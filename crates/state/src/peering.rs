@@ -1,6 +1,8 @@
 //! Reads of peerings. Internal.
 
+mod callers;
 mod exports;
+mod gateways;
 mod imports;
 #[cfg(test)]
 mod tests;

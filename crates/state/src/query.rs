@@ -164,6 +164,8 @@ impl Store {
             ),
             Query::ServiceIntentionsList => {
                 let entries = self.intentions.rows().filter(|entry| filter.may_read(Resource::Intention, entry.name()));
+                // A released secondary datacenter would reject an entry whose sources are all of peers.
+                let entries = entries.filter(|entry| entry.len() > 0);
                 (
                     self.indexes.of_table(Table::Intentions),
                     Answer::ServiceIntentionsList(entries.map(Destination::entry).collect()),

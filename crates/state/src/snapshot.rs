@@ -6,7 +6,7 @@
 
 use std::io;
 
-use lictor_peering::{Instance, Peering};
+use lictor_peering::{Instance, PeerSources, Peering};
 use lictor_types::acl::{AuthMethod, BindingRule, Policy, Role};
 use lictor_types::autopilot::AutopilotConfig;
 use lictor_types::ca::CaRecord;
@@ -75,6 +75,7 @@ mod section {
     pub(super) const BINDING_RULES: u32 = 153;
     pub(super) const PEERINGS: u32 = 200;
     pub(super) const IMPORTS: u32 = 201;
+    pub(super) const PEER_SOURCES: u32 = 202;
     /// How many sections are always written. Sections from 150 on are omitted when empty, which keeps older states
     /// byte-identical.
     pub(super) const COUNT: u64 = 31;
@@ -161,6 +162,7 @@ impl Store {
 
     fn write(&self, to: &mut To<'_>, wording: Wording) -> Written {
         let imported: Vec<_> = self.peerings.all_instances().collect();
+        let peer_sources: Vec<_> = self.intentions.rows().filter_map(|it| Some((it.name(), it.peers()?))).collect();
         let optional = [
             self.policies.rows().len(),
             self.roles.rows().len(),
@@ -168,6 +170,7 @@ impl Store {
             self.binding_rules.rows().len(),
             self.peerings.rows().len(),
             imported.len(),
+            peer_sources.len(),
         ];
         to.map(section::COUNT + optional.iter().filter(|rows| **rows > 0).count() as u64)?;
         to.u32(section::VERSION)?.u32(VERSION)?;
@@ -214,6 +217,7 @@ impl Store {
         some_rows(to, section::BINDING_RULES, self.binding_rules.rows())?;
         some_rows(to, section::PEERINGS, self.peerings.rows().map(|row| &**row))?;
         some_rows(to, section::IMPORTS, imported.into_iter())?;
+        some_rows(to, section::PEER_SOURCES, peer_sources.into_iter())?;
         Ok(())
     }
 
@@ -286,6 +290,9 @@ impl Store {
             section::BINDING_RULES => each(from, |row: BindingRule| self.binding_rules.restore(row))?,
             section::PEERINGS => each(from, |row: Peering| self.peerings.insert(row))?,
             section::IMPORTS => each(from, |(peer, row): (&str, Instance)| self.peerings.restore_instance(peer, row))?,
+            section::PEER_SOURCES => each(from, |(destination, peers): (&str, PeerSources)| {
+                self.intentions.attach_peers(destination, peers.into());
+            })?,
             _ => from.skip()?,
         }
         Ok(())
@@ -332,6 +339,7 @@ pub fn section_name(section: u32) -> Option<&'static str> {
         section::BINDING_RULES => "ACLBindingRule",
         section::PEERINGS => "Peering",
         section::IMPORTS => "ImportedService",
+        section::PEER_SOURCES => "PeerIntention",
         _ => return None,
     })
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::PlanSource;
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_runtime::transport::Boxed;
@@ -36,6 +37,15 @@ impl PlanSource for ConfiguredPlans {
         upstream: Upstream,
         publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
     ) -> Boxed<'a, ()> {
+        Box::pin(async move { self.peered_upstream(proxy, upstream, &mut |plan, _| publish(plan)).await })
+    }
+
+    fn peered_upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             let (mut configs, name) = (self.configs.clone(), upstream.destination_name.to_ascii_lowercase());
             loop {
@@ -43,7 +53,7 @@ impl PlanSource for ConfiguredPlans {
                 let configured = Upstream { config: config.clone().unwrap_or_default(), ..upstream.clone() };
                 let changed = async { configs.wait_for(|it| it.get(&name) != config.as_ref()).await.is_ok() };
                 tokio::select! {
-                    () = self.plans.upstream(proxy.clone(), configured, &mut *publish) => return,
+                    () = self.plans.peered_upstream(proxy.clone(), configured, &mut *publish) => return,
                     true = changed => {}
                 }
             }

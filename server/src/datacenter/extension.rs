@@ -64,6 +64,13 @@ impl ServerDatacenter {
                 Box::pin(self.exchange_peering_secret(&id, &secret)).await.map(ExtendedOutcome::Secret)
             }
             ExtendedCommand::PeeringStreams => Ok(ExtendedOutcome::PeeringStreams(self.peerings.streams())),
+            ExtendedCommand::SetIntentions(set) => Box::pin(self.set_peered_intentions(credential, set)).await,
+            ExtendedCommand::SignMeshGateway(request) => {
+                crate::peering::require_gateway(&self.rules(credential)?)?;
+                Ok(ExtendedOutcome::Chain(
+                    self.sign_gateway_certificate(&request.service, &request.csr).await?.chain_pem,
+                ))
+            }
             _ => Err(lictor_rpc::extension::unsupported()),
         }
     }

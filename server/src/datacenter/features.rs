@@ -59,7 +59,7 @@ impl ServerDatacenter {
     }
 
     /// Rejects the first entry with namespace wildcards unless every server can apply it.
-    pub(super) async fn admit_intentions(&self, entry: &ServiceIntentions) -> Result<(), ApiError> {
+    pub(crate) async fn admit_intentions(&self, entry: &ServiceIntentions) -> Result<(), ApiError> {
         let key = namespace_wildcard::ENABLING_META;
         if !entry.meta.contains_key(key)
             || self.published.load().has_namespace_wildcards()

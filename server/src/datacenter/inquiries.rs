@@ -3,7 +3,7 @@
 use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedQuery, ExtendedRead, InquiryResponse};
 use lictor_rpc::limits::{fair_queue, offload};
 use lictor_state::watches::Watch;
-use lictor_types::{Access, ApiError, Consistency, Credential, Query, QueryOptions};
+use lictor_types::{Access, ApiError, Consistency, Credential, Query, QueryOptions, Requirement, Resource};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::ServerDatacenter;
@@ -19,7 +19,9 @@ impl ServerDatacenter {
         self.admission.read()?;
         // The relay does not know these queries, and this server's state may lack a token's revocation.
         if self.wan_relay.is_active() {
-            return Err(ApiError::no_leader());
+            // Without peerings, the caller does what it does for a released server, and that is relayed.
+            let has_peered = self.published.look(|store| store.has_peered());
+            return Err(if has_peered { ApiError::no_leader() } else { extension::unsupported() });
         }
         Box::pin(self.barrier(options.consistency)).await?;
         self.wait_for_setup().await;
@@ -68,6 +70,9 @@ impl ServerDatacenter {
         Ok(match query {
             ExtendedQuery::Peerings(name) => self.published.watch_peerings(name.as_deref()),
             ExtendedQuery::Imported(peer, query) => self.published.watch_imported(peer, query),
+            ExtendedQuery::PeerCallers(service) => self.published.watch_peer_callers(service),
+            ExtendedQuery::PeerService(query) => self.published.watch_peer_service(query),
+            ExtendedQuery::GatewayRoutes => self.published.watch_gateway_routes(),
             _ => return Err(extension::unsupported()),
         })
     }
@@ -88,6 +93,24 @@ impl ServerDatacenter {
                 let mut read = ExtendedRead::new(result.index, ExtendedAnswer::Imported(Box::new(result.answer)));
                 read.filtered_by_acls = result.filtered;
                 Ok(read)
+            }
+            ExtendedQuery::PeeredIntentions(name) => {
+                let (index, mut entries) = store.peered_intentions(name.as_deref());
+                entries.retain(|it| rules.allows(&Requirement::read(Resource::Intention, it.entry.name.as_str())));
+                Ok(ExtendedRead::new(index, ExtendedAnswer::PeeredIntentions(entries)))
+            }
+            ExtendedQuery::PeerCallers(service) => {
+                let (index, callers) = store.peer_callers(&rules, service)?;
+                Ok(ExtendedRead::new(index, ExtendedAnswer::PeerCallers(callers)))
+            }
+            ExtendedQuery::PeerService(query) => {
+                let (index, service) = store.peer_service(&rules, query)?;
+                Ok(ExtendedRead::new(index, ExtendedAnswer::PeerService(service)))
+            }
+            ExtendedQuery::GatewayRoutes => {
+                crate::peering::require_gateway(&rules)?;
+                let (index, routes) = store.gateway_routes(self.peerings.port());
+                Ok(ExtendedRead::new(index, ExtendedAnswer::GatewayRoutes(routes)))
             }
             _ => Err(extension::unsupported()),
         }

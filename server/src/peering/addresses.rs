@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use lictor_peering::limits::ADDRESSES_MAX;
+use lictor_peering::names;
 use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome};
 use lictor_types::Credential;
 
@@ -13,8 +14,21 @@ use crate::datacenter::ServerDatacenter;
 const REQUEST_LIMIT: Duration = Duration::from_secs(1);
 
 impl ServerDatacenter {
-    /// Collects the voters' addresses, and publishes them to the streams.
+    /// Collects the addresses of the mesh gateways or of the voters, and publishes them to the streams.
     pub(super) async fn refresh_peering_addresses(&self) -> Vec<String> {
+        let gateways = self.published.load().peering_gateways();
+        let mut addresses = match gateways {
+            Some(gateways) => {
+                gateways.iter().take(ADDRESSES_MAX).map(|(host, port)| names::address(host, *port)).collect()
+            }
+            None => self.voter_addresses().await,
+        };
+        addresses.sort();
+        self.peerings.addresses.send_if_modified(|current| std::mem::replace(current, addresses.clone()) != addresses);
+        addresses
+    }
+
+    async fn voter_addresses(&self) -> Vec<String> {
         let voters = self.consensus.membership().voters;
         let addresses = voters.iter().take(ADDRESSES_MAX).map(async |voter| {
             let request = (Credential::anonymous(), ExtendedCommand::OwnPeeringPort);
@@ -28,9 +42,6 @@ impl ServerDatacenter {
             }
             Some(format!("{}:{}", voter.server.address.rsplit_once(':')?.0, port?))
         });
-        let mut addresses: Vec<String> = join_all(addresses).await.into_iter().flatten().collect();
-        addresses.sort();
-        self.peerings.addresses.send_if_modified(|current| std::mem::replace(current, addresses.clone()) != addresses);
-        addresses
+        join_all(addresses).await.into_iter().flatten().collect()
     }
 }

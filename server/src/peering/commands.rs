@@ -81,8 +81,15 @@ impl ServerDatacenter {
             establishment_secret: self.rng.uuid(),
             remote: Remote { partition: names::DEFAULT.into(), datacenter },
         };
-        if token.server_addresses.is_empty() {
-            return Err(ApiError::bad_request("no server listens for peers: set ports.grpc_tls on the servers"));
+        if self.peerings.port().is_none() {
+            return Err(ApiError::bad_request(
+                "the leader does not listen for peers: set ports.grpc_tls on the servers",
+            ));
+        }
+        if token.addresses().is_empty() {
+            return Err(ApiError::bad_request(
+                "PeerThroughMeshGateways is set, and no built-in mesh gateway is registered: start one",
+            ));
         }
         check_addresses(token.addresses()).map_err(ApiError::bad_request)?;
         let renew = |stored: &mut Peering| {

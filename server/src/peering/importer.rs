@@ -85,6 +85,10 @@ async fn store_bundle(datacenter: &ServerDatacenter, link: &Link, value: &[u8]) 
     };
     let bundle = import::trust_bundle(value, &datacenter.own_bundle()?.trust_domain, expected)?;
     dial::roots(&bundle.roots).map_err(Rejection::from)?;
+    if peering.bundle.is_none() {
+        // The bundle lets the peer in, so the intentions that deny its services must be here first.
+        datacenter.copy_intentions().await?;
+    }
     let replace = |stored: &mut Peering| {
         if !stored.state.is_closed() {
             stored.dialing.iter_mut().for_each(|dialing| dialing.roots.clone_from(&bundle.roots));

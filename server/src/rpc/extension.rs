@@ -37,7 +37,12 @@ pub(super) async fn inquire(
         (PeerIdentity::Client { .. }, Some(name)) => {
             datacenter.remote_datacenters.way_to(&name)?.inquire(&credential, query, options).await
         }
-        (PeerIdentity::Client { .. } | PeerIdentity::Server | PeerIdentity::ServerElsewhere { .. }, None) => {
+        (PeerIdentity::ServerElsewhere { .. }, None) => {
+            // As for other reads of a remote datacenter, an unknown token is anonymous.
+            let is_unknown = datacenter.resolve(&credential).is_err();
+            datacenter.inquire_here(&if is_unknown { Default::default() } else { credential }, query, options).await
+        }
+        (PeerIdentity::Client { .. } | PeerIdentity::Server, None) => {
             on_behalf_of(peer, datacenter.inquire_here(&credential, query, options)).await
         }
         _ => Err(ApiError::permission_denied("only the agents of this datacenter may send this request")),

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use lictor_agent_core::Agent;
 use lictor_agent_core::proxy::plans::PlanWatcher;
 use lictor_config::Config;
+use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::PlanSource;
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
+use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::transport::Boxed;
 use lictor_types::service::Upstream;
 use lictor_types::{NodeService, ServiceName};
@@ -68,6 +70,19 @@ impl PlanSource for Plans {
         publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
     ) -> Boxed<'a, ()> {
         Box::pin(self.watcher.upstream(proxy, upstream, publish))
+    }
+
+    fn peered_upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+    ) -> Boxed<'a, ()> {
+        Box::pin(self.watcher.peered_upstream(proxy, upstream, publish))
+    }
+
+    fn queries(&self) -> Option<&QueryWatcher> {
+        Some(&self.watcher.queries)
     }
 
     fn jwt_provider<'a>(

@@ -50,6 +50,11 @@ impl Registration {
         Self { client, id, check, definition }
     }
 
+    /// Adds a tagged address. An empty host stands for the instance's.
+    pub(super) fn tag_address(&mut self, tag: &str, host: &str, port: u16) {
+        self.definition["TaggedAddresses"][tag] = json!({ "Address": host, "Port": port });
+    }
+
     /// Keeps the proxy registered and passing until `tasks` stop, then deregisters it. Not cancel safe: dropping the
     /// future can leak an in-flight registration.
     pub(super) async fn run(self, tasks: Tasks) {

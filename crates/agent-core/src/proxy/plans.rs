@@ -7,6 +7,7 @@
 //! - Intentions that were filtered by ACLs are never published, because the missing entry may be a denial.
 
 mod checks;
+mod peers;
 mod transparent;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
+use lictor_peering::mesh::PeerTargets;
 use lictor_proxy_config::{InboundPlan, UpstreamPlan};
 use lictor_rpc::blocking_query::{QueryWatcher, retry_pause};
 use lictor_types::discovery_chain::ChainAnswer;
@@ -78,9 +80,20 @@ impl PlanWatcher {
     /// Publishes the plan for an upstream of `proxy` after every change. Runs until dropped.
     pub async fn upstream(
         &self,
-        mut proxy: NodeService,
+        proxy: NodeService,
         upstream: Upstream,
         publish: &mut (dyn FnMut(UpstreamPlan) + Send),
+    ) {
+        self.peered_upstream(proxy, upstream, &mut |plan, _| publish(plan)).await;
+    }
+
+    /// Like [`Self::upstream`], with what the targets at peers need.
+    #[doc(hidden)]
+    pub async fn peered_upstream(
+        &self,
+        mut proxy: NodeService,
+        upstream: Upstream,
+        publish: &mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
     ) {
         let (here, topic) = (self.datacenter.as_str(), Subscription::Chain(0));
         let (name, is_query) = (upstream.destination_name.clone(), upstream.is_query());
@@ -92,7 +105,11 @@ impl PlanWatcher {
         let specs = |state: &ProxyState| {
             let mut specs = own.clone();
             if let Some(upstream) = state.completed().as_ref().and_then(|proxy| proxy.proxy.upstreams.first()) {
-                specs.extend(state.of_upstream(topic.clone(), upstream, here));
+                // The local service of that name, and its chain, have nothing to do with a peer's.
+                if peers::of_upstream(upstream).is_none() {
+                    specs.extend(state.of_upstream(topic.clone(), upstream, here));
+                }
+                specs.extend(peers::specs(upstream, state.compiled(&topic)));
             }
             specs
         };
@@ -110,8 +127,11 @@ impl PlanWatcher {
             let Some(proxy) = state.completed() else { return };
             let trust_domain = state.roots().map(|roots| roots.trust_domain.as_str()).unwrap_or_default();
             let upstream = proxy.proxy.upstreams.first().cloned();
-            if let Some(snapshot) = upstream.and_then(|it| state.upstream(&topic, it, here, trust_domain)) {
-                publish(UpstreamPlan::of(&proxy, here, &snapshot));
+            let of_peer = upstream.as_ref().and_then(|upstream| peers::direct_plan(state, &proxy, upstream));
+            let of_chain =
+                || Some(peers::chain_plan(state, &proxy, here, state.upstream(&topic, upstream?, here, trust_domain)?));
+            if let Some((plan, peers)) = of_peer.or_else(of_chain) {
+                publish(plan, peers);
             }
         };
         self.follow(&name, Detail::Endpoints, &specs, &mut changed).await;
@@ -178,9 +198,13 @@ impl PlanWatcher {
         spec: WatchSpec,
         state: &watch::Sender<ProxyState>,
     ) {
-        // Only Envoy's watcher has other kinds.
-        let WatchSpec::Read { datacenter, query } = spec else { return };
         let what = format!("{topic} for {subject}");
+        let (datacenter, query) = match spec {
+            WatchSpec::Read { datacenter, query } => (datacenter, query),
+            WatchSpec::Peer(query) => return Box::pin(peers::follow(&self.queries, &what, query, state)).await,
+            // Only Envoy's watcher has these.
+            WatchSpec::Leaf(_) | WatchSpec::Datacenters => return,
+        };
         let remote = Some(datacenter.as_str()).filter(|it| !it.eq_ignore_ascii_case(&self.datacenter));
         let mut failures = 0;
         let queries = loop {

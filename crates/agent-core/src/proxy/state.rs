@@ -29,6 +29,7 @@ use super::{ingress, prepared_query};
 pub(super) struct ProxyState {
     pub(super) reads: BTreeMap<Subscription, Read>,
     pub(super) certificates: BTreeMap<Subscription, Arc<Leaf>>,
+    pub(super) peer_services: BTreeMap<Subscription, lictor_peering::mesh::PeerService>,
     pub(super) datacenters: Option<BTreeSet<String>>,
 }
 
@@ -197,7 +198,7 @@ impl ProxyState {
         }
     }
 
-    fn compiled(&self, topic: &Subscription) -> Option<&CompiledChain> {
+    pub(super) fn compiled(&self, topic: &Subscription) -> Option<&CompiledChain> {
         match self.chain(topic)? {
             ChainAnswer::Compiled(chain) => Some(chain),
             ChainAnswer::Broken(_) => None,
@@ -229,13 +230,17 @@ impl ProxyState {
     /// Whether a subscription has a result.
     pub(super) fn has(&self, topic: &Subscription) -> bool {
         let are_datacenters = *topic == Subscription::Datacenters && self.datacenters.is_some();
-        are_datacenters || self.certificates.contains_key(topic) || self.reads.contains_key(topic)
+        are_datacenters
+            || self.certificates.contains_key(topic)
+            || self.reads.contains_key(topic)
+            || self.peer_services.contains_key(topic)
     }
 
     /// Drops a subscription's result.
     pub(super) fn forget(&mut self, topic: &Subscription) {
         self.certificates.remove(topic);
         self.reads.remove(topic);
+        self.peer_services.remove(topic);
     }
 
     /// The subscriptions that `proxy`, serving `service` in the datacenter `here`, needs now: its own, and its

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lictor_peering::mesh::PeerServiceQuery;
 use lictor_types::{Query, ServiceName};
 
 /// A subscription key. Each key has one query at a time.
@@ -88,6 +89,8 @@ pub(super) enum WatchSpec {
     Read { datacenter: String, query: Query },
     /// A leaf certificate for this service.
     Leaf(ServiceName),
+    /// A service of a peer. Only the built-in proxy calls one.
+    Peer(PeerServiceQuery),
     /// The datacenters that the servers know.
     Datacenters,
 }

@@ -40,6 +40,7 @@ pub fn settled(
         for (topic, spec) in specs {
             match spec {
                 WatchSpec::Leaf(_) => drop(state.certificates.insert(topic, leaf())),
+                WatchSpec::Peer(_) => drop(state.peer_services.insert(topic, Default::default())),
                 WatchSpec::Datacenters => state.datacenters = Some(["dc1", "dc2"].map(str::to_owned).into()),
                 WatchSpec::Read { query, .. } => drop(state.reads.insert(topic, read(answer(query)))),
             }

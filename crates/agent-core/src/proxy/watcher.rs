@@ -235,6 +235,7 @@ impl ProxyWatcher {
             (Arc::clone(&self.context), Arc::clone(&self.state), self.request.credential.clone());
         let task: SubscriptionTask = match spec.clone() {
             WatchSpec::Leaf(service) => Box::pin(renew_leaf(context, credential, service, topic.clone(), state)),
+            WatchSpec::Peer(_) => Box::pin(std::future::pending()),
             WatchSpec::Datacenters => Box::pin(poll_datacenters(context, credential, state)),
             WatchSpec::Read { datacenter, query } => {
                 let what = format!("{topic} for Envoy of {}", self.request.id);

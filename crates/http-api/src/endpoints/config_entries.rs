@@ -4,20 +4,33 @@
 
 use std::collections::BTreeMap;
 
-use lictor_config::config_entry::{set, undecodable};
+use lictor_config::config_entry::{peered_intentions, set, undecodable};
+use lictor_peering::{PeeredIntentions, SetIntentions};
+use lictor_rpc::extension::{self, ExtendedAnswer, ExtendedCommand, ExtendedOutcome, ExtendedQuery};
 use lictor_types::command::IntentionsDelete;
 use lictor_types::config_entry::{ConfigEntryDelete, ConfigEntryKey, is_intentions};
-use lictor_types::{Answer, ApiError, Command, ConfigKind, Index, Query, ServiceIntentions};
+use lictor_types::{Answer, ApiError, Command, ConfigKind, Index, Query, QueryOptions, ServiceIntentions};
 use serde_json::Value;
 
 use crate::body::JsonBody;
-use crate::error::{HandlerResult, unexpected};
+use crate::error::{HandlerResult, HttpError, unexpected};
 use crate::extract::{PathSuffix, ReadContext, WriteContext};
 
 /// `PUT /v1/config`: sets an entry; with `cas`, only if it is at that index.
 pub(crate) async fn put(ctx: WriteContext, body: JsonBody) -> HandlerResult {
-    let value: Value = serde_json::from_slice(&body.0).map_err(undecodable)?;
+    let mut value: Value = serde_json::from_slice(&body.0).map_err(undecodable)?;
     let cas = ctx.params.number("cas")?.map(Index);
+    if let Some(intentions) = peered_intentions(&mut value)? {
+        let command = ExtendedCommand::SetIntentions(Box::new(SetIntentions { intentions, cas }));
+        return match ctx.datacenter().execute(&ctx.credential, command).await {
+            Ok(ExtendedOutcome::Applied(applied)) => ctx.json(&applied),
+            Ok(_) => unexpected(),
+            Err(error) if error == extension::unsupported() => {
+                Err(HttpError::bad_request(format!("a source has a Peer: {error}")))
+            }
+            Err(error) => Err(error.into()),
+        };
+    }
     let applied = ctx.write(set(value, cas)?).await?;
     ctx.json(&applied)
 }
@@ -56,15 +69,33 @@ async fn get_intentions(ctx: &ReadContext, name: &str) -> HandlerResult {
         else {
             return unexpected();
         };
-        return ctx.respond(meta, &entries);
+        return ctx.respond(meta, &with_peers(ctx, entries, None).await?);
     }
     let (meta, Answer::ServiceIntentions(entry)) = ctx.read(Query::ServiceIntentions(name.to_owned())).await? else {
         return unexpected();
     };
     match entry {
-        Some(entry) => ctx.respond(meta, &entry),
+        Some(entry) => ctx.respond(meta, &with_peers(ctx, vec![entry], Some(name)).await?[0]),
         None => Ok(meta.onto(absent(ServiceIntentions::KIND, name))),
     }
+}
+
+/// Completes the entries that have sources of peers, which released queries leave out.
+async fn with_peers(
+    ctx: &ReadContext,
+    entries: Vec<ServiceIntentions>,
+    name: Option<&str>,
+) -> Result<Vec<PeeredIntentions>, HttpError> {
+    let query = ExtendedQuery::PeeredIntentions(name.map(str::to_owned));
+    let read = ctx.datacenter().inquire(&ctx.credential, query, QueryOptions { block: None, ..ctx.freshness }).await;
+    let peered = match read.map(|read| read.answer) {
+        Ok(ExtendedAnswer::PeeredIntentions(peered)) => peered,
+        Ok(_) => return unexpected(),
+        Err(error) if error == extension::unsupported() => Vec::new(),
+        Err(error) => return Err(error.into()),
+    };
+    let all = entries.into_iter().map(PeeredIntentions::from).chain(peered);
+    Ok(all.map(|it| (it.entry.name.to_ascii_lowercase(), it)).collect::<BTreeMap<_, _>>().into_values().collect())
 }
 
 /// `DELETE /v1/config/KIND/NAME`: returns `{}`, or with `cas` whether the delete was applied.

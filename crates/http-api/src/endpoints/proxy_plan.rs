@@ -8,13 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use axum::response::IntoResponse;
 use data_encoding::HEXLOWER;
 use lictor_agent_core::proxy::plans::PlanWatcher;
+use lictor_peering::mesh::PeerTargets;
 use lictor_rpc::blocking_query::QueryWatcher;
+use lictor_rpc::extension::{ExtendedCommand, ExtendedOutcome, ExtendedQuery};
 use lictor_runtime::transport::Boxed;
 use lictor_types::rpc::{Operation, Report, SignLeaf};
 use lictor_types::service::KIND_CONNECT_PROXY;
-use lictor_types::{ApiError, NodeService, Requirement, Resource, ServiceName};
+use lictor_types::{ApiError, NodeService, Requirement, Resource, ServiceName, encoding};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -22,7 +25,7 @@ use tokio::time::sleep;
 
 use crate::body::JsonBody;
 use crate::error::{HandlerResult, HttpError};
-use crate::extract::Caller;
+use crate::extract::{Caller, PathSuffix, ReadContext};
 
 /// The least time that the first plan may take, whatever `wait` says.
 const FIRST_PLAN: Duration = Duration::from_secs(5);
@@ -45,7 +48,14 @@ pub(crate) async fn upstream(caller: Caller, JsonBody(body): JsonBody) -> Handle
         return Err(HttpError::bad_request("Proxy.Upstreams must have exactly one upstream"));
     };
     let (watcher, latest, upstream) = (watcher(&caller), Latest::default(), upstream.clone());
-    let watching = async { watcher.upstream(proxy, upstream, &mut |plan| publish(&latest, &plan)).await };
+    let mut publish = |plan, peers: PeerTargets| {
+        let mut plan = json!(plan);
+        if !peers.is_empty() {
+            plan["peers"] = json!(peers);
+        }
+        publish(&latest, &plan);
+    };
+    let watching = watcher.peered_upstream(proxy, upstream, &mut publish);
     respond(&caller, &service, &latest, Box::pin(watching)).await
 }
 
@@ -69,12 +79,7 @@ pub(crate) async fn transparent(caller: Caller, JsonBody(body): JsonBody) -> Han
 /// `POST /v1/internal/proxy-plan/leaf`: signs the `CSR` of a gateway for `Service`. The agent's cached leaf certificate
 /// would not do, because the CA takes an ingress gateway's DNS names from its current config entry.
 pub(crate) async fn leaf(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
-    let request: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let service = request["Service"].as_str().and_then(|name| name.parse().ok());
-    let (Some(service), Some(csr)) = (service, request["CSR"].as_str()) else {
-        return Err(HttpError::bad_request("the body needs Service, a service name, and CSR, in PEM"));
-    };
-    let Report::Leaf(leaf) = caller.operate(Operation::SignLeaf(SignLeaf { service, csr: csr.into() })).await? else {
+    let Report::Leaf(leaf) = caller.operate(Operation::SignLeaf(signing_request(&body)?)).await? else {
         return Err(HttpError(lictor_rpc::datacenter::unexpected_answer()));
     };
     caller.json(&json!({
@@ -85,6 +90,42 @@ pub(crate) async fn leaf(caller: Caller, JsonBody(body): JsonBody) -> HandlerRes
         "ValidBefore": leaf.valid_before,
         "RootsIndex": leaf.roots_index,
     }))
+}
+
+/// `POST /v1/internal/proxy-plan/mesh-gateway`: like [`leaf`], for the identity of mesh gateways.
+pub(crate) async fn gateway_leaf(caller: Caller, JsonBody(body): JsonBody) -> HandlerResult {
+    match caller
+        .datacenter()
+        .execute(&caller.credential, ExtendedCommand::SignMeshGateway(signing_request(&body)?))
+        .await?
+    {
+        ExtendedOutcome::Chain(chain) => caller.json(&chain),
+        _ => Err(HttpError(lictor_rpc::datacenter::unexpected_answer())),
+    }
+}
+
+/// `GET /v1/internal/proxy-plan/mesh-gateway`: its routes.
+pub(crate) async fn gateway_routes(ctx: ReadContext) -> HandlerResult {
+    pass_on(&ctx, ExtendedQuery::GatewayRoutes).await
+}
+
+/// `GET /v1/internal/proxy-plan/callers/SERVICE`: the peers that may connect to it.
+pub(crate) async fn callers(ctx: ReadContext, PathSuffix(service): PathSuffix) -> HandlerResult {
+    pass_on(&ctx, ExtendedQuery::PeerCallers(service)).await
+}
+
+/// Responds with a server's result in its binary encoding.
+async fn pass_on(ctx: &ReadContext, query: ExtendedQuery) -> HandlerResult {
+    Ok(encoding::encode(&ctx.datacenter().inquire(&ctx.credential, query, ctx.freshness).await?).into_response())
+}
+
+fn signing_request(body: &[u8]) -> Result<SignLeaf, HttpError> {
+    let request: Value = serde_json::from_slice(body).unwrap_or_default();
+    let service = request["Service"].as_str().and_then(|name| name.parse().ok());
+    let (Some(service), Some(csr)) = (service, request["CSR"].as_str()) else {
+        return Err(HttpError::bad_request("the body needs Service, a service name, and CSR, in PEM"));
+    };
+    Ok(SignLeaf { service, csr: csr.into() })
 }
 
 fn registration(body: &[u8]) -> Result<(ServiceName, NodeService), HttpError> {

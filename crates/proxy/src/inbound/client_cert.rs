@@ -14,7 +14,7 @@ use crate::http::alias;
 use crate::http::message::{CLIENT_CERT, Principal};
 
 /// The header's element for a caller with the verified `chain`, received by `own`.
-pub(super) fn element(own: &SpiffeId, caller: &SpiffeId, chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
+pub(crate) fn element(own: &SpiffeId, caller: &SpiffeId, chain: &[CertificateDer<'_>]) -> Option<HeaderValue> {
     describe(chain, Some((own, caller)))
 }
 
@@ -61,6 +61,16 @@ fn describe(chain: &[CertificateDer<'_>], mesh: Option<(&SpiffeId, &SpiffeId)>) 
     HeaderValue::try_from(element).ok()
 }
 
+/// The `URI` of the header's first element. The quoted fields before it, such as the subject, are the caller's choice.
+pub(super) fn first_uri(header: &HeaderValue) -> Option<&str> {
+    let unquoted = str::from_utf8(header.as_bytes()).ok()?.split('"').step_by(2);
+    let mut fields = unquoted.flat_map(|part| part.split_inclusive([';', ',']));
+    fields
+        .find(|field| field.starts_with("URI=") || field.ends_with(','))?
+        .trim_end_matches([';', ','])
+        .strip_prefix("URI=")
+}
+
 /// Appends `element` to the header, or removes the header if there is none. The last element is always ours.
 pub(crate) fn forward(headers: &mut HeaderMap, element: Option<&HeaderValue>) {
     alias::remove(headers, &CLIENT_CERT);
@@ -87,6 +97,16 @@ fn encoded_pem(certificate: &[u8]) -> String {
 mod tests {
     use super::*;
     use crate::testing::head;
+
+    #[test]
+    fn uri_is_never_taken_from_a_subject_or_a_later_element() {
+        for (header, expected) in [
+            ("By=a;Subject=\"CN=x;URI=forged,O=y\";URI=real;DNS=d,URI=later", Some("real")),
+            ("By=a;Subject=\"URI=forged\",URI=later", None),
+        ] {
+            assert_eq!(first_uri(&HeaderValue::from_static(header)), expected);
+        }
+    }
 
     #[test]
     fn our_element_comes_last_whatever_the_caller_sent() {

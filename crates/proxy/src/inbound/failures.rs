@@ -3,10 +3,13 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use lictor_identity::SpiffeId;
+use lictor_peering::mesh::{target_datacenter, target_key};
+use lictor_types::traffic::{Direction, Edge};
 
-use crate::telemetry::{Counters, FailureCause};
+use crate::telemetry::{Counters, EdgeMetrics, FailureCause};
 
 /// One call to the application, as its failure is recorded.
 #[derive(Clone, Copy)]
@@ -31,6 +34,19 @@ impl InboundCall<'_> {
         let is_closed = error.kind() == io::ErrorKind::ConnectionRefused;
         self.record(if is_closed { FailureCause::ClosedPort } else { FailureCause::Unreachable }, error);
     }
+}
+
+/// The metrics of the calls of `caller` to `service`. A caller from a peered `cluster` is `SERVICE.PEER.peer`.
+pub(super) fn edge_of(
+    counters: &Counters,
+    service: &str,
+    caller: &SpiffeId,
+    cluster: Option<&str>,
+) -> Arc<EdgeMetrics> {
+    let name = service_name(caller);
+    let of_peer =
+        cluster.map(|cluster| target_key(if name.is_empty() { "*" } else { name }, &target_datacenter(cluster)));
+    counters.edge(Edge::new(service, Direction::Inbound, of_peer.as_deref().unwrap_or(name), true))
 }
 
 /// The service of `identity`; empty for an agent.

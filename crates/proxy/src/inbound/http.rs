@@ -16,8 +16,8 @@ use tokio::time::timeout;
 use super::addresses::{ApplicationAddresses, Reach};
 use super::client_cert;
 use super::drain::{Drain, Phase};
-use super::failures::InboundCall;
-use super::intention::{Access, Intentions, Rules};
+use super::failures::{InboundCall, edge_of};
+use super::intention::{Access, Intentions, PeerCall, Rules};
 use super::listener::Inbound;
 use super::normalize::{self, Verdict};
 use super::terminating::External;
@@ -77,8 +77,37 @@ impl Authorizer {
         Self { application, intentions, drain, edge, certificate: client_cert::element(own, caller, chain) }
     }
 
+    /// Records who calls, and passes that on to the application.
+    fn identify(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<(), Failure> {
+        let mut element = self.certificate.as_ref();
+        let of_gateway;
+        if let Some(peer) = &self.intentions.peer {
+            let caller = match &client.identity {
+                Some(caller @ SpiffeId::Service { .. }) => Some(caller.clone()),
+                // Our mesh gateway, which has verified the caller and replaced the header.
+                _ => {
+                    of_gateway = head.headers.remove(message::CLIENT_CERT);
+                    element = of_gateway.as_ref();
+                    element.and_then(|element| rules.trust.as_ref()?.service(client_cert::first_uri(element)?))
+                }
+            };
+            head.extensions.insert(PeerCall { peer: Arc::clone(peer), caller: caller.ok_or(Failure::Denied)? });
+        }
+        client_cert::forward(&mut head.headers, element.filter(|_| rules.settings.forwards_client_cert));
+        Ok(())
+    }
+
+    /// Whose intentions decide on a request.
+    #[inline]
+    fn caller<'a>(&self, head: &'a Parts, client: &'a Client) -> Option<&'a SpiffeId> {
+        match self.intentions.peer {
+            None => client.identity.as_ref(),
+            Some(_) => head.extensions.get::<PeerCall>().map(|call| &call.caller),
+        }
+    }
+
     /// Normalizes an accepted request.
-    fn normalize(&self, head: &mut Parts, rules: &Rules) -> Result<Verdict, Failure> {
+    fn normalize(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<Verdict, Failure> {
         let settings = &rules.settings;
         if rules.needs_http {
             message::restrict(head, &[])?;
@@ -96,12 +125,12 @@ impl Authorizer {
                 Err(Failure::BadRequest("the path has escaped slashes"))
             };
         }
-        client_cert::forward(&mut head.headers, self.certificate.as_ref().filter(|_| settings.forwards_client_cert));
+        self.identify(head, client, rules)?;
         Ok(Verdict::Forward)
     }
 
     async fn authenticate(&self, head: &mut Parts, client: &Client, rules: &Rules) -> Result<(), Failure> {
-        let Some(caller) = &client.identity else { return Err(Failure::Denied) };
+        let Some(caller) = &self.caller(head, client).cloned() else { return Err(Failure::Denied) };
         let fetcher = KeyFetcher { resolver: None, tasks: self.application.tasks.clone() };
         let result = rules.authenticate(caller, head, client.clock.now(), &fetcher).await;
         result.inspect_err(|failure| self.application.call(client).record(FailureCause::Denied, failure))
@@ -109,7 +138,7 @@ impl Authorizer {
 
     #[inline]
     fn authorize(&self, head: &Parts, client: &Client, rules: &Rules) -> Result<Option<Access>, Failure> {
-        let access = client.identity.as_ref().and_then(|caller| rules.authorize_request(caller, head));
+        let access = self.caller(head, client).and_then(|caller| rules.authorize_request(caller, head));
         if access.is_none() {
             tracing::debug!(service = rules.destination, caller = %client.remote, method = %head.method, "inbound request denied");
             let error = format_args!("intentions deny the {} request", head.method);
@@ -126,7 +155,7 @@ impl Handler for Authorizer {
         let accepted = message::accept(&mut head, &client);
         // First, because intentions must see the headers that the application receives.
         let span = self.application.counters.tracer.start(&mut head.headers, &*client.clock, &*client.rng);
-        let normalized = accepted.and_then(|()| self.normalize(&mut head, &rules));
+        let normalized = accepted.and_then(|()| self.normalize(&mut head, &client, &rules));
         let mut request = Received { head, body, client, rules, updates, span };
         if request.rules.needs_jwt() && normalized == Ok(Verdict::Forward) {
             return Box::pin(async move {
@@ -161,7 +190,16 @@ impl Authorizer {
             client,
             RequestPolicy { timeouts, rule_updates: Some(updates), log: rules.access_log.clone() },
         );
-        exchange.count_for(&self.edge);
+        // The connection of a mesh gateway has the requests of many callers.
+        match self.intentions.peer.as_ref().and_then(|_| exchange.head.extensions.get::<PeerCall>()) {
+            Some(call) => exchange.count_for(&edge_of(
+                &self.application.counters,
+                &rules.destination,
+                &call.caller,
+                Some(&call.peer),
+            )),
+            None => exchange.count_for(&self.edge),
+        }
         if verdict == Ok(Some(Access::Audited)) {
             exchange.outcome().is_audited = true;
         }

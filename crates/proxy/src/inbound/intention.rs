@@ -6,6 +6,8 @@
 //! - Audit mode replaces only the default policy. Whatever an intention or a permission denies stays denied.
 //! - The first permission that matches a request decides. If it needs a JWT that the request lacks, no later one applies.
 
+mod peers;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -13,11 +15,14 @@ use std::time::SystemTime;
 use hyper::http::request::Parts;
 use lictor_agent_core::proxy::plans::registration;
 use lictor_identity::SpiffeId;
+use lictor_identity::tls::peering::PeerTrust;
+use lictor_peering::mesh::Callers;
 use lictor_proxy_config::{ExposedPath, InboundPlan, InboundSettings};
 use lictor_runtime::{Bug, Tasks};
 use lictor_types::intention::{AUDIT_SOURCE, IntentionPermission, WILDCARD};
 use lictor_types::{Action, Intention, ServiceName, intention, intention_jwt, namespace_wildcard};
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
 
 use crate::http::exchange::Reauthorize;
 use crate::http::failure::Failure;
@@ -26,6 +31,7 @@ use crate::http::message;
 use crate::jwt::{KeyFetcher, Requirement, Tokens, WatchedProviders};
 use crate::plans::PlanSource;
 use crate::telemetry::access_log::AccessLog;
+pub(crate) use peers::PeerCall;
 
 /// The compiled inbound plan of one service. The default denies everything.
 #[derive(Default)]
@@ -46,6 +52,10 @@ pub(crate) struct Rules {
     default: Option<Access>,
     /// Set when the rules are published, if a permission needs a JWT.
     providers: Option<WatchedProviders>,
+    /// The rules for each peered cluster that may connect. `None` until one has tried.
+    peers: Option<BTreeMap<String, Arc<Self>>>,
+    /// Set in the rules for a peer.
+    pub(crate) trust: Option<PeerTrust>,
 }
 
 /// Why a call may pass.
@@ -107,6 +117,8 @@ impl Rules {
             namespaces,
             default: if default_allow { Some(Access::Allowed) } else { is_audited.then_some(Access::Audited) },
             providers: None,
+            peers: None,
+            trust: None,
         }
     }
 
@@ -118,7 +130,7 @@ impl Rules {
 
     /// Authorizes a TCP connection of `caller`, or returns the reason for the denial.
     pub(crate) fn authorize(&self, caller: &SpiffeId) -> Result<Access, String> {
-        let SpiffeId::Service { service, .. } = caller else {
+        let (SpiffeId::Service { service, .. }, true) = (caller, self.are_for(caller)) else {
             return Err(format!("{caller} is not a service identity"));
         };
         match self.decision(service.as_str()) {
@@ -165,7 +177,7 @@ impl Rules {
 
     /// Authorizes the normalized request `head` of `caller`; `None` denies it.
     pub(crate) fn authorize_request(&self, caller: &SpiffeId, head: &Parts) -> Option<Access> {
-        let SpiffeId::Service { service, .. } = caller else { return None };
+        let (SpiffeId::Service { service, .. }, true) = (caller, self.are_for(caller)) else { return None };
         let action = match self.decision(service.as_str()).map(|it| &it.effect) {
             None => None,
             Some(Effect::Always(action)) => Some(*action),
@@ -175,6 +187,12 @@ impl Rules {
             }
         };
         action.map_or(self.default, |action| (action == Action::Allow).then_some(Access::Allowed))
+    }
+
+    fn required_providers(&self) -> BTreeSet<String> {
+        let decisions = self.decisions.values().chain(self.namespaces.values());
+        let requirements = decisions.flat_map(Decision::permissions).flat_map(|it| &it.jwt);
+        requirements.flat_map(|it| &it.0).map(|it| it.provider.clone()).collect()
     }
 
     fn decision(&self, source: &str) -> Option<&Decision> {
@@ -188,8 +206,14 @@ impl Rules {
 
 impl Reauthorize for Rules {
     fn allows(&self, caller: &SpiffeId, head: &Parts) -> bool {
-        // Like a TCP connection, another protocol passes only while no rule needs HTTP.
-        !(self.needs_http && message::is_other_upgrade(head)) && self.authorize_request(caller, head).is_some()
+        let allows = |rules: &Self, caller| {
+            // Like a TCP connection, another protocol passes only while no rule needs HTTP.
+            !(rules.needs_http && message::is_other_upgrade(head)) && rules.authorize_request(caller, head).is_some()
+        };
+        match head.extensions.get::<PeerCall>() {
+            Some(call) => allows(&self.of_peer(&call.peer), &call.caller),
+            None => allows(self, caller),
+        }
     }
 }
 
@@ -234,6 +258,9 @@ pub struct Intentions {
     rules: watch::Receiver<Option<Arc<Rules>>>,
     /// Carries the same rules to requests in progress, in the form that the HTTP engine takes.
     requests: watch::Sender<Arc<dyn Reauthorize>>,
+    /// The peered cluster whose rules this clone sees instead of the local ones.
+    pub(super) peer: Option<Arc<str>>,
+    peer_has_connected: Arc<Notify>,
 }
 
 /// The publishing end.
@@ -241,6 +268,7 @@ pub struct Intentions {
 pub(crate) struct IntentionsPublisher {
     rules: watch::Sender<Option<Arc<Rules>>>,
     providers: WatchedProviders,
+    peer_has_connected: Arc<Notify>,
     requests: watch::Sender<Arc<dyn Reauthorize>>,
 }
 
@@ -257,14 +285,16 @@ impl Intentions {
         let (sender, rules) = watch::channel(None);
         let requests = watch::Sender::<Arc<dyn Reauthorize>>::new(Arc::new(Rules::default()));
         let providers = WatchedProviders::default();
-        (IntentionsPublisher { rules: sender, providers, requests: requests.clone() }, Self { rules, requests })
+        let intentions = Self { rules, requests: requests.clone(), peer: None, peer_has_connected: Arc::default() };
+        let peer_has_connected = Arc::clone(&intentions.peer_has_connected);
+        (IntentionsPublisher { rules: sender, providers, peer_has_connected, requests }, intentions)
     }
 
     /// The rules for a new request, and a receiver of every later update. Without rules, the default ones deny.
     pub(crate) fn for_request(&self) -> (Arc<Rules>, watch::Receiver<Arc<dyn Reauthorize>>) {
         // The reverse of the order in `publish`, so that no update falls between the two.
         let updates = self.requests.subscribe();
-        (self.rules.borrow().clone().unwrap_or_default(), updates)
+        (self.select(self.rules.borrow().clone().unwrap_or_default()), updates)
     }
 
     /// Waits until the intentions are known.
@@ -277,7 +307,7 @@ impl Intentions {
 
     /// Authorizes `caller` now. [`Intentions::until_denied`] on the same receiver reports later changes.
     pub(crate) fn authorize(&mut self, caller: &SpiffeId) -> Result<Access, String> {
-        match &*self.rules.borrow_and_update() {
+        match self.current() {
             Some(rules) => rules.authorize(caller),
             None if Bug::UnknownIntentionsAllow.is_injected() => Ok(Access::Allowed),
             None => Err("intentions are not loaded yet".into()),
@@ -286,7 +316,8 @@ impl Intentions {
 
     /// The active rules. [`Intentions::next`] on the same receiver returns later ones.
     pub(crate) fn current(&mut self) -> Option<Arc<Rules>> {
-        self.rules.borrow_and_update().clone()
+        let local = self.rules.borrow_and_update().clone()?;
+        Some(self.select(local))
     }
 
     /// Waits for an update.
@@ -316,10 +347,13 @@ impl Intentions {
 impl IntentionsPublisher {
     /// Activates `rules`, for open connections too.
     pub(crate) fn publish(&self, mut rules: Rules) {
-        let decisions = rules.decisions.values().chain(rules.namespaces.values());
-        let requirements = decisions.flat_map(Decision::permissions).flat_map(|it| &it.jwt);
-        let names: BTreeSet<String> = requirements.flat_map(|it| &it.0).map(|it| it.provider.clone()).collect();
+        let mut names = rules.required_providers();
+        names.extend(rules.peers.iter().flatten().flat_map(|(_, of_peer)| of_peer.required_providers()));
+        // All callers or none, so that none can forge the header of a payload.
         rules.providers = (!names.is_empty()).then(|| self.providers.clone());
+        for of_peer in rules.peers.iter_mut().flat_map(BTreeMap::values_mut).filter_map(Arc::get_mut) {
+            of_peer.providers.clone_from(&rules.providers);
+        }
         self.providers.select(names);
         let rules = Arc::new(rules);
         self.rules.send_replace(Some(Arc::clone(&rules)));
@@ -328,11 +362,26 @@ impl IntentionsPublisher {
 
     /// Publishes the inbound plans of `service` until cancelled.
     pub(crate) async fn follow(self, source: Arc<dyn PlanSource>, service: ServiceName) {
-        let mut publish = |plan: InboundPlan| {
-            tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
-            self.publish(Rules::of(plan));
+        let latest = Mutex::new((None::<InboundPlan>, None::<Callers>));
+        let publish = || {
+            if let (Some(plan), callers) = &*latest.lock() {
+                self.publish(Rules::with_peers(plan, callers.as_ref()));
+            }
         };
-        tokio::join!(source.inbound(&service, registration(&service), &mut publish), self.providers.follow(&*source));
+        let mut set_plan = |plan: InboundPlan| {
+            tracing::debug!(%service, intentions = plan.intentions.len(), "updated inbound configuration");
+            latest.lock().0 = Some(plan);
+            publish();
+        };
+        let set_callers = |callers| {
+            latest.lock().1 = Some(callers);
+            publish();
+        };
+        tokio::join!(
+            source.inbound(&service, registration(&service), &mut set_plan),
+            self.providers.follow(&*source),
+            self.follow_callers(&*source, &service, &set_callers),
+        );
     }
 }
 

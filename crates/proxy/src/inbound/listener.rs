@@ -13,13 +13,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lictor_identity::tls::peering::is_own_gateway;
 use lictor_identity::{Credential, Credentials, SpiffeId, Tls, peer_spiffe_id};
+use lictor_peering::names::ExportedName;
 use lictor_proxy_config::ChecksPlan;
 use lictor_proxy_config::Protocol;
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{AcceptFailures, Rng, Tasks};
 use lictor_types::ServiceName;
-use lictor_types::traffic::{Direction, Edge};
 use rustls::server::ClientHello;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -29,7 +30,7 @@ use tokio_rustls::TlsStream;
 use super::addresses::{ApplicationAddresses, Reach};
 use super::drain::{Drain, Phase};
 use super::exposed;
-use super::failures::{InboundCall, service_name};
+use super::failures::{InboundCall, edge_of};
 use super::http::{Application, Authorizer};
 use super::intention::{Access, Intentions, Rules};
 use super::mesh_ports::{MeshPorts, Port};
@@ -115,7 +116,10 @@ pub(crate) struct Listener {
 struct Accepted {
     stream: Stream,
     own: Arc<Credential>,
+    /// For a mesh gateway, the trust domain alone, which no rule allows.
     peer: SpiffeId,
+    /// The peered cluster that the call comes from.
+    cluster: Option<Arc<str>>,
     port: Port,
     /// Whether the peer has requested a tap session instead of the application.
     is_tap: bool,
@@ -247,6 +251,7 @@ impl Inbound {
             drop(permits);
             return Box::pin(self.serve_tap(accepted)).await;
         }
+        self.intentions.peer = accepted.cluster.take();
         let verdict = self.intentions.authorize(&accepted.peer);
         // A clone, so that `self.intentions` still reports any change since the verdict.
         let rules = self.intentions.clone().current().unwrap_or_default();
@@ -325,7 +330,7 @@ impl Inbound {
     }
 
     fn edge(&self, caller: &SpiffeId) -> Arc<EdgeMetrics> {
-        self.counters.edge(Edge::new(self.service.as_str(), Direction::Inbound, service_name(caller), true))
+        edge_of(&self.counters, self.service.as_str(), caller, self.intentions.peer.as_deref())
     }
 
     fn call<'a>(&'a self, caller: SocketAddr, identity: Option<&'a SpiffeId>, port: Port) -> InboundCall<'a> {
@@ -521,14 +526,24 @@ impl Inbound {
         rules: &Rules,
     ) -> io::Result<Option<Accepted>> {
         let start = opening.hello().await?;
-        let mut config = self.tls.mesh_server(&own).map_err(io::Error::other)?;
+        let cluster =
+            start.client_hello().server_name().and_then(ExportedName::parse).map(|name| Arc::<str>::from(name.peer));
+        let config = match &cluster {
+            None => self.tls.mesh_server(&own),
+            Some(name) => {
+                let unknown = || io::Error::other(format!("the service is not exported to a peer {name:?}"));
+                self.tls.server_for_peer(&own, &self.intentions.trust_of(name).await.ok_or_else(unknown)?)
+            }
+        };
+        let mut config = config.map_err(io::Error::other)?;
         let requested = start.client_hello().alpn().and_then(|mut offered| offered.find_map(named_port));
         let port = match requested.filter(|number| *number != self.main_port) {
             None => Port::Main,
-            Some(number) if exposed::has_port(rules, number) => Port::Refused(number),
+            Some(number) if cluster.is_some() || exposed::has_port(rules, number) => Port::Refused(number),
             Some(number) => self.ports.classify(number).await,
         };
-        let is_tap = start.client_hello().alpn().is_some_and(|mut offered| offered.any(|it| it == tap::ALPN));
+        let is_tap = cluster.is_none()
+            && start.client_hello().alpn().is_some_and(|mut offered| offered.any(|it| it == tap::ALPN));
         let is_tcp = !is_tap && self.application.socket(self.number(port)).is_none();
         if is_tcp && matches!(port, Port::Main | Port::Named(_)) && self.ports.is_closed(self.number(port)) {
             let error = io::Error::new(io::ErrorKind::ConnectionRefused, "the application does not listen on the port");
@@ -542,8 +557,12 @@ impl Inbound {
         }
         let limit_buffer = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(TLS_BUFFER));
         let stream = Stream::from(TlsStream::Server(start.into_stream_with(config, limit_buffer).await?));
-        let peer = peer_spiffe_id(stream.peer_certificates()).map_err(io::Error::other)?;
-        Ok(Some(Accepted { stream, own, peer, port, is_tap }))
+        let peer = if cluster.is_some() && is_own_gateway(&own, stream.peer_certificates()) {
+            SpiffeId::Authority { trust_domain: own.id().trust_domain().clone() }
+        } else {
+            peer_spiffe_id(stream.peer_certificates()).map_err(io::Error::other)?
+        };
+        Ok(Some(Accepted { stream, own, peer, cluster, port, is_tap }))
     }
 
     /// Completes when a caller should send its next requests to another instance.
@@ -565,7 +584,7 @@ impl Inbound {
 
 /// The ALPN protocol to select among those offered. Selecting none never fails a handshake, and the first bytes decide
 /// the HTTP version anyway: Consul's own proxy offers `h2` whatever it carries.
-fn http_protocol(hello: &ClientHello<'_>, protocol: Protocol) -> Option<Vec<u8>> {
+pub(crate) fn http_protocol(hello: &ClientHello<'_>, protocol: Protocol) -> Option<Vec<u8>> {
     let preferred: &[Hop] = match protocol {
         Protocol::Tcp => &[],
         Protocol::Http => &[Hop::Http1],

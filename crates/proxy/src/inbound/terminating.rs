@@ -143,6 +143,9 @@ impl Terminating {
 
     /// The service of `NAME.NAMESPACE.DATACENTER.internal.TRUST_DOMAIN`; see [`lictor_identity::mesh_server_name`].
     fn select(&self, server_name: &str) -> Option<Arc<Served>> {
+        if let Some(exported) = lictor_peering::names::ExportedName::parse(server_name) {
+            return self.services.read().get(&exported.service).cloned();
+        }
         let (scoped, _datacenter) = server_name.rsplit_once(".internal.")?.0.rsplit_once('.')?;
         let (name, namespace) = scoped.rsplit_once('.')?;
         let services = self.services.read();

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use lictor_peering::mesh::{PeerTarget, target_key};
 use lictor_proxy_config::{self as plan, Balancing, OutlierDetection};
 use lictor_runtime::Rng;
 use parking_lot::Mutex;
@@ -83,7 +84,7 @@ pub(crate) struct Backend {
 /// The healthy endpoints of a service or subset in one datacenter.
 pub(crate) struct Target {
     pub(crate) id: TargetId,
-    /// The name in metrics and logs: `SERVICE` or `SUBSET.SERVICE`.
+    /// The name in metrics and logs: `SERVICE`, `SUBSET.SERVICE` or `SERVICE.PEER.peer`.
     pub(crate) name: Arc<str>,
     /// The number of instances that the catalog reports as unhealthy.
     pub(crate) unhealthy: usize,
@@ -106,6 +107,8 @@ pub(crate) struct TargetId {
     pub(crate) subset: String,
     pub(crate) datacenter: String,
     pub(crate) sni: String,
+    /// Set for a service of a peered cluster.
+    pub(crate) peer: Option<Arc<PeerTarget>>,
 }
 
 #[derive(Clone)]
@@ -306,6 +309,7 @@ impl Target {
     /// Compiles `target`. Takes over the endpoints of the `earlier` target with the same id.
     pub(crate) fn of<'a>(
         target: &plan::Target,
+        peer: Option<&PeerTarget>,
         balancing: Balancing,
         outliers: OutlierPolicy,
         earlier: impl FnOnce(&TargetId) -> Option<&'a Self>,
@@ -316,6 +320,7 @@ impl Target {
             subset: subset.clone(),
             datacenter: datacenter.clone(),
             sni: sni.clone(),
+            peer: peer.cloned().map(Arc::new),
         };
         let before = earlier(&id);
         let previous = before.map_or(&[][..], |it| &it.members);
@@ -338,7 +343,11 @@ impl Target {
             .as_ref()
             .map_or_else(|| previous.to_vec(), |all| all.iter().filter(is_usable).map(member).collect());
         Self {
-            name: if subset.is_empty() { service.as_str().into() } else { format!("{subset}.{service}").into() },
+            name: match peer {
+                Some(_) => target_key(service, datacenter).into(),
+                None if subset.is_empty() => service.as_str().into(),
+                None => format!("{subset}.{service}").into(),
+            },
             unhealthy: endpoints.as_ref().map_or(0, |all| all.len() - members.len()),
             edge: before.map(|it| it.edge.clone()).unwrap_or_default(),
             policy: Policy::new(balancing, before.map(|it| Arc::clone(&it.policy.cursor)).unwrap_or_default()),
@@ -479,7 +488,7 @@ mod tests {
     }
 
     fn backend(balancing: Balancing, targets: &[&[(&str, u32, u8)]]) -> Backend {
-        let target = |it: &&[_]| Target::of(&planned(it), balancing, outliers(), |_| None);
+        let target = |it: &&[_]| Target::of(&planned(it), None, balancing, outliers(), |_| None);
         Backend { targets: targets.iter().map(target).collect(), connect_timeout: SUSPENSION, limiter: Arc::default() }
     }
 
@@ -598,7 +607,7 @@ mod tests {
     fn endpoints_survive_updates_and_unknown_instances() {
         let before = backend(Balancing::Random, &[&[("a", 1, 0), ("b", 1, 0)]]);
         let earlier = |id: &TargetId| before.targets.iter().find(|it| it.id == *id);
-        let next = |plan: &plan::Target| Target::of(plan, Balancing::Random, outliers(), earlier);
+        let next = |plan: &plan::Target| Target::of(plan, None, Balancing::Random, outliers(), earlier);
         let changed = planned(&[("b", 2, 0)]);
         assert!(Arc::ptr_eq(&next(&changed).members[0].endpoint, &endpoint(&before, 1)));
         assert_eq!(next(&plan::Target { endpoints: None, ..changed.clone() }).size(), 2);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::pending;
+use hyper::header::HeaderValue;
 use lictor_route_table::Reach;
 use lictor_runtime::transport::Boxed;
 use parking_lot::Mutex;
@@ -42,6 +43,16 @@ pub(crate) struct OutboundConnection {
     pub(crate) rerouted: Mutex<Option<Boxed<'static, ()>>>,
     /// The services that the plan may lead to, for a backend of a Gateway.
     pub(crate) reach: Option<Arc<Reach>>,
+    /// Set at a mesh gateway.
+    pub(crate) transit: Option<Transit>,
+}
+
+/// What a mesh gateway does with the TLS of a connection.
+pub(crate) enum Transit {
+    /// It reaches the instance unchanged.
+    Passthrough,
+    /// The gateway has verified the caller, whom this `x-forwarded-client-cert` describes.
+    Terminated(HeaderValue),
 }
 
 /// The mTLS addresses of the instances that a dialled address selects, as a Kubernetes Service does.
@@ -130,6 +141,7 @@ impl OutboundConnection {
             instance_wait: Duration::ZERO,
             rerouted: Mutex::default(),
             reach: None,
+            transit: None,
         }
     }
 
@@ -166,9 +178,13 @@ impl OutboundConnection {
         if is_http {
             count(&dialer.counters.not_http);
         }
+        let target = Arc::clone(&instance.1.2);
         let cut = async {
-            outbound.upstream.until(|plan| plan.needs_http && outbound.port.is_none()).await;
-            tracing::info!(service = %outbound.upstream.service(), "closed TCP connection: a router or splitter now applies");
+            outbound
+                .upstream
+                .until(|plan| plan.needs_http && outbound.port.is_none() || plan.has_lost_peer(&target))
+                .await;
+            tracing::info!(%target, "closed TCP connection: a router or splitter now applies, or the peering was deleted");
         };
         outbound.relay((application, client, began), instance, None, cut).await;
     }
@@ -216,7 +232,8 @@ impl OutboundConnection {
 
     /// How this connection reaches instances.
     pub(super) fn connector(&self) -> Connector<'_> {
-        Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref() }
+        let is_passthrough = matches!(self.transit, Some(Transit::Passthrough));
+        Connector { dialer: &self.dialer, port: self.port, affinity: self.affinity.as_deref(), is_passthrough }
     }
 
     /// The backend `name`, after waiting for it to have an instance if this connection does.

@@ -14,6 +14,7 @@ use super::dialer::{ConnectError, Dialer};
 use super::hedge::{Attempt, Pacing, hedge};
 use super::limits::Permit;
 use super::{dials, probe};
+use crate::io::socket;
 use crate::io::stream::Stream;
 use crate::telemetry::EdgeMetrics;
 
@@ -24,6 +25,8 @@ pub(super) struct Connector<'a> {
     /// The application's port on an upstream's instances, unless it is the main port.
     pub(super) port: Option<u16>,
     pub(super) affinity: Option<&'a Affinity>,
+    /// Whether the caller does the handshake itself, through a mesh gateway.
+    pub(super) is_passthrough: bool,
 }
 
 /// A backend, and the addresses that a connection is confined to.
@@ -41,7 +44,7 @@ pub(crate) type Dial<'a, T> = Boxed<'a, io::Result<T>>;
 impl<'a> Connector<'a> {
     /// For a call without a port or a session of its own.
     pub(super) fn new(dialer: &'a Dialer) -> Self {
-        Self { dialer, port: None, affinity: None }
+        Self { dialer, port: None, affinity: None, is_passthrough: false }
     }
 
     /// The constraints on every choice of an endpoint of `destination`. Also probes those that are newly unheard.
@@ -133,6 +136,12 @@ impl<'a> Connector<'a> {
         if let Some(access) = endpoint.access().cloned() {
             return Ok(Box::pin(async move { access.dial(dialer, endpoint.address(), alpn, limit).await }));
         }
+        if self.is_passthrough {
+            return Ok(Box::pin(async move {
+                let addresses = dialer.resolver.resolve(endpoint.address()).await?;
+                Ok(socket::dial(addresses[0], limit).await?.into())
+            }));
+        }
         let hello = dialer.hello_to(&target.id, self.port, alpn)?;
         Ok(Box::pin(async move { dialer.dial(endpoint.address(), hello, limit).await }))
     }
@@ -146,7 +155,7 @@ impl<'a> Connector<'a> {
 
     /// The metrics of `target`.
     pub(super) fn edge(self, target: &Target) -> &Arc<EdgeMetrics> {
-        let service = &target.id.service;
+        let service = if target.id.peer.is_some() { &*target.name } else { &target.id.service };
         target.edge.get_or_init(|| self.dialer.edge(service, &target.name, !service.is_empty()))
     }
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::http::request::Parts;
+use lictor_identity::tls::peering::PeerTrust;
 use lictor_identity::{Credentials, PeerError, SpiffeId, Tls, mesh_server_name, peer_spiffe_id};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Resolver, Rng, Tasks};
@@ -296,11 +297,7 @@ impl Dialer {
         Box::pin(async move {
             let SpiffeId::Service { service, datacenter, .. } = expected else { return Err(ConnectError::NoInstance) };
             let (service, datacenter) = (service.to_string(), datacenter.to_string());
-            let hello = self.hello_to(
-                &TargetId { service, subset: String::new(), datacenter, sni: String::new() },
-                port,
-                None,
-            )?;
+            let hello = self.hello_to(&TargetId { service, datacenter, ..TargetId::default() }, port, None)?;
             Ok(dials::queued(address, TRY_LIMIT, self.dial(address, hello, TRY_LIMIT)).await)
         })
     }
@@ -316,7 +313,18 @@ impl Dialer {
         // The trust domain may have changed since startup.
         let expected = SpiffeId::service(credential.id().trust_domain(), &target.datacenter, &target.service);
         let expected = expected.map_err(PeerError::Identity)?;
-        let mut config = self.tls.mesh_client(&credential, &expected).map_err(PeerError::Untrusted)?;
+        let config = match &target.peer {
+            None => self.tls.mesh_client(&credential, &expected),
+            Some(_) if port.is_some() => {
+                return Err(ConnectError::Refused("only a service's main port crosses a peering"));
+            }
+            Some(peer) => {
+                let trust = PeerTrust::new(&peer.bundle.trust_domain, &peer.bundle.roots);
+                let trust = trust.map_err(|_| ConnectError::Refused("the peer has no valid trust bundle"))?;
+                self.tls.client_for_peer(&credential, trust, &peer.identities)
+            }
+        };
+        let mut config = config.map_err(PeerError::Untrusted)?;
         if let Some(protocol) = port.map(port_protocol).or_else(|| alpn.map(<[u8]>::to_vec)) {
             Arc::make_mut(&mut config).alpn_protocols = vec![protocol];
         }

@@ -8,7 +8,7 @@ use hyper::Response;
 use hyper::http::request::Parts;
 use lictor_runtime::transport::Boxed;
 
-use super::connection::OutboundConnection;
+use super::connection::{OutboundConnection, Transit};
 use super::filter::{Backends, NO_FILTERS};
 use super::forward::{Next, Request};
 use super::route::Candidate;
@@ -35,6 +35,9 @@ impl Handler for OutboundConnection {
     fn handle(self: Arc<Self>, mut head: Parts, body: Incoming, client: Arc<Client>) -> Responding {
         let plan = self.upstream.plan();
         let routed = admit(&mut head, &client).and_then(|()| plan.router.find(&head).ok_or(Failure::NoRoute));
+        if let Some(Transit::Terminated(caller)) = &self.transit {
+            head.headers.insert(CLIENT_CERT, caller.clone());
+        }
         let timeouts = routed.map(|at| plan.router.candidates()[at].rule().timeouts(None)).unwrap_or_default();
         let policy = RequestPolicy { timeouts, rule_updates: None, log: plan.access_log.clone() };
         let exchange = self.dialer.begin(head, client, policy);

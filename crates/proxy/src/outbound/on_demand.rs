@@ -170,6 +170,7 @@ impl OnDemand {
             instance_wait: INSTANCE_WAIT,
             rerouted: Mutex::new(rerouted),
             reach: None,
+            transit: None,
         }
     }
 

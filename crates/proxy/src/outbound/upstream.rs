@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use lictor_identity::SpiffeId;
+use lictor_peering::mesh::{PeerTargets, target_key};
 use lictor_proxy_config::{self as plan, Protocol, UpstreamPlan};
 use lictor_runtime::transport::Boxed;
 use lictor_types::{NodeService, ServiceName, service};
@@ -105,10 +106,14 @@ impl Upstream {
     }
 
     /// Activates `plan`.
-    pub(crate) fn apply(&self, mut plan: UpstreamPlan) {
+    pub(crate) fn apply(&self, plan: UpstreamPlan) {
+        self.apply_with_peers(plan, &PeerTargets::new());
+    }
+
+    fn apply_with_peers(&self, mut plan: UpstreamPlan, peers: &PeerTargets) {
         let targets = plan.backends.values_mut().flat_map(|backend| &mut backend.targets);
         targets.filter(|it| it.datacenter.is_empty()).for_each(|it| it.datacenter.clone_from(&self.datacenter));
-        let compiled = CompiledPlan::of(plan, &self.plan(), (self.service.as_str(), &self.datacenter));
+        let compiled = CompiledPlan::of(plan, peers, &self.plan(), (self.service.as_str(), &self.datacenter));
         let instances = compiled.targets().map(Target::size).sum();
         self.plan.store(Arc::new(compiled));
         match (self.instances.send_replace(Some(instances)).unwrap_or(0), instances) {
@@ -131,7 +136,9 @@ impl Upstream {
         proxy: NodeService,
         upstream: service::Upstream,
     ) -> Boxed<'static, ()> {
-        Box::pin(async move { source.upstream(proxy, upstream, &mut |plan| self.apply(plan)).await })
+        Box::pin(async move {
+            source.peered_upstream(proxy, upstream, &mut |plan, peers| self.apply_with_peers(plan, &peers)).await
+        })
     }
 }
 
@@ -153,9 +160,8 @@ impl Target {
 
 impl CompiledPlan {
     /// Compiles the plan for a service in a datacenter.
-    fn of(plan: UpstreamPlan, before: &Self, (service, datacenter): (&str, &str)) -> Self {
+    fn of(plan: UpstreamPlan, peers: &PeerTargets, before: &Self, (service, datacenter): (&str, &str)) -> Self {
         let UpstreamPlan { protocol, needs_http, routes, backends: planned, settings, access_log } = plan;
-        let outliers = OutlierPolicy::of(settings.outliers);
         let mut backends = BTreeMap::<String, Arc<Backend>>::new();
         // Backends that have a target in common share its endpoints. Each entry is a backend and an offset in it.
         let mut holders = BTreeMap::<TargetId, (Arc<Backend>, usize)>::new();
@@ -166,9 +172,17 @@ impl CompiledPlan {
         before.backends.values().for_each(|backend| hold(&mut holders, backend));
         for (name, backend) in planned.into_iter().filter(|(_, backend)| !backend.targets.is_empty()) {
             let earlier = |id: &TargetId| holders.get(id).map(|(backend, at)| &backend.targets[*at]);
-            let target = |target| Target::of(target, backend.balancing, outliers, earlier);
+            let target = |(at, target): (usize, &plan::Target)| {
+                let peer = peers.get(&target_key(&target.service, &target.datacenter));
+                let mut outliers = settings.outliers;
+                // A peer reports only the health of its gateways, so a failover needs all of them ejected.
+                if peer.is_some() && at + 1 < backend.targets.len() {
+                    outliers.max_ejection_percent.get_or_insert(100);
+                }
+                Target::of(target, peer, backend.balancing, OutlierPolicy::of(outliers), earlier)
+            };
             let compiled = Arc::new(Backend {
-                targets: backend.targets.iter().map(target).collect(),
+                targets: backend.targets.iter().enumerate().map(target).collect(),
                 connect_timeout: backend.connect_timeout,
                 limiter: Limiter::of(
                     settings.limits.unwrap_or_default(),
@@ -196,6 +210,12 @@ impl CompiledPlan {
             access_log: AccessLog::of(access_log, before.access_log.as_ref()),
             planned_routes: routes,
         }
+    }
+
+    /// Whether the target of this name is at a peer whose peering was deleted.
+    pub(super) fn has_lost_peer(&self, name: &str) -> bool {
+        self.targets()
+            .any(|it| it.id.peer.as_ref().is_some_and(|peer| peer.bundle.roots.is_empty()) && *it.name == *name)
     }
 
     /// The targets of all backends.

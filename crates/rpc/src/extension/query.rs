@@ -1,6 +1,7 @@
 //! Extended queries and their results.
 
-use lictor_peering::PeeringStatus;
+use lictor_peering::mesh::{Callers, GatewayRoutes, PeerService, PeerServiceQuery};
+use lictor_peering::{PeeredIntentions, PeeringStatus};
 use lictor_types::{Answer, ApiError, Credential, Index, Query, QueryOptions};
 use minicbor::{Decode, Encode};
 
@@ -23,6 +24,18 @@ pub enum ExtendedQuery {
     /// A catalog query against the imports of the named peer.
     #[n(1)]
     Imported(#[n(0)] String, #[n(1)] Box<Query>),
+    /// The named `service-intentions` entry, or all, if it has sources of peers. It does not block.
+    #[n(2)]
+    PeeredIntentions(#[n(0)] Option<String>),
+    /// The peers that may connect to this service.
+    #[n(3)]
+    PeerCallers(#[n(0)] String),
+    /// How to call a service of a peer.
+    #[n(4)]
+    PeerService(#[n(0)] PeerServiceQuery),
+    /// The routes of mesh gateways.
+    #[n(5)]
+    GatewayRoutes,
 }
 
 /// The result of an [`ExtendedQuery`].
@@ -36,6 +49,18 @@ pub enum ExtendedAnswer {
     /// Of [`ExtendedQuery::Imported`].
     #[n(1)]
     Imported(#[n(0)] Box<Answer>),
+    /// Of [`ExtendedQuery::PeeredIntentions`].
+    #[n(2)]
+    PeeredIntentions(#[n(0)] Vec<PeeredIntentions>),
+    /// Of [`ExtendedQuery::PeerCallers`].
+    #[n(3)]
+    PeerCallers(#[n(0)] Callers),
+    /// Of [`ExtendedQuery::PeerService`].
+    #[n(4)]
+    PeerService(#[n(0)] PeerService),
+    /// Of [`ExtendedQuery::GatewayRoutes`].
+    #[n(5)]
+    GatewayRoutes(#[n(0)] GatewayRoutes),
 }
 
 /// Like [`lictor_types::Read`], with the same fields.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use lictor_peering::MeshAccess;
 use lictor_peering::names::{self, PROXY_SUFFIX};
 use lictor_types::discovery_chain::ChainQuery;
-use lictor_types::gateway::KIND_MESH_GATEWAY;
 use lictor_types::intention::WILDCARD;
 use lictor_types::{CheckServiceNode, ConfigKind, Index, NodeService};
 
@@ -48,13 +47,6 @@ impl Store {
         self.services.of_service(&lowercase(service)).filter_map(|row| self.with_health(row)).collect()
     }
 
-    /// The instances of this datacenter's mesh gateways.
-    pub fn mesh_gateways(&self) -> Vec<CheckServiceNode> {
-        let services = self.services_of_kind(KIND_MESH_GATEWAY);
-        let instances = services.flat_map(|service| self.exported_instances(service.name.as_str()));
-        instances.filter(|entry| entry.service.kind == KIND_MESH_GATEWAY).collect()
-    }
-
     /// Changes whenever [`Self::mesh_access`] does for any service.
     pub fn mesh_access_index(&self) -> Index {
         self.highest_index(&OF_MESH)
@@ -88,14 +80,14 @@ impl Store {
     }
 }
 
-fn is_exportable(key: &str) -> bool {
+pub(super) fn is_exportable(key: &str) -> bool {
     // That suffix names the gateways of another export.
     key != WILDCARD && key != SERVERS && !key.ends_with(PROXY_SUFFIX)
 }
 
 impl Store {
     /// Each service or wildcard of the entry, with each of its peers.
-    fn exports(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn exports(&self) -> impl Iterator<Item = (&str, &str)> {
         let entry = self.config_entries.get(ConfigKind::ExportedServices, EXPORTS);
         entry.into_iter().flat_map(|entry| entry.rows("Services")).flat_map(|row| {
             let consumers = row["Consumers"].as_array().into_iter().flatten();
@@ -104,7 +96,7 @@ impl Store {
     }
 
     /// The first instance of each service, if it has this kind.
-    fn services_of_kind(&self, kind: &str) -> impl Iterator<Item = &Arc<NodeService>> {
+    pub(super) fn services_of_kind(&self, kind: &str) -> impl Iterator<Item = &Arc<NodeService>> {
         let names = self.services.per_kind().contains_key(kind).then(|| self.services.per_service().keys());
         let first = names.into_iter().flatten().filter_map(|name| self.services.of_service(name).next());
         first.map(|(_, service)| service).filter(move |service| service.kind == kind)

@@ -139,7 +139,7 @@ impl Store {
         may.then_some(imports)
     }
 
-    fn imported_index(&self, peer: &str, import: &str) -> Index {
+    pub(super) fn imported_index(&self, peer: &str, import: &str) -> Index {
         self.indexes.of_key(Table::Imports, import_key(peer, import)).max(self.floor).max(INITIAL_INDEX)
     }
 }

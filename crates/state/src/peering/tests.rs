@@ -1,6 +1,10 @@
 use lictor_peering::{Edit, Instance, PeeringChange, PeeringState};
+use lictor_peering::{PeeredIntentions, SetIntentions};
 use lictor_types::command::Effect;
+use lictor_types::command::{IntentionDelete, IntentionUpsert, IntentionsSet};
+use lictor_types::query::IntentionMatch;
 use lictor_types::query::ServiceQuery;
+use lictor_types::{Action, Command, ServiceIntentions, SourceIntention};
 use lictor_types::{Answer, Envelope, Query, Timestamp, encoding};
 use serde_json::json;
 
@@ -76,4 +80,36 @@ fn restored_server_stays_equal_after_its_peer_had_lost_all_imports() {
         apply(each, ("east", "1"), Edit::Remove);
     }
     assert_eq!(store.hash(), restored.hash());
+}
+
+#[test]
+fn released_queries_never_return_a_peers_source_and_only_a_new_entry_removes_it() {
+    let mut store = Store::new();
+    let entry: ServiceIntentions = serde_json::from_value(json!({"Name": "db"})).unwrap();
+    let peers = [("east".to_owned(), vec![SourceIntention::new("foreign", Action::Allow)])].into();
+    let set = SetIntentions { intentions: PeeredIntentions { entry: entry.clone(), peers }, cas: None };
+    store.apply_extended(&ExtendedEnvelope::new(ExtendedChange::Intentions(set.into()), Timestamp(1), Timestamp(1)));
+    let source = SourceIntention::new("local", Action::Allow);
+    let commands = [
+        (Command::IntentionUpsert(IntentionUpsert { destination: "db".into(), source: source.clone() }), 1),
+        (Command::IntentionDelete(IntentionDelete { destination: "db".into(), source: "local".into() }), 1),
+        (
+            Command::IntentionsSet(IntentionsSet {
+                entry: ServiceIntentions { sources: vec![source], ..entry },
+                cas: None,
+            }),
+            0,
+        ),
+    ];
+    for (number, (command, peered)) in (0..).zip(commands) {
+        let matching = Query::IntentionMatch(IntentionMatch { by_source: false, name: "db".into() });
+        for query in [matching, Query::Intentions, Query::ServiceIntentionsList, Query::ServiceIntentions("db".into())]
+        {
+            let query = Authorized::system(LeaderTask::Replicate, query);
+            assert!(!format!("{:?}", [store.answer(&query), store.intention_patterns(&query)]).contains("foreign"));
+        }
+        store = Store::restore(&store.snapshot()).unwrap();
+        store.apply(&Envelope { request_id: [number; 16], leader_time: Timestamp(1), command, ahead: None });
+        assert_eq!(store.peered_intentions(None).1.len(), peered);
+    }
 }

@@ -2,14 +2,17 @@
 //!
 //! Invariants
 //! - Destinations, and the sources within one, are unique and case-insensitive, like service names.
-//! - Sources are sorted, the most specific first, with their precedence; an entry has at least one.
+//! - Sources are sorted, the most specific first, with their precedence; an entry has at least one, or a peer's.
 //! - A source with L7 permissions has the L4 action deny, and its destination uses HTTP.
 
 mod destination;
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use lictor_peering::names::is_label;
+use lictor_peering::{PeerSources, PeeredIntentions, SetIntentions};
 use lictor_types::command::{Effect, IntentionDelete, IntentionUpsert, IntentionsDelete, IntentionsSet};
 use lictor_types::intention::{Action, WILDCARD, precedence};
 use lictor_types::namespace_wildcard::{ENABLING_META, namespace_of, pattern_for};
@@ -93,8 +96,45 @@ impl Intentions {
             return Ok(Effect::NotApplied);
         }
         let entry = normalize(command.entry.clone(), config)?;
-        self.store(commit, indexes, entry);
+        self.store(commit, indexes, entry, None);
         Ok(Effect::Applied)
+    }
+
+    /// Like [`Self::set_entry`], with sources of peers.
+    pub(crate) fn set_peered(
+        &mut self,
+        commit: &mut Commit,
+        indexes: &mut Indexes,
+        config: &ConfigEntries,
+        SetIntentions { intentions, cas }: &SetIntentions,
+    ) -> Result<Effect, ApiError> {
+        let PeeredIntentions { mut entry, mut peers } = intentions.clone();
+        if cas.is_some_and(|expected| {
+            expected != self.get(&entry.name).map(Destination::modify_index).unwrap_or_default()
+        }) {
+            return Ok(Effect::NotApplied);
+        }
+        for (peer, sources) in &mut peers {
+            if !is_label(peer) {
+                return Err(ApiError::bad_request(format!(
+                    "Sources: {peer:?} is not the name of a peer; a Peer has no wildcard"
+                )));
+            }
+            *sources =
+                normalize(ServiceIntentions { sources: std::mem::take(sources), ..entry.clone() }, config)?.sources;
+        }
+        if !entry.sources.is_empty() || peers.is_empty() {
+            entry = normalize(entry, config)?;
+        }
+        self.store(commit, indexes, entry, Some(Arc::new(peers)).filter(|peers| !peers.is_empty()));
+        Ok(Effect::Applied)
+    }
+
+    /// Sets the sources of peers of a stored entry.
+    pub(crate) fn attach_peers(&mut self, destination: &str, peers: Arc<PeerSources>) {
+        if let Some(stored) = self.rows.get_mut(&intentions_key(destination)) {
+            stored.peers = Some(peers);
+        }
     }
 
     pub(crate) fn delete_entry(
@@ -166,7 +206,7 @@ impl Intentions {
         entry.sources.retain(|source| !source.name.eq_ignore_ascii_case(&command.source.name));
         entry.sources.push(command.source.clone());
         let entry = normalize(entry, config)?;
-        self.store(commit, indexes, entry);
+        self.store(commit, indexes, entry, self.get(&command.destination).and_then(|old| old.peers.clone()));
         Ok(Effect::Applied)
     }
 
@@ -175,7 +215,7 @@ impl Intentions {
         let Some(entry) = self.rows.get_mut(&key) else { return Effect::Applied };
         let is_removed = entry.remove(&command.source, commit.at);
         self.by_source.remove(&(lowercase(&command.source), key.clone()));
-        if entry.len() == 0 {
+        if entry.len() == 0 && entry.peers.is_none() {
             self.remove(commit, indexes, &command.destination);
         } else if is_removed {
             indexes.changed(commit, Table::Intentions, key);
@@ -184,15 +224,22 @@ impl Intentions {
     }
 
     /// Stores an entry unless it is unchanged. Unchanged sources keep their timestamps.
-    fn store(&mut self, commit: &mut Commit, indexes: &mut Indexes, mut entry: ServiceIntentions) {
+    fn store(
+        &mut self,
+        commit: &mut Commit,
+        indexes: &mut Indexes,
+        mut entry: ServiceIntentions,
+        peers: Option<Arc<PeerSources>>,
+    ) {
         let old = self.get(&entry.name);
+        let has_same_peers = old.and_then(Destination::peers) == peers.as_deref();
         for source in &mut entry.sources {
             stamp(source, old.and_then(|old| old.source(&source.name)), commit);
         }
         if let Some(old) = old.map(Destination::entry) {
             entry.create_index = old.create_index;
             entry.modify_index = old.modify_index;
-            if old == entry {
+            if old == entry && has_same_peers {
                 return;
             }
         } else {
@@ -201,6 +248,9 @@ impl Intentions {
         entry.modify_index = commit.at;
         let key = intentions_key(&entry.name);
         self.replace(&key, Some(entry));
+        if let Some(peers) = peers {
+            self.attach_peers(&key, peers);
+        }
         indexes.changed(commit, Table::Intentions, key);
     }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use lictor_peering::limits::PEERS_MAX;
+use lictor_peering::names::PROXY_SUFFIX;
 use lictor_peering::{Edit, Instance, InstanceKey, Peering, PeeringChange, Usage};
 use lictor_types::command::Effect;
 use lictor_types::{ApiError, Index};
@@ -127,6 +128,9 @@ impl Peerings {
                 if peering.state.is_closed() {
                     self.remove_imports(commit, indexes, name);
                 }
+                if stored.as_ref().and_then(|stored| stored.bundle.as_ref()) != peering.bundle.as_ref() {
+                    indexes.changed(commit, Table::Bundles, Key::from(name));
+                }
                 let create_index = stored.map_or(commit.at, |stored| stored.create_index);
                 self.insert(Peering { create_index, modify_index: commit.at, ..Peering::clone(peering) });
                 indexes.changed(commit, Table::Peerings, Key::from(name));
@@ -169,6 +173,9 @@ impl Peerings {
         let has_any = !imports.services.is_empty();
         indexes.settled(commit, Table::Imports, import_key(peer, service), exists);
         indexes.settled(commit, Table::Imports, import_key(peer, ""), has_any);
+        if service.ends_with(PROXY_SUFFIX) {
+            indexes.changed(commit, Table::MeshGateways, Key::from(peer));
+        }
         if exists != existed {
             indexes.changed(commit, Table::Peerings, Key::from(peer));
         }

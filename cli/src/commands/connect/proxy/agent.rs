@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use lictor_client::{Client, ClientError, encode_path};
 use lictor_identity::CredentialsPublisher;
+use lictor_rpc::extension::{self, ExtendedCommand, ExtendedOutcome, ExtendedQuery, ExtendedResponse, InquiryResponse};
 use lictor_rpc::{Datacenter, SharedDatacenter};
 use lictor_runtime::transport::Boxed;
 use lictor_runtime::{Clock, SystemClock, SystemRng};
@@ -25,6 +26,7 @@ use super::{POLL_INTERVAL, RETRY, WAIT};
 /// A service name that no intention matches, used to probe the default policy.
 const UNKNOWN_SOURCE: &str = "0-nobody-has-this-name";
 const LEAF_PATH: &str = "/v1/internal/proxy-plan/leaf";
+const MESH_GATEWAY_PATH: &str = "/v1/internal/proxy-plan/mesh-gateway";
 
 #[derive(Clone)]
 pub(super) struct AgentApi(pub(super) Client);
@@ -187,12 +189,17 @@ impl AgentApi {
         }
     }
 
-    async fn sign(&self, SignLeaf { service, csr }: SignLeaf) -> Result<LeafCertificate, String> {
+    /// Sends a signing request to `path`.
+    async fn request_signature(&self, path: &str, SignLeaf { service, csr }: SignLeaf) -> Result<bytes::Bytes, String> {
         let request = json!({ "Service": service.as_str(), "CSR": String::from_utf8_lossy(&csr) });
-        let response = self.0.post_json(LEAF_PATH, &[], &request).await.map_err(|error| match error {
+        self.0.post_json(path, &[], &request).await.map_err(|error| match error {
             ClientError::Status { status: 404, .. } => "the agent cannot sign for a gateway; upgrade it".to_owned(),
             error => error.to_string(),
-        })?;
+        })
+    }
+
+    async fn sign(&self, request: SignLeaf) -> Result<LeafCertificate, String> {
+        let response = self.request_signature(LEAF_PATH, request).await?;
         let Signed { serial_number, chain, uri, valid_after, valid_before, roots_index } =
             serde_json::from_slice(&response).map_err(|error| error.to_string())?;
         Ok(LeafCertificate { serial_number, chain_pem: chain, uri, valid_after, valid_before, roots_index })
@@ -227,6 +234,38 @@ impl Datacenter for AgentApi {
                 Operation::SignLeaf(request) => self.sign(request).await.map(Report::Leaf).map_err(ApiError::failed),
                 _ => Err(ApiError::failed("the built-in proxy does not support operator requests")),
             }
+        })
+    }
+
+    fn execute<'a>(&'a self, _: &'a Credential, command: ExtendedCommand) -> Boxed<'a, ExtendedResponse> {
+        Box::pin(async move {
+            let ExtendedCommand::SignMeshGateway(request) = command else { return Err(extension::unsupported()) };
+            let response = self.request_signature(MESH_GATEWAY_PATH, request).await.map_err(ApiError::failed)?;
+            serde_json::from_slice(&response)
+                .map(ExtendedOutcome::Chain)
+                .map_err(|error| ApiError::failed(error.to_string()))
+        })
+    }
+
+    fn inquire<'a>(
+        &'a self,
+        _: &'a Credential,
+        query: ExtendedQuery,
+        options: QueryOptions,
+    ) -> Boxed<'a, InquiryResponse> {
+        Box::pin(async move {
+            let path = match query {
+                ExtendedQuery::PeerCallers(service) => {
+                    format!("/v1/internal/proxy-plan/callers/{}", encode_path(&service))
+                }
+                ExtendedQuery::GatewayRoutes => MESH_GATEWAY_PATH.to_owned(),
+                _ => return Err(extension::unsupported()),
+            };
+            let after = options.block.map(|block| block.after.0.to_string());
+            let params: Vec<_> = after.iter().flat_map(|after| [("index", after.as_str()), WAIT]).collect();
+            let (encoded, _) =
+                self.0.get_bytes(&path, &params).await.map_err(|error| ApiError::failed(error.to_string()))?;
+            lictor_types::encoding::decode(&encoded).map_err(|error| ApiError::failed(error.to_string()))
         })
     }
 

@@ -1,4 +1,4 @@
-//! `lictor connect gateway`: the built-in ingress or terminating gateway, run next to an agent.
+//! `lictor connect gateway`: the built-in ingress, terminating or mesh gateway, run next to an agent.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,12 +8,13 @@ use clap::{Args, ValueEnum};
 use lictor_client::Client;
 use lictor_gateway::ClassicGateway;
 use lictor_identity::Credentials;
+use lictor_peering::mesh::{Address, EGRESS_TAG, WAN_TAG};
 use lictor_proxy::io::follow_memory_limit;
 use lictor_proxy::telemetry::Metrics;
 use lictor_proxy::{ProxyDeps, TcpPlans, Workers, edge};
 use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::{Resolver, SystemClock, SystemRng, Tasks};
-use lictor_types::gateway::{KIND_INGRESS_GATEWAY, KIND_TERMINATING_GATEWAY};
+use lictor_types::gateway::{KIND_INGRESS_GATEWAY, KIND_MESH_GATEWAY, KIND_TERMINATING_GATEWAY};
 use lictor_types::{Credential, ServiceName};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -42,6 +43,12 @@ pub(crate) struct GatewayFlags {
     /// its config entry instead.
     #[arg(long, value_name = "IP:PORT", default_value = ":8443", value_parser = listened)]
     address: SocketAddr,
+    /// Address at which peers reach a mesh gateway, such as a load balancer's. Defaults to -address.
+    #[arg(long, value_name = "HOST:PORT", value_parser = wan_address, hide = true)]
+    wan_address: Option<Address>,
+    /// Port on which a mesh gateway passes local calls on to peers. Do not expose it to them.
+    #[arg(long, value_name = "PORT", default_value_t = lictor_pod::gateway::EGRESS_PORT, hide = true)]
+    egress_port: u16,
     /// Register the gateway with the local agent while it runs. Sidecars find only a registered terminating gateway.
     #[arg(long)]
     register: bool,
@@ -65,6 +72,14 @@ pub(crate) struct GatewayFlags {
 enum Kind {
     Ingress,
     Terminating,
+    #[value(hide = true)]
+    Mesh,
+}
+
+pub(crate) fn wan_address(address: &str) -> Result<Address, &'static str> {
+    let parts = address.rsplit_once(':').filter(|_| lictor_peering::names::is_address(address));
+    let parsed = parts.and_then(|(host, port)| Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?)));
+    parsed.ok_or("expected HOST:PORT")
 }
 
 pub(crate) fn run(flags: GatewayFlags) -> Result<Output, Failure> {
@@ -78,6 +93,7 @@ async fn serve(flags: GatewayFlags, workers: Workers) -> Result<Output, Failure>
     let kind = match flags.kind {
         Kind::Ingress => KIND_INGRESS_GATEWAY,
         Kind::Terminating => KIND_TERMINATING_GATEWAY,
+        Kind::Mesh => KIND_MESH_GATEWAY,
     };
     let service: ServiceName =
         flags.service.as_deref().unwrap_or(kind).parse().map_err(Failure::because("-service"))?;
@@ -88,6 +104,7 @@ async fn serve(flags: GatewayFlags, workers: Workers) -> Result<Output, Failure>
     let mut serving = match flags.kind {
         Kind::Ingress => gateway.run_ingress(ready),
         Kind::Terminating => gateway.run_terminating(flags.address.port(), ready),
+        Kind::Mesh => gateway.run_mesh(flags.address.port(), flags.egress_port, ready),
     };
     let until_stopped = async {
         let started = async { is_ready.wait_for(|is_ready| *is_ready).await.is_ok() };
@@ -98,8 +115,14 @@ async fn serve(flags: GatewayFlags, workers: Workers) -> Result<Output, Failure>
         tracing::info!("gateway started");
         traffic::report(metrics.clone(), client.clone(), &upkeep);
         if flags.register {
-            let registration =
+            let mut registration =
                 Registration::of_kind(client.clone(), kind, service.as_str(), flags.address, &flags.register_id);
+            if matches!(flags.kind, Kind::Mesh) {
+                registration.tag_address(EGRESS_TAG, "", flags.egress_port);
+            }
+            if let Some((host, port)) = &flags.wan_address {
+                registration.tag_address(WAN_TAG, host, *port);
+            }
             presence.spawn_to_end(registration.run(presence.clone()));
         }
         let stop = signals.stop().await;

@@ -2,8 +2,10 @@
 
 use lictor_client::{Client, ClientError, encode_path};
 use lictor_identity::{Credentials, SpiffeId};
+use lictor_peering::mesh::PeerTargets;
 use lictor_proxy::{PlanSource, TcpPlans};
 use lictor_proxy_config::{ChecksPlan, InboundPlan, Settings, TransparentPlan, UpstreamPlan};
+use lictor_rpc::blocking_query::QueryWatcher;
 use lictor_runtime::SystemRng;
 use lictor_runtime::transport::Boxed;
 use lictor_types::service::Upstream;
@@ -30,6 +32,14 @@ pub(super) struct AgentPlans {
 struct Response<T> {
     hash: String,
     plan: T,
+}
+
+#[derive(Deserialize)]
+struct PeeredPlan {
+    #[serde(flatten)]
+    plan: UpstreamPlan,
+    #[serde(default)]
+    peers: PeerTargets,
 }
 
 impl AgentPlans {
@@ -132,6 +142,19 @@ impl PlanSource for AgentPlans {
         upstream: Upstream,
         publish: &'a mut (dyn FnMut(UpstreamPlan) + Send),
     ) -> Boxed<'a, ()> {
+        Box::pin(async move { self.peered_upstream(proxy, upstream, &mut |plan, _| publish(plan)).await })
+    }
+
+    fn queries(&self) -> Option<&QueryWatcher> {
+        self.fallback.queries()
+    }
+
+    fn peered_upstream<'a>(
+        &'a self,
+        proxy: NodeService,
+        upstream: Upstream,
+        publish: &'a mut (dyn FnMut(UpstreamPlan, PeerTargets) + Send),
+    ) -> Boxed<'a, ()> {
         Box::pin(async move {
             // The registration has what a listener's settings lack: the upstream's type, config and mesh gateway mode.
             let declared = |registered: Option<&NodeService>| {
@@ -143,10 +166,10 @@ impl PlanSource for AgentPlans {
                 request.proxy.upstreams = vec![declared(registered)];
                 request
             };
-            self.poll("upstream", &request, publish).await;
+            self.poll("upstream", &request, &mut |PeeredPlan { plan, peers }| publish(plan, peers)).await;
             log_fallback("upstream");
             let upstream = declared(self.registration.borrow().as_ref());
-            self.fallback.upstream(proxy, upstream, publish).await;
+            self.fallback.peered_upstream(proxy, upstream, publish).await;
         })
     }
 

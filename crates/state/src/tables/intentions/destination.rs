@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use lictor_peering::PeerSources;
 use lictor_types::namespace_wildcard::{ENABLING_META, OWNER_META};
 use lictor_types::{Index, Intention, ServiceIntentions, SourceIntention};
 
@@ -15,6 +16,8 @@ pub(crate) struct Destination {
     head: Arc<ServiceIntentions>,
     /// By name in lower case.
     sources: OrdMap<Key, Arc<SourceIntention>>,
+    /// The sources of peers, if there are any. No released query returns them.
+    pub(super) peers: Option<Arc<PeerSources>>,
     /// The number of sources with L7 permissions.
     with_permissions: usize,
     /// Whether normalizing the entry would not change it. Only a restored entry can be otherwise.
@@ -26,7 +29,7 @@ impl Destination {
         let sources = std::mem::take(&mut entry.sources);
         let with_permissions = sources.iter().filter(|source| !source.permissions.is_empty()).count();
         let sources = sources.into_iter().map(|source| (lowercase(&source.name), Arc::new(source))).collect();
-        Self { head: Arc::new(entry), sources, with_permissions, is_normal }
+        Self { head: Arc::new(entry), sources, peers: None, with_permissions, is_normal }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -49,7 +52,17 @@ impl Destination {
 
     /// Whether any source has L7 permissions.
     pub(crate) fn has_permissions(&self) -> bool {
-        self.with_permissions > 0
+        let mut of_peers = self.peers.iter().flat_map(|peers| peers.values().flatten());
+        self.with_permissions > 0 || of_peers.any(|source| !source.permissions.is_empty())
+    }
+
+    pub(crate) fn peers(&self) -> Option<&PeerSources> {
+        self.peers.as_deref()
+    }
+
+    /// The intentions whose source is of `peer`.
+    pub(crate) fn intentions_of_peer(&self, peer: &str) -> impl Iterator<Item = Intention> + use<'_> {
+        self.peers().and_then(|peers| peers.get(peer)).into_iter().flatten().map(|source| self.joined(source))
     }
 
     /// The whole entry, with the most specific sources first.
@@ -73,7 +86,7 @@ impl Destination {
         self.is_normal
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.sources.len()
     }
 

@@ -1,0 +1,188 @@
+//! A mesh gateway's routes. Each follows its instances from its first connection on, so unused exports cost nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use lictor_agent_core::proxy::plans::registration;
+use lictor_identity::SpiffeId;
+use lictor_identity::tls::peering::PeerTrust;
+use lictor_peering::mesh::{Address, GatewayRoutes};
+use lictor_peering::names::{self, ExportedName};
+use lictor_proxy_config::{Destination, Endpoint, HeaderChanges, UpstreamPlan};
+use lictor_types::{ServiceName, service};
+use parking_lot::Mutex;
+
+use super::Side;
+use crate::edge::connection_limit;
+use crate::http::message::CLIENT_CERT;
+use crate::io::connections::Connections;
+use crate::outbound::{Dialer, Upstream};
+use crate::plans::PlanSource;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Servers,
+    Export {
+        peer: String,
+        service: String,
+    },
+    /// By the suffix of a peer's names.
+    Egress(String),
+}
+
+/// Where a server name leads.
+#[derive(Clone)]
+pub(super) struct Route {
+    pub(super) upstream: Arc<Upstream>,
+    /// Its tasks stop when the route is removed.
+    pub(super) dialer: Dialer,
+    /// Shared by the routes of one peer.
+    pub(super) connections: Connections,
+}
+
+pub(super) struct Routes {
+    gateway: ServiceName,
+    dialer: Dialer,
+    plans: Arc<dyn PlanSource>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    desired: GatewayRoutes,
+    peers: BTreeMap<String, (PeerTrust, Connections)>,
+    running: BTreeMap<Key, Route>,
+}
+
+/// One peer cannot take the connections of all others.
+fn half_of_connections() -> Connections {
+    Connections::limited_to(connection_limit() / 2)
+}
+
+impl Key {
+    fn exists_in(&self, routes: &GatewayRoutes) -> bool {
+        match self {
+            Self::Export { peer, service } => routes.exports.get(peer).is_some_and(|it| it.services.contains(service)),
+            _ => self.addresses(routes).is_some_and(|addresses| !addresses.is_empty()),
+        }
+    }
+
+    /// An export has its chain instead.
+    fn addresses<'a>(&self, routes: &'a GatewayRoutes) -> Option<&'a BTreeSet<Address>> {
+        match self {
+            Self::Servers => Some(&routes.servers),
+            Self::Egress(suffix) => routes.egress.get(suffix),
+            Self::Export { .. } => None,
+        }
+    }
+}
+
+impl Route {
+    fn set_addresses(&self, addresses: &BTreeSet<Address>) {
+        let mut plan = UpstreamPlan::direct(self.upstream.service().as_str(), "", &[]);
+        for target in plan.backends.values_mut().flat_map(|backend| &mut backend.targets) {
+            target.endpoints = Some(addresses.iter().cloned().map(Endpoint::at).collect());
+        }
+        self.upstream.apply(plan);
+    }
+}
+
+impl Routes {
+    pub(super) fn new(gateway: ServiceName, dialer: Dialer, plans: Arc<dyn PlanSource>) -> Self {
+        Self { gateway, dialer, plans, state: Mutex::default() }
+    }
+
+    pub(super) fn apply(&self, desired: GatewayRoutes) {
+        let state = &mut *self.state.lock();
+        let mut before = std::mem::take(&mut state.peers);
+        for (peer, exports) in &desired.exports {
+            // The servers have validated the bundle. Without one, the peer has no route.
+            if let Ok(trust) = PeerTrust::new(&exports.bundle.trust_domain, &exports.bundle.roots) {
+                let connections = before.remove(peer).map_or_else(half_of_connections, |(_, connections)| connections);
+                state.peers.insert(peer.clone(), (trust, connections));
+            }
+        }
+        state.running.retain(|key, route| {
+            let exists = key.exists_in(&desired);
+            if !exists {
+                route.dialer.tasks.cancel();
+            } else if let Some(addresses) = key.addresses(&desired) {
+                route.set_addresses(addresses);
+            }
+            exists
+        });
+        state.desired = desired;
+    }
+
+    /// The route of a server name and, for an export, the roots of its peer.
+    pub(super) fn select(&self, server_name: &str, side: Side) -> Option<(Route, Option<PeerTrust>)> {
+        let own = self.dialer.credentials.current()?;
+        let SpiffeId::Service { trust_domain, datacenter, .. } = own.id() else { return None };
+        let state = &mut *self.state.lock();
+        let (key, peer) = match (side, ExportedName::parse(server_name)) {
+            (Side::Egress, Some(name)) => (Key::Egress(name.suffix()), None),
+            (Side::Peers, Some(name)) if name.trust_domain == trust_domain.as_str() => {
+                (Key::Export { peer: name.peer.to_owned(), service: name.service }, Some(state.peers.get(name.peer)?))
+            }
+            (Side::Peers, None) if server_name == names::server_name(datacenter.as_str(), trust_domain.as_str()) => {
+                (Key::Servers, None)
+            }
+            _ => return None,
+        };
+        if !state.running.contains_key(&key) && key.exists_in(&state.desired) {
+            let connections = peer.map_or_else(half_of_connections, |(_, connections)| connections.clone());
+            let route = self.start(&key, own.id(), connections)?;
+            key.addresses(&state.desired).inspect(|addresses| route.set_addresses(addresses));
+            state.running.insert(key.clone(), route);
+        }
+        Some((state.running.get(&key)?.clone(), peer.map(|(trust, _)| trust.clone())))
+    }
+
+    fn start(&self, key: &Key, own: &SpiffeId, connections: Connections) -> Option<Route> {
+        let name = match key {
+            Key::Servers => "consul",
+            Key::Export { service: name, .. } | Key::Egress(name) => name,
+        };
+        let upstream = Arc::new(Upstream::new(name.parse().ok()?, own.clone()));
+        let dialer = Dialer { tasks: self.dialer.tasks.child(), ..self.dialer.clone() };
+        dialer.counters.observe(&upstream);
+        if let Key::Export { peer, service } = key.clone() {
+            let plans = Arc::clone(&self.plans);
+            let proxy = registration(&self.gateway);
+            let upstream = Arc::clone(&upstream);
+            let own = own.clone();
+            dialer.tasks.spawn(async move {
+                let mut apply = |plan| upstream.apply(for_peer(plan, &peer, &own));
+                plans.upstream(proxy, service::Upstream::new(service), &mut apply).await;
+            });
+        }
+        Some(Route { upstream, dialer, connections })
+    }
+}
+
+/// The plan of an exported service for the calls of `peer`.
+fn for_peer(mut plan: UpstreamPlan, peer: &str, own: &SpiffeId) -> UpstreamPlan {
+    let is_local = |name: &str| matches!(own, SpiffeId::Service { datacenter, .. } if datacenter.as_str().eq_ignore_ascii_case(name));
+    for backend in plan.backends.values_mut() {
+        // Otherwise two sides that fail over to each other would pass a call back and forth.
+        backend.targets.retain(|target| is_local(&target.datacenter));
+        for target in &mut backend.targets {
+            // The name lets the sidecar apply that peer's intentions.
+            target.sni = names::exported_name(&target.service, peer, own.trust_domain().as_str());
+        }
+    }
+    // The author of a router must not name the caller to another team's service.
+    let protect = |changes: &mut HeaderChanges| {
+        [&mut changes.add, &mut changes.set]
+            .into_iter()
+            .for_each(|it| it.retain(|name, _| CLIENT_CERT != name.as_str()));
+        changes.remove.retain(|name| CLIENT_CERT != name.as_str());
+    };
+    for route in &mut plan.routes {
+        protect(&mut route.request_headers);
+        if let Destination::Splits(splits) = &mut route.destination {
+            splits.iter_mut().for_each(|split| protect(&mut split.request_headers));
+        }
+    }
+    plan
+}

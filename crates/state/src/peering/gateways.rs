@@ -1,0 +1,141 @@
+//! The mesh gateways of this datacenter and of its peers.
+//!
+//! Invariant
+//! - A server name or an identity outside a peer's trust domain never reaches a proxy.
+
+use std::collections::BTreeSet;
+
+use lictor_peering::mesh::{
+    self, Address, EGRESS_TAG, Exports, GATEWAYS_MAX, GatewayRoutes, PeerService, PeerServiceQuery, WAN_TAG,
+};
+use lictor_peering::names::{self, ExportedName, PROXY_SUFFIX};
+use lictor_peering::{MeshAccess, TrustBundle};
+use lictor_types::gateway::KIND_MESH_GATEWAY;
+use lictor_types::intention::WILDCARD;
+use lictor_types::{ApiError, CheckServiceNode, CheckStatus, ConfigKind, Index};
+
+use super::exports::is_exportable;
+use crate::access::Rules;
+use crate::changes::Table;
+use crate::published::Published;
+use crate::store::Store;
+use crate::tables::peerings::import_key;
+use crate::tables::services::SERVERS;
+use crate::watches::{Watch, WatchKey};
+
+/// What the routes depend on, beside the servers.
+const OF_ROUTES: [Table; 4] = [Table::ConfigEntries, Table::VirtualAddresses, Table::Bundles, Table::MeshGateways];
+
+fn import_of(query: &PeerServiceQuery) -> String {
+    query.service.to_ascii_lowercase() + PROXY_SUFFIX
+}
+
+/// The addresses under `tag` of those instances that have no failing check, or else of all. A gateway that only its
+/// own servers have lost may still serve.
+fn addresses<'a>(instances: impl Iterator<Item = &'a CheckServiceNode>, tag: &str) -> BTreeSet<Address> {
+    let is_passing = |entry: &&CheckServiceNode| entry.checks.iter().all(|check| check.status != CheckStatus::Critical);
+    let (passing, failing): (Vec<_>, Vec<_>) = instances.take(GATEWAYS_MAX).partition(is_passing);
+    let all = if passing.is_empty() { failing } else { passing }.into_iter().map(|entry| mesh::address(entry, tag));
+    all.filter(|(host, port)| names::is_address(&names::address(host, *port))).collect()
+}
+
+#[doc(hidden)]
+impl Store {
+    /// The instances of this datacenter's built-in mesh gateways. Our Envoy gateways do not serve peers.
+    pub fn mesh_gateways(&self) -> Vec<CheckServiceNode> {
+        let instances =
+            self.services_of_kind(KIND_MESH_GATEWAY).flat_map(|it| self.exported_instances(it.name.as_str()));
+        instances
+            .filter(|it| it.service.kind == KIND_MESH_GATEWAY && it.service.tagged_addresses.contains_key(EGRESS_TAG))
+            .collect()
+    }
+
+    /// Where peers dial our servers, if the `mesh` entry sends them through the gateways.
+    pub fn peering_gateways(&self) -> Option<BTreeSet<Address>> {
+        let mesh = self.config_entries.get(ConfigKind::Mesh, "mesh")?;
+        (mesh.field("Peering")["PeerThroughMeshGateways"] == true)
+            .then(|| addresses(self.mesh_gateways().iter(), WAN_TAG))
+    }
+
+    /// How to call a peer's service.
+    pub fn peer_service(&self, rules: &Rules, query: &PeerServiceQuery) -> Result<(Index, PeerService), ApiError> {
+        if !rules.reads_imports(false) {
+            return Err(ApiError::permission_denied("calling a peer requires 'service:write' on any service"));
+        }
+        let import = import_of(query);
+        let mut index = self.highest_index(&[Table::Bundles]).max(self.imported_index(&query.peer, &import));
+        let bundle = self.peering(&query.peer).and_then(|peering| peering.bundle.clone()).unwrap_or_default();
+        let (access, mut gateways) = self.imported_gateways(&query.peer, &import, &bundle).unwrap_or_default();
+        if query.is_local_mode {
+            let of_gateways = self.services_of_kind(KIND_MESH_GATEWAY).map(|it| self.exported_index(it.name.as_str()));
+            index = of_gateways.fold(index.max(self.indexes.of_extinction(Table::Services)), Index::max);
+            if !gateways.is_empty() {
+                gateways = addresses(self.mesh_gateways().iter(), EGRESS_TAG);
+            }
+        }
+        Ok((index, PeerService { bundle, access, gateways }))
+    }
+
+    /// The routes of our mesh gateways. The servers listen for peers on `server_port`.
+    pub fn gateway_routes(&self, server_port: Option<u16>) -> (Index, GatewayRoutes) {
+        let mut routes = GatewayRoutes::default();
+        let mut peerings: Vec<_> = self.peerings().collect();
+        // A peer that claims the names of an older one does not get its calls.
+        peerings.sort_by_key(|peering| peering.create_index);
+        for (peer, bundle) in peerings.into_iter().filter_map(|it| Some((it.name.as_str(), it.bundle.as_ref()?))) {
+            let mut services: BTreeSet<String> =
+                self.exported_to(peer).iter().map(|it| it.to_ascii_lowercase()).collect();
+            if self.exports().any(|export| export == (WILDCARD, peer)) {
+                // The routes do not follow plain instances, so a service counts as soon as it is in the mesh.
+                let in_mesh = self.virtual_addresses.rows().map(|row| row.service.to_ascii_lowercase());
+                services.extend(in_mesh.filter(|name| is_exportable(name)));
+            }
+            routes.exports.insert(peer.to_owned(), Exports { bundle: bundle.clone(), services });
+            // Every import of a peer lists the same gateways.
+            let import = self.import_names(peer).find(|import| import.ends_with(PROXY_SUFFIX));
+            if let Some((access, gateways)) = import.and_then(|import| self.imported_gateways(peer, import, bundle))
+                && let Some(name) = ExportedName::parse(&access.sni)
+            {
+                routes.egress.entry(name.suffix()).or_insert(gateways);
+            }
+        }
+        if let Some(port) = server_port.filter(|_| self.peering_gateways().is_some()) {
+            routes.servers =
+                self.exported_instances(SERVERS).into_iter().map(|server| (server.node.address, port)).collect();
+        }
+        (self.highest_index(&OF_ROUTES).max(self.exported_index(SERVERS)), routes)
+    }
+}
+
+impl Store {
+    fn imported_gateways(
+        &self,
+        peer: &str,
+        import: &str,
+        bundle: &TrustBundle,
+    ) -> Option<(MeshAccess, BTreeSet<Address>)> {
+        let mut access = self.imported_instances(peer, import).next()?.mesh.clone()?;
+        access.sni.make_ascii_lowercase();
+        ExportedName::parse(&access.sni)
+            .filter(|name| name.trust_domain == bundle.trust_domain && names::is_hostname(&access.sni))?;
+        let prefix = format!("spiffe://{}/", bundle.trust_domain);
+        access.identities.retain(|identity| identity.starts_with(&prefix));
+        Some((access, addresses(self.imported_instances(peer, import).map(|instance| &instance.entry), WAN_TAG)))
+    }
+}
+
+#[doc(hidden)]
+impl Published {
+    /// Watches [`Store::peer_service`].
+    pub fn watch_peer_service(&self, query: &PeerServiceQuery) -> Watch {
+        let import = import_key(&query.peer, &import_of(query));
+        let keys = [(Table::Imports, &*import), (Table::Bundles, &query.peer), (Table::MeshGateways, "")];
+        self.watch_keys(keys.map(|(table, key)| WatchKey::new(table, key, false)))
+    }
+
+    /// Watches [`Store::gateway_routes`].
+    pub fn watch_gateway_routes(&self) -> Watch {
+        let tables = OF_ROUTES.map(|table| WatchKey::new(table, "", true));
+        self.watch_keys(tables.into_iter().chain([WatchKey::new(Table::Services, SERVERS, false)]))
+    }
+}
